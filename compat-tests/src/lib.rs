@@ -22,8 +22,9 @@ pub mod kit;
 pub mod load;
 pub mod memory_group;
 pub mod restored;
-pub mod rng;
 pub mod schemas;
 pub mod servers;
 pub mod small_disk;
 pub mod tls;
+
+pub use dq_raft::rng;

@@ -10,7 +10,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use dq_server::BindAddr;
-use dq_server::io::listener::ABSTRACT_NAME_MAX;
+use dq_server::internals::listener::ABSTRACT_NAME_MAX;
 
 const PORT: u16 = 8080;
 

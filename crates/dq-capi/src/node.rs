@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dq_raft::disk::Disk;
 use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
-use dq_server::roles::RoleTargets;
+use dq_server::RoleTargets;
 use dq_server::{
     BindAddr, BoundSocket, Dial, Node, NodeBuilder, PlainDialer, StartError, UnixPeers,
 };

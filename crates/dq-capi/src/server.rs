@@ -24,7 +24,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_client::{FileStore, Member, NodeStore};
-use dq_server::io::threads::named_thread;
+use dq_server::internals::threads::named_thread;
 use dq_server::{BOOTSTRAP_ID, Dial};
 use dq_wire::Role;
 

@@ -17,7 +17,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use dq_server::BindAddr;
-use dq_server::io::threads::named_thread;
+use dq_server::internals::threads::named_thread;
 use socket2::SockRef;
 
 /// Most stopped nodes of a process whose addresses stay open. Each takes a thread that waits.

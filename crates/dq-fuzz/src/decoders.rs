@@ -7,8 +7,8 @@ use std::io::Write;
 
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{SnapshotMeta, SnapshotReader};
-use dq_server::io::snapshot;
-use dq_server::node::replay;
+use dq_server::internals::node::replay;
+use dq_server::internals::snapshot;
 use dq_wire::disk::checksum::checksum;
 use dq_wire::disk::fsm_snapshot::{
     DatabaseHead, WalFrames, decode_snapshot, encode_database_head, encode_snapshot_head,

@@ -1,7 +1,7 @@
 //! Clients that leave or lose interest while their statements are at work. Time passes for the node only.
 
 use dq_fuzz::shell::{self, Setup, Shell};
-use dq_server::exec::Outcome;
+use dq_server::internals::exec::Outcome;
 use dq_wire::header::response_type;
 use dq_wire::request::Request;
 

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use dq_fuzz::random::Random;
+use dq_fuzz::random;
 use dq_fuzz::reached::Reached;
 use dq_fuzz::{corpus, data_dir, decoders, peer, session};
 
@@ -88,7 +88,7 @@ fn decoders_take_the_corpus_and_small_changes_of_it() {
         let corpus = inputs(target);
         for seed in seed..seed + CHANGED {
             let running = Running(format!("DQ_FUZZ_SEED={seed} of {target}"));
-            check(&Random(seed).input(&corpus));
+            check(&random::input(seed, &corpus));
             drop(running);
         }
     }
@@ -119,7 +119,7 @@ fn chance(target: &str, run: fn(&[u8]) -> Reached, first: u64, time: Option<Dura
     let mut seed = first;
     while time.map_or(seed - first < INPUTS, |time| begun.elapsed() < time) {
         let running = Running(format!("DQ_FUZZ_SEED={seed} DQ_FUZZ_TARGET={target}"));
-        run(&Random(seed).input(&corpus));
+        run(&random::input(seed, &corpus));
         drop(running);
         seed += 1;
     }

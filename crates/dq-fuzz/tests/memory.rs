@@ -5,7 +5,7 @@ use std::thread;
 
 use dq_fuzz::shell::{self, MEMORY_MAX, Setup, Shell};
 use dq_raft::{AppendEntries, EntryKind, LogEntry, Message, Stamp};
-use dq_server::exec::{self, Outcome};
+use dq_server::internals::exec::{self, Outcome};
 use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::header::response_type;
 

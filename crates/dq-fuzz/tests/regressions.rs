@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use dq_fuzz::shell::{self, Answer, MEMORY_MAX, Setup, Shell, opening};
 use dq_raft::{AppendEntries, EntryKind, LogEntry, Message, Payload, RequestVote, Stamp};
-use dq_server::exec::{self, Outcome};
+use dq_server::internals::exec::{self, Outcome};
 use dq_wire::header::response_type;
 use dq_wire::request::Request;
 use dq_wire::{Configuration, Role, Server};

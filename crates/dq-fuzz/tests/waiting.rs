@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use dq_fuzz::shell::{Setup, Shell};
 use dq_raft::{AppendEntries, EntryKind, LogEntry, Message, Stamp};
-use dq_server::node::Answer;
+use dq_server::internals::node::Answer;
 use dq_wire::{Configuration, Role, Server};
 
 /// Returns node 1 and others, all of them voters.

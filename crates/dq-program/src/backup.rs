@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use clap::Args;
 use dq_client::{Cluster, ErrorKind, MemStore};
-use dq_server::io::snapshot;
-use dq_server::offline::{self, Contents};
-use dq_server::page_memory;
+use dq_server::internals::offline::{self, Contents};
+use dq_server::internals::page_memory;
+use dq_server::internals::snapshot;
 use dq_vfs::{Version, Vfs};
 
 use crate::folder::{Folder, Written, parent, write_file};

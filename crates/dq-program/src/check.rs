@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::Args;
 use dq_raft::log::check::{self, Report, StartReport, Starter};
 use dq_raft::{FsDisk, RecoverOptions};
-use dq_server::io::snapshot;
+use dq_server::internals::snapshot;
 use dq_wire::disk::names::{FileName, LOCK_FILE};
 
 /// Exit status if something is damaged.

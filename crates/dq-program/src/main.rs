@@ -34,7 +34,7 @@ use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use crossbeam_channel::{Receiver, unbounded};
 use dq_raft::{OpenError, RecoverError, SnapshotError};
-use dq_server::io::address::check_reachable;
+use dq_server::internals::address::check_reachable;
 use dq_server::{
     BOOTSTRAP_ID, BindAddr, Node, NodeBuilder, ReadMode, RoleTargets, StartError, TlsConfig,
 };
@@ -174,7 +174,7 @@ struct Run {
     snapshot_trailing: u64,
     /// Memory for the pages of databases, such as 512M or 4G. Further pages are in a file in the data directory. Default:
     /// half of the memory that the machine or the control group allows.
-    #[arg(long, value_name = "SIZE", value_parser = dq_server::page_memory::parse)]
+    #[arg(long, value_name = "SIZE", value_parser = dq_server::internals::page_memory::parse)]
     memory: Option<u64>,
     /// Memory for the log, in KiB. Older entries are read from the disk for members that lag.
     #[arg(long, default_value_t = 16 << 10, value_name = "KIB")]

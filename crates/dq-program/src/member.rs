@@ -5,7 +5,7 @@ use std::io::Write;
 
 use clap::{Args, Subcommand, ValueEnum};
 use dq_client::Role;
-use dq_server::io::address::check_reachable;
+use dq_server::internals::address::check_reachable;
 
 use crate::status::Target;
 

@@ -12,8 +12,8 @@ use dq_client::{NodeStore, YamlStore};
 use dq_raft::log::data_dir::check_members;
 use dq_raft::log::{identity, recover::analyze, succession};
 use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
-use dq_server::io::clock;
-use dq_server::io::snapshot;
+use dq_server::internals::clock;
+use dq_server::internals::snapshot;
 use dq_wire::disk::names::LOCK_FILE;
 use dq_wire::{Configuration, Role, Server};
 

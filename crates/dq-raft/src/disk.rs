@@ -2,7 +2,7 @@
 //!
 //! The on-disk log does everything through the few methods of [`Disk`], so that the same code runs
 //! on a directory of the real file system ([`FsDisk`](crate::fs::FsDisk)) and on a disk in memory
-//! that can lose unsynced data ([`SimDisk`](crate::sim_disk::SimDisk)).
+//! that can lose unsynced data (`SimDisk`).
 //!
 //! The log assumes this of a disk, and nothing more:
 //!

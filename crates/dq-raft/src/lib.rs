@@ -24,7 +24,7 @@
 //!   its caller passes the time, and carries out the [`Effect`]s in order.
 //! - [`LogWriter`] and [`DataDir`] own the files, through the few operations of [`disk::Disk`]: a
 //!   real directory ([`FsDisk`]), or one in memory that loses what was not made durable
-//!   ([`sim_disk`]).
+//!   (`sim_disk`, with the feature `test-util`).
 //!
 //! # Write, make durable, send, apply
 //!
@@ -118,7 +118,7 @@
 
 #![forbid(unsafe_code)]
 
-#[doc(hidden)]
+#[cfg(feature = "test-util")]
 pub mod c_node;
 pub mod disk;
 mod driver;
@@ -126,7 +126,9 @@ pub mod fs;
 pub mod log;
 mod membership;
 mod message;
-#[doc(hidden)]
+#[cfg(feature = "test-util")]
+pub mod rng;
+#[cfg(feature = "test-util")]
 pub mod sim_disk;
 mod translate;
 mod types;

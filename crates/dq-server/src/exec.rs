@@ -30,7 +30,7 @@ use dq_vfs::{Notice, Version, WriteSet};
 use dq_wire::ParamsBuf;
 
 use crate::sql::{self, SqlText};
-pub use handle::Handle;
+pub(crate) use handle::Handle;
 use handle::{Length, Prepared, lookup};
 use run::Run;
 pub(crate) use values::{ColumnClass, bindable, column_classes, value};
@@ -63,7 +63,7 @@ const INLINE_TEXT_BYTES: usize = 64 * 1024;
 
 /// SQLite virtual machine steps that a statement may take on the event loop: well under a
 /// millisecond.
-pub const INLINE_STEPS: u64 = 20_000;
+pub(crate) const INLINE_STEPS: u64 = 20_000;
 
 /// The SQL work of a request. It carries the progress made so far, so that the same value is run again until the
 /// request is done.

@@ -61,32 +61,21 @@
 
 #[cfg(feature = "tokio")]
 mod asynchronous;
+mod boot;
+mod config;
+mod error;
+mod exec;
 mod handle;
+#[doc(hidden)]
+pub mod internals;
+mod io;
+mod join;
 pub mod metrics;
-
-// Hidden modules are for the simulator, the fuzzers and the program; they change with any release.
-#[doc(hidden)]
-pub mod boot;
-#[doc(hidden)]
-pub mod config;
-#[doc(hidden)]
-pub mod error;
-#[doc(hidden)]
-pub mod exec;
-#[doc(hidden)]
-pub mod io;
-#[doc(hidden)]
-pub mod join;
-#[doc(hidden)]
-pub mod node;
-#[doc(hidden)]
-pub mod offline;
-#[doc(hidden)]
-pub mod reader;
-#[doc(hidden)]
-pub mod roles;
-#[doc(hidden)]
-pub mod sql;
+mod node;
+mod offline;
+mod reader;
+mod roles;
+mod sql;
 
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncReader, Database};
@@ -94,8 +83,6 @@ pub use asynchronous::{AsyncReader, Database};
 pub use dq_client;
 pub use dq_raft::ReadMode;
 pub use dq_tls::{TlsConfig, TlsError};
-#[doc(hidden)]
-pub use handle::page_memory;
 pub use handle::{BOOTSTRAP_ID, FILES_RESERVED, Node, NodeBuilder, StartError, StopError};
 pub use io::dial::{Dial, PlainDialer};
 pub use io::listener::{BindAddr, BoundSocket, UnixPeers};

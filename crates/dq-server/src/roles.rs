@@ -39,7 +39,7 @@ impl Default for RoleTargets {
 
 /// A member as the leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MemberView {
+pub(crate) struct MemberView {
     /// Node id.
     pub id: u64,
     /// Its role now.
@@ -54,7 +54,7 @@ pub struct MemberView {
 
 /// A change of one member's role, with the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RoleChange {
+pub(crate) struct RoleChange {
     /// The member's id.
     pub id: u64,
     /// The new role.
@@ -64,7 +64,11 @@ pub struct RoleChange {
 }
 
 /// Returns the next change, if any. `members` is in the order of the configuration; `me` is the leader.
-pub fn next_change(members: &[MemberView], me: u64, targets: &RoleTargets) -> Option<RoleChange> {
+pub(crate) fn next_change(
+    members: &[MemberView],
+    me: u64,
+    targets: &RoleTargets,
+) -> Option<RoleChange> {
     let change = |member: &MemberView, role, why| {
         Some(RoleChange {
             id: member.id,

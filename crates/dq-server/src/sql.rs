@@ -32,7 +32,7 @@ impl SqlText {
 }
 
 /// Returns the text up to its first NUL: SQLite reads no further.
-pub fn until_nul(text: &[u8]) -> &[u8] {
+pub(crate) fn until_nul(text: &[u8]) -> &[u8] {
     match text.iter().position(|&b| b == 0) {
         Some(end) => &text[..end],
         None => text,
@@ -42,13 +42,13 @@ pub fn until_nul(text: &[u8]) -> &[u8] {
 /// Returns whether only white space, comments and semicolons are left before the text's end or zero byte.
 ///
 /// SQLite is not asked: it carries out `PRAGMA foreign_keys = OFF` and others while it prepares them.
-pub fn is_blank(text: &[u8]) -> bool {
+pub(crate) fn is_blank(text: &[u8]) -> bool {
     matches!(behind_blank(text), [] | [0, ..])
 }
 
 /// Returns whether the text is a PRAGMA with another statement behind it. Such a text has to be refused before SQLite
 /// prepares the PRAGMA, and thereby carries it out.
-pub fn is_pragma_with_tail(text: &[u8]) -> bool {
+pub(crate) fn is_pragma_with_tail(text: &[u8]) -> bool {
     let mut rest = behind_pragma(text).unwrap_or_default();
     loop {
         rest = match rest {
@@ -101,7 +101,7 @@ fn behind<'t>(comment: &'t [u8], end: &[u8]) -> &'t [u8] {
 }
 
 /// Returns whether a statement usually only reads, by its first word.
-pub fn is_query(text: &[u8]) -> bool {
+pub(crate) fn is_query(text: &[u8]) -> bool {
     begins_with(text, &["SELECT", "WITH", "VALUES", "EXPLAIN", "PRAGMA"])
 }
 
@@ -111,7 +111,7 @@ pub fn leaves_no_trace(text: &[u8]) -> bool {
 }
 
 /// Returns whether a client may well send this text again, by its first word.
-pub fn may_come_again(text: &[u8]) -> bool {
+pub(crate) fn may_come_again(text: &[u8]) -> bool {
     begins_with(
         text,
         &["SELECT", "WITH", "INSERT", "REPLACE", "UPDATE", "DELETE"],
@@ -119,7 +119,7 @@ pub fn may_come_again(text: &[u8]) -> bool {
 }
 
 /// Returns true only for a single SELECT, whatever its tables are.
-pub fn is_one_select(text: &str) -> bool {
+pub(crate) fn is_one_select(text: &str) -> bool {
     let text = text.trim_end_matches(|c: char| c == ';' || c.is_whitespace());
     begins_with(text.as_bytes(), &["SELECT"]) && !text.contains(';')
 }
@@ -131,7 +131,7 @@ fn begins_with(text: &[u8], words: &[&str]) -> bool {
 }
 
 /// Returns whether a statement's work is one long step, which no step budget can bound.
-pub fn is_heavy(text: &[u8]) -> bool {
+pub(crate) fn is_heavy(text: &[u8]) -> bool {
     if begins_with(text, &["VACUUM", "REINDEX", "ANALYZE", "ALTER"]) {
         return true;
     }

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::{Bytes, BytesMut};
 use dq_raft::c_node::{CNode, Options, Program};
 use dq_raft::{DiskOp, LogEntry, Message, PeerId, Persist, Recovered, SnapshotMeta};
-use dq_server::io::snapshot;
-use dq_server::node::pieces::Unfinished;
-use dq_server::node::replay::{self, Change};
+use dq_server::internals::node::change::{self, Change};
+use dq_server::internals::node::pieces::Unfinished;
+use dq_server::internals::snapshot;
 use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
 use dq_wire::command::Command;
 use dq_wire::disk::fsm_snapshot::{DatabaseHead, encode_database_head, encode_snapshot_head};
@@ -313,7 +313,7 @@ impl CProcess {
 
 impl CProcess {
     fn apply_piece(&mut self, entry: &LogEntry) -> Result<(), String> {
-        let Change::Frames(frames) = replay::change(&entry.payload)? else {
+        let Change::Frames(frames) = change::change(&entry.payload)? else {
             return Err("a piece without pages".to_owned());
         };
         let name = frames.database.clone();

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use dq_raft::RaftRole;
 use dq_raft::disk::Operation;
 use dq_raft::sim_disk::{Aim, Fault as DiskFault, Loss};
+use dq_server::internals::node::Input;
 
 use crate::client::Phase;
 use crate::net::Site;
@@ -282,8 +283,8 @@ impl World {
             Fault::Transfer => return self.ask_for_transfer(leader),
             Fault::Stop if self.nodes[node].process.is_some() => {
                 let mail = match self.rng.chance(700) {
-                    true => Mail::Transfer,
-                    false => Mail::Stop,
+                    true => Mail::Input(Input::Transfer),
+                    false => Mail::Input(Input::Stop),
                 };
                 self.post(node, mail);
             }

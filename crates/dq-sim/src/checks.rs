@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dq_raft::{Driver, EntryKind, LogEntry, Message, RaftRole, SnapshotMeta, Usage};
-use dq_server::node::Node;
-use dq_server::node::replay;
+use dq_server::internals::node::Node;
+use dq_server::internals::node::replay;
 use dq_vfs::{Version, Vfs};
 use dq_wire::Configuration;
 use dq_wire::command::Command;

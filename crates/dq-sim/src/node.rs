@@ -12,20 +12,20 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::log::writer::WriterOptions;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{
-    Bounds, Compression, DataDir, DiskError, DiskOp, LogEntry, LogRange, LogReader, LogWriter,
-    OpenError, Options, Persist, Prepared, ReadMode, RecoverError, RecoverOptions, SnapshotError,
-    SnapshotMeta, SnapshotWriter,
+    Bounds, Compression, DataDir, DiskError, DiskOp, LogReader, LogWriter, OpenError, Options,
+    Persist, Prepared, ReadMode, RecoverError, RecoverOptions, SnapshotError, SnapshotMeta,
+    SnapshotWriter,
 };
-use dq_server::boot::Boot;
-use dq_server::config::Settings;
-use dq_server::exec::Finished;
-use dq_server::io::outbound::Outbound;
-use dq_server::io::receiver;
-use dq_server::io::snapshot;
-use dq_server::join::plan::Us;
-use dq_server::node::reads::{NoReadIndex, ReadId};
-use dq_server::node::replay::Databases;
-use dq_server::node::{self, Polled};
+use dq_server::internals::Boot;
+use dq_server::internals::Settings;
+use dq_server::internals::node::Input;
+use dq_server::internals::node::reads::NoReadIndex;
+use dq_server::internals::node::replay::Databases;
+use dq_server::internals::node::{self};
+use dq_server::internals::outbound::Outbound;
+use dq_server::internals::plan::Us;
+use dq_server::internals::receiver;
+use dq_server::internals::snapshot;
 use dq_server::{RoleTargets, StartError};
 use dq_vfs::{Version, Vfs};
 use dq_wire::Configuration;
@@ -39,41 +39,16 @@ use crate::world::reads::{Asker, Readers};
 /// Inputs of a process, in order.
 #[derive(Debug)]
 pub(crate) enum Mail {
+    /// An input that concerns the node alone.
+    Input(Input<'static>),
     Accepted(u64),
     Bytes(u64, Bytes),
-    /// The other side sends no more.
-    Eof(u64),
     Closed(u64),
-    /// Everything that was sent has left.
-    Drained(u64),
-    Durable(u64),
     DiskFailed(String),
-    /// The disk is full, or has space again.
-    DiskFull(bool),
-    /// Entries of the log were read back; `None` if that has failed.
-    LogRead(LogRange, Option<Vec<LogEntry>>),
-    Finished(u64, Box<Finished>),
-    /// A snapshot is on disk, or its writing has failed.
-    SnapshotWritten(Box<SnapshotMeta>, bool),
-    /// Data of a snapshot that is being received are stored.
-    SnapshotStored(u64, usize),
     /// A snapshot was received, or refused.
     SnapshotReceived(u64, Box<Result<(SnapshotMeta, Databases), String>>),
-    PeerConnected(u64),
-    PeerLost(u64),
-    /// A snapshot was sent, or was not.
-    SnapshotSent(u64, bool),
-    /// The snapshot at this index cannot be read to be sent.
-    SnapshotUnreadable(u64),
     /// This bound on leases is durable.
     LeaseStored(u64),
-    /// Transfer leadership, and stop then.
-    Transfer,
-    Stop,
-    /// Answers of the members to the leader's poll.
-    Polled(Vec<Polled>),
-    /// A read of the program waits.
-    Read(ReadId),
     /// Another node asks for the read index.
     ReadIndexAsked(Asker),
     /// What the leader answers to this question.
@@ -316,7 +291,7 @@ impl Process {
         }
         let is_full = prepared == Prepared::NoSpace;
         if std::mem::replace(&mut self.is_full, is_full) != is_full {
-            self.mail.push_back(Mail::DiskFull(is_full));
+            self.mail.push_back(Mail::Input(Input::DiskFull(is_full)));
             self.files_changed = true;
         }
         Ok(())
@@ -331,7 +306,7 @@ impl Process {
                 DiskWork::Persist(persist) => batch.push(persist),
                 DiskWork::Publish(meta) => {
                     self.writer.publish_snapshot(&meta)?;
-                    mail.push(Mail::SnapshotWritten(meta, true));
+                    mail.push(Mail::Input(Input::SnapshotWritten(meta, true)));
                 }
             }
         }
@@ -351,7 +326,7 @@ impl Process {
                 let stored = self.stored.entry(self.hard_state.0).or_default();
                 *stored = (*stored).max(last);
             }
-            mail.push(Mail::Durable(id));
+            mail.push(Mail::Input(Input::Durable(id)));
         }
         Ok(mail)
     }

@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use dq_server::exec::{self, Finished};
+use dq_server::internals::exec::{self, Finished};
 use dq_wire::ParamsBuf;
 use dq_wire::header::{PROTOCOL_V1, response_type};
 use dq_wire::request::Request;

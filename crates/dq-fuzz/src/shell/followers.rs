@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use dq_raft::{AppendEntriesResult, Echo, Features, Message, RequestVoteResult};
-use dq_server::node::messages;
+use dq_server::internals::node::messages;
 use dq_wire::raft_rpc;
 
 use super::Shell;

@@ -4,7 +4,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use dq_server::exec::{self, Job};
+use dq_server::internals::exec::{self, Job};
 use dq_vfs::InterruptHandle;
 
 /// Longest time of a job before it is interrupted.

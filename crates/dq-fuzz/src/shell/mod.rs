@@ -11,13 +11,14 @@ use dq_raft::{
     Compression, DataDir, DiskError, LogReader, LogWriter, Message, Options, ReadMode, ReadOptions,
     RecoverOptions, SnapshotMeta, Usage,
 };
-use dq_server::boot::Boot;
-use dq_server::config::Settings;
-use dq_server::exec::{Finished, Job};
-use dq_server::io::lease;
-use dq_server::node::session::Origin;
-use dq_server::node::{self, Input, Node, Polled};
-use dq_server::{RoleTargets, offline};
+use dq_server::RoleTargets;
+use dq_server::internals::Boot;
+use dq_server::internals::Settings;
+use dq_server::internals::exec::{Finished, Job};
+use dq_server::internals::lease;
+use dq_server::internals::node::session::Origin;
+use dq_server::internals::node::{self, Input, Node, Polled};
+use dq_server::internals::offline;
 use dq_vfs::{Version, Vfs};
 
 use crate::reached::Reached;

@@ -2,12 +2,12 @@
 
 use bytes::{Bytes, BytesMut};
 use dq_raft::{DiskOp, Message, Persist, RaftRole, SnapshotMeta, SnapshotReader, SnapshotWriter};
-use dq_server::exec::Job;
-use dq_server::io::receiver;
-use dq_server::io::snapshot;
-use dq_server::node::messages::{self, Received};
-use dq_server::node::replay::Databases;
-use dq_server::node::{Input, Output, Polled};
+use dq_server::internals::exec::Job;
+use dq_server::internals::node::messages::{self, Received};
+use dq_server::internals::node::replay::Databases;
+use dq_server::internals::node::{Input, Output, Polled};
+use dq_server::internals::receiver;
+use dq_server::internals::snapshot;
 
 use super::{SAID_MAX, Shell, jobs, works};
 

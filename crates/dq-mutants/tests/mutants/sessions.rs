@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use dq_fuzz::random::Random;
+use dq_fuzz::random;
 use dq_fuzz::shell::{self, Setup, Shell, opening};
 use dq_fuzz::{corpus, session};
 
@@ -63,7 +63,7 @@ cases! {
         let kept = corpus::read("session").expect("it can be read");
         let kept: Vec<Vec<u8>> = kept.into_iter().map(|(_, input)| input).collect();
         is_found(mutant, INPUTS_MAX, |seed| {
-            let input = Random(seed).input(&kept);
+            let input = random::input(seed, &kept);
             let outcome = catch_unwind(AssertUnwindSafe(|| session::run(&input)));
             outcome.is_err().then(|| "a panic".to_owned())
         });

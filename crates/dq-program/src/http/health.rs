@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dq_client::{Cluster, Role};
+use dq_server::Meter;
 use dq_server::Metrics;
-use dq_server::io::meter::Meter;
 use hyper::StatusCode;
 use tokio::task::spawn_blocking;
 

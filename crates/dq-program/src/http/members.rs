@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, NodeStore, Result, Role};
+use dq_server::Meter;
 use dq_server::Node;
-use dq_server::io::meter::Meter;
 use http_body_util::{BodyExt, Limited};
 use hyper::StatusCode;
 use hyper::body::Incoming;

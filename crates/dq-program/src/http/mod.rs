@@ -34,7 +34,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use dq_client::{Cluster, Config};
-use dq_server::io::listener;
+use dq_server::internals::listener;
 use dq_server::{Node, TlsConfig};
 
 use self::databases::Databases;

@@ -56,6 +56,7 @@ use dq_wire::{Configuration, EntryKind, Role, Server};
 
 use crate::driver::{Effect, Leadership, RaftRole};
 use crate::message::{AppendEntriesResult, Echo, Message, PeerId};
+use crate::rng::Rng;
 use crate::types::{DiskOp, LogEntry, Persist, Recovered, SnapshotMeta};
 use lead::{Progress, Transfer};
 use log::Log;
@@ -165,7 +166,7 @@ pub struct CNode {
     /// Start of the election timer, or of the leader's check of its followers.
     since: u64,
     timeout_ms: u64,
-    random: u64,
+    random: Rng,
     unavailable: Option<String>,
     effects: Vec<Effect>,
 }
@@ -211,7 +212,7 @@ impl CNode {
             tick_at: now + options.heartbeat_ms,
             since: now,
             timeout_ms: 0,
-            random: options.seed ^ options.id,
+            random: Rng::new(options.seed ^ options.id),
             unavailable: None,
             effects: Vec::new(),
         };
@@ -461,11 +462,8 @@ impl CNode {
 
     fn reset_timer(&mut self) {
         self.since = self.now;
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let word = (self.random ^ (self.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         let election = self.options.election_ms;
-        self.timeout_ms = election + (word ^ (word >> 31)) % election.max(1);
+        self.timeout_ms = election + self.random.word() % election.max(1);
     }
 
     fn is_expired(&self) -> bool {

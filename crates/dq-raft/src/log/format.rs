@@ -8,7 +8,6 @@ use dq_wire::disk::names::{FileName, SnapshotName};
 use dq_wire::disk::segment::{self, Batches};
 use dq_wire::disk::snapshot_meta::{CONFIGURATION_SIZE_MAX, SnapshotMetaFile};
 
-use crate::log::plan::Segment;
 use crate::types::{LogEntry, SnapshotMeta};
 
 /// The word in front of a segment's batches, in bytes.
@@ -36,6 +35,22 @@ pub(crate) fn metadata_slot(metadata: &Metadata) -> usize {
     match metadata.file_name() {
         FileName::Metadata1 => 0,
         _ => 1,
+    }
+}
+
+/// A closed segment: the file that its two indexes name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Segment {
+    /// Index of its first entry.
+    pub first: u64,
+    /// Index of its last entry.
+    pub last: u64,
+}
+
+impl Segment {
+    /// Its file name.
+    pub fn file_name(self) -> String {
+        closed_segment(self).to_string()
     }
 }
 

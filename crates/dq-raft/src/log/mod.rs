@@ -22,6 +22,7 @@
 //!
 //! All of it but `cache` works on a [`Disk`](crate::disk::Disk), the real one or a simulated one.
 
+mod analysis;
 pub(crate) mod cache;
 pub mod check;
 pub mod data_dir;

@@ -24,22 +24,7 @@ use dq_wire::disk::names::{self, SnapshotName};
 use dq_wire::disk::segment::BATCH_ENTRIES_MAX;
 
 use crate::log::format;
-
-/// A closed segment: the file that its two indexes name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Segment {
-    /// Index of its first entry.
-    pub first: u64,
-    /// Index of its last entry.
-    pub last: u64,
-}
-
-impl Segment {
-    /// Its file name.
-    pub fn file_name(self) -> String {
-        format::closed_segment(self).to_string()
-    }
-}
+pub use crate::log::format::Segment;
 
 /// One operation on the files of the data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]

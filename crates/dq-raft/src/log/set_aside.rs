@@ -14,15 +14,14 @@ use dq_wire::entry::decode_batch_header;
 use dq_wire::{Configuration, EntryKind, Reader, Role};
 
 use crate::disk::{Disk, Listed};
+use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect, set_aside};
 use crate::log::execute::execute;
 use crate::log::format;
 use crate::log::identity;
 use crate::log::load::{last_nonzero, view_segment_file};
 use crate::log::lost;
 use crate::log::plan::FileOp;
-use crate::log::recover::{
-    Analysis, RecoverError, RecoverOptions, Suspect, analyze, analyze_files, set_aside,
-};
+use crate::log::recover::{analyze, analyze_files};
 use crate::log::survey::Survey;
 use crate::log::torn::{self, CHECKSUMS_SIZE};
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::{Aim, Fault, Loss, Misdirected, SimFile};
 use crate::disk::{Operation, libc_errno};
+use crate::rng::Rng;
 
 /// Inodes by name.
 pub(super) type Names = BTreeMap<Arc<str>, usize>;
@@ -116,7 +117,7 @@ impl State {
             };
             for (offset, bytes) in pages(offset, &bytes) {
                 let page = offset / PAGE;
-                if SplitMix(seed ^ page as u64).next().is_multiple_of(4) {
+                if Rng::new(seed ^ page as u64).word().is_multiple_of(4) {
                     put(Arc::make_mut(durable), offset, bytes);
                 } else {
                     lost.insert(page);
@@ -133,8 +134,8 @@ impl State {
         bytes: &[u8],
         choice: u64,
     ) {
-        let mut random = SplitMix(choice);
-        let mut below = |end: usize| (random.next() % end.max(1) as u64) as usize;
+        let mut random = Rng::new(choice);
+        let mut below = |end: usize| (random.word() % end.max(1) as u64) as usize;
         let end = offset + bytes.len();
         let mut content = self.inodes[file.inode].current.to_vec();
         if content.len() < end {
@@ -202,8 +203,8 @@ impl State {
 
     pub(super) fn power_cut(&mut self, loss: Loss) {
         let mut random = match loss {
-            Loss::Random(seed) => SplitMix(seed),
-            _ => SplitMix(0),
+            Loss::Random(seed) => Rng::new(seed),
+            _ => Rng::new(0),
         };
         let mut inodes_renamed_lost = BTreeSet::new();
         let pending = std::mem::take(&mut self.pending);
@@ -212,7 +213,7 @@ impl State {
                 Loss::Nothing => true,
                 Loss::Everything => false,
                 Loss::AllAfter(count) => number < count,
-                Loss::Random(_) => random.next() % 4 != 0,
+                Loss::Random(_) => random.word() % 4 != 0,
             };
             match &change {
                 Change::Write {
@@ -319,9 +320,9 @@ pub(super) fn apply_name(names: &mut Names, change: &Change) {
 }
 
 /// Writes a random subset of the sectors that `bytes` touches. The size may grow without content.
-pub(super) fn tear(content: &mut Vec<u8>, offset: usize, bytes: &[u8], random: &mut SplitMix) {
+pub(super) fn tear(content: &mut Vec<u8>, offset: usize, bytes: &[u8], random: &mut Rng) {
     // Whole, not at all, the beginning, or any subset: the first three are likelier than chance.
-    let mode = random.next() % 4;
+    let mode = random.word() % 4;
     let end = offset + bytes.len();
     let mut at = offset;
     let mut beginning_is_over = false;
@@ -332,10 +333,10 @@ pub(super) fn tear(content: &mut Vec<u8>, offset: usize, bytes: &[u8], random: &
             0 => true,
             1 => false,
             2 => {
-                beginning_is_over |= random.next().is_multiple_of(4);
+                beginning_is_over |= random.word().is_multiple_of(4);
                 !beginning_is_over
             }
-            _ => random.next().is_multiple_of(2),
+            _ => random.word().is_multiple_of(2),
         };
         if keep {
             if content.len() < sector_end {
@@ -346,7 +347,7 @@ pub(super) fn tear(content: &mut Vec<u8>, offset: usize, bytes: &[u8], random: &
         }
         at = sector_end;
     }
-    if reached < end && content.len() < end && random.next().is_multiple_of(2) {
+    if reached < end && content.len() < end && random.word().is_multiple_of(2) {
         content.resize(end, 0);
     }
 }
@@ -359,18 +360,4 @@ pub(super) fn pages(offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize,
         let (start, stop) = (page.max(offset), (page + PAGE).min(end));
         (start, &bytes[start - offset..stop - offset])
     })
-}
-
-/// splitmix64: a few lines, and the same numbers for ever.
-#[derive(Debug)]
-pub(super) struct SplitMix(u64);
-
-impl SplitMix {
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
 }

@@ -11,7 +11,7 @@ use dq_raft::log::recover::analyze;
 use dq_raft::{DataDir, FsDisk, OpenError, RecoverOptions};
 use dq_vfs::FileView;
 
-use super::StartError;
+use super::error::StartError;
 use crate::io::clock;
 
 /// Bytes of the log kept in memory; older entries are on disk only.

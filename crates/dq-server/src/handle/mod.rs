@@ -13,6 +13,7 @@ use crate::io::listener::{BindAddr, Listener};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::meter::Meter;
 use crate::metrics::Metrics;
+use crate::node::Input;
 use crate::node::Status;
 use crate::reader::{Reader, Readers};
 pub use builder::NodeBuilder;
@@ -196,7 +197,7 @@ impl Running {
             return Ok(None);
         };
         *self.search.lock().unwrap_or_else(PoisonError::into_inner) = None;
-        self.mailbox.send(Mail::Stop);
+        self.mailbox.send(Mail::Input(Input::Stop));
         let ended = receiver.recv();
         ended
             .unwrap_or_else(|_| Err("the event loop is gone".to_owned()))

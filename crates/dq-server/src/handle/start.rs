@@ -269,7 +269,7 @@ impl NodeBuilder {
             poll,
             mail,
             listener,
-            machine,
+            node: machine,
             log_writer,
             workers: workers.map_err(StartError::Io)?,
             background: background.map_err(StartError::Io)?,
@@ -281,7 +281,8 @@ impl NodeBuilder {
             dir,
             outlasts_lease: self.outlasts_lease,
             connections_max,
-            name: (id, address.clone()),
+            id,
+            address: address.clone(),
         })
         .map_err(StartError::Io)?;
         event_loop.start().map_err(StartError::Corrupt)?;

@@ -20,6 +20,7 @@ use super::peers::Peers;
 use super::threads;
 use crate::io::lease;
 use crate::io::snapshot;
+use crate::node::Input;
 use crate::node::messages;
 use crate::node::replay::Databases;
 
@@ -34,7 +35,7 @@ const STALL: Duration = Duration::from_secs(30);
 
 /// Writes snapshots, one at a time, and starts a thread for each one that is sent.
 #[derive(Debug)]
-pub struct Background {
+pub(crate) struct Background {
     disk: FsDisk,
     mailbox: Mailbox,
     work: Option<Sender<(Box<SnapshotMeta>, Databases)>>,
@@ -51,7 +52,7 @@ pub struct Background {
 impl Background {
     /// Starts the thread. Snapshots are written to `disk` under temporary names, and published by the log writer, in
     /// order with its other work.
-    pub fn start(
+    pub(crate) fn start(
         disk: FsDisk,
         compression: Compression,
         log: LogQueue,
@@ -73,7 +74,7 @@ impl Background {
                     Ok(meta) => log.publish(Box::new(meta)),
                     Err(error) => {
                         log::error!("snapshot at {index}: {error}");
-                        report.send(Mail::SnapshotWritten(failed, false));
+                        report.send(Mail::Input(Input::SnapshotWritten(failed, false)));
                     }
                 }
             }
@@ -91,7 +92,7 @@ impl Background {
     }
 
     /// Reads entries of the log, and reports them. The node requests no more at a time than it has followers.
-    pub fn read_log(&mut self, range: LogRange) {
+    pub(crate) fn read_log(&mut self, range: LogRange) {
         if self.reads.is_none() {
             self.reads = self.start_reading();
         }
@@ -100,7 +101,7 @@ impl Background {
                 // The thread lives as long as the sender.
                 let _ = reads.send(range);
             }
-            None => self.mailbox.send(Mail::LogRead(range, None)),
+            None => self.mailbox.send(Mail::Input(Input::LogRead(range, None))),
         }
     }
 
@@ -114,7 +115,7 @@ impl Background {
                 if let Err(error) = &entries {
                     log::warn!("entries {} to {}: {error}", range.first, range.last);
                 }
-                mailbox.send(Mail::LogRead(range, entries.ok()));
+                mailbox.send(Mail::Input(Input::LogRead(range, entries.ok())));
             }
         };
         match threads::spawn("dq-read", &self.mailbox, read) {
@@ -129,7 +130,7 @@ impl Background {
     }
 
     /// Queues a snapshot; the node requests one at a time.
-    pub fn snapshot(&self, meta: Box<SnapshotMeta>, databases: Databases) {
+    pub(crate) fn snapshot(&self, meta: Box<SnapshotMeta>, databases: Databases) {
         if let Some(work) = &self.work {
             // The thread lives as long as the sender.
             let _ = work.send((meta, databases));
@@ -137,7 +138,7 @@ impl Background {
     }
 
     /// Makes the cluster's identity durable. The node does not depend on it.
-    pub fn store_cluster(&self, id: ClusterId) {
+    pub(crate) fn store_cluster(&self, id: ClusterId) {
         let disk = self.disk.clone();
         let store = move || {
             if let Err(error) = id.write(&disk) {
@@ -150,7 +151,7 @@ impl Background {
     }
 
     /// Looks at the machine and the process, and reports them; again only after the report.
-    pub fn look_at_host(&self) {
+    pub(crate) fn look_at_host(&self) {
         let (host, mailbox) = (Arc::clone(&self.host), self.mailbox.clone());
         let look = move || mailbox.send(Mail::Host(host.report()));
         if let Err(error) = threads::spawn("dq-host", &self.mailbox, look) {
@@ -160,7 +161,7 @@ impl Background {
 
     /// Makes another bound on leases durable; a second one is requested only after the report. Without one there are
     /// no leases, and a majority confirms reads.
-    pub fn store_lease(&mut self, bound_ms: u64) {
+    pub(crate) fn store_lease(&mut self, bound_ms: u64) {
         let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
         let store = move || {
             let stored = lease::store(&disk, bound_ms);
@@ -180,7 +181,7 @@ impl Background {
 
     /// Sends a snapshot to a peer, on a thread and a stream of its own. A snapshot that is still being sent to the
     /// same peer is cancelled.
-    pub fn send_snapshot(
+    pub(crate) fn send_snapshot(
         &mut self,
         peers: &Peers,
         to: u64,
@@ -212,25 +213,25 @@ impl Background {
                 Err(error) => log::warn!("snapshot {index} not sent to node {to}: {error}"),
             }
             if sending.unreadable {
-                mailbox.send(Mail::SnapshotUnreadable(index));
+                mailbox.send(Mail::Input(Input::SnapshotUnreadable(index)));
             }
-            mailbox.send(Mail::SnapshotSent(to, sent.is_ok()));
+            mailbox.send(Mail::Input(Input::SnapshotSent(to, sent.is_ok())));
         });
         if let Err(error) = spawned {
             log::warn!("no snapshot sent to node {to}: cannot start a thread: {error}");
-            report.send(Mail::SnapshotSent(to, false));
+            report.send(Mail::Input(Input::SnapshotSent(to, false)));
         }
     }
 
     /// Cancels the snapshot that is being sent to this peer.
-    pub fn cancel_snapshot(&mut self, to: u64) {
+    pub(crate) fn cancel_snapshot(&mut self, to: u64) {
         if let Some(cancelled) = self.sending.remove(&to) {
             cancelled.store(true, Ordering::Relaxed);
         }
     }
 
     /// Waits for the work that is under way.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         for cancelled in self.sending.values() {
             cancelled.store(true, Ordering::Relaxed);
         }
@@ -329,7 +330,8 @@ impl Sending<'_> {
         }
         if self.reported.elapsed() >= PROGRESS {
             self.reported = Instant::now();
-            self.mailbox.send(Mail::SnapshotProgress(self.to));
+            self.mailbox
+                .send(Mail::Input(Input::SnapshotProgress(self.to)));
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use socket2::{Domain, Socket, Type};
 use super::listener::{abstract_address, watch_peer};
 
 /// Time limit of an attempt; a peer that is up answers long before.
-pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens streams to other nodes. An application may tunnel them; the functions are called on threads of their own and
 /// may block.
@@ -47,19 +47,19 @@ impl Dial for PlainDialer {
 
 /// Connects to other nodes, with TLS if it is in use.
 #[derive(Debug, Clone)]
-pub struct Connector {
+pub(crate) struct Connector {
     dialer: Arc<dyn Dial>,
     tls: Option<TlsConfig>,
 }
 
 impl Connector {
     /// Returns a connector that uses this dialer, with TLS if there are certificates.
-    pub fn new(dialer: Arc<dyn Dial>, tls: Option<TlsConfig>) -> Connector {
+    pub(crate) fn new(dialer: Arc<dyn Dial>, tls: Option<TlsConfig>) -> Connector {
         Connector { dialer, tls }
     }
 
     /// Opens a stream. Its reads and writes block for at most `timeout` each, and so does this function altogether.
-    pub fn open(&self, address: &str, timeout: Duration) -> io::Result<Link> {
+    pub(crate) fn open(&self, address: &str, timeout: Duration) -> io::Result<Link> {
         let deadline = Instant::now() + timeout;
         let fd = self.dialer.dial(address, timeout)?;
         // Reading, writing and closing are the same for every kind of stream socket; options that only TCP has are
@@ -82,7 +82,7 @@ impl Connector {
     }
 
     /// Opens a stream and sends the node's [`Hello`]: raft messages follow on it.
-    pub fn introduce(&self, address: &str, us: &Hello) -> io::Result<Link> {
+    pub(crate) fn introduce(&self, address: &str, us: &Hello) -> io::Result<Link> {
         let mut link = self.open(address, DIAL_TIMEOUT)?;
         watch_peer(&link.stream);
         link.write_all(&us.0)?;
@@ -144,11 +144,11 @@ impl Write for Link {
 
 /// The first bytes that a node sends on a stream that it has opened.
 #[derive(Debug, Clone)]
-pub struct Hello(Vec<u8>);
+pub(crate) struct Hello(Vec<u8>);
 
 impl Hello {
     /// Returns the bytes for the node with this id and address.
-    pub fn new(id: u64, address: &str) -> Hello {
+    pub(crate) fn new(id: u64, address: &str) -> Hello {
         let mut bytes = Vec::new();
         encode_connect(&mut bytes, id, address.as_bytes());
         Hello(bytes)

@@ -58,7 +58,7 @@ type Begun = (TcpStream, bool);
 
 /// The event loop's handle of the thread.
 #[derive(Debug)]
-pub struct Handshakes {
+pub(crate) struct Handshakes {
     begin: Option<Sender<Begun>>,
     waker: Arc<Waker>,
     thread: Option<JoinHandle<()>>,
@@ -68,7 +68,7 @@ pub struct Handshakes {
 impl Handshakes {
     /// Starts the thread, which has at most `max` handshakes under way. It reports each connection that it gets with
     /// one [`Mail::Secured`].
-    pub fn start(tls: TlsConfig, max: usize, mailbox: Mailbox) -> io::Result<Handshakes> {
+    pub(crate) fn start(tls: TlsConfig, max: usize, mailbox: Mailbox) -> io::Result<Handshakes> {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), Token(WAKER))?);
         let (begin, begun) = unbounded();
@@ -95,7 +95,7 @@ impl Handshakes {
 
     /// Begins a handshake, and ends another one if it is to `displace` it. Returns false if the thread has ended.
     #[must_use]
-    pub fn begin(&mut self, stream: TcpStream, displace: bool) -> bool {
+    pub(crate) fn begin(&mut self, stream: TcpStream, displace: bool) -> bool {
         let begun = match &self.begin {
             Some(begin) => begin.send((stream, displace)).is_ok() && self.waker.wake().is_ok(),
             None => false,
@@ -105,17 +105,17 @@ impl Handshakes {
     }
 
     /// Notes that a handshake is over.
-    pub fn ended(&mut self) {
+    pub(crate) fn ended(&mut self) {
         self.under_way -= 1;
     }
 
     /// Returns the number of handshakes that have begun and are not over.
-    pub fn under_way(&self) -> usize {
+    pub(crate) fn under_way(&self) -> usize {
         self.under_way
     }
 
     /// Ends all handshakes, and the thread.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         self.begin = None;
         // If it cannot be woken it ends with its next time limit.
         let _ = self.waker.wake();

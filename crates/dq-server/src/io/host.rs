@@ -11,7 +11,7 @@ use crate::metrics::BackupMetrics;
 
 /// What there is to look at.
 #[derive(Debug)]
-pub struct Host {
+pub(crate) struct Host {
     /// The data directory.
     pub dir: PathBuf,
     tls: Option<TlsConfig>,
@@ -20,7 +20,7 @@ pub struct Host {
 
 /// The backups that the program makes, if any, and the error of the last one.
 #[derive(Debug, Clone, Default)]
-pub struct Backups {
+pub(crate) struct Backups {
     /// Their metrics.
     pub metrics: Option<BackupMetrics>,
     /// The error of the last one, if it failed.
@@ -29,7 +29,7 @@ pub struct Backups {
 
 impl Host {
     /// Returns what surrounds a node with this directory and these certificates.
-    pub fn new(dir: PathBuf, tls: Option<TlsConfig>) -> Host {
+    pub(crate) fn new(dir: PathBuf, tls: Option<TlsConfig>) -> Host {
         Host {
             dir,
             tls,
@@ -38,24 +38,24 @@ impl Host {
     }
 
     /// Returns when the certificates in each file expire.
-    pub fn expiries(&self) -> Vec<Expiry> {
+    pub(crate) fn expiries(&self) -> Vec<Expiry> {
         self.tls.as_ref().map_or(Vec::new(), TlsConfig::expiries)
     }
 
     /// Returns the state of the backups.
-    pub fn backups(&self) -> Backups {
+    pub(crate) fn backups(&self) -> Backups {
         let backups = self.backups.lock();
         backups.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Changes the state of the backups.
-    pub fn change_backups(&self, change: impl FnOnce(&mut Backups)) {
+    pub(crate) fn change_backups(&self, change: impl FnOnce(&mut Backups)) {
         let backups = self.backups.lock();
         change(&mut backups.unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Returns size and free space of the directory's file system, in bytes.
-    pub fn disk(&self) -> Option<(u64, u64)> {
+    pub(crate) fn disk(&self) -> Option<(u64, u64)> {
         let system = nix::sys::statvfs::statvfs(&self.dir).ok()?;
         let block = system.fragment_size() as u64;
         let (all, free) = (system.blocks() as u64, system.blocks_available() as u64);
@@ -63,7 +63,7 @@ impl Host {
     }
 
     /// Returns the present report. The disk may be slow, so this is not for the event loop.
-    pub fn report(&self) -> HostReport {
+    pub(crate) fn report(&self) -> HostReport {
         let mut report = HostReport::default();
         report.commit = option_env!("DQ_COMMIT").unwrap_or_default().to_owned();
         if let Some((size, free)) = self.disk() {

@@ -3,6 +3,7 @@
 //! While one `fdatasync` runs, the writes of other clients queue up and share the next one. That is the group commit,
 //! and the reason why the event loop never waits for a disk.
 
+use crate::node::Input;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -28,11 +29,11 @@ enum Work {
 
 /// A queue to the log writer, for other threads.
 #[derive(Debug, Clone)]
-pub struct LogQueue(Sender<Work>);
+pub(crate) struct LogQueue(Sender<Work>);
 
 impl LogQueue {
     /// Publishes a snapshot whose files were written under temporary names.
-    pub fn publish(&self, meta: Box<SnapshotMeta>) {
+    pub(crate) fn publish(&self, meta: Box<SnapshotMeta>) {
         // A thread that has ended has reported why.
         let _ = self.0.send(Work::Publish(meta));
     }
@@ -40,7 +41,7 @@ impl LogQueue {
 
 /// The thread, and the ids of the last work requested and done.
 #[derive(Debug)]
-pub struct LogWriterThread {
+pub(crate) struct LogWriterThread {
     work: Sender<Work>,
     thread: Option<JoinHandle<LogWriter<FsDisk>>>,
     asked: u64,
@@ -50,7 +51,7 @@ pub struct LogWriterThread {
 impl LogWriterThread {
     /// Sets space aside, and starts the thread. If the disk is full, that is the first report: a node must not accept
     /// writes that it cannot store.
-    pub fn start(
+    pub(crate) fn start(
         mut writer: LogWriter<FsDisk>,
         mailbox: Mailbox,
     ) -> std::io::Result<LogWriterThread> {
@@ -72,34 +73,34 @@ impl LogWriterThread {
     }
 
     /// Returns a queue to the thread.
-    pub fn queue(&self) -> LogQueue {
+    pub(crate) fn queue(&self) -> LogQueue {
         LogQueue(self.work.clone())
     }
 
     /// Queues work. The queue is bounded by the uncommitted bytes that the node allows.
-    pub fn persist(&mut self, persist: Persist) {
+    pub(crate) fn persist(&mut self, persist: Persist) {
         self.asked = persist.id;
         // A thread that has ended has reported why.
         let _ = self.work.send(Work::Persist(persist));
     }
 
     /// Notes that everything up to `id` was reported durable.
-    pub fn completed(&mut self, id: u64) {
+    pub(crate) fn completed(&mut self, id: u64) {
         self.done = id;
     }
 
     /// Returns whether work is under way.
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.done < self.asked
     }
 
     /// Returns the number of batches that are not reported durable.
-    pub fn queued(&self) -> u64 {
+    pub(crate) fn queued(&self) -> u64 {
         self.asked.saturating_sub(self.done)
     }
 
     /// Writes the queued work, then closes the log if it is sound.
-    pub fn stop(&mut self, sound: bool) -> Result<(), String> {
+    pub(crate) fn stop(&mut self, sound: bool) -> Result<(), String> {
         let _ = self.work.send(Work::Stop);
         let Some(thread) = self.thread.take() else {
             return Ok(());
@@ -134,7 +135,7 @@ fn report_space(mailbox: &Mailbox, full: bool) {
         }
         false => log::warn!("the disk has space again"),
     }
-    mailbox.send(Mail::DiskFull(full));
+    mailbox.send(Mail::Input(Input::DiskFull(full)));
 }
 
 fn write_all(
@@ -176,7 +177,7 @@ fn write_all(
                 Work::Stop => stopping = true,
                 Work::Publish(meta) => {
                     writer.publish_snapshot(&meta)?;
-                    mailbox.send(Mail::SnapshotWritten(meta, true));
+                    mailbox.send(Mail::Input(Input::SnapshotWritten(meta, true)));
                 }
             }
             if batch.len() >= BATCHES {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dq_raft::SnapshotMeta;
 use dq_raft::log::identity::ClusterId;
-use dq_raft::{LogEntry, LogRange, SnapshotMeta};
 use dq_wire::HostReport;
 use mio::Waker;
 
@@ -16,42 +16,31 @@ use super::reads::Reply;
 use super::watches::{Bell, WatchId, Watched};
 use crate::exec::Finished;
 use crate::metrics::Metrics;
-use crate::node::reads::{NoReadIndex, ReadId};
+use crate::node::Input;
+use crate::node::reads::ReadId;
 use crate::node::replay::Databases;
 use crate::node::session::ConnId;
-use crate::node::{Membership, Polled, Status};
+use crate::node::{Membership, Status};
 use crate::reader::shared::{Database, Seat};
 
 /// A report or a request. The queue is bounded by the loop's own requests: one report for each job, disk batch or
 /// snapshot.
 #[derive(Debug)]
 pub enum Mail {
+    /// An input that concerns the node alone.
+    Input(Input<'static>),
     /// Disk work up to this id is durable, after this many microseconds.
     Durable(u64, u64),
     /// The disk failed; the node stops.
     DiskFailed(String),
-    /// The disk has no space for more of the log, or has space again.
-    DiskFull(bool),
-    /// Entries of the log were read back, or could not be.
-    LogRead(LogRange, Option<Vec<LogEntry>>),
     /// A worker has run a job.
     Finished(ConnId, Box<Finished>),
-    /// A snapshot was written, or not.
-    SnapshotWritten(Box<SnapshotMeta>, bool),
     /// An attempt to dial this peer has ended; the second number counts all attempts.
     Dialled(u64, u64, std::io::Result<Link>),
     /// The TLS handshake of a connection is over; `None` if it failed.
     Secured(Option<Box<Secured>>),
-    /// Sending a snapshot to this peer makes progress.
-    SnapshotProgress(u64),
-    /// Sending a snapshot to this peer has ended; true if all of it was sent.
-    SnapshotSent(u64, bool),
-    /// The snapshot at this index could not be read to be sent.
-    SnapshotUnreadable(u64),
     /// This bound on leases is durable; `None` if it could not be stored.
     LeaseStored(Option<u64>),
-    /// This many bytes of an arriving snapshot are stored.
-    SnapshotStored(ConnId, usize),
     /// The snapshot is stored and read, or cannot be used.
     SnapshotReceived(ConnId, Box<Result<(SnapshotMeta, Databases), String>>),
     /// The program opens a reader of this database.
@@ -70,10 +59,6 @@ pub enum Mail {
     Read(ReadId, Reply),
     /// The read no longer waits; or a read of an old version has ended.
     ReadEnded(ReadId),
-    /// The leader's answer to the request for its read index.
-    ReadIndex(Result<u64, NoReadIndex>),
-    /// The members' answers to a poll.
-    Polled(Vec<Polled>),
     /// A report about the machine and the process.
     Host(HostReport),
     /// Transfer leadership; the reply says whether that worked.
@@ -98,8 +83,6 @@ pub enum Mail {
     Membership(Sender<Membership>),
     /// The node must not go on, for this reason.
     Refused(String),
-    /// Stop once the requests at work are answered.
-    Stop,
 }
 
 /// The sending side; cheap to clone.

@@ -29,7 +29,7 @@ const DISTURBED: u64 = 20;
 
 /// The last waits.
 #[derive(Debug, Default)]
-pub struct Patience {
+pub(crate) struct Patience {
     /// The sources of each one's events, a bit for each; none if it was long.
     sources: [u64; 16],
     next: usize,
@@ -40,7 +40,7 @@ impl Patience {
     ///
     /// # Errors
     /// As [`Poll::poll`].
-    pub fn wait(
+    pub(crate) fn wait(
         &mut self,
         poll: &mut Poll,
         events: &mut Events,

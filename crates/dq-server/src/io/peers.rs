@@ -29,7 +29,7 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// The meaning of a poll event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Noticed {
+pub(crate) enum Noticed {
     /// It belongs to no stream of these.
     Other,
     /// There is nothing to do.
@@ -40,7 +40,7 @@ pub enum Noticed {
 
 /// All peers.
 #[derive(Debug)]
-pub struct Peers {
+pub(crate) struct Peers {
     way: Connector,
     us: Hello,
     mailbox: Mailbox,
@@ -62,7 +62,7 @@ struct Connection {
 impl Peers {
     /// Returns an empty set of peers. `heartbeat_ms` is the leader's interval, for which a peer can be without a
     /// stream.
-    pub fn new(way: Connector, us: Hello, mailbox: Mailbox, heartbeat_ms: u64) -> Peers {
+    pub(crate) fn new(way: Connector, us: Hello, mailbox: Mailbox, heartbeat_ms: u64) -> Peers {
         Peers {
             way,
             us,
@@ -76,17 +76,17 @@ impl Peers {
     }
 
     /// Sets the identity of the cluster: streams to nodes of other clusters are not opened.
-    pub fn set_cluster(&mut self, id: ClusterId) {
+    pub(crate) fn set_cluster(&mut self, id: ClusterId) {
         self.cluster = Some(id);
     }
 
     /// Sets what examines nodes that belong to another cluster, or take this one for a member of theirs.
-    pub fn set_doubts(&mut self, doubts: Sender<String>) {
+    pub(crate) fn set_doubts(&mut self, doubts: Sender<String>) {
         self.doubts = Some(doubts);
     }
 
     /// Has the node at `address` examined, unless another one is.
-    pub fn doubt(&self, address: String) {
+    pub(crate) fn doubt(&self, address: String) {
         if let Some(doubts) = &self.doubts {
             // This node meets the others again.
             let _ = doubts.try_send(address);
@@ -95,7 +95,7 @@ impl Peers {
 
     /// Queues a message for a peer. Returns false if the peer was disconnected because its queue is full. A
     /// `numbered` message is for the process that runs at the other end now: it does not wait for the next stream.
-    pub fn send(
+    pub(crate) fn send(
         &mut self,
         now: u64,
         to: u64,
@@ -124,12 +124,12 @@ impl Peers {
     }
 
     /// Returns the time at which [`tick`](Peers::tick) is due.
-    pub fn deadline(&self) -> Option<u64> {
+    pub(crate) fn deadline(&self) -> Option<u64> {
         self.streams.deadline()
     }
 
     /// Dials the peers whose pause is over.
-    pub fn tick(&mut self, now: u64) {
+    pub(crate) fn tick(&mut self, now: u64) {
         while let Some(dial) = self.streams.dial(now) {
             self.dial(now, dial);
         }
@@ -170,7 +170,7 @@ impl Peers {
     }
 
     /// Handles the end of a dial. `token` is for the stream, if there is one. Returns true if there is a new one.
-    pub fn dialled(
+    pub(crate) fn dialled(
         &mut self,
         now: u64,
         id: u64,
@@ -231,7 +231,7 @@ impl Peers {
     }
 
     /// Sends queued messages. Returns the peers that were lost.
-    pub fn flush(&mut self, now: u64) -> Vec<u64> {
+    pub(crate) fn flush(&mut self, now: u64) -> Vec<u64> {
         let streams = self.streams.streams();
         let lost: Vec<u64> = streams
             .filter_map(|(id, Connection { socket, .. })| {
@@ -245,7 +245,7 @@ impl Peers {
     }
 
     /// Handles an event of a stream, if it is one of these.
-    pub fn event(&mut self, now: u64, token: ConnId, event: &Event) -> Noticed {
+    pub(crate) fn event(&mut self, now: u64, token: ConnId, event: &Event) -> Noticed {
         let Some(&id) = self.tokens.get(&token) else {
             return Noticed::Other;
         };
@@ -276,12 +276,12 @@ impl Peers {
     }
 
     /// Polls members.
-    pub fn poll(&self, members: Vec<(u64, String)>) {
+    pub(crate) fn poll(&self, members: Vec<(u64, String)>) {
         poll::start(self.way.clone(), self.mailbox.clone(), members);
     }
 
     /// Returns the parts that a thread needs to open a stream for a snapshot.
-    pub fn snapshot_stream(&self) -> (Connector, Hello, Mailbox) {
+    pub(crate) fn snapshot_stream(&self) -> (Connector, Hello, Mailbox) {
         (self.way.clone(), self.us.clone(), self.mailbox.clone())
     }
 }

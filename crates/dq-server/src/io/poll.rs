@@ -10,6 +10,7 @@ use dq_wire::{Request, Response, Server};
 use super::dial::{Connector, Link};
 use super::mailbox::{Mail, Mailbox};
 use super::threads::{self, named_thread};
+use crate::node::Input;
 use crate::node::{Answer, Polled};
 
 /// Time that a member may take to connect, and to answer.
@@ -19,7 +20,7 @@ const PATIENCE: Duration = Duration::from_millis(1500);
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 
 /// Starts a poll; the answers arrive as one piece of mail.
-pub fn start(way: Connector, mailbox: Mailbox, members: Vec<(u64, String)>) {
+pub(crate) fn start(way: Connector, mailbox: Mailbox, members: Vec<(u64, String)>) {
     let silent = members
         .iter()
         .map(|(id, _)| Polled {
@@ -46,10 +47,10 @@ pub fn start(way: Connector, mailbox: Mailbox, members: Vec<(u64, String)>) {
                 })
                 .collect()
         });
-        mailbox.send(Mail::Polled(answers));
+        mailbox.send(Mail::Input(Input::Polled(answers)));
     };
     if threads::spawn("dq-poll", &failed, round).is_err() {
-        failed.send(Mail::Polled(silent));
+        failed.send(Mail::Input(Input::Polled(silent)));
     }
 }
 

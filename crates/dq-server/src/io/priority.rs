@@ -12,7 +12,7 @@ const STEPS: i32 = 10;
 
 /// A running thread. It may have ended when this is used: then nothing happens.
 #[derive(Clone, Debug)]
-pub struct Thread(Arc<Mutex<State>>);
+pub(crate) struct Thread(Arc<Mutex<State>>);
 
 #[derive(Clone, Copy, Debug)]
 enum State {
@@ -37,7 +37,7 @@ impl Drop for Ending {
 
 impl Thread {
     /// Returns the calling thread.
-    pub fn current() -> Thread {
+    pub(crate) fn current() -> Thread {
         HERE.with(|here| {
             let new = || Ending(Thread(Arc::new(Mutex::new(State::Running(gettid())))));
             here.get_or_init(new).0.clone()
@@ -45,7 +45,7 @@ impl Thread {
     }
 
     /// Makes the thread run after others.
-    pub fn lower(&self) {
+    pub(crate) fn lower(&self) {
         let mut state = self.state();
         if let State::Running(thread) = *state {
             *state = State::Lowered;
@@ -57,7 +57,7 @@ impl Thread {
     }
 
     /// Returns whether the thread runs after others.
-    pub fn is_lowered(&self) -> bool {
+    pub(crate) fn is_lowered(&self) -> bool {
         matches!(*self.state(), State::Lowered)
     }
 

@@ -14,6 +14,7 @@ use super::poll;
 use super::threads;
 use crate::error::NOT_LEADER;
 use crate::join::plan::{self, Meeting};
+use crate::node::Input;
 use crate::node::reads::NoReadIndex;
 
 /// Lower and upper bound of the time that the leader may take to answer.
@@ -24,7 +25,7 @@ type Question = (String, Option<ClusterId>);
 
 /// Requests to the leader; the node makes one at a time.
 #[derive(Debug)]
-pub struct Questions {
+pub(crate) struct Questions {
     way: Connector,
     patience: Duration,
     mailbox: Mailbox,
@@ -42,7 +43,7 @@ struct Line {
 impl Questions {
     /// Creates the queue; the thread starts with the first request. A leader that does not answer within an election
     /// timeout most likely no longer leads.
-    pub fn new(way: Connector, election_timeout_ms: u64, mailbox: Mailbox) -> Questions {
+    pub(crate) fn new(way: Connector, election_timeout_ms: u64, mailbox: Mailbox) -> Questions {
         let (least, most) = PATIENCE_MS;
         Questions {
             way,
@@ -53,14 +54,15 @@ impl Questions {
     }
 
     /// Sends a request to the leader at this address, if it is of this cluster; the answer comes as mail.
-    pub fn ask(&mut self, address: String, cluster: Option<ClusterId>) {
+    pub(crate) fn ask(&mut self, address: String, cluster: Option<ClusterId>) {
         if self.thread.is_none() {
             self.thread = self.start();
         }
         let question = (address, cluster);
         let thread = self.thread.as_ref();
         if thread.is_none_or(|thread| thread.send(question).is_err()) {
-            self.mailbox.send(Mail::ReadIndex(Err(NoReadIndex::Later)));
+            self.mailbox
+                .send(Mail::Input(Input::ReadIndex(Err(NoReadIndex::Later))));
         }
     }
 
@@ -102,7 +104,7 @@ fn answer(queue: &Receiver<Question>, way: &Connector, patience: Duration, mailb
                 Err(NoReadIndex::Later)
             }
         };
-        mailbox.send(Mail::ReadIndex(index));
+        mailbox.send(Mail::Input(Input::ReadIndex(index)));
     }
 }
 
@@ -196,7 +198,7 @@ mod tests {
         let mut ask = || {
             questions.ask(address.clone(), None);
             match mail.recv() {
-                Ok(Mail::ReadIndex(answer)) => answer,
+                Ok(Mail::Input(Input::ReadIndex(answer))) => answer,
                 other => panic!("{other:?}"),
             }
         };

@@ -82,7 +82,7 @@ impl Answer {
 
 /// The event loop's view of readers.
 #[derive(Debug)]
-pub struct Reads {
+pub(crate) struct Reads {
     shared: Arc<Shared>,
     /// The databases that have been opened for reading.
     databases: HashMap<Bytes, Arc<Database>>,
@@ -102,11 +102,11 @@ pub struct Reads {
 }
 
 /// A read that keeps a version which is not the newest of its database.
-pub type OldRead = (ReadId, Bytes, Version);
+pub(crate) type OldRead = (ReadId, Bytes, Version);
 
 impl Reads {
     /// Returns the state of a program without readers.
-    pub fn new(shared: Arc<Shared>) -> Reads {
+    pub(crate) fn new(shared: Arc<Shared>) -> Reads {
         Reads {
             shared,
             databases: HashMap::new(),
@@ -121,12 +121,12 @@ impl Reads {
     }
 
     /// Returns whether the program has readers.
-    pub fn are_possible(&self) -> bool {
+    pub(crate) fn are_possible(&self) -> bool {
         !self.databases.is_empty()
     }
 
     /// Returns a database for readers. `newest` returns its version if it has not been opened before.
-    pub fn open(&mut self, name: Bytes, newest: impl FnOnce() -> Version) -> Arc<Database> {
+    pub(crate) fn open(&mut self, name: Bytes, newest: impl FnOnce() -> Version) -> Arc<Database> {
         // Connections that are idle in a database without a reader are closed with it.
         self.databases
             .retain(|known, database| *known == name || database.is_in_use());
@@ -138,7 +138,7 @@ impl Reads {
     }
 
     /// Sets the newest version of a database. Returns the reads that keep the version before.
-    pub fn applied(&mut self, name: &Bytes, version: Version) -> Vec<OldRead> {
+    pub(crate) fn applied(&mut self, name: &Bytes, version: Version) -> Vec<OldRead> {
         let Some(database) = self.databases.get(name) else {
             return Vec::new();
         };
@@ -160,14 +160,14 @@ impl Reads {
     }
 
     /// Wakes this when the database changes, as long as the program keeps it.
-    pub fn watch(&mut self, name: Bytes, waker: Arc<AtomicWaker>) {
+    pub(crate) fn watch(&mut self, name: Bytes, waker: Arc<AtomicWaker>) {
         // It may have changed since the program looked.
         waker.wake();
         self.watching.push((name, waker));
     }
 
     /// Rings when the result of a query may have changed.
-    pub fn watch_pages(&mut self, watched: Watched) {
+    pub(crate) fn watch_pages(&mut self, watched: Watched) {
         if let Some(database) = self.databases.get(&watched.database) {
             let watches = self.watches.entry(watched.database.clone());
             watches.or_default().add(watched, &database.newest());
@@ -175,7 +175,7 @@ impl Reads {
     }
 
     /// Removes a watch.
-    pub fn watch_ended(&mut self, name: &Bytes, id: WatchId) {
+    pub(crate) fn watch_ended(&mut self, name: &Bytes, id: WatchId) {
         self.confirmation.remove(id);
         if let Some(watches) = self.watches.get_mut(name) {
             watches.remove(id);
@@ -186,12 +186,12 @@ impl Reads {
     }
 
     /// Wakes a watch when it is known whether the data here are the newest.
-    pub fn confirm(&mut self, id: WatchId, bell: Bell) {
+    pub(crate) fn confirm(&mut self, id: WatchId, bell: Bell) {
         self.confirmation.wait(id, bell);
     }
 
     /// Returns a read for the node whose answer serves all watches that wait, if it is due.
-    pub fn next_confirmation(&mut self) -> Option<ReadId> {
+    pub(crate) fn next_confirmation(&mut self) -> Option<ReadId> {
         self.confirmation.is_due().then(|| {
             let id = self.shared.next_read();
             self.confirmation.begin(id, now_micros());
@@ -200,19 +200,19 @@ impl Reads {
     }
 
     /// Adds a connection that a reader has opened.
-    pub fn opened(&mut self, seat: Arc<Seat>) -> Vec<OldRead> {
+    pub(crate) fn opened(&mut self, seat: Arc<Seat>) -> Vec<OldRead> {
         self.seats.push(seat);
         self.look_again()
     }
 
     /// Looks at all connections again, as some were in use before.
-    pub fn look_again(&mut self) -> Vec<OldRead> {
+    pub(crate) fn look_again(&mut self) -> Vec<OldRead> {
         self.is_unclear = false;
         self.look(|_| true)
     }
 
     /// Returns whether [`Reads::look_again`] may find more reads.
-    pub fn is_unclear(&self) -> bool {
+    pub(crate) fn is_unclear(&self) -> bool {
         self.is_unclear
     }
 
@@ -235,12 +235,12 @@ impl Reads {
     }
 
     /// Adds a read that waits for an answer of the node.
-    pub fn wait(&mut self, id: ReadId, reply: Reply) {
+    pub(crate) fn wait(&mut self, id: ReadId, reply: Reply) {
         self.waiting.insert(id, reply);
     }
 
     /// Passes the node's answer on.
-    pub fn ready(&mut self, id: ReadId, answer: Result<(), NoReadIndex>) {
+    pub(crate) fn ready(&mut self, id: ReadId, answer: Result<(), NoReadIndex>) {
         if let Some((at, _woken)) = self.confirmation.end(id) {
             self.shared.watches_confirmed(at, answer);
         } else if let Some(reply) = self.waiting.remove(&id) {
@@ -250,13 +250,13 @@ impl Reads {
     }
 
     /// Removes a read that has ended, or no longer waits.
-    pub fn ended(&mut self, id: ReadId) {
+    pub(crate) fn ended(&mut self, id: ReadId) {
         self.waiting.remove(&id);
         self.old.remove(&id);
     }
 
     /// Ends a read that keeps too many old pages.
-    pub fn interrupt(&mut self, id: ReadId) {
+    pub(crate) fn interrupt(&mut self, id: ReadId) {
         if let Some(seat) = self.old.remove(&id) {
             seat.interrupt(id);
         }
@@ -264,27 +264,27 @@ impl Reads {
 
     /// Lowers the time until which reads are confirmed at once, ms, after an input whose outputs are still to be
     /// carried out.
-    pub fn confirm_no_later_than(&self, time: u64) {
+    pub(crate) fn confirm_no_later_than(&self, time: u64) {
         self.shared.confirm_no_later_than(time);
     }
 
     /// Sets this time when all of them are carried out.
-    pub fn confirm_until(&self, time: u64) {
+    pub(crate) fn confirm_until(&self, time: u64) {
         self.shared.confirm_until(time);
     }
 
     /// Notes the error that ends the node, for readers.
-    pub fn fail(&self, why: &str) {
+    pub(crate) fn fail(&self, why: &str) {
         self.shared.stop(why);
     }
 
     /// Returns the numbers of watches.
-    pub fn watch_counts(&self) -> &WatchCounts {
+    pub(crate) fn watch_counts(&self) -> &WatchCounts {
         self.shared.watches()
     }
 
     /// Returns the bytes that SQLite holds for readers.
-    pub fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.shared.memory()
     }
 }

@@ -13,6 +13,7 @@ use dq_vfs::Vfs;
 use super::mailbox::{Mail, Mailbox};
 use super::threads;
 use crate::io::snapshot;
+use crate::node::Input;
 use crate::node::database;
 use crate::node::replay::Databases;
 use crate::node::session::ConnId;
@@ -51,7 +52,7 @@ impl Receiver {
         let (vfs, mailbox) = (self.vfs.clone(), self.mailbox.clone());
         let failed = self.mailbox.clone();
         let store = move || {
-            let stored = |size| mailbox.send(Mail::SnapshotStored(conn, size));
+            let stored = |size| mailbox.send(Mail::Input(Input::SnapshotStored(conn, size)));
             let writer = SnapshotWriter::create(disk, meta, size, compression);
             let received = writer
                 .map_err(|error| error.to_string())

@@ -12,17 +12,17 @@ use std::ops::Bound;
 
 /// Largest number of statements of a lane that run at the same time. Most of them are long then, and run after all other
 /// threads.
-pub const RUNNING_MAX: usize = 128;
+pub(crate) const RUNNING_MAX: usize = 128;
 
 /// Running time after which a statement counts as long, ms.
-pub const LONG_MS: u64 = 25;
+pub(crate) const LONG_MS: u64 = 25;
 
 /// The address that a client connects from; `None` for all unix sockets.
-pub type Client = Option<IpAddr>;
+pub(crate) type Client = Option<IpAddr>;
 
 /// The statements that wait and that run.
 #[derive(Debug)]
-pub struct Schedule<T> {
+pub(crate) struct Schedule<T> {
     /// Statements of a lane that may run while none of them is long.
     threads: usize,
     writers: Lane<T>,
@@ -47,7 +47,7 @@ struct Running {
 
 impl<T> Schedule<T> {
     /// Returns a schedule without statements.
-    pub fn new(threads: usize) -> Schedule<T> {
+    pub(crate) fn new(threads: usize) -> Schedule<T> {
         Schedule {
             threads,
             writers: Lane::new(),
@@ -56,14 +56,14 @@ impl<T> Schedule<T> {
     }
 
     /// Adds a statement of a session, which has no other one here.
-    pub fn push(&mut self, client: Client, session: u64, has_lock: bool, statement: T) {
+    pub(crate) fn push(&mut self, client: Client, session: u64, has_lock: bool, statement: T) {
         let lane = self.lane(has_lock);
         let queue = lane.waiting.entry(client).or_default();
         queue.push_back((session, statement));
     }
 
     /// Adds a statement that runs already.
-    pub fn began(&mut self, now: u64, client: Client, session: u64, has_lock: bool) {
+    pub(crate) fn began(&mut self, now: u64, client: Client, session: u64, has_lock: bool) {
         self.lane(has_lock).running.push(Running {
             session,
             client,
@@ -72,20 +72,20 @@ impl<T> Schedule<T> {
     }
 
     /// Returns the statement that begins now, if one may. Beside long statements it may only unless `is_crowded`.
-    pub fn next(&mut self, now: u64, is_crowded: impl Fn() -> bool) -> Option<T> {
+    pub(crate) fn next(&mut self, now: u64, is_crowded: impl Fn() -> bool) -> Option<T> {
         let next = self.writers.next(now, self.threads, &is_crowded);
         next.or_else(|| self.readers.next(now, self.threads, &is_crowded))
     }
 
     /// Notes that the statement of this session has ended.
-    pub fn ended(&mut self, session: u64) {
+    pub(crate) fn ended(&mut self, session: u64) {
         for lane in [&mut self.writers, &mut self.readers] {
             lane.running.retain(|running| running.session != session);
         }
     }
 
     /// Returns the time at which the next statement may begin although none has ended.
-    pub fn deadline(&self, now: u64) -> Option<u64> {
+    pub(crate) fn deadline(&self, now: u64) -> Option<u64> {
         let lanes = [&self.writers, &self.readers].into_iter();
         let blocked = lanes.filter(|lane| !lane.waiting.is_empty());
         // With only long ones at work, the reason is the memory: there is no event when that is free.
@@ -94,7 +94,7 @@ impl<T> Schedule<T> {
     }
 
     /// Returns the number of waiting statements.
-    pub fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         let lanes = [&self.writers, &self.readers].into_iter();
         lanes
             .flat_map(|lane| lane.waiting.values())
@@ -103,7 +103,8 @@ impl<T> Schedule<T> {
     }
 
     /// Returns the number of running statements.
-    pub fn running(&self) -> usize {
+    #[cfg(test)]
+    fn running(&self) -> usize {
         self.writers.running.len() + self.readers.running.len()
     }
 

@@ -246,7 +246,7 @@ mod tests {
     use dq_wire::{Configuration, Role, Server};
 
     use super::*;
-    use crate::node::replay::change;
+    use crate::node::change::change;
 
     #[test]
     fn no_bit_of_a_snapshot_file_decays_and_a_peer_gets_it_whole() {

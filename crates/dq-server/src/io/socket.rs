@@ -20,7 +20,7 @@ const PIECES: usize = 64;
 
 /// A socket with its queue of pieces to send.
 #[derive(Debug)]
-pub struct Socket {
+pub(crate) struct Socket {
     stream: Stream,
     tls: Option<Box<Layer>>,
     queue: VecDeque<Bytes>,
@@ -41,7 +41,7 @@ pub struct Socket {
 
 impl Socket {
     /// Returns a socket with an empty queue.
-    pub fn new(stream: Stream, tls: Option<Connection>) -> Socket {
+    pub(crate) fn new(stream: Stream, tls: Option<Connection>) -> Socket {
         Socket {
             stream,
             tls: tls.map(|connection| Box::new(Layer::new(connection))),
@@ -57,7 +57,7 @@ impl Socket {
     }
 
     /// Queues a piece.
-    pub fn push(&mut self, piece: Bytes) {
+    pub(crate) fn push(&mut self, piece: Bytes) {
         if !piece.is_empty() {
             self.queued_bytes += piece.len();
             self.queue.push_back(piece);
@@ -65,7 +65,7 @@ impl Socket {
     }
 
     /// Returns the address of the other side as long as it is connected; none for unix sockets.
-    pub fn address(&self) -> Option<SocketAddr> {
+    pub(crate) fn address(&self) -> Option<SocketAddr> {
         match &self.stream {
             Stream::Tcp(stream) => stream.peer_addr().ok(),
             Stream::Unix(_) => None,
@@ -73,22 +73,22 @@ impl Socket {
     }
 
     /// Returns the client that work for this connection is counted for.
-    pub fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         self.address().map(|address| address.ip())
     }
 
     /// Returns whether nothing is left to send.
-    pub fn is_flushed(&self) -> bool {
+    pub(crate) fn is_flushed(&self) -> bool {
         self.queue.is_empty() && !self.tls.as_ref().is_some_and(|tls| tls.wants_write())
     }
 
     /// Returns the number of bytes that wait to be sent.
-    pub fn queued_bytes(&self) -> usize {
+    pub(crate) fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
 
     /// Reads available data.
-    pub fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+    pub(crate) fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         match &mut self.tls {
             None => self.stream.read(into),
             Some(tls) => tls.read(&mut self.stream, into),
@@ -96,7 +96,7 @@ impl Socket {
     }
 
     /// Returns whether there may be more data after the last read; `filled` tells whether it filled the buffer.
-    pub fn has_more(&self, filled: bool) -> bool {
+    pub(crate) fn has_more(&self, filled: bool) -> bool {
         match &self.tls {
             None => filled,
             Some(tls) => tls.has_more(),
@@ -104,17 +104,17 @@ impl Socket {
     }
 
     /// Returns the network that the other side is in.
-    pub fn network(&self) -> Network {
+    pub(crate) fn network(&self) -> Network {
         self.stream.network()
     }
 
     /// Returns whether the connection uses TLS.
-    pub fn is_secured(&self) -> bool {
+    pub(crate) fn is_secured(&self) -> bool {
         self.tls.is_some()
     }
 
     /// Sends as much as the kernel takes. If the socket is `closing`, TLS announces the end after the last piece.
-    pub fn flush(&mut self) -> io::Result<()> {
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
         loop {
             match self.flush_some() {
                 Ok(0) => return Ok(()),
@@ -172,7 +172,7 @@ impl Socket {
     }
 
     /// Returns the socket for registration with mio.
-    pub fn source(&mut self) -> &mut dyn Source {
+    pub(crate) fn source(&mut self) -> &mut dyn Source {
         match &mut self.stream {
             Stream::Tcp(stream) => stream,
             Stream::Unix(stream) => stream,

@@ -15,7 +15,7 @@ const READ_BYTES_MAX: usize = 64 * 1024;
 
 /// TLS on an open connection.
 #[derive(Debug)]
-pub struct Layer {
+pub(crate) struct Layer {
     connection: Connection,
     /// There may be more to read than the last read gave.
     more: bool,
@@ -25,7 +25,7 @@ pub struct Layer {
 
 impl Layer {
     /// Returns a layer over a connection whose handshake is done.
-    pub fn new(mut connection: Connection) -> Layer {
+    pub(crate) fn new(mut connection: Connection) -> Layer {
         connection.set_buffer_limit(Some(ENCRYPTED_MAX));
         Layer {
             connection,
@@ -36,7 +36,7 @@ impl Layer {
 
     /// Reads available data. `WouldBlock` if there are none, or if the encrypted bytes read so far contain none;
     /// [`Layer::has_more`] tells which.
-    pub fn read(&mut self, stream: &mut dyn Read, into: &mut [u8]) -> io::Result<usize> {
+    pub(crate) fn read(&mut self, stream: &mut dyn Read, into: &mut [u8]) -> io::Result<usize> {
         let mut stream = Counted {
             stream,
             left: READ_BYTES_MAX,
@@ -69,27 +69,27 @@ impl Layer {
     }
 
     /// Returns whether there may be more to read than the last read gave.
-    pub fn has_more(&self) -> bool {
+    pub(crate) fn has_more(&self) -> bool {
         self.more
     }
 
     /// Encrypts as many of these bytes as there is room for, which may be none.
-    pub fn encrypt(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    pub(crate) fn encrypt(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.connection.writer().write_vectored(slices)
     }
 
     /// Returns whether encrypted bytes wait to be sent.
-    pub fn wants_write(&self) -> bool {
+    pub(crate) fn wants_write(&self) -> bool {
         self.connection.wants_write()
     }
 
     /// Sends as many encrypted bytes as the kernel takes.
-    pub fn write(&mut self, stream: &mut dyn Write) -> io::Result<usize> {
+    pub(crate) fn write(&mut self, stream: &mut dyn Write) -> io::Result<usize> {
         self.connection.write_tls(stream)
     }
 
     /// Announces the end, once.
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         if !self.closed {
             self.closed = true;
             self.connection.send_close_notify();

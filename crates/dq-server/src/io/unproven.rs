@@ -41,7 +41,7 @@ impl From<IpAddr> for Network {
 
 /// The connections. Lower keys are closed first.
 #[derive(Debug)]
-pub struct Unproven<K> {
+pub(crate) struct Unproven<K> {
     networks: BTreeMap<Network, BTreeSet<K>>,
     /// Each network with the number of its connections and the first of them; the last entry is the one that has most.
     sizes: BTreeSet<(usize, Reverse<K>, Network)>,
@@ -58,18 +58,18 @@ impl<K> Default for Unproven<K> {
 
 impl<K: Copy + Ord> Unproven<K> {
     /// Adds a connection.
-    pub fn insert(&mut self, network: Network, key: K) {
+    pub(crate) fn insert(&mut self, network: Network, key: K) {
         self.change(network, |keys| keys.insert(key));
     }
 
     /// Removes a connection, if it is there.
-    pub fn remove(&mut self, network: Network, key: K) {
+    pub(crate) fn remove(&mut self, network: Network, key: K) {
         self.change(network, |keys| keys.remove(&key));
     }
 
     /// Returns the connection to close when there is no room: the first of the network that has most. Between
     /// networks that have equally many, the lowest key decides.
-    pub fn first_to_close(&self) -> Option<K> {
+    pub(crate) fn first_to_close(&self) -> Option<K> {
         self.sizes.last().map(|(_, Reverse(key), _)| *key)
     }
 

@@ -34,7 +34,7 @@ const PATIENCE: Duration = Duration::from_millis(20);
 const QUIET_LOOKS: u32 = 10;
 
 /// State that the event loop's thread and the watchdog share.
-pub struct Watchdog {
+pub(crate) struct Watchdog {
     state: Mutex<State>,
     wake: Condvar,
     /// Notified when the watchdog has taken the event loop over.
@@ -66,7 +66,7 @@ struct State {
 impl Watchdog {
     /// Runs an event loop on a thread of this name. Its result is sent when all its resources are closed, or if it
     /// panics.
-    pub fn run(
+    pub(crate) fn run(
         event_loop: EventLoop,
         name: String,
         mailbox: Mailbox,
@@ -120,7 +120,7 @@ impl Watchdog {
 
     /// Runs a job on the event loop's thread, and returns the loop and the outcome, and whether the loop should have left
     /// this thread meanwhile. `None` if it has: then the outcome is sent as mail.
-    pub fn run_job(
+    pub(crate) fn run_job(
         self: &Arc<Watchdog>,
         event_loop: Box<EventLoop>,
         conn: ConnId,

@@ -27,7 +27,7 @@ const STOP: Duration = Duration::from_secs(1);
 const MOVED_MAX: usize = 8;
 
 /// Running time from which a statement counts as having held the event loop up, microseconds.
-pub const HELD_UP_MICROS: u64 = 5000;
+pub(crate) const HELD_UP_MICROS: u64 = 5000;
 
 /// Factor of that time for which the client's statements run on workers afterwards.
 const BARRED_FACTOR: u64 = 10;
@@ -39,7 +39,7 @@ const BARRED_MAX: usize = 4;
 const LOWERED_MS: u64 = 100;
 
 /// Held by a thread while it may run a statement; a stop waits until all are dropped.
-pub type AtWork = Sender<Infallible>;
+pub(crate) type AtWork = Sender<Infallible>;
 
 /// The thread that runs a job, once there is one.
 type Place = Arc<OnceLock<Thread>>;
@@ -48,7 +48,7 @@ type Queued = (ConnId, Box<Job>, Place);
 
 /// A statement that was begun on the event loop, and goes on beside it.
 #[derive(Debug)]
-pub struct Moved {
+pub(crate) struct Moved {
     /// Serial number of its session.
     pub session: u64,
     /// The client.
@@ -122,7 +122,7 @@ impl Pool {
 
 /// The threads, and the statements that wait for one.
 #[derive(Debug)]
-pub struct Workers {
+pub(crate) struct Workers {
     pool: Pool,
     /// Number of threads that always exist.
     threads: usize,
@@ -146,7 +146,11 @@ struct Barred {
 impl Workers {
     /// Starts `count` threads, and adds more only while the values of running statements take less than `memory_max`
     /// bytes.
-    pub fn start(count: NonZeroUsize, memory_max: usize, mailbox: &Mailbox) -> io::Result<Workers> {
+    pub(crate) fn start(
+        count: NonZeroUsize,
+        memory_max: usize,
+        mailbox: &Mailbox,
+    ) -> io::Result<Workers> {
         let (jobs, queue) = unbounded();
         let (at_work, ended) = bounded(0);
         let pool = Pool {
@@ -170,7 +174,7 @@ impl Workers {
     }
 
     /// Runs a job when its turn comes. Each connection has one request, which bounds the number of waiting jobs.
-    pub fn run(&mut self, now: u64, conn: ConnId, client: Client, job: Box<Job>) {
+    pub(crate) fn run(&mut self, now: u64, conn: ConnId, client: Client, job: Box<Job>) {
         let (session, has_lock) = (job.session, job.has_write_lock);
         let queued = (conn, job, Place::default());
         self.schedule.push(client, session, has_lock, queued);
@@ -178,7 +182,7 @@ impl Workers {
     }
 
     /// Starts the jobs that may run now, and looks after those that run.
-    pub fn tick(&mut self, now: u64) {
+    pub(crate) fn tick(&mut self, now: u64) {
         self.look_after_long(now);
         let is_crowded = || dq_vfs::large_value_bytes() >= self.memory_max;
         while let Some(next) = self.schedule.next(now, is_crowded) {
@@ -219,7 +223,7 @@ impl Workers {
     }
 
     /// Notes that a job has ended.
-    pub fn finished(&mut self, now: u64, job: &Finished) {
+    pub(crate) fn finished(&mut self, now: u64, job: &Finished) {
         self.schedule.ended(job.session);
         self.running
             .retain(|running| running.session != job.session);
@@ -227,7 +231,7 @@ impl Workers {
     }
 
     /// Notes that a job that was begun on the event loop goes on beside it.
-    pub fn moved(&mut self, now: u64, moved: Moved, has_lock: bool) {
+    pub(crate) fn moved(&mut self, now: u64, moved: Moved, has_lock: bool) {
         self.schedule
             .began(now, moved.client, moved.session, has_lock);
         if moved.is_stuck {
@@ -243,7 +247,7 @@ impl Workers {
     }
 
     /// Notes that a job of this session took this long on the event loop.
-    pub fn held_up(&mut self, now: u64, client: Client, session: u64, micros: u64) {
+    pub(crate) fn held_up(&mut self, now: u64, client: Client, session: u64, micros: u64) {
         self.bar(now + micros * BARRED_FACTOR / 1000, client, session);
     }
 
@@ -256,12 +260,12 @@ impl Workers {
     }
 
     /// Returns whether the short statements of any client may not run on the event loop.
-    pub fn is_any_barred(&self) -> bool {
+    pub(crate) fn is_any_barred(&self) -> bool {
         !self.barred.is_empty() || self.running.iter().any(|running| running.is_moved)
     }
 
     /// Returns whether those of this session may not: it has just held the loop up, or many at its address have.
-    pub fn is_barred(&mut self, now: u64, client: Client, session: u64) -> bool {
+    pub(crate) fn is_barred(&mut self, now: u64, client: Client, session: u64) -> bool {
         let running = &self.running;
         // What is stuck counts until it ends.
         let is_stuck = |barred: &Barred| running.iter().any(|it| it.session == barred.session);
@@ -277,7 +281,7 @@ impl Workers {
     }
 
     /// Returns the time at which [`Workers::tick`] is due.
-    pub fn deadline(&self, now: u64) -> Option<u64> {
+    pub(crate) fn deadline(&self, now: u64) -> Option<u64> {
         let lowered = self
             .running
             .iter()
@@ -287,18 +291,18 @@ impl Workers {
     }
 
     /// Returns the number of waiting jobs.
-    pub fn queued(&self) -> usize {
+    pub(crate) fn queued(&self) -> usize {
         self.schedule.waiting()
     }
 
     /// Returns a token for a thread that runs a job and is none of the workers.
-    pub fn at_work(&self) -> AtWork {
+    pub(crate) fn at_work(&self) -> AtWork {
         self.pool.at_work.clone()
     }
 
     /// Waits for the running jobs, which the caller has interrupted. Jobs that cannot be interrupted in time go on
     /// without effect: each owns its data.
-    pub fn stop(self) {
+    pub(crate) fn stop(self) {
         let Workers {
             pool,
             jobs,

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use dq_raft::{EntryKind, LogEntry, Payload};
 use dq_vfs::Version;
 
+use super::change::{self, Change};
 use super::head::Head;
-use super::replay::{self, Change};
 use super::snapshots::ENTRY_BYTES;
 use super::{Node, Output};
 
@@ -214,7 +214,7 @@ impl Node {
     fn apply_bytes(&mut self, entry: &LogEntry) -> Result<Option<Bytes>, String> {
         let change = match self.own_piece(entry.index) {
             Some(frames) => Change::Frames(frames),
-            None => replay::change(&entry.payload)?,
+            None => change::change(&entry.payload)?,
         };
         let frames = match change {
             Change::Frames(frames) => frames,

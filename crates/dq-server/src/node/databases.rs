@@ -9,13 +9,14 @@ use bytes::Bytes;
 use dq_raft::SnapshotMeta;
 use dq_vfs::{Version, Vfs};
 
+use super::change::Frames;
 use super::database;
 use super::database::Database;
 use super::head::Head;
 use super::leader::Leader;
 use super::pieces::Unfinished;
 use super::readers::Readers;
-use super::replay::{self, Frames};
+use super::replay;
 use super::snapshots::Snapshots;
 use crate::node::session::ConnId;
 

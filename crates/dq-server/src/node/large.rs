@@ -16,8 +16,8 @@ use dq_vfs::{Access, PAGE_SIZE, Version, Write, WriteSet};
 use dq_wire::{encode_piece_header, encode_undo};
 
 use super::Node;
+use super::change::Frames;
 use super::database::base_id;
-use super::replay::Frames;
 use crate::error::FULL;
 use crate::exec::{Finished, Outcome};
 use crate::node::head::{Head, payload};

@@ -16,7 +16,7 @@
 use bytes::Bytes;
 use dq_vfs::{PartialVersion, Version};
 
-use super::replay::Frames;
+use super::change::Frames;
 
 /// The transaction of which some pieces are applied, if there is one.
 #[derive(Debug, Clone, Default)]

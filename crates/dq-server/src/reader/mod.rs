@@ -43,7 +43,7 @@ mod changes;
 mod connection;
 mod interrupter;
 pub(crate) mod leader;
-pub mod shared;
+pub(crate) mod shared;
 mod watch;
 
 /// Connections that are kept for each database; while more threads read, others are opened for them.

@@ -137,7 +137,9 @@ impl World {
             }
             Err(_) if !process.dir.disk().has_power() => ControlFlow::Break(Death::Power),
             Err(_) => {
-                process.mail.push_back(Mail::SnapshotWritten(meta, false));
+                process
+                    .mail
+                    .push_back(Mail::Input(Input::SnapshotWritten(meta, false)));
                 ControlFlow::Continue(())
             }
         };
@@ -159,7 +161,11 @@ impl World {
         let arrived: usize = arriving.chunks.iter().map(Bytes::len).sum();
         let whole = arrived as u64 >= arriving.size;
         let later = self.disk_time(node);
-        self.mail_after(later, node, Mail::SnapshotStored(conn, bytes.len()));
+        self.mail_after(
+            later,
+            node,
+            Mail::Input(Input::SnapshotStored(conn, bytes.len())),
+        );
         if whole && let Some(arrived) = process.arriving.remove(&conn) {
             let index = arrived.meta.index;
             let stored = process.store_snapshot(&self.vfs, arrived);

@@ -144,7 +144,7 @@ impl World {
                         }
                         Mail::Bytes(conn, bytes)
                     }
-                    Item::Eof => Mail::Eof(conn),
+                    Item::Eof => Mail::Input(Input::Eof(conn)),
                 };
                 self.post(node, mail);
             }
@@ -192,7 +192,7 @@ impl World {
                     && process.outbound.stream(peer).copied() == Some(id)
                 {
                     process.outbound.ended(local, peer);
-                    self.post(node, Mail::PeerLost(peer));
+                    self.post(node, Mail::Input(Input::PeerLost(peer)));
                     self.after(0, Event::Redial(node, life));
                 } else if slot.life == life {
                     self.c_broken(node, peer, id);

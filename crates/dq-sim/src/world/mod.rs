@@ -44,12 +44,12 @@ use bytes::{Bytes, BytesMut};
 use dq_raft::c_node::Program;
 use dq_raft::sim_disk::{Loss, SimDisk};
 use dq_raft::{Message, SnapshotMeta};
-use dq_server::exec::{self, Job};
-use dq_server::io::lease;
-use dq_server::io::snapshot;
-use dq_server::node::messages;
-use dq_server::node::session::Origin;
-use dq_server::node::{Input, Output};
+use dq_server::internals::exec::{self, Job};
+use dq_server::internals::lease;
+use dq_server::internals::node::messages;
+use dq_server::internals::node::session::Origin;
+use dq_server::internals::node::{Input, Output};
+use dq_server::internals::snapshot;
 use dq_vfs::{Version, Vfs};
 use dq_wire::{PROTOCOL_V1, Request};
 
@@ -464,7 +464,7 @@ impl World {
         match later {
             Later::Job(conn, job) => {
                 let finished = Box::new(exec::run(*job));
-                self.post(node, Mail::Finished(conn, finished));
+                self.post(node, Mail::Input(Input::Finished(conn, finished)));
             }
             Later::Snapshot(meta, databases) => self.snapshot_due(node, meta, databases),
             Later::CSnapshot(meta, databases) => self.c_snapshot_due(node, meta, databases),

@@ -294,26 +294,20 @@ impl World {
         mail: Mail,
     ) -> ControlFlow<Death> {
         let input = match mail {
+            Mail::Input(input) => input,
             Mail::Accepted(conn) => Input::Accepted(conn, Origin::default()),
             Mail::Bytes(conn, bytes) => {
                 return self.step(node, process, Input::Bytes(conn, &bytes));
             }
-            Mail::Eof(conn) => Input::Eof(conn),
             Mail::Closed(conn) => {
                 process.accepted.remove(&conn);
                 process.arriving.remove(&conn);
                 Input::Closed(conn)
             }
-            Mail::Drained(conn) => Input::Drained(conn),
-            Mail::Durable(id) => Input::Durable(id),
             Mail::DiskFailed(why) => {
                 self.trace(|| format!("n{} ends: {why}", node + 1));
                 return ControlFlow::Break(Death::Kill);
             }
-            Mail::DiskFull(full) => Input::DiskFull(full),
-            Mail::Finished(conn, finished) => Input::Finished(conn, finished),
-            Mail::SnapshotWritten(meta, written) => Input::SnapshotWritten(meta, written),
-            Mail::SnapshotStored(conn, size) => Input::SnapshotStored(conn, size),
             Mail::SnapshotReceived(conn, received) => {
                 if let Ok((meta, _)) = &*received {
                     process.in_transit.remove(&files::name_of(meta));
@@ -321,15 +315,6 @@ impl World {
                 process.files_changed = true;
                 Input::SnapshotReceived(conn, received)
             }
-            Mail::Transfer => Input::Transfer,
-            Mail::Stop => Input::Stop,
-            Mail::PeerConnected(peer) => Input::PeerConnected(peer),
-            Mail::PeerLost(peer) => Input::PeerLost(peer),
-            Mail::LogRead(range, entries) => Input::LogRead(range, entries),
-            Mail::SnapshotUnreadable(index) => Input::SnapshotUnreadable(index),
-            Mail::SnapshotSent(peer, sent) => Input::SnapshotSent(peer, sent),
-            Mail::Polled(answers) => Input::Polled(answers),
-            Mail::Read(id) => Input::Read(id),
             Mail::ReadIndexAsked(asker) => return self.read_index_asked(node, process, asker),
             Mail::ReadIndex(question, answer) => {
                 return self.read_index_answered(node, process, question, answer);
@@ -409,7 +394,7 @@ impl World {
             self.later_after(later, node, Later::Job(conn, job));
         } else {
             let finished = Box::new(exec::run(*job));
-            self.mail_after(later, node, Mail::Finished(conn, finished));
+            self.mail_after(later, node, Mail::Input(Input::Finished(conn, finished)));
         }
     }
 
@@ -436,7 +421,7 @@ impl World {
                         if slow > 0 && self.rng.chance(slow) {
                             later += self.rng.below(2 * self.plan.election_ms * MS);
                         }
-                        self.mail_after(later, node, Mail::Drained(conn));
+                        self.mail_after(later, node, Mail::Input(Input::Drained(conn)));
                     }
                 }
             }
@@ -455,7 +440,7 @@ impl World {
             Output::ReadLog(range) => {
                 let entries = process.reader.read(range).ok();
                 let later = self.disk_time(node);
-                self.mail_after(later, node, Mail::LogRead(range, entries));
+                self.mail_after(later, node, Mail::Input(Input::LogRead(range, entries)));
             }
             Output::Snapshot(meta, databases) => {
                 let later = self.disk_time(node);
@@ -488,7 +473,7 @@ impl World {
             Output::Applied(name, version) => process.readers.applied(name, version),
             Output::ReadReady(id, answer) => self.read_ready(node, process, id, answer),
             Output::AskReadIndex(address) => self.ask_read_index(node, process, &address),
-            Output::Transferred(_) => process.mail.push_back(Mail::Stop),
+            Output::Transferred(_) => process.mail.push_back(Mail::Input(Input::Stop)),
             Output::Stopped => return ControlFlow::Break(Death::Kill),
             // Snapshots are received whole here, and freeing memory takes no time.
             Output::CancelSnapshot(_) | Output::EndRead(_) => {}

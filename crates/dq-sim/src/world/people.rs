@@ -13,7 +13,7 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::log::writer::WriterOptions;
 use dq_raft::{DataDir, DiskOp, Persist, RaftRole, ReadMode, RecoverError, RecoverOptions};
 use dq_server::StartError;
-use dq_server::node::{self, Polled};
+use dq_server::internals::node::{self, Polled};
 use dq_wire::Role;
 
 use super::*;
@@ -356,7 +356,7 @@ impl World {
             true => 2 * self.delay(),
             false => POLL_PATIENCE,
         };
-        self.mail_after(later, node, Mail::Polled(answers));
+        self.mail_after(later, node, Mail::Input(Input::Polled(answers)));
     }
 }
 

@@ -4,8 +4,8 @@
 //! does; their history is checked with the clients'. Each list that was read is watched from then on: the next read finds
 //! the same tokens, unless the watch has rung.
 
-use dq_server::io::watches::{Alarm, Bell, PAGES_MAX, Watched, Watches};
-use dq_server::node::reads::{NoReadIndex, PROGRAM_READS, ReadId};
+use dq_server::internals::node::reads::{NoReadIndex, PROGRAM_READS, ReadId};
+use dq_server::internals::watches::{Alarm, Bell, PAGES_MAX, Watched, Watches};
 use dq_vfs::{ColumnRef, Db, PageNo, Step};
 use dq_wire::{Header, Response};
 
@@ -108,7 +108,7 @@ impl World {
         let id = PROGRAM_READS + process.readers.next;
         process.readers.next += 1;
         process.readers.waiting.insert(id, (list, began));
-        self.post(node, Mail::Read(id));
+        self.post(node, Mail::Input(Input::Read(id)));
     }
 
     /// A read that has waited goes on.

@@ -6,7 +6,7 @@
 use dq_client::Member;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::log::succession;
-use dq_server::join::plan::{
+use dq_server::internals::plan::{
     Answers, Claim, Found, Heard, Step, Us, begins, claimed, left_behind, next_step,
 };
 

@@ -1,7 +1,7 @@
 //! Streams between nodes, as in the real event loop: dials, retries, snapshots on connections of
 //! their own.
 
-use dq_server::join::plan::{Meeting, meet};
+use dq_server::internals::plan::{Meeting, meet};
 
 use super::*;
 
@@ -161,7 +161,9 @@ impl World {
                     for pieces in process.outbound.connected(local, to, link) {
                         self.send(link, 0, Item::Bytes(joined(&pieces)));
                     }
-                    process.mail.push_back(Mail::PeerConnected(to));
+                    process
+                        .mail
+                        .push_back(Mail::Input(Input::PeerConnected(to)));
                 }
                 link => {
                     if let Some(link) = link {
@@ -191,13 +193,13 @@ impl World {
         let index = meta.index;
         let reader = snapshot::open_to_send(&self.nodes[node].disk, &meta).ok();
         if reader.is_none() {
-            self.post(node, Mail::SnapshotUnreadable(index));
+            self.post(node, Mail::Input(Input::SnapshotUnreadable(index)));
         }
         let head = reader.as_ref().and_then(|reader| {
             messages::encode(&Message::InstallSnapshot { term, meta }, reader.size())
         });
         let (Some(there), Some(mut reader), Some(head)) = (there, reader, head) else {
-            return self.post(node, Mail::SnapshotSent(to, false));
+            return self.post(node, Mail::Input(Input::SnapshotSent(to, false)));
         };
         let mut data = Vec::new();
         let whole = snapshot::hand_on_snapshot(&mut reader, SNAPSHOT_CHUNK, |piece| {
@@ -215,14 +217,14 @@ impl World {
         self.hang_up(link, 0);
         if let Err(why) = whole {
             self.trace(|| format!("n{} breaks off: {why}", node + 1));
-            self.post(node, Mail::SnapshotUnreadable(index));
-            return self.post(node, Mail::SnapshotSent(to, false));
+            self.post(node, Mail::Input(Input::SnapshotUnreadable(index)));
+            return self.post(node, Mail::Input(Input::SnapshotSent(to, false)));
         }
         // The end of a stream may fail although all data has arrived: then the snapshot is sent
         // again.
         let sent = self.rng.chance(700);
         let later = self.delay();
-        self.mail_after(later, node, Mail::SnapshotSent(to, sent));
+        self.mail_after(later, node, Mail::Input(Input::SnapshotSent(to, sent)));
     }
 }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use dq_client::{Cluster, Config, ErrorKind, Pool};
 use dq_server::Meter;
-use dq_server::reader::Readers;
+use dq_server::internals::Readers;
 use dq_vfs::Version;
 use http_body_util::Either;
 use hyper::StatusCode;

@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dq_client::Config;
-use dq_server::reader::Readers;
+use dq_server::internals::Readers;
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dq_client::Result;
-use dq_server::reader::Readers;
+use dq_server::internals::Readers;
 use dq_server::{AsyncReader, Reader};
 use tokio::task::spawn_blocking;
 

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use dq_client::{AsyncPool, Error};
-use dq_server::sql;
+use dq_server::internals::leaves_no_trace;
 
 use super::job::{Job, Level};
 use super::results::Results;
@@ -19,7 +19,7 @@ const QUERIES_MAX: usize = 4;
 impl Job {
     /// Answers queries at once. `None`: they are for a thread that may block.
     pub(super) async fn read_at_once(&mut self) -> Option<Result<Vec<u8>, Failure>> {
-        let is_plain = |statement: &Statement| sql::leaves_no_trace(statement.sql.as_bytes());
+        let is_plain = |statement: &Statement| leaves_no_trace(statement.sql.as_bytes());
         let is_near = !self.transaction
             && self.statements.len() <= QUERIES_MAX
             && self.statements.iter().all(is_plain);

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use dq_client::{InterruptHandle, Session};
-use dq_server::reader::Interrupter;
+use dq_server::Interrupter;
 use tokio::runtime::Handle;
 
 /// Ends the work of one request, from any thread.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dq_client::ErrorKind;
-use dq_server::reader::Interrupter;
+use dq_server::Interrupter;
 use dq_server::{Reader, Watch};
 use http_body_util::Either;
 use tokio::task::{JoinSet, spawn_blocking};

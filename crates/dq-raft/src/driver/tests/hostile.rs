@@ -13,7 +13,7 @@ use crate::message::*;
 use crate::types::{LogEntry, SnapshotMeta};
 
 /// Returns a number that is mostly small, sometimes zero, sometimes huge.
-fn number(random: &mut Random) -> u64 {
+fn number(random: &mut Rng) -> u64 {
     match random.below(40) {
         0 => 0,
         1 => u64::MAX - random.below(3),
@@ -22,19 +22,19 @@ fn number(random: &mut Random) -> u64 {
     }
 }
 
-fn message(random: &mut Random, driver: &Driver) -> Message {
-    let term = if random.chance(60) {
+fn message(random: &mut Rng, driver: &Driver) -> Message {
+    let term = if random.percent(60) {
         driver.term() + random.below(2)
     } else {
         number(random)
     };
-    let index = if random.chance(60) {
+    let index = if random.percent(60) {
         driver.last_index().saturating_sub(random.below(4))
     } else {
         number(random)
     };
     let at = driver.term_at(index);
-    let prev_term = if random.chance(70) {
+    let prev_term = if random.percent(70) {
         at.unwrap_or(0)
     } else {
         number(random)
@@ -60,18 +60,26 @@ fn message(random: &mut Random, driver: &Driver) -> Message {
                 prev_index: index,
                 prev_term,
                 entries: entries.collect(),
-                leader_commit: if random.chance(50) { 0 } else { number(random) },
+                leader_commit: if random.percent(50) {
+                    0
+                } else {
+                    number(random)
+                },
                 stamp: Stamp {
                     seq: random.below(3) as u32,
-                    release: random.chance(20),
+                    release: random.percent(20),
                 },
             })
         }
         3 | 4 => Message::AppendEntriesResult(AppendEntriesResult {
             term,
-            rejected: if random.chance(50) { 0 } else { number(random) },
+            rejected: if random.percent(50) {
+                0
+            } else {
+                number(random)
+            },
             last_index: number(random),
-            echo: random.chance(50).then_some(Echo {
+            echo: random.percent(50).then_some(Echo {
                 seq: 1,
                 lease_ms: u32::MAX,
                 ..Echo::default()
@@ -82,16 +90,16 @@ fn message(random: &mut Random, driver: &Driver) -> Message {
             candidate: 2,
             last_index: index,
             last_term: prev_term,
-            disrupt_leader: random.chance(30),
-            pre_vote: random.chance(50),
+            disrupt_leader: random.percent(30),
+            pre_vote: random.percent(50),
         }),
         6 => Message::RequestVoteResult(RequestVoteResult {
             term,
-            granted: random.chance(70),
+            granted: random.percent(70),
             pre_vote: [None, Some(true), Some(false)][random.below(3) as usize],
-            own_term: random.chance(50),
+            own_term: random.percent(50),
         }),
-        _ if random.chance(50) => Message::TimeoutNow {
+        _ if random.percent(50) => Message::TimeoutNow {
             term,
             last_index: index,
             last_term: prev_term,
@@ -118,7 +126,7 @@ fn no_messages_make_a_driver_panic_or_revoke_applied_entries() {
     let mut refused = 0;
     let mut led = 0;
     for seed in 0..400 {
-        let mut random = Random(seed);
+        let mut random = Rng::new(seed);
         let mode = [ReadMode::Quorum, ReadMode::Lease][random.below(2) as usize];
         let reads = ReadOptions {
             mode,
@@ -175,7 +183,7 @@ fn no_messages_make_a_driver_panic_or_revoke_applied_entries() {
                         message: Message::InstallSnapshot { .. },
                         ..
                     } => {
-                        driver.snapshot_sent(to, random.chance(50));
+                        driver.snapshot_sent(to, random.percent(50));
                     }
                     Effect::LeadershipBegan(_) => led += 1,
                     _ => {}
@@ -185,7 +193,7 @@ fn no_messages_make_a_driver_panic_or_revoke_applied_entries() {
             // A node that is installing a snapshot cannot take one.
             let term = driver
                 .term_at(index)
-                .filter(|_| index > 0 && random.chance(3));
+                .filter(|_| index > 0 && random.percent(3));
             if let Some(term) = term {
                 let (configuration, configuration_index) = driver.committed_configuration();
                 let meta = SnapshotMeta {

@@ -5,27 +5,8 @@ use dq_wire::{Configuration, EntryKind, Role, Server};
 
 use crate::driver::Options;
 use crate::message::PeerId;
+pub(crate) use crate::rng::Rng;
 use crate::types::{LogEntry, Payload, Recovered};
-
-/// Seeded random numbers: splitmix64.
-pub(crate) struct Random(pub(crate) u64);
-
-impl Random {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let word = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        word ^ (word >> 31)
-    }
-
-    pub(crate) fn below(&mut self, limit: u64) -> u64 {
-        self.next() % limit
-    }
-
-    pub(crate) fn chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
 
 pub(crate) fn options(id: u64) -> Options {
     Options {

@@ -138,7 +138,7 @@ enum Event {
 /// The rates of faults, and other properties of a simulated world.
 #[derive(Clone, Copy)]
 pub(crate) struct World {
-    pub(crate) loss_percent: u64,
+    pub(crate) loss_percent: usize,
     pub(crate) delay_ms: u64,
     pub(crate) disk_ms: u64,
     pub(crate) snapshot_every: u64,
@@ -189,7 +189,7 @@ impl std::ops::AddAssign for Counts {
 /// A cluster, with its checks.
 pub(crate) struct Network {
     pub(crate) now: u64,
-    pub(crate) random: Random,
+    pub(crate) random: Rng,
     pub(crate) world: World,
     nodes: BTreeMap<u64, Node>,
     events: BTreeMap<(u64, u64), Event>,
@@ -214,7 +214,7 @@ impl Network {
     pub(crate) fn new(seed: u64, world: World) -> Network {
         Network {
             now: 1000,
-            random: Random(seed),
+            random: Rng::new(seed),
             world,
             nodes: BTreeMap::new(),
             events: BTreeMap::new(),
@@ -292,7 +292,7 @@ impl Network {
     }
 
     pub(crate) fn start(&mut self, id: u64) {
-        let seed = self.random.next();
+        let seed = self.random.word();
         let mode = self.world.reads;
         let node = self.nodes.get_mut(&id).expect("inserted");
         let now = node.local(self.now);
@@ -535,7 +535,7 @@ impl Network {
                     return;
                 }
                 // Reads may fail only where there are snapshots to send instead.
-                let fails = self.world.snapshot_every != u64::MAX && self.random.chance(3);
+                let fails = self.world.snapshot_every != u64::MAX && self.random.percent(3);
                 let node = self.nodes.get_mut(&id).expect("inserted");
                 let now = node.local(self.now);
                 let wanted = range.first..=range.last;

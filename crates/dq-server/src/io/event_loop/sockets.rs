@@ -19,8 +19,8 @@ impl EventLoop {
     pub(super) fn dialled(&mut self, id: u64, attempt: u64, link: io::Result<Link>) {
         let token = self.next_conn;
         self.next_conn += 1;
-        let (now, registry) = (now_ms(), self.poll.registry());
-        if (self.peers).dialled(now, id, attempt, link, token, registry) {
+        let (now, registry) = (now_ms(), self.parts.poll.registry());
+        if (self.parts.peers).dialled(now, id, attempt, link, token, registry) {
             self.give(Input::PeerConnected(id));
         }
     }
@@ -28,11 +28,15 @@ impl EventLoop {
     pub(super) fn accept(&mut self) {
         self.accept_again_at = None;
         for _ in 0..ACCEPTS {
-            match self.listener.accept() {
+            match self.parts.listener.accept() {
                 Ok(Some(stream)) => {
-                    let handshakes = self.handshakes.as_ref().map_or(0, Handshakes::under_way);
+                    let handshakes = self
+                        .parts
+                        .handshakes
+                        .as_ref()
+                        .map_or(0, Handshakes::under_way);
                     let open = self.sockets.len() + handshakes;
-                    let full = open >= self.connections_max;
+                    let full = open >= self.parts.connections_max;
                     if full && !self.refusing {
                         log::warn!(
                             "limit of {open} connections reached: closing silent ones, or refusing new ones"
@@ -44,7 +48,7 @@ impl EventLoop {
                     if full {
                         self.counted.refused += 1;
                         let has_room = match displace {
-                            true => open < self.connections_max + DISPLACING_MAX,
+                            true => open < self.parts.connections_max + DISPLACING_MAX,
                             false => self.close_unproven(),
                         };
                         if !has_room {
@@ -52,7 +56,7 @@ impl EventLoop {
                         }
                     }
                     self.counted.accepted += 1;
-                    match (&mut self.handshakes, stream) {
+                    match (&mut self.parts.handshakes, stream) {
                         (Some(handshakes), Stream::Tcp(stream)) => {
                             if !handshakes.begin(stream, displace) {
                                 let why = "the thread for TLS handshakes has ended";
@@ -96,10 +100,11 @@ impl EventLoop {
             return;
         };
         let interest = Interest::READABLE | Interest::WRITABLE;
-        if let Err(error) = self
-            .poll
-            .registry()
-            .register(socket.source(), Token(token), interest)
+        if let Err(error) =
+            self.parts
+                .poll
+                .registry()
+                .register(socket.source(), Token(token), interest)
         {
             log::warn!("cannot watch a connection: {error}");
             return;
@@ -170,9 +175,9 @@ impl EventLoop {
                     let more = socket.has_more(count == self.scratch.len()) || socket.ending;
                     socket.drained = !more;
                     let micros = now_micros();
-                    self.machine.measure(micros);
+                    self.parts.node.measure(micros);
                     let input = Input::Bytes(id, &self.scratch[..count]);
-                    self.machine.step(micros / 1000, input);
+                    self.parts.node.step(micros / 1000, input);
                     self.lower_confirmation();
                     self.carry_out();
                     let Some(socket) = self.sockets.get(&id) else {
@@ -242,8 +247,8 @@ impl EventLoop {
                 self.unproven.remove(network, id);
             }
             // Closing it removes it from the poll too.
-            let _ = self.poll.registry().deregister(socket.source());
+            let _ = self.parts.poll.registry().deregister(socket.source());
         }
-        self.receiver.ended(id);
+        self.parts.receiver.ended(id);
     }
 }

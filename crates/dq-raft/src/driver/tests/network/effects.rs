@@ -173,7 +173,7 @@ impl Network {
             }
         }
         let message = through_bytes(message);
-        if self.random.chance(self.world.loss_percent) {
+        if self.random.percent(self.world.loss_percent) {
             // A lost message means a broken connection: nothing on it arrives any more.
             *self.connections.entry((from, to)).or_default() += 1;
             if let Some(driver) = self.driver_mut(from) {

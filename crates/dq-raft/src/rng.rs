@@ -1,6 +1,6 @@
 //! Reproducible random choices.
 
-/// A generator of random numbers (splitmix64). The same seed gives the same choices for ever, which
+/// A generator of random numbers (splitmix64). The same seed gives the same choices in each release, which
 /// no published crate guarantees across its versions.
 #[derive(Debug, Clone)]
 pub struct Rng(u64);
@@ -21,11 +21,16 @@ impl Rng {
     }
 
     /// Returns a number below `end`; 0 if that is 0.
-    pub fn below(&mut self, end: usize) -> usize {
-        match end {
+    ///
+    /// # Panics
+    /// If it is negative.
+    pub fn below<T: TryInto<u64> + TryFrom<u64>>(&mut self, end: T) -> T {
+        let number = end.try_into().ok().map(|end| match end {
             0 => 0,
-            end => (self.word() % end as u64) as usize,
-        }
+            end => self.word() % end,
+        });
+        let number = number.and_then(|number| T::try_from(number).ok());
+        number.expect("the end is not negative")
     }
 
     /// Returns any bytes.

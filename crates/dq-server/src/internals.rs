@@ -1,0 +1,29 @@
+//! The machinery that the simulator, the fuzzers, the C library and the program use. It changes with any release.
+
+pub use crate::boot::Boot;
+pub use crate::config::Settings;
+pub use crate::handle::page_memory;
+pub use crate::io::{
+    address, clock, lease, listener, outbound, receiver, snapshot, threads, watches,
+};
+pub use crate::join::plan;
+pub use crate::reader::Readers;
+pub use crate::sql::leaves_no_trace;
+
+/// Jobs: statements at work.
+pub mod exec {
+    pub use crate::exec::{Finished, Job, Outcome, run, run_on_loop};
+}
+
+/// The state machine.
+pub mod node {
+    pub use crate::node::{
+        Answer, Input, Node, Output, Polled, change, database, messages, pieces, reads, replay,
+        session,
+    };
+}
+
+/// Directories, read without a node.
+pub mod offline {
+    pub use crate::offline::{Contents, ReadError, databases_at, read};
+}

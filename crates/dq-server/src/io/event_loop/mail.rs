@@ -1,0 +1,150 @@
+//! Mail of the other threads: reports of their work, and questions of the program.
+
+use std::sync::atomic::Ordering;
+
+use super::EventLoop;
+use crate::io::clock::now_ms;
+use crate::io::listener::Stream;
+use crate::io::mailbox::Mail;
+use crate::io::socket::Socket;
+use crate::metrics::{Metrics, ShellMetrics};
+use crate::node::Input;
+
+/// Time between a bound on leases that could not be stored and the next attempt, ms.
+const LEASE_RETRY_MS: u64 = 5_000;
+
+/// Time between two looks at the machine and the process, ms.
+const LOOK_MS: u64 = 5_000;
+
+impl EventLoop {
+    pub(super) fn take_mail(&mut self, mail: Mail) {
+        match mail {
+            Mail::Input(input) => self.give(input),
+            Mail::Durable(id, took) => {
+                self.counted.log_write.record(took);
+                self.parts.log_writer.completed(id);
+                self.give(Input::Durable(id));
+            }
+            Mail::DiskFailed(why) => self.stopped = Some(Err(why)),
+            Mail::Finished(conn, finished) => {
+                self.parts.workers.finished(now_ms(), &finished);
+                self.give(Input::Finished(conn, finished));
+            }
+            Mail::Secured(secured) => {
+                if let Some(handshakes) = &mut self.parts.handshakes {
+                    handshakes.ended();
+                }
+                if let Some(secured) = secured {
+                    let stream = Stream::Tcp(secured.stream);
+                    let socket = Socket::new(stream, Some(secured.connection));
+                    self.adopt(socket, secured.is_node);
+                }
+            }
+            Mail::Dialled(id, attempt, stream) => self.dialled(id, attempt, stream),
+            Mail::LeaseStored(Some(bound_ms)) => {
+                self.store_lease_at = Some(0);
+                self.parts.node.lease_bound_stored(bound_ms);
+            }
+            // Heartbeats make turns, so this needs no deadline.
+            Mail::LeaseStored(None) => {
+                self.store_lease_at = Some(now_ms() + LEASE_RETRY_MS);
+            }
+            Mail::SnapshotReceived(conn, received) => {
+                self.parts.receiver.ended(conn);
+                self.give(Input::SnapshotReceived(conn, received));
+            }
+            Mail::Reader(name, reply) => {
+                let node = &mut self.parts.node;
+                let database = self
+                    .parts
+                    .reads
+                    .open(name.clone(), || node.committed(&name));
+                // The program waits for it.
+                let _ = reply.send(database);
+            }
+            Mail::Changes(name, waker) => self.parts.reads.watch(name, waker),
+            Mail::Watch(watched) => self.parts.reads.watch_pages(*watched),
+            Mail::Confirm(id, bell) => self.parts.reads.confirm(id, bell),
+            Mail::WatchEnded(name, id) => self.parts.reads.watch_ended(&name, id),
+            Mail::Seat(seat) => {
+                let old = self.parts.reads.opened(seat);
+                self.hold(old);
+            }
+            Mail::Read(id, reply) => {
+                self.parts.reads.wait(id, reply);
+                self.give(Input::Read(id));
+            }
+            Mail::ReadEnded(id) => {
+                self.parts.reads.ended(id);
+                self.give(Input::ReadEnded(id));
+            }
+            Mail::Host(report) => {
+                self.look_at = now_ms() + LOOK_MS;
+                self.parts.node.set_host(report);
+            }
+            Mail::Transfer(reply) => {
+                self.transferring.push(reply);
+                self.give(Input::Transfer);
+            }
+            Mail::Status(reply) => {
+                // The caller may have gone.
+                let _ = reply.send(self.parts.node.status());
+            }
+            Mail::Metrics(reply) => {
+                let _ = reply.send(Box::new(self.metrics()));
+            }
+            Mail::Databases(reply) => {
+                let databases = self.parts.node.databases();
+                let written = databases.filter(|(_, version)| !version.holds_nothing());
+                let cloned = written.map(|(name, version)| (name.clone(), version.clone()));
+                let _ = reply.send(cloned.collect());
+            }
+            Mail::FailureDomain(code) => self.parts.node.set_failure_domain(code),
+            Mail::BusyTimeout(ms) => self.parts.node.set_busy_timeout(ms),
+            Mail::Begin(reply) => {
+                let begun = self.parts.node.begin_cluster(now_ms());
+                self.carry_out();
+                // The search for a cluster may have ended.
+                let _ = reply.send(begun);
+            }
+            Mail::ClusterId(reply) => {
+                // The asker may have given up.
+                let _ = reply.send(self.parts.node.cluster_id());
+            }
+            Mail::Cluster(id) => self.parts.node.join_cluster(id),
+            Mail::Membership(reply) => {
+                // The search for a cluster may have ended.
+                let _ = reply.send(self.parts.node.known_cluster());
+            }
+            Mail::Refused(why) => self.stopped = Some(Err(why)),
+        }
+    }
+
+    #[expect(deprecated, reason = "fields with earlier names are filled too")]
+    fn metrics(&self) -> Metrics {
+        let mut levels = self.parts.node.levels();
+        levels.sqlite_memory += self.parts.reads.memory();
+        levels.statement_memory = levels.sqlite_memory;
+        let watches = self.parts.reads.watch_counts();
+        Metrics {
+            id: self.parts.id,
+            address: self.parts.address.clone(),
+            status: self.parts.node.status(),
+            counters: self.parts.node.counters().clone(),
+            levels,
+            shell: ShellMetrics {
+                log_queue: self.parts.log_writer.queued(),
+                sql_queue: self.parts.workers.queued(),
+                watches: watches.open.load(Ordering::Relaxed),
+                watch_runs: watches.runs.load(Ordering::Relaxed),
+                watch_results: watches.results.load(Ordering::Relaxed),
+                ..self.counted.clone()
+            },
+            disk: None,
+            certificates: Vec::new(),
+            backups: None,
+            page_memory: dq_vfs::resident_bytes(),
+            page_file: dq_vfs::page_file_bytes(),
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The node's outputs, each given to the socket or the thread that carries it out.
+
+use dq_raft::{DiskOp, Message, Persist};
+
+use super::EventLoop;
+use crate::exec::Job;
+use crate::io::clock::now_ms;
+use crate::node::session::ConnId;
+use crate::node::{Input, Output, messages};
+
+impl EventLoop {
+    /// Carries out the node's outputs, up to a job for this thread.
+    pub(super) fn carry_out(&mut self) {
+        while self.job.is_none()
+            && let Some(output) = self.parts.node.poll_output()
+        {
+            match output {
+                Output::Send {
+                    conn,
+                    pieces,
+                    notify,
+                } => {
+                    if let Some(socket) = self.sockets.get_mut(&conn) {
+                        for piece in pieces {
+                            socket.push(piece);
+                        }
+                        socket.notify |= notify;
+                        self.to_flush.insert(conn);
+                    }
+                }
+                Output::Close(conn) => {
+                    if let Some(socket) = self.sockets.get_mut(&conn) {
+                        socket.closing = true;
+                        self.to_flush.insert(conn);
+                    }
+                }
+                Output::Cut(conn) => self.remove(conn),
+                Output::Pause(conn) => {
+                    if let Some(socket) = self.sockets.get_mut(&conn) {
+                        socket.paused = true;
+                    }
+                }
+                Output::Resume(conn) => {
+                    if let Some(socket) = self.sockets.get_mut(&conn) {
+                        socket.paused = false;
+                        if !socket.drained {
+                            self.to_read.insert(conn);
+                        }
+                    }
+                }
+                Output::Execute(conn, job) => self.execute(conn, job),
+                Output::Persist(persist) => {
+                    self.counted.log_bytes += entry_bytes(&persist);
+                    self.parts.log_writer.persist(persist);
+                }
+                Output::ReadLog(range) => self.parts.background.read_log(range),
+                Output::Snapshot(meta, databases) => {
+                    self.parts.background.snapshot(meta, databases)
+                }
+                Output::SendPeer {
+                    to,
+                    address,
+                    message,
+                } => self.send_peer(to, &address, message),
+                Output::ReceiveSnapshot(conn, meta, size) => {
+                    self.parts.receiver.begin(conn, *meta, size);
+                }
+                Output::SnapshotData(conn, bytes) => self.parts.receiver.data(conn, bytes),
+                Output::CancelSnapshot(to) => self.parts.background.cancel_snapshot(to),
+                Output::Poll(members) => self.parts.peers.poll(members),
+                Output::Applied(name, version) => {
+                    let old = self.parts.reads.applied(&name, version);
+                    self.hold(old);
+                }
+                Output::ReadReady(id, answer) => self.parts.reads.ready(id, answer),
+                Output::AskReadIndex(address) => {
+                    self.parts
+                        .questions
+                        .ask(address, self.parts.node.cluster_id());
+                }
+                Output::EndRead(id) => self.parts.reads.interrupt(id),
+                Output::Transferred(done) => {
+                    for reply in self.transferring.drain(..) {
+                        // The caller may have given up.
+                        let _ = reply.send(done);
+                    }
+                }
+                Output::Discard(meta) => self.parts.receiver.discard(&meta),
+                Output::Fatal(why) => self.stopped = Some(Err(why)),
+                Output::Stopped => {
+                    self.stopped.get_or_insert(Ok(()));
+                }
+            }
+        }
+        if self.job.is_none() && self.parts.reads.are_possible() {
+            let until = self.parts.node.reads_confirmed_until();
+            self.parts.reads.confirm_until(until);
+        }
+    }
+
+    fn execute(&mut self, conn: ConnId, job: Box<Job>) {
+        if job.inline {
+            let is_barred = self.parts.workers.is_any_barred() && {
+                let client = self.client(conn);
+                self.parts.workers.is_barred(now_ms(), client, job.session)
+            };
+            if !is_barred {
+                self.job = Some((conn, job));
+                return;
+            }
+            self.step(Input::Moved(conn));
+        }
+        let client = self.client(conn);
+        self.parts.workers.run(now_ms(), conn, client, job);
+    }
+
+    fn send_peer(&mut self, to: u64, address: &str, message: Message) {
+        if let Message::InstallSnapshot { term, meta } = message {
+            return self
+                .parts
+                .background
+                .send_snapshot(&self.parts.peers, to, address, term, meta);
+        }
+        let Some(pieces) = messages::encode(&message, 0) else {
+            log::error!("message to node {to} dropped: larger than nodes accept");
+            return;
+        };
+        let numbered = message.is_numbered();
+        if !self
+            .parts
+            .peers
+            .send(now_ms(), to, address, pieces, numbered)
+        {
+            self.give(Input::PeerLost(to));
+        }
+    }
+}
+
+/// Returns the size of the entries that are to be made durable, in bytes.
+fn entry_bytes(persist: &Persist) -> u64 {
+    let bytes = |op: &DiskOp| match op {
+        DiskOp::Append { entries } => entries.iter().map(|entry| entry.payload.len() as u64).sum(),
+        _ => 0,
+    };
+    persist.ops.iter().map(bytes).sum()
+}
