@@ -120,9 +120,10 @@ pub fn check_log_is_cut(server: &Server) -> Result<(), Vec<String>> {
     let names = entries.map(|entry| entry.expect("it can be listed").file_name());
     let names: Vec<String> = names.map(|name| name.to_string_lossy().into()).collect();
     let begins_with = |part: &str| names.iter().any(|name| name.starts_with(part));
-    match begins_with("snapshot-") && !begins_with("0000000000000001-") {
-        true => Ok(()),
-        false => Err(names),
+    if begins_with("snapshot-") && !begins_with("0000000000000001-") {
+        Ok(())
+    } else {
+        Err(names)
     }
 }
 

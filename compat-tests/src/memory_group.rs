@@ -39,9 +39,10 @@ impl MemoryGroup {
             Path::new("/sys/fs/cgroup"),
         );
         let is_version_2 = !version_1.is_dir();
-        let (top, limit) = match is_version_2 {
-            true => (version_2, "memory.max"),
-            false => (version_1, "memory.limit_in_bytes"),
+        let (top, limit) = if is_version_2 {
+            (version_2, "memory.max")
+        } else {
+            (version_1, "memory.limit_in_bytes")
         };
         if is_version_2 {
             fs::write(top.join("cgroup.subtree_control"), "+memory")?;
@@ -67,10 +68,7 @@ impl MemoryGroup {
     /// # Errors
     /// The kernel does not tell.
     pub fn anonymous_bytes(&self) -> io::Result<u64> {
-        let name = match self.is_version_2 {
-            true => "anon ",
-            false => "rss ",
-        };
+        let name = if self.is_version_2 { "anon " } else { "rss " };
         let text = fs::read_to_string(self.dir.join("memory.stat"))?;
         let line = text.lines().find_map(|line| line.strip_prefix(name));
         let value = line.and_then(|line| line.parse().ok());

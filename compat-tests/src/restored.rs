@@ -46,12 +46,11 @@ pub fn files(folder: &Path) -> BTreeMap<PathBuf, PathBuf> {
     while let Some(next) = folders.pop() {
         for entry in fs::read_dir(&next).expect("it is there") {
             let path = entry.expect("it can be listed").path();
-            match path.is_dir() {
-                true => folders.push(path),
-                false => {
-                    let below = path.strip_prefix(folder).expect("it is below").to_owned();
-                    found.insert(below, path);
-                }
+            if path.is_dir() {
+                folders.push(path)
+            } else {
+                let below = path.strip_prefix(folder).expect("it is below").to_owned();
+                found.insert(below, path);
             }
         }
     }

@@ -133,9 +133,10 @@ impl Text {
 
     /// Returns a table that may exist.
     fn table(&mut self) -> (String, Vec<String>) {
-        match self.tables.is_empty() {
-            true => (self.name(), vec!["a".to_owned()]),
-            false => self.rng.pick(&self.tables).clone(),
+        if self.tables.is_empty() {
+            (self.name(), vec!["a".to_owned()])
+        } else {
+            self.rng.pick(&self.tables).clone()
         }
     }
 
@@ -243,9 +244,10 @@ impl Text {
             1 => format!("{column} COLLATE RTRIM DESC"),
             _ => column.clone(),
         };
-        let condition = match self.rng.percent(30) {
-            true => format!("WHERE {column} IS NOT NULL"),
-            false => String::new(),
+        let condition = if self.rng.percent(30) {
+            format!("WHERE {column} IS NOT NULL")
+        } else {
+            String::new()
         };
         self.add(&format!(
             "CREATE INDEX {name} ON {table}({key}) {condition}"

@@ -273,14 +273,13 @@ impl Server {
         let group = self.options.memory_group.as_ref();
         let group = group.map(|members| format!("echo $$ > {}", members.display()));
         let limits: Vec<String> = files.into_iter().chain(group).collect();
-        let mut command = match limits.is_empty() {
-            true => Command::new(&program),
-            false => {
-                let mut shell = Command::new("sh");
-                let limited = format!("set -e; {}; exec \"$0\" \"$@\"", limits.join("; "));
-                shell.args(["-c", &limited]).arg(&program);
-                shell
-            }
+        let mut command = if limits.is_empty() {
+            Command::new(&program)
+        } else {
+            let mut shell = Command::new("sh");
+            let limited = format!("set -e; {}; exec \"$0\" \"$@\"", limits.join("; "));
+            shell.args(["-c", &limited]).arg(&program);
+            shell
         };
         let (latency, busy_timeout) = match self.kind {
             Kind::C => ("--latency", "--busy-timeout"),
@@ -364,9 +363,10 @@ impl Server {
         while let Some(child) = &mut self.child {
             if let Some(status) = child.try_wait()? {
                 self.child = None;
-                return match status.success() {
-                    true => Ok(()),
-                    false => Err(self.failure(&format!("ended with {status}"))),
+                return if status.success() {
+                    Ok(())
+                } else {
+                    Err(self.failure(&format!("ended with {status}")))
                 };
             }
             if Instant::now() > deadline {

@@ -143,9 +143,10 @@ impl Site {
             let text = [output.stdout, output.stderr].concat();
             let text = String::from_utf8_lossy(&text).into_owned();
             let is_right = words.iter().all(|word| text.contains(word));
-            match output.status.success() && is_right {
-                true => Ok(text),
-                false => Err(format!("{command}: {}: {text}", output.status)),
+            if output.status.success() && is_right {
+                Ok(text)
+            } else {
+                Err(format!("{command}: {}: {text}", output.status))
             }
         })
     }

@@ -112,9 +112,10 @@ fn wait_for_voters(machines: &[Machine], count: usize) -> Vec<Member> {
     retry(PATIENCE, || {
         let members = members(machines);
         let voters = members.iter().filter(|m| m.role == Role::Voter).count();
-        match voters == count && members.len() == count {
-            true => Ok(members),
-            false => Err(members),
+        if voters == count && members.len() == count {
+            Ok(members)
+        } else {
+            Err(members)
         }
     })
 }

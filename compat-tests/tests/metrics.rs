@@ -218,9 +218,10 @@ fn metrics_show_the_lag_of_members_and_elections() {
     servers[0].kill().expect("killed");
     let after = retry(DEADLINE, || {
         let after = [scrape(&metrics[1]), scrape(&metrics[2])];
-        match after.iter().any(|samples| samples["dq_leading"] == 1.0) {
-            true => Ok(after),
-            false => Err(after),
+        if after.iter().any(|samples| samples["dq_leading"] == 1.0) {
+            Ok(after)
+        } else {
+            Err(after)
         }
     });
     for samples in after {

@@ -247,9 +247,10 @@ fn numbers_of_appends(mut stream: TcpStream, count: usize) -> io::Result<Option<
     let mut take = |size: u64| {
         let mut bytes = Vec::new();
         let taken = (&mut stream).take(size).read_to_end(&mut bytes)?;
-        match taken as u64 == size {
-            true => Ok(bytes),
-            false => Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
+        if taken as u64 == size {
+            Ok(bytes)
+        } else {
+            Err(io::Error::from(io::ErrorKind::UnexpectedEof))
         }
     };
     take(u64::from(words) * 8)?;

@@ -144,9 +144,10 @@ fn imported_databases_are_exported_unchanged() {
         pool.run_with("INSERT INTO strict VALUES (?, 'later')", (a,));
     }
     for (name, crash) in [("crashed", true), ("stopped", false)] {
-        match crash {
-            true => server.kill().expect("killed"),
-            false => server.stop().expect("stops"),
+        if crash {
+            server.kill().expect("killed")
+        } else {
+            server.stop().expect("stops")
         }
         let before = directory::files(&dir);
         let (done, text) = files.export(&offline, "db", name);

@@ -394,9 +394,12 @@ fn transfers_under_writers_keep_every_acknowledged_row() {
                 };
                 retry(PATIENCE, || {
                     let promoted = cluster.assign(third, Role::Voter);
-                    promoted.or_else(|error| match cluster.members().is_ok_and(is_voter) {
-                        true => Ok(()),
-                        false => Err(error),
+                    promoted.or_else(|error| {
+                        if cluster.members().is_ok_and(is_voter) {
+                            Ok(())
+                        } else {
+                            Err(error)
+                        }
                     })
                 });
                 if cluster.transfer(Some(to.id())).is_ok() {

@@ -158,9 +158,10 @@ impl<'a> Cursor<'a> {
     }
 
     pub(super) fn node(&mut self) -> Parsed<char> {
-        match self.take_word("at") {
-            true => self.letter(),
-            false => Ok('L'),
+        if self.take_word("at") {
+            self.letter()
+        } else {
+            Ok('L')
         }
     }
 
@@ -248,9 +249,10 @@ impl<'a> Cursor<'a> {
     }
 
     pub(super) fn end(&mut self) -> Parsed<()> {
-        match self.at_end() {
-            true => Ok(()),
-            false => Err(format!("too much: {}", self.rest)),
+        if self.at_end() {
+            Ok(())
+        } else {
+            Err(format!("too much: {}", self.rest))
         }
     }
 }

@@ -178,9 +178,10 @@ impl Cursor<'_> {
             "resume" => push(Action::ResumeNode(self.letter()?)),
             "leader" => push(Action::AwaitLeader(self.letter()?)),
             "expect" => {
-                let after = match self.take_word("after") {
-                    true => self.seconds()?,
-                    false => Duration::ZERO,
+                let after = if self.take_word("after") {
+                    self.seconds()?
+                } else {
+                    Duration::ZERO
                 };
                 push(Action::Expect {
                     after,
@@ -224,9 +225,10 @@ impl Cursor<'_> {
             "CLIENT" => Request::Client(self.number()?),
             "OPEN" => {
                 let name = self.text()?;
-                match self.at_end() {
-                    true => Request::Open(name, 0, Text::default()),
-                    false => Request::Open(name, self.number()?, self.text()?),
+                if self.at_end() {
+                    Request::Open(name, 0, Text::default())
+                } else {
+                    Request::Open(name, self.number()?, self.text()?)
                 }
             }
             "P" => Request::Prepare(0, self.text()?),
@@ -291,9 +293,10 @@ impl Cursor<'_> {
             "DB" => Reply::Db(self.number()?),
             "STMT" => {
                 let (db, id, params) = (self.number()?, self.number()?, self.number()?);
-                let tail = match self.at_end() {
-                    true => None,
-                    false => Some(self.number()?),
+                let tail = if self.at_end() {
+                    None
+                } else {
+                    Some(self.number()?)
                 };
                 Reply::Stmt(db, id, params, tail)
             }

@@ -292,11 +292,12 @@ impl Play<'_> {
                 let frame = self.frame(letter, "ROWS")?;
                 kind_is(&frame, response_type::ROWS, "ROWS")?;
                 let got = (frame.body.len(), count_rows(&frame)?, frame.is_part());
-                match got == (*body, *rows, *end == RowsEnd::Part) {
-                    true => Ok(()),
-                    false => Err(format!(
+                if got == (*body, *rows, *end == RowsEnd::Part) {
+                    Ok(())
+                } else {
+                    Err(format!(
                         "expected a body of {body} with {rows} rows, {end:?}\n    got {got:?} (size, rows, part)"
-                    )),
+                    ))
                 }
             }
             Expected::Stream(rows, parts) => {
@@ -310,11 +311,12 @@ impl Play<'_> {
                     }
                     got_parts += 1;
                 }
-                match got_rows == *rows && got_parts >= *parts {
-                    true => Ok(()),
-                    false => Err(format!(
+                if got_rows == *rows && got_parts >= *parts {
+                    Ok(())
+                } else {
+                    Err(format!(
                         "expected {rows} rows after at least {parts} parts, got {got_rows} after {got_parts}"
-                    )),
+                    ))
                 }
             }
             Expected::Drain => loop {
@@ -417,12 +419,13 @@ fn show(received: std::io::Result<Received>, legacy: bool) -> String {
 }
 
 fn kind_is(frame: &Frame, kind: u8, what: &str) -> Result<(), String> {
-    match frame.header.kind == kind {
-        true => Ok(()),
-        false => Err(format!(
+    if frame.header.kind == kind {
+        Ok(())
+    } else {
+        Err(format!(
             "expected {what}\n    got      {}",
             show_frame(frame, false)
-        )),
+        ))
     }
 }
 

@@ -177,18 +177,20 @@ impl Builder<'_> {
     }
 
     fn column(&mut self, columns: &[Column]) -> String {
-        match columns.is_empty() {
-            true => "1".to_owned(),
-            false => self.rng.pick(columns).name.clone(),
+        if columns.is_empty() {
+            "1".to_owned()
+        } else {
+            self.rng.pick(columns).name.clone()
         }
     }
 
     /// Returns a column of one of these kinds, or a value if there is none.
     fn column_of(&mut self, columns: &[Column], kinds: &[Kind]) -> String {
         let fit: Vec<_> = columns.iter().filter(|c| kinds.contains(&c.kind)).collect();
-        match fit.is_empty() {
-            true => self.value_for(kinds[0]),
-            false => self.rng.pick(&fit).name.clone(),
+        if fit.is_empty() {
+            self.value_for(kinds[0])
+        } else {
+            self.rng.pick(&fit).name.clone()
         }
     }
 }

@@ -155,9 +155,10 @@ fn savepoint(statements: &mut Statements<'_>, session: &mut Session) -> Request 
 
 fn prepare(statements: &mut Statements<'_>, session: &mut Session, next: &mut usize) -> Ask {
     let reads = statements.rng.percent(50);
-    let statement = match reads {
-        true => statements.read(),
-        false => statements.change(),
+    let statement = if reads {
+        statements.read()
+    } else {
+        statements.change()
     };
     let name = *next;
     *next += 1;
@@ -177,9 +178,10 @@ fn run_prepared(statements: &mut Statements<'_>, session: &mut Session) -> Ask {
         _ => Value::Null,
     });
     let params = Params::Values(values.collect());
-    match reads {
-        true => Ask::Query(name, params),
-        false => Ask::Exec(name, params),
+    if reads {
+        Ask::Query(name, params)
+    } else {
+        Ask::Exec(name, params)
     }
 }
 

@@ -116,16 +116,17 @@ pub fn run(
                 }
                 // Shrinking needs a server that answers, and a stall that does not occur again
                 // proves nothing.
-                let how = match how.c_stalled {
-                    false => how,
-                    true => match bench.play_afresh(ops)? {
+                let how = if !how.c_stalled {
+                    how
+                } else {
+                    match bench.play_afresh(ops)? {
                         Err(again) => again,
                         Ok(()) => {
                             summary.c_stalls += 1;
                             summary.programs += 1;
                             continue;
                         }
-                    },
+                    }
                 };
                 let (ops, how) = shrink(ops.clone(), how, |fewer| {
                     let played = bench

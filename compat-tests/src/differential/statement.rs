@@ -45,9 +45,10 @@ impl Statements<'_> {
     }
 
     fn table(&mut self) -> Option<Table> {
-        match self.schema.tables.is_empty() {
-            true => None,
-            false => Some(self.rng.pick(&self.schema.tables).clone()),
+        if self.schema.tables.is_empty() {
+            None
+        } else {
+            Some(self.rng.pick(&self.schema.tables).clone())
         }
     }
 
@@ -91,9 +92,10 @@ impl Statements<'_> {
                 let unique = if self.rng.percent(15) { "unique " } else { "" };
                 let first = self.rng.pick(table.payload()).name.clone();
                 let second = self.rng.pick(&table.columns).name.clone();
-                let partial = match self.rng.percent(20) {
-                    true => format!(" where {first} is not null"),
-                    false => String::new(),
+                let partial = if self.rng.percent(20) {
+                    format!(" where {first} is not null")
+                } else {
+                    String::new()
                 };
                 Statement::plain(format!(
                     "create {unique}index {name} on {}({first}, {second} desc){partial}",
@@ -320,9 +322,10 @@ impl Statements<'_> {
     fn delete(&mut self, table: &Table) -> Statement {
         let all = self.rng.percent(5);
         let table = table.clone();
-        self.build(|b| match all {
-            true => format!("delete from {}", table.name),
-            false => {
+        self.build(|b| {
+            if all {
+                format!("delete from {}", table.name)
+            } else {
                 let condition = row_condition(b, &table);
                 format!("delete from {} where {condition}", table.name)
             }
@@ -335,9 +338,10 @@ impl Statements<'_> {
             return Statement::plain("select 1 as x, null, 'a', x'00', 0.5");
         };
         let other = self.table().unwrap_or_else(|| table.clone());
-        let view = match self.schema.views.is_empty() {
-            true => None,
-            false => Some(self.rng.pick(&self.schema.views).clone()),
+        let view = if self.schema.views.is_empty() {
+            None
+        } else {
+            Some(self.rng.pick(&self.schema.views).clone())
         };
         let choice = self.rng.below(16);
         let width = 1 + self.rng.below(4);

@@ -210,9 +210,10 @@ impl Bed {
             Kind::C => (Kind::C, Kind::Ours),
             Kind::Ours => (Kind::Ours, Kind::C),
         };
-        let ended: io::Result<()> = match cleanly {
-            true => server.stop(),
-            false => server.kill(),
+        let ended: io::Result<()> = if cleanly {
+            server.stop()
+        } else {
+            server.kill()
         };
         match ended {
             Err(error) if old == Kind::C => self.note_c_end(node, &error.to_string()),

@@ -182,9 +182,10 @@ impl Statements<'_> {
     }
 
     fn insert(&mut self, blob: &[u8]) -> Result<()> {
-        let done = match self.prepared {
-            true => self.session.prepare_cached(INSERT)?.execute([blob]),
-            false => self.session.execute(INSERT, [blob]),
+        let done = if self.prepared {
+            self.session.prepare_cached(INSERT)?.execute([blob])
+        } else {
+            self.session.execute(INSERT, [blob])
         };
         done.map(|_| ())
     }

@@ -129,9 +129,10 @@ impl Sink {
     /// Returns whether stderr gets this record.
     fn is_printed(&self, metadata: &Metadata<'_>) -> bool {
         let target = metadata.target();
-        let level = match target.starts_with("dq_raft") || target.starts_with("raft") {
-            true => &self.raft,
-            false => &self.rest,
+        let level = if target.starts_with("dq_raft") || target.starts_with("raft") {
+            &self.raft
+        } else {
+            &self.rest
         };
         metadata.level() as usize <= level.load(Ordering::Relaxed)
     }

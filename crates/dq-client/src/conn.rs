@@ -83,9 +83,10 @@ impl Interrupt {
     /// Sends INTERRUPT if a request of this user is in progress and has not been interrupted yet.
     pub(crate) fn interrupt(&self, user: u64) -> io::Result<()> {
         let mut state = self.lock();
-        match state.user == user {
-            true => state.interrupt(),
-            false => Ok(()),
+        if state.user == user {
+            state.interrupt()
+        } else {
+            Ok(())
         }
     }
 

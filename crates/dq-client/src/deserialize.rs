@@ -196,9 +196,10 @@ impl<'de> de::SeqAccess<'de> for Columns<'de> {
     type Error = Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
-        match self.is_end() {
-            true => Ok(None),
-            false => self.take(seed).map(Some),
+        if self.is_end() {
+            Ok(None)
+        } else {
+            self.take(seed).map(Some)
         }
     }
 }

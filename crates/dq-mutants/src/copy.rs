@@ -95,9 +95,10 @@ fn mirror(
     let wanted = names(&source)?;
     for name in names(&target)?.difference(&wanted) {
         let old = target.join(name);
-        match old.is_dir() {
-            true => fs::remove_dir_all(old)?,
-            false => fs::remove_file(old)?,
+        if old.is_dir() {
+            fs::remove_dir_all(old)?
+        } else {
+            fs::remove_file(old)?
         }
     }
     for name in wanted {

@@ -27,9 +27,10 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Hunk>, String> {
             hunks.push(hunk.ok_or_else(|| format!("not a change as git prints it: {line}"))?);
         }
     }
-    match hunks.is_empty() {
-        true => Err("it changes nothing".to_owned()),
-        false => Ok(hunks),
+    if hunks.is_empty() {
+        Err("it changes nothing".to_owned())
+    } else {
+        Ok(hunks)
     }
 }
 

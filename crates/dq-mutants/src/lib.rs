@@ -83,8 +83,9 @@ pub fn woven(mutants: &Mutants) -> Result<BTreeMap<PathBuf, String>, String> {
             Err(why) => errors.push(format!("{}: {file}: {why}", changes[0].0)),
         }
     }
-    match errors.is_empty() {
-        true => Ok(woven),
-        false => Err(errors.join("\n")),
+    if errors.is_empty() {
+        Ok(woven)
+    } else {
+        Err(errors.join("\n"))
     }
 }

@@ -270,9 +270,10 @@ pub(crate) fn fetch(cluster: &Cluster<'_>, name: &[u8]) -> Result<Option<Version
 }
 
 fn refuse_existing(path: &Path) -> Result<()> {
-    match path.try_exists()? {
-        true => Err(format!("{} exists already", path.display()).into()),
-        false => Ok(()),
+    if path.try_exists()? {
+        Err(format!("{} exists already", path.display()).into())
+    } else {
+        Ok(())
     }
 }
 

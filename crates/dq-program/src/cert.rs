@@ -168,11 +168,12 @@ fn last(params: &mut CertificateParams, days: i32) -> Result<()> {
 fn check_host(host: &str) -> Result<(), String> {
     let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*');
     let is_name = !host.is_empty() && host.chars().all(is_letter);
-    match is_name || host.parse::<IpAddr>().is_ok() {
-        true => Ok(()),
-        false => Err(format!(
+    if is_name || host.parse::<IpAddr>().is_ok() {
+        Ok(())
+    } else {
+        Err(format!(
             "{host:?} is no host: a DNS name or an IP address, without a port"
-        )),
+        ))
     }
 }
 

@@ -52,9 +52,10 @@ impl Page {
             .filter(|(number, _)| number.parse::<u8>().is_ok());
         if text.is_empty() {
             // Code may have empty lines.
-            match self.is_code {
-                true => self.text.push('\n'),
-                false => self.end(),
+            if self.is_code {
+                self.text.push('\n')
+            } else {
+                self.end()
             }
         } else if line.starts_with("    ") && (self.is_code || self.text.is_empty()) {
             self.code(line);
@@ -115,9 +116,12 @@ impl Page {
         };
         let named = names.len() > 2;
         let rest = cells.zip(&names[1..]).filter(|(cell, _)| !cell.is_empty());
-        let rest = rest.map(|(cell, name)| match named {
-            true => format!("{name}: {cell}"),
-            false => cell,
+        let rest = rest.map(|(cell, name)| {
+            if named {
+                format!("{name}: {cell}")
+            } else {
+                cell
+            }
         });
         let rest: Vec<String> = rest.collect();
         let term = format!(
@@ -157,9 +161,10 @@ fn text_line(text: &str) -> String {
 }
 
 fn guarded(line: String) -> String {
-    match line.starts_with(['.', '\'']) {
-        true => format!("\\&{line}"),
-        false => line,
+    if line.starts_with(['.', '\'']) {
+        format!("\\&{line}")
+    } else {
+        line
     }
 }
 

@@ -81,17 +81,19 @@ pub(crate) fn load(
 ) -> Result<Loaded> {
     // A copy of damaged pages would be as damaged, while SQL makes new indices. It also does without room for a copy.
     let is_sound = |file: &mut SqliteFile| options.replace || file.check().is_ok();
-    let image = match !options.in_parts && pages::are_taken(session) && is_sound(file) {
-        true => Image::of(file, path).ok(),
-        false => None,
+    let image = if !options.in_parts && pages::are_taken(session) && is_sound(file) {
+        Image::of(file, path).ok()
+    } else {
+        None
     };
     file.run("BEGIN")?;
     for pragma in SETTINGS {
         session.execute(pragma, ())?;
     }
-    let left = match options.in_parts {
-        true => "what was loaded before stays: repeat it with --replace",
-        false => "nothing was loaded",
+    let left = if options.in_parts {
+        "what was loaded before stays: repeat it with --replace"
+    } else {
+        "nothing was loaded"
     };
     let mut transaction = session.begin(TxMode::Immediate)?;
     let mut loader = Loader {

@@ -448,9 +448,10 @@ fn explain(error: &StartError, run: &Run) -> String {
         StartError::Foreign(why) => format!("{dir}/{why}"),
         StartError::Recover(RecoverError::Corrupt { .. })
         | StartError::Snapshot(SnapshotError::Corrupt { .. }) => {
-            let changed = match run.auto_recovery {
-                true => "",
-                false => " nothing was changed;",
+            let changed = if run.auto_recovery {
+                ""
+            } else {
+                " nothing was changed;"
             };
             format!(
                 "{error} (in {dir});{changed} in a cluster, move the directory aside and start again; a node \

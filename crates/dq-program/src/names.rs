@@ -42,9 +42,10 @@ pub(crate) fn other_file(database: &[u8]) -> PathBuf {
     let mut name = String::with_capacity(3 * database.len());
     for chunk in database.utf8_chunks() {
         for c in chunk.valid().chars() {
-            match c.is_ascii() {
-                true => push_code(&mut name, c as u8),
-                false => name.push(c),
+            if c.is_ascii() {
+                push_code(&mut name, c as u8)
+            } else {
+                name.push(c)
             }
         }
         for byte in chunk.invalid() {

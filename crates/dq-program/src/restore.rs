@@ -79,9 +79,10 @@ impl Restore {
             let folder = crate::schedule::bucket::fetch(url)?;
             return self.restore(&vfs, self.folder(folder.path())?);
         }
-        let files = match self.path.is_dir() {
-            true => self.folder(&self.path)?,
-            false => vec![(self.name_of_file()?, self.path.clone())],
+        let files = if self.path.is_dir() {
+            self.folder(&self.path)?
+        } else {
+            vec![(self.name_of_file()?, self.path.clone())]
         };
         self.restore(&vfs, files)
     }
@@ -125,9 +126,10 @@ impl Restore {
         }
         let is_selected = |name: &[u8]| self.database.iter().any(|one| one.as_bytes() == name);
         found.retain(|(name, _)| self.database.is_empty() || is_selected(name));
-        match found.is_empty() {
-            true => Err(format!("{folder} has no files").into()),
-            false => Ok(found),
+        if found.is_empty() {
+            Err(format!("{folder} has no files").into())
+        } else {
+            Ok(found)
         }
     }
 }

@@ -83,9 +83,10 @@ impl Statements {
         } else {
             write!(out, "{}", Table(&listed))?;
         }
-        match silent.is_empty() {
-            true => Ok(()),
-            false => Err(silent.join("; ").into()),
+        if silent.is_empty() {
+            Ok(())
+        } else {
+            Err(silent.join("; ").into())
         }
     }
 }

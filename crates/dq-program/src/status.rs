@@ -108,9 +108,10 @@ impl Status {
             };
             let (shown, code) = match self.target.report() {
                 Ok(report) => {
-                    let shown = match self.json {
-                        true => writeln!(out, "{}", Json(&report)),
-                        false => write!(out, "{report}"),
+                    let shown = if self.json {
+                        writeln!(out, "{}", Json(&report))
+                    } else {
+                        write!(out, "{report}")
                     };
                     (shown, report.exit_code())
                 }
@@ -177,9 +178,10 @@ impl Report {
             }
         }
         if members.is_empty() {
-            let why = match silent.is_empty() {
-                true => "the node has no cluster yet".to_owned(),
-                false => silent.join("; "),
+            let why = if silent.is_empty() {
+                "the node has no cluster yet".to_owned()
+            } else {
+                silent.join("; ")
             };
             return Err(format!("no member answers: {why}").into());
         }
@@ -319,9 +321,10 @@ impl Report {
     /// Returns the next step without a majority.
     fn way_out(&self) -> String {
         let missing: Vec<String> = self.silent().map(name).collect();
-        let start = match missing.is_empty() {
-            true => String::new(),
-            false => format!("start {}; ", missing.join(", ")),
+        let start = if missing.is_empty() {
+            String::new()
+        } else {
+            format!("start {}; ", missing.join(", "))
         };
         format!(
             "{start}if the majority is gone for good, stop the node with the latest data, and run `dq-server recover` there"
@@ -365,9 +368,10 @@ impl Report {
             }
             (_, true) => {}
         }
-        match steps.is_empty() {
-            true => format!("{spared}."),
-            false => format!("{spared}: {}.", steps.join("; ")),
+        if steps.is_empty() {
+            format!("{spared}.")
+        } else {
+            format!("{spared}: {}.", steps.join("; "))
         }
     }
 
@@ -571,9 +575,10 @@ pub(crate) mod tests {
                     _ => Role::Spare,
                 },
             };
-            let state = match role.is_ascii_uppercase() {
-                true => State::Silent("refused".to_owned()),
-                false => State::Answers(leader.filter(|_| role != 's')),
+            let state = if role.is_ascii_uppercase() {
+                State::Silent("refused".to_owned())
+            } else {
+                State::Answers(leader.filter(|_| role != 's'))
             };
             let node = matches!(state, State::Answers(_)).then(|| {
                 let mut node = NodeStatus::default();

@@ -176,9 +176,10 @@ pub(crate) fn heartbeat_out(
 ) -> Option<AppendEntries> {
     let first_of_term = view.first_of_term?;
     let replicated = follower.next_index.saturating_sub(1);
-    let there = match follower.state == ProgressState::Replicate && replicated >= first_of_term {
-        true => view.cache.term_at(replicated),
-        false => None,
+    let there = if follower.state == ProgressState::Replicate && replicated >= first_of_term {
+        view.cache.term_at(replicated)
+    } else {
+        None
     };
     let prev = match there {
         Some(term) => EntryId {
@@ -222,9 +223,10 @@ fn guarded(
 ) -> Option<AppendEntries> {
     let ends_short = append.end() < view.first_of_term?;
     let has_pieces = append.entries.iter().any(LogEntry::is_piece);
-    let reads = match has_pieces {
-        true => peer.reads_pieces().filter(|_| !peer.is_new),
-        false => peer.runs_dq,
+    let reads = if has_pieces {
+        peer.reads_pieces().filter(|_| !peer.is_new)
+    } else {
+        peer.runs_dq
     };
     if (ends_short || has_pieces) && reads != Some(true) {
         // A node that cannot read a piece of a transaction would stop there: it gets a snapshot instead, once there is
@@ -339,9 +341,10 @@ pub(crate) fn result_in(
             let arrived = follower.state == ProgressState::Snapshot
                 && peer.snapshot.is_some()
                 && response.index >= follower.pending_snapshot;
-            steps.push(match arrived {
-                true => Step::SnapshotArrived,
-                false => Step::Alive,
+            steps.push(if arrived {
+                Step::SnapshotArrived
+            } else {
+                Step::Alive
             });
         } else {
             steps.push(Step::Message(Box::new(response)));

@@ -247,9 +247,10 @@ pub enum TypedNull {
 impl TypedNull {
     /// Returns the form that the node's setting asks for.
     pub fn from_setting(null_in_typed_columns: bool) -> TypedNull {
-        match null_in_typed_columns {
-            true => TypedNull::Null,
-            false => TypedNull::Default,
+        if null_in_typed_columns {
+            TypedNull::Null
+        } else {
+            TypedNull::Default
         }
     }
 }

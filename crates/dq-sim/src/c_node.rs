@@ -363,9 +363,10 @@ pub(crate) fn encode_snapshot(databases: &Databases, rng: &mut Rng) -> Vec<u8> {
             },
         );
         for (number, page) in (1..).zip(version.pages()) {
-            match in_wal(number, first) {
-                true => bytes.extend_from_slice(&[0xee; PAGE_SIZE]),
-                false => bytes.extend_from_slice(page.bytes()),
+            if in_wal(number, first) {
+                bytes.extend_from_slice(&[0xee; PAGE_SIZE])
+            } else {
+                bytes.extend_from_slice(page.bytes())
             }
         }
         bytes.extend_from_slice(&wal);

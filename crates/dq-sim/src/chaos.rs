@@ -76,9 +76,10 @@ impl World {
 
     /// Returns the duration of trouble with a disk.
     fn a_while_for_disks(&mut self, node: usize) -> u64 {
-        let while_us = match self.plan.leaders_disks {
-            true => self.plan.chaos / 2,
-            false => self.a_while(),
+        let while_us = if self.plan.leaders_disks {
+            self.plan.chaos / 2
+        } else {
+            self.a_while()
         };
         self.nodes[node].unfit_until = self.now + while_us;
         while_us
@@ -182,9 +183,10 @@ impl World {
                 self.nodes[node].disk.fail_when(REMOVAL, after);
             }
             Fault::DieInSyncThenPowerCut if runs => {
-                let aim: Aim = match self.rng.chance(700) {
-                    true => AIMS[0],
-                    false => |operation, _| operation == Operation::Sync,
+                let aim: Aim = if self.rng.chance(700) {
+                    AIMS[0]
+                } else {
+                    |operation, _| operation == Operation::Sync
                 };
                 self.nodes[node].disk.fail_when(aim, DiskFault::Error(EIO));
                 self.nodes[node].hurries = true;
@@ -282,9 +284,10 @@ impl World {
             }
             Fault::Transfer => return self.ask_for_transfer(leader),
             Fault::Stop if self.nodes[node].process.is_some() => {
-                let mail = match self.rng.chance(700) {
-                    true => Mail::Input(Input::Transfer),
-                    false => Mail::Input(Input::Stop),
+                let mail = if self.rng.chance(700) {
+                    Mail::Input(Input::Transfer)
+                } else {
+                    Mail::Input(Input::Stop)
                 };
                 self.post(node, mail);
             }

@@ -109,9 +109,10 @@ impl Checks {
         if now > chatter.last {
             (chatter.last, chatter.moments) = (now, chatter.moments + 1);
         }
-        match chatter.moments > REPEATS_MAX {
-            true => Err(format!("repeats a message to node {to}: {message:?}")),
-            false => Ok(()),
+        if chatter.moments > REPEATS_MAX {
+            Err(format!("repeats a message to node {to}: {message:?}"))
+        } else {
+            Ok(())
         }
     }
 

@@ -448,9 +448,10 @@ impl Client {
         if refused || !ended {
             self.close();
         }
-        match ended || exchange.end.is_some() {
-            true => Ok(exchange),
-            false => Err(Failure::Unknown),
+        if ended || exchange.end.is_some() {
+            Ok(exchange)
+        } else {
+            Err(Failure::Unknown)
         }
     }
 

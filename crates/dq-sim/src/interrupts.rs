@@ -176,9 +176,10 @@ async fn in_transaction(client: &Client) -> Result<(), Failure> {
         Ok(()) => Fate::Done,
         Err(failure) => {
             client.close();
-            match failure.is_harmless() {
-                true => Fate::Never,
-                false => Fate::Unknown,
+            if failure.is_harmless() {
+                Fate::Never
+            } else {
+                Fate::Unknown
             }
         }
     };

@@ -82,11 +82,12 @@ impl Said {
                 last_index,
                 ..
             }) => {
-                let stored = match term == driver.term() {
-                    true => disk.certain,
+                let stored = if term == driver.term() {
+                    disk.certain
+                } else {
                     // Its leader has been deposed, and the entry may have been replaced meanwhile: the answer was only
                     // on its way for long.
-                    false => stored_in(term),
+                    stored_in(term)
                 };
                 if *last_index > stored {
                     return Err(format!("acknowledges {last_index}, its disk has {stored}"));

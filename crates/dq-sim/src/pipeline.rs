@@ -168,9 +168,10 @@ impl Batch<'_> {
         let op = RegisterOp {
             began: client.history(|h| h.tick()),
             ended: u64::MAX,
-            ask: match writes {
-                true => Ask::Write(value),
-                false => Ask::Read(None),
+            ask: if writes {
+                Ask::Write(value)
+            } else {
+                Ask::Read(None)
             },
         };
         let place = client.history(|h| h.register_began(key, op));

@@ -84,9 +84,10 @@ async fn one(client: &Client, memory: &mut Memory) -> Result<(), Failure> {
             // The first statement may have been done when the second one is refused.
             let partly = matches!(&result, Err(Failure::Refused(code, _)) if *code != 10250);
             memory.unsure |= partly;
-            match partly {
-                true => client.history(|h| h.token_ended(token, Fate::Unknown)),
-                false => end(client, token, result.as_ref().err()),
+            if partly {
+                client.history(|h| h.token_ended(token, Fate::Unknown))
+            } else {
+                end(client, token, result.as_ref().err())
             }
             changed(memory, result)
         }

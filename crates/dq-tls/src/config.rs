@@ -314,9 +314,10 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(&read(path)?)
         .collect::<Result<_, _>>()
         .map_err(|error| at(path, &error))?;
-    match certificates.is_empty() {
-        true => Err(at(path, &"holds no certificate (in PEM)")),
-        false => Ok(certificates),
+    if certificates.is_empty() {
+        Err(at(path, &"holds no certificate (in PEM)"))
+    } else {
+        Ok(certificates)
     }
 }
 
@@ -325,12 +326,13 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| match error {
         pem::Error::NoItemsFound => {
             let encrypted = b"BEGIN ENCRYPTED PRIVATE KEY";
-            match bytes.windows(encrypted.len()).any(|part| part == encrypted) {
-                true => at(
+            if bytes.windows(encrypted.len()).any(|part| part == encrypted) {
+                at(
                     path,
                     &"the key is encrypted: it has to be stored without a passphrase",
-                ),
-                false => at(path, &"holds no private key (in PEM)"),
+                )
+            } else {
+                at(path, &"holds no private key (in PEM)")
             }
         }
         error => at(path, &error),

@@ -123,9 +123,10 @@ impl Trust {
             ),
             _ => false,
         };
-        match is_authority && self.trusted.iter().any(|trusted| trusted == cert) {
-            true => Ok(()),
-            false => Err(error),
+        if is_authority && self.trusted.iter().any(|trusted| trusted == cert) {
+            Ok(())
+        } else {
+            Err(error)
         }
     }
 

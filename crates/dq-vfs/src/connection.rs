@@ -629,9 +629,10 @@ impl Connection {
     /// Returns a page of the main file as SQLite sees it.
     pub(crate) fn main_page(&self, page_no: PageNo) -> Option<&Page> {
         let version = self.main()?;
-        match page_no == PageNo(1) && !version.has_sound_header() {
-            true => Some(damaged_page_one()),
-            false => version.page(page_no),
+        if page_no == PageNo(1) && !version.has_sound_header() {
+            Some(damaged_page_one())
+        } else {
+            version.page(page_no)
         }
     }
 

@@ -278,9 +278,10 @@ fn map(file: Option<&File>, size: usize) -> io::Result<usize> {
     let access = libc::PROT_READ | libc::PROT_WRITE;
     // SAFETY: a new mapping at an address of the kernel's choice.
     let address = unsafe { libc::mmap(std::ptr::null_mut(), size, access, flags, descriptor, 0) };
-    match address == libc::MAP_FAILED {
-        true => Err(io::Error::last_os_error()),
-        false => Ok(address as usize),
+    if address == libc::MAP_FAILED {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(address as usize)
     }
 }
 

@@ -311,9 +311,10 @@ fn write_pieces(
 /// Returns an error unless unprivileged processes have `bytes` of free space on the file system.
 fn check_space(file: &File, bytes: u64) -> io::Result<()> {
     let (_, left) = file_system(file)?;
-    match left >= bytes {
-        true => Ok(()),
-        false => Err(io::ErrorKind::StorageFull.into()),
+    if left >= bytes {
+        Ok(())
+    } else {
+        Err(io::ErrorKind::StorageFull.into())
     }
 }
 

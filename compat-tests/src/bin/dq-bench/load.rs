@@ -57,20 +57,22 @@ pub(crate) fn variants() -> io::Result<Vec<Variant>> {
         .into_iter()
         .filter(|variant| variant.kind.program().is_some())
         .collect();
-    match found.is_empty() {
-        true => Err(io::Error::other(
+    if found.is_empty() {
+        Err(io::Error::other(
             "neither c-node nor dq-server has been built",
-        )),
-        false => Ok(found),
+        ))
+    } else {
+        Ok(found)
     }
 }
 
 /// Measures all loads of clusters of one size, in rounds.
 pub(crate) fn measure(options: &Compare, nodes: u64) -> io::Result<Table> {
     let both = variants()?;
-    let library = match options.nodelay && nodes > 1 && both.contains(&C) {
-        true => Some(nodelay::build(&options.disk)?),
-        false => None,
+    let library = if options.nodelay && nodes > 1 && both.contains(&C) {
+        Some(nodelay::build(&options.disk)?)
+    } else {
+        None
     };
     let mut table = Table::default();
     for round in 0..options.rounds.max(1) {

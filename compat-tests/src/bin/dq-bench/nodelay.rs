@@ -22,9 +22,10 @@ pub(crate) fn build(dir: &Path) -> io::Result<PathBuf> {
         .arg(&source)
         .arg("-ldl")
         .status()?;
-    match status.success() {
-        true => library.canonicalize(),
-        false => Err(io::Error::other(format!("cc ended with {status}"))),
+    if status.success() {
+        library.canonicalize()
+    } else {
+        Err(io::Error::other(format!("cc ended with {status}")))
     }
 }
 

@@ -84,9 +84,10 @@ impl Program {
             }
             // Texts that come again are kept prepared by the server.
             let earlier = &steps[DEFINITIONS.len()..];
-            let step = match earlier.is_empty() || rng.percent(70) {
-                true => draw(&mut rng),
-                false => rng.pick(earlier).clone(),
+            let step = if earlier.is_empty() || rng.percent(70) {
+                draw(&mut rng)
+            } else {
+                rng.pick(earlier).clone()
             };
             steps.push(Step { connection, ..step });
         }

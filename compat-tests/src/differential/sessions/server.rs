@@ -134,9 +134,10 @@ fn refused(response: &Response<'_>) -> io::Result<Outcome> {
     };
     let message = String::from_utf8_lossy(message);
     // Sometimes followed by the client whose transaction is open.
-    Ok(match message.starts_with("database is locked") {
-        true => Outcome::locked(),
-        false => Outcome::Refused(message.into_owned()),
+    Ok(if message.starts_with("database is locked") {
+        Outcome::locked()
+    } else {
+        Outcome::Refused(message.into_owned())
     })
 }
 

@@ -42,9 +42,10 @@ impl Plan {
         let last = all.len() - all[first..].iter().rev().take_while(is_pragma).count();
         let mut plan = Plan::default();
         for statement in &all[..first] {
-            match is_setting(statement) {
-                true => append(&mut plan.before, statement),
-                false => append(&mut plan.within, statement),
+            if is_setting(statement) {
+                append(&mut plan.before, statement)
+            } else {
+                append(&mut plan.within, statement)
             }
         }
         let body = match &all[first..last] {

@@ -75,9 +75,10 @@ impl Session {
 
     /// Notes the error of a statement whose rows the program did not want to read to their end.
     pub(crate) fn miss(&mut self, error: Error) {
-        match self.transaction.is_none() {
-            true => log::warn!("a statement whose rows were not all read has failed: {error}"),
-            false => self.unseen = Some(error),
+        if self.transaction.is_none() {
+            log::warn!("a statement whose rows were not all read has failed: {error}")
+        } else {
+            self.unseen = Some(error)
         }
     }
 

@@ -116,9 +116,10 @@ impl<'a> Iterator for Tokens<'a> {
             [first, ..] if is_name(*first) => {
                 let len = bytes.iter().take_while(|byte| is_name(**byte)).count();
                 let word = self.take(len);
-                match first.is_ascii_digit() {
-                    true => Token::Other,
-                    false => Token::Word(word),
+                if first.is_ascii_digit() {
+                    Token::Other
+                } else {
+                    Token::Word(word)
                 }
             }
             [..] => {

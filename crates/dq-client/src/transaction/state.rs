@@ -119,9 +119,10 @@ impl State {
         };
         self.stage = Stage::Doubtful {
             expected: expected && self.running.leaves_open.is_none(),
-            outcome: match self.may_commit() {
-                true => Outcome::Unknown,
-                false => Outcome::NotDone,
+            outcome: if self.may_commit() {
+                Outcome::Unknown
+            } else {
+                Outcome::NotDone
             },
         };
     }

@@ -84,11 +84,12 @@ impl FromValue for f64 {
 fn float(n: i64) -> Result<f64> {
     let x = n as f64;
     // `x as i64` is i64::MAX for 2^63 too.
-    match x as i128 == i128::from(n) {
-        true => Ok(x),
-        false => Err(ConversionError::new(format!(
+    if x as i128 == i128::from(n) {
+        Ok(x)
+    } else {
+        Err(ConversionError::new(format!(
             "{n} is no floating-point number without rounding: read it as an i64"
-        ))),
+        )))
     }
 }
 
@@ -197,9 +198,12 @@ impl FromValue for SystemTime {
         let epoch = SystemTime::UNIX_EPOCH;
         distance
             .ok()
-            .and_then(|distance| match nanos < 0 {
-                true => epoch.checked_sub(distance),
-                false => epoch.checked_add(distance),
+            .and_then(|distance| {
+                if nanos < 0 {
+                    epoch.checked_sub(distance)
+                } else {
+                    epoch.checked_add(distance)
+                }
             })
             .ok_or_else(|| ConversionError::new("out of range for a time"))
     }

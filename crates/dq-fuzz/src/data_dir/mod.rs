@@ -151,9 +151,10 @@ fn in_memory(files: &Files, setup: u8, reached: &mut Reached) {
         Err(why) => {
             assert!(!why.is_empty());
             reached.note(
-                match why.contains("snapshot") || why.contains("configuration") {
-                    true => "refused: snapshot or configuration",
-                    false => "refused: directory",
+                if why.contains("snapshot") || why.contains("configuration") {
+                    "refused: snapshot or configuration"
+                } else {
+                    "refused: directory"
                 },
             );
             return;

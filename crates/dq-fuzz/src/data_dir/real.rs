@@ -32,9 +32,10 @@ impl Dial for Alone {
 /// Starts a node on files, and sends it requests.
 pub(super) fn start(files: &Files, recovery: bool, reached: &mut Reached) {
     let memory = Path::new("/dev/shm");
-    let dir = match memory.is_dir() {
-        true => tempfile::tempdir_in(memory),
-        false => tempfile::tempdir(),
+    let dir = if memory.is_dir() {
+        tempfile::tempdir_in(memory)
+    } else {
+        tempfile::tempdir()
     }
     .expect("a directory can be made");
     for (name, content) in files {

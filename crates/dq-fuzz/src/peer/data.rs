@@ -118,9 +118,10 @@ pub(crate) fn some_command(
     let mut pages = Vec::new();
     for _ in 0..u.int_in_range(0..=4)? {
         let from = u.int_in_range(0..=count - 1)?;
-        let number = match u.ratio(3, 4)? {
-            true => page_number(from + 1),
-            false => u32::try_from(number(u)? & 0x7FFF_FFFF).expect("31 bits"),
+        let number = if u.ratio(3, 4)? {
+            page_number(from + 1)
+        } else {
+            u32::try_from(number(u)? & 0x7FFF_FFFF).expect("31 bits")
         };
         let mut page = image()[from * PAGE_SIZE..(from + 1) * PAGE_SIZE].to_vec();
         match u.int_in_range(0..=7)? {
@@ -154,14 +155,12 @@ pub(crate) fn some_command(
 /// Returns the data of a snapshot: the image, or more, or a part.
 pub(crate) fn snapshot(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let count = match u.ratio(1, 2)? {
-        true => 1,
-        false => u.int_in_range(0..=3)?,
+    let count = if u.ratio(1, 2)? {
+        1
+    } else {
+        u.int_in_range(0..=3)?
     };
-    let stated = match u.ratio(1, 16)? {
-        true => number(u)?,
-        false => count,
-    };
+    let stated = if u.ratio(1, 16)? { number(u)? } else { count };
     encode_snapshot_head(&mut bytes, stated);
     for _ in 0..count {
         let mut main = image().to_vec();
@@ -181,19 +180,18 @@ pub(crate) fn snapshot(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
             }
             _ => {}
         }
-        let wal = match u.ratio(1, 4)? {
-            true => wal(u)?,
-            false => Vec::new(),
-        };
+        let wal = if u.ratio(1, 4)? { wal(u)? } else { Vec::new() };
         let head = DatabaseHead {
             name: name(u)?,
-            main_size: match u.ratio(1, 32)? {
-                true => number(u)? & !(PAGE_SIZE as u64 - 1),
-                false => main.len() as u64,
+            main_size: if u.ratio(1, 32)? {
+                number(u)? & !(PAGE_SIZE as u64 - 1)
+            } else {
+                main.len() as u64
             },
-            wal_size: match u.ratio(1, 32)? {
-                true => number(u)?,
-                false => wal.len() as u64,
+            wal_size: if u.ratio(1, 32)? {
+                number(u)?
+            } else {
+                wal.len() as u64
             },
         };
         encode_database_head(&mut bytes, &head);
@@ -211,13 +209,15 @@ pub(crate) fn wal(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     let mut wal = vec![0; 32];
     for _ in 0..u.int_in_range(0..=3)? {
         let from = u.int_in_range(0..=image().len() / PAGE_SIZE - 1)?;
-        let number = match u.ratio(3, 4)? {
-            true => page_number(from + 1),
-            false => number(u)? as u32,
+        let number = if u.ratio(3, 4)? {
+            page_number(from + 1)
+        } else {
+            number(u)? as u32
         };
-        let size = match u.ratio(1, 2)? {
-            true => page_number(image().len() / PAGE_SIZE),
-            false => u.int_in_range(0..=8)?,
+        let size = if u.ratio(1, 2)? {
+            page_number(image().len() / PAGE_SIZE)
+        } else {
+            u.int_in_range(0..=8)?
         };
         wal.extend_from_slice(&number.to_be_bytes());
         wal.extend_from_slice(&size.to_be_bytes());

@@ -18,9 +18,10 @@ fn mostly<'u>(
     u: &mut Unstructured<'u>,
     number_of: impl FnOnce(&mut Unstructured<'u>) -> Result<u64>,
 ) -> Result<u64> {
-    match u.ratio(3, 4)? {
-        true => number_of(u),
-        false => number(u),
+    if u.ratio(3, 4)? {
+        number_of(u)
+    } else {
+        number(u)
     }
 }
 
@@ -60,28 +61,27 @@ pub(super) fn message(
         }
         4 => Message::AppendEntriesResult(AppendEntriesResult {
             term,
-            rejected: match u.arbitrary()? {
-                true => 0,
-                false => number(u)?,
-            },
+            rejected: if u.arbitrary()? { 0 } else { number(u)? },
             last_index: index,
-            echo: match u.arbitrary()? {
-                true => Some(Echo {
+            echo: if u.arbitrary()? {
+                Some(Echo {
                     seq: u.int_in_range(0..=3)?,
                     lease_ms: u.arbitrary()?,
                     features: Features {
                         pieces: true,
                         ..Features::default()
                     },
-                }),
-                false => None,
+                })
+            } else {
+                None
             },
         }),
         5 => Message::RequestVote(RequestVote {
             term,
-            candidate: match u.ratio(1, 8)? {
-                true => u.int_in_range(0..=3)?,
-                false => from,
+            candidate: if u.ratio(1, 8)? {
+                u.int_in_range(0..=3)?
+            } else {
+                from
             },
             last_index: index,
             last_term: at,
@@ -155,10 +155,7 @@ fn entry(u: &mut Unstructured<'_>, shell: &Shell, index: u64, term: u64) -> Resu
             )
         }
     };
-    let term = match u.ratio(7, 8)? {
-        true => term,
-        false => number(u)?,
-    };
+    let term = if u.ratio(7, 8)? { term } else { number(u)? };
     Ok(LogEntry {
         index,
         term,

@@ -185,9 +185,10 @@ fn event(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
     match kind {
         0..=9 => {
             let from = u.int_in_range(2..=3)?;
-            let id = match u.ratio(3, 4)? {
-                true => shell.connection_of(from).unwrap_or(id),
-                false => id,
+            let id = if u.ratio(3, 4)? {
+                shell.connection_of(from).unwrap_or(id)
+            } else {
+                id
             };
             let (message, data) = messages::message(u, shell, from)?;
             let mut bytes = encoded(&message, data.len() as u64);
@@ -318,9 +319,10 @@ fn client(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
 }
 
 fn send(u: &mut Unstructured<'_>, shell: &mut Shell, id: u64, bytes: &[u8]) -> Result<()> {
-    let (first, rest) = match u.ratio(1, 4)? {
-        true => bytes.split_at(u.int_in_range(0..=bytes.len())?),
-        false => (bytes, &[][..]),
+    let (first, rest) = if u.ratio(1, 4)? {
+        bytes.split_at(u.int_in_range(0..=bytes.len())?)
+    } else {
+        (bytes, &[][..])
     };
     shell.send(id, first);
     if !rest.is_empty() {

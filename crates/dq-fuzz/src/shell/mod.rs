@@ -87,9 +87,10 @@ impl Setup {
     }
 
     fn compression(self) -> Compression {
-        match self.compress {
-            true => Compression::Lz4,
-            false => Compression::Raw,
+        if self.compress {
+            Compression::Lz4
+        } else {
+            Compression::Raw
         }
     }
 }
@@ -166,9 +167,10 @@ impl Shell {
         let boot = Boot {
             raft,
             address: "1",
-            read_mode: match setup.lease {
-                true => ReadMode::Lease,
-                false => ReadMode::Quorum,
+            read_mode: if setup.lease {
+                ReadMode::Lease
+            } else {
+                ReadMode::Quorum
             },
             bootstrap: setup.bootstrap,
             recover: setup.recover_options(),
@@ -380,9 +382,10 @@ impl Shell {
 
     /// Opens or breaks the stream to a peer.
     pub fn peer(&mut self, id: u64, connected: bool) {
-        self.step(match connected {
-            true => Input::PeerConnected(id),
-            false => Input::PeerLost(id),
+        self.step(if connected {
+            Input::PeerConnected(id)
+        } else {
+            Input::PeerLost(id)
         });
     }
 

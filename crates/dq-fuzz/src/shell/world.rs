@@ -112,9 +112,10 @@ impl Shell {
                 self.reached.note("stopped");
                 self.stopped = true;
             }
-            Output::Transferred(done) => self.reached.note(match done {
-                true => "leadership handed over",
-                false => "leadership not handed over",
+            Output::Transferred(done) => self.reached.note(if done {
+                "leadership handed over"
+            } else {
+                "leadership not handed over"
             }),
             Output::Discard(meta) => {
                 self.reached.note("snapshot discarded");

@@ -52,10 +52,7 @@ fn install_and_cut_power(operation: u64) -> Option<String> {
 
     let (found, writer) = recover(disk, &options).expect("the directory opens");
     let (installed, last) = (found.snapshot.is_some(), writer.last_index());
-    let expected = match installed {
-        true => ENTRIES / 2,
-        false => ENTRIES,
-    };
+    let expected = if installed { ENTRIES / 2 } else { ENTRIES };
     assert!(installed || !is_whole);
     (last != expected).then(|| format!("snapshot: {installed}, and the log ends at {last}"))
 }

@@ -154,16 +154,18 @@ impl Health {
         let is_wanted =
             |seen: &&Seen| seen.member.role == Role::Voter || parameters.has("nonvoters");
         let nodes = report.seen().iter().filter(is_wanted).map(|seen| {
-            let key = match by_id {
-                true => format!("\"{}\":", seen.member.id),
-                false => String::new(),
+            let key = if by_id {
+                format!("\"{}\":", seen.member.id)
+            } else {
+                String::new()
             };
             key + &node(seen, leader)
         });
         let nodes = nodes.collect::<Vec<_>>().join(",");
-        let out = match by_id {
-            true => format!("{{{nodes}}}"),
-            false => format!("{{\"nodes\":[{nodes}]}}"),
+        let out = if by_id {
+            format!("{{{nodes}}}")
+        } else {
+            format!("{{\"nodes\":[{nodes}]}}")
         };
         Ok(form(out, parameters))
     }
@@ -204,8 +206,9 @@ fn node(seen: &Seen, leader: Option<u64>) -> String {
 }
 
 fn form(out: String, parameters: &Parameters) -> Answer {
-    match parameters.has("pretty") {
-        true => json(indented(out.as_bytes())),
-        false => json(out),
+    if parameters.has("pretty") {
+        json(indented(out.as_bytes()))
+    } else {
+        json(out)
     }
 }

@@ -132,9 +132,10 @@ impl Sockets<'_> {
         let (_, local) = self.http.as_ref()?;
         let given = self.options.http.as_deref()?;
         // A node that listens on all addresses is reached at its own.
-        let host = match local.ip().is_unspecified() {
-            true => host_of(node),
-            false => host_of(given),
+        let host = if local.ip().is_unspecified() {
+            host_of(node)
+        } else {
+            host_of(given)
         };
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         Some(format!("{scheme}://{host}:{}", local.port()))

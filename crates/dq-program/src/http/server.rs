@@ -184,9 +184,10 @@ async fn listen(
             continue;
         }
         let others = open.iter().filter(|one| one.scope != Scope::Probes);
-        let scope = match others.count() + reserve < port.connections_max {
-            true => port.scope,
-            false => Scope::Probes,
+        let scope = if others.count() + reserve < port.connections_max {
+            port.scope
+        } else {
+            Scope::Probes
         };
         let client = Arc::new(Client::new(peer, stopping.clone()));
         let connection = Connection {

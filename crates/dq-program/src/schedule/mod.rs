@@ -159,11 +159,14 @@ impl Worker {
             Some(newest) if now < newest + self.every => {
                 Ok((newest + self.every).min(now + self.every))
             }
-            newest => match self.back_up(now, newest)? {
-                true => Ok(now + self.every),
-                // Another node leads, or there are no databases yet.
-                false => Ok(now + LOOK),
-            },
+            newest => {
+                if self.back_up(now, newest)? {
+                    Ok(now + self.every)
+                } else {
+                    // Another node leads, or there are no databases yet.
+                    Ok(now + LOOK)
+                }
+            }
         });
         match attempt {
             Ok(next) => {
@@ -219,13 +222,14 @@ impl Worker {
             None if !self.leads() => true,
             None => owner.had(&self.members()?),
         };
-        match is_ours {
-            true => Ok(()),
-            false => Err(format!(
-                "the backups there are those of another cluster: give this one a place of its own, or, if the other one \
-                 is gone, delete {CLUSTER_FILE} there"
-            )
-            .into()),
+        if is_ours {
+            Ok(())
+        } else {
+            Err(format!(
+            "the backups there are those of another cluster: give this one a place of its own, or, if the other one \
+             is gone, delete {CLUSTER_FILE} there"
+        )
+        .into())
         }
     }
 
@@ -238,9 +242,10 @@ impl Worker {
             cluster: self.cluster_id()?.or(known),
             members: self.members()?,
         };
-        match before.as_ref() == Some(&owner) {
-            true => Ok(()),
-            false => self.target.set_owner(&owner),
+        if before.as_ref() == Some(&owner) {
+            Ok(())
+        } else {
+            self.target.set_owner(&owner)
         }
     }
 
@@ -279,9 +284,10 @@ impl Worker {
         check_room(parent(&stage), &self.dir, bytes)?;
         let folder = Folder::create(&stage)?;
         let damaged = self.write(&folder, databases)?;
-        let state = match damaged.is_empty() {
-            true => State::Good,
-            false => State::Damaged,
+        let state = if damaged.is_empty() {
+            State::Good
+        } else {
+            State::Damaged
         };
         let entry = Entry { time, state };
         let is_wanted = || Ok(self.leads() && self.newest()? == before);
@@ -359,19 +365,21 @@ fn check_room(folder: &Path, data: &Path, bytes: u64) -> Result<()> {
     let device = |path: &Path| Some(path.metadata().ok()?.dev());
     let system = nix::sys::statvfs::statvfs(folder).map_err(|error| at(folder, &error.into()))?;
     let free = system.blocks_available() as u64 * system.fragment_size() as u64;
-    let needed = match device(folder) == device(data) {
-        true => bytes + FREE_MIN,
-        false => bytes,
+    let needed = if device(folder) == device(data) {
+        bytes + FREE_MIN
+    } else {
+        bytes
     };
-    match free < needed {
-        true => Err(format!(
-            "{} has {} free, and a backup needs {}: free some space there, or keep fewer backups (--backup-keep)",
-            folder.display(),
-            HumanBytes(free),
-            HumanBytes(needed)
-        )
-        .into()),
-        false => Ok(()),
+    if free < needed {
+        Err(format!(
+        "{} has {} free, and a backup needs {}: free some space there, or keep fewer backups (--backup-keep)",
+        folder.display(),
+        HumanBytes(free),
+        HumanBytes(needed)
+    )
+    .into())
+    } else {
+        Ok(())
     }
 }
 

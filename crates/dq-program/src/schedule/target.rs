@@ -209,10 +209,13 @@ impl Target {
     ) -> Result<bool> {
         let name = entry.name();
         match self {
-            Target::Folder(folder) => match is_wanted()? {
-                true => files.finish(&folder.join(name)).map(|()| true),
-                false => Ok(false),
-            },
+            Target::Folder(folder) => {
+                if is_wanted()? {
+                    files.finish(&folder.join(name)).map(|()| true)
+                } else {
+                    Ok(false)
+                }
+            }
             #[cfg(feature = "s3")]
             Target::Bucket { bucket, .. } => {
                 bucket.upload(files.path(), &name)?;

@@ -113,9 +113,10 @@ impl<W: Write> Shell<'_, W> {
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let (given, arguments) = words.split_first().unwrap_or((&".", &[]));
         let name = find(given)?;
-        let next = match self.change_setting(name, arguments)? {
-            true => Next::Line,
-            false => self.act(name, arguments)?,
+        let next = if self.change_setting(name, arguments)? {
+            Next::Line
+        } else {
+            self.act(name, arguments)?
         };
         self.output.out.step()?;
         self.output.out.flush()?;
@@ -343,12 +344,13 @@ fn find(given: &str) -> Result<&'static str, Problem> {
 
 /// Refuses `|PROGRAM` in place of a file: SQL from elsewhere could start any program.
 fn refuse_program(file: &str) -> Result<(), Problem> {
-    match file.starts_with('|') {
-        true => Err(wrong(
-            "programs are not started here: use a pipe around dq-server sql, with the file /dev/stdin or /dev/stdout"
-                .to_owned(),
-        )),
-        false => Ok(()),
+    if file.starts_with('|') {
+        Err(wrong(
+        "programs are not started here: use a pipe around dq-server sql, with the file /dev/stdin or /dev/stdout"
+            .to_owned(),
+    ))
+    } else {
+        Ok(())
     }
 }
 

@@ -63,9 +63,10 @@ impl<W: Write> Shell<'_, W> {
         if !within {
             self.link.run("BEGIN", |_| Ok(()))?;
         }
-        let done = match create {
-            true => self.dump_objects(chosen),
-            false => self.dump_tables(chosen, false),
+        let done = if create {
+            self.dump_objects(chosen)
+        } else {
+            self.dump_tables(chosen, false)
         };
         if !within {
             self.link.run("ROLLBACK", |_| Ok(()))?;
@@ -131,9 +132,10 @@ impl<W: Write> Shell<'_, W> {
             .filter(is_stored)
             .map(|column| quoted(&column[0]))
             .collect();
-        let list = match stored.len() == columns.len() {
-            true => String::new(),
-            false => format!("({})", stored.join(",")),
+        let list = if stored.len() == columns.len() {
+            String::new()
+        } else {
+            format!("({})", stored.join(","))
         };
         let head = format!("INSERT INTO {}{list} VALUES(", quoted(table));
         let values: Vec<String> = stored

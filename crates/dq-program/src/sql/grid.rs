@@ -88,9 +88,12 @@ impl Grid {
         let bars = left + between * widths.len().saturating_sub(1) + right;
         let room = line.saturating_sub(bars);
         // Widths that the user has chosen stay.
-        let narrowed = |column: &Width, most: usize| match column.wraps {
-            true => column.width,
-            false => column.width.min(most),
+        let narrowed = |column: &Width, most: usize| {
+            if column.wraps {
+                column.width
+            } else {
+                column.width.min(most)
+            }
         };
         let all = |most| {
             widths
@@ -135,9 +138,12 @@ impl Grid {
         widths: &[Width],
         names: &[String],
     ) -> io::Result<()> {
-        let cut = |(name, column): (&String, &Width)| match column.wraps {
-            true => wrap(name, column.width).swap_remove(0),
-            false => name.clone(),
+        let cut = |(name, column): (&String, &Width)| {
+            if column.wraps {
+                wrap(name, column.width).swap_remove(0)
+            } else {
+                name.clone()
+            }
         };
         let names: Vec<String> = names.iter().zip(widths).map(cut).collect();
         self.line(out, widths, &names, self.centred)
@@ -157,9 +163,12 @@ impl Grid {
         }
         let wrapped = rows.map(|row| {
             let cells = row.iter().zip(widths);
-            let cells = cells.map(|(cell, column)| match column.wraps {
-                true => wrap(cell, column.width),
-                false => vec![cell.clone()],
+            let cells = cells.map(|(cell, column)| {
+                if column.wraps {
+                    wrap(cell, column.width)
+                } else {
+                    vec![cell.clone()]
+                }
             });
             cells.collect::<Vec<_>>()
         });

@@ -72,13 +72,14 @@ impl<W: Write> Shell<'_, W> {
         let text = source::text(opened, import.encoding.or(self.encoding));
         let mut rows = Reader::new(text, import.format, ROW_BYTES_MAX);
         // If this fails, an open transaction of the user stays as it was.
-        let [begin, undo, end] = match self.link.is_in_transaction() {
-            true => [
+        let [begin, undo, end] = if self.link.is_in_transaction() {
+            [
                 "SAVEPOINT \".import\"",
                 "ROLLBACK TO \".import\"",
                 "RELEASE \".import\"",
-            ],
-            false => ["BEGIN IMMEDIATE", "ROLLBACK", "COMMIT"],
+            ]
+        } else {
+            ["BEGIN IMMEDIATE", "ROLLBACK", "COMMIT"]
         };
         self.link.run(begin, |_| Ok(()))?;
         if let Err(refusal) = self.load(&mut rows, (schema, table), import) {

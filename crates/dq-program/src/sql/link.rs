@@ -182,9 +182,10 @@ impl Link {
             std::thread::sleep(PAUSE);
         };
         let interrupted = lock(&self.interrupt).state == Activity::Interrupted;
-        let mut text = match interrupted && self.has_ended() {
-            true => "interrupted".to_owned(),
-            false => explain(&error),
+        let mut text = if interrupted && self.has_ended() {
+            "interrupted".to_owned()
+        } else {
+            explain(&error)
         };
         if is_in_doubt(&error) && nature != Nature::Reads {
             text += "; it may have been carried out all the same";

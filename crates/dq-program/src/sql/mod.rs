@@ -171,9 +171,10 @@ impl Sql {
         let link = Link::new(pool, interrupt);
         let mut shell = Shell::new(link, &connect, &self.database, output);
         (shell.encoding, shell.bail) = (self.encoding, self.bail);
-        let done = match interactive {
-            true => terminal::run(&mut shell),
-            false => self.run_input(&mut shell).and_then(|()| shell.finish()),
+        let done = if interactive {
+            terminal::run(&mut shell)
+        } else {
+            self.run_input(&mut shell).and_then(|()| shell.finish())
         };
         match done {
             Ok(()) if shell.failed && !interactive => ExitCode::from(FAILED),

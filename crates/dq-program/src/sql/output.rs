@@ -304,9 +304,10 @@ impl<W: Write> Output<W> {
     }
 
     fn cell(&self, value: &ValueRef<'_>) -> String {
-        match is_null(value) {
-            true => self.null.clone(),
-            false => shown(value),
+        if is_null(value) {
+            self.null.clone()
+        } else {
+            shown(value)
         }
     }
 
@@ -388,9 +389,10 @@ fn shown(value: &ValueRef<'_>) -> String {
 fn visible(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
-        match c.is_control() {
-            true => shown.extend(c.escape_default()),
-            false => shown.push(c),
+        if c.is_control() {
+            shown.extend(c.escape_default())
+        } else {
+            shown.push(c)
         }
     }
     shown
@@ -430,9 +432,10 @@ fn real(x: f64) -> String {
         -4..15 => format!("{x:.*}", usize::try_from(14 - exponent).unwrap_or(0)),
         _ => digits.to_owned(),
     };
-    let mut text = match text.contains('.') {
-        true => text.trim_end_matches('0').to_owned(),
-        false => text + ".",
+    let mut text = if text.contains('.') {
+        text.trim_end_matches('0').to_owned()
+    } else {
+        text + "."
     };
     if text.ends_with('.') {
         text.push('0');

@@ -242,26 +242,26 @@ impl Assistant {
         }
         let is_plain =
             |name: &str| name.chars().all(in_word) && !name.starts_with(char::is_numeric);
-        let names =
-            self.names
-                .iter()
-                .filter(|name| begins(name))
-                .map(|name| match is_plain(name) {
-                    true => name.clone(),
-                    false => quoted(name),
-                });
+        let names = self.names.iter().filter(|name| begins(name)).map(|name| {
+            if is_plain(name) {
+                name.clone()
+            } else {
+                quoted(name)
+            }
+        });
         let lower = word.chars().any(char::is_lowercase);
-        let keywords = KEYWORDS
-            .iter()
-            .filter(|word| begins(word))
-            .map(|word| match lower {
-                true => word.to_lowercase(),
-                false => (*word).to_owned(),
-            });
+        let keywords = KEYWORDS.iter().filter(|word| begins(word)).map(|word| {
+            if lower {
+                word.to_lowercase()
+            } else {
+                (*word).to_owned()
+            }
+        });
         // An empty word is completed with names only.
-        match word.is_empty() {
-            true => (start, names.collect()),
-            false => (start, names.chain(keywords).collect()),
+        if word.is_empty() {
+            (start, names.collect())
+        } else {
+            (start, names.chain(keywords).collect())
         }
     }
 }

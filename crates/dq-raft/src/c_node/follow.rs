@@ -54,9 +54,10 @@ impl CNode {
             if !self.is_busy_installing() {
                 self.commit_up_to(append.leader_commit);
             }
-            let compared = match self.runs_dq() {
-                true => self.stored.min(append.end()),
-                false => self.stored,
+            let compared = if self.runs_dq() {
+                self.stored.min(append.end())
+            } else {
+                self.stored
             };
             return self.answer(from, 0, compared);
         };

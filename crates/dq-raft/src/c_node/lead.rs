@@ -171,9 +171,10 @@ impl CNode {
         }
         let (way, recent) = (progress.way, progress.recent);
         let prev = progress.next - 1;
-        let unreadable = match progress.runs_dq {
-            true => None,
-            false => self.log.last_piece().filter(|piece| *piece > prev),
+        let unreadable = if progress.runs_dq {
+            None
+        } else {
+            self.log.last_piece().filter(|piece| *piece > prev)
         };
         let known = match prev {
             _ if unreadable.is_some() => None,
@@ -199,9 +200,10 @@ impl CNode {
             entries.truncate(usize::try_from(count).unwrap_or(usize::MAX));
         }
         let end = prev + entries.len() as u64;
-        let leader_commit = match self.runs_dq() {
-            true => self.commit.min(end),
-            false => self.commit,
+        let leader_commit = if self.runs_dq() {
+            self.commit.min(end)
+        } else {
+            self.commit
         };
         let message = Message::AppendEntries(AppendEntries {
             term: self.term,
@@ -349,9 +351,12 @@ impl CNode {
             return;
         };
         let early = self.options.transfers_early;
-        let reached = (self.progress.get(&transfer.to)).map(|p| match early {
-            true => p.next.saturating_sub(1).max(p.matched),
-            false => p.matched,
+        let reached = (self.progress.get(&transfer.to)).map(|p| {
+            if early {
+                p.next.saturating_sub(1).max(p.matched)
+            } else {
+                p.matched
+            }
         });
         if transfer.told || reached != Some(last_index) {
             return;

@@ -323,9 +323,10 @@ impl CNode {
 
     /// Returns the snapshot that is due, if one is. It counts as being written until [`CNode::snapshot_ended`].
     pub fn begin_snapshot(&mut self) -> Option<SnapshotMeta> {
-        let threshold = match self.snapshot_wanted {
-            true => 1,
-            false => self.options.snapshot_threshold,
+        let threshold = if self.snapshot_wanted {
+            1
+        } else {
+            self.options.snapshot_threshold
         };
         let due = self.applied >= self.log.snapshot.0 + threshold;
         if !due || self.snapshotting || self.installing.is_some() || self.unavailable.is_some() {

@@ -23,9 +23,10 @@ impl CNode {
         self.leader = None;
         self.disrupt = disrupt;
         let alone = self.voters() == 1;
-        self.role = match disrupt || alone {
-            true => RaftRole::Candidate,
-            false => RaftRole::PreCandidate,
+        self.role = if disrupt || alone {
+            RaftRole::Candidate
+        } else {
+            RaftRole::PreCandidate
         };
         self.campaign();
         if alone {
@@ -78,9 +79,10 @@ impl CNode {
         }
         let own_term = self.runs_dq() && !granted;
         let result = RequestVoteResult {
-            term: match request.pre_vote && !own_term {
-                true => request.term,
-                false => self.term,
+            term: if request.pre_vote && !own_term {
+                request.term
+            } else {
+                self.term
             },
             granted,
             pre_vote: Some(request.pre_vote),

@@ -148,9 +148,10 @@ struct CatchUp {
 }
 
 fn check_address(address: &str) -> Result<(), ChangeError> {
-    match address.len() > ADDRESS_BYTES_MAX || address.contains('\0') {
-        true => Err(ChangeError::BadId),
-        false => Ok(()),
+    if address.len() > ADDRESS_BYTES_MAX || address.contains('\0') {
+        Err(ChangeError::BadId)
+    } else {
+        Ok(())
     }
 }
 

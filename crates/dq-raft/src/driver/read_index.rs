@@ -186,9 +186,10 @@ impl Driver {
             ReadState::Confirmed
         } else if self.majority(|id| self.numbers_heartbeats(id)) {
             // An entry may be under way too, but acknowledgements of heartbeats need not wait for disks.
-            match heartbeats.asked > read.sequence {
-                true => ReadState::Waiting,
-                false => ReadState::Unasked,
+            if heartbeats.asked > read.sequence {
+                ReadState::Waiting
+            } else {
+                ReadState::Unasked
             }
         } else if self.last_index() > read.last_index {
             ReadState::Waiting

@@ -311,11 +311,11 @@ impl Driver {
         // Committed entries are part of every later log, and terms never fall along a log. Otherwise the snapshot is of
         // another history.
         let committed = self.commit_index();
-        let is_foreign = match meta.index > committed {
-            true => meta.term < self.term_at(committed).unwrap_or(0),
-            false => self
-                .term_at(meta.index)
-                .is_some_and(|term| term != meta.term),
+        let is_foreign = if meta.index > committed {
+            meta.term < self.term_at(committed).unwrap_or(0)
+        } else {
+            self.term_at(meta.index)
+                .is_some_and(|term| term != meta.term)
         };
         if is_foreign {
             self.effects.push(Effect::Discard(meta));

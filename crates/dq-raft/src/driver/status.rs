@@ -72,9 +72,10 @@ impl Driver {
 
     /// Returns the leader's id; 0 if none is known.
     pub fn leader_id(&self) -> u64 {
-        match self.failed {
-            true => 0,
-            false => self.raw.raft.leader_id,
+        if self.failed {
+            0
+        } else {
+            self.raw.raft.leader_id
         }
     }
 

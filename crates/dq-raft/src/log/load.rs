@@ -151,9 +151,10 @@ impl Log {
             if segment.last < snapshot_index && trailing_bytes >= trailing_bytes_max {
                 continue;
             }
-            let suspect = match position + 1 == self.segments.len() {
-                true => Suspect::LastClosed(*segment),
-                false => Suspect::None,
+            let suspect = if position + 1 == self.segments.len() {
+                Suspect::LastClosed(*segment)
+            } else {
+                Suspect::None
             };
             let entries = read_closed_segment(disk, *segment, suspect)?;
             if segment.last < snapshot_index {
@@ -294,9 +295,10 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
         )));
     }
     // Entries are slices of the buffer: they must not keep megabytes of zeros in memory.
-    let content = match end < content.len() / 2 {
-        true => Bytes::copy_from_slice(&content[..end]),
-        false => content.slice(..end),
+    let content = if end < content.len() / 2 {
+        Bytes::copy_from_slice(&content[..end])
+    } else {
+        content.slice(..end)
     };
     match format::decode_segment(&content, 0) {
         Ok(decoded) if !decoded.entries.is_empty() => Ok(OpenContent::Entries {

@@ -376,9 +376,10 @@ impl Analysis {
 /// Returns the reason why `metadata1` and `metadata2` cannot both be intact. They have no checksum, but each was
 /// written next after the other, and neither terms nor votes are ever taken back.
 fn contradiction(one: Metadata, two: Metadata) -> Option<String> {
-    let (old, new) = match one.version < two.version {
-        true => (one, two),
-        false => (two, one),
+    let (old, new) = if one.version < two.version {
+        (one, two)
+    } else {
+        (two, one)
     };
     let (was, is) = (
         format!("term {}, vote {}", old.term, old.voted_for),

@@ -291,10 +291,11 @@ pub(super) fn apply_content(content: &mut Vec<u8>, change: &Change) {
         Change::Write { offset, bytes, .. } => put(content, *offset, bytes),
         Change::Resize { size, .. } => {
             let size = *size as usize;
-            match content.is_empty() {
+            if content.is_empty() {
                 // The allocator may have zeroed memory already.
-                true => *content = vec![0; size],
-                false => content.resize(size, 0),
+                *content = vec![0; size]
+            } else {
+                content.resize(size, 0)
             }
             // A segment that is closed is far smaller than what was set aside for it.
             content.shrink_to(2 * size);

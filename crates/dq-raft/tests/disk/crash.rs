@@ -278,21 +278,20 @@ fn check_against(found: &Recovered, before: &Model, step: Option<&Step>) -> Resu
                 known.is_none_or(|known| known == e)
             })
     });
-    match fits {
-        true => Ok(()),
-        false => {
-            let span = |entries: &[LogEntry]| -> Option<RangeInclusive<u64>> {
-                Some(entries.first()?.index..=entries.last()?.index)
-            };
-            let shown: Vec<_> = candidates
-                .iter()
-                .map(|m| (m.snapshot, span(&m.entries)))
-                .collect();
-            Err(format!(
-                "snapshot {found_snapshot:?} and entries {:?}, not one of {shown:?}",
-                span(&found.entries)
-            ))
-        }
+    if fits {
+        Ok(())
+    } else {
+        let span = |entries: &[LogEntry]| -> Option<RangeInclusive<u64>> {
+            Some(entries.first()?.index..=entries.last()?.index)
+        };
+        let shown: Vec<_> = candidates
+            .iter()
+            .map(|m| (m.snapshot, span(&m.entries)))
+            .collect();
+        Err(format!(
+            "snapshot {found_snapshot:?} and entries {:?}, not one of {shown:?}",
+            span(&found.entries)
+        ))
     }
 }
 
@@ -321,9 +320,10 @@ fn open_and_go_on(disk: &SimDisk, before: &Model, step: Option<&Step>) -> Result
         .map_err(|e| e.to_string())?;
     disk.power_cut(Loss::Everything);
     let (after, _) = open(disk).map_err(|e| format!("does not open at last: {e}"))?;
-    match after.entries.last() == Some(&more) {
-        true => Ok(()),
-        false => Err("the entry written after the restart is lost".into()),
+    if after.entries.last() == Some(&more) {
+        Ok(())
+    } else {
+        Err("the entry written after the restart is lost".into())
     }
 }
 

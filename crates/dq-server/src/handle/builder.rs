@@ -350,9 +350,10 @@ impl NodeBuilder {
     pub(super) fn check_addresses(&self) -> Result<(), StartError> {
         let own = &self.settings.address;
         // Alone, a node may have any address that it can listen on.
-        let check = match self.search.addresses().any(|address| address != own) {
-            true => check_reachable,
-            false => check_form,
+        let check = if self.search.addresses().any(|address| address != own) {
+            check_reachable
+        } else {
+            check_form
         };
         let addresses = std::iter::once(own).chain(self.search.addresses());
         // An address without a port has the default one.

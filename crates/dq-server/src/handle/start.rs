@@ -231,9 +231,10 @@ impl NodeBuilder {
         let waker = Waker::new(poll.registry(), WAKER_TOKEN).map_err(StartError::Io)?;
         let (mailbox, mail) = Mailbox::new(waker);
         let log_writer = LogWriterThread::start(writer, mailbox.clone()).map_err(StartError::Io)?;
-        let compression = match self.compress {
-            true => Compression::Lz4,
-            false => Compression::Raw,
+        let compression = if self.compress {
+            Compression::Lz4
+        } else {
+            Compression::Raw
         };
         let disk = dir.disk().clone();
         let readers = Arc::new(Shared::new(mailbox.clone(), vfs.clone()));

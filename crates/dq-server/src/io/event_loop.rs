@@ -460,9 +460,10 @@ impl EventLoop {
             handshakes.stop();
         }
         // Another program that uses this directory would not know of the lease.
-        let promised = match self.parts.outlasts_lease {
-            true => self.parts.node.granted_until().saturating_sub(now_ms()),
-            false => 0,
+        let promised = if self.parts.outlasts_lease {
+            self.parts.node.granted_until().saturating_sub(now_ms())
+        } else {
+            0
         };
         if promised > 0 && result.is_ok() {
             log::info!(

@@ -129,11 +129,10 @@ fn write_until_closed(
 
 /// Reports that the disk is full, or that it has space again.
 fn report_space(mailbox: &Mailbox, full: bool) {
-    match full {
-        true => {
-            log::warn!("the disk is full: reads go on, writes are refused until there is space")
-        }
-        false => log::warn!("the disk has space again"),
+    if full {
+        log::warn!("the disk is full: reads go on, writes are refused until there is space")
+    } else {
+        log::warn!("the disk has space again")
     }
     mailbox.send(Mail::Input(Input::DiskFull(full)));
 }

@@ -56,9 +56,10 @@ impl Patience {
             !pays && now_micros().saturating_sub(since) < MOMENT + WAKING
         };
         let sources = events.iter().map(|event| 1 << (event.token().0 % 64));
-        self.note(match is_short {
-            true => sources.fold(0, |all, source: u64| all | source),
-            false => 0,
+        self.note(if is_short {
+            sources.fold(0, |all, source: u64| all | source)
+        } else {
+            0
         });
         Ok(())
     }

@@ -146,9 +146,10 @@ impl Peers {
         let doubts = self.doubts.clone();
         // A dial may take as long as the application's function likes; a stream that arrives too late is closed.
         let spawned = threads::spawn(&format!("dq-dial-{peer}"), &self.mailbox, move || {
-            let theirs = match ours.is_some() || doubts.is_some() {
-                true => poll::cluster_at(&way, &address),
-                false => None,
+            let theirs = if ours.is_some() || doubts.is_some() {
+                poll::cluster_at(&way, &address)
+            } else {
+                None
             };
             let meeting = plan::meet(ours, theirs);
             if let Some(doubts) = doubts.filter(|_| meeting != Meeting::Same) {

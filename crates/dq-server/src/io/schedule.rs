@@ -109,9 +109,10 @@ impl<T> Schedule<T> {
     }
 
     fn lane(&mut self, has_lock: bool) -> &mut Lane<T> {
-        match has_lock {
-            true => &mut self.writers,
-            false => &mut self.readers,
+        if has_lock {
+            &mut self.writers
+        } else {
+            &mut self.readers
         }
     }
 }

@@ -138,9 +138,10 @@ impl Socket {
                 && self.closing
             {
                 tls.close();
-                return match tls.wants_write() {
-                    true => some(tls.write(&mut self.stream)?),
-                    false => Ok(0),
+                return if tls.wants_write() {
+                    some(tls.write(&mut self.stream)?)
+                } else {
+                    Ok(0)
                 };
             }
             return Ok(0);

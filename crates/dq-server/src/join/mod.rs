@@ -190,9 +190,10 @@ impl Joiner {
                     Err(why) => self.say(why),
                 }
             }
-            let next = match self.searches {
-                true => crossbeam_channel::after(ROUND),
-                false => crossbeam_channel::never(),
+            let next = if self.searches {
+                crossbeam_channel::after(ROUND)
+            } else {
+                crossbeam_channel::never()
             };
             select! {
                 recv(ended) -> _ => return,
@@ -263,14 +264,15 @@ impl Joiner {
             ));
         };
         if !plan::begins(&self.us.address, peers) {
-            return Err(match self.is_peer {
-                true => "waits for the first of the peers to begin the cluster".to_owned(),
-                false => format!(
+            return Err(if self.is_peer {
+                "waits for the first of the peers to begin the cluster".to_owned()
+            } else {
+                format!(
                     "--address {} is none of --peers {}: waits for them to begin a cluster; if it is one of them, write \
-                     it in the same way",
+                 it in the same way",
                     self.us.address,
                     peers.join(",")
-                ),
+                )
             });
         }
         if peers.is_empty() && self.began.elapsed() < QUIET {

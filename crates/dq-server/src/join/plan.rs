@@ -100,9 +100,10 @@ pub fn next_step(us: &Us, found: &Found, has_waited: bool, at: impl Fn(&str) -> 
     let has_log = !us.members.servers.is_empty();
     let by_id = found.members.iter().find(|member| member.id == *id);
     if let Some(member) = by_id {
-        return match member.address == *address {
-            true => Step::Done,
-            false => elsewhere(us, &member.address, at(&member.address)),
+        return if member.address == *address {
+            Step::Done
+        } else {
+            elsewhere(us, &member.address, at(&member.address))
         };
     }
     if let Some(why) = unreachable(us, found) {

@@ -332,10 +332,7 @@ impl Node {
         if data_free || request.published > 0 || (in_transaction && session.proven) {
             request.ticket = None;
         }
-        let version = match data_free {
-            true => 0,
-            false => session.seen,
-        };
+        let version = if data_free { 0 } else { session.seen };
         request.state = State::AwaitingCommit {
             version,
             answer: vec![reply.bytes.into()],

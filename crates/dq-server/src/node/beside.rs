@@ -89,9 +89,10 @@ impl Node {
             return;
         };
         if let State::AwaitingIndex { until, .. } = request.state {
-            return match until <= self.now {
-                true => self.read_is_refused(conn),
-                false => self.sessions.look_again(conn, until),
+            return if until <= self.now {
+                self.read_is_refused(conn)
+            } else {
+                self.sessions.look_again(conn, until)
             };
         }
         let times_out = request.time.ends_at(self.settings.statement_timeout_ms);

@@ -63,9 +63,10 @@ impl Frames {
     /// the two have diverged, and no data here can be trusted.
     pub fn check_base(&self, base: &Version) -> Result<(), String> {
         let stated = self.tx_id;
-        match stated & FINGERPRINT_TAG != 0 && stated != FINGERPRINT_TAG | base.fingerprint() {
-            true => Err("the database differs from the leader's".to_owned()),
-            false => Ok(()),
+        if stated & FINGERPRINT_TAG != 0 && stated != FINGERPRINT_TAG | base.fingerprint() {
+            Err("the database differs from the leader's".to_owned())
+        } else {
+            Ok(())
         }
     }
 

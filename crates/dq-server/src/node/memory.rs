@@ -117,13 +117,19 @@ impl Sessions {
         let clients = settings.client_memory_max;
         let at_work = |conn: &Conn| conn.request.as_ref().map_or(0, |request| request.size);
         // Found only when it matters.
-        let with_largest = |of: fn(&Held) -> usize, max: usize| match of(&self.held) > max {
-            true => max + self.iter().map(|conn| of(&conn.counted)).max().unwrap_or(0),
-            false => max,
+        let with_largest = |of: fn(&Held) -> usize, max: usize| {
+            if of(&self.held) > max {
+                max + self.iter().map(|conn| of(&conn.counted)).max().unwrap_or(0)
+            } else {
+                max
+            }
         };
-        let with_work = |max: usize| match self.held.requests > max {
-            true => max.max(self.iter().map(at_work).sum()),
-            false => max,
+        let with_work = |max: usize| {
+            if self.held.requests > max {
+                max.max(self.iter().map(at_work).sum())
+            } else {
+                max
+            }
         };
         let held = &self.held;
         see(usage(

@@ -160,9 +160,10 @@ impl Node {
         let known = handle.is_some_and(|handle| handle.finalize(stmt));
         session.texts.remove(&stmt);
         session.measure();
-        match known {
-            true => self.answer(conn, &Response::Empty),
-            false => self.refuse(conn, 12, "no statement with the given id"),
+        if known {
+            self.answer(conn, &Response::Empty)
+        } else {
+            self.refuse(conn, 12, "no statement with the given id")
         }
     }
 

@@ -163,18 +163,20 @@ impl Node {
                 return;
             }
             let Some(id) = oldest else { return };
-            let reader = match id >= PROGRAM_READS {
-                true => "a read of this program".to_owned(),
-                false => format!("the read of {}", self.sessions.origin(id)),
+            let reader = if id >= PROGRAM_READS {
+                "a read of this program".to_owned()
+            } else {
+                format!("the read of {}", self.sessions.origin(id))
             };
             log::warn!(
                 "node {}: aborted {reader}, the oldest: reads hold {} MiB of old pages; see --old-pages-mib",
                 self.settings.id,
                 (self.databases.readers.counted * PAGE_SIZE as u64) >> 20
             );
-            match id >= PROGRAM_READS {
-                true => self.out.push_back(Output::EndRead(id)),
-                false => self.with(id, Node::end_reader),
+            if id >= PROGRAM_READS {
+                self.out.push_back(Output::EndRead(id))
+            } else {
+                self.with(id, Node::end_reader)
             }
             // Even if a job still has it: the interrupt is under way.
             self.databases.readers.let_go(id);
@@ -286,9 +288,12 @@ mod tests {
         let mut readers = Readers::default();
         readers.hold(1, &Bytes::from_static(b"quiet"), quiet.clone());
         readers.hold(2, &name(), busy);
-        let committed = |database: &Bytes| match database == "quiet" {
-            true => Some(&quiet),
-            false => Some(&newer),
+        let committed = |database: &Bytes| {
+            if database == "quiet" {
+                Some(&quiet)
+            } else {
+                Some(&newer)
+            }
         };
         assert_eq!(readers.count(committed), Some(2));
         assert_eq!(readers.counted, 50);

@@ -234,9 +234,10 @@ impl Node {
     /// [`Driver::confirmed_until`](dq_raft::Driver::confirmed_until).
     pub fn reads_confirmed_until(&self) -> u64 {
         let behind = self.databases.applied < self.raft.driver.commit_index();
-        match self.is_serving() && !behind {
-            true => self.raft.driver.confirmed_until(),
-            false => 0,
+        if self.is_serving() && !behind {
+            self.raft.driver.confirmed_until()
+        } else {
+            0
         }
     }
 

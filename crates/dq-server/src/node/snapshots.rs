@@ -135,9 +135,10 @@ impl Node {
         self.databases.snapshots.index = self.databases.snapshots.index.max(meta.index);
         let entries = self.settings.snapshot_trailing;
         // A follower that lacks more than the size of the databases is better off with the snapshot.
-        let bytes = match self.settings.snapshot_trailing_dynamic {
-            true => self.dynamic_trailing_bytes(),
-            false => self.databases.snapshots.bytes.max(TRAILING_BYTES_MIN),
+        let bytes = if self.settings.snapshot_trailing_dynamic {
+            self.dynamic_trailing_bytes()
+        } else {
+            self.databases.snapshots.bytes.max(TRAILING_BYTES_MIN)
         };
         self.raft
             .driver

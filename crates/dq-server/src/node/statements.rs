@@ -280,9 +280,10 @@ impl Node {
                 // A text of very many statements takes turns with other clients.
                 request.yields = request.yields.saturating_add(1);
                 request.time = RunTime::default();
-                let place = match request.yields < INLINE_YIELDS {
-                    true => Place::EventLoop,
-                    false => Place::Worker,
+                let place = if request.yields < INLINE_YIELDS {
+                    Place::EventLoop
+                } else {
+                    Place::Worker
                 };
                 self.sessions.make_ready(conn, place);
             }

@@ -134,9 +134,10 @@ impl Node {
         let excess = receivers.len().saturating_sub(SNAPSHOTS_ARRIVING_MAX);
         let oldest: Vec<ConnId> = receivers.iter().copied().take(excess).collect();
         for id in oldest {
-            match id == newest.id {
-                true => self.cut_snapshot(newest),
-                false => self.with(id, Node::cut_snapshot),
+            if id == newest.id {
+                self.cut_snapshot(newest)
+            } else {
+                self.with(id, Node::cut_snapshot)
             }
         }
     }

@@ -80,12 +80,13 @@ impl Node {
     pub(super) fn tell_leader(&mut self, conn: &mut Conn, legacy: bool) {
         let (leader, address) = self.known_leader(legacy).unwrap_or_default();
         let address = address.as_bytes();
-        let response = match legacy {
-            true => Response::ServerLegacy { address },
-            false => Response::Server {
+        let response = if legacy {
+            Response::ServerLegacy { address }
+        } else {
+            Response::Server {
                 id: leader,
                 address,
-            },
+            }
         };
         self.answer(conn, &response);
     }

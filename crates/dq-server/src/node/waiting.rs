@@ -266,9 +266,10 @@ fn say(servers: &[&Server], [of_one, of_many]: [&str; 2]) -> String {
     let name = |server: &&Server| format!("node {} at {}", server.id, server.address);
     let mut names: Vec<String> = servers.iter().map(name).collect();
     let last = names.pop().unwrap_or_default();
-    match names.is_empty() {
-        true => format!("{last} {of_one}"),
-        false => format!("{} and {last} {of_many}", names.join(", ")),
+    if names.is_empty() {
+        format!("{last} {of_one}")
+    } else {
+        format!("{} and {last} {of_many}", names.join(", "))
     }
 }
 

@@ -212,9 +212,12 @@ impl Connection {
         let outcome = local::bind(sql, prepared.params, params)
             .and_then(|values| bind(&mut prepared.stmt, &values))
             .and_then(|()| rows(prepared, take))
-            .map_err(|error| match self.db.wanted_write() {
-                true => read_only(),
-                false => error,
+            .map_err(|error| {
+                if self.db.wanted_write() {
+                    read_only()
+                } else {
+                    error
+                }
             });
         prepared.stmt.reset();
         prepared.stmt.clear_bindings();

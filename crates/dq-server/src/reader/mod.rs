@@ -322,9 +322,10 @@ impl Reader {
         if let Freshness::AtMost(age) = self.freshness
             && let Err(error) = self.shared.confirm(age, self.timeout)
         {
-            return match error.kind() == ErrorKind::Unsupported && self.is_query(sql)? {
-                true => leader::read(&self.leader, sql, params, take),
-                false => Err(error),
+            return if error.kind() == ErrorKind::Unsupported && self.is_query(sql)? {
+                leader::read(&self.leader, sql, params, take)
+            } else {
+                Err(error)
             };
         }
         self.with_connection(|connection| {

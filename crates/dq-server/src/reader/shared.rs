@@ -170,9 +170,10 @@ impl Shared {
 
     /// Returns a time before which everything that was acknowledged is applied here, µs.
     pub(super) fn confirmed_at(&self, now: u64) -> u64 {
-        match self.confirmed_until.load(Ordering::Acquire) > now / 1000 {
-            true => now,
-            false => self.confirmed_at.load(Ordering::Acquire),
+        if self.confirmed_until.load(Ordering::Acquire) > now / 1000 {
+            now
+        } else {
+            self.confirmed_at.load(Ordering::Acquire)
         }
     }
 

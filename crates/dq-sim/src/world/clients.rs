@@ -135,9 +135,10 @@ impl World {
         let Task { client, alarm, .. } = &mut self.tasks[index];
         self.events.rings(alarm);
         let until = client.port.borrow().until;
-        match until <= self.now {
-            true => self.poll(index),
-            false => self.events.set(alarm, until, Event::Wake(index)),
+        if until <= self.now {
+            self.poll(index)
+        } else {
+            self.events.set(alarm, until, Event::Wake(index))
         }
     }
 
@@ -186,9 +187,10 @@ impl World {
                 let link = self.open_link(End::Client(index), site, there);
                 self.tasks[index].link = Some(link);
                 let up = self.is_reachable(site, there) && self.serves(there, index);
-                let later = match up {
-                    true => 2 * self.delay(),
-                    false => self.rng.between(1, 500) * MS,
+                let later = if up {
+                    2 * self.delay()
+                } else {
+                    self.rng.between(1, 500) * MS
                 };
                 self.after(later, Event::ClientDialled(index, link, up));
             }

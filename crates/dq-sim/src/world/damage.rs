@@ -94,9 +94,10 @@ impl World {
         let content = disk.durable(name);
         // Open segments consist mostly of zeros.
         let used = content.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1;
-        let end = match self.rng.chance(900) {
-            true => used,
-            false => content.len(),
+        let end = if self.rng.chance(900) {
+            used
+        } else {
+            content.len()
         };
         let at = self.rng.below(end as u64) as usize;
         // One bit, one in each of four bytes, or one in each sector.
@@ -133,9 +134,10 @@ impl World {
                 let version = |name| Metadata::decode(&disk.durable(name)).map_or(0, |m| m.version);
                 let newest = version("metadata1").max(version("metadata2"));
                 // The other file reveals format and version of the newest.
-                match version(name) == newest && at >= 16 {
-                    true => Damage::Unnoticed,
-                    false => Damage::Noticed(None),
+                if version(name) == newest && at >= 16 {
+                    Damage::Unnoticed
+                } else {
+                    Damage::Noticed(None)
                 }
             }
             Some(FileName::OpenSegment { .. }) => {
@@ -165,9 +167,10 @@ impl World {
             })
         };
         let certain = self.nodes[node].disk.pending() == 0 && process.on_disk().certain == last;
-        match certain && term.is_some() && self.members().iter().all(have) {
-            true => Damage::Noticed(Some(last + 1 - count)),
-            false => Damage::Unnoticed,
+        if certain && term.is_some() && self.members().iter().all(have) {
+            Damage::Noticed(Some(last + 1 - count))
+        } else {
+            Damage::Unnoticed
         }
     }
 

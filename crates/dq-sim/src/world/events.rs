@@ -44,9 +44,10 @@ impl Alarm {
         // The times before `from` are not after it, and the one at `to - 1` is.
         while from + 1 < to {
             let middle = from + (to - from) / 2;
-            match is_before(middle - 1) {
-                true => from = middle,
-                false => to = middle,
+            if is_before(middle - 1) {
+                from = middle
+            } else {
+                to = middle
             }
         }
         from

@@ -38,9 +38,10 @@ impl World {
         let before = slot.is_damaged().then(|| slot.disk.files());
         slot.begin_life();
         let is_first = slot.us.id == 1;
-        let asked = match is_first && !self.plan.peers {
-            true => 0,
-            false => self.plan.nodes,
+        let asked = if is_first && !self.plan.peers {
+            0
+        } else {
+            self.plan.nodes
         };
         let asks = self.shared.borrow().addresses[..asked].to_vec();
         let command = Start {
@@ -484,9 +485,10 @@ impl World {
         }
         // Any operation may have cut it; a failure in a snapshot that is being received is not
         // reported elsewhere.
-        match process.dir.disk().has_power() {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(Death::Power),
+        if process.dir.disk().has_power() {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(Death::Power)
         }
     }
 }

@@ -33,9 +33,10 @@ impl World {
         let Some(leader) = leader.filter(|_| count > 2 && self.confiding.is_none()) else {
             return false;
         };
-        let follower = match node == leader {
-            true => (leader + 1) % count,
-            false => node,
+        let follower = if node == leader {
+            (leader + 1) % count
+        } else {
+            node
         };
         let (Some(follows), Some(leads)) =
             (&self.nodes[follower].process, &self.nodes[leader].process)

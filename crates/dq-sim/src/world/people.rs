@@ -222,10 +222,11 @@ impl World {
     /// Starts a second process with the id of a member, on a copy of its directory, or on none.
     pub(crate) fn start_twice(&mut self, node: usize) -> bool {
         let id = self.nodes[node].us.id;
-        let invited = match self.rng.chance(500) {
-            true => self.invite((id, GUEST_ADDRESS), self.nodes[node].disk.fork(), 0, true),
+        let invited = if self.rng.chance(500) {
+            self.invite((id, GUEST_ADDRESS), self.nodes[node].disk.fork(), 0, true)
+        } else {
             // Node 1 begins a cluster of its own.
-            false => self.invite((id, GUEST_ADDRESS), SimDisk::new(), 1, true),
+            self.invite((id, GUEST_ADDRESS), SimDisk::new(), 1, true)
         };
         if invited {
             let later = self.rng.between(1, 20 * self.plan.election_ms) * MS;
@@ -352,9 +353,10 @@ impl World {
                 answer: answer.map(|there| self.describe(there)),
             });
         }
-        let later = match answers.iter().all(|polled| polled.answer.is_some()) {
-            true => 2 * self.delay(),
-            false => POLL_PATIENCE,
+        let later = if answers.iter().all(|polled| polled.answer.is_some()) {
+            2 * self.delay()
+        } else {
+            POLL_PATIENCE
         };
         self.mail_after(later, node, Mail::Input(Input::Polled(answers)));
     }

@@ -230,9 +230,10 @@ impl World {
             };
         }
         if !us.members.servers.is_empty() {
-            return match search.targets.is_empty() {
-                true => Decision::Member(None),
-                false => Decision::Wait,
+            return if search.targets.is_empty() {
+                Decision::Member(None)
+            } else {
+                Decision::Wait
             };
         }
         let all_answer = answers.iter().all(Option::is_some);
@@ -240,9 +241,10 @@ impl World {
             return Decision::Wait;
         }
         let is_quiet = !search.targets.is_empty() || self.now >= search.began + QUIET;
-        match is_quiet {
-            true => Decision::Begin,
-            false => Decision::Wait,
+        if is_quiet {
+            Decision::Begin
+        } else {
+            Decision::Wait
         }
     }
 

@@ -158,9 +158,10 @@ unsafe extern "C" fn reallocate(place: *mut c_void, bytes: c_int) -> *mut c_void
     // SAFETY: guaranteed by the caller: an allocation begins with its size, in front of `place`, and the
     // new one has room for that.
     unsafe {
-        let (before, begin) = match place.is_null() {
-            true => (0, place),
-            false => (size(place) as usize, place.byte_sub(HEAD)),
+        let (before, begin) = if place.is_null() {
+            (0, place)
+        } else {
+            (size(place) as usize, place.byte_sub(HEAD))
         };
         let begin = libc::realloc(begin, wanted + HEAD);
         if begin.is_null() {

@@ -37,18 +37,20 @@ unsafe extern "C" fn put_pages(
         let shared = &*sqlite::sqlite3_user_data(context).cast::<Shared>();
         let data = sqlite::sqlite3_value_blob(*values.add(1)).cast::<u8>();
         let size = sqlite::sqlite3_value_bytes(*values.add(1));
-        let bytes = match data.is_null() {
-            true => &[],
-            false => std::slice::from_raw_parts(data, size.unsigned_abs() as usize),
+        let bytes = if data.is_null() {
+            &[]
+        } else {
+            std::slice::from_raw_parts(data, size.unsigned_abs() as usize)
         };
         (shared, sqlite::sqlite3_value_int64(*values), bytes)
     };
     let mut connection = shared.connection.borrow_mut();
     let pages = connection.replacement_pages();
     let has_room = pages < LARGE_FRAMES || shared.temp.has_room((pages * PAGE_SIZE) as u64);
-    let put = match has_room {
-        true => connection.put_pages(first, bytes),
-        false => Err(Refusal::Full),
+    let put = if has_room {
+        connection.put_pages(first, bytes)
+    } else {
+        Err(Refusal::Full)
     };
     // SAFETY: the context is valid during this call, and SQLite copies the text.
     unsafe {

@@ -38,9 +38,10 @@ unsafe extern "C" fn declared_types(
     let types = unsafe {
         let text = sqlite::sqlite3_value_text(*values);
         let size = sqlite::sqlite3_value_bytes(*values);
-        let text = match text.is_null() {
-            true => &[],
-            false => std::slice::from_raw_parts(text, size.unsigned_abs() as usize),
+        let text = if text.is_null() {
+            &[]
+        } else {
+            std::slice::from_raw_parts(text, size.unsigned_abs() as usize)
         };
         types_of(sqlite::sqlite3_context_db_handle(context), text)
     };

@@ -253,9 +253,10 @@ pub(super) unsafe extern "C" fn on_autovacuum(
 ) -> c_uint {
     // SAFETY: guaranteed by the caller.
     let shared = unsafe { &*shared.cast::<Shared>() };
-    match shared.connection.borrow().is_deleting() {
-        true => 0,
-        false => free_pages,
+    if shared.connection.borrow().is_deleting() {
+        0
+    } else {
+        free_pages
     }
 }
 

@@ -87,9 +87,10 @@ impl Histories {
         for _ in 0..self.random.below(8) {
             let sql = self.sql();
             let who = self.random.below(self.clients.len() as u64) as usize;
-            match self.random.one_in(4) {
-                true => self.give_up(who, &sql),
-                false => self.write(who, &sql),
+            if self.random.one_in(4) {
+                self.give_up(who, &sql)
+            } else {
+                self.write(who, &sql)
             }
             self.read_on_leader();
         }
@@ -150,15 +151,14 @@ impl Histories {
         } else {
             for write_set in log {
                 let number = next_number();
-                self.follower = match self.random.one_in(4) {
-                    true => {
-                        let mut partial = PartialVersion::new(&self.follower);
-                        for page in write_set.pages.chunks(1) {
-                            partial.add(page).unwrap();
-                        }
-                        partial.finish(number).unwrap()
+                self.follower = if self.random.one_in(4) {
+                    let mut partial = PartialVersion::new(&self.follower);
+                    for page in write_set.pages.chunks(1) {
+                        partial.add(page).unwrap();
                     }
-                    false => self.follower.apply(number, &write_set.pages).unwrap(),
+                    partial.finish(number).unwrap()
+                } else {
+                    self.follower.apply(number, &write_set.pages).unwrap()
                 };
             }
         }

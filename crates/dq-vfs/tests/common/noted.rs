@@ -180,14 +180,16 @@ pub fn run(seed: u64, steps: u64) -> Vec<Watch> {
 
 /// Returns a random transaction. Some fail.
 fn transaction(random: &mut Random, step: u64) -> String {
-    let few = match random.one_in(10) {
-        true => 1 + random.below(20),
-        false => 1,
+    let few = if random.one_in(10) {
+        1 + random.below(20)
+    } else {
+        1
     };
     let statements: Vec<String> = (0..few).map(|_| statement(random, step)).collect();
-    match random.one_in(200) {
-        true => "VACUUM".to_owned(),
-        false => format!("BEGIN; {}; COMMIT", statements.join("; ")),
+    if random.one_in(200) {
+        "VACUUM".to_owned()
+    } else {
+        format!("BEGIN; {}; COMMIT", statements.join("; "))
     }
 }
 
@@ -197,10 +199,7 @@ fn statement(random: &mut Random, step: u64) -> String {
     let (x, y) = (random.below(100), random.below(100));
     match random.below(20) {
         0..=4 => {
-            let parent = match random.one_in(3) {
-                true => "NULL".to_owned(),
-                false => random.below(id).to_string(),
-            };
+            let parent = if random.one_in(3) { "NULL".to_owned() } else { random.below(id).to_string() };
             let text = text(random);
             format!("INSERT OR REPLACE INTO note VALUES ({id}, {parent}, '{tag}', '{text}', {x}.5)")
         }
@@ -263,9 +262,10 @@ fn rare(random: &mut Random, step: u64) -> String {
 
 /// Returns a few words; sometimes enough for several overflow pages.
 fn text(random: &mut Random) -> String {
-    let count = match random.one_in(10) {
-        true => 1_000 + random.below(5_000),
-        false => 1 + random.below(12),
+    let count = if random.one_in(10) {
+        1_000 + random.below(5_000)
+    } else {
+        1 + random.below(12)
     };
     let words = (0..count).map(|_| WORDS[random.below(12) as usize]);
     words.collect::<Vec<_>>().join(" ")

@@ -79,9 +79,10 @@ pub(super) fn measure(
         let mut number = first << 32;
         while !ended.load(Ordering::Relaxed) {
             number += 1;
-            let (path, body) = match writes {
-                true => cluster.product.write(number),
-                false => cluster.product.read(),
+            let (path, body) = if writes {
+                cluster.product.write(number)
+            } else {
+                cluster.product.read()
             };
             connection.post(path, &body)?;
             count.fetch_add(1, Ordering::Relaxed);

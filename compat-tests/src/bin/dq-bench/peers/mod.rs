@@ -108,13 +108,14 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
 
 /// Returns a rate with three digits at most that are not zero.
 fn thousands(rate: f64) -> String {
-    match rate >= 1000.0 {
-        true => format!(
+    if rate >= 1000.0 {
+        format!(
             "{},{:02}0",
             (rate / 1000.0) as u64,
             (rate / 10.0) as u64 % 100
-        ),
-        false => short(rate),
+        )
+    } else {
+        short(rate)
     }
 }
 

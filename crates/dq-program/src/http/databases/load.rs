@@ -202,10 +202,7 @@ impl Batch<'_> {
             self.line = statement.line;
         }
         self.text.push_str(&statement.sql);
-        match is_setting {
-            true => self.send(),
-            false => Ok(()),
-        }
+        if is_setting { self.send() } else { Ok(()) }
     }
 
     fn send(&mut self) -> Result<(), String> {

@@ -117,9 +117,10 @@ impl Databases {
             (self.source.clone(), Stream::new(), oneshot::channel());
         spawn_blocking(move || {
             let _held = held;
-            let found = match is_sql {
-                true => source.pool(&name).map(|pool| Found::Sql(pool, tables)),
-                false => source.version(&name, newest).map(Found::Pages),
+            let found = if is_sql {
+                source.pool(&name).map(|pool| Found::Sql(pool, tables))
+            } else {
+                source.version(&name, newest).map(Found::Pages)
             };
             let (found, failure) = match found {
                 Ok(found) => (Some(found), Ok(())),
@@ -133,9 +134,10 @@ impl Databases {
         });
         let defect = |_| Failure::unavailable("a defect of dq-server, see its log");
         found.await.map_err(defect)??;
-        let content_type = match is_sql {
-            true => "application/sql",
-            false => "application/octet-stream",
+        let content_type = if is_sql {
+            "application/sql"
+        } else {
+            "application/octet-stream"
         };
         let answer = answer(content_type, "");
         Ok(answer.map(|_| Either::Right(content)))

@@ -76,9 +76,10 @@ impl Job {
             return Ok(results.finish(self.sequence));
         }
         let pool = (self.pools.get(&self.database, reads_only)).map_err(refused)?;
-        match self.transaction {
-            true => work.together(pool.blocking(), &mut results)?,
-            false => work.separately(pool.blocking(), &mut results)?,
+        if self.transaction {
+            work.together(pool.blocking(), &mut results)?
+        } else {
+            work.separately(pool.blocking(), &mut results)?
         }
         Ok(results.finish(self.sequence))
     }

@@ -161,9 +161,10 @@ impl Sql {
         };
         let body = body.map_err(late)??;
         client.has_asked();
-        let statements = match is_text {
-            true => statement::text(&body.0),
-            false => statement::parse(&body.0),
+        let statements = if is_text {
+            statement::text(&body.0)
+        } else {
+            statement::parse(&body.0)
         };
         let statements = statements.map_err(Failure::bad)?;
         self.run(way, parameters, statements, client).await
@@ -279,9 +280,10 @@ impl Sql {
         out: Vec<u8>,
         client: &Client,
     ) -> Result<Answer, Failure> {
-        let out = match parameters.has("pretty") {
-            true => indented(&out),
-            false => out,
+        let out = if parameters.has("pretty") {
+            indented(&out)
+        } else {
+            out
         };
         let room = match self.room(out.len(), client) {
             Err(failure) if way == Way::Query => return Err(failure),
@@ -310,9 +312,10 @@ fn crowded() -> Failure {
 /// Returns the level that a client asks for. As in rqlite, case does not matter, and unknown ones are weak.
 fn level(parameters: &Parameters) -> Result<Level, Failure> {
     let level = parameters.get("level").unwrap_or_default();
-    Ok(match level.eq_ignore_ascii_case("none") {
-        true => Level::Here(parameters.duration("freshness")?),
-        false => Level::Newest,
+    Ok(if level.eq_ignore_ascii_case("none") {
+        Level::Here(parameters.duration("freshness")?)
+    } else {
+        Level::Newest
     })
 }
 

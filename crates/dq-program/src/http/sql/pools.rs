@@ -33,16 +33,18 @@ impl Pools {
     /// # Errors
     /// There is no leader, or the name is not valid.
     pub(super) fn get(&self, database: &str, reads_only: bool) -> Result<AsyncPool> {
-        let pools = match reads_only {
-            true => &self.reading,
-            false => &self.writing,
+        let pools = if reads_only {
+            &self.reading
+        } else {
+            &self.writing
         };
         if let Some(pool) = pools.get(|known| known == database) {
             return Ok(pool);
         }
-        let config = match reads_only {
-            true => self.config.clone().setup("PRAGMA query_only = ON"),
-            false => self.config.clone(),
+        let config = if reads_only {
+            self.config.clone().setup("PRAGMA query_only = ON")
+        } else {
+            self.config.clone()
         };
         let pool = config.connect(self.members.store(), database)?;
         Ok(pools.keep(database.to_owned(), pool.into()))

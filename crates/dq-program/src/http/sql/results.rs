@@ -258,9 +258,10 @@ impl Table<'_> {
             }
         }
         results.put(if associative { "}" } else { "]" });
-        match results.out.len() > ANSWER_MAX {
-            true => Err(TooLarge),
-            false => Ok(()),
+        if results.out.len() > ANSWER_MAX {
+            Err(TooLarge)
+        } else {
+            Ok(())
         }
     }
 
@@ -270,18 +271,17 @@ impl Table<'_> {
         let names: Vec<&str> = columns.iter().map(Column::name).collect();
         let associative = self.results.form.associative;
         let mut head = Vec::new();
-        let written = match associative {
-            true => {
-                let types = names.iter().zip(&self.types);
-                let types: std::collections::BTreeMap<_, _> = types.collect();
-                write!(head, "{{\"types\":{},\"rows\":[", json(&types))
-            }
-            false => write!(
+        let written = if associative {
+            let types = names.iter().zip(&self.types);
+            let types: std::collections::BTreeMap<_, _> = types.collect();
+            write!(head, "{{\"types\":{},\"rows\":[", json(&types))
+        } else {
+            write!(
                 head,
                 "{{\"columns\":{},\"types\":{}",
                 json(&names),
                 json(&self.types)
-            ),
+            )
         };
         written.expect("memory takes everything");
         if !associative && !self.is_empty {

@@ -78,9 +78,10 @@ pub(super) fn date(text: &str) -> String {
 
 /// Returns a date that is stored as a number of seconds or milliseconds since 1970; `None` if that is no date.
 pub(super) fn unix_time(number: i64) -> Option<String> {
-    let time = match number.unsigned_abs() > SECONDS_MAX.unsigned_abs() {
-        true => Timestamp::from_millisecond(number),
-        false => Timestamp::from_second(number),
+    let time = if number.unsigned_abs() > SECONDS_MAX.unsigned_abs() {
+        Timestamp::from_millisecond(number)
+    } else {
+        Timestamp::from_second(number)
     };
     let mut text = String::new();
     write!(text, "{}", time.ok()?).ok()?;

@@ -68,13 +68,15 @@ impl Work<'_> {
     pub(super) fn separately(&self, pool: &Pool, results: &mut Results) -> Result<(), Failure> {
         let mut rest = self.statements;
         while !rest.is_empty() {
-            let count = match self.reads_only {
-                true => rest.len(),
-                false => group::length(rest),
+            let count = if self.reads_only {
+                rest.len()
+            } else {
+                group::length(rest)
             };
-            let mut done = match count > 1 && !self.reads_only {
-                true => self.grouped(pool, &rest[..count], results)?,
-                false => 0,
+            let mut done = if count > 1 && !self.reads_only {
+                self.grouped(pool, &rest[..count], results)?
+            } else {
+                0
             };
             if done == 0 {
                 done = count.max(1);
@@ -163,9 +165,10 @@ impl Work<'_> {
     fn transaction(&self, pool: &Pool, results: &mut Results) -> Result<(), (Trouble, bool)> {
         let before = |error: Error| (Trouble::Client(error), false);
         let mut connection = self.connect(pool).map_err(before)?;
-        let mode = match self.reads_only {
-            true => TxMode::Deferred,
-            false => TxMode::Immediate,
+        let mode = if self.reads_only {
+            TxMode::Deferred
+        } else {
+            TxMode::Immediate
         };
         let mut transaction = connection.begin(mode).map_err(before)?;
         for statement in self.statements {
@@ -310,9 +313,10 @@ pub(super) fn write_rows(
     let mut large = false;
     let done = read(&mut |row| {
         large = table.row(row).is_err();
-        match large {
-            true => Err(Error::new(ErrorKind::Sql, "too large")),
-            false => Ok(()),
+        if large {
+            Err(Error::new(ErrorKind::Sql, "too large"))
+        } else {
+            Ok(())
         }
     });
     let trouble = match done {

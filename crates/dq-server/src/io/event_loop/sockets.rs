@@ -47,9 +47,10 @@ impl EventLoop {
                     let displace = full && handshakes > 0;
                     if full {
                         self.counted.refused += 1;
-                        let has_room = match displace {
-                            true => open < self.parts.connections_max + DISPLACING_MAX,
-                            false => self.close_unproven(),
+                        let has_room = if displace {
+                            open < self.parts.connections_max + DISPLACING_MAX
+                        } else {
+                            self.close_unproven()
                         };
                         if !has_room {
                             continue;
