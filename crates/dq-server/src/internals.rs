@@ -7,6 +7,7 @@ pub use crate::io::{
     address, clock, lease, listener, outbound, receiver, snapshot, threads, watches,
 };
 pub use crate::join::plan;
+pub use crate::offline;
 pub use crate::reader::Readers;
 pub use crate::sql::leaves_no_trace;
 
@@ -21,9 +22,4 @@ pub mod node {
         Answer, Input, Node, Output, Polled, change, database, messages, pieces, reads, replay,
         session,
     };
-}
-
-/// Directories, read without a node.
-pub mod offline {
-    pub use crate::offline::{Contents, ReadError, databases_at, read};
 }

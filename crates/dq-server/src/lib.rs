@@ -68,14 +68,20 @@ mod exec;
 mod handle;
 #[doc(hidden)]
 pub mod internals;
-mod io;
 mod join;
 pub mod metrics;
 mod node;
-mod offline;
-mod reader;
-mod roles;
 mod sql;
+
+// Programs of release 67be88e may name items by these paths.
+#[doc(hidden)]
+pub mod io;
+#[doc(hidden)]
+pub mod offline;
+#[doc(hidden)]
+pub mod reader;
+#[doc(hidden)]
+pub mod roles;
 
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncReader, Database};
@@ -83,6 +89,8 @@ pub use asynchronous::{AsyncReader, Database};
 pub use dq_client;
 pub use dq_raft::ReadMode;
 pub use dq_tls::{TlsConfig, TlsError};
+#[doc(hidden)]
+pub use handle::page_memory;
 pub use handle::{BOOTSTRAP_ID, FILES_RESERVED, Node, NodeBuilder, StartError, StopError};
 pub use io::dial::{Dial, PlainDialer};
 pub use io::listener::{BindAddr, BoundSocket, UnixPeers};

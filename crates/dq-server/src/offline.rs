@@ -43,6 +43,14 @@ pub struct Contents {
 ///
 /// # Errors
 /// See [`ReadError`].
+pub fn databases(dir: &Path, vfs: &Arc<Vfs>) -> Result<Databases, ReadError> {
+    Ok(read(dir, vfs)?.databases)
+}
+
+/// As [`databases`], with a warning if the log is known to be incomplete.
+///
+/// # Errors
+/// See [`ReadError`].
 pub fn read(dir: &Path, vfs: &Arc<Vfs>) -> Result<Contents, ReadError> {
     let dir = DataDir::open_to_read(dir).map_err(ReadError::Directory)?;
     let dir = dir.with_view(load::view);

@@ -514,6 +514,26 @@ fn a_program_without_tasks_reads_in_its_process_and_measures() -> Tested {
     Ok(())
 }
 
+#[test]
+fn a_program_names_items_by_their_modules_and_reads_a_directory() -> Tested {
+    use dq_server::{io, offline, page_memory, roles};
+
+    let dir = tempfile::tempdir()?;
+    let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    let node = Node::builder(dir.path())
+        .address(address.to_string())
+        .dialer(io::dial::PlainDialer)
+        .roles(Some(roles::RoleTargets::default()))
+        .start()?;
+    let _: io::meter::Meter = node.meter();
+    node.pool("d").execute("CREATE TABLE t (x)", ())?;
+    node.stop()?;
+    let databases = offline::databases(dir.path(), &dq_vfs::Vfs::register()?)?;
+    assert_eq!(databases[0].0, "d");
+    assert_eq!(page_memory::parse("512M")?, 512 << 20);
+    Ok(())
+}
+
 /// Names of commit 7f27db9.
 mod first {
     #![expect(deprecated, reason = "they have successors")]

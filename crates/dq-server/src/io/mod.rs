@@ -16,7 +16,7 @@
 pub mod address;
 pub(crate) mod background;
 pub mod clock;
-pub(crate) mod dial;
+pub mod dial;
 pub(crate) mod event_loop;
 mod farewell;
 pub(crate) mod handshakes;
@@ -25,7 +25,7 @@ pub mod lease;
 pub mod listener;
 pub(crate) mod log_writer;
 pub(crate) mod mailbox;
-pub(crate) mod meter;
+pub mod meter;
 pub mod outbound;
 pub(crate) mod patience;
 pub(crate) mod peers;
