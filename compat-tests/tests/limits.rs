@@ -1,9 +1,11 @@
 //! The fixed limits in docs/REFERENCE.md: each value is taken, and the next one refused with a reason, on a connection that
 //! stays usable.
 
+use compat_tests::hostile::{Wire, query};
 use compat_tests::kit::{self, Sql};
 use compat_tests::servers::Kind;
 use dq_client::{Config, Error, Pool};
+use dq_wire::header::response_type::ROWS;
 use dq_wire::header::{BODY_SIZE_DEFAULT_MAX, Header};
 use dq_wire::{ParamsBuf, Request};
 
@@ -33,6 +35,7 @@ fn each_limit_is_where_the_manual_says() {
         return;
     };
     let pool = kit::pool([&server], "app");
+    let mut wire = Wire::open(&server).expect("opens");
     let columns = |count: usize| {
         format!(
             "SELECT count(*) FROM (SELECT {})",
@@ -63,9 +66,8 @@ fn each_limit_is_where_the_manual_says() {
         (like(50_000), like(50_001), 1, "pattern too complex"),
     ] {
         let start = &taken[..taken.len().min(60)];
-        if !taken.contains("?250000") {
-            assert!(ask(&pool, &taken).is_ok(), "{start}");
-        }
+        // Over the wire, where parameters without a value are NULL.
+        wire.expect(&query(taken.as_bytes()), ROWS);
         let error = ask(&pool, &refused).expect_err(start);
         assert_eq!(error.sqlite_code(), Some(code), "{start}: {error}");
         assert!(error.to_string().contains(reason), "{start}: {error}");

@@ -53,6 +53,15 @@ pub const REACHES: &[&str] = &[
 /// # Panics
 /// If the node does, or breaks a guarantee.
 pub fn run(bytes: &[u8]) -> Reached {
+    run_after(&[], bytes)
+}
+
+/// As [`run`], after a client has sent each of these queries. Their long jobs are still to be run, and every second of
+/// these clients has left.
+///
+/// # Panics
+/// As [`run`].
+pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Reached {
     let mut u = Unstructured::new(bytes);
     let choice: u8 = u.arbitrary().unwrap_or_default();
     let mut shell = Shell::start(Setup::of(choice, true));
@@ -68,6 +77,10 @@ pub fn run(bytes: &[u8]) -> Reached {
     }
     let members = u.ratio(1, 8).unwrap_or(false);
     let mut bystander = Bystander::default();
+    for (number, sql) in greedy.iter().enumerate() {
+        begin_greedy(&mut shell, sql, number % 2 == 1);
+        bystander.is_served(&mut shell);
+    }
     for _ in 0..EVENTS_MAX {
         if u.is_empty() || event(&mut u, &mut shell, members, &mut bystander).is_err() {
             break;
@@ -123,6 +136,17 @@ fn begin(shell: &mut Shell) {
         shell.send(id, &bytes);
         shell.settle();
         assert_eq!(shell.answers(id), [4, 6, 6]);
+    }
+}
+
+fn begin_greedy(shell: &mut Shell, sql: &str, leaves: bool) {
+    shell.defer_jobs = true;
+    let id = shell.connect();
+    let mut bytes = opening(database(id));
+    query(&mut bytes, sql.as_bytes());
+    shell.send(id, &bytes);
+    if leaves {
+        shell.close(id);
     }
 }
 

@@ -108,6 +108,26 @@ fn random_inputs_make_no_node_panic_hang_or_forget() {
     });
 }
 
+#[test]
+fn a_bystander_is_served_in_sessions_that_begin_with_greedy_clients() {
+    let long = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 20000) SELECT count(*) FROM c";
+    let write = format!("INSERT INTO t (b) {long} RETURNING a");
+    let statements = [
+        long,
+        &write,
+        "SELECT instr(zeroblob(1000000) || x'00', zeroblob(500000) || x'01')",
+        "SELECT length(randomblob(1000000))",
+    ];
+    let corpus = inputs("session");
+    for (seed, sql) in (1..=16).zip(statements.iter().cycle()) {
+        for count in [1, 40] {
+            let running = Running(format!("seed {seed} after {count} times {sql}"));
+            dq_fuzz::session::run_after(&vec![*sql; count], &random::input(seed, &corpus));
+            drop(running);
+        }
+    }
+}
+
 /// Returns the number in this environment variable.
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
