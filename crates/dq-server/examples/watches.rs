@@ -18,8 +18,8 @@ const EACH: u64 = 10;
 
 const DURATION: Duration = Duration::from_secs(2);
 
-/// Rounds, of which the best one counts: other programs only make one slower.
-const ROUNDS: usize = 3;
+/// Rounds, of which the median counts.
+const ROUNDS: usize = 5;
 
 const SCHEMA: &str = "CREATE TABLE note (id INTEGER PRIMARY KEY, tag INTEGER, text TEXT);
                       CREATE INDEX note_by_tag ON note (tag)";
@@ -61,20 +61,29 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// Returns the processor time of a write in µs, of all nodes and the program, and the results that it causes.
 async fn measure(writer: &Database, node: &Node, count: u64) -> Result<(f64, f64), Box<dyn Error>> {
     let db = node.database("notes")?;
-    let mut watches = JoinSet::new();
-    for tag in 0..count {
-        let mut watch = db.watch(WATCHED, (tag,))?;
-        watches.spawn(async move { while watch.next::<(i64, String)>().await.is_ok() {} });
-    }
     let results = || {
         node.metrics()
             .map_or(0, |metrics| metrics.shell.watch_results)
     };
     let before = results();
+    let mut watches = JoinSet::new();
+    for tag in 0..count {
+        let mut watch = db.watch(WATCHED, (tag,))?;
+        watches.spawn(async move {
+            loop {
+                if let Err(error) = watch.next::<(i64, String)>().await {
+                    break error;
+                }
+            }
+        });
+    }
     while results() - before < count {
+        if let Some(ended) = watches.try_join_next() {
+            return Err(ended?.into());
+        }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let mut best = (f64::INFINITY, 0.0);
+    let mut rounds = Vec::new();
     for _ in 0..ROUNDS {
         let (began, used, before) = (Instant::now(), processor_time()?, results());
         let mut writes = 0;
@@ -86,11 +95,12 @@ async fn measure(writer: &Database, node: &Node, count: u64) -> Result<(f64, f64
             writes += 1;
         }
         let time = (processor_time()? - used).as_secs_f64() * 1e6 / writes as f64;
-        if time < best.0 {
-            best = (time, (results() - before) as f64 / writes as f64);
-        }
+        rounds.push((time, (results() - before) as f64 / writes as f64));
     }
-    Ok(best)
+    rounds.sort_by(|a, b| a.0.total_cmp(&b.0));
+    // They count towards the limit of the node until their tasks have ended.
+    watches.shutdown().await;
+    Ok(rounds[ROUNDS / 2])
 }
 
 fn processor_time() -> nix::Result<Duration> {

@@ -525,7 +525,7 @@ fn a_program_names_items_by_their_modules_and_reads_a_directory() -> Tested {
         .dialer(io::dial::PlainDialer)
         .roles(Some(roles::RoleTargets::default()))
         .start()?;
-    let _: io::meter::Meter = node.meter();
+    let _: &io::meter::Meter = node.meter();
     node.pool("d").execute("CREATE TABLE t (x)", ())?;
     node.stop()?;
     let databases = offline::databases(dir.path(), &dq_vfs::Vfs::register()?)?;

@@ -71,7 +71,7 @@ enum What {
     Reads(reads::Options),
     /// Writes to dq while a program watches no, a hundred and ten thousand queries.
     Watches(watches::Options),
-    /// Measures dq, rqlite and etcd over HTTP, each with three nodes: those that are in PATH.
+    /// Measures dq beside rqlite, etcd and hiqlite, each with three nodes: those that are in PATH.
     Peers(peers::Options),
 }
 

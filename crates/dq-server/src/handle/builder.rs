@@ -17,6 +17,9 @@ use crate::io::listener::{BindAddr, UnixPeers};
 use crate::join;
 use crate::roles::RoleTargets;
 
+/// Connections of a pool. Only writes that are under way together share a sync of the log.
+const POOL_SIZE: usize = 64;
+
 /// The settings of a node to start. All but [`NodeBuilder::address`] have a default.
 #[derive(Debug, Clone)]
 #[must_use = "a builder does nothing until it is started"]
@@ -74,7 +77,7 @@ impl NodeBuilder {
             extension: None,
             search: join::Search::default(),
             identity: true,
-            client: dq_client::Config::new(),
+            client: dq_client::Config::new().pool_size(POOL_SIZE),
         }
     }
 
@@ -97,7 +100,7 @@ impl NodeBuilder {
     }
 
     /// Sets the settings of the connections that [`Node::pool`](crate::Node::pool) opens: pool size, time limits,
-    /// retries. TLS is that of the node.
+    /// retries. TLS is that of the node. Unless set, a pool opens up to 64 connections, as it needs them.
     pub fn client(mut self, client: dq_client::Config) -> NodeBuilder {
         self.client = client;
         self

@@ -1,7 +1,7 @@
-//! dq beside other replicated stores that have an interface over HTTP: rqlite and etcd.
+//! dq beside other replicated stores: rqlite and etcd over HTTP, hiqlite as part of a program.
 //!
-//! Three nodes of each on this machine, with their default settings, which make every write durable. The same client
-//! (`client.rs`) talks to the leader, over connections that stay open. Whatever is not in PATH is left out.
+//! Three nodes of each on this machine, which make every write durable. Over HTTP the same client (`client.rs`) talks to
+//! the leader, on connections that stay open. A store whose program is missing is left out.
 
 mod client;
 mod product;
@@ -9,9 +9,11 @@ mod product;
 use std::fmt::Write as _;
 use std::io;
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
+use compat_tests::servers::find_in_path;
 
 use crate::document;
 use crate::figures::{median, short};
@@ -29,7 +31,7 @@ pub(crate) struct Options {
     /// Directory for the data.
     #[arg(long, value_name = "DIR", default_value = "target")]
     dir: PathBuf,
-    /// Put the table into FIGURES.md in this directory.
+    /// Put the table into PERFORMANCE.md in this directory.
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
     update: Option<PathBuf>,
 }
@@ -65,30 +67,81 @@ const LOADS: [Load; 4] = [
     },
 ];
 
-pub(crate) fn run(options: &Options) -> io::Result<()> {
-    let products: Vec<&Product> = PRODUCTS.iter().filter(|p| p.is_there()).collect();
-    let mut rates = vec![vec![Vec::new(); products.len()]; LOADS.len()];
-    for round in 0..options.rounds.max(1) {
-        for turn in 0..products.len() {
-            // Each one is the first in turn.
-            let at = (round + turn) % products.len();
-            let cluster = Cluster::start(products[at], &options.dir)?;
-            for (load, rates) in LOADS.iter().zip(&mut rates) {
+/// A column of the table.
+enum Store {
+    Http(&'static Product),
+    /// A name, and a program with three nodes inside that prints the rate of each of [`LOADS`].
+    Embedded(&'static str, PathBuf),
+}
+
+impl Store {
+    /// Returns those that are installed.
+    fn all() -> io::Result<Vec<Store>> {
+        let products = PRODUCTS.iter().filter(|product| product.is_there());
+        let mut stores: Vec<Store> = products.map(Store::Http).collect();
+        let ours = std::env::current_exe()?.with_file_name("examples/tasks");
+        stores.push(Store::Embedded("dq", ours));
+        match find_in_path("hiqlite-tasks") {
+            Some(program) => stores.push(Store::Embedded("hiqlite 0.15.3", program)),
+            None => eprintln!("hiqlite is left out: no program hiqlite-tasks in PATH"),
+        }
+        Ok(stores)
+    }
+
+    fn name(&self) -> String {
+        match self {
+            Store::Http(product) => format!("{}, HTTP", product.version()),
+            Store::Embedded(name, _) => format!("{name}, in the program"),
+        }
+    }
+
+    /// Returns the rate of each of [`LOADS`], on a new cluster.
+    fn measure(&self, options: &Options) -> io::Result<Vec<f64>> {
+        match self {
+            Store::Http(product) => {
+                let cluster = Cluster::start(product, &options.dir)?;
                 let duration = Duration::from_secs_f64(options.duration);
-                let rate = client::measure(&cluster, load.writes, load.connections, duration)?;
-                eprintln!(
-                    "round {}: {}: {}: {rate:.0}/s",
-                    round + 1,
-                    products[at].name,
-                    load.name
-                );
+                let rate = |load: &Load| {
+                    client::measure(&cluster, load.writes, load.connections, duration)
+                };
+                LOADS.iter().map(rate).collect()
+            }
+            Store::Embedded(name, program) => {
+                let dir = tempfile::tempdir_in(&options.dir)?;
+                let mut command = Command::new(program);
+                command.arg(dir.path()).arg(options.duration.to_string());
+                let output = command.stderr(Stdio::inherit()).output()?;
+                let text = String::from_utf8_lossy(&output.stdout);
+                let rates: Vec<f64> = text.lines().flat_map(str::parse).collect();
+                if !output.status.success() || rates.len() != LOADS.len() {
+                    return Err(io::Error::other(format!(
+                        "{name}: {}: {text}",
+                        output.status
+                    )));
+                }
+                Ok(rates)
+            }
+        }
+    }
+}
+
+pub(crate) fn run(options: &Options) -> io::Result<()> {
+    let stores = Store::all()?;
+    let names: Vec<String> = stores.iter().map(Store::name).collect();
+    let mut rates = vec![vec![Vec::new(); stores.len()]; LOADS.len()];
+    for round in 0..options.rounds.max(1) {
+        for turn in 0..stores.len() {
+            // Each one is the first in turn.
+            let at = (round + turn) % stores.len();
+            let measured = stores[at].measure(options)?;
+            eprintln!("round {}: {}: {measured:.0?}", round + 1, names[at]);
+            for (rates, rate) in rates.iter_mut().zip(measured) {
                 rates[at].push(rate);
             }
         }
     }
-    let names: Vec<String> = products.iter().map(|product| product.version()).collect();
     let mut text = format!(
-        "Requests per second over HTTP to the leader of three nodes; medians of {} rounds.\n\n| | {} |\n|---|{}\n",
+        "Requests per second to the leader of three nodes; medians of {} rounds.\n\n| | {} |\n|---|{}\n",
         options.rounds.max(1),
         names.join(" | "),
         "---:|".repeat(names.len())
@@ -103,7 +156,9 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
             rates.collect::<Vec<_>>().join(" | ")
         );
     }
-    document::publish(options.update.as_deref(), "peers", &text)
+    println!("{text}");
+    let update = |docs: &PathBuf| document::replace(&docs.join("PERFORMANCE.md"), "peers", &text);
+    options.update.as_ref().map_or(Ok(()), update)
 }
 
 /// Returns a rate with three digits at most that are not zero.
