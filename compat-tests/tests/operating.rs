@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use compat_tests::kit::{self, PATIENCE, Sql, pool, retry, start};
 use compat_tests::needs;
-use compat_tests::servers::{DEADLINE, Kind, Options, Server, find_in_path_or_skip, skip};
+use compat_tests::servers::{
+    DEADLINE, Kind, Options, Server, find_in_path_or_skip, free_address, skip,
+};
 use compat_tests::small_disk::{SmallDisk, fill};
 use compat_tests::tls::{Authority, Files, Flaw};
 use dq_client::Config;
@@ -34,6 +36,30 @@ fn expect(arguments: &str, server: &Server, status: i32, words: &[&str]) {
             "{arguments}: {word:?} is missing in {text}"
         );
     }
+}
+
+#[test]
+fn status_waits_until_a_new_cluster_has_its_voters() {
+    needs!(Kind::Ours);
+    let addresses = [(); 3].map(|()| free_address().expect("a port"));
+    let peers = addresses.join(",");
+    let node = |(id, address)| {
+        let options = Options {
+            address: Some(address),
+            arguments: vec!["--peers".to_owned(), peers.clone()],
+            ..Options::quick(id)
+        };
+        Server::start(Kind::Ours, options).expect("it starts")
+    };
+    let mut servers: Vec<Server> = (1..).zip(addresses).map(node).collect();
+    expect(
+        "status --wait 60",
+        &servers[0],
+        0,
+        &["1 more voter may fail."],
+    );
+    servers[2].stop().expect("it stops");
+    expect("status --wait 1", &servers[0], 1, &["start node 3"]);
 }
 
 fn status_and_member_commands_work(kind: Kind) {

@@ -2,7 +2,7 @@
 //! others learn whose they are, and get their turn.
 
 use compat_tests::hostile::{Wire, exec, query};
-use compat_tests::kit::{Sql, pool, start};
+use compat_tests::kit::{PATIENCE, Sql, pool, start, wait_for_log};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
 use dq_client::{Connection, ErrorKind};
@@ -52,6 +52,20 @@ fn a_forgotten_transaction_gives_way_to_another_writer() {
         let log = server.log();
         assert!(log.contains("closed the connection of 127.0.0.1:"), "{log}");
     }
+}
+
+#[test]
+fn the_log_names_the_client_that_writes_wait_for() {
+    needs!(Kind::Ours);
+    let (server, mut holder) = with_open_transaction(60_000, 0);
+    let other = pool([&server], "app");
+    let writer = std::thread::spawn(move || other.run("INSERT INTO t VALUES ('other')"));
+    let waits = "writes to \"app\" have waited 10 s for the client 127.0.0.1:";
+    wait_for_log(PATIENCE, &server, waits);
+    holder.execute("COMMIT", ()).expect("it is still open");
+    writer.join().expect("it has written");
+    wait_for_log(PATIENCE, &server, "the wait of writes to \"app\" has ended");
+    assert_eq!(server.log().matches(waits).count(), 1);
 }
 
 #[test]

@@ -233,7 +233,7 @@ impl NodeObject {
     pub(crate) fn enable_disk_mode(&mut self) -> Result<()> {
         self.must_not_run()?;
         log::warn!(
-            "node {}: disk mode is not there, databases stay in memory",
+            "node {}: disk mode is not supported, databases stay in memory",
             self.id
         );
         Ok(())

@@ -307,7 +307,7 @@ impl Refresher {
         };
         let spawned = named_thread("dq-refresh").spawn(run);
         if let Err(why) = spawned {
-            log::warn!("the list of members is not renewed: {why}");
+            log::warn!("cannot update the list of members: {why}");
         }
         Refresher { stop, may_write }
     }

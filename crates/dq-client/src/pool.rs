@@ -446,7 +446,7 @@ impl Pool {
         }
         let members = cluster::members(connection.conn());
         if let Err(error) = members.and_then(|members| self.inner.connector.store.set(&members)) {
-            log::warn!("the node store could not be brought up to date: {error}");
+            log::warn!("cannot update the node store: {error}");
         }
     }
 }

@@ -277,6 +277,21 @@ mod tests {
     }
 
     #[test]
+    fn a_file_is_the_same_however_it_was_saved() {
+        let plain = "address = \"a:1\"\n# grüß\ndir = '/data'\n";
+        for file in [
+            format!("\u{feff}{plain}"),
+            plain.replace('\n', "\r\n"),
+            plain.replace('\n', " \n\n\t"),
+            plain.replace(" = ", "="),
+            plain.trim_end().to_owned(),
+        ] {
+            let run = run(&file, &[]).expect(&file);
+            assert_eq!((&*run.address, &*run.dir), ("a:1", Path::new("/data")));
+        }
+    }
+
+    #[test]
     fn errors_name_the_key_and_the_line() {
         for (file, parts) in [
             (

@@ -68,7 +68,7 @@ enum Command {
     Check(check::Check),
     /// Show the members of a cluster, their states, and the next step for an operator.
     ///
-    /// The exit status is 0 if all members are up, 1 if one is missing, 2 if the cluster has no leader.
+    /// The exit status is 0 if all is well, 1 if a member is down or cannot acknowledge writes, 2 without a leader.
     Status(status::Status),
     /// Show the statements and open transactions of clients, the longest first, or end one.
     ///
@@ -386,7 +386,7 @@ fn serve(run: &Run) -> Result<(), Box<dyn std::error::Error>> {
     let announced = writeln!(std::io::stdout(), "listening on {}", node.local_addr());
     if let Err(error) = announced.and_then(|()| std::io::stdout().flush()) {
         // Standard output may be a file on a full disk: reads are served all the same.
-        log::warn!("standard output: {error}");
+        log::warn!("cannot write to standard output: {error}");
     }
     tell_systemd(NotifyState::Ready);
     let _backups = run.backups.start(&node, &run.dir)?;

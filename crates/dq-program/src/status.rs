@@ -4,18 +4,19 @@
 //!   --server ─▶ the members, from the leader or any that answers ─▶ each is asked for the leader ─▶ Report
 //! ```
 
-use std::fmt;
 use std::io::{self, Write};
 use std::process::ExitCode;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use dq_client::{Cluster, Config, MemStore, Member, MemberReport, NodeStatus, Role};
 
-use crate::check::{Maybe, Text};
 use crate::tls::Tls;
 
 mod notes;
+mod output;
+
+pub(crate) use output::Json;
 
 /// Time that a node may take to connect, and to answer.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -113,7 +114,8 @@ impl Status {
                     } else {
                         write!(out, "{report}")
                     };
-                    (shown, report.exit_code())
+                    let has_timed_out = until.is_some() && !report.is_settled();
+                    (shown, report.exit_code().max(has_timed_out.into()))
                 }
                 Err(error) => (writeln!(io::stderr(), "{error}"), 2),
             };
@@ -269,22 +271,33 @@ impl Report {
     /// does not reach it.
     fn acknowledges(&self, seen: &Seen) -> bool {
         let leader = self.leader();
-        let status = |seen: &Seen| seen.node.clone().unwrap_or_default();
-        let of_leader = self.0.iter().find(|seen| Some(seen.member.id) == leader);
-        let is_silent = of_leader.is_some_and(|of| status(of).silent.contains(&seen.member.id));
         let knows_leader = leader.is_none() || seen.state == State::Answers(leader);
-        let own = status(seen);
-        seen.silence().is_none()
-            && knows_leader
-            && !is_silent
-            && own.disk.is_none()
-            && !own.has_no_vote
+        knows_leader && !self.is_unwell(seen)
     }
 
-    /// Returns whether all is well, and each member with data follows the leader.
+    /// Returns whether a member is down, or runs and cannot do its part.
+    fn is_unwell(&self, seen: &Seen) -> bool {
+        let is_unheard = |leader: &NodeStatus| leader.silent.contains(&seen.member.id);
+        let has_trouble = |own: &NodeStatus| {
+            own.disk.is_some() || own.has_no_vote && seen.member.role == Role::Voter
+        };
+        seen.silence().is_some()
+            || self.leader_status().is_some_and(is_unheard)
+            || self.is_behind(seen)
+            || seen.node.as_ref().is_some_and(has_trouble)
+    }
+
+    /// Returns whether a member answers the leader, and does not catch up.
+    fn is_behind(&self, seen: &Seen) -> bool {
+        self.told_by_leader(seen)
+            .is_some_and(|told| told.is_behind && told.silent_ms.is_none())
+    }
+
+    /// Returns whether all is well, a new cluster has its members and voters, and each member with data follows the leader.
     fn is_settled(&self) -> bool {
         let follows = |seen: &Seen| seen.member.role == Role::Spare || self.acknowledges(seen);
-        self.exit_code() == 0 && self.0.iter().all(follows)
+        let is_complete = self.missing_members().is_none() && self.missing_voters().is_none();
+        self.exit_code() == 0 && is_complete && self.0.iter().all(follows)
     }
 
     /// Returns the numbers of all voters and of those that acknowledge writes, without the one with this id.
@@ -332,10 +345,9 @@ impl Report {
     }
 
     fn exit_code(&self) -> u8 {
-        match (self.leader(), self.silent().next()) {
-            (None, _) => 2,
-            (Some(_), Some(_)) => 1,
-            (Some(_), None) => 0,
+        match self.leader() {
+            None => 2,
+            Some(_) => self.0.iter().any(|seen| self.is_unwell(seen)).into(),
         }
     }
 
@@ -400,6 +412,9 @@ impl Report {
             (false, true) => Some(format!(
                 "node {id} votes again when a leader has sent it its log"
             )),
+            (false, false) if self.is_behind(seen) => Some(format!(
+                "node {id} at {address} does not catch up: look at its disk and its network"
+            )),
             (false, false) => {
                 let reason = seen.node.as_ref();
                 let reason = reason.and_then(|node| node.report.no_leader_because.clone());
@@ -422,64 +437,6 @@ fn name(member: &Member) -> String {
     format!("node {} at {}", member.id, member.address)
 }
 
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let leader = self.leader();
-        let width = self.0.iter().map(|seen| seen.member.address.len()).max();
-        let width = width.unwrap_or(0).max("ADDRESS".len());
-        let versions = self.0.iter().filter_map(|seen| seen.node.as_ref());
-        let version = versions.map(|node| release(node).len()).max();
-        let version = version.unwrap_or(0).max("VERSION".len());
-        writeln!(
-            f,
-            "{:<10}  {:width$}  {:7}  {:version$}  {:>9}  {:>5}  STATE",
-            "ID", "ADDRESS", "ROLE", "VERSION", "DATA", "LAG"
-        )?;
-        for seen in &self.0 {
-            let Member { id, address, role } = &seen.member;
-            write!(f, "{id:<10}  {address:width$}  {:7}  ", role.to_string())?;
-            let lag = self.lag(seen).map_or("-".to_owned(), |lag| lag.to_string());
-            match &seen.node {
-                Some(node) => write!(
-                    f,
-                    "{:version$}  {:>9}",
-                    release(node),
-                    size(node.database_bytes)
-                )?,
-                None => write!(f, "{:version$}  {:>9}", "-", "-")?,
-            }
-            write!(f, "  {lag:>5}  ")?;
-            match &seen.state {
-                State::Answers(_) if leader == Some(*id) => write!(f, "leads")?,
-                State::Answers(Some(other)) => write!(f, "follows node {other}")?,
-                State::Answers(None) if *role == Role::Spare => write!(f, "answers")?,
-                State::Answers(None) => write!(f, "knows no leader")?,
-                State::Silent(why) => write!(f, "does not answer: {why}")?,
-            }
-            if let Some(time) = self.silent_for(seen) {
-                write!(f, "; silent for {}", notes::rough(time))?;
-            }
-            match seen.node.as_ref().and_then(|node| node.disk.as_deref()) {
-                Some(disk) => writeln!(f, "; its disk {}", is(disk))?,
-                None => writeln!(f)?,
-            }
-        }
-        writeln!(f, "{}", self.verdict())?;
-        for note in self.notes(SystemTime::now()) {
-            writeln!(f, "- {note}")?;
-        }
-        Ok(())
-    }
-}
-
-/// Returns the version of a node's program, with its commit if that is known.
-fn release(node: &NodeStatus) -> String {
-    match &node.report.host {
-        Some(host) if !host.commit.is_empty() => format!("{}+{}", node.version, host.commit),
-        _ => node.version.clone(),
-    }
-}
-
 /// Returns the state of a disk as a predicate.
 fn is(disk: &str) -> String {
     match disk {
@@ -496,65 +453,6 @@ fn size(bytes: u64) -> String {
             mib @ ..10_000 => format!("{mib} MiB"),
             mib => format!("{} GiB", mib >> 10),
         },
-    }
-}
-
-/// A report as JSON.
-pub(crate) struct Json<'a>(pub(crate) &'a Report);
-
-impl fmt::Display for Json<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let report = self.0;
-        let notes = report.notes(SystemTime::now());
-        let notes: Vec<String> = notes.iter().map(|note| Text(note).to_string()).collect();
-        write!(
-            f,
-            "{{\"leader\":{},\"voters_that_may_fail\":{},\"advice\":{},\"notes\":[{}],\"last_backup\":{},\"members\":[",
-            Maybe(report.leader()),
-            Maybe(report.spared()),
-            Text(&report.verdict()),
-            notes.join(","),
-            Maybe(report.last_backup())
-        )?;
-        for (at, seen) in report.0.iter().enumerate() {
-            let Member { id, address, role } = &seen.member;
-            let (answers, follows, error) = match &seen.state {
-                State::Answers(leader) => (true, *leader, None),
-                State::Silent(why) => (false, None, Some(Text(why))),
-            };
-            let comma = if at > 0 { "," } else { "" };
-            write!(
-                f,
-                "{comma}{{\"id\":{id},\"address\":{},\"role\":\"{role}\",\"answers\":{answers}",
-                Text(address)
-            )?;
-            let node = seen.node.as_ref();
-            write!(
-                f,
-                ",\"follows\":{},\"error\":{},\"version\":{},\"database_bytes\":{},\"lag\":{},\"http_url\":{},\"disk\":{}",
-                Maybe(follows),
-                Maybe(error),
-                Maybe(node.map(|node| Text(&node.version))),
-                Maybe(node.map(|node| node.database_bytes)),
-                Maybe(report.lag(seen)),
-                Maybe(node.and_then(|node| node.http_url.as_deref()).map(Text)),
-                Maybe(node.and_then(|node| node.disk.as_deref()).map(Text))
-            )?;
-            let host = node.and_then(|node| node.report.host.as_ref());
-            let commit = host
-                .map(|host| host.commit.as_str())
-                .filter(|text| !text.is_empty());
-            write!(
-                f,
-                ",\"commit\":{},\"disk_free\":{},\"disk_size\":{},\"certificate_expires\":{},\"silent_ms\":{}}}",
-                Maybe(commit.map(Text)),
-                Maybe(host.and_then(|host| host.disk_free)),
-                Maybe(host.and_then(|host| host.disk_size)),
-                Maybe(host.and_then(|host| host.certificate_expires)),
-                Maybe(report.silent_for(seen).map(|time| time.as_millis()))
-            )?;
-        }
-        f.write_str("]}")
     }
 }
 
@@ -633,6 +531,7 @@ pub(crate) mod tests {
                 node.disk = Some(disk.to_owned());
             }
         }
+        assert_eq!(report.exit_code(), 1);
         let text = report.to_string();
         for line in [
             "follows node 2; its disk is full",
@@ -659,6 +558,7 @@ pub(crate) mod tests {
                 }
                 seen.node = Some(node);
             }
+            assert_eq!(report.is_settled(), report.spared() == Some(1));
             (report.spared(), report.verdict())
         };
         assert_eq!(spared(|_, _| {}).0, Some(1));
@@ -671,6 +571,13 @@ pub(crate) mod tests {
         let (left, verdict) = spared(|seen, node| node.has_no_vote = seen.member.id == 3);
         assert_eq!(left, Some(0));
         assert!(verdict.contains("node 3 votes again"), "{verdict}");
+        let (left, verdict) = spared(|_, node| {
+            let mut member = MemberReport::default();
+            (member.id, member.is_behind) = (3, true);
+            node.report.members = vec![member];
+        });
+        assert_eq!(left, Some(0));
+        assert!(verdict.contains(":9000 does not catch up"), "{verdict}");
         let (left, _) = spared(|seen, _| {
             if seen.member.id == 3 {
                 seen.state = State::Answers(None);

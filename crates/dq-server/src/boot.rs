@@ -88,7 +88,7 @@ impl Boot<'_> {
             && let Err(error) = identity::write(disk, id)
         {
             // The node does not depend on it.
-            log::warn!("node {id}: {error}");
+            log::warn!("node {id}: cannot store its id in the directory: {error}");
         }
         // Even if the file is corrupt, no node of dq has given a longer lease than this.
         let longest = ReadOptions::lease_ms(&self.raft);

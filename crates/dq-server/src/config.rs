@@ -46,6 +46,8 @@ pub struct Settings {
     pub roles: Option<RoleTargets>,
     /// A search for a cluster runs beside the node, and logs reasons that keep the node out of it.
     pub searches: bool,
+    /// The number of nodes that begin the cluster together; 0 if unknown.
+    pub first_members: usize,
     /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL, not as false or an
     /// empty date.
     pub null_in_typed_columns: bool,
@@ -87,6 +89,7 @@ impl Settings {
             piece_bytes: 1020 * dq_vfs::PAGE_SIZE,
             roles: None,
             searches: false,
+            first_members: 0,
             null_in_typed_columns: false,
             failure_domain: 0,
             weight: 0,

@@ -170,6 +170,14 @@ impl Configuration {
     pub fn server(&self, id: u64) -> Option<&Server> {
         self.servers.iter().find(|server| server.id == id)
     }
+
+    /// Returns the name of a node in messages: its id, with its address if it is a member.
+    pub fn name(&self, id: u64) -> String {
+        match self.server(id) {
+            Some(server) => format!("node {id} at {}", server.address),
+            None => format!("node {id}"),
+        }
+    }
 }
 
 /// Reads a text with a NUL but without padding.

@@ -29,6 +29,9 @@ pub struct NodeReport {
     /// Requests of clients since the node's start.
     #[prost(message, optional, tag = "5")]
     pub requests: Option<RequestReport>,
+    /// The number of first nodes that have not joined yet the cluster which this node has begun.
+    #[prost(uint64, tag = "6")]
+    pub members_awaited: u64,
 }
 
 /// Numbers of requests by duration: those up to 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000 and 5000 ms, and
@@ -84,6 +87,9 @@ pub struct MemberReport {
     /// Milliseconds since its last message; absent if it is not silent.
     #[prost(uint64, optional, tag = "3")]
     pub silent_ms: Option<u64>,
+    /// It takes seconds to acknowledge committed entries, or does not.
+    #[prost(bool, tag = "4")]
+    pub is_behind: bool,
 }
 
 impl NodeReport {

@@ -39,6 +39,7 @@ impl Report {
                     .map(|note| format!("{who}: {note}")),
             );
         }
+        notes.extend(self.missing_members());
         notes.extend(self.missing_voters());
         notes
     }
@@ -56,10 +57,10 @@ impl Report {
         let why = leader.backup_failure.as_ref()?;
         let before = match self.last_backup() {
             Some(at) => {
-                let age = now.duration_since(UNIX_EPOCH + Duration::from_secs(at));
+                let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
                 format!(
                     "the last good one is {} old",
-                    rough(age.unwrap_or_default())
+                    rough(now.saturating_sub(Duration::from_secs(at)))
                 )
             }
             None => "there is no good one".to_owned(),
@@ -78,8 +79,15 @@ impl Report {
         ))
     }
 
+    /// Returns how many of its first nodes a new cluster lacks.
+    pub(super) fn missing_members(&self) -> Option<String> {
+        let count = self.leader_status()?.report.members_awaited;
+        (count > 0)
+            .then(|| format!("the new cluster waits for {count} more of its --peers to join"))
+    }
+
     /// Returns which members get a vote as soon as they have the data.
-    fn missing_voters(&self) -> Option<String> {
+    pub(super) fn missing_voters(&self) -> Option<String> {
         let leader = self.leader()?;
         let leader = self.0.iter().find(|seen| seen.member.id == leader)?;
         let wanted = leader.node.as_ref()?.report.voters_wanted?;
@@ -124,7 +132,7 @@ fn low_disk(seen: &Seen, host: &HostReport) -> Option<String> {
 }
 
 fn old_certificate(host: &HostReport, now: SystemTime) -> Option<String> {
-    let at = UNIX_EPOCH + Duration::from_secs(host.certificate_expires?);
+    let at = UNIX_EPOCH.checked_add(Duration::from_secs(host.certificate_expires?))?;
     let file = host.certificate.as_deref().unwrap_or_default();
     match at.duration_since(now) {
         Ok(left) if left < CERTIFICATE => Some(format!(

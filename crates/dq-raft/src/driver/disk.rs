@@ -112,8 +112,9 @@ impl Driver {
             DiskTrouble::Hangs => "does not answer",
         };
         ::log::error!(
-            "node {}: disk {what}, transferring leadership to node {target}",
-            self.options.id
+            "node {}: disk {what}, transferring leadership to {}",
+            self.options.id,
+            self.configuration().name(target)
         );
         self.disk.transferring = self.transfer(now, target).is_ok();
     }

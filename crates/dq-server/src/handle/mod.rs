@@ -208,7 +208,7 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         if let Err(error) = self.end() {
-            log::error!("node {}: {error}", self.id);
+            log::error!("node {} has ended with an error: {error}", self.id);
         }
     }
 }

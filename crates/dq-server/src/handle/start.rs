@@ -99,6 +99,7 @@ impl NodeBuilder {
     /// See [`StartError`]; nothing of the node is left running.
     pub fn start_on(mut self, socket: BoundSocket) -> Result<Node, StartError> {
         self.check()?;
+        self.settings.first_members = self.search.peers.as_ref().map_or(0, Vec::len);
         self.search.founding = self.founding();
         self.identify()?;
         let address = socket.local_addr().clone();
@@ -123,7 +124,7 @@ impl NodeBuilder {
 
     /// Returns the state for a cluster that this node begins with its peers.
     fn founding(&self) -> Founding {
-        let peers = self.search.peers.as_ref().map_or(0, Vec::len);
+        let peers = self.settings.first_members;
         // Below three members only the leader votes.
         let voters = match self.settings.roles {
             Some(roles) if peers > 2 => peers.min(roles.voters) / 2 + 1,

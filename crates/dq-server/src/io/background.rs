@@ -73,7 +73,9 @@ impl Background {
                 match written {
                     Ok(meta) => log.publish(Box::new(meta)),
                     Err(error) => {
-                        log::error!("snapshot at {index}: {error}");
+                        log::error!(
+                            "cannot write snapshot {index}, the log keeps growing: {error}"
+                        );
                         report.send(Mail::Input(Input::SnapshotWritten(failed, false)));
                     }
                 }
@@ -113,7 +115,11 @@ impl Background {
             for range in queue {
                 let entries = reader.read(range);
                 if let Err(error) = &entries {
-                    log::warn!("entries {} to {}: {error}", range.first, range.last);
+                    log::warn!(
+                        "cannot read entries {} to {}: {error}; check the disk",
+                        range.first,
+                        range.last
+                    );
                 }
                 mailbox.send(Mail::Input(Input::LogRead(range, entries.ok())));
             }
@@ -209,8 +215,10 @@ impl Background {
                 return;
             }
             match &sent {
-                Ok(()) => log::info!("snapshot {index} sent to node {to}"),
-                Err(error) => log::warn!("snapshot {index} not sent to node {to}: {error}"),
+                Ok(()) => log::info!("snapshot {index} sent to node {to} at {address}"),
+                Err(error) => {
+                    log::warn!("snapshot {index} not sent to node {to} at {address}: {error}")
+                }
             }
             if sending.unreadable {
                 mailbox.send(Mail::Input(Input::SnapshotUnreadable(index)));

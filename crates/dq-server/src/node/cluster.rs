@@ -123,6 +123,7 @@ impl Node {
                  for the leader to send the data"
             ));
         }
+        self.raft.members.expected = self.settings.first_members;
         self.raft.driver.bootstrap(now, &self.settings.address);
         self.drive();
         self.serve_runnable();

@@ -1,4 +1,4 @@
-//! Members that the leader does not hear from: a line in the log when that begins and one when it ends, and the status.
+//! Members that the leader does not hear from, or that do not catch up: for the log and the status.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +20,17 @@ pub(super) struct Contacts {
     look_at: u64,
     /// Silent members, each with the time since which nothing was heard.
     silent: BTreeMap<u64, u64>,
+    goals: BTreeMap<u64, Goal>,
+}
+
+/// An entry that was committed at some time. A member that keeps up acknowledges it soon; a number of missing entries would
+/// say nothing without the load.
+#[derive(Debug, Clone, Copy)]
+struct Goal {
+    index: u64,
+    due: u64,
+    /// The member is late for this goal, or was for the last one.
+    is_behind: bool,
 }
 
 /// A change of a member's silence.
@@ -38,6 +49,26 @@ impl Contacts {
     /// Returns the time for which a member has been silent, ms; `None` if it is not.
     pub(super) fn silent_ms(&self, id: u64, now: u64) -> Option<u64> {
         Some(now.saturating_sub(*self.silent.get(&id)?))
+    }
+
+    /// Returns whether a member does not catch up.
+    pub(super) fn is_behind(&self, id: u64) -> bool {
+        self.goals.get(&id).is_some_and(|goal| goal.is_behind)
+    }
+
+    /// Takes in the last entry that a member has acknowledged, and the last committed one.
+    fn acknowledged(&mut self, now: u64, limit_ms: u64, id: u64, (has, committed): (u64, u64)) {
+        let next = Goal {
+            index: committed,
+            due: now + limit_ms,
+            is_behind: false,
+        };
+        let goal = self.goals.entry(id).or_insert(next);
+        let is_late = now >= goal.due && has < committed;
+        if has >= goal.index {
+            *goal = next;
+        }
+        goal.is_behind |= is_late;
     }
 
     /// Takes in the time of a member's last message, if there was one. Returns what there is to tell.
@@ -59,6 +90,9 @@ impl Node {
     /// Looks for members that are silent, or back, while this node leads; called after each step.
     pub(super) fn watch_members(&mut self) {
         let now = self.now;
+        if self.raft.driver.configuration().servers.len() >= self.raft.members.expected {
+            self.raft.members.expected = 0;
+        }
         let Some(leader) = &mut self.leadership.leader else {
             return;
         };
@@ -74,10 +108,15 @@ impl Node {
             *id != self.settings.id && members.server(*id).is_some_and(|s| s.role != Role::Spare)
         };
         leader.contacts.silent.retain(|id, _| is_heard(id));
+        leader.contacts.goals.retain(|id, _| is_heard(id));
         for peer in driver.progress() {
             let Some(member) = members.server(peer.id).filter(|s| is_heard(&s.id)) else {
                 continue;
             };
+            let indexes = (peer.match_index, driver.commit_index());
+            leader
+                .contacts
+                .acknowledged(now, silence_ms, peer.id, indexes);
             let news = leader
                 .contacts
                 .heard(now, silence_ms, peer.id, peer.last_contact_ms);
@@ -96,12 +135,32 @@ impl Node {
                 None => {}
             }
         }
+        self.watch_writes();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_is_behind_until_it_acknowledges_in_time() {
+        let mut contacts = Contacts::default();
+        let mut is_behind = |now, has, committed| {
+            contacts.acknowledged(now, 5000, 3, (has, committed));
+            contacts.is_behind(3)
+        };
+        assert!(!is_behind(0, 0, 9000));
+        assert!(
+            !is_behind(1000, 9000, 18_000),
+            "it keeps up with a high load"
+        );
+        assert!(is_behind(6000, 17_999, 20_000));
+        assert!(is_behind(7000, 18_000, 21_000), "it was late");
+        assert!(is_behind(8000, 19_000, 22_000));
+        assert!(!is_behind(9000, 21_000, 23_000));
+        assert!(!is_behind(60_000, 23_000, 23_000), "it has all entries");
+    }
 
     #[test]
     fn silence_is_told_when_it_begins_and_ends() {

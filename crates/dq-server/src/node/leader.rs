@@ -15,6 +15,7 @@ use super::contacts::Contacts;
 use super::head::Head;
 use super::large::Large;
 use super::session::ConnId;
+use super::stalls::Stalls;
 use crate::config::Settings;
 
 /// One leadership of this node.
@@ -46,6 +47,8 @@ pub(super) struct Leader {
     pub(super) followers_read: bool,
     /// The members that do not answer.
     pub(super) contacts: Contacts,
+    /// The databases whose writes wait for long.
+    pub(super) stalls: Stalls,
 }
 
 impl Leader {
@@ -64,6 +67,7 @@ impl Leader {
             backpressured: BTreeSet::new(),
             followers_read: false,
             contacts: Contacts::default(),
+            stalls: Stalls::default(),
         }
     }
 

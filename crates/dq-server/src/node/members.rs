@@ -31,6 +31,8 @@ pub(super) struct Members {
     pub(super) waiting: Waiting,
     /// The identity of the cluster.
     pub(super) cluster: Identity,
+    /// The size that a cluster which this node has begun is going to have; 0 once it has had it.
+    pub(super) expected: usize,
 }
 
 impl Members {
@@ -41,6 +43,7 @@ impl Members {
             weight,
             waiting: Waiting::default(),
             cluster: Identity::default(),
+            expected: 0,
         }
     }
 }
@@ -203,10 +206,12 @@ impl Node {
         token: Option<ChangeToken>,
         result: Result<(), ChangeError>,
     ) {
-        self.raft
-            .members
-            .roles
-            .change_done(self.settings.id, token, result);
+        self.raft.members.roles.change_done(
+            self.settings.id,
+            self.raft.driver.configuration(),
+            token,
+            result,
+        );
         let waits = |conn: &&Conn| match &conn.request {
             Some(request) => {
                 matches!(&request.state, State::AwaitingRaft(Question::Membership(t)) if *t == token)

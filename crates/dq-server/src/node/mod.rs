@@ -84,6 +84,7 @@ mod roles;
 pub mod session;
 mod sessions;
 mod snapshots;
+mod stalls;
 mod statements;
 mod streams;
 mod transfer;

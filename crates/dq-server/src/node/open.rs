@@ -117,7 +117,10 @@ impl Node {
         let mut db = match opened {
             Ok(db) => db,
             Err(error) => {
-                log::warn!("node {}: open failed: {error}", self.settings.id);
+                log::warn!(
+                    "node {}: cannot open a database for a client: {error}",
+                    self.settings.id
+                );
                 self.drop_if_unused(&name);
                 return self.hang_up(conn);
             }

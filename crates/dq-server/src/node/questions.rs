@@ -113,12 +113,15 @@ impl Node {
         requests.reads = counters.query.counts.to_vec();
         report.requests = Some(requests);
         report.no_leader_because = self.raft.members.waiting.reason().map(str::to_owned);
+        let members = self.raft.driver.configuration().servers.len();
+        report.members_awaited = self.raft.members.expected.saturating_sub(members) as u64;
         if let Some(leader) = &self.leadership.leader {
             let member = |peer: PeerProgress| {
                 let mut member = MemberReport::default();
                 member.id = peer.id;
                 member.acknowledged_index = peer.match_index;
                 member.silent_ms = leader.contacts.silent_ms(peer.id, self.now);
+                member.is_behind = leader.contacts.is_behind(peer.id);
                 member
             };
             report.members = self

@@ -80,6 +80,7 @@ impl RoleManager {
     pub(super) fn change_done(
         &mut self,
         id: u64,
+        members: &Configuration,
         token: Option<ChangeToken>,
         result: Result<(), ChangeError>,
     ) {
@@ -92,9 +93,10 @@ impl RoleManager {
             role,
             why,
         } = change;
+        let member = members.name(member);
         match result {
-            Ok(()) => log::info!("node {id}: node {member} is a {role} now: {why}"),
-            Err(error) => log::warn!("node {id}: cannot make node {member} a {role}: {error}"),
+            Ok(()) => log::info!("node {id}: {member} is a {role} now: {why}"),
+            Err(error) => log::warn!("node {id}: cannot make {member} a {role}: {error}"),
         }
     }
 
@@ -191,9 +193,9 @@ impl Node {
             Err(ChangeError::Busy) => {}
             Err(error) => {
                 log::warn!(
-                    "node {}: cannot make node {} a {}: {error}",
+                    "node {}: cannot make {} a {}: {error}",
                     self.settings.id,
-                    change.id,
+                    self.raft.driver.configuration().name(change.id),
                     change.role
                 );
             }

@@ -217,7 +217,7 @@ impl Node {
         });
         if let Err(why) = outcome {
             log::warn!(
-                "node {}: snapshot from {}: {why}",
+                "node {}: refused a snapshot from {}: {why}",
                 self.settings.id,
                 from.id
             );

@@ -94,7 +94,7 @@ impl Raft {
         if leader == 0 || is_outside {
             self.members.waiting.begin(now);
         } else if self.members.waiting.end() && leader != id {
-            log::info!("node {}: node {leader} leads", id);
+            log::info!("node {id}: {} leads", members.name(leader));
         }
     }
 

@@ -49,6 +49,10 @@ impl WriteLock {
         self.holder
     }
 
+    pub(super) fn first_waiter(&self) -> Option<ConnId> {
+        self.waiters.front().map(|waiter| waiter.conn)
+    }
+
     pub(super) fn is_held_by(&self, id: ConnId) -> bool {
         self.holder == Some(id)
     }

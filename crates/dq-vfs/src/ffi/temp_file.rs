@@ -60,7 +60,7 @@ fn code_of(error: &io::Error, otherwise: c_int) -> c_int {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => sqlite::SQLITE_FULL,
         io::ErrorKind::WouldBlock => sqlite::SQLITE_INTERRUPT,
         _ => {
-            log::warn!("a temporary file of SQLite: {error}");
+            log::warn!("cannot use a temporary file of SQLite: {error}");
             otherwise
         }
     }

@@ -75,7 +75,7 @@ impl EventLoop {
                 Err(error) => {
                     // Most likely there are no descriptors or memory left: the connection stays in the backlog, and
                     // an immediate retry would only burn the processor.
-                    log::warn!("accept: {error}");
+                    log::warn!("cannot accept a connection, trying again: {error}");
                     self.accept_again_at = Some(now_ms() + ACCEPT_PAUSE_MS);
                     return;
                 }

@@ -1,0 +1,126 @@
+//! A report as a table, and as JSON.
+
+use std::fmt;
+use std::time::SystemTime;
+
+use dq_client::{Member, NodeStatus, Role};
+
+use super::{Report, State, is, notes, size};
+use crate::check::{Maybe, Text};
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let leader = self.leader();
+        let width = self.0.iter().map(|seen| seen.member.address.len()).max();
+        let width = width.unwrap_or(0).max("ADDRESS".len());
+        let versions = self.0.iter().filter_map(|seen| seen.node.as_ref());
+        let version = versions.map(|node| release(node).len()).max();
+        let version = version.unwrap_or(0).max("VERSION".len());
+        writeln!(
+            f,
+            "{:<10}  {:width$}  {:7}  {:version$}  {:>9}  {:>5}  STATE",
+            "ID", "ADDRESS", "ROLE", "VERSION", "DATA", "LAG"
+        )?;
+        for seen in &self.0 {
+            let Member { id, address, role } = &seen.member;
+            write!(f, "{id:<10}  {address:width$}  {:7}  ", role.to_string())?;
+            let lag = self.lag(seen).map_or("-".to_owned(), |lag| lag.to_string());
+            match &seen.node {
+                Some(node) => write!(
+                    f,
+                    "{:version$}  {:>9}",
+                    release(node),
+                    size(node.database_bytes)
+                )?,
+                None => write!(f, "{:version$}  {:>9}", "-", "-")?,
+            }
+            write!(f, "  {lag:>5}  ")?;
+            match &seen.state {
+                State::Answers(_) if leader == Some(*id) => write!(f, "leads")?,
+                State::Answers(Some(other)) => write!(f, "follows node {other}")?,
+                State::Answers(None) if *role == Role::Spare => write!(f, "answers")?,
+                State::Answers(None) => write!(f, "knows no leader")?,
+                State::Silent(why) => write!(f, "does not answer: {why}")?,
+            }
+            if let Some(time) = self.silent_for(seen) {
+                write!(f, "; silent for {}", notes::rough(time))?;
+            }
+            match seen.node.as_ref().and_then(|node| node.disk.as_deref()) {
+                Some(disk) => writeln!(f, "; its disk {}", is(disk))?,
+                None => writeln!(f)?,
+            }
+        }
+        writeln!(f, "{}", self.verdict())?;
+        for note in self.notes(SystemTime::now()) {
+            writeln!(f, "- {note}")?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the version of a node's program, with its commit if that is known.
+fn release(node: &NodeStatus) -> String {
+    match &node.report.host {
+        Some(host) if !host.commit.is_empty() => format!("{}+{}", node.version, host.commit),
+        _ => node.version.clone(),
+    }
+}
+
+/// A report as JSON.
+pub(crate) struct Json<'a>(pub(crate) &'a Report);
+
+impl fmt::Display for Json<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let report = self.0;
+        let notes = report.notes(SystemTime::now());
+        let notes: Vec<String> = notes.iter().map(|note| Text(note).to_string()).collect();
+        write!(
+            f,
+            "{{\"leader\":{},\"voters_that_may_fail\":{},\"advice\":{},\"notes\":[{}],\"last_backup\":{},\"members\":[",
+            Maybe(report.leader()),
+            Maybe(report.spared()),
+            Text(&report.verdict()),
+            notes.join(","),
+            Maybe(report.last_backup())
+        )?;
+        for (at, seen) in report.0.iter().enumerate() {
+            let Member { id, address, role } = &seen.member;
+            let (answers, follows, error) = match &seen.state {
+                State::Answers(leader) => (true, *leader, None),
+                State::Silent(why) => (false, None, Some(Text(why))),
+            };
+            let comma = if at > 0 { "," } else { "" };
+            write!(
+                f,
+                "{comma}{{\"id\":{id},\"address\":{},\"role\":\"{role}\",\"answers\":{answers}",
+                Text(address)
+            )?;
+            let node = seen.node.as_ref();
+            write!(
+                f,
+                ",\"follows\":{},\"error\":{},\"version\":{},\"database_bytes\":{},\"lag\":{},\"http_url\":{},\"disk\":{}",
+                Maybe(follows),
+                Maybe(error),
+                Maybe(node.map(|node| Text(&node.version))),
+                Maybe(node.map(|node| node.database_bytes)),
+                Maybe(report.lag(seen)),
+                Maybe(node.and_then(|node| node.http_url.as_deref()).map(Text)),
+                Maybe(node.and_then(|node| node.disk.as_deref()).map(Text))
+            )?;
+            let host = node.and_then(|node| node.report.host.as_ref());
+            let commit = host
+                .map(|host| host.commit.as_str())
+                .filter(|text| !text.is_empty());
+            write!(
+                f,
+                ",\"commit\":{},\"disk_free\":{},\"disk_size\":{},\"certificate_expires\":{},\"silent_ms\":{}}}",
+                Maybe(commit.map(Text)),
+                Maybe(host.and_then(|host| host.disk_free)),
+                Maybe(host.and_then(|host| host.disk_size)),
+                Maybe(host.and_then(|host| host.certificate_expires)),
+                Maybe(report.silent_for(seen).map(|time| time.as_millis()))
+            )?;
+        }
+        f.write_str("]}")
+    }
+}
