@@ -68,7 +68,7 @@ pub(crate) struct Sql {
     commands: Vec<String>,
     /// The same without an option, as for sqlite3.
     #[arg(value_name = "SQL", conflicts_with_all = ["commands", "files"])]
-    sql: Option<String>,
+    sql: Vec<String>,
     /// File to run instead of standard input; can be repeated.
     #[arg(short, long = "file", value_name = "FILE")]
     files: Vec<PathBuf>,
@@ -127,7 +127,7 @@ struct Shell<'s, W> {
 impl Sql {
     /// Returns whether the SQL comes from standard input.
     fn takes_input(&self) -> bool {
-        self.commands.is_empty() && self.sql.is_none() && self.files.is_empty()
+        self.commands.is_empty() && self.sql.is_empty() && self.files.is_empty()
     }
 
     /// Runs all input; the exit code tells whether all of it succeeded.
