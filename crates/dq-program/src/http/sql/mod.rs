@@ -97,8 +97,9 @@ pub(super) struct Sql {
     /// The database of requests that name none.
     database: String,
     threads: Threads,
-    /// Places for single statements that write, which take no thread.
-    writes: Places,
+    /// Places for single statements that write, which take no thread. They are shared by database too: those that wait
+    /// for one write lock leave places for others.
+    writes: Places<(IpAddr, String)>,
     streams: Streams,
     memory: Places,
     /// Number of the last request that a client wanted to queue.
@@ -124,7 +125,7 @@ impl Sql {
             readers,
             database,
             threads: Threads::new(),
-            writes: Places::new(WRITES_MAX),
+            writes: Places::with_share(WRITES_MAX, WRITES_MAX - WRITES_MAX / 4),
             streams: Streams::new(),
             memory: Places::new(MEMORY),
             sequence: AtomicU64::new(0),
@@ -265,7 +266,7 @@ impl Sql {
             return self.threads.read(client, work).await;
         }
         if let Some(pool) = job.one_write() {
-            let _place = self.writes.take(client).await;
+            let _place = self.writes.take((client, job.database.clone())).await;
             return Ok(job.write(pool).await);
         }
         let database = job.database.clone();
