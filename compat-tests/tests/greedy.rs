@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use compat_tests::hostile::{Wire, exec, query};
 use compat_tests::http::{get, post, request};
-use compat_tests::kit::start;
+use compat_tests::kit::{start, wait_for};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server, free_address};
 use dq_wire::header::response_type::{RESULT, ROWS};
@@ -37,7 +37,7 @@ fn check_served(server: &Server, http: &str, ordinary: &mut Wire) {
             wire.expect(&exec(b"INSERT INTO t VALUES (1)"), RESULT);
         }
     }
-    let read = get(http, "/db/query?db=test&q=SELECT+1");
+    let read = get(http, "/db/query?db=&q=SELECT+1");
     assert_eq!(read.status, 200, "{}", read.body);
     let written = post(
         http,
@@ -79,4 +79,38 @@ fn an_ordinary_client_is_served_beside_greedy_ones() {
         let _greedy: Vec<TcpStream> = greedy.collect();
         check_served(&server, &http, &mut ordinary);
     }
+}
+
+#[test]
+fn writes_over_http_that_wait_for_one_database_leave_places_for_another() {
+    needs!(Kind::Ours);
+    let http = free_address().expect("a port");
+    let arguments = ["--http", &http, "--busy-timeout-ms", "600000"];
+    let server = start(Kind::Ours, Options::quick(1).with(&arguments));
+    let (locked, other) = ("/db/execute?db=", "/db/execute?db=other&timeout=10s");
+    for path in [locked, other] {
+        post(&http, path, r#"["CREATE TABLE t (a)"]"#);
+    }
+    let mut holder = connect(&server, HERE);
+    holder.expect(&exec(b"BEGIN IMMEDIATE"), RESULT);
+    let insert = r#"["INSERT INTO t VALUES (1)"]"#;
+    let waiting = (0..40).map(|_| {
+        let mut stream = TcpStream::connect(&http).expect("it listens");
+        let text = request(
+            "POST",
+            locked,
+            &[&format!("Host: {http}"), "Content-Type: application/json"],
+            insert,
+        );
+        stream.write_all(text.as_bytes()).expect("sent");
+        stream
+    });
+    let _waiting: Vec<TcpStream> = waiting.collect();
+    wait_for(PATIENCE, "they have their whole share", || {
+        get(&http, "/metrics")
+            .body
+            .contains("dq_waiting{for=\"write\"} 24")
+    });
+    let written = post(&http, other, insert).body;
+    assert!(written.contains("\"rows_affected\":1"), "{written}");
 }
