@@ -37,7 +37,7 @@ fn check_served(server: &Server, http: &str, ordinary: &mut Wire) {
             wire.expect(&exec(b"INSERT INTO t VALUES (1)"), RESULT);
         }
     }
-    let read = get(http, "/db/query?db=&q=SELECT+1");
+    let read = get(http, "/db/query?db=hostile.db&q=SELECT+1");
     assert_eq!(read.status, 200, "{}", read.body);
     let written = post(
         http,
@@ -87,7 +87,10 @@ fn writes_over_http_that_wait_for_one_database_leave_places_for_another() {
     let http = free_address().expect("a port");
     let arguments = ["--http", &http, "--busy-timeout-ms", "600000"];
     let server = start(Kind::Ours, Options::quick(1).with(&arguments));
-    let (locked, other) = ("/db/execute?db=", "/db/execute?db=other&timeout=10s");
+    let (locked, other) = (
+        "/db/execute?db=hostile.db",
+        "/db/execute?db=other&timeout=10s",
+    );
     for path in [locked, other] {
         post(&http, path, r#"["CREATE TABLE t (a)"]"#);
     }
