@@ -58,7 +58,9 @@ fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
     let bare = REBUILD
         .replace("BEGIN TRANSACTION;\n", "")
         .replace("COMMIT;\n", "");
-    for (database, sql) in [("bare", &*bare), ("whole", REBUILD)] {
+    // As it is enough in SQLite's shell, where foreign keys are off.
+    let unasked = bare.replace("PRAGMA foreign_keys = OFF;\n", "");
+    for (database, sql) in [("unasked", &*unasked), ("bare", &*bare), ("whole", REBUILD)] {
         let pool = teams(&server, database);
         let count = pool.migrate(&[migration("1_rebuild", sql)]);
         assert_eq!(count.expect("migrated"), 1);
@@ -89,6 +91,79 @@ fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
     }
     assert_eq!(pool.number("SELECT count(*) FROM team"), 1);
     check_enforced(&pool);
+}
+
+#[test]
+fn a_migration_that_harms_what_it_does_not_name_is_refused() {
+    let Some(server) = kit::node(Kind::Ours) else {
+        return;
+    };
+    let pool = teams(&server, "game");
+    let first = migration("1_coach", "CREATE TABLE coach (name)");
+    for (sql, why) in [
+        // The players would refer to `old_team`, and be deleted with it.
+        (
+            "ALTER TABLE team RENAME TO old_team; CREATE TABLE team (id INTEGER PRIMARY KEY); \
+             INSERT INTO team SELECT id FROM old_team; DROP TABLE old_team",
+            "refers to a row of old_team",
+        ),
+        ("DROP TABLE dq_migration", "changes the table dq_migration"),
+        (
+            "UPDATE dq_migration SET name = 'x'",
+            "changes the table dq_migration",
+        ),
+    ] {
+        let error = pool.migrate(&[first.clone(), migration("2_harm", sql)]);
+        let error = error.expect_err(sql).to_string();
+        assert!(error.contains(why), "{sql}: {error}");
+        assert_eq!(pool.number("SELECT count(*) FROM player"), 2);
+    }
+    // A migration that deletes rows means those that refer to them, too.
+    let deletes = migration("2_delete", "DROP TABLE coach; DELETE FROM team");
+    assert_eq!(pool.migrate(&[first, deletes]).expect("migrated"), 1);
+    assert_eq!(pool.number("SELECT count(*) FROM player"), 0);
+}
+
+#[test]
+fn a_migration_waits_for_that_of_another_program() {
+    let Some(server) = kit::node(Kind::Ours) else {
+        return;
+    };
+    let pool = teams(&server, "game");
+    let mut other = pool.get().expect("a connection");
+    let transaction = other.begin(TxMode::Immediate).expect("begun");
+    thread::scope(|scope| {
+        let waits =
+            scope.spawn(|| pool.migrate(&[migration("1_coach", "CREATE TABLE coach (name)")]));
+        // Longer than an ordinary call waits, and than the server lets it.
+        thread::sleep(Duration::from_secs(7));
+        transaction.commit().expect("committed");
+        assert_eq!(waits.join().expect("no panic").expect("migrated"), 1);
+    });
+}
+
+#[test]
+fn a_pool_refuses_a_text_whose_writes_would_not_be_committed() {
+    let Some(server) = kit::node(Kind::Ours) else {
+        return;
+    };
+    let pool = teams(&server, "game");
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    for sql in [
+        "BEGIN; DELETE FROM player",
+        "SAVEPOINT a; DELETE FROM player;",
+    ] {
+        let of_tasks = runtime.block_on(AsyncPool::from(pool.clone()).execute(sql, ()));
+        for done in [pool.execute(sql, ()), of_tasks] {
+            assert_eq!(
+                sort(&done.expect_err(sql)),
+                (ErrorKind::Sql, Outcome::NotDone)
+            );
+        }
+    }
+    assert_eq!(pool.number("SELECT count(*) FROM player"), 2);
+    pool.run("SAVEPOINT a; DELETE FROM player; RELEASE a");
+    assert_eq!(pool.number("SELECT count(*) FROM player"), 0);
 }
 
 /// SQL that makes the numbers from 1 to 2,000, more than fit into the first batch of rows.

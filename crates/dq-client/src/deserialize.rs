@@ -225,12 +225,12 @@ macro_rules! integers {
     )*};
 }
 
-/// `serde` would round integers.
+/// `serde` would round integers, and make large numbers infinite.
 macro_rules! floats {
     ($($deserialize:ident $visit:ident $t:ty;)*) => {$(
         fn $deserialize<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
             match self.0 {
-                ValueRef::Integer(_) => {
+                ValueRef::Integer(_) | ValueRef::Float(_) => {
                     let x = <$t>::from_value(self.0)
                         .map_err(|error| type_error(error.to_string()))?;
                     visitor.$visit(x)

@@ -12,6 +12,7 @@ use std::cell::Cell;
 use std::fmt::{self, Write};
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::Pool;
@@ -23,6 +24,9 @@ use plan::Plan;
 /// second.
 const ATTEMPTS: u32 = 300;
 
+/// Longest wait for the write lock: another program's migration may take far longer than other transactions.
+const LOCKED_MAX: Duration = Duration::from_secs(300);
+
 /// A named SQL text that changes a database once.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Migration {
@@ -31,7 +35,9 @@ pub struct Migration {
     /// Any number of statements. They run in one transaction, which BEGIN and COMMIT may enclose.
     ///
     /// `PRAGMA foreign_keys = OFF` before the other statements holds for the whole migration; the foreign keys are then
-    /// checked before it is committed. Statements that have no effect within a transaction are refused.
+    /// checked before it is committed. The same is done unasked for a migration that drops or renames a table and makes
+    /// another one of that name, unless it begins with `PRAGMA foreign_keys = ON`. Statements that have no effect within a
+    /// transaction are refused.
     pub sql: Cow<'static, str>,
 }
 
@@ -200,16 +206,23 @@ impl Pool {
             checks.set(switches_off(session, &plan.before)?);
             Ok(())
         };
-        let policy = RetryPolicy::attempts(ATTEMPTS).idempotent();
+        let policy = RetryPolicy {
+            locked_max: LOCKED_MAX,
+            ..RetryPolicy::attempts(ATTEMPTS).idempotent()
+        };
         self.transaction_after(policy, prepare, |tx| {
-            let applied = applied(tx)?;
-            match pending(all, &applied) {
+            let before = applied(tx)?;
+            match pending(all, &before) {
                 Ok([next, ..]) if next == migration => {}
                 Ok(_) => return Ok(Ok(false)),
                 Err(error) => return Ok(Err(error)),
             }
             if !plan.within.is_empty() {
                 tx.execute_batch(&plan.within)?;
+            }
+            if applied(tx)? != before {
+                let message = "it changes the table dq_migration, which lists the applied migrations: leave that alone";
+                return Err(Error::new(ErrorKind::Sql, message));
             }
             if checks.get() {
                 check_foreign_keys(tx)?;

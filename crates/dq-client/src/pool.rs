@@ -155,9 +155,10 @@ impl Pool {
     /// Runs one or more statements that return no rows; see [`Session::execute`].
     ///
     /// # Errors
-    /// As [`Session::execute`]. Statements that were not carried out are retried as [`Config::retry`] says.
+    /// As [`Session::execute`]. Statements that were not carried out are retried as [`Config::retry`] says. A text that
+    /// begins a transaction and writes in it has to end it, too.
     pub fn execute(&self, sql: &str, params: impl Params) -> Result<Done> {
-        self.check_outside(sql)?;
+        self.check_text(sql)?;
         self.retry(self.retry, || {
             let mut connection = self.get().map_err(Failed::ForGood)?;
             Ok(connection.execute(sql, &params)?)
@@ -187,7 +188,7 @@ impl Pool {
         params: impl Params,
         mut f: impl FnMut(&Row<'_>) -> Result<T>,
     ) -> Result<Vec<T>> {
-        self.check_outside(sql)?;
+        self.check_text(sql)?;
         self.retry(self.policy(sql), || {
             let mut connection = self.get().map_err(Failed::ForGood)?;
             let rows = connection.query(sql, &params)?;
@@ -219,7 +220,7 @@ impl Pool {
     /// # Errors
     /// As [`Session::query_optional`]. Retried like [`Pool::query`].
     pub fn query_optional<T: FromRow>(&self, sql: &str, params: impl Params) -> Result<Option<T>> {
-        self.check_outside(sql)?;
+        self.check_text(sql)?;
         self.retry(self.policy(sql), || {
             let mut connection = self.get().map_err(Failed::ForGood)?;
             Ok(connection.query_optional(sql, &params)?)
@@ -301,8 +302,13 @@ impl Pool {
         Arc::as_ptr(&self.inner).addr()
     }
 
-    /// Refuses a statement that would wait for the transaction in whose function it is called.
-    pub(crate) fn check_outside(&self, sql: &str) -> Result<()> {
+    /// Refuses a statement that would wait for the transaction in whose function it is called, and a text whose writes
+    /// would be rolled back when its connection returns.
+    pub(crate) fn check_text(&self, sql: &str) -> Result<()> {
+        if sql.contains(';') && Script::new(sql).leaves_writes_open() {
+            let message = "the text writes in a transaction that it does not end: add COMMIT, or use `transaction`";
+            return Err(Error::new(ErrorKind::Sql, message));
+        }
         inside::check(self.identity(), || Script::new(sql).effect().writes)
     }
 

@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::{Error, ErrorKind, Outcome};
 
-/// Time after which a call that finds the database locked is not repeated. A server that lets writers wait has let this
-/// one wait as long as it is set to.
+/// The default of [`RetryPolicy::locked_max`]. A server that lets writers wait has let the call wait as long as it is set to.
 const LOCKED_MAX: Duration = Duration::from_secs(5);
 
 /// The conditions for retrying a failed call.
@@ -20,6 +19,8 @@ pub struct RetryPolicy {
     pub(crate) idempotent: bool,
     pub(crate) pause_min: Duration,
     pub(crate) pause_max: Duration,
+    /// Time after which a call that finds the database locked is not repeated.
+    pub(crate) locked_max: Duration,
 }
 
 impl Default for RetryPolicy {
@@ -30,6 +31,7 @@ impl Default for RetryPolicy {
             idempotent: false,
             pause_min: Duration::from_millis(10),
             pause_max: Duration::from_secs(1),
+            locked_max: LOCKED_MAX,
         }
     }
 }
@@ -105,7 +107,7 @@ impl Attempts {
     pub(crate) fn pause_after(&mut self, verdict: Verdict) -> Option<Duration> {
         self.failed += 1;
         let is_harmless = verdict.outcome == Outcome::NotDone || self.policy.idempotent;
-        let has_waited = verdict.is_locked && self.began.elapsed() >= LOCKED_MAX;
+        let has_waited = verdict.is_locked && self.began.elapsed() >= self.policy.locked_max;
         (verdict.is_transient && is_harmless && !has_waited && self.failed < self.policy.attempts)
             .then(|| self.policy.pause(self.failed))
     }

@@ -272,7 +272,7 @@ impl AsyncPool {
     /// Runs a function with `sql` and its values, and retries it as the blocking pool does.
     async fn text<T: Send + 'static>(&self, text: Result<Text<T>>) -> Result<T> {
         let text = text?;
-        self.pool.check_outside(text.sql())?;
+        self.pool.check_text(text.sql())?;
         let mut attempts = Attempts::new(self.pool.policy(text.sql()));
         loop {
             let (held, result) = exchange(self.held().await?, text.clone()).await?;

@@ -12,10 +12,13 @@
 //!   PRAGMA foreign_keys = ON;      left out: the connection is closed after the migration
 //! ```
 //!
+//! Foreign keys are off by default in SQLite's shell, and on in a node. So a script that rebuilds a table need not have
+//! that first line, and gets it here.
+//!
 //! A statement that has no effect in a transaction, or fails there, is refused in any other place.
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::sql::{Kind, Script, Statement, pragma};
+use crate::sql::{Kind, Script, Statement, pragma, words};
 
 /// Settings that have no effect in a transaction.
 const SETTINGS: [&str; 2] = ["foreign_keys", "auto_vacuum"];
@@ -41,6 +44,9 @@ impl Plan {
         let first = all.iter().take_while(is_pragma).count();
         let last = all.len() - all[first..].iter().rev().take_while(is_pragma).count();
         let mut plan = Plan::default();
+        if rebuilds_table(all) {
+            plan.before.push_str("PRAGMA foreign_keys=OFF;");
+        }
         for statement in &all[..first] {
             if is_setting(statement) {
                 append(&mut plan.before, statement)
@@ -80,6 +86,28 @@ fn append(text: &mut String, statement: &Statement<'_>) {
 
 fn is_setting(statement: &Statement<'_>) -> bool {
     pragma(statement.text).is_some_and(|name| SETTINGS.contains(&name.as_str()))
+}
+
+/// Returns whether a table is dropped or renamed, and another one gets its name.
+fn rebuilds_table(statements: &[Statement<'_>]) -> bool {
+    let mut gone: Vec<String> = Vec::new();
+    for statement in statements {
+        let words: Vec<String> = words(statement.text).take(6).collect();
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let (old, new) = match words[..] {
+            ["drop", "table", "if", "exists", old] | ["drop", "table", old] => (Some(old), None),
+            ["create", "table", "if", "not", "exists", new] | ["create", "table", new, ..] => {
+                (None, Some(new))
+            }
+            ["alter", "table", old, "rename", "to", new] => (Some(old), Some(new)),
+            _ => continue,
+        };
+        if new.is_some_and(|new| gone.iter().any(|old| old == new)) {
+            return true;
+        }
+        gone.extend(old.map(str::to_owned));
+    }
+    false
 }
 
 /// Returns the reason for which a statement cannot be in the transaction.
@@ -134,6 +162,30 @@ mod tests {
         ] {
             let want = [before, within].map(str::to_owned);
             assert_eq!(plan(sql), Ok(want), "{sql}");
+        }
+    }
+
+    #[test]
+    fn a_table_is_rebuilt_if_its_name_returns() {
+        for (sql, want) in [
+            ("DROP TABLE main.\"T\"; ALTER TABLE n RENAME TO [t]", true),
+            ("ALTER TABLE t RENAME TO old; CREATE TABLE t(a)", true),
+            (
+                "drop table if exists t; create table if not exists t (a)",
+                true,
+            ),
+            (
+                "CREATE TABLE t (a); DROP TABLE t; CREATE TABLE u (a)",
+                false,
+            ),
+            (
+                "ALTER TABLE t RENAME a TO b; CREATE TABLE IF NOT EXISTS t (b)",
+                false,
+            ),
+            ("DROP INDEX t; CREATE TABLE t (a)", false),
+        ] {
+            let script = Script::new(sql);
+            assert_eq!(rebuilds_table(script.statements()), want, "{sql}");
         }
     }
 

@@ -110,6 +110,26 @@ impl<'a> Script<'a> {
         matches!(self.statements[..], [statement] if statement.kind == Kind::Select)
     }
 
+    /// Returns whether the text writes in a transaction that it begins and does not end.
+    pub(crate) fn leaves_writes_open(&self) -> bool {
+        // The open transaction, with the name of its savepoint if that has begun it.
+        let mut open: Option<Option<String>> = None;
+        let mut has_written = false;
+        for statement in &self.statements {
+            let savepoint = || words(statement.text).last();
+            match statement.kind {
+                Kind::Begin => open = Some(None),
+                Kind::Savepoint if open.is_none() => open = Some(savepoint()),
+                Kind::Release if open == Some(savepoint()) => open = None,
+                Kind::Commit | Kind::Rollback => open = None,
+                Kind::Other => has_written = true,
+                Kind::Select | Kind::Savepoint | Kind::Release => {}
+            }
+            has_written &= open.is_some();
+        }
+        has_written
+    }
+
     /// Returns the effect of the whole text.
     pub(crate) fn effect(&self) -> Effect {
         let kinds = || self.statements.iter().map(|statement| statement.kind);
@@ -132,20 +152,21 @@ impl<'a> Script<'a> {
 
 /// Returns the name of a PRAGMA in lower case, without that of a database before it; `None` for other statements.
 pub(crate) fn pragma(statement: &str) -> Option<String> {
+    let mut words = words(statement);
+    (words.next()? == "pragma").then(|| words.next().unwrap_or_default())
+}
+
+/// Returns the tokens of a statement in lower case, and names without their quotes and without the name before a dot.
+pub(crate) fn words(statement: &str) -> impl Iterator<Item = String> {
     let mut tokens = Tokens::new(statement);
-    match tokens.next()? {
-        Token::Word(word) if is_any(word, &["pragma"]) => {}
-        _ => return None,
-    }
-    let mut part = || {
-        tokens.next();
+    std::iter::from_fn(move || {
+        tokens.next()?;
+        let mut ahead = tokens.clone();
+        if ahead.next().is_some() && ahead.text() == "." && ahead.next().is_some() {
+            tokens = ahead;
+        }
         let quotes = ['"', '\'', '`', '[', ']'];
-        tokens.text().trim_matches(quotes).to_ascii_lowercase()
-    };
-    let name = part();
-    Some(match part().as_str() {
-        "." => part(),
-        _ => name,
+        Some(tokens.text().trim_matches(quotes).to_ascii_lowercase())
     })
 }
 
@@ -332,6 +353,23 @@ mod tests {
                 (begins, ends, leaves_open),
                 "{sql}"
             );
+        }
+    }
+
+    #[test]
+    fn writes_without_a_commit_are_found() {
+        for (sql, want) in [
+            ("DELETE FROM t; DELETE FROM u", false),
+            ("DELETE FROM t; BEGIN; SELECT 1", false),
+            ("BEGIN; DELETE FROM t; END", false),
+            ("SAVEPOINT a; DELETE FROM t; RELEASE SAVEPOINT \"A\"", false),
+            ("SAVEPOINT a; SAVEPOINT b; DELETE FROM t; RELEASE a", false),
+            ("BEGIN; DELETE FROM t", true),
+            ("BEGIN; DELETE FROM t; COMMIT; BEGIN; DELETE FROM u;", true),
+            ("BEGIN; SAVEPOINT a; DELETE FROM t; RELEASE a", true),
+            ("SAVEPOINT a; SAVEPOINT b; DELETE FROM t; RELEASE b", true),
+        ] {
+            assert_eq!(Script::new(sql).leaves_writes_open(), want, "{sql}");
         }
     }
 

@@ -99,13 +99,16 @@ impl ToValue for f32 {
     }
 }
 
-/// The nearest 32-bit number; an integer has to be that number.
+/// The nearest 32-bit number; an integer has to be that number, and a finite number has to stay finite.
 impl FromValue for f32 {
     fn from_value(value: ValueRef<'_>) -> Result<f32> {
         let x = f64::from_value(value)?;
         match value {
             ValueRef::Integer(n) if f64::from(x as f32) != x => Err(ConversionError::new(format!(
                 "{n} is no 32-bit floating-point number without rounding"
+            ))),
+            _ if x.is_finite() && (x as f32).is_infinite() => Err(ConversionError::new(format!(
+                "{x:e} is out of range for f32"
             ))),
             _ => Ok(x as f32),
         }
@@ -358,6 +361,7 @@ mod tests {
             assert!(f64::from_value(ValueRef::Integer(n)).is_err(), "{n}");
         }
         assert!(f32::from_value(ValueRef::Integer((1 << 24) + 1)).is_err());
+        assert!(f32::from_value(ValueRef::Float(-1e39)).is_err());
         assert!(i64::from_value(ValueRef::Text(b"7")).is_err());
         assert!(String::from_value(ValueRef::Text(b"\xff")).is_err());
         assert!(Value::from_value(ValueRef::Text(b"\xff")).is_err());
