@@ -1,7 +1,9 @@
 //! `dq-server backup` and `restore`: all databases of a cluster as a folder, and back again; and backups that the
 //! cluster makes by itself.
 
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -129,6 +131,13 @@ fn a_folder_of_all_databases_is_written_and_restored() {
     assert_eq!(cluster.number("copy", "SELECT count(*) FROM t"), 3);
     let text = cluster.run("restore --database absent", &folder, false);
     assert!(text.contains("no database \"absent\""), "{text}");
+
+    // What follows the last page is no part of the database.
+    let longer = cluster.path("longer");
+    let bytes = fs::read(&file).expect("it is there");
+    fs::write(&longer, [bytes, vec![0; 2 * 4096]].concat()).expect("written");
+    cluster.run("restore", &longer, true);
+    pool([&cluster.server], "longer").check_integrity();
 
     // A damaged file replaces nothing.
     let mut bytes = fs::read(&file).expect("it is there");
@@ -325,6 +334,12 @@ fn what_is_not_complete_is_not_restored() {
     assert!(text.contains("interrupted"), "{text}");
     let text = cluster.run("restore --replace", cluster.dir.path(), false);
     assert!(text.contains("is no backup"), "{text}");
+    let newest = cluster.path("newest");
+    std::os::unix::fs::symlink(&unfinished, &newest).expect("linked");
+    let text = cluster.run("restore --replace", &newest, false);
+    assert!(text.contains("interrupted"), "{text}");
+    let text = cluster.run("backup", &cluster.path("mine.unfinished"), false);
+    assert!(text.contains("choose another one"), "{text}");
     fs::rename(&unfinished, &all).expect("renamed");
 
     // Copies that have ended early.
@@ -361,4 +376,62 @@ fn a_database_that_is_deleted_meanwhile_ends_no_backup() {
     cluster.execute("z", "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
     assert!(backup.wait().expect("it ends").success());
     assert_eq!(names(&all)[..3], ["a", "b", "c"]);
+}
+
+/// Databases whose files are sound, although SQLite's check complains, or their schema is no text.
+const UNUSUAL: [(&str, &[u8]); 6] = [
+    (
+        "index behind its content",
+        b"CREATE VIRTUAL TABLE f USING fts4 (content=t)",
+    ),
+    (
+        "index without its content",
+        b"CREATE TABLE c (a); CREATE VIRTUAL TABLE f USING fts4 (content=c); DROP TABLE c",
+    ),
+    // The next three have what the shell has, as an extension would add it.
+    ("function", b"CREATE INDEX i ON t (decimal_add(a, 1))"),
+    ("collation", b"CREATE INDEX i ON t (a COLLATE uint)"),
+    (
+        "key with a collation",
+        b"CREATE TABLE k (a COLLATE uint PRIMARY KEY) WITHOUT ROWID",
+    ),
+    ("Latin-1", b"CREATE TABLE \"caf\xe9\" (a DEFAULT '\xfc')"),
+];
+
+#[test]
+fn a_sound_file_with_an_unusual_schema_is_no_damage() {
+    let (Some(cluster), Some(sqlite3)) = (Setting::new(), servers::find_in_path_or_skip("sqlite3"))
+    else {
+        return;
+    };
+    let made = cluster.path("made");
+    fs::create_dir(&made).expect("created");
+    for (name, sql) in UNUSUAL {
+        let status = Command::new(&sqlite3)
+            .arg(made.join(name))
+            .arg("CREATE TABLE t (a); INSERT INTO t VALUES ('1')")
+            .arg(OsStr::from_bytes(sql))
+            .status();
+        assert!(status.is_ok_and(|status| status.success()), "{name}");
+    }
+    cluster.run("restore", &made, true);
+    let all = cluster.path("all");
+    let text = cluster.run("backup", &all, true);
+    assert!(text.contains("malformed inverted index"), "{text}");
+    cluster.run("restore --replace", &all, true);
+    for (name, _) in UNUSUAL {
+        assert_eq!(
+            cluster.number(name, "SELECT max(rowid) FROM t"),
+            1,
+            "{name}"
+        );
+        // Damage is found in them all the same: page 2 is the table's.
+        let file = all.join(name);
+        let mut bytes = fs::read(&file).expect("it is there");
+        bytes[4096..2 * 4096].fill(0xee);
+        fs::write(&file, bytes).expect("written");
+        cluster.run("restore --replace", &file, false);
+        // SQL alone cannot make these again, as the check at a server's end would.
+        cluster.execute(name, "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+    }
 }

@@ -205,6 +205,15 @@ fn databases_are_sent_and_taken_as_files_and_as_sql() {
     let (_, sql) = download(&http[0], "/db/backup?fmt=sql&tables=u");
     assert!(!String::from_utf8_lossy(&sql).contains("CREATE TABLE t"));
     // All or nothing.
+    let (_, mut file) = download(&http[0], "/db/backup");
+    file[100 * 4096..101 * 4096].fill(0xee);
+    let loaded = upload(
+        &http[0],
+        "/db/load?db=file",
+        "application/octet-stream",
+        &file,
+    );
+    assert!(loaded.contains("nothing was replaced"), "{loaded}");
     let loaded = upload(
         &http[0],
         "/db/load?db=sql",

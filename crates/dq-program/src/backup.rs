@@ -16,7 +16,7 @@ use dq_server::internals::page_memory;
 use dq_server::internals::snapshot;
 use dq_vfs::{Version, Vfs};
 
-use crate::folder::{Folder, Written, parent, write_file};
+use crate::folder::{Folder, Written, is_unfinished, parent, write_file};
 use crate::progress;
 use crate::recover::locked;
 use crate::status::SEARCH;
@@ -73,6 +73,13 @@ impl Backup {
     pub(crate) fn run(&self) -> Result<()> {
         let vfs = Vfs::register()?;
         refuse_existing(&self.path)?;
+        if self.database.len() != 1 && is_unfinished(&self.path) {
+            let path = self.path.display();
+            return Err(format!(
+                "{path}: such a name marks an interrupted backup: choose another one"
+            )
+            .into());
+        }
         let source = self.source.open(&vfs, &self.path)?;
         let (damaged, unread) = match &self.database[..] {
             [name] => {
@@ -280,6 +287,12 @@ fn refuse_existing(path: &Path) -> Result<()> {
 /// Prints that a database was written; returns false if it is damaged.
 fn report(name: &str, written: &Written) -> Result<bool> {
     writeln!(io::stdout(), "{name}: {} bytes", written.bytes)?;
+    if let Some(complaint) = &written.complaint {
+        writeln!(
+            io::stderr(),
+            "warning: database {name:?} is whole, but SQLite's check reports: {complaint}"
+        )?;
+    }
     if let Some(damage) = &written.damage {
         writeln!(
             io::stderr(),

@@ -1,14 +1,23 @@
 //! Reads an SQLite database file.
 
 use std::error::Error;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dq_vfs::{ColumnRef, Db, Step, Stmt, Vfs};
 
-use crate::names::quoted;
+use crate::names::{literal, quoted};
 
 type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
+
+/// SQLITE_ERROR, with which SQLite refuses a statement that needs a function, collation or module that it lacks.
+const ERROR: i32 = 1;
+
+/// Selects the tables of a file's program from `sqlite_schema s` and `pragma_table_list l`.
+const TABLES: &str = "FROM sqlite_schema s \
+                      JOIN pragma_table_list l ON l.schema = 'main' AND l.name = s.name \
+                      WHERE s.type = 'table' AND s.name NOT LIKE 'sqlite\\_%' ESCAPE '\\' \
+                      ORDER BY s.rowid";
 
 /// A table of the file.
 pub(crate) struct Table {
@@ -26,32 +35,100 @@ pub(crate) enum Kind {
     Shadow,
 }
 
+/// The amount of data in a file.
+pub(crate) struct Counts {
+    pub(crate) tables: usize,
+    pub(crate) rows: u64,
+}
+
 /// An open database file.
-pub(crate) struct SqliteFile(Db);
+pub(crate) struct SqliteFile {
+    db: Db,
+    vfs: Arc<Vfs>,
+    path: PathBuf,
+}
 
 impl SqliteFile {
     /// Opens a file. A file that is no database fails at the first statement.
     pub(crate) fn open(vfs: &Arc<Vfs>, path: &Path) -> Result<SqliteFile> {
-        Ok(SqliteFile(Db::open_file(vfs, path)?))
+        Ok(SqliteFile {
+            db: Db::open_file(vfs, path)?,
+            vfs: Arc::clone(vfs),
+            path: path.to_owned(),
+        })
     }
 
-    /// Checks the whole file for damage with SQLite.
+    /// Checks the whole file for damage with SQLite. Returns its complaint if that is no damage of the file: ordinary SQL
+    /// can leave a full-text index behind its content, and a schema may need the functions of an extension.
     ///
     /// # Errors
     /// The first damage found.
-    pub(crate) fn check(&mut self) -> Result<()> {
+    pub(crate) fn check(&mut self) -> Result<Option<String>> {
+        let Err(complaint) = self.verify(b"PRAGMA integrity_check(1)") else {
+            return Ok(None);
+        };
+        let text = complaint.to_string();
+        if is_lack(&*complaint) {
+            let mut plain = SqliteFile {
+                db: Db::open_file_without_modules(&self.vfs, &self.path)?,
+                vfs: Arc::clone(&self.vfs),
+                path: self.path.clone(),
+            };
+            return plain.check_pages().map(|()| Some(text));
+        }
+        if !self.is_about_external_content(&text)? {
+            return Err(complaint);
+        }
+        for row in self.rows(format!("PRAGMA integrity_check({})", i32::MAX).as_bytes())? {
+            let finding = String::from_utf8_lossy(&row[0]);
+            if !self.is_about_external_content(&finding)? {
+                return Err(finding.into());
+            }
+        }
+        Ok(Some(text))
+    }
+
+    /// Returns whether a finding is about an index of FTS4 whose content is another table. The program has to keep such an
+    /// index up to date, and SQLite reports any difference.
+    fn is_about_external_content(&mut self, finding: &str) -> Result<bool> {
+        let Some(table) = finding.strip_prefix("malformed inverted index for FTS4 table main.")
+        else {
+            return Ok(false);
+        };
+        let own = literal(&format!("{table}_content"));
+        let sql = format!("SELECT 1 FROM sqlite_schema WHERE name = {own}");
+        Ok(self.rows(sql.as_bytes())?.is_empty())
+    }
+
+    /// Makes the most thorough check that needs nothing of an extension.
+    fn check_pages(&mut self) -> Result<()> {
+        for sql in ["PRAGMA integrity_check(1)", "PRAGMA quick_check(1)"] {
+            if unless_lacking(self.verify(sql.as_bytes()))?.is_some() {
+                return Ok(());
+            }
+        }
+        // Even the quick check needs the collations of indices. That of the schema includes the free pages.
+        let each = "SELECT 'PRAGMA quick_check(' || quote(name) || ')' FROM sqlite_schema WHERE type = 'table'";
+        self.verify(b"PRAGMA quick_check(sqlite_schema)")?;
+        for row in self.rows(each.as_bytes())? {
+            unless_lacking(self.verify(&row[0]))?;
+        }
+        Ok(())
+    }
+
+    /// Runs one of SQLite's checks, and returns its first finding as an error.
+    fn verify(&mut self, sql: &[u8]) -> Result<()> {
         // A client may have switched the constraints off.
         self.run("PRAGMA ignore_check_constraints = ON")?;
-        let found = self.texts("PRAGMA integrity_check(1)")?;
-        match found.first().and_then(|row| row.first()) {
-            Some(text) if text == "ok" => Ok(()),
-            Some(text) => Err(text.as_str().into()),
+        match self.rows(sql)?.first().and_then(|row| row.first()) {
+            Some(text) if text == b"ok" => Ok(()),
+            Some(text) => Err(String::from_utf8_lossy(text).into()),
             None => Err("SQLite gives no reason".into()),
         }
     }
 
-    pub(crate) fn prepare(&mut self, sql: &str) -> Result<Stmt> {
-        let prepared = self.0.prepare(sql.as_bytes())?;
+    pub(crate) fn prepare(&mut self, sql: impl AsRef<[u8]>) -> Result<Stmt> {
+        let prepared = self.db.prepare(sql.as_ref())?;
         Ok(prepared.stmt.ok_or("an empty statement")?)
     }
 
@@ -61,32 +138,56 @@ impl SqliteFile {
         Ok(())
     }
 
-    /// Returns the rows of a query as texts; NULL becomes an empty text.
-    pub(crate) fn texts(&mut self, sql: &str) -> Result<Vec<Vec<String>>> {
+    /// Returns the rows of a query as texts, which need not be UTF-8; NULL becomes an empty text.
+    fn rows(&mut self, sql: &[u8]) -> Result<Vec<Vec<Vec<u8>>>> {
         let mut stmt = self.prepare(sql)?;
         let mut rows = Vec::new();
         while stmt.step()? == Step::Row {
             let column = |index| match stmt.column(index) {
-                ColumnRef::Text(text) | ColumnRef::Blob(text) => {
-                    Ok(String::from_utf8(text.to_vec())?)
-                }
-                ColumnRef::Integer(number) => Ok(number.to_string()),
-                ColumnRef::Float(number) => Ok(number.to_string()),
-                ColumnRef::Null => Ok(String::new()),
+                ColumnRef::Text(text) | ColumnRef::Blob(text) => text.to_vec(),
+                ColumnRef::Integer(number) => number.to_string().into_bytes(),
+                ColumnRef::Float(number) => number.to_string().into_bytes(),
+                ColumnRef::Null => Vec::new(),
             };
-            let row: Result<Vec<String>> = (0..stmt.column_count()).map(column).collect();
-            rows.push(row?);
+            rows.push((0..stmt.column_count()).map(column).collect());
         }
         Ok(rows)
     }
 
+    /// Returns the rows of a query about the schema as texts; NULL becomes an empty text.
+    pub(crate) fn texts(&mut self, sql: &str) -> Result<Vec<Vec<String>>> {
+        let text = |bytes| {
+            String::from_utf8(bytes).map_err(|error| {
+                let text = String::from_utf8_lossy(error.as_bytes());
+                format!("{text:?} is not UTF-8: such a schema needs a leader that runs dq, and no --in-parts").into()
+            })
+        };
+        let rows = self.rows(sql.as_bytes())?.into_iter();
+        rows.map(|row| row.into_iter().map(text).collect())
+            .collect()
+    }
+
+    /// Counts the tables, and the rows of those that can be read without an extension.
+    pub(crate) fn count(&mut self) -> Result<Counts> {
+        let sql = format!(
+            "SELECT l.type, s.rootpage, format('SELECT count(*) FROM \"%w\" NOT INDEXED', s.name) {TABLES}"
+        );
+        let mut counts = Counts { tables: 0, rows: 0 };
+        for table in self.rows(sql.as_bytes())? {
+            counts.tables += usize::from(table[0] != b"shadow");
+            if table[1] != b"0"
+                && let Some(rows) = unless_lacking(self.rows(&table[2]))?
+            {
+                counts.rows += str::from_utf8(&rows[0][0])?.parse::<u64>()?;
+            }
+        }
+        Ok(counts)
+    }
+
     pub(crate) fn tables(&mut self) -> Result<Vec<Table>> {
-        let sql = "SELECT s.name, s.sql, l.type, l.wr FROM sqlite_schema s \
-                   JOIN pragma_table_list l ON l.schema = 'main' AND l.name = s.name \
-                   WHERE s.type = 'table' AND s.name NOT LIKE 'sqlite\\_%' ESCAPE '\\' \
-                   ORDER BY s.rowid";
+        let sql = format!("SELECT s.name, s.sql, l.type, l.wr {TABLES}");
         let mut tables = Vec::new();
-        for row in self.texts(sql)? {
+        for row in self.texts(&sql)? {
             let [name, sql, kind, without_rowid] = <[String; 4]>::try_from(row)
                 .map_err(|_| "SQLite answers with other columns than it was asked for")?;
             tables.push(Table {
@@ -125,5 +226,19 @@ impl SqliteFile {
         let stored = rows.iter().filter(|row| row[3] == "0");
         columns.extend(stored.map(|row| quoted(&row[0])));
         Ok(columns)
+    }
+}
+
+/// Returns whether a statement has failed for want of something that the schema names.
+fn is_lack(error: &(dyn Error + 'static)) -> bool {
+    let error = error.downcast_ref::<dq_vfs::Error>();
+    error.is_some_and(|error| error.code & 0xff == ERROR)
+}
+
+/// Returns `None` for the result of such a statement.
+fn unless_lacking<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if is_lack(&*error) => Ok(None),
+        result => result.map(Some),
     }
 }

@@ -41,6 +41,8 @@ pub(crate) struct Written {
     pub(crate) bytes: u64,
     /// The first damage that SQLite has found in the file.
     pub(crate) damage: Option<String>,
+    /// A complaint of SQLite that is no damage of the file.
+    pub(crate) complaint: Option<String>,
 }
 
 impl Folder {
@@ -150,12 +152,17 @@ fn write_through(
         .map_err(|error| at(path, &error).into())
         .and_then(|bytes| {
             bar.set_message("checking");
-            let damage = SqliteFile::open(vfs, unfinished)
-                .and_then(|mut file| file.check())
-                .err();
+            let checked = SqliteFile::open(vfs, unfinished).and_then(|mut file| file.check());
             rename(unfinished, path)?;
-            let damage = damage.map(|damage| damage.to_string());
-            Ok(Written { bytes, damage })
+            let (complaint, damage) = match checked {
+                Ok(complaint) => (complaint, None),
+                Err(damage) => (None, Some(damage.to_string())),
+            };
+            Ok(Written {
+                bytes,
+                damage,
+                complaint,
+            })
         });
     if written.is_err() {
         // The first error is returned.

@@ -16,7 +16,7 @@ use dq_vfs::{ColumnRef, Step};
 use indicatif::ProgressBar;
 
 use crate::batch::{Batch, Cell, ROW_BYTES_MAX};
-use crate::file::{Kind, SqliteFile, Table};
+use crate::file::{Counts, Kind, SqliteFile, Table};
 use crate::names::{literal, quoted};
 use crate::pages::{self, Image};
 
@@ -52,22 +52,6 @@ pub(crate) struct Options {
     pub(crate) in_parts: bool,
 }
 
-/// The result of loading a file.
-pub(crate) struct Loaded {
-    pub(crate) tables: usize,
-    pub(crate) rows: u64,
-}
-
-impl Loaded {
-    fn new(tables: &[Table], rows: u64) -> Loaded {
-        let made = tables.iter().filter(|table| table.kind != Kind::Shadow);
-        Loaded {
-            tables: made.count(),
-            rows,
-        }
-    }
-}
-
 /// Loads a file into the database that a session has open.
 ///
 /// # Errors
@@ -78,7 +62,7 @@ pub(crate) fn load(
     session: &mut Session,
     options: Options,
     bar: &ProgressBar,
-) -> Result<Loaded> {
+) -> Result<Counts> {
     // A copy of damaged pages would be as damaged, while SQL makes new indices. It also does without room for a copy.
     let is_sound = |file: &mut SqliteFile| options.replace || file.check().is_ok();
     let image = if !options.in_parts && pages::are_taken(session) && is_sound(file) {
@@ -134,21 +118,16 @@ struct Loader<'l> {
 
 impl Loader<'_> {
     /// Puts the file's pages in place of the database.
-    fn copy(&mut self, image: &Image, replace: bool) -> Result<Loaded> {
+    fn copy(&mut self, image: &Image, replace: bool) -> Result<Counts> {
         if !replace {
             self.check_is_empty()?;
         }
-        let tables = self.file.tables()?;
-        let mut rows = 0;
-        for table in tables.iter().filter(|table| table.kind != Kind::Virtual) {
-            let count = format!("SELECT count(*) FROM {}", quoted(&table.name));
-            rows += self.file.texts(&count)?[0][0].parse::<u64>()?;
-        }
-        self.bar.set_position(rows);
+        let counts = self.file.count()?;
+        self.bar.set_position(counts.rows);
         image
             .send(self.target, self.bar)
             .map_err(|error| format!("{error}{}", hint(&*error)))?;
-        Ok(Loaded::new(&tables, rows))
+        Ok(counts)
     }
 
     fn check_is_empty(&mut self) -> Result<()> {
@@ -179,7 +158,7 @@ impl Loader<'_> {
     }
 
     /// Copies tables, rows and other objects.
-    fn load(&mut self) -> Result<Loaded> {
+    fn load(&mut self) -> Result<Counts> {
         let tables = self.file.tables()?;
         let mut rows = 0;
         for table in &tables {
@@ -222,7 +201,9 @@ impl Loader<'_> {
                     .execute(&format!("PRAGMA {pragma}={}", row[0]), ())?;
             }
         }
-        Ok(Loaded::new(&tables, rows))
+        let made = tables.iter().filter(|table| table.kind != Kind::Shadow);
+        let tables = made.count();
+        Ok(Counts { tables, rows })
     }
 
     /// Returns the SQL of a table in the database, if there is one of this name.
@@ -271,7 +252,7 @@ impl Loader<'_> {
         let columns = self.file.columns(table)?;
         let list = columns.join(",");
         let name = quoted(&table.name);
-        let mut rows = self.file.prepare(&format!("SELECT {list} FROM {name}"))?;
+        let mut rows = self.file.prepare(format!("SELECT {list} FROM {name}"))?;
         let mut batch = Batch::new(&name, &list);
         let mut count = 0;
         while rows.step()? == Step::Row {

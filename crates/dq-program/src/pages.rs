@@ -28,6 +28,8 @@ type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 /// A file that consists of the pages of a database.
 pub(crate) struct Image {
     path: PathBuf,
+    /// Size of the database, bytes. The file may be longer: SQLite can be told to enlarge files in advance.
+    bytes: u64,
     /// The folder of a copy, which is deleted with this.
     _copy: Option<Folder>,
 }
@@ -53,8 +55,10 @@ impl Image {
             Path::new(&name).exists()
         };
         if begin[16..] == HEADER && !has("-journal") && !has("-wal") {
+            let pages: u64 = file.texts("PRAGMA page_count")?[0][0].parse()?;
             return Ok(Image {
                 path: path.to_owned(),
+                bytes: pages * PAGE_SIZE as u64,
                 _copy: None,
             });
         }
@@ -65,6 +69,7 @@ impl Image {
         file.run(&format!("PRAGMA page_size = {PAGE_SIZE}"))?;
         file.run(&format!("VACUUM INTO {}", literal(name)))?;
         Ok(Image {
+            bytes: fs::metadata(&path)?.len(),
             path,
             _copy: Some(folder),
         })
@@ -72,8 +77,9 @@ impl Image {
 
     /// Sends all pages, within a transaction whose COMMIT puts them in place of the database.
     pub(crate) fn send(&self, session: &mut Session, bar: &ProgressBar) -> Result<()> {
-        let mut file = File::open(&self.path).map_err(|error| at(&self.path, &error))?;
-        let bytes = fs::metadata(&self.path)?.len();
+        let bytes = self.bytes;
+        let file = File::open(&self.path).map_err(|error| at(&self.path, &error))?;
+        let mut file = file.take(bytes);
         let size = u32::try_from(bytes / PAGE_SIZE as u64)?;
         let mut next = 1;
         loop {

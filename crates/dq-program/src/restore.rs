@@ -10,9 +10,9 @@ use std::time::Duration;
 use clap::Args;
 use dq_vfs::Vfs;
 
-use crate::file::SqliteFile;
+use crate::file::{Counts, SqliteFile};
 use crate::folder::{Folder, UNFINISHED, at, is_unfinished};
-use crate::load::{self, Loaded, Options};
+use crate::load::{self, Options};
 use crate::names;
 use crate::progress;
 use crate::status::{SEARCH, Target};
@@ -66,8 +66,12 @@ pub(crate) struct Import {
 impl Restore {
     pub(crate) fn run(&self) -> Result<()> {
         let vfs = Vfs::register()?;
+        // A link, or `.`, may stand for the backup.
+        let real = self.path.canonicalize();
+        let is_unfinished =
+            is_unfinished(&self.path) || real.is_ok_and(|path| is_unfinished(&path));
         // A file may have the name of its database.
-        if is_unfinished(&self.path) && (self.database.is_empty() || self.path.is_dir()) {
+        if is_unfinished && (self.database.is_empty() || self.path.is_dir()) {
             return Err(format!(
                 "{}: this backup was interrupted, and is not complete: restore another one",
                 self.path.display()
@@ -216,7 +220,7 @@ fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) 
         });
         bar.finish_and_clear();
         match loaded {
-            Ok(Loaded { tables, rows }) => {
+            Ok(Counts { tables, rows }) => {
                 writeln!(io::stdout(), "{text}: {tables} tables, {rows} rows")?;
             }
             Err(error) => {
@@ -271,7 +275,11 @@ fn open(vfs: &Arc<Vfs>, path: &Path, options: Options) -> Result<()> {
         return Err("the file is empty: this copy is not complete".into());
     }
     let mut file = SqliteFile::open(vfs, path)?;
-    file.tables()?;
+    if options.in_parts {
+        file.tables()?;
+    } else {
+        file.run("SELECT count(*) FROM sqlite_schema")?;
+    }
     if options.replace {
         // Existing tables are not replaced by those of a damaged file.
         file.check()

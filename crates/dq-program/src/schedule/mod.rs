@@ -326,8 +326,12 @@ impl Worker {
         let mut damaged = Vec::new();
         for (name, version) in databases {
             let written = folder.write(&self.vfs, &name, &version, &ProgressBar::hidden())?;
+            let name = String::from_utf8_lossy(&name);
+            if let Some(complaint) = written.complaint {
+                log::warn!("database {name:?} is whole, but SQLite's check reports: {complaint}");
+            }
             if let Some(damage) = written.damage {
-                damaged.push(format!("{:?} ({damage})", String::from_utf8_lossy(&name)));
+                damaged.push(format!("{name:?} ({damage})"));
             }
         }
         Ok(damaged)

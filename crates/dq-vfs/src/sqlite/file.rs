@@ -22,6 +22,26 @@ impl Db {
     /// # Errors
     /// SQLite's error. If the file is not a database, the first statement fails.
     pub fn open_file(vfs: &Arc<Vfs>, path: &Path) -> Result<Db, Error> {
+        Db::open_file_with(vfs, path, |_| {})
+    }
+
+    /// As [`Db::open_file`], but without the modules of virtual tables: only the tables that hold their data can be read.
+    ///
+    /// # Errors
+    /// As [`Db::open_file`].
+    pub fn open_file_without_modules(vfs: &Arc<Vfs>, path: &Path) -> Result<Db, Error> {
+        Db::open_file_with(vfs, path, |db| {
+            // SAFETY: the connection is open, and no other thread has it; null is the empty list of modules to keep.
+            unsafe { sqlite::sqlite3_drop_modules(db, std::ptr::null_mut()) };
+        })
+    }
+
+    /// Opens a file, and passes the new connection to `adjust`.
+    fn open_file_with(
+        vfs: &Arc<Vfs>,
+        path: &Path,
+        adjust: impl FnOnce(*mut sqlite::sqlite3),
+    ) -> Result<Db, Error> {
         let cannot_open = || Error::from_code(sqlite::SQLITE_CANTOPEN);
         // SQLite never treats an absolute path as a URI or a special name.
         let path = path.canonicalize().map_err(|_| cannot_open())?;
@@ -44,6 +64,7 @@ impl Db {
                 return Err(error);
             }
         }
+        adjust(db);
         drop(serial);
         let db = Db::of(Handle::new(db, shared));
         // With memory mapping, truncating the file could end the process. The schema is not trusted, since

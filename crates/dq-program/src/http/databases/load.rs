@@ -155,6 +155,8 @@ impl Source {
 fn load_file(path: &Path, session: &mut Session) -> Result<(), Box<dyn Error>> {
     let vfs = Vfs::register()?;
     let mut file = SqliteFile::open(&vfs, path)?;
+    file.check()
+        .map_err(|error| format!("the file is damaged, and nothing was replaced: {error}"))?;
     let options = Options {
         replace: true,
         in_parts: false,
