@@ -207,16 +207,19 @@ fn a_watch_rests_after_a_long_run() {
     follow(&mut slow, 100_000);
     follow(&mut rare, 0);
     let (before, began) = (runs(&node), Instant::now());
-    let mut n = 0;
+    let (mut n, mut shown) = (0, vec![100_000]);
     while began.elapsed() < Duration::from_secs(1) {
         n += 1;
         pool.execute("INSERT INTO counter VALUES (1)", ())
             .expect("inserted");
-        let _: Option<Vec<i64>> = slow.wait(Duration::ZERO).expect("it runs");
+        shown = slow.wait(Duration::ZERO).expect("it runs").unwrap_or(shown);
         assert!(rare.wait::<i64>(Duration::ZERO).expect("it runs").is_none());
     }
     assert!(runs(&node) - before < n, "{n} writes");
-    follow(&mut slow, 100_000 + i64::try_from(n).expect("few"));
+    // The run after the last write may have been one of those.
+    while shown != [100_000 + i64::try_from(n).expect("few")] {
+        shown = next(&mut slow);
+    }
 }
 
 #[test]
