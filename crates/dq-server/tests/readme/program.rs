@@ -21,7 +21,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // Rows that are shown come again whenever a write, on whichever node, has changed them.
     let mut latest = db.watch("SELECT text FROM note ORDER BY id DESC LIMIT 3", ())?;
-    loop {
+    while !node.is_finished() {
         tokio::select! {
             rows = latest.next::<String>() => println!("{rows:?}"),
             _ = tokio::signal::ctrl_c() => break,
