@@ -151,6 +151,17 @@ impl Site {
         })
     }
 
+    /// Runs a command that stands in no code block, until it succeeds and prints this. Returns its output.
+    #[track_caller]
+    fn expect_inline(&self, command: &str, words: &str) -> String {
+        retry(PATIENCE, || {
+            let output = self.shell(command).output().expect("there is a shell");
+            let text = String::from_utf8_lossy(&output.stdout).into_owned();
+            let is_right = output.status.success() && text.contains(words);
+            is_right.then_some(text).ok_or(output)
+        })
+    }
+
     /// Starts a node on a machine by a documented command, with the machine's own address.
     fn start(&mut self, machine: u8, command: &str, values: &[(&str, &str)]) {
         let own = format!("--address 10.0.0.{machine}:");
@@ -257,6 +268,7 @@ fn the_tasks_of_an_operator() {
     http(&mut site);
     backups(&mut site);
     recovery(&mut site);
+    indices(&site);
     site.check_all_are_used();
 }
 
@@ -285,6 +297,23 @@ fn http(site: &mut Site) {
     site.expect(execute, &[], &[r#""last_insert_id":1"#]);
     let query = "curl -G 'http://127.0.0.1:4001/db/query' --data-urlencode 'q=SELECT * FROM note'";
     site.expect(query, &[], &[r#"[[1,"from curl"]]"#]);
+
+    // The request of the page in JavaScript. Its stream has no end but curl's limit.
+    let path = program("js").split('"').nth(1).expect("it has a URL");
+    let watch = site.here(1, &format!("curl -Nm 1 'http://127.0.0.1:4001{path}'"));
+    site.expect_inline(&format!("{watch} | grep ^data:"), r#""values":[[1,"from"#);
+}
+
+/// Runs the query that finds indices over expressions.
+fn indices(site: &Site) {
+    let text = include_str!("../../docs/COMPATIBILITY.md");
+    let (_, query) = text.split_once("this query lists:").expect("it is there");
+    let (query, _) = query.split_once("\n## ").expect("a section follows");
+    let schema = "CREATE TABLE IF NOT EXISTS t (a); CREATE INDEX IF NOT EXISTS plain ON t (a);
+                  CREATE INDEX IF NOT EXISTS lowered ON t (lower(a));";
+    let sql = site.here(1, "dq-server sql --server 10.0.0.1:9000 --database indices");
+    let found = site.expect_inline(&format!("{sql} \"{schema}{query}\""), "lowered");
+    assert_eq!(found, "lowered\n");
 }
 
 fn backups(site: &mut Site) {
