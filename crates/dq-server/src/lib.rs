@@ -1,21 +1,4 @@
-//! A dqlite node: SQLite databases, replicated with raft, served to clients over the dqlite wire
-//! protocol.
-//!
-//! ```text
-//!   clients, peers            ┌───────────── node (pure) ────────────┐
-//!      │  bytes               │ requests ──▶ statements ──▶ apply    │
-//!      ▼                      │    │             │            │      │
-//!   io::event_loop ──inputs──▶│ session       exec job     dq-raft   │
-//!      ▲   ▲   ▲  ◀──outputs──│ database: committed, head, batches   │
-//!      │   │   └ log writer   └──────────────────────────────────────┘
-//!      │   └ SQL workers                  dq-vfs: page versions
-//!      └ snapshots
-//! ```
-//!
-//! [`Node`] is a running node: a thread with an event loop, a log writer, a few SQL workers.
-//!
-//! [`Node::reader`] reads the node's databases on the program's own threads, without a connection. [`Node::pool`]
-//! writes to them, wherever the leader is:
+//! SQLite made highly available, inside your program: three machines keep the same databases, and any one can fail.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -30,29 +13,56 @@
 //!     .start()?;
 //! node.wait_ready(Duration::from_secs(60))?;
 //!
+//! // Writes go to the leader, wherever it is.
 //! let pool = node.pool("notes");
 //! pool.execute("CREATE TABLE IF NOT EXISTS note (id INTEGER PRIMARY KEY, text TEXT)", ())?;
 //! pool.execute("INSERT INTO note (text) VALUES (?)", ("first",))?;
 //!
+//! // Reads take place in this process, and see every acknowledged write.
 //! let notes = node.reader("notes")?;
 //! let texts: Vec<String> = notes.query("SELECT text FROM note", (), |row| row.get("text"))?;
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! | to | use |
+//! |---|---|
+//! | start a node, with peers and TLS | [`Node::builder`] |
+//! | write, also in transactions and migrations | [`Node::pool`] |
+//! | read | [`Node::reader`] |
+//! | get rows again whenever they have changed | [`Reader::watch`] |
 #![cfg_attr(
     feature = "tokio",
-    doc = r#"
-[`Database`] is both in one value for asynchronous programs; see there, and `examples/notes` in the repository.
-"#
+    doc = " | do all of that on tokio, as `examples/notes` in the repository does | [`Node::database`] |"
 )]
+//! | find out whether a failed write was carried out | [`dq_client::Error::outcome`] |
 //!
-//! Invariants:
+//! [`dq_client`] has the types of errors, parameters and rows. For its features, such as `serde`, depend on it as well. A
+//! node says what it waits for through the crate `log`, so give the program a logger.
 //!
-//! - A write is acknowledged when it is durable on a majority and applied here.
+//! # Guarantees
+//!
+//! - A write is acknowledged when it is durable on a majority and applied on the leader.
 //! - Clients see no data that could still be undone.
 //! - No bytes from a socket or a file make the process panic.
 //! - Every queue has a bound, in bytes or by the number of connections.
 //! - A disk that fails to make data durable ends the node; only a restart trusts it again.
+//!
+//! # Inside
+//!
+//! A [`Node`] is a thread with an event loop, a log writer and a few SQL workers. It serves clients and other nodes over
+//! the protocols of C dqlite.
+//!
+//! ```text
+//!   clients, peers            ┌───────────── node (pure) ────────────┐
+//!      │  bytes               │ requests ──▶ statements ──▶ apply    │
+//!      ▼                      │    │             │            │      │
+//!   io::event_loop ──inputs──▶│ session       exec job     dq-raft   │
+//!      ▲   ▲   ▲  ◀──outputs──│ database: committed, head, batches   │
+//!      │   │   └ log writer   └──────────────────────────────────────┘
+//!      │   └ SQL workers                  dq-vfs: page versions
+//!      └ snapshots
+//! ```
 //!
 //! Left out: the encoding of messages and files (`dq-wire`), the log and elections (`dq-raft`), pages and SQLite
 //! (`dq-vfs`).

@@ -156,8 +156,7 @@ impl Node {
     }
 
     /// Transfers leadership to another voter, if this node leads and there is one, and stops the node, for all clones of
-    /// this handle. Clients are
-    /// interrupted for milliseconds only.
+    /// this handle. Clients are interrupted for milliseconds only.
     ///
     /// New requests are refused with code 10250 (not done), writes at work are committed and answered, then
     /// connections and the log are closed. Without work this takes milliseconds. The longest wait is 5 s for another
