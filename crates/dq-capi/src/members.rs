@@ -58,7 +58,7 @@ pub(crate) unsafe fn read_extended(infos: *const u64, count: c_int) -> Result<Co
         // SAFETY: the element has as many words as it says.
         let words = unsafe { std::slice::from_raw_parts(at, size / 8) };
         if words[WORDS..].iter().any(|word| *word != 0) {
-            return Err(misuse("dqlite_node_info_ext holds what is not understood"));
+            return Err(misuse("dqlite_node_info_ext has unknown fields"));
         }
         let role = match words[3] {
             0 => Role::Voter,

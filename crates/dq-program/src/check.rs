@@ -55,8 +55,8 @@ impl Check {
             (true, holder) => format!("{}\n", Json(&report, holder)),
             (false, None) => report.to_string(),
             (false, Some(process)) => format!(
-                "{LOCK_FILE}: locked by process {process}: a node uses the directory, what follows is \
-                 of no moment where it writes\n{report}"
+                "{LOCK_FILE}: locked by process {process}: a node uses the directory, so this \
+                 report may be out of date\n{report}"
             ),
         };
         match io::stdout().write_all(text.as_bytes()) {

@@ -86,7 +86,7 @@ impl Watch {
                     ),
                     Some(0) => format!("{file}: a certificate expires within a day: replace the file"),
                     Some(left) => {
-                        format!("{file}: a certificate expires in {left} days: replace the file before")
+                        format!("{file}: a certificate expires in {left} days: replace the file")
                     }
                 });
             }

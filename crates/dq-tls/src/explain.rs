@@ -8,9 +8,7 @@ use rustls::{AlertDescription, CertificateError, Error, InconsistentKeys};
 pub fn explain(error: &Error) -> String {
     match error {
         Error::InvalidMessage(_) => {
-            format!(
-                "what came is no TLS, or damaged: the other side may talk without TLS ({error})"
-            )
+            format!("invalid TLS data received: the other side may talk without TLS ({error})")
         }
         Error::NoCertificatesPresented => "the other side shows no certificate".to_owned(),
         Error::InvalidCertificate(why) => certificate(why, error),

@@ -383,8 +383,7 @@ fn slab_of(page: usize) -> usize {
 /// Returns the log message for pages that exceed the memory limit.
 fn complaint(directory: &Path, slabs_max: usize, error: &io::Error) -> String {
     format!(
-        "no room in {} for pages of databases, which take more than the {} MiB of memory that they may: {error}; \
-         they take more memory until there is: free disk space",
+        "no room in {} for pages of databases, using more than {} MiB of memory: {error}; free disk space",
         directory.display(),
         slabs_max * (SLAB_SIZE >> 20)
     )

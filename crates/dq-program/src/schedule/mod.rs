@@ -75,7 +75,7 @@ pub(crate) struct Schedule {
 fn interval(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(interval) if (INTERVAL_MIN..=INTERVAL_MAX).contains(&interval) => Ok(interval),
-        Ok(_) => Err("it is from one second to one year".to_owned()),
+        Ok(_) => Err("the duration has to be from one second to one year".to_owned()),
         Err(_) => Err("a duration is a number with a unit, such as 30m, 6h or 1d".to_owned()),
     }
 }

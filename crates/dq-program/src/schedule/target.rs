@@ -50,7 +50,7 @@ pub(crate) fn parse(text: &str) -> Result<Place, String> {
         Some((scheme, _)) => Err(format!(
             "{scheme}: is not supported: a folder or s3://BUCKET/PREFIX"
         )),
-        None if text.is_empty() => Err("a folder has a name".to_owned()),
+        None if text.is_empty() => Err("the name of the folder is empty".to_owned()),
         None => Ok(Place::Folder(PathBuf::from(text))),
     }
 }

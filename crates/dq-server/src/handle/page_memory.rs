@@ -39,7 +39,7 @@ pub fn parse(text: &str) -> Result<u64, String> {
     let number: u64 = number.parse().map_err(|_| example.to_owned())?;
     number
         .checked_mul(1 << shift)
-        .ok_or_else(|| "no machine has as much".to_owned())
+        .ok_or_else(|| "the size is too large".to_owned())
 }
 
 /// Limits the memory for pages in this process: to these bytes, or to half of the memory that the process may use.

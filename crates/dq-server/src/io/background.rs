@@ -334,7 +334,7 @@ impl Sending<'_> {
     /// Reports from time to time that sending goes on.
     fn progress(&mut self) -> io::Result<()> {
         if self.cancelled.load(Ordering::Relaxed) {
-            return Err(io::Error::other("nobody waits for it any more"));
+            return Err(io::Error::other("the transfer was cancelled"));
         }
         if self.reported.elapsed() >= PROGRESS {
             self.reported = Instant::now();

@@ -373,7 +373,7 @@ impl Guest {
                 return Ok(Turn::Done);
             }
             match connection.read_tls(&mut self.stream) {
-                Ok(0) => return Err("it went away in the middle of the handshake".to_owned()),
+                Ok(0) => return Err("connection closed during the handshake".to_owned()),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Turn::Waits),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,

@@ -77,7 +77,7 @@ impl Metrics {
         )?;
         out.counter(
             "dq_leader_changes_total",
-            "Other leaders than the last one.",
+            "Changes of the leader.",
             counters.leader_changes,
         )?;
         out.gauge("dq_last_index", "Last entry of the log.", status.last_index)?;
@@ -109,7 +109,7 @@ impl Metrics {
         out.family(
             "dq_failures_total",
             "counter",
-            "Failures that clients were told.",
+            "Failures returned to clients.",
         )?;
         for (code, count) in &counters.failures {
             out.labelled("dq_failures_total", &format!("code=\"{code}\""), count)?;
@@ -117,7 +117,7 @@ impl Metrics {
         out.family(
             "dq_request_seconds",
             "histogram",
-            "From a whole request to its answer.",
+            "Time from a request to its answer.",
         )?;
         for (label, histogram) in [
             ("type=\"prepare\"", &counters.prepare),
@@ -139,7 +139,7 @@ impl Metrics {
         out.family(
             "dq_log_write_seconds",
             "histogram",
-            "Making a batch of the log durable.",
+            "Time of a write to the log, with its sync.",
         )?;
         out.histogram("dq_log_write_seconds", "", &shell.log_write)?;
         out.counter(
@@ -154,11 +154,7 @@ impl Metrics {
         )?;
         out.histogram("dq_loop_turn_seconds", "", &shell.turn)?;
 
-        out.family(
-            "dq_snapshots_total",
-            "counter",
-            "Snapshots, by what became of them.",
-        )?;
+        out.family("dq_snapshots_total", "counter", "Snapshots, by outcome.")?;
         for (what, count) in [
             ("written", counters.snapshots_written),
             ("failed", counters.snapshots_failed),
@@ -227,7 +223,7 @@ impl Metrics {
             shell,
             ..
         } = self;
-        out.family("dq_waiting", "gauge", "What waits, by what for.")?;
+        out.family("dq_waiting", "gauge", "Waiting work, by cause.")?;
         for (what, count) in [
             ("write", levels.writers_waiting as u64),
             ("commit", levels.commits_waiting as u64),
@@ -236,7 +232,7 @@ impl Metrics {
         ] {
             out.labelled("dq_waiting", &format!("for=\"{what}\""), count)?;
         }
-        out.family("dq_memory_bytes", "gauge", "Memory, by what it is for.")?;
+        out.family("dq_memory_bytes", "gauge", "Memory, by purpose.")?;
         for (what, bytes) in [
             ("pages", self.page_memory as u64),
             ("old_pages", status.old_pages),
@@ -263,7 +259,7 @@ impl Metrics {
             out.family(
                 "dq_disk_bytes",
                 "gauge",
-                "The data directory, by what it holds.",
+                "Size of the data directory, by kind of file.",
             )?;
             for (what, bytes) in [
                 ("log", disk.log),
@@ -274,7 +270,7 @@ impl Metrics {
             }
             out.gauge(
                 "dq_disk_free_bytes",
-                "What the file system has left.",
+                "Free space of the file system.",
                 disk.free,
             )?;
         }
@@ -346,7 +342,7 @@ impl Metrics {
                 )?;
             }
         }
-        let help = "Since a member was heard of; told by the leader.";
+        let help = "Time since the leader has heard from a member.";
         out.family("dq_member_silent_seconds", "gauge", help)?;
         for member in members {
             if let Some(ms) = member.silent_ms {

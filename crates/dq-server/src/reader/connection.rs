@@ -351,7 +351,7 @@ pub(crate) fn is_too_long(error: &Error) -> bool {
 }
 
 fn read_only() -> Error {
-    let message = b"a reader cannot write: use dq_client, which finds the leader";
+    let message = b"a reader cannot write: use Node::pool, or Database::execute";
     Error::failure(READ_ONLY, message)
 }
 
