@@ -76,8 +76,36 @@ async fn a_read_ends_with_its_future() {
     let read = reader.query_one::<i64>(sql, ());
     let read = tokio::time::timeout(std::time::Duration::from_millis(100), read);
     assert!(read.await.is_err(), "it has no end");
+    let mut watch = reader.watch(sql, ()).expect("it is valid");
+    let next = tokio::time::timeout(std::time::Duration::from_millis(100), watch.next::<i64>());
+    assert!(next.await.is_err(), "nor has this");
+    drop(watch);
     node.stop_async().await.expect("stopped");
-    // The runtime waits for the thread of the read.
+    // The runtime waits for the threads of the reads.
+}
+
+#[tokio::test]
+async fn a_slow_watch_has_results_beside_a_quick_timer() {
+    let (node, _dir, reader) = numbers().await;
+    let db = node.database("numbers").expect("it opens");
+    let sql = "SELECT count(*) FROM number, (VALUES (1), (2), (3), (4)) WHERE n + column1 > 0";
+    let mut watch = reader.watch(sql, ()).expect("it is valid");
+    let began = std::time::Instant::now();
+    for left in [100_000, 99_999] {
+        let rows = loop {
+            assert!(began.elapsed().as_secs() < 60, "no result with {left} rows");
+            // The future is polled once, and dropped.
+            tokio::select! {
+                biased;
+                rows = watch.next::<i64>() => break rows.expect("a result"),
+                () = std::future::ready(()) => {}
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        };
+        assert_eq!(rows, [4 * left]);
+        let delete = "DELETE FROM number WHERE n = ?";
+        db.execute(delete, (left,)).await.expect("deleted");
+    }
 }
 
 #[tokio::test]

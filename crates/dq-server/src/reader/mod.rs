@@ -43,6 +43,8 @@ mod changes;
 mod connection;
 mod interrupter;
 pub(crate) mod leader;
+#[cfg(feature = "tokio")]
+mod long_run;
 pub(crate) mod shared;
 mod watch;
 

@@ -22,6 +22,8 @@ use dq_wire::ValueRef;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::connection::Noted;
+#[cfg(feature = "tokio")]
+use super::long_run::LongRun;
 use super::shared::Question;
 use super::{Freshness, Reader};
 use crate::io::clock::now_micros;
@@ -87,6 +89,8 @@ pub struct Watch {
     /// It was confirmed since the beginning, or the last error.
     is_confirmed: bool,
     question: Option<Question>,
+    #[cfg(feature = "tokio")]
+    long_run: Option<LongRun>,
 }
 
 /// A statement with its values.
@@ -148,6 +152,8 @@ impl Watch {
             age: age.map(micros),
             is_confirmed: age.is_none(),
             question: None,
+            #[cfg(feature = "tokio")]
+            long_run: None,
         })
     }
 
@@ -161,7 +167,8 @@ impl Watch {
 
     /// Returns the rows, at first and whenever they have changed. A future that is dropped loses no change.
     ///
-    /// A run that takes longer than 100 µs leaves the task's thread, as with [`AsyncReader`](crate::AsyncReader).
+    /// A run that takes longer than 100 µs leaves the task's thread, as with [`AsyncReader`](crate::AsyncReader). It goes on
+    /// for the next call if the future is dropped, and ends with the watch.
     ///
     /// # Errors
     /// Those of [`Reader::query`]. After any but `Closed`, the next call waits for the next result.
@@ -171,23 +178,35 @@ impl Watch {
     /// is a leader again, the rows are returned even if they are the same.
     #[cfg(feature = "tokio")]
     pub async fn next<T: FromRow + Send + 'static>(&mut self) -> Result<Vec<T>> {
-        use super::connection::is_too_long;
-        use super::interrupter::EndOnDrop;
-
         loop {
-            self.due().await?;
+            self.due().await.inspect_err(|_| self.long_run = None)?;
             // A task that only reads would never yield.
             tokio::task::coop::consume_budget().await;
-            let (mut run, mut rows) = self.query.rows(&self.reader.short());
-            if run.outcome.as_ref().is_err_and(is_too_long) {
-                let (query, ending) = (self.query.clone(), EndOnDrop::default());
-                let reader = self.reader.timed().or_interrupter(&ending.0);
-                (run, rows) = local::blocking(move || query.rows(&reader)).await?;
-            }
-            if let Some(result) = self.settle(run) {
+            if let Some((run, rows)) = self.rows().await.transpose()?
+                && let Some(result) = self.settle(run)
+            {
                 return result.map(|_| rows);
             }
         }
+    }
+
+    /// Runs the query for a task, or waits for the run that an earlier call has begun. `None` if it has to be run again.
+    #[cfg(feature = "tokio")]
+    async fn rows<T: FromRow + Send + 'static>(&mut self) -> Option<Result<(Run, Vec<T>)>> {
+        use super::connection::is_too_long;
+
+        if self.long_run.is_none() {
+            let (run, rows) = self.query.rows(&self.reader.short());
+            if !run.outcome.as_ref().is_err_and(is_too_long) {
+                return Some(Ok((run, rows)));
+            }
+            let query = self.query.clone();
+            let rows = move |reader: &Reader| query.rows::<T>(reader);
+            self.long_run = Some(LongRun::start(&self.reader, rows));
+        }
+        let result = self.long_run.as_mut()?.result().await;
+        self.long_run = None;
+        result
     }
 
     /// As [`Watch::next`], on a thread that may block. Returns `None` if there is nothing new in this time.
@@ -335,6 +354,9 @@ impl Watch {
 
     /// Reports the pages of a run to the event loop. Returns the result if it is another one than the last.
     fn settle(&mut self, run: Run) -> Option<Result<Arc<[Column]>>> {
+        // One that a task has left would have older rows than this run.
+        #[cfg(feature = "tokio")]
+        drop(self.long_run.take());
         let shared = &self.reader.shared;
         shared.watches.runs.fetch_add(1, Ordering::Relaxed);
         let took = run.ended.saturating_sub(run.began);
