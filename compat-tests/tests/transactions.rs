@@ -141,3 +141,17 @@ fn a_commit_that_fails_leaves_no_transaction_open() {
     pool.run("INSERT INTO parent VALUES (2)");
     assert_eq!(pool.number("SELECT count(*) FROM parent"), 2);
 }
+
+#[test]
+fn rows_that_fill_the_sockets_end_no_transaction() {
+    needs!(Kind::Ours);
+    let (_server, mut holder) = with_open_transaction(0, 0);
+    // As much as the kernel may hold for a client that reads slowly.
+    let sql = "SELECT zeroblob(100000) UNION ALL SELECT zeroblob(36 << 20)";
+    let mut rows = holder.query(sql, ()).expect("it runs");
+    rows.next().expect("a row");
+    // The second row is on its way before the INTERRUPT.
+    std::thread::sleep(std::time::Duration::from_millis(300));
+    drop(rows);
+    holder.execute("COMMIT", ()).expect("it is still open");
+}

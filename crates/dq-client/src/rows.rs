@@ -11,7 +11,7 @@
 //!
 //! If the [`Rows`] of a query that only reads are dropped early, INTERRUPT is sent and the remaining rows
 //! are skipped, so that the connection can be used again. C dqlite does not stop an interrupted query; if
-//! more than a few megabytes remain, the connection is closed instead.
+//! more than 48 MiB remain, the connection is closed instead.
 
 use std::sync::Arc;
 
@@ -23,8 +23,9 @@ use crate::session::Session;
 
 pub mod local;
 
-/// Number of bytes of an abandoned result that are skipped before the connection is closed.
-pub(crate) const SKIP_MAX: usize = 16 << 20;
+/// Number of bytes of an abandoned result that are skipped before the connection is closed. More than the buffers of
+/// both sockets hold, which a server has filled before it gets the INTERRUPT: up to 32 and 4 MiB by Linux's defaults.
+pub(crate) const SKIP_MAX: usize = 48 << 20;
 
 /// A column of a result.
 #[derive(Debug, Clone, PartialEq, Eq)]
