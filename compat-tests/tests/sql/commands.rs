@@ -52,6 +52,15 @@ EXPLAIN QUERY PLAN SELECT a FROM \"order\" WHERE a IN (SELECT id FROM item) UNIO
 PRAGMA analysis_limit=400;
 PRAGMA user_version=3;
 PRAGMA user_version;
+# The words of a statement do not say whether it has rows.
+PRAGMA count_changes=1;
+UPDATE item SET price = 2;
+PRAGMA count_changes=0;
+.mode tab
+SELECT 1, 2;
+.mode col
+SELECT 1 AS a;
+.mode list
 .once FILE
 SELECT 'in the file';
 SELECT 'behind it';
@@ -142,6 +151,24 @@ fn a_dump_is_read_back_by_both_shells() {
     let (code, printed, said) = run(shell(&server, "first").args(["-c", ".dump --nope"]), "");
     assert_eq!((code, printed.as_str()), (1, ""));
     assert!(said.contains("no option --nope"), "{said}");
+}
+
+#[test]
+fn a_dump_has_rows_of_virtual_tables_and_ends_comments() {
+    let Some((sqlite3, server)) = beside_sqlite3(Kind::Ours) else {
+        return;
+    };
+    let make = "CREATE VIRTUAL TABLE note USING fts5(text); INSERT INTO note VALUES('hello world');
+        CREATE VIRTUAL TABLE note_old USING fts5(text); CREATE TABLE note_tag(a);
+        CREATE VIEW v AS SELECT 1 -- comment\n; CREATE INDEX i ON note_tag(a) /* not closed";
+    assert_eq!(run(&mut shell(&server, "first"), make).2, "");
+    let query = "SELECT * FROM note('hello'); SELECT count(*) FROM sqlite_schema;";
+    for (database, dump, objects) in [("all", ".dump", 15), ("some", ".dump note", 6)] {
+        let script = run(shell(&server, "first").arg(dump), "").1 + query;
+        let want = (0, format!("hello world\n{objects}\n"), String::new());
+        assert_eq!(run(Command::new(&sqlite3).arg(":memory:"), &script), want);
+        assert_eq!(run(&mut shell(&server, database), &script), want);
+    }
 }
 
 #[test]

@@ -147,6 +147,36 @@ fn a_file_that_can_be_read_in_two_ways_is_refused_with_the_option_that_decides()
             "1|\"2\"3",
         ),
         (b"a,b\n1, \"2\"\n", "line 2, column 4", "--trim", "1|2"),
+        (
+            b"\"a\";\"b\"\n\"1\";\"2\"\n",
+            "line 1, column 4",
+            "--separator ';'",
+            "1|2",
+        ),
+        (
+            b"a;b,c\n1;2,5\n",
+            "line 1 and the rows behind it",
+            "--separator ';'",
+            "1|2,5",
+        ),
+        (
+            b"a;b,c\n1;2,5\n",
+            "line 1 and the rows behind it",
+            "--separator ','",
+            "1;2|5",
+        ),
+        (
+            b"a\tb,c\n1\t2\n",
+            "line 1 and the rows behind it",
+            "--separator '\\t'",
+            "1|2",
+        ),
+        (
+            b"a,b\n1,\"2\n3,\"4\"\n",
+            "a quote in line 2 is not closed",
+            "--no-quotes",
+            "1|\"2\n3|\"4\"",
+        ),
         (b"a,b\n1\n", "line 2 has 1 fields", "--fill", "1|"),
         (
             b"T,,\na,b,c\n1,2,3\n",
@@ -186,6 +216,69 @@ fn a_file_that_can_be_read_in_two_ways_is_refused_with_the_option_that_decides()
 }
 
 #[test]
+fn a_row_that_its_table_refuses_is_named_by_its_line() {
+    let Some(server) = kit::node(Kind::Ours) else {
+        return;
+    };
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("twice.csv");
+    // Rows are sent in several parts, of which the last one is not full.
+    for (line, conflict) in [
+        (300, "ABORT"),
+        (998, "ABORT"),
+        (300, "FAIL"),
+        (300, "ROLLBACK"),
+    ] {
+        let row = |number| format!("{},x\n", number - usize::from(number == line));
+        let rows: String = (2..1000).map(row).collect();
+        fs::write(&file, format!("\n{rows}")).expect("written");
+        let script = format!(
+            "CREATE TABLE t(a UNIQUE ON CONFLICT {conflict}, b);\n.import '{}' t\nSELECT count(*) FROM t;\nDROP TABLE t;\n",
+            file.display()
+        );
+        let (code, printed, said) = run(&mut shell(&server, "twice"), &script);
+        assert_eq!((code, printed.as_str()), (1, "0\n"), "{said}");
+        // Without its transaction, the shell knows only the part that has failed.
+        let want = match conflict {
+            "ROLLBACK" => "from line 252 on: UNIQUE constraint failed".to_owned(),
+            _ => format!("line {line}: UNIQUE constraint failed"),
+        };
+        assert!(said.contains(&want), "{conflict}: {said}");
+    }
+}
+
+#[test]
+fn rows_end_as_the_shell_was_told() {
+    let Some(server) = kit::node(Kind::Ours) else {
+        return;
+    };
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&file, "a,b;1,2;3,4;\n").expect("written");
+    let path = file.path().display();
+    let script = format!(
+        ".separator , ;\n.import '{path}' t\nSELECT b FROM t;\n.import --skip 9 '{path}' t\n"
+    );
+    let said = "t: the file has no rows behind --skip 9\n";
+    let got = run(&mut shell(&server, "ends"), &script);
+    assert_eq!(got, (0, "2;4;".to_owned(), said.to_owned()));
+}
+
+#[test]
+fn errors_name_causes_that_sqlite_does_not() {
+    let Some(server) = kit::node(Kind::Ours) else {
+        return;
+    };
+    for (sql, cause) in [
+        ("-- From a web page.\nSELECT\u{a0}1", "a no-break space"),
+        ("SELECT \u{2018}a\u{2019}", "a typographic quote"),
+        ("PRAGMA writable_schema=ON", "dq-server import"),
+    ] {
+        let (code, _, said) = run(shell(&server, "causes").args(["-c", sql]), "");
+        assert!(code == 1 && said.contains(cause), "{said}");
+    }
+}
+
+#[test]
 fn sql_files_are_read_however_they_were_saved() {
     let Some(server) = kit::node(Kind::Ours) else {
         return;
@@ -204,6 +297,13 @@ fn sql_files_are_read_however_they_were_saved() {
             &[],
         ),
         ("UTF-16", with_mark(b"\xFF\xFE", &utf16(text)), &[]),
+        (
+            "files with marks, joined",
+            format!("\u{feff}.bail on\n{text}")
+                .replace('\n', "\n\u{feff}")
+                .into(),
+            &[],
+        ),
         ("Windows-1252", latin(text), &["--encoding", "windows-1252"]),
     ] {
         fs::write(&file, &content).expect("written");

@@ -64,6 +64,28 @@ impl Batch {
         self.bytes = 0;
         Ok(())
     }
+
+    /// Returns the number of values that wait.
+    pub(crate) fn values(&self) -> usize {
+        self.values.len()
+    }
+
+    /// Returns the index of the row that a table has refused, after sending has failed. Nothing is changed.
+    pub(crate) fn find_refused(&self, target: &mut Session, columns: usize) -> Option<usize> {
+        // With ON CONFLICT FAIL, the rows before it are in the table.
+        let kept: i64 = target.query_one("SELECT changes()", ()).ok()?;
+        target.execute("SAVEPOINT \".row\"", ()).ok()?;
+        let places = self.places.get(1..self.places.len().checked_sub(1)?)?;
+        let rows = places.split("),(").zip(self.values.chunks(columns));
+        let mut rows = rows.enumerate().skip(usize::try_from(kept).unwrap_or(0));
+        let refused = rows.find(|(_, (places, values))| {
+            let sql = format!("{}({places})", self.head);
+            target.execute(&sql, *values).is_err()
+        });
+        // If this fails, SQLite has undone the whole transaction.
+        let _ = target.execute("ROLLBACK TO \".row\"; RELEASE \".row\"", ());
+        refused.map(|(index, _)| index)
+    }
 }
 
 /// A value, and the SQL expression for its parameter.

@@ -101,7 +101,26 @@ impl From<RoleName> for Role {
 
 impl Member {
     pub(crate) fn run(&self) -> Result<(), Box<dyn Error>> {
-        let (target, done) = match self {
+        let target = self.target();
+        let done = self.change().map_err(|error| target.with_advice(error))?;
+        writeln!(std::io::stdout(), "{done}\n\n{}", target.report()?)?;
+        Ok(())
+    }
+
+    fn target(&self) -> &Target {
+        match self {
+            Member::Remove { member, .. } => &member.target,
+            Member::Add { target, .. }
+            | Member::Replace { target, .. }
+            | Member::Move { target, .. }
+            | Member::Role { target, .. }
+            | Member::Lead { target, .. } => target,
+        }
+    }
+
+    /// Carries the change out, and returns its result in words.
+    fn change(&self) -> Result<String, Box<dyn Error>> {
+        Ok(match self {
             Member::Add {
                 id,
                 address,
@@ -112,7 +131,7 @@ impl Member {
                 // A new voter is answered when it has the data.
                 let cluster = target.cluster()?.timeout(None);
                 cluster.add(*id, address, (*role).into())?;
-                (target, format!("node {id} at {address} is a member"))
+                format!("node {id} at {address} is a member")
             }
             Member::Remove { member, force } => {
                 let ById { id, target } = member;
@@ -122,7 +141,7 @@ impl Member {
                     return Err(why.into());
                 }
                 target.cluster()?.remove(*id)?;
-                (target, format!("node {id} is no member any more"))
+                format!("node {id} is no member any more")
             }
             Member::Replace {
                 old,
@@ -131,7 +150,7 @@ impl Member {
                 target,
             } => {
                 replace(target, *old, *new, address.as_deref())?;
-                (target, format!("node {new} is in the place of node {old}"))
+                format!("node {new} is in the place of node {old}")
             }
             Member::Move {
                 id,
@@ -140,20 +159,23 @@ impl Member {
             } => {
                 check_reachable(address)?;
                 target.cluster()?.change_address(*id, address)?;
-                (target, format!("node {id} is at {address}"))
+                format!("node {id} is at {address}")
             }
             Member::Role { id, role, target } => {
                 let role = Role::from(*role);
                 target.cluster()?.timeout(None).assign(*id, role)?;
-                (target, format!("node {id} is a {role}"))
+                format!("node {id} is a {role}")
             }
             Member::Lead { id, target } => {
-                target.cluster()?.transfer(*id)?;
-                (target, "leadership has moved".to_owned())
+                let cluster = target.cluster()?;
+                let is_voter = |member: &&dq_client::Member| member.role == Role::Voter;
+                if id.is_none() && cluster.members()?.iter().filter(is_voter).count() < 2 {
+                    return Err("the leader is the only voter: no other member can lead".into());
+                }
+                cluster.transfer(*id)?;
+                "leadership has moved".to_owned()
             }
-        };
-        writeln!(std::io::stdout(), "{done}\n\n{}", target.report()?)?;
-        Ok(())
+        })
     }
 }
 

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use dq_client::{Cluster, Config, MemStore, Member, MemberReport, NodeStatus, Role};
+use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, MemberReport, NodeStatus, Role};
 
 use crate::tls::Tls;
 
@@ -35,7 +35,7 @@ const REPEAT: Duration = Duration::from_secs(2);
 pub(crate) struct Target {
     /// Members of the cluster, separated by commas. One that answers is enough. Default: DQ_SERVER in the environment, or
     /// else the node that /etc/dq/dq-server.toml configures.
-    #[arg(long, value_delimiter = ',', required = true, value_name = "HOST:PORT")]
+    #[arg(long, value_delimiter = ',', required = true, value_name = "HOST:PORT", value_parser = crate::trimmed)]
     server: Vec<String>,
     #[command(flatten)]
     tls: Tls,
@@ -62,6 +62,20 @@ impl Target {
     /// No node answers, or the certificates cannot be read.
     pub(crate) fn report(&self) -> Result<Report, Box<dyn std::error::Error>> {
         Report::of(&self.cluster()?, &self.server)
+    }
+
+    /// Adds the next step to an error that says that there is no leader.
+    pub(crate) fn with_advice(
+        &self,
+        error: Box<dyn std::error::Error>,
+    ) -> Box<dyn std::error::Error> {
+        let kind = error.downcast_ref().map(dq_client::Error::kind);
+        if kind == Some(ErrorKind::NoLeader)
+            && let Ok(report) = self.report()
+        {
+            return format!("{error}. {}", report.verdict()).into();
+        }
+        error
     }
 }
 
@@ -91,10 +105,10 @@ pub(crate) struct Status {
 
 impl Status {
     pub(crate) fn run(&self) -> ExitCode {
-        let until = self
+        let began = Instant::now();
+        while self
             .wait
-            .map(|seconds| Instant::now() + Duration::from_secs(seconds));
-        while until.is_some_and(|until| Instant::now() < until)
+            .is_some_and(|seconds| began.elapsed().as_secs() < seconds)
             && !self.target.report().is_ok_and(|report| report.is_settled())
         {
             std::thread::sleep(AGAIN);
@@ -114,7 +128,7 @@ impl Status {
                     } else {
                         write!(out, "{report}")
                     };
-                    let has_timed_out = until.is_some() && !report.is_settled();
+                    let has_timed_out = self.wait.is_some() && !report.is_settled();
                     (shown, report.exit_code().max(has_timed_out.into()))
                 }
                 Err(error) => (writeln!(io::stderr(), "{error}"), 2),
@@ -345,9 +359,13 @@ impl Report {
     }
 
     fn exit_code(&self) -> u8 {
+        let fails = |seen: &Seen| match seen.member.role {
+            Role::Voter => !self.acknowledges(seen),
+            _ => self.is_unwell(seen),
+        };
         match self.leader() {
             None => 2,
-            Some(_) => self.0.iter().any(|seen| self.is_unwell(seen)).into(),
+            Some(_) => self.0.iter().any(fails).into(),
         }
     }
 
@@ -559,6 +577,7 @@ pub(crate) mod tests {
                 seen.node = Some(node);
             }
             assert_eq!(report.is_settled(), report.spared() == Some(1));
+            assert_eq!(report.exit_code() == 0, report.spared() == Some(1));
             (report.spared(), report.verdict())
         };
         assert_eq!(spared(|_, _| {}).0, Some(1));

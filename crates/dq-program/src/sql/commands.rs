@@ -9,6 +9,7 @@ use dq_client::ValueRef;
 use super::delimited::Format;
 use super::import::Import;
 use super::output::{Mode, Separators, plain};
+use super::splitter::ended;
 use super::words::{Options, is_on, split};
 use super::{Next, Problem, Shell, source};
 use crate::names::literal;
@@ -72,7 +73,7 @@ pub(crate) const COMMANDS: [(&str, &str, &str); 23] = [
     (
         ".separator",
         "COLUMN ?ROW?",
-        "Write and import this between values, and write ROW behind rows",
+        "Write and import this between values, and ROW behind rows",
     ),
     (".tables", "?PATTERN?", "List tables and views"),
     (".timer", "on|off", "Show how long each statement takes"),
@@ -131,8 +132,7 @@ impl<W: Write> Shell<'_, W> {
             (".changes", [switch]) => self.changes = is_on(switch)?,
             (".headers", [switch]) => output.headers = Some(is_on(switch)?),
             (".mode", [mode, table @ ..]) if table.len() <= 1 => {
-                let mode = Mode::from_str(mode, true)
-                    .map_err(|_| wrong(format!("no mode {mode}: .help lists them")))?;
+                let mode = find_mode(mode)?;
                 match table {
                     [table] if mode == Mode::Insert => output.table = (*table).to_owned(),
                     [] => output.table = "table".to_owned(),
@@ -209,9 +209,22 @@ impl<W: Write> Shell<'_, W> {
         };
         let separator = match chosen.map(str::as_bytes) {
             Some([separator]) => *separator,
+            // In single quotes, as messages have it.
+            Some(b"\\t") => b'\t',
             Some(_) => return Err(wrong("a separator for .import is one character".to_owned())),
             None if self.output.mode == Mode::Tabs && !options.has("csv") => b'\t',
             None => b',',
+        };
+        let row_end = match separators.row.as_bytes() {
+            _ if is_ascii => Some(0x1e),
+            _ if options.has("csv") => None,
+            b"\n" | b"\r\n" => None,
+            [end] => Some(*end),
+            _ => {
+                return Err(wrong(
+                    "the end of a row for .import is one character".to_owned(),
+                ));
+            }
         };
         let encoding = options.value("encoding").map(|name| {
             source::encoding(name).map_err(|known| wrong(format!("no encoding {name}: {known}")))
@@ -219,7 +232,7 @@ impl<W: Write> Shell<'_, W> {
         let import = Import {
             format: Format {
                 separator,
-                row_end: is_ascii.then_some(0x1e),
+                row_end,
                 quotes: !is_ascii && !options.has("no-quotes"),
                 trim: options.has("trim"),
             },
@@ -235,6 +248,11 @@ impl<W: Write> Shell<'_, W> {
     /// Writes to a file from now on, or once.
     fn write_to(&mut self, file: &str, once: bool) -> Result<(), Problem> {
         refuse_program(file)?;
+        if file.starts_with('-') {
+            return Err(wrong(format!(
+                "no option {file}: for a file of this name, write ./{file}"
+            )));
+        }
         let opened = self.output.out.open(Path::new(file), once);
         opened.map_err(|error| wrong(format!("{file}: {error}")))
     }
@@ -290,7 +308,7 @@ impl<W: Write> Shell<'_, W> {
             "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND tbl_name LIKE {pattern} ORDER BY rowid"
         );
         for sql in self.list(&sql)? {
-            writeln!(self.output.out, "{sql};")?;
+            writeln!(self.output.out, "{}", ended(&sql))?;
         }
         Ok(())
     }
@@ -339,6 +357,27 @@ fn find(given: &str) -> Result<&'static str, Problem> {
     match found[..] {
         [name] => Ok(name),
         _ => Err(wrong(format!("no command {given}: .help lists them"))),
+    }
+}
+
+/// Returns the mode with this name or abbreviation.
+fn find_mode(given: &str) -> Result<Mode, Problem> {
+    let begun = given.to_ascii_lowercase();
+    // Other names that `sqlite3` takes.
+    let begun = match begun.as_str() {
+        "tab" => "tabs",
+        "columns" => "column",
+        "lines" => "line",
+        other => other,
+    };
+    let fits = |mode: &&Mode| {
+        let name = mode.to_possible_value();
+        name.is_some_and(|name| name.get_name().starts_with(begun))
+    };
+    let mut found = Mode::value_variants().iter().filter(fits);
+    match (found.next(), found.next()) {
+        (Some(mode), None) => Ok(*mode),
+        _ => Err(wrong(format!("no mode {given}: .help lists them"))),
     }
 }
 

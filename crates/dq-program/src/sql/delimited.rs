@@ -17,6 +17,9 @@ pub(super) struct Format {
     pub(super) trim: bool,
 }
 
+/// Separators of files whose values may have commas without quotes, as in `1;1,50`.
+pub(super) const OTHERS: [u8; 2] = *b";\t";
+
 /// A row, and the line of its start.
 #[derive(Debug, Default)]
 pub(super) struct Row {
@@ -24,6 +27,8 @@ pub(super) struct Row {
     bytes: Vec<u8>,
     /// The end of each value in `bytes`.
     ends: Vec<usize>,
+    /// How often each of [`OTHERS`] is within values without quotes.
+    pub(super) others: [usize; 2],
 }
 
 impl Row {
@@ -61,6 +66,7 @@ impl Row {
         self.line = line;
         self.bytes.clear();
         self.ends.clear();
+        self.others = [0; 2];
     }
 
     fn end_value(&mut self) {
@@ -76,7 +82,14 @@ pub(super) enum Failure {
     /// A quote in this line and column is never closed.
     Open(usize, usize),
     /// Something other than a separator is before or behind quotes, up to this place.
-    Beside(usize, usize),
+    Beside {
+        line: usize,
+        column: usize,
+        /// The byte at this place.
+        byte: u8,
+        /// The line in which the quotes begin.
+        opened: usize,
+    },
     /// The row that begins in this line is too large.
     Large(usize),
 }
@@ -111,6 +124,7 @@ impl<R: BufRead> Reader<R> {
                 line: 1,
                 column: 0,
                 returned: false,
+                returned_within: false,
                 place: Place::Start,
                 opened: (0, 0),
             },
@@ -146,7 +160,7 @@ impl<R: BufRead> Reader<R> {
                     opened.get_or_insert(column);
                     text.push(b'\n');
                 }
-                Err(Failure::Beside(..)) if opened.is_some() => break,
+                Err(Failure::Beside { .. }) if opened.is_some() => break,
                 _ => {
                     row.clear(line);
                     row.bytes = text;
@@ -217,6 +231,8 @@ struct Scanner {
     column: usize,
     /// The last byte was a carriage return outside of quotes, whose line feed may follow.
     returned: bool,
+    /// The same within quotes.
+    returned_within: bool,
     place: Place,
     /// Line and column of the last opening quote.
     opened: (usize, usize),
@@ -228,8 +244,13 @@ impl Scanner {
         std::mem::take(&mut self.returned) && byte == b'\n'
     }
 
-    fn beside(&self) -> Failure {
-        Failure::Beside(self.line, self.column)
+    fn beside(&self, byte: u8, opened: usize) -> Failure {
+        Failure::Beside {
+            line: self.line,
+            column: self.column,
+            byte,
+            opened,
+        }
     }
 
     fn open_quote(&self) -> Failure {
@@ -268,27 +289,38 @@ impl Scanner {
             }
             (Place::Start, b' ' | b'\t') if self.format.trim => Place::Start,
             (Place::Quote | Place::Closed, b' ' | b'\t') if self.format.trim => Place::Closed,
-            (Place::Quote | Place::Closed, _) => return Err(self.beside()),
+            (Place::Quote | Place::Closed, _) => return Err(self.beside(byte, self.opened.0)),
             (Place::Plain, b'"')
                 if self.format.quotes && row.unfinished().trim_ascii().is_empty() =>
             {
-                return Err(self.beside());
+                return Err(self.beside(byte, self.line));
             }
             (Place::Start, b'"') if self.format.quotes => {
                 self.opened = (self.line, self.column);
                 Place::Quoted
             }
             _ => {
+                // A tab before a value may be there for the eye.
+                let is_padding = self.place == Place::Start && byte == b'\t';
+                for (count, other) in row.others.iter_mut().zip(OTHERS) {
+                    *count += usize::from(byte == other && !is_padding);
+                }
                 row.bytes.push(byte);
                 Place::Plain
             }
         };
-        // Editors count a carriage return and its line feed as one end.
-        if byte == b'\n' || self.returned {
-            self.line += 1;
+        self.count_line(byte);
+        Ok(is_end && self.place == Place::Start)
+    }
+
+    /// Counts lines as editors do: a carriage return and its line feed are one end.
+    fn count_line(&mut self, byte: u8) {
+        let is_within = byte == b'\r' && self.place == Place::Quoted;
+        let is_counted = std::mem::replace(&mut self.returned_within, is_within);
+        if byte == b'\n' || self.returned || is_within {
+            self.line += usize::from(!(is_counted && byte == b'\n'));
             self.column = 0;
         }
-        Ok(is_end && self.place == Place::Start)
     }
 }
 
@@ -335,6 +367,7 @@ mod tests {
                 &["1:a,\"b\"\r\nc|", "3:d|5\" x"],
             ),
             (",\n,", &["1:|", "2:|"]),
+            ("\"a\rb\"\rc", &["1:a\rb", "3:c"]),
         ] {
             let (found, failure) = rows(text, CSV);
             assert_eq!(found, want, "{text:?}");
@@ -404,7 +437,10 @@ mod tests {
         assert!(matches!(failure, Some(Failure::Open(3, 3))), "{failure:?}");
         for (text, place) in [("a,\"b\" c\n", 6), ("a, \"b\"\n", 4)] {
             let (_, failure) = rows(text, CSV);
-            let Some(Failure::Beside(1, column)) = failure else {
+            let Some(Failure::Beside {
+                line: 1, column, ..
+            }) = failure
+            else {
                 panic!("{text}: {failure:?}");
             };
             assert_eq!(column, place, "{text}");

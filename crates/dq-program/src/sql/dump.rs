@@ -7,6 +7,7 @@ use dq_client::{Error, ErrorKind, Pool};
 use super::link::{Link, SharedInterrupt};
 use super::literal::portable;
 use super::output::{Mode, Output, plain};
+use super::splitter::ended;
 use super::words::Options;
 use super::{Problem, Shell};
 use crate::names::{literal, quoted};
@@ -31,12 +32,21 @@ pub(crate) fn write_dump(
     let names = names.join(",");
     let chosen = match tables {
         [] => "1".to_owned(),
-        _ => {
-            format!("(s.name COLLATE NOCASE IN ({names}) OR tbl_name COLLATE NOCASE IN ({names}))")
-        }
+        _ => objects(|name| format!("{name} COLLATE NOCASE IN ({names})")),
     };
     shell.dump_chosen(&chosen, true)?;
     Ok(shell.output.out.flush()?)
+}
+
+/// Returns a condition on the row `s` of the schema: `is_chosen` holds for its name, or for that of its table. The rows of
+/// a virtual table are in shadow tables, whose names are its own with one more word.
+fn objects(is_chosen: impl Fn(&str) -> String) -> String {
+    let [own, table, owner] = ["s.name", "s.tbl_name", "v.name"].map(is_chosen);
+    format!(
+        "({own} OR {table} OR s.name IN (SELECT d.name FROM pragma_table_list v, pragma_table_list d \
+         WHERE v.type = 'virtual' AND ({owner}) AND d.type = 'shadow' \
+         AND rtrim(d.name, 'abcdefghijklmnopqrstuvwxyz') = v.name || '_'))"
+    )
 }
 
 impl<W: Write> Shell<'_, W> {
@@ -44,12 +54,18 @@ impl<W: Write> Shell<'_, W> {
     /// consistent state.
     pub(super) fn dump(&mut self, arguments: &[&str]) -> Result<(), Problem> {
         let options = Options::parse(arguments, &OPTIONS)?;
-        let patterns = options.rest.iter().map(|pattern| literal(pattern));
-        let patterns =
-            patterns.map(|pattern| format!("s.name LIKE {pattern} OR tbl_name LIKE {pattern}"));
+        let is_like = |name: &str| {
+            let like = |pattern: &&str| format!("{name} LIKE {}", literal(pattern));
+            options
+                .rest
+                .iter()
+                .map(like)
+                .collect::<Vec<_>>()
+                .join(" OR ")
+        };
         let mut chosen = match options.rest[..] {
             [] => "1".to_owned(),
-            _ => format!("({})", patterns.collect::<Vec<_>>().join(" OR ")),
+            _ => objects(is_like),
         };
         if options.has("nosys") {
             chosen += " AND s.name NOT LIKE 'sqlite\\_%' ESCAPE '\\'";
@@ -84,7 +100,7 @@ impl<W: Write> Shell<'_, W> {
             "SELECT sql FROM sqlite_schema s WHERE sql IS NOT NULL AND type <> 'table' AND {chosen} ORDER BY rowid"
         ))?;
         for sql in others {
-            writeln!(self.output.out, "{sql};")?;
+            writeln!(self.output.out, "{}", ended(&sql))?;
         }
         Ok(writeln!(self.output.out, "COMMIT;")?)
     }
@@ -108,7 +124,7 @@ impl<W: Write> Shell<'_, W> {
                 ("shadow", _) | (_, "sqlite_sequence") => format!("DELETE FROM {};", quoted(name)),
                 // SQLite creates these itself.
                 (_, name) if name.starts_with("sqlite_") => continue,
-                _ if create => format!("{sql};"),
+                _ if create => ended(sql),
                 _ => String::new(),
             };
             if !before.is_empty() {

@@ -3,18 +3,22 @@
 //! Files come from spreadsheets and people. A row that does not fit is never guessed at or left out: the file is
 //! refused, with the line and the option that decides.
 
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-use dq_client::Value;
+use dq_client::{ErrorKind, Session, Value};
 use encoding_rs::Encoding;
 
 use super::commands::wrong;
-use super::delimited::{Failure, Format, Reader, Row};
+use super::delimited::{Failure, Format, OTHERS, Reader, Row};
 use super::{Problem, Shell, complain, header, source};
 use crate::batch::{Batch, Cell, ROW_BYTES_MAX};
 use crate::names::{literal, quoted};
+
+/// Separators that files commonly have.
+const SEPARATORS: [u8; 4] = *b";\t|,";
 
 /// How to read a file.
 #[derive(Debug, Clone, Copy)]
@@ -58,6 +62,19 @@ struct Columns {
     /// The line that the names come from, if the table is new.
     line: Option<usize>,
 }
+
+/// Rows on their way to a table.
+struct Sender<'s> {
+    session: &'s mut Session,
+    batch: Batch,
+    columns: usize,
+    /// The lines of the rows in the batch.
+    lines: VecDeque<usize>,
+}
+
+/// Other separators that each row so far has equally often: the file may be meant to be read with one of them.
+#[derive(Default)]
+struct Doubt(Option<(usize, [usize; 2])>);
 
 impl<W: Write> Shell<'_, W> {
     /// Loads a file. If the table does not exist it is created, and the first row has the names of its columns.
@@ -107,6 +124,7 @@ impl<W: Write> Shell<'_, W> {
         };
         let mut row = Row::default();
         let mut more = begin(rows, &mut row, import)?;
+        let mut doubt = Doubt::default();
         let mut columns = Columns {
             table: table.to_owned(),
             names: self.columns(schema, table)?,
@@ -121,20 +139,30 @@ impl<W: Write> Shell<'_, W> {
             }
             columns.names = self.create((table, &full_name), &row, import)?;
             columns.line = Some(row.line);
+            doubt.add(&row, import);
             more = next(rows, &mut row)?;
         } else if more && has_names(&row, &columns.names) {
             complain(
                 table,
                 &"the first row has the names of the columns, and is imported too: --skip 1 leaves it out",
             );
+        } else if !more && import.skip > 0 {
+            let text = format!("the file has no rows behind --skip {}", import.skip);
+            complain(table, &text);
         }
-        let session = self.link.session()?;
-        let mut batch = Batch::new(&full_name, &columns.names.join(","));
+        let mut sender = Sender {
+            session: self.link.session()?,
+            batch: Batch::new(&full_name, &columns.names.join(",")),
+            columns: columns.names.len(),
+            lines: VecDeque::new(),
+        };
         let (mut empty, mut first_empty) = (0, 0);
         while more {
+            doubt.add(&row, import);
             if !row.is_blank() || columns.names.len() == 1 {
-                let cells = columns.fit(&row, import)?;
-                batch.add(session, cells, row.size())?;
+                let cells = columns.fit(&row, import);
+                let cells = cells.map_err(|misfit| doubt.refusal(import).unwrap_or(misfit))?;
+                sender.add(&row, cells)?;
             }
             if row.has_no_values() {
                 first_empty = if empty == 0 { row.line } else { first_empty };
@@ -147,7 +175,7 @@ impl<W: Write> Shell<'_, W> {
                 format!("{empty} rows without values are imported too, from line {first_empty} on");
             complain(table, &text);
         }
-        Ok(batch.send(session)?)
+        doubt.refusal(import).map_or_else(|| sender.finish(), Err)
     }
 
     /// Creates a table whose columns have the names in this row, and returns them, quoted.
@@ -191,6 +219,63 @@ impl<W: Write> Shell<'_, W> {
         );
         Ok(self.list(&sql)?.iter().map(|name| quoted(name)).collect())
     }
+}
+
+impl Sender<'_> {
+    fn add(&mut self, row: &Row, cells: Vec<Cell>) -> Result<(), Refusal> {
+        let added = self.batch.add(self.session, cells, row.size());
+        added.map_err(|error| self.with_line(error))?;
+        self.lines.push_back(row.line);
+        let sent = self.lines.len() - self.batch.values() / self.columns;
+        self.lines.drain(..sent);
+        Ok(())
+    }
+
+    fn finish(&mut self) -> Result<(), Refusal> {
+        let sent = self.batch.send(self.session);
+        sent.map_err(|error| self.with_line(error))
+    }
+
+    /// Adds the line of the row to a table's objection.
+    fn with_line(&mut self, error: dq_client::Error) -> Refusal {
+        if !matches!(error.kind(), ErrorKind::Constraint | ErrorKind::Sql) {
+            return error.into();
+        }
+        let refused = self.batch.find_refused(self.session, self.columns);
+        let place = match refused.and_then(|index| self.lines.get(index)) {
+            Some(line) => format!("line {line}"),
+            None => format!("from line {} on", self.lines.front().unwrap_or(&1)),
+        };
+        wrong(format!("{place}: {}", Problem::from(error))).into()
+    }
+}
+
+impl Doubt {
+    fn add(&mut self, row: &Row, import: Import) {
+        if import.separator_is_chosen || row.is_blank() {
+            return;
+        }
+        let (_, counts) = self.0.get_or_insert((row.line, row.others));
+        for (count, found) in counts.iter_mut().zip(row.others) {
+            *count = if *count == found { found } else { 0 };
+        }
+    }
+
+    fn refusal(&self, import: Import) -> Option<Refusal> {
+        let (line, counts) = self.0?;
+        let mut others = OTHERS.into_iter().zip(counts);
+        let (other, count) = others.find(|(_, count)| *count > 0)?;
+        let name = other.escape_ascii();
+        Some(Refusal::Decide(
+            format!("line {line} and the rows behind it have {count} times '{name}' each"),
+            choose_separator(other, import),
+        ))
+    }
+}
+
+fn choose_separator(other: u8, import: Import) -> String {
+    let (other, used) = (other.escape_ascii(), import.format.separator.escape_ascii());
+    format!("add --separator '{other}', or --separator '{used}' if it is right")
 }
 
 /// Reads the first row behind those that are skipped. Returns false if there is none.
@@ -240,9 +325,27 @@ fn refusal(failure: Failure) -> Refusal {
         Failure::Open(line, column) => quotes(format!(
             "line {line}, column {column}: this quote is never closed"
         )),
-        Failure::Beside(line, column) => quotes(format!(
-            "line {line}, column {column}: there is more than the quotes and their content"
-        )),
+        Failure::Beside {
+            line,
+            column,
+            byte,
+            opened,
+        } => {
+            let mut problem = format!(
+                "line {line}, column {column}: there is more than the quotes and their content"
+            );
+            if opened < line {
+                problem += &format!(", or a quote in line {opened} is not closed");
+            }
+            if SEPARATORS.contains(&byte) {
+                Refusal::Decide(
+                    problem,
+                    format!("add --separator '{}'", byte.escape_ascii()),
+                )
+            } else {
+                quotes(problem)
+            }
+        }
         Failure::Large(line) => wrong(format!(
             "line {line} has more than {ROW_BYTES_MAX} bytes, more than a request may"
         ))
@@ -274,24 +377,24 @@ fn doubtful_header(row: &Row, import: Import) -> Option<Refusal> {
             format!("--skip {line} begins behind it; if it is right, create the table first"),
         ));
     }
-    let (name, count) = other_separator(row, import)?;
-    let chosen = char::from(import.format.separator).escape_default();
+    let (other, count) = other_separator(row, import)?;
+    let name = other.escape_ascii();
     Some(Refusal::Decide(
         format!("line {line} is one value with {count} times '{name}'"),
-        format!("add --separator '{name}', or --separator '{chosen}' if it is right"),
+        choose_separator(other, import),
     ))
 }
 
 /// Returns the separator that a row of one value probably has, and how often.
-fn other_separator(row: &Row, import: Import) -> Option<(std::ascii::EscapeDefault, usize)> {
+fn other_separator(row: &Row, import: Import) -> Option<(u8, usize)> {
     if row.len() > 1 || import.separator_is_chosen {
         return None;
     }
     let value = row.values().next()?;
     let count = |separator: u8| value.iter().filter(|byte| **byte == separator).count();
-    let counted = b";\t|,".map(|separator| (separator, count(separator)));
+    let counted = SEPARATORS.map(|separator| (separator, count(separator)));
     let (separator, count) = counted.into_iter().max_by_key(|(_, count)| *count)?;
-    (count > 0).then(|| (std::ascii::escape_default(separator), count))
+    (count > 0).then_some((separator, count))
 }
 
 impl Columns {
@@ -313,7 +416,7 @@ impl Columns {
         let table = &self.table;
         let text = format!("line {line} has {fields} fields, and table {table} {count} columns");
         let advice = match (other_separator(row, import), self.line) {
-            (Some((name, _)), _) => format!("--separator '{name}' may be right"),
+            (Some((other, _)), _) => format!("--separator '{}' may be right", other.escape_ascii()),
             (None, Some(names)) if fields > count => {
                 format!("the columns are those of line {names}; --skip {names} begins behind it")
             }

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use dq_client::{Cluster, Connection, ErrorKind, InterruptHandle, Outcome, Pool, Rows, Session};
 
-use super::Problem;
 use super::splitter::{Statement, words};
+use super::{Problem, announce_wait};
 
 /// SQLITE_ERROR, which adds nothing to its message.
 const ERROR: i32 = 1;
@@ -64,7 +64,11 @@ pub(crate) struct Link {
     connection: Option<Connection>,
     /// The server of the last connection.
     address: Option<String>,
+    /// Set if that server takes every statement as a query. C dqlite does not.
+    queries_all: bool,
     transaction: Transaction,
+    /// Set if a person waits for the answers.
+    pub(super) announces_waits: bool,
     pub(crate) interrupt: SharedInterrupt,
 }
 
@@ -90,12 +94,17 @@ enum Effect {
 /// The reason why statements are refused while a transaction is lost.
 const LOST: &str = "the transaction is lost: statements are skipped up to COMMIT or ROLLBACK";
 
+/// The next step when a cluster has lost its leader.
+const NO_LEADER: &str = "`dq-server status` names the nodes to start; `dq-server recover` is for a majority that is gone for good";
+
 impl Link {
     pub(crate) fn new(pool: Pool, interrupt: SharedInterrupt) -> Link {
         Link {
             pool,
             connection: None,
             address: None,
+            queries_all: false,
+            announces_waits: false,
             transaction: Transaction::None,
             interrupt,
         }
@@ -154,20 +163,10 @@ impl Link {
         }
         let mut attempt = 1;
         let error = loop {
-            let session = self.session()?;
-            let answer = match nature {
-                Nature::Acts => session.execute(sql, ()).map(|_| Ok(())),
-                Nature::Reads | Nature::Answers => {
-                    let queried = session.query(sql, ()).map(|mut rows| f(&mut rows));
-                    match queried {
-                        Err(error) if has_no_columns(&error) => {
-                            session.execute(sql, ()).map(|_| Ok(()))
-                        }
-                        queried => queried,
-                    }
-                }
-            };
-            let error = match answer {
+            self.session()?;
+            // SQLite says whether there are rows; with C dqlite, the statement's words have to.
+            let is_query = nature != Nature::Acts || self.queries_all && effect == Effect::None;
+            let error = match send(self.session()?, sql, is_query, &mut f) {
                 Ok(done) => return self.conclude(effect, done),
                 Err(error) => error,
             };
@@ -228,8 +227,15 @@ impl Link {
     }
 
     fn connect(&mut self) -> Result<Connection, Problem> {
-        let connection = self.pool.get()?;
+        let announced = self.announces_waits.then(announce_wait);
+        let connection = self.pool.get().map_err(|error| match error.kind() {
+            ErrorKind::NoLeader => Problem::Statement(format!("{error}; {NO_LEADER}")),
+            _ => error.into(),
+        })?;
+        drop(announced);
         let address = connection.address();
+        let status = self.pool.cluster().status_at(address);
+        self.queries_all = status.is_ok_and(|status| status.is_some());
         if self
             .address
             .as_ref()
@@ -304,6 +310,22 @@ impl Link {
         };
         Err(Problem::Statement(why.to_owned()))
     }
+}
+
+/// Sends a statement once, and returns the result of `f`, which gets the rows of a query.
+fn send(
+    session: &mut Session,
+    sql: &str,
+    is_query: bool,
+    f: impl FnOnce(&mut Rows<'_>) -> Result<(), Problem>,
+) -> dq_client::Result<Result<(), Problem>> {
+    if is_query {
+        match session.query(sql, ()).map(|mut rows| f(&mut rows)) {
+            Err(error) if has_no_columns(&error) => {}
+            queried => return queried,
+        }
+    }
+    session.execute(sql, ()).map(|_| Ok(()))
 }
 
 /// Returns whether C dqlite 1.11.1 has refused a query, and not run it, as it has no columns.

@@ -11,6 +11,7 @@ mod delimited;
 pub(crate) mod dump;
 mod grid;
 mod header;
+pub(crate) mod hint;
 mod import;
 pub(crate) mod link;
 mod literal;
@@ -41,7 +42,7 @@ use self::output::{Mode, Output};
 use self::plan::Explained;
 use self::queue::Queue;
 use self::source::Text;
-use self::splitter::{Splitter, Statement};
+use self::splitter::{MARK, Splitter, Statement};
 use crate::status::{SEARCH, Target};
 
 /// The exit status after a statement has failed.
@@ -64,7 +65,14 @@ pub(crate) struct Sql {
     #[arg(long, value_name = "NAME")]
     database: String,
     /// SQL to run instead of standard input; can be repeated.
-    #[arg(short, long = "command", value_name = "SQL", conflicts_with = "files")]
+    // SQL may begin with a comment.
+    #[arg(
+        short,
+        long = "command",
+        value_name = "SQL",
+        conflicts_with = "files",
+        allow_hyphen_values = true
+    )]
     commands: Vec<String>,
     /// The same without an option, as for sqlite3.
     #[arg(value_name = "SQL", conflicts_with_all = ["commands", "files"])]
@@ -158,7 +166,7 @@ impl Sql {
         let pool = match connected {
             Ok(pool) => pool,
             Err(error) => {
-                complain("dq-server sql", &error);
+                complain("dq-server sql", &self.target.with_advice(error.into()));
                 return ExitCode::from(UNREACHABLE);
             }
         };
@@ -168,7 +176,8 @@ impl Sql {
             self.mode.unwrap_or(default),
             self.headers.then_some(true),
         );
-        let link = Link::new(pool, interrupt);
+        let mut link = Link::new(pool, interrupt);
+        link.announces_waits = interactive;
         let mut shell = Shell::new(link, &connect, &self.database, output);
         (shell.encoding, shell.bail) = (self.encoding, self.bail);
         let done = if interactive {
@@ -208,11 +217,11 @@ impl Sql {
     }
 }
 
-/// Says that there is no leader if the returned value lives for longer than a second.
+/// Says that there is no leader if the returned value lives for about a second.
 fn announce_wait() -> Sender<Infallible> {
     let (connecting, ended) = bounded(0);
     std::thread::spawn(move || {
-        if ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
+        if ended.recv_timeout(Duration::from_millis(950)) == Err(RecvTimeoutError::Timeout) {
             let limit = SEARCH.as_secs();
             complain(
                 "dq-server sql",
@@ -346,7 +355,11 @@ impl<'s, W: Write> Shell<'s, W> {
         name: &str,
         number: usize,
     ) -> io::Result<Next> {
-        if splitter.is_empty() && line.starts_with('.') {
+        let start = splitter.is_empty().then(|| line.trim_start_matches(MARK));
+        if start.is_some_and(|line| line.starts_with('#')) {
+            return Ok(Next::Line);
+        }
+        if let Some(line) = start.filter(|line| line.starts_with('.')) {
             if self.run_queue(name)? == Next::End {
                 return Ok(Next::End);
             }
@@ -377,6 +390,11 @@ impl<'s, W: Write> Shell<'s, W> {
             Explained::Program => output.program(rows),
             Explained::No => output.rows(rows),
         });
+        if let Err(Problem::Statement(text)) = &mut done
+            && let Some(hint) = hint::of(&statement.sql)
+        {
+            *text = format!("{text}; {hint}");
+        }
         if self.changes && done.is_ok() {
             done = self.write_changes();
         }

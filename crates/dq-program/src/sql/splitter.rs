@@ -4,6 +4,9 @@
 //! statement ends at a semicolon outside of quotes and comments, CREATE TRIGGER at `; END;`. Nothing else is parsed.
 //! Each byte is scanned once, even if the text arrives in parts.
 
+/// The byte order mark.
+pub(crate) const MARK: char = '\u{feff}';
+
 /// A statement and the line of its start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Statement {
@@ -167,6 +170,17 @@ pub(crate) fn split(text: &str) -> impl Iterator<Item = Statement> {
     std::iter::from_fn(move || splitter.next().or_else(|| splitter.rest()))
 }
 
+/// Returns a statement of the schema with its semicolon. SQLite keeps a comment at its end, which would hide that.
+pub(crate) fn ended(sql: &str) -> String {
+    let mut splitter = Splitter::default();
+    splitter.push(1, &format!("{sql};"));
+    match (splitter.next(), splitter.until) {
+        (Some(_), _) => format!("{sql};"),
+        (None, Some("*/")) => format!("{sql} */;"),
+        (None, _) => format!("{sql}\n;"),
+    }
+}
+
 /// Returns the words of a text outside of quotes and comments.
 pub(crate) fn words(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
@@ -198,6 +212,8 @@ fn token(text: &str) -> (usize, Token<'_>) {
         b'-' if bytes.get(1) == Some(&b'-') => (2, Token::Comment("\n")),
         b'/' if bytes.get(1) == Some(&b'*') => (2, Token::Comment("*/")),
         byte if byte.is_ascii_whitespace() => (1, Token::Space),
+        // As for SQLite. Files that were joined have several.
+        _ if text.starts_with(MARK) => (MARK.len_utf8(), Token::Space),
         _ => match text.find(|c| !is_word(c)).unwrap_or(text.len()) {
             0 => (1, Token::Other),
             length => (length, Token::Word(&text[..length])),

@@ -77,7 +77,7 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
         .build();
     let mut editor = Editor::with_config(config).map_err(io::Error::other)?;
     let names = shell.names();
-    let empty = if names.is_empty() {
+    let empty = if names.as_ref().is_some_and(Vec::is_empty) {
         ", which has no tables"
     } else {
         ""
@@ -89,7 +89,7 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
     )?;
     shell.output.out.flush()?;
     editor.set_helper(Some(Assistant {
-        names,
+        names: names.unwrap_or_default(),
         files: FilenameCompleter::new(),
     }));
     let history = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(HISTORY));
@@ -126,7 +126,7 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
         if ["ALTER", "CREATE", "DROP", "OPEN"].contains(&first.as_str())
             && let Some(assistant) = editor.helper_mut()
         {
-            assistant.names = shell.names();
+            assistant.names = shell.names().unwrap_or_default();
         }
     }
 }
@@ -201,11 +201,11 @@ impl<W: Write> Shell<'_, W> {
         self.run_queue("")
     }
 
-    /// Returns the names of tables, views and their columns; none if they cannot be read.
-    fn names(&mut self) -> Vec<String> {
+    /// Returns the names of tables, views and their columns; `None` if they cannot be read.
+    fn names(&mut self) -> Option<Vec<String>> {
         let sql = "WITH t AS (SELECT name FROM sqlite_schema WHERE type IN ('table', 'view')) \
                    SELECT name FROM t UNION SELECT c.name FROM t, pragma_table_info(t.name) c";
-        self.list(sql).unwrap_or_default()
+        self.list(sql).ok()
     }
 }
 
@@ -299,7 +299,7 @@ fn is_complete(text: &str) -> bool {
     }
     let mut splitter = Splitter::default();
     for line in text.lines() {
-        if !(splitter.is_empty() && line.starts_with('.')) {
+        if !(splitter.is_empty() && line.starts_with(['.', '#'])) {
             splitter.push(1, line);
             while splitter.next().is_some() {}
         }

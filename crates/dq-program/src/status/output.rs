@@ -76,10 +76,11 @@ impl fmt::Display for Json<'_> {
         let notes: Vec<String> = notes.iter().map(|note| Text(note).to_string()).collect();
         write!(
             f,
-            "{{\"leader\":{},\"voters_that_may_fail\":{},\"advice\":{},\"notes\":[{}],\"last_backup\":{},\"members\":[",
+            "{{\"leader\":{},\"voters_that_may_fail\":{},\"advice\":{},\"all_well\":{},\"notes\":[{}],\"last_backup\":{},\"members\":[",
             Maybe(report.leader()),
             Maybe(report.spared()),
             Text(&report.verdict()),
+            report.exit_code() == 0,
             notes.join(","),
             Maybe(report.last_backup())
         )?;

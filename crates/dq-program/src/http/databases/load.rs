@@ -25,7 +25,7 @@ use crate::http::parameters::Parameters;
 use crate::load::{self, Options};
 use crate::restore::is_database;
 use crate::sql::splitter::{Statement, words};
-use crate::sql::statements;
+use crate::sql::{hint, statements};
 
 /// Largest file, bytes.
 const BYTES_MAX: u64 = 1 << 30;
@@ -204,7 +204,13 @@ impl Batch<'_> {
             self.line = statement.line;
         }
         self.text.push_str(&statement.sql);
-        if is_setting { self.send() } else { Ok(()) }
+        if !is_setting {
+            return Ok(());
+        }
+        self.send().map_err(|error| match hint::of(&statement.sql) {
+            Some(hint) => format!("{error}: {hint}"),
+            None => error,
+        })
     }
 
     fn send(&mut self) -> Result<(), String> {

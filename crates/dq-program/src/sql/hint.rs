@@ -1,0 +1,27 @@
+//! Causes of errors that SQLite's message does not show.
+
+use super::splitter::words;
+
+/// Characters that word processors and web pages put in the place of spaces and quotes. To SQLite they are letters.
+const TYPOGRAPHIC: [(char, &str); 5] = [
+    ('\u{a0}', "a no-break space"),
+    ('\u{2018}', "a typographic quote"),
+    ('\u{2019}', "a typographic quote"),
+    ('\u{201c}', "a typographic quote"),
+    ('\u{201d}', "a typographic quote"),
+];
+
+/// Returns the likely cause why a statement has failed, with the next step.
+pub(crate) fn of(sql: &str) -> Option<String> {
+    let mut begin = words(sql).map(str::to_ascii_uppercase);
+    if begin.next()? == "PRAGMA" && begin.next()? == "WRITABLE_SCHEMA" {
+        let text = "for a dump of sqlite3 with virtual tables, run `sqlite3 FILE < DUMP`, then `dq-server import FILE`";
+        return Some(text.to_owned());
+    }
+    let is_there = |(sign, _): &(char, &str)| words(sql).any(|word| word.contains(*sign));
+    let (sign, name) = TYPOGRAPHIC.into_iter().find(is_there)?;
+    let code = u32::from(sign);
+    Some(format!(
+        "it has {name} (U+{code:04X}): type a plain one in its place"
+    ))
+}
