@@ -391,8 +391,15 @@ fn the_page_lists_slow_statements_without_their_values() {
         .query(("secret",))
         .and_then(|mut rows| rows.next().map(|row| row.is_some()));
     assert!(rows.expect("read"));
+    let query = format!(r#"[["{}", "secret"]]"#, slow("reader"));
+    assert!(
+        post(&http, "/db/query?level=none", &query)
+            .body
+            .contains("1000000")
+    );
     let facts = get(&http, "/page.json").body;
     for text in [facts, server.log()] {
+        assert!(text.contains("RECURSIVE reader"), "{text}");
         assert!(
             text.contains("RECURSIVE text") && text.contains("RECURSIVE prepared"),
             "{text}"

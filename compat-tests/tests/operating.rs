@@ -58,6 +58,7 @@ fn status_waits_until_a_new_cluster_has_its_voters() {
         0,
         &["1 more voter may fail."],
     );
+    expect("status --wait 18446744073709551615", &servers[0], 0, &[]);
     servers[2].stop().expect("it stops");
     expect("status --wait 1", &servers[0], 1, &["start node 3"]);
 }
@@ -96,6 +97,12 @@ fn status_and_member_commands_work(kind: Kind) {
     servers[1].kill().expect("killed");
     let lost = ["The cluster has no majority: start node 2"];
     expect("status", &servers[0], 2, &lost);
+    expect(
+        "member remove 2 --force",
+        &servers[0],
+        1,
+        &["dq-server recover"],
+    );
 }
 
 #[test]
@@ -228,6 +235,28 @@ fn packaged_and_documented_settings_are_options_of_the_program() {
         .flat_map(|text| text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')));
     for name in words.filter(|word| word.starts_with("DQ_")) {
         assert!(help.contains(&format!("[env: {name}=")), "{name}");
+    }
+}
+
+#[test]
+fn settings_that_cannot_work_are_named_with_their_value() {
+    needs!(Kind::Ours);
+    let dir = tempfile::tempdir().expect("a directory");
+    let dir = dir.path().to_str().expect("text");
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let taken = taken.local_addr().expect("bound").to_string();
+    for (option, value) in [
+        ("--bind", "nowhere"),
+        ("--bind", &taken),
+        ("--http", &taken),
+        ("--metrics", "4001"),
+        ("--peers", "db1"),
+        ("--join", "db1:http"),
+        ("--snapshot-trailing", "3"),
+    ] {
+        // The address is in use, so that no mistake lets the node run.
+        let text = output(&["run", "--dir", dir, "--address", &taken, option, value]);
+        assert!(text.contains(option) && text.contains(value), "{text}");
     }
 }
 

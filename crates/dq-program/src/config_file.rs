@@ -59,64 +59,112 @@ fn parse_from(command: &Command, mut arguments: Vec<OsString>) -> Result<ArgMatc
     };
     arguments.extend(settings.arguments);
     let mut parsed = command.clone().try_get_matches_from(arguments.clone());
-    if parsed.as_ref().is_err_and(lacks_server)
-        && let Some(server) = server(Path::new(SERVICE_FILE), std::env::var("DQ_SERVER").ok())
+    if let Err(error) = &parsed
+        && let Some(option) = lacked_address(error, &arguments)
     {
-        arguments.extend(server);
+        let variable = std::env::var("DQ_SERVER").ok();
+        let variable = variable.filter(|members| option == "server" && !members.is_empty());
+        let found = server(Path::new(SERVICE_FILE), variable, option, &arguments);
+        let found = found.map_err(|why| with_note(error, &why))?;
+        // All that follows two dashes is no option.
+        let end = arguments.iter().position(|argument| argument == "--");
+        let end = end.unwrap_or(arguments.len());
+        arguments.splice(end..end, found);
         parsed = command.clone().try_get_matches_from(arguments);
     }
     parsed.map_err(|error| with_places(error, &settings.places))
 }
 
-fn lacks_server(error: &clap::Error) -> bool {
+/// Returns the option that says which nodes a command asks, if it is missing.
+fn lacked_address(error: &clap::Error, arguments: &[OsString]) -> Option<&'static str> {
+    let is_health = arguments.get(1).is_some_and(|command| command == "health");
+    let option = if is_health { "address" } else { "server" };
     let missing = match error.get(ContextKind::InvalidArg) {
         Some(ContextValue::Strings(missing)) => missing.as_slice(),
         _ => &[],
     };
-    error.kind() == ErrorKind::MissingRequiredArgument
-        && missing.iter().any(|option| option.starts_with("--server"))
+    let is_it = |found: &String| found.trim_start_matches('-').starts_with(option);
+    (error.kind() == ErrorKind::MissingRequiredArgument && missing.iter().any(is_it))
+        .then_some(option)
 }
 
-/// Returns `--server` for a command without it: the value of the variable, or else the node that this file configures, with
-/// its certificates.
-fn server(file: &Path, variable: Option<String>) -> Option<Vec<OsString>> {
+/// Returns this option for a command without it: the value of the variable, or else the node that this file configures,
+/// with those of its certificates that are not `given`.
+///
+/// # Errors
+/// The reason why the file names no node.
+fn server(
+    file: &Path,
+    variable: Option<String>,
+    option: &str,
+    given: &[OsString],
+) -> Result<Vec<OsString>, String> {
     if let Some(server) = variable {
-        return Some(vec![format!("--server={server}").into()]);
+        return Ok(vec![format!("--{option}={server}").into()]);
     }
-    let text = std::fs::read_to_string(file).ok()?;
-    let table = DeTable::parse(&text).ok()?;
+    let why = |why: String| format!("no node of this machine is known: {why}");
+    let text = text(file).map_err(why)?;
+    let table = table(file, &text).map_err(why)?;
     let value = |key: &str| {
-        let mut entries = table.get_ref().iter();
+        let mut entries = table.iter();
         match entries.find(|(name, _)| name.get_ref() == key)?.1.get_ref() {
             DeValue::String(text) => Some(text.to_string()),
             _ => None,
         }
     };
-    let mut arguments = vec![format!("--server={}", value("address")?).into()];
+    let address =
+        value("address").ok_or_else(|| why(format!("{} sets no address", file.display())))?;
+    let mut arguments = vec![format!("--{option}={address}").into()];
     let is_set = |key: &str| {
-        std::env::var_os(format!("DQ_{}", key.replace('-', "_").to_uppercase())).is_some()
+        let is_it =
+            |argument: &OsString| argument.to_string_lossy().starts_with(&format!("--{key}"));
+        let variable = format!("DQ_{}", key.replace('-', "_").to_uppercase());
+        given.iter().any(is_it) || std::env::var_os(variable).is_some()
     };
     for key in ["tls-cert", "tls-key", "tls-ca"] {
         if let Some(path) = value(key).filter(|_| !is_set(key)) {
             arguments.push(format!("--{key}={path}").into());
         }
     }
-    Some(arguments)
+    Ok(arguments)
+}
+
+/// Returns the text of a file in UTF-8, or as its byte order mark says.
+fn text(path: &Path) -> Result<String, String> {
+    let file = path.display();
+    let bytes = std::fs::read(path)
+        .map_err(|error| format!("cannot read the configuration file {file}: {error}"))?;
+    let (text, encoding, is_damaged) = encoding_rs::UTF_8.decode(&bytes);
+    if is_damaged {
+        let at = text.find(char::REPLACEMENT_CHARACTER).unwrap_or(0);
+        let (line, encoding) = (line(&text, at), encoding.name());
+        return Err(format!(
+            "{file}:{line}: this is not {encoding}: save the file as UTF-8"
+        ));
+    }
+    Ok(text.into_owned())
+}
+
+fn table<'t>(path: &Path, text: &'t str) -> Result<DeTable<'t>, String> {
+    let table = DeTable::parse(text).map_err(|error| {
+        let at = error.span().map_or(0, |span| span.start);
+        format!("{}:{}: {}", path.display(), line(text, at), error.message())
+    })?;
+    Ok(table.into_inner())
+}
+
+/// Returns the line of an offset, from 1.
+fn line(text: &str, at: usize) -> usize {
+    text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1
 }
 
 /// Reads a file. Only options that `given` does not set become arguments.
 fn read(run: &Command, given: &ArgMatches, path: &Path) -> Result<Settings, String> {
     let file = path.display();
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| format!("cannot read the configuration file {file}: {error}"))?;
-    let line = |at: usize| text[..at.min(text.len())].matches('\n').count() + 1;
-    let table = DeTable::parse(&text).map_err(|error| {
-        let at = error.span().map_or(0, |span| span.start);
-        format!("{file}:{}: {}", line(at), error.message())
-    })?;
+    let text = text(path)?;
     let mut settings = Settings::default();
-    for (key, value) in table.get_ref() {
-        let place = format!("{file}:{}", line(key.span().start));
+    for (key, value) in &table(path, &text)? {
+        let place = format!("{file}:{}", line(&text, key.span().start));
         let name = key.get_ref().as_ref();
         let option = option(run, name).map_err(|error| format!("{place}: {error}"))?;
         let argument = argument(option, name, value.get_ref())
@@ -206,9 +254,13 @@ fn with_places(error: clap::Error, places: &[(String, String)]) -> clap::Error {
     if notes.is_empty() {
         return error;
     }
+    with_note(&error, &notes.join("\n"))
+}
+
+fn with_note(error: &clap::Error, note: &str) -> clap::Error {
     let text = error.render().to_string();
     let text = text.strip_prefix("error: ").unwrap_or(&text);
-    clap::Error::raw(error.kind(), format!("{text}\n{}\n", notes.join("\n")))
+    clap::Error::raw(error.kind(), format!("{text}\n{note}\n"))
 }
 
 #[cfg(test)]
@@ -243,25 +295,34 @@ mod tests {
             (&["member", "remove", "3"], true),
             (&["backup", "/to"], true),
             (&["statements", "end", "1-2"], true),
+            (&["health"], true),
+            (&["run", "--dir", "d"], false),
             (&["status", "--bad"], false),
             (&["recover"], false),
         ] {
             let arguments = std::iter::once(&"dq-server").chain(words);
-            let error = command.clone().try_get_matches_from(arguments);
+            let arguments: Vec<OsString> = arguments.map(OsString::from).collect();
+            let error = command.clone().try_get_matches_from(&arguments);
             assert_eq!(
-                lacks_server(&error.expect_err("incomplete")),
+                lacked_address(&error.expect_err("incomplete"), &arguments).is_some(),
                 lacks,
                 "{words:?}"
             );
         }
         let mut file = tempfile::NamedTempFile::new().expect("a file");
-        assert_eq!(server(file.path(), None), None);
+        let why = server(file.path(), None, "server", &[]).expect_err("it is empty");
+        assert!(why.ends_with("sets no address"), "{why}");
         let text = "address = \"10.0.0.1:9000\"\nbackup-keep = 3\ntls-ca = \"/ca\"\n";
         file.write_all(text.as_bytes()).expect("written");
         let expected = ["--server=10.0.0.1:9000", "--tls-ca=/ca"].map(OsString::from);
-        assert_eq!(server(file.path(), None), Some(expected.to_vec()));
-        let other = server(file.path(), Some("a:1,b:1".to_owned()));
-        assert_eq!(other, Some(vec!["--server=a:1,b:1".into()]));
+        assert_eq!(
+            server(file.path(), None, "server", &[]),
+            Ok(expected.to_vec())
+        );
+        let own_ca = server(file.path(), None, "server", &["--tls-ca".into()]);
+        assert_eq!(own_ca, Ok(expected[..1].to_vec()));
+        let other = server(file.path(), Some("a:1,b:1".to_owned()), "server", &[]);
+        assert_eq!(other, Ok(vec!["--server=a:1,b:1".into()]));
     }
 
     #[test]
@@ -289,6 +350,16 @@ mod tests {
             let run = run(&file, &[]).expect(&file);
             assert_eq!((&*run.address, &*run.dir), ("a:1", Path::new("/data")));
         }
+    }
+
+    #[test]
+    fn a_file_in_utf16_is_read_and_one_in_latin_refused() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&file, b"\xFF\xFE#\0\xFC\0").expect("written");
+        assert_eq!(text(file.path()).as_deref(), Ok("#ü"));
+        std::fs::write(&file, b"\n#\xFC").expect("written");
+        let why = text(file.path()).expect_err("not UTF-8");
+        assert!(why.contains(":2: this is not UTF-8"), "{why}");
     }
 
     #[test]

@@ -154,11 +154,12 @@ struct Run {
         long,
         value_name = "HOST:PORT",
         value_delimiter = ',',
+        value_parser = trimmed,
         conflicts_with = "join"
     )]
     peers: Vec<String>,
     /// Members of the cluster to join: HOST:PORT, separated by commas. A node that is a member already ignores this.
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = trimmed)]
     join: Vec<String>,
     /// Ask to be added again after this node was removed from its cluster.
     #[arg(long)]
@@ -295,14 +296,21 @@ fn command_line() -> clap::Command {
     })
 }
 
+/// Returns an item of a list without the space behind its comma.
+fn trimmed(item: &str) -> Result<String, std::convert::Infallible> {
+    Ok(item.trim().to_owned())
+}
+
 /// Returns the settings of the node, after a look at its addresses.
 fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder, Box<dyn std::error::Error>> {
-    for address in [&run.address]
-        .into_iter()
-        .chain(&run.peers)
-        .chain(&run.join)
-    {
-        check_reachable(address)?;
+    for (option, addresses) in [
+        ("address", std::slice::from_ref(&run.address)),
+        ("peers", &run.peers),
+        ("join", &run.join),
+    ] {
+        for address in addresses {
+            check_reachable(address).map_err(|why| format!("--{option} {why}"))?;
+        }
     }
     std::fs::create_dir_all(&run.dir)
         .map_err(|error| format!("data directory {}: {error}", run.dir.display()))?;
@@ -343,7 +351,8 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder, Box<dyn s
         builder = builder.network_latency(Duration::from_millis(latency));
     }
     if let Some(bind) = &run.bind {
-        builder = builder.bind(BindAddr::parse(bind)?);
+        let wrong = |error| format!("--bind {bind}: {error}: write HOST:PORT, as in 0.0.0.0:9000");
+        builder = builder.bind(BindAddr::parse(bind).map_err(wrong)?);
     }
     Ok(builder)
 }
@@ -382,7 +391,8 @@ fn serve(run: &Run) -> Result<(), Box<dyn std::error::Error>> {
         );
     }
     let latency = run.network_latency_ms.map(Duration::from_millis);
-    let http = http.serve(&node, latency)?;
+    let slow = run.slow_statement_ms.map(Duration::from_millis);
+    let http = http.serve(&node, latency, slow)?;
     let announced = writeln!(std::io::stdout(), "listening on {}", node.local_addr());
     if let Err(error) = announced.and_then(|()| std::io::stdout().flush()) {
         // Standard output may be a file on a full disk: reads are served all the same.
@@ -444,6 +454,14 @@ fn explain(error: &StartError, run: &Run) -> String {
                 "{error}: {dir}/{LOCK_FILE} is locked by {who}: stop that node, or give this one a \
                  directory of its own"
             )
+        }
+        StartError::Bind { .. } => {
+            let option = if run.bind.is_some() {
+                "bind"
+            } else {
+                "address"
+            };
+            format!("{error}: give --{option} an address of this machine, with a free port")
         }
         StartError::Foreign(why) => format!("{dir}/{why}"),
         StartError::Recover(RecoverError::Corrupt { .. })

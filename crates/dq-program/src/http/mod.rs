@@ -25,6 +25,7 @@ mod parameters;
 mod places;
 mod server;
 mod site;
+mod slow;
 mod sql;
 
 use std::io;
@@ -45,6 +46,7 @@ use self::page::Page;
 use self::server::Port;
 pub(crate) use self::server::Server;
 use self::site::{Scope, Site};
+use self::slow::Slow;
 use self::sql::Sql;
 use crate::status;
 
@@ -107,21 +109,21 @@ impl Options {
     /// # Errors
     /// An address is not valid, or in use.
     pub(crate) fn bind(&self, tls: Option<&TlsConfig>) -> Result<Sockets<'_>, String> {
-        let open = |address: &Option<String>| {
+        let open = |option: &str, address: &Option<String>| {
             let Some(address) = address else {
                 return Ok(None);
             };
             let socket = listener::resolve(address).and_then(TcpListener::bind);
             let bound = socket.and_then(|socket| Ok((socket.local_addr()?, socket)));
             let (local, socket) =
-                bound.map_err(|error| format!("cannot listen on {address}: {error}"))?;
+                bound.map_err(|error| format!("cannot listen on {address}: {error}: give --{option} HOST:PORT of this machine, with a free port"))?;
             Ok::<_, String>(Some((socket, local)))
         };
         Ok(Sockets {
             options: self,
             tls: tls.cloned(),
-            http: open(&self.http)?,
-            metrics: open(&self.metrics)?,
+            http: open("http", &self.http)?,
+            metrics: open("metrics", &self.metrics)?,
         })
     }
 }
@@ -141,7 +143,8 @@ impl Sockets<'_> {
         Some(format!("{scheme}://{host}:{}", local.port()))
     }
 
-    /// Serves HTTP, if that is wanted. `latency` is that of the network, if it is known.
+    /// Serves HTTP, if that is wanted. `latency` is that of the network, if it is known; queries are `slow` from that
+    /// duration on.
     ///
     /// # Errors
     /// No thread can be started.
@@ -149,6 +152,7 @@ impl Sockets<'_> {
         self,
         node: &Node,
         latency: Option<Duration>,
+        slow: Option<Duration>,
     ) -> io::Result<Option<Server>> {
         let url = self.url(node.address());
         let Sockets {
@@ -172,6 +176,7 @@ impl Sockets<'_> {
             None => Config::new(),
         };
         let known = Known::new(node);
+        let slow = Arc::new(Slow::new(slow));
         let (mut sql, mut databases, mut names) = (None, None, None);
         if let Some((listener, local)) = http {
             let is_safe = tls.is_some() || local.ip().to_canonical().is_loopback();
@@ -205,7 +210,13 @@ impl Sockets<'_> {
                     node.meter().clone(),
                     database.clone(),
                 ));
-                sql = Some(Sql::new(config, known.clone(), readers, database));
+                sql = Some(Sql::new(
+                    config,
+                    known.clone(),
+                    readers,
+                    database,
+                    slow.clone(),
+                ));
             }
             if tls.is_none() {
                 let own = [options.http.as_deref().unwrap_or_default(), node.address()];
@@ -229,7 +240,7 @@ impl Sockets<'_> {
         let database = sql.is_some().then(|| options.http_database.clone());
         let site = Site {
             guard: Guard { names },
-            page: Page::new(cluster.clone(), database),
+            page: Page::new(cluster.clone(), database, slow),
             health: Health::new(node.meter().clone(), cluster, own),
             changes: Changes::new(client, &known),
             sql,

@@ -17,6 +17,7 @@ use ring::digest::{SHA256, digest};
 use super::answer::{Answer, HTML, answer, json};
 use super::cached::Cached;
 use super::history::{Counters, History};
+use super::slow::{Entry, Slow};
 use crate::check::Text;
 use crate::statements;
 
@@ -39,10 +40,15 @@ pub(super) struct Page {
     statements: Cached<Arc<str>>,
     /// The database that statements typed on the page run on; `None` if SQL is not allowed.
     sql: Option<String>,
+    slow: Arc<Slow>,
 }
 
 impl Page {
-    pub(super) fn new(cluster: Arc<Cluster<'static>>, sql: Option<String>) -> Page {
+    pub(super) fn new(
+        cluster: Arc<Cluster<'static>>,
+        sql: Option<String>,
+        slow: Arc<Slow>,
+    ) -> Page {
         Page {
             policy: policy(),
             history: History::default(),
@@ -50,6 +56,7 @@ impl Page {
             databases: Cached::new(DATABASES_FRESH),
             statements: Cached::new(STATEMENTS_FRESH),
             sql,
+            slow,
         }
     }
 
@@ -89,6 +96,20 @@ impl Page {
         json(out)
     }
 
+    /// Returns the slow statements of sessions and of readers, the newest first.
+    fn slow_statements(&self, metrics: &Metrics) -> Vec<Entry> {
+        let now = SystemTime::now();
+        let mut all = self.slow.entries();
+        all.extend(metrics.levels.slow_statements.iter().map(|one| Entry {
+            ended: now - Duration::from_micros(one.ago_us),
+            duration: Duration::from_micros(one.duration_us),
+            database: one.database.to_string(),
+            sql: one.sql.to_string(),
+        }));
+        all.sort_by_key(|one| std::cmp::Reverse(one.ended));
+        all
+    }
+
     fn write(
         &self,
         out: &mut String,
@@ -112,13 +133,12 @@ impl Page {
                 write!(out, "[{}]", pairs.join(","))?;
             }
         }
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let now = now.unwrap_or_default().as_millis() as u64;
-        let slow = metrics.levels.slow_statements.iter().rev().map(|one| {
+        let slow = self.slow_statements(metrics).into_iter().map(|one| {
+            let ended = one.ended.duration_since(UNIX_EPOCH).unwrap_or_default();
             format!(
                 "{{\"time_ms\":{},\"ms\":{},\"database\":{},\"sql\":{}}}",
-                now.saturating_sub(one.ago_us / 1000),
-                one.duration_us as f64 / 1000.0,
+                ended.as_millis(),
+                one.duration.as_micros() as f64 / 1000.0,
                 Text(&one.database),
                 Text(&one.sql)
             )

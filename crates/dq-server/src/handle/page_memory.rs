@@ -69,11 +69,11 @@ fn limit_on(root: &Path, asked: Option<u64>) -> Result<usize, String> {
     let allowed = allowed(root);
     let bytes = match (asked, allowed) {
         (Some(bytes), _) if bytes < BYTES_MIN => {
-            return Err("memory for pages is at least 1 MiB".to_owned());
+            return Err("--memory (NodeBuilder::memory) is at least 1 MiB".to_owned());
         }
         (Some(bytes), Some(allowed)) if bytes > allowed => {
             return Err(format!(
-                "memory for pages is {} MiB, more than the {} MiB that this process may use",
+                "--memory (NodeBuilder::memory) is {} MiB, more than the {} MiB that this process may use: lower it",
                 bytes >> 20,
                 allowed >> 20
             ));

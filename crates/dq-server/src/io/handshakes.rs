@@ -40,6 +40,9 @@ const SKIPPED_MAX: usize = 64 * 1024;
 /// Shortest time between two log lines about refused connections.
 const TELL: Duration = Duration::from_secs(10);
 
+/// The same if the reason is the same: a member with an expired certificate connects for as long as it runs.
+const TELL_AGAIN: Duration = Duration::from_secs(60);
+
 const WAKER: usize = 0;
 
 /// A connection whose handshake is done.
@@ -138,7 +141,7 @@ struct Room {
     unproven: Unproven<(Stage, usize)>,
     next: usize,
     /// The time at which a refused connection was last logged, and the number of refused ones since.
-    told: Option<Instant>,
+    told: Option<(Instant, String)>,
     untold: u64,
 }
 
@@ -296,7 +299,10 @@ impl Room {
 
     /// Logs a refused connection; if there are many, their number.
     fn tell(&mut self, stream: &TcpStream, why: &str) {
-        if self.told.is_some_and(|told| told.elapsed() < TELL) {
+        let pause = |before: &str| if before == why { TELL_AGAIN } else { TELL };
+        if let Some((told, before)) = &self.told
+            && told.elapsed() < pause(before)
+        {
             self.untold += 1;
             log::debug!("a connection is refused: {why}");
             return;
@@ -309,7 +315,7 @@ impl Room {
             .peer_addr()
             .map_or("somebody".to_owned(), |address| address.to_string());
         log::warn!("{from} is refused: {why}{others}");
-        self.told = Some(Instant::now());
+        self.told = Some((Instant::now(), why.to_owned()));
     }
 }
 

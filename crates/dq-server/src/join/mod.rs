@@ -258,6 +258,12 @@ impl Joiner {
             ));
         }
         let Some(peers) = &self.peers else {
+            if asked.is_empty() {
+                let address = &self.us.address;
+                return Err(format!(
+                    "--join {address} is this node: name a member, or leave it out to begin a cluster"
+                ));
+            }
             return Err(format!(
                 "{} has no cluster yet: waits for one",
                 asked.join(", ")

@@ -67,7 +67,8 @@ impl Job {
         };
         if let Some(reader) = reader {
             let reader = reader.interrupter(stop.readers());
-            if let Err(error) = work::here(&self.statements, &reader, &mut results) {
+            let ended = |sql: &str, took| self.near.slow.note(&self.database, sql, took);
+            if let Err(error) = work::here(&self.statements, &reader, &mut results, ended) {
                 if work::is_leaderless(&error) && results.is_empty() {
                     return Err(leaderless(&error));
                 }

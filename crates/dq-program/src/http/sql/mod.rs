@@ -53,6 +53,7 @@ use super::client::Client;
 use super::members::Known;
 use super::parameters::Parameters;
 use super::places::{Place, Places};
+use super::slow::Slow;
 use crate::sql::link::Nature;
 
 /// Threads at work at the same time.
@@ -114,14 +115,20 @@ struct Body(
 
 impl Sql {
     /// `config` is that of a client of the cluster.
-    pub(super) fn new(config: Config, known: Known, readers: Readers, database: String) -> Sql {
+    pub(super) fn new(
+        config: Config,
+        known: Known,
+        readers: Readers,
+        database: String,
+        slow: Arc<Slow>,
+    ) -> Sql {
         let config = config
             .pool_size(threads::SESSIONS_MAX + WRITES_MAX)
             // Requests have a limit of their own.
             .request_timeout(None);
         Sql {
             pools: Arc::new(Pools::new(config, known)),
-            near: Arc::new(Near::new(readers.clone())),
+            near: Arc::new(Near::new(readers.clone(), slow)),
             readers,
             database,
             threads: Threads::new(),

@@ -13,6 +13,7 @@ use dq_server::{AsyncReader, Reader};
 use tokio::task::spawn_blocking;
 
 use super::recent::Recent;
+use crate::http::slow::Slow;
 
 /// Longest time for a confirmation. Then the leader is asked for the rows themselves.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -23,14 +24,16 @@ pub(super) struct Near {
     readers: Readers,
     confirmed: Recent<String, AsyncReader>,
     is_asking: AtomicBool,
+    pub(super) slow: Arc<Slow>,
 }
 
 impl Near {
-    pub(super) fn new(readers: Readers) -> Near {
+    pub(super) fn new(readers: Readers, slow: Arc<Slow>) -> Near {
         Near {
             readers,
             confirmed: Recent::default(),
             is_asking: AtomicBool::new(false),
+            slow,
         }
     }
 

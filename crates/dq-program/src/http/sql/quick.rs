@@ -34,7 +34,8 @@ impl Job {
         };
         let read = reader.at_once(|reader| {
             let mut results = Results::new(self.form);
-            work::here(&self.statements, reader, &mut results)?;
+            // A query that takes long is run again on a thread, which notes it.
+            work::here(&self.statements, reader, &mut results, |_, _| {})?;
             Ok(results.finish(self.sequence))
         });
         match read.await {

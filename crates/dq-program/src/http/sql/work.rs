@@ -270,7 +270,7 @@ pub(super) fn is_harmless(sql: &str, reads_only: bool) -> bool {
         || !reads_only && is_in(&WRITE, first) && !words(text).any(|word| is_in(&LAST, word))
 }
 
-/// Runs queries in this process.
+/// Runs queries in this process, and passes each to `ended` with its duration.
 ///
 /// # Errors
 /// As [`ends_request`] says; the results of the queries before it are there.
@@ -278,12 +278,15 @@ pub(super) fn here(
     statements: &[Statement],
     reader: &Reader,
     results: &mut Results,
+    ended: impl Fn(&str, Duration),
 ) -> Result<(), Error> {
     for statement in statements {
         let types = types::of_reader(reader, &statement.sql)?;
+        let began = Instant::now();
         let done = write_rows(results, types, |take| {
             reader.for_each(&statement.sql, &statement.values, take)
         });
+        ended(&statement.sql, began.elapsed());
         match done {
             Ok(()) => {}
             Err(Trouble::Client(error)) if ends_request(&error) => return Err(error),
