@@ -66,6 +66,8 @@ pub(crate) struct Link {
     address: Option<String>,
     /// Set if that server takes every statement as a query. C dqlite does not.
     queries_all: bool,
+    /// Set once a PRAGMA was run.
+    has_settings: bool,
     transaction: Transaction,
     /// Set if a person waits for the answers.
     pub(super) announces_waits: bool,
@@ -104,6 +106,7 @@ impl Link {
             connection: None,
             address: None,
             queries_all: false,
+            has_settings: false,
             announces_waits: false,
             transaction: Transaction::None,
             interrupt,
@@ -161,11 +164,11 @@ impl Link {
         if self.transaction == Transaction::Lost {
             return self.skip(&effect);
         }
+        self.has_settings |= begins_with(sql, "PRAGMA");
         let mut attempt = 1;
         let error = loop {
             self.session()?;
-            // SQLite says whether there are rows; with C dqlite, the statement's words have to.
-            let is_query = nature != Nature::Acts || self.queries_all && effect == Effect::None;
+            let is_query = nature != Nature::Acts || effect == Effect::None && self.may_answer(sql);
             let error = match send(self.session()?, sql, is_query, &mut f) {
                 Ok(done) => return self.conclude(effect, done),
                 Err(error) => error,
@@ -190,6 +193,14 @@ impl Link {
             text += "; it may have been carried out all the same";
         }
         self.conclude(effect, Err(Problem::Statement(text)))
+    }
+
+    /// Returns whether a statement is sent as a query although its words promise no rows, so that SQLite decides. Nodes
+    /// count queries as reads, so changes are not, unless a PRAGMA such as `count_changes` may have given them rows.
+    fn may_answer(&self, sql: &str) -> bool {
+        const CHANGES: [&str; 5] = ["DELETE", "INSERT", "REPLACE", "UPDATE", "WITH"];
+        let is_change = CHANGES.iter().any(|word| begins_with(sql, word));
+        self.queries_all && (self.has_settings || !is_change)
     }
 
     /// As [`Link::run`], for a statement of the user: if it should begin a transaction and fails, the transaction is
@@ -310,6 +321,11 @@ impl Link {
         };
         Err(Problem::Statement(why.to_owned()))
     }
+}
+
+fn begins_with(sql: &str, word: &str) -> bool {
+    let first = words(sql).next();
+    first.is_some_and(|first| first.eq_ignore_ascii_case(word))
 }
 
 /// Sends a statement once, and returns the result of `f`, which gets the rows of a query.
