@@ -21,6 +21,7 @@ pub mod http;
 pub mod kit;
 pub mod load;
 pub mod memory_group;
+mod ports;
 pub mod restored;
 pub mod schemas;
 pub mod servers;

@@ -13,17 +13,13 @@
 //! - Every wait has a deadline and also checks the process: a node that dies while it starts is an error with its log,
 //!   not a timeout.
 //! - Dropping a `Server` kills the process and removes the directory.
-//!
-//! Ports come from below the kernel's ephemeral range. A port picked by binding to port 0 could be
-//! taken by an outgoing connection of some other test while its node is down between two starts.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -31,6 +27,7 @@ use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
+pub use crate::ports::free_address;
 use crate::{restored, tls};
 
 /// Longest time for a node to listen, to answer, or to stop after SIGTERM.
@@ -519,26 +516,6 @@ impl Drop for Server {
             restored::check_directory(&self.data_dir());
         }
     }
-}
-
-/// Returns a loopback address whose port was free a moment ago, different at each call.
-///
-/// # Errors
-/// No port of the range can be bound.
-pub fn free_address() -> io::Result<String> {
-    const FIRST: u16 = 10_000;
-    const COUNT: u16 = 22_000; // ends below 32768, where Linux's ephemeral ports begin
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Spread by process, so that test programs which run at the same time seldom collide.
-    let start = (std::process::id().wrapping_mul(2_654_435_761) >> 16) as u16;
-    for _ in 0..COUNT {
-        let offset = start.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % COUNT;
-        let address = format!("127.0.0.1:{}", FIRST + offset);
-        if TcpListener::bind(&address).is_ok() {
-            return Ok(address);
-        }
-    }
-    Err(io::Error::other("no free port on 127.0.0.1"))
 }
 
 /// Asks the node at `address` for the leader; returns an empty text if it knows none.

@@ -1,0 +1,89 @@
+//! Loopback ports for servers, which stay theirs while they are down between two starts.
+//!
+//! They come from below the kernel's ephemeral range, so that no outgoing connection takes one. Test programs run at the
+//! same time, so each reserves blocks of ports: it binds the block's first port for UDP, until it ends.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::{TcpListener, UdpSocket};
+use std::ops::Range;
+use std::sync::{Mutex, PoisonError};
+
+/// Linux's ephemeral ports begin at 32768.
+const PORTS: Range<u16> = 10_000..32_000;
+
+const BLOCK: u16 = 100;
+
+/// A long run gives its oldest blocks back.
+const BLOCKS_MAX: usize = 30;
+
+/// Returns a loopback address whose port was free a moment ago, and that no other test is given.
+///
+/// # Errors
+/// No port of the range can be bound.
+pub fn free_address() -> io::Result<String> {
+    static BLOCKS: Mutex<Blocks> = Mutex::new(Blocks::new());
+    let mut blocks = BLOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    Ok(format!("127.0.0.1:{}", blocks.next_port()?))
+}
+
+/// The blocks of a process.
+struct Blocks {
+    reservations: VecDeque<UdpSocket>,
+    /// The ports of the last block that have not been given out.
+    unused: Range<u16>,
+}
+
+impl Blocks {
+    const fn new() -> Blocks {
+        Blocks {
+            reservations: VecDeque::new(),
+            unused: 0..0,
+        }
+    }
+
+    fn next_port(&mut self) -> io::Result<u16> {
+        for _ in 0..BLOCKS_MAX {
+            let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
+            match self.unused.find(is_free) {
+                Some(port) => return Ok(port),
+                None => self.reserve()?,
+            }
+        }
+        Err(no_port())
+    }
+
+    fn reserve(&mut self) -> io::Result<()> {
+        // A program that has just ended may have left processes that still call its ports: begin elsewhere.
+        let count = PORTS.len() / usize::from(BLOCK);
+        let begin = std::process::id().wrapping_mul(2_654_435_761) as usize % count;
+        let blocks = PORTS.step_by(BLOCK.into()).cycle().skip(begin);
+        let bind = |first| Some((first, UdpSocket::bind(("127.0.0.1", first)).ok()?));
+        let (first, reservation) = blocks.take(count).find_map(bind).ok_or_else(no_port)?;
+        self.reservations.truncate(BLOCKS_MAX - 1);
+        self.reservations.push_front(reservation);
+        self.unused = first..first + BLOCK;
+        Ok(())
+    }
+}
+
+fn no_port() -> io::Error {
+    io::Error::other("no free port on 127.0.0.1")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn two_programs_get_different_ports() {
+        let mut programs = [Blocks::new(), Blocks::new()];
+        let mut ports = BTreeSet::new();
+        for turn in 0..500 {
+            let port = programs[turn % 2].next_port().expect("there are more");
+            assert!(ports.insert(port), "{port} was given out twice");
+        }
+    }
+}
