@@ -327,6 +327,7 @@ pub(crate) mod libc_errno {
     pub(crate) const ENOENT: i32 = Errno::ENOENT as i32;
     pub(crate) const EEXIST: i32 = Errno::EEXIST as i32;
     pub(crate) const EROFS: i32 = Errno::EROFS as i32;
+    #[cfg(any(test, feature = "test-util"))]
     pub(crate) const EIO: i32 = Errno::EIO as i32;
     pub(crate) const EWOULDBLOCK: i32 = Errno::EWOULDBLOCK as i32;
 }
