@@ -17,7 +17,7 @@
 //! there in the end, and refused ones are not; the sum of the bank's accounts is the same in every read, and each
 //! transfer is counted once; after the faults the cluster accepts writes, all nodes have the same pages, and these pass
 //! SQLite's integrity check; no dq process has ended on its own. Answers of C dqlite may be of an earlier moment, see
-//! [`load`].
+//! `load`.
 //!
 //! A seed gives the same faults and the same requests at the same times, but not the same run, which depends on
 //! processes and kernels. The simulator repeats runs; these tests cover the parts that it leaves out.

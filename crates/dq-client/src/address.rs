@@ -192,7 +192,7 @@ fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
-/// Connects a TCP socket to an address as [`Stream::connect`] does.
+/// Connects a TCP socket to an address as `Stream::connect` does.
 ///
 /// # Errors
 /// The address cannot be resolved, or none that it stands for can be reached in time.

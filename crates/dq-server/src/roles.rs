@@ -1,6 +1,6 @@
 //! Role planning, one change at a time, without I/O.
 //!
-//! The leader calls [`next_change`] each second, with each member's role, failure domain and weight, and whether it
+//! The leader calls `next_change` each second, with each member's role, failure domain and weight, and whether it
 //! answers. The result is the next single change, or none:
 //!
 //! 1. too few voters that answer: promote a standby or spare;

@@ -12,11 +12,11 @@
 //! A seed decides everything: the size of the cluster, the mix of faults, every delay. The same seed
 //! gives the same run, bit by bit, so that a failure can be looked at for as long as it takes.
 //!
-//! The checks: [`message_checks`] at every message and every start, [`checks`] after every step of a node, [`files`]
-//! whenever its disk is idle, [`history`] at the end. The crate `dq-mutants` breaks rules of the product on purpose, to
+//! The checks: `message_checks` at every message and every start, `checks` after every step of a node, `files`
+//! whenever its disk is idle, `history` at the end. The crate `dq-mutants` breaks rules of the product on purpose, to
 //! test the checks.
 //!
-//! Some of the nodes are C dqlite's, which vote, follow and lead in mixed clusters: [`c_node`] is the model of one,
+//! Some of the nodes are C dqlite's, which vote, follow and lead in mixed clusters: `c_node` is the model of one,
 //! after its behaviour. They lead only for a while, and execute no SQL.
 //!
 //! Left out: threads and sockets (the real event loop has tests of its own), and the defects of C dqlite that do not

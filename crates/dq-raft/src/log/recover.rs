@@ -24,7 +24,7 @@
 //! - *An open segment without a valid batch*: if it is the last one written to, its first write was
 //!   torn, and it is set aside. If a later one holds entries it is damage, since a segment is durable
 //!   before the next one is written to. The same goes for a bad batch with a good one behind it, and for
-//!   others that no torn write leaves: see [`torn`](crate::log::torn).
+//!   others that no torn write leaves: see `torn`.
 //! - *Closed segments that end before the snapshot, and an open one with entries*: C dqlite can get
 //!   there, and gives the entries wrong indexes. Nothing in the files says which are right: refused.
 //!

@@ -1,6 +1,6 @@
 //! A database as each node has it: the version that raft has committed and this node has applied.
 //!
-//! What a leader has executed beyond that is its [`Head`].
+//! What a leader has executed beyond that is its `Head`.
 
 use std::sync::Arc;
 
