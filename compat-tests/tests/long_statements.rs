@@ -14,14 +14,25 @@ use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
 const ENDLESS: &str =
     "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
 
-/// Queries that take minutes or more, most of them in a single call of a function.
-const QUERIES: [&str; 4] = [
-    "SELECT hex(zeroblob(2000000)) LIKE '%' || hex(zeroblob(20000)) || '1'",
-    "SELECT hex(zeroblob(2000000)) GLOB '*' || hex(zeroblob(20000)) || '1'",
-    "SELECT length(json_patch('{' || replace(hex(zeroblob(300000)), '00', '\"a\":1,') || '\"a\":1}', \
-        '{' || replace(hex(zeroblob(300000)), '00', '\"b\":1,') || '\"b\":1}'))",
-    ENDLESS,
-];
+/// Returns queries that take minutes or more, most of them in a single call of a function. The first one cannot be interrupted.
+fn queries() -> [String; 4] {
+    let pattern = |one: char| format!("replace(hex(zeroblob(20000)), '00', '0{one}')");
+    let last = vec!["'$[#-1]'"; 999].join(", ");
+    [
+        format!(
+            "SELECT json_extract('[' || replace(hex(zeroblob(10000000)), '00', '0,') || '0]', {last})"
+        ),
+        format!(
+            "SELECT hex(zeroblob(2000000)) LIKE '%' || {} || '1%'",
+            pattern('_')
+        ),
+        format!(
+            "SELECT hex(zeroblob(2000000)) GLOB '*' || {} || '1*'",
+            pattern('?')
+        ),
+        ENDLESS.to_owned(),
+    ]
+}
 
 fn is_answered(wire: &Wire) -> bool {
     let moment = Duration::from_millis(1);
@@ -32,7 +43,7 @@ fn is_answered(wire: &Wire) -> bool {
 #[test]
 fn other_clients_are_served_and_sigterm_ends_the_node() {
     needs!(Kind::Ours);
-    for sql in QUERIES {
+    for sql in queries() {
         let mut server = start(Kind::Ours, Options::default());
         let mut busy = Wire::open(&server).expect("opens");
         busy.send(&query(sql.as_bytes())).expect("sent");
@@ -100,7 +111,8 @@ fn a_statement_over_the_timeout_fails_with_its_name() {
     let mut wire = Wire::open(&server).expect("opens");
     wire.expect(&exec(b"CREATE TABLE t (a)"), RESULT);
     let endless = format!("INSERT INTO t VALUES (1), (({ENDLESS}))");
-    for request in [query(ENDLESS.as_bytes()), exec(endless.as_bytes())] {
+    let [_, like, glob, count] = queries().map(|sql| query(sql.as_bytes()));
+    for request in [like, glob, count, exec(endless.as_bytes())] {
         let answer = wire.ask(&request).expect("answered");
         assert_eq!(answer.kind, FAILURE);
         let (code, text) = answer.failure().expect("a failure");

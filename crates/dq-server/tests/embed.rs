@@ -183,8 +183,9 @@ fn a_node_stops_while_an_sql_function_computes() {
     let pool = Pool::connect(store, "embedded").expect("the settings are fine");
     let client = std::thread::spawn(move || {
         // Half a minute, in one call that cannot be interrupted.
-        let sql = "SELECT hex(zeroblob(2000000)) LIKE '%' || hex(zeroblob(20000)) || '1'";
-        pool.query(sql, (), |row| row.get::<i64>(0))
+        let array = "'[' || replace(hex(zeroblob(5000000)), '00', '0,') || '0]'";
+        let sql = format!("SELECT json_extract({array}{})", ", '$[#-1]'".repeat(999));
+        pool.query(&sql, (), |row| row.get::<i64>(0))
     });
     let begun = |node: &Node| {
         let requests = node.metrics().expect("it runs").counters.requests;

@@ -21,14 +21,14 @@ unsafe extern "C" fn counted(
     unsafe { ffi::sqlite3_result_int(context, 1) };
 }
 
-/// Adds the function `counted()`.
+/// Adds the function `counted()`, and puts it in the place of `glob()`.
 unsafe extern "C" fn init(db: *mut c_void, _error: *mut *mut c_char, _api: *const c_void) -> c_int {
     // SAFETY: SQLite calls this with a connection; the node uses the same SQLite as this program.
-    unsafe {
+    let add = |name: &std::ffi::CStr, arguments| unsafe {
         ffi::sqlite3_create_function_v2(
             db.cast(),
-            c"counted".as_ptr(),
-            0,
+            name.as_ptr(),
+            arguments,
             ffi::SQLITE_UTF8,
             std::ptr::null_mut(),
             Some(counted),
@@ -36,7 +36,8 @@ unsafe extern "C" fn init(db: *mut c_void, _error: *mut *mut c_char, _api: *cons
             None,
             None,
         )
-    }
+    };
+    add(c"counted", 0) | add(c"glob", 2)
 }
 
 #[test]
@@ -75,5 +76,7 @@ fn a_function_is_called_once_for_each_row_of_a_statement_of_any_length() {
         .expect("inserted");
         assert_eq!(CALLS.load(Ordering::Relaxed), rows as u64);
     }
+    let sql = "SELECT ('a' GLOB 'b') + 2 * ('a' LIKE 'A') + 4 * ('a' LIKE 'b')";
+    assert_eq!(pool.query_one::<i64>(sql, ()).expect("read"), 3);
     node.stop().expect("it stops");
 }

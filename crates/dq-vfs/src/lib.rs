@@ -67,6 +67,7 @@ mod file_view;
 mod page;
 mod page_file;
 mod partial;
+mod pattern;
 mod radix;
 mod read_set;
 mod reclaim;

@@ -4,7 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use crate::connection::Connection;
-use crate::ffi::memory::Held;
+use crate::ffi::like::Definitions;
+use crate::ffi::memory::{Held, Refusal};
 use crate::read_set::ReadSet;
 use crate::sqlite::interrupt::Ended;
 use crate::temp::TempStore;
@@ -21,6 +22,8 @@ pub(crate) struct Shared {
     pub(crate) budget: Budget,
     pub(crate) ended: Ended,
     pub(crate) memory: Held,
+    pub(crate) refusal: Cell<Refusal>,
+    pub(crate) like: Definitions,
     /// Whether ATTACH with a computed name is allowed, because it can only reach this crate's VFS.
     pub(crate) allow_computed_attach: bool,
     /// A statement has attached a database, perhaps only for itself, as VACUUM does.
@@ -40,6 +43,8 @@ impl Shared {
             budget: Budget::default(),
             ended: Ended::default(),
             memory: Held::default(),
+            refusal: Cell::new(Refusal::Forbidden),
+            like: Definitions::default(),
             allow_computed_attach,
             has_attached: Cell::new(false),
             has_syncs: Cell::new(false),

@@ -150,7 +150,7 @@ impl<'a> CharSet<'a> {
 }
 
 /// The characters of a text.
-struct Chars<'a>(&'a [u8]);
+pub(crate) struct Chars<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Iterator for Chars<'a> {
     type Item = &'a [u8];
@@ -188,7 +188,7 @@ pub(crate) fn unhex(text: &[u8], ignored: &[u8], bytes: &mut [u8]) -> Option<usi
 }
 
 /// Returns the code of a character as SQLite reads it: one that is not UTF-8 has a code too.
-fn code(char: &[u8]) -> u32 {
+pub(crate) fn code(char: &[u8]) -> u32 {
     let first = u32::from(char[0]);
     let bits = match first {
         0..0xC0 => return first,

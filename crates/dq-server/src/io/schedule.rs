@@ -1,10 +1,13 @@
 //! The schedule of long statements.
 //!
 //! Statements whose connection holds a write lock have a lane of their own, so that they never wait for readers: all
-//! writers of their database wait for them. Within a lane clients take turns, and each may run no more statements
-//! than others could still start. A statement that has run for [`LONG_MS`] does not count against the threads that
+//! writers of their database wait for them. So have queries with a budget, which are here only because the event loop
+//! takes none for now: long reads cannot take their places. Within a lane clients take turns, and each may run no more
+//! statements than others could still start. A statement that has run for [`LONG_MS`] does not count against the threads that
 //! always exist: even with many endless statements, the next one begins soon. It does count while memory is short.
-//! A statement that was interrupted for good, and is in a step that cannot end, counts for nothing.
+//! Beside long statements, a client's oldest and newest waiting ones take turns: one that follows a burst of long ones from
+//! its address does not wait for all of them.
+//! A statement that was interrupted, and is in a step that cannot end, counts for nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -20,22 +23,40 @@ pub(crate) const LONG_MS: u64 = 25;
 /// The address that a client connects from; `None` for all unix sockets.
 pub(crate) type Client = Option<IpAddr>;
 
+/// The lane of a statement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// Its connection holds a write lock.
+    Write,
+    /// It comes back when it exceeds its budget.
+    ShortRead,
+    Read,
+}
+
 /// The statements that wait and that run.
 #[derive(Debug)]
 pub(crate) struct Schedule<T> {
     /// Statements of a lane that may run while none of them is long.
     threads: usize,
-    writers: Lane<T>,
-    readers: Lane<T>,
+    /// By [`Kind`].
+    lanes: [Lane<T>; 3],
 }
 
 #[derive(Debug)]
 struct Lane<T> {
-    /// By client, each with its session's serial number.
-    waiting: BTreeMap<Client, VecDeque<(u64, T)>>,
+    waiting: BTreeMap<Client, VecDeque<Waiting<T>>>,
     running: Vec<Running>,
     /// The client whose turn was last.
     last: Client,
+}
+
+#[derive(Debug)]
+struct Waiting<T> {
+    /// Serial number of its session.
+    session: u64,
+    /// A newer statement has begun before it, when it was the oldest.
+    was_passed: bool,
+    statement: T,
 }
 
 #[derive(Debug)]
@@ -50,21 +71,24 @@ impl<T> Schedule<T> {
     pub(crate) fn new(threads: usize) -> Schedule<T> {
         Schedule {
             threads,
-            writers: Lane::new(),
-            readers: Lane::new(),
+            lanes: std::array::from_fn(|_| Lane::new()),
         }
     }
 
     /// Adds a statement of a session, which has no other one here.
-    pub(crate) fn push(&mut self, client: Client, session: u64, has_lock: bool, statement: T) {
-        let lane = self.lane(has_lock);
+    pub(crate) fn push(&mut self, client: Client, session: u64, kind: Kind, statement: T) {
+        let lane = &mut self.lanes[kind as usize];
         let queue = lane.waiting.entry(client).or_default();
-        queue.push_back((session, statement));
+        queue.push_back(Waiting {
+            session,
+            was_passed: false,
+            statement,
+        });
     }
 
     /// Adds a statement that runs already.
-    pub(crate) fn began(&mut self, now: u64, client: Client, session: u64, has_lock: bool) {
-        self.lane(has_lock).running.push(Running {
+    pub(crate) fn began(&mut self, now: u64, client: Client, session: u64, kind: Kind) {
+        self.lanes[kind as usize].running.push(Running {
             session,
             client,
             since: now,
@@ -73,20 +97,20 @@ impl<T> Schedule<T> {
 
     /// Returns the statement that begins now, if one may. Beside long statements it may only unless `is_crowded`.
     pub(crate) fn next(&mut self, now: u64, is_crowded: impl Fn() -> bool) -> Option<T> {
-        let next = self.writers.next(now, self.threads, &is_crowded);
-        next.or_else(|| self.readers.next(now, self.threads, &is_crowded))
+        let mut lanes = self.lanes.iter_mut();
+        lanes.find_map(|lane| lane.next(now, self.threads, &is_crowded))
     }
 
     /// Notes that the statement of this session has ended.
     pub(crate) fn ended(&mut self, session: u64) {
-        for lane in [&mut self.writers, &mut self.readers] {
+        for lane in &mut self.lanes {
             lane.running.retain(|running| running.session != session);
         }
     }
 
     /// Returns the time at which the next statement may begin although none has ended.
     pub(crate) fn deadline(&self, now: u64) -> Option<u64> {
-        let lanes = [&self.writers, &self.readers].into_iter();
+        let lanes = self.lanes.iter();
         let blocked = lanes.filter(|lane| !lane.waiting.is_empty());
         // With only long ones at work, the reason is the memory: there is no event when that is free.
         let at = |lane: &Lane<T>| lane.short(now).min().unwrap_or(now + LONG_MS);
@@ -95,7 +119,7 @@ impl<T> Schedule<T> {
 
     /// Returns the number of waiting statements.
     pub(crate) fn waiting(&self) -> usize {
-        let lanes = [&self.writers, &self.readers].into_iter();
+        let lanes = self.lanes.iter();
         lanes
             .flat_map(|lane| lane.waiting.values())
             .map(VecDeque::len)
@@ -104,16 +128,8 @@ impl<T> Schedule<T> {
 
     /// Returns the number of running statements.
     #[cfg(test)]
-    fn running(&self) -> usize {
-        self.writers.running.len() + self.readers.running.len()
-    }
-
-    fn lane(&mut self, has_lock: bool) -> &mut Lane<T> {
-        if has_lock {
-            &mut self.writers
-        } else {
-            &mut self.readers
-        }
+    pub(super) fn running(&self) -> usize {
+        self.lanes.iter().map(|lane| lane.running.len()).sum()
     }
 }
 
@@ -148,18 +164,24 @@ impl<T> Lane<T> {
         let in_turn = self.waiting.range(after);
         let mut in_turn = in_turn.chain(self.waiting.range(..=self.last));
         let client = *in_turn.find(|(client, _)| has_share(client))?.0;
+        let has_long = self.short(now).count() < self.running.len();
         let queue = self.waiting.get_mut(&client)?;
-        let (session, statement) = queue.pop_front()?;
+        let passes = has_long && !std::mem::replace(&mut queue.front_mut()?.was_passed, true);
+        let next = if passes {
+            queue.pop_back()?
+        } else {
+            queue.pop_front()?
+        };
         if queue.is_empty() {
             self.waiting.remove(&client);
         }
         self.last = client;
         self.running.push(Running {
-            session,
+            session: next.session,
             client,
             since: now,
         });
-        Some(statement)
+        Some(next.statement)
     }
 }
 
@@ -180,7 +202,7 @@ mod tests {
     fn two_endless_readers_delay_the_next_by_a_moment() {
         let mut schedule = Schedule::new(2);
         for session in 1..=3 {
-            schedule.push(client(1), session, false, session);
+            schedule.push(client(1), session, Kind::Read, session);
         }
         assert_eq!(start(&mut schedule, 1000), [1, 2]);
         assert_eq!(schedule.deadline(1000), Some(1000 + LONG_MS));
@@ -193,7 +215,7 @@ mod tests {
     fn while_memory_is_short_long_statements_keep_their_threads() {
         let mut schedule = Schedule::new(2);
         for session in 1..=3 {
-            schedule.push(client(1), session, false, session);
+            schedule.push(client(1), session, Kind::Read, session);
         }
         assert_eq!(start(&mut schedule, 0), [1, 2]);
         let later = 10 * LONG_MS;
@@ -206,10 +228,10 @@ mod tests {
     fn a_statement_with_the_write_lock_does_not_wait_for_readers() {
         let mut schedule = Schedule::new(1);
         for session in 1..=9 {
-            schedule.push(client(1), session, false, session);
+            schedule.push(client(1), session, Kind::Read, session);
         }
         assert_eq!(start(&mut schedule, 0), [1]);
-        schedule.push(client(2), 10, true, 10);
+        schedule.push(client(2), 10, Kind::Write, 10);
         assert_eq!(start(&mut schedule, 0), [10]);
     }
 
@@ -217,10 +239,10 @@ mod tests {
     fn one_client_cannot_have_all_threads() {
         let mut schedule = Schedule::new(RUNNING_MAX);
         for session in 0..100 {
-            schedule.push(client(1), session, false, session);
+            schedule.push(client(1), session, Kind::Read, session);
         }
         assert_eq!(start(&mut schedule, 0).len(), RUNNING_MAX / 2);
-        schedule.push(client(2), 200, false, 200);
+        schedule.push(client(2), 200, Kind::Read, 200);
         assert_eq!(start(&mut schedule, 0), [200]);
         schedule.ended(0);
         assert_eq!(
@@ -231,10 +253,31 @@ mod tests {
     }
 
     #[test]
+    fn long_reads_leave_places_for_short_ones_of_their_address() {
+        let mut schedule = Schedule::new(RUNNING_MAX);
+        for session in 0..100 {
+            schedule.push(client(1), session, Kind::Read, session);
+        }
+        assert_eq!(start(&mut schedule, 0).len(), RUNNING_MAX / 2);
+        schedule.push(client(1), 200, Kind::ShortRead, 200);
+        assert_eq!(schedule.next(0, || true), Some(200));
+    }
+
+    #[test]
+    fn beside_long_statements_the_oldest_and_the_newest_take_turns() {
+        let mut schedule = Schedule::new(1);
+        for session in 1..=6 {
+            schedule.push(client(1), session, Kind::Write, session);
+        }
+        let order = (0..6).flat_map(|turn| start(&mut schedule, turn * LONG_MS));
+        assert_eq!(order.collect::<Vec<_>>(), [1, 6, 2, 5, 3, 4]);
+    }
+
+    #[test]
     fn clients_take_turns() {
         let mut schedule = Schedule::new(1);
         for (session, number) in [(1, 1), (2, 1), (3, 1), (4, 2), (5, 3)] {
-            schedule.push(client(number), session, false, session);
+            schedule.push(client(number), session, Kind::Read, session);
         }
         let mut order = Vec::new();
         while let Some(session) = schedule.next(0, || false) {
@@ -248,7 +291,7 @@ mod tests {
     fn no_more_run_than_the_bound_allows_however_many_clients() {
         let mut schedule = Schedule::new(RUNNING_MAX * 2);
         for session in 0..200 {
-            schedule.push(client(session as u8), session, false, session);
+            schedule.push(client(session as u8), session, Kind::Read, session);
         }
         assert_eq!(start(&mut schedule, 0).len(), RUNNING_MAX);
     }

@@ -15,7 +15,7 @@ use dq_vfs::InterruptHandle;
 
 use super::mailbox::{Mail, Mailbox};
 use super::priority::Thread;
-use super::schedule::{Client, Schedule};
+use super::schedule::{Client, Kind, Schedule};
 use super::threads;
 use crate::exec::{self, Finished, Job};
 use crate::node::session::ConnId;
@@ -175,9 +175,17 @@ impl Workers {
 
     /// Runs a job when its turn comes. Each connection has one request, which bounds the number of waiting jobs.
     pub(crate) fn run(&mut self, now: u64, conn: ConnId, client: Client, job: Box<Job>) {
-        let (session, has_lock) = (job.session, job.has_write_lock);
+        let session = job.session;
+        let has_held_up = self.barred.iter().any(|barred| barred.session == session);
+        let kind = if job.has_write_lock {
+            Kind::Write
+        } else if job.inline && !has_held_up {
+            Kind::ShortRead
+        } else {
+            Kind::Read
+        };
         let queued = (conn, job, Place::default());
-        self.schedule.push(client, session, has_lock, queued);
+        self.schedule.push(client, session, kind, queued);
         self.tick(now);
     }
 
@@ -206,7 +214,7 @@ impl Workers {
         }
     }
 
-    /// Lets long statements run after others. One that was interrupted for good leaves its place although it has not
+    /// Lets long statements run after others. One that was interrupted leaves its place although it has not
     /// ended: it may be in a step that takes hours, for a client that is gone.
     fn look_after_long(&mut self, now: u64) {
         for running in &self.running {
@@ -216,7 +224,7 @@ impl Workers {
             if let Some(thread) = running.place.get() {
                 thread.lower();
             }
-            if running.interrupt.is_ended() {
+            if running.interrupt.is_pending() {
                 self.schedule.ended(running.session);
             }
         }
@@ -232,8 +240,8 @@ impl Workers {
 
     /// Notes that a job that was begun on the event loop goes on beside it.
     pub(crate) fn moved(&mut self, now: u64, moved: Moved, has_lock: bool) {
-        self.schedule
-            .began(now, moved.client, moved.session, has_lock);
+        let kind = if has_lock { Kind::Write } else { Kind::Read };
+        self.schedule.began(now, moved.client, moved.session, kind);
         if moved.is_stuck {
             self.bar(u64::MAX, moved.client, moved.session);
         }
@@ -334,6 +342,26 @@ mod tests {
     fn barred(workers: &mut Workers, now: u64, client: Client) -> Vec<u64> {
         let is_barred = |session: &u64| workers.is_barred(now, client, *session);
         (0..10).filter(is_barred).collect()
+    }
+
+    #[test]
+    fn a_statement_that_goes_on_after_an_interrupt_leaves_its_place() {
+        let (mut workers, _mail) = workers();
+        let vfs = dq_vfs::Vfs::register().expect("registered");
+        let db = dq_vfs::Db::open(&vfs, b"stuck", dq_vfs::Version::empty(1)).expect("opens");
+        let moved = Moved {
+            session: 1,
+            client: None,
+            is_stuck: true,
+            thread: Thread::current(),
+            interrupt: db.interrupt_handle(),
+        };
+        workers.moved(0, moved, false);
+        workers.tick(LOWERED_MS);
+        assert_eq!(workers.schedule.running(), 1);
+        db.interrupt_handle().interrupt();
+        workers.tick(LOWERED_MS + 1);
+        assert_eq!(workers.schedule.running(), 0);
     }
 
     #[test]

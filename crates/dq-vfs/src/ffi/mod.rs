@@ -11,14 +11,18 @@
 //! to the connection's [`Shared`], which outlives both. A temporary file owns its state. A panic in a
 //! callback aborts the process, so no transaction is applied in part.
 
+pub(crate) mod bounded;
+mod fts5;
 mod function;
+mod json_patch;
+pub(crate) mod like;
 pub(crate) mod main_file;
 pub(crate) mod math;
 pub(crate) mod memory;
 pub(crate) mod process;
 pub(crate) mod replace;
 pub(crate) mod temp_file;
-pub(crate) mod text;
+mod text;
 pub(crate) mod types;
 pub(crate) mod vfs;
 pub(crate) mod wal_file;
@@ -47,13 +51,25 @@ thread_local! {
     /// The connection whose database this thread is opening.
     static OPENING: Cell<*const Shared> = const { Cell::new(std::ptr::null()) };
 
-    /// The connection that this thread has entered, for temporary files; null if there is none.
+    /// The connection that this thread has entered, for temporary files and functions; null if there is none.
     static INSIDE: Cell<*const Shared> = const { Cell::new(std::ptr::null()) };
 }
 
 /// Sets the connection that this thread's temporary files belong to. Returns the previous one, to be restored later.
 pub(crate) fn set_inside(shared: *const Shared) -> *const Shared {
     INSIDE.replace(shared)
+}
+
+/// Returns the connection that this thread is opening or has entered, for use within a callback.
+fn inside<'a>() -> Option<&'a Shared> {
+    // SAFETY: each is null, or points to state that lives until this thread has left the connection.
+    unsafe { OPENING.get().as_ref().or(INSIDE.get().as_ref()) }
+}
+
+/// Called by a function after as much work as a thousand steps take. Returns whether the function has to fail with
+/// SQLITE_INTERRUPT.
+fn statement_ends() -> bool {
+    inside().is_some_and(|shared| shared.budget.spend() || shared.ended.is_interrupted())
 }
 
 /// Runs `open`, in which SQLite opens the database file of `shared`.

@@ -17,7 +17,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use libsqlite3_sys as sqlite;
 
-use super::memory;
+use super::{bounded, memory};
 use crate::Error;
 
 /// Oldest supported version of SQLite: SQLITE_OPEN_EXRESCODE was added in 3.37.
@@ -177,7 +177,12 @@ unsafe extern "C" fn extend(
 ) -> c_int {
     match EXTENDING.get() {
         // SAFETY: the arguments come from SQLite, and `Extension::new` requires the rest.
-        Some(Extension(init)) => unsafe { init(db.cast(), error, api.cast()) },
+        Some(Extension(init)) => unsafe {
+            match bounded::add(db) {
+                sqlite::SQLITE_OK => init(db.cast(), error, api.cast()),
+                rc => rc,
+            }
+        },
         None => sqlite::SQLITE_OK,
     }
 }

@@ -8,10 +8,9 @@ use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
 
 use super::{
-    File, INSIDE, deliver, delivered, x_check_reserved_lock, x_device_characteristics,
+    File, deliver, delivered, inside, x_check_reserved_lock, x_device_characteristics,
     x_file_control_none, x_sector_size, x_sync, x_unlock,
 };
-use crate::shared::Shared;
 use crate::temp::{TempFile, TempStore};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
@@ -47,12 +46,6 @@ pub(super) fn open(flags: c_int) -> *mut c_void {
     const SORT: c_int = sqlite::SQLITE_OPEN_TEMP_JOURNAL | sqlite::SQLITE_OPEN_EXCLUSIVE;
     let ends_with_statement = flags & sqlite::SQLITE_OPEN_TRANSIENT_DB != 0 || flags & SORT == SORT;
     Box::into_raw(Box::new(TempFile::new(store, ends_with_statement))).cast()
-}
-
-/// Returns the connection that this thread has entered.
-fn inside<'a>() -> Option<&'a Shared> {
-    // SAFETY: null, or a pointer to state that lives until this thread has left the connection.
-    unsafe { INSIDE.get().as_ref() }
 }
 
 fn code_of(error: &io::Error, otherwise: c_int) -> c_int {

@@ -42,7 +42,7 @@ static FUNCTIONS: [(&CStr, c_int, Function); 11] = {
 ///
 /// # Safety
 /// The connection is open, and used by this thread only.
-pub(crate) unsafe fn add(db: *mut sqlite::sqlite3) -> c_int {
+pub(super) unsafe fn add(db: *mut sqlite::sqlite3) -> c_int {
     for (name, arguments, function) in &FUNCTIONS {
         let flags = match function {
             Function::RandomBlob => sqlite::SQLITE_INNOCUOUS,
@@ -255,7 +255,7 @@ impl Answer<'_> {
 ///
 /// # Safety
 /// The value is valid for `'a`, and is not converted meanwhile.
-unsafe fn text_of<'a>(value: *mut sqlite::sqlite3_value) -> Option<&'a [u8]> {
+pub(super) unsafe fn text_of<'a>(value: *mut sqlite::sqlite3_value) -> Option<&'a [u8]> {
     // SAFETY: guaranteed by the caller. The size is that after the conversion.
     unsafe {
         let start = sqlite::sqlite3_value_text(value);
@@ -268,7 +268,7 @@ unsafe fn text_of<'a>(value: *mut sqlite::sqlite3_value) -> Option<&'a [u8]> {
 ///
 /// # Safety
 /// As for [`text_of`].
-unsafe fn blob_of<'a>(value: *mut sqlite::sqlite3_value) -> &'a [u8] {
+pub(super) unsafe fn blob_of<'a>(value: *mut sqlite::sqlite3_value) -> &'a [u8] {
     // SAFETY: guaranteed by the caller.
     unsafe {
         let start = sqlite::sqlite3_value_blob(value).cast::<u8>();

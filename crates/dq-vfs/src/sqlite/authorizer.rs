@@ -56,6 +56,12 @@ pub(super) unsafe extern "C" fn authorize(
     if action == sqlite::SQLITE_PRAGMA && is_ignored(first.unwrap_or_default(), argument) {
         return sqlite::SQLITE_IGNORE;
     }
+    let is_like = |name: &[u8]| name.eq_ignore_ascii_case(b"case_sensitive_like");
+    if action == sqlite::SQLITE_PRAGMA && argument.is_some() && first.is_some_and(is_like) {
+        // SAFETY: `Shared` outlives the connection.
+        let shared = unsafe { &*shared.cast::<Shared>() };
+        shared.like.are_replaced.set(true);
+    }
     let allowed = match action {
         // SAFETY: `Shared` outlives the connection.
         sqlite::SQLITE_ATTACH => may_attach(unsafe { &*shared.cast::<Shared>() }, first),

@@ -14,7 +14,7 @@ use crate::ffi;
 use crate::ffi::memory::Mark;
 use crate::ffi::process;
 use crate::ffi::vfs::PATHNAME_MAX;
-use crate::ffi::{math, replace, text, types};
+use crate::ffi::{bounded, math, replace, types};
 use crate::shared::{Notice, Shared};
 use crate::{Error, InterruptHandle, PAGE_SIZE, PageNo, Version, Vfs};
 
@@ -170,7 +170,10 @@ impl Db {
         // of the types that it asks for; `shared` outlives the connection.
         unsafe {
             check(math::complete(db))?;
-            check(text::add(db))?;
+            // With an extension they are there already, so that its functions take their place.
+            if !entered.shared().is_extended {
+                check(bounded::add(db))?;
+            }
             check(replace::add(db, shared))?;
             check(types::add(db))?;
             check(sqlite::sqlite3_db_config(

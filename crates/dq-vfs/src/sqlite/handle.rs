@@ -13,7 +13,7 @@ use libsqlite3_sys as sqlite;
 use log::error;
 
 use super::interrupt::InterruptHandle;
-use crate::ffi::memory::Mark;
+use crate::ffi::memory::{Mark, Refusal};
 use crate::ffi::{self, process};
 use crate::shared::Shared;
 use crate::{Error, reclaim};
@@ -57,6 +57,7 @@ impl Handle {
         while self.locked.swap(true, Ordering::Acquire) {
             std::thread::yield_now();
         }
+        self.shared.ended.call_begins();
         Entered {
             outside: ffi::set_inside(&*self.shared),
             handle: self,
@@ -224,6 +225,8 @@ impl Entered<'_> {
 
 impl Drop for Entered<'_> {
     fn drop(&mut self) {
+        // SAFETY: the connection is open, and this thread has entered it.
+        unsafe { self.shared().like.restore() };
         ffi::set_inside(self.outside);
         self.shared().memory.add_since(self.entered_at);
         self.handle.locked.store(false, Ordering::Release);
@@ -265,5 +268,6 @@ pub(super) unsafe extern "C" fn on_autovacuum(
 pub(super) unsafe extern "C" fn on_commit(shared: *mut c_void) -> c_int {
     // SAFETY: guaranteed by the caller.
     let shared = unsafe { &*shared.cast::<Shared>() };
+    shared.refusal.set(Refusal::Forbidden);
     c_int::from(!shared.connection.borrow_mut().commit_begins())
 }

@@ -36,6 +36,7 @@ impl InterruptHandle {
             // SAFETY: the connection stays open while the lock is held.
             unsafe { sqlite::sqlite3_interrupt(db) };
         }
+        self.ended.0.call.store(true, Ordering::Relaxed);
     }
 
     /// Makes the running statement and all later ones fail with SQLITE_INTERRUPT (9), permanently. An
@@ -46,9 +47,10 @@ impl InterruptHandle {
         self.interrupt();
     }
 
-    /// Returns whether [`InterruptHandle::end`] was called.
-    pub fn is_ended(&self) -> bool {
-        self.ended.is_set()
+    /// Returns whether the connection has not been used since an interrupt, or was ended. A statement that still runs then is
+    /// in a step that cannot be interrupted.
+    pub fn is_pending(&self) -> bool {
+        self.ended.is_interrupted()
     }
 
     /// Called before the connection is closed.
@@ -57,18 +59,35 @@ impl InterruptHandle {
     }
 }
 
-/// Whether a connection has been interrupted permanently. Shared with its callbacks.
+/// Whether a connection has been interrupted. Shared with its callbacks.
 #[derive(Clone, Default)]
-pub(crate) struct Ended(Arc<AtomicBool>);
+pub(crate) struct Ended(Arc<Interrupts>);
+
+#[derive(Default)]
+struct Interrupts {
+    permanent: AtomicBool,
+    /// The call into SQLite that is at work was interrupted. Before 3.41, SQLite does not tell.
+    call: AtomicBool,
+}
 
 impl Ended {
     /// Cannot be undone.
     fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
+        self.0.permanent.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.0.permanent.load(Ordering::Relaxed)
+    }
+
+    /// Forgets the interrupts of earlier calls.
+    pub(crate) fn call_begins(&self) {
+        self.0.call.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns whether the call at work has been interrupted, permanently or not.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.0.call.load(Ordering::Relaxed) || self.is_set()
     }
 }
 

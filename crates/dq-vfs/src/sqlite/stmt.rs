@@ -9,6 +9,7 @@ use libsqlite3_sys as sqlite;
 use super::bound::Bound;
 use super::handle::{Entered, Handle};
 use crate::Error;
+use crate::ffi::memory::{self, Refusal};
 
 /// A prepared statement of a [`Db`](crate::Db).
 ///
@@ -210,11 +211,12 @@ impl Stmt {
         }
         entered.renew_schema()?;
         // SAFETY: the statement is open, and this thread has entered its connection.
-        match unsafe { sqlite::sqlite3_step(self.stmt) } {
-            sqlite::SQLITE_ROW => Ok(Step::Row),
-            sqlite::SQLITE_DONE => Ok(Step::Done),
+        match unsafe { memory::step(entered.shared(), entered.db(), self.stmt) } {
+            (sqlite::SQLITE_ROW, _) => Ok(Step::Row),
+            (sqlite::SQLITE_DONE, _) => Ok(Step::Done),
+            (_, Refusal::Made) => Err(Error::from_code(sqlite::SQLITE_INTERRUPT)),
             // SAFETY: the connection is open, and this thread has entered it.
-            rc => Err(unsafe { Error::last(entered.db(), rc) }),
+            (rc, _) => Err(unsafe { Error::last(entered.db(), rc) }),
         }
     }
 

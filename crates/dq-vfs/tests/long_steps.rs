@@ -1,0 +1,202 @@
+//! Single steps of a statement that SQLite would take hours for: they can be interrupted, or their arguments have a bound.
+
+mod common;
+#[path = "common/stock.rs"]
+mod stock;
+
+use std::sync::Arc;
+
+use common::{Node, Value};
+use dq_vfs::Db;
+use stock::{Folder, Stock};
+
+/// Returns an expression for a text that has a piece so many times.
+fn repeated(piece: &str, count: usize) -> String {
+    format!("replace(hex(zeroblob({count})), '00', '{piece}')")
+}
+
+/// Runs a query until it has used a budget that its few steps do not reach, and interrupts it then.
+#[track_caller]
+fn check_interrupted(node: &mut Node, db: &mut Db, sql: &str) {
+    let handle = db.interrupt_handle();
+    db.set_notice(10_000, Arc::new(move || handle.interrupt()));
+    assert_eq!(node.run(db, sql).unwrap_err().code, 9, "{sql}");
+    db.set_budget(None);
+}
+
+#[test]
+fn patterns_with_many_wildcards_are_interrupted_and_keep_the_transaction() {
+    let mut node = Node::new();
+    let mut db = node.open();
+    node.must(
+        &mut db,
+        "CREATE TABLE t (a); BEGIN; INSERT INTO t VALUES (1)",
+    );
+    let text = repeated("a", 1_000_000);
+    for setting in ["SELECT 1", "PRAGMA case_sensitive_like = ON"] {
+        node.must(&mut db, setting);
+        for test in [
+            format!("LIKE '%' || {} || 'b%'", repeated("a_", 24_000)),
+            format!("LIKE '%' || {} || 'b%' ESCAPE '!'", repeated("a_", 24_000)),
+            format!("GLOB '*[' || {} || ']*'", repeated("b", 48_000)),
+        ] {
+            check_interrupted(&mut node, &mut db, &format!("SELECT {text} {test}"));
+        }
+    }
+    node.must(&mut db, "COMMIT");
+    assert_eq!(node.must(&mut db, "SELECT a FROM t"), [[Value::Integer(1)]]);
+}
+
+#[test]
+fn a_row_of_many_large_values_is_interrupted() {
+    let mut node = Node::new();
+    let mut db = node.open();
+    node.must(&mut db, "CREATE TABLE t (a)");
+    // Twenty minutes without a jump.
+    let sum = vec!["length(hex(zeroblob(n)))"; 900].join(" + ");
+    let query = format!("SELECT {sum} FROM (SELECT 400000000 + random() % 2 AS n)");
+    for sql in [query.clone(), format!("INSERT INTO t {query}")] {
+        let handle = db.interrupt_handle();
+        let error = std::thread::scope(|scope| {
+            let running = scope.spawn(|| node.run(&mut db, &sql).unwrap_err());
+            while !running.is_finished() {
+                if dq_vfs::large_value_bytes() > 300_000_000 {
+                    handle.interrupt();
+                }
+                std::thread::sleep(std::time::Duration::from_millis(1));
+            }
+            running.join().unwrap()
+        });
+        assert_eq!((error.code, &error.message[..]), (9, &b"interrupted"[..]));
+    }
+    let sql = "SELECT count(*), length(hex(zeroblob(100000))) FROM t";
+    assert_eq!(node.must(&mut db, sql), [[0, 200_000].map(Value::Integer)]);
+}
+
+#[test]
+fn json_patches_and_full_text_functions_have_the_results_of_stock_sqlite() {
+    let folder = Folder::new("long-steps");
+    let stock = Stock::open(&folder.path().join("stock.db"));
+    let mut node = Node::new();
+    let mut ours = node.open();
+    let mut both = |sql: &str| {
+        let result = node.run(&mut ours, sql);
+        assert_eq!(result, stock.execute(sql), "{sql}");
+        result
+    };
+    let values = [
+        r#"'{"a":1,"b":{"c":[1,{"d":null}],"e":"é"}}'"#,
+        r#"'{b:{e:null,f:0x10},"\u0061":{}}'"#,
+        r#"jsonb('{"b":{"c":2}}')"#,
+        r#"CAST('{"a":null}' AS BLOB)"#,
+        "'[1]'",
+        "'{'",
+        "x'FF'",
+        "1.5",
+        "NULL",
+    ];
+    for name in ["json_patch", "jsonb_patch"] {
+        for (target, patch) in values
+            .iter()
+            .flat_map(|one| values.map(|other| (one, other)))
+        {
+            let call = format!("{name}({target}, {patch})");
+            // An array tells JSON from a text.
+            let _ = both(&format!("SELECT {call}, json_array({call})"));
+        }
+    }
+    both(
+        "PRAGMA trusted_schema = OFF; \
+         CREATE TABLE t (a, b AS (json_patch(a, '{\"b\":2}'))); CREATE INDEX i ON t (json_patch(a, '{}')); \
+         INSERT INTO t VALUES ('{\"a\":1}'); SELECT b, json_array(json_patch(a, '{}')) FROM t",
+    )
+    .unwrap();
+    for (table, options) in [
+        ("f", ""),
+        ("g", ", detail = column"),
+        ("h", ", detail = none"),
+    ] {
+        let rows = both(&format!(
+            "CREATE VIRTUAL TABLE {table} USING fts5(a, b{options}); \
+             INSERT INTO {table} VALUES ('one two. three two', 'two'), ('four', 'one two'), ('five', 'six'); \
+             SELECT snippet({table}, -1, '[', ']', '…', 2), highlight({table}, 0, '<', '>'), bm25({table}, 2), rank \
+             FROM {table}('two OR thr* OR seven') ORDER BY rank"
+        ));
+        assert_eq!(rows.unwrap().len(), 2);
+        both(&format!("SELECT snippet({table}) FROM {table}('two')")).unwrap_err();
+    }
+}
+
+#[test]
+fn a_json_patch_has_a_bound_to_which_arrays_do_not_count() {
+    let mut node = Node::new();
+    let mut db = node.open();
+    // 10,000 members, in 900,000 bytes.
+    let (members, elements) = (r#""a":0,"#.repeat(9997), r#"{"d":0},"#.repeat(100_000));
+    let patch = format!(r#"{{{members}"b":{{"c":[{elements}0]}},"e":0}}"#);
+    for name in ["json_patch", "jsonb_patch"] {
+        let mut call = |bytes: usize| {
+            let target = format!("{{}}{}", " ".repeat(bytes - patch.len() - 2));
+            node.run(
+                &mut db,
+                &format!("SELECT {name}('{target}', '{patch}') ->> '$.b.c[#-2].d'"),
+            )
+        };
+        assert_eq!(call(1_000_000).unwrap(), [[Value::Integer(0)]]);
+        let error = call(1_000_001).unwrap_err();
+        assert!(
+            error.to_string().contains("JSON patch too complex"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn a_snippet_of_many_hits_is_interrupted() {
+    let mut node = Node::new();
+    let mut db = node.open();
+    let text = repeated("a ", 500_000);
+    node.must(
+        &mut db,
+        &format!("CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ({text})"),
+    );
+    check_interrupted(
+        &mut node,
+        &mut db,
+        "SELECT snippet(f, 0, '[', ']', '', 8) FROM f('a')",
+    );
+}
+
+#[test]
+fn the_phrases_of_a_query_times_their_hits_have_a_bound() {
+    let mut node = Node::new();
+    let mut db = node.open();
+    let text = repeated("a ", 200_000);
+    node.must(
+        &mut db,
+        &format!(
+            "CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ({text}), ({text} || 'a')"
+        ),
+    );
+    let phrases = format!("'a' || {}", repeated(" OR b", 4999));
+    let mut ask = |column: &str, row: u8| {
+        node.run(
+            &mut db,
+            &format!("SELECT {column} FROM f({phrases}) WHERE rowid = {row}"),
+        )
+    };
+    assert_eq!(ask("rank", 1).unwrap().len(), 1);
+    assert_eq!(ask("rowid", 2).unwrap().len(), 1);
+    for column in [
+        "rank",
+        "bm25(f)",
+        "highlight(f, 0, '', '')",
+        "snippet(f, 0, '', '', '', 1)",
+    ] {
+        let error = ask(column, 2).unwrap_err();
+        assert!(
+            error.to_string().contains("full-text query too complex"),
+            "{error}"
+        );
+    }
+}
