@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use compat_tests::hostile::{Wire, exec, query};
 use compat_tests::http::{get, post, request};
-use compat_tests::kit::{start, wait_for};
+use compat_tests::kit::{pool, start, wait_for};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server, free_address};
 use dq_wire::header::response_type::{RESULT, ROWS};
@@ -116,4 +116,32 @@ fn writes_over_http_that_wait_for_one_database_leave_places_for_another() {
     });
     let written = post(&http, other, insert).body;
     assert!(written.contains("\"rows_affected\":1"), "{written}");
+}
+
+#[test]
+fn writes_over_http_that_wait_for_many_databases_leave_places_for_another() {
+    needs!(Kind::Ours);
+    let http = free_address().expect("a port");
+    let arguments = ["--http", &http, "--busy-timeout-ms", "600000"];
+    let server = start(Kind::Ours, Options::quick(1).with(&arguments));
+    let create = r#"["CREATE TABLE t (a)"]"#;
+    let mut held = Vec::new();
+    for name in ["a", "b"] {
+        let mut holder = pool([&server], name).get().expect("a connection");
+        holder.execute("BEGIN IMMEDIATE", ()).expect("begun");
+        let path = format!("/db/execute?db={name}");
+        let text = request("POST", &path, &["Content-Type: application/json"], create);
+        let waiting = (0..20).map(|_| {
+            let mut stream = TcpStream::connect(&http).expect("it listens");
+            stream.write_all(text.as_bytes()).expect("sent");
+            stream
+        });
+        held.push((holder, waiting.collect::<Vec<_>>()));
+    }
+    wait_for(PATIENCE, "all are at the leader", || {
+        let metrics = get(&http, "/metrics").body;
+        metrics.contains("dq_waiting{for=\"write\"} 40")
+    });
+    let written = post(&http, "/db/execute?db=other&timeout=10s", create).body;
+    assert!(!written.contains("error"), "{written}");
 }

@@ -31,6 +31,8 @@ struct Waiting<C: Client> {
     client: C,
     /// The number of places that the request has had before.
     attempt: usize,
+    /// The client's newest request may get a place before this one, once.
+    gives_way: bool,
     sender: Sender<Place<C>>,
 }
 
@@ -79,11 +81,16 @@ impl<C: Client> Places<C> {
 
     /// Waits for a place.
     pub(in crate::http) async fn take(&self, client: C) -> Place<C> {
-        self.take_again(client, 0).await
+        self.wait(client, 0, false).await
     }
 
-    /// Waits for a place, behind the client's requests that have had fewer.
+    /// Waits for a place, behind the client's requests that have had fewer. Of those that have had as many, the oldest and
+    /// the newest take turns: a request that follows a burst of long ones does not wait for all of them.
     pub(in crate::http) async fn take_again(&self, client: C, attempt: usize) -> Place<C> {
+        self.wait(client, attempt, true).await
+    }
+
+    async fn wait(&self, client: C, attempt: usize, gives_way: bool) -> Place<C> {
         if let Some(place) = self.try_take(client.clone()) {
             return place;
         }
@@ -91,6 +98,7 @@ impl<C: Client> Places<C> {
         self.lock().waiting.push_back(Waiting {
             client,
             attempt,
+            gives_way,
             sender,
         });
         // One may have become free before that.
@@ -154,8 +162,16 @@ impl<C: Client> State<C> {
         let taken = |client: &C| self.taken.get(client).copied().unwrap_or(0);
         let waiting = self.waiting.iter().enumerate();
         let (at, next) = waiting.min_by_key(|(_, one)| (taken(&one.client), one.attempt))?;
-        let client = next.client.clone();
-        self.give(&client, 1).then(|| self.waiting.remove(at))?
+        let (client, attempt) = (next.client.clone(), next.attempt);
+        if !self.give(&client, 1) {
+            return None;
+        }
+        if std::mem::take(&mut self.waiting[at].gives_way) {
+            let is_equal = |one: &Waiting<C>| one.client == client && one.attempt == attempt;
+            let newest = self.waiting.iter().rposition(is_equal)?;
+            return self.waiting.remove(newest);
+        }
+        self.waiting.remove(at)
     }
 }
 
@@ -220,6 +236,25 @@ mod tests {
         assert!(places.try_take_many(OTHER, 5).is_none(), "it has its share");
         drop(other);
         assert!(places.lock().taken.is_empty() && places.lock().free == 8);
+    }
+
+    #[test]
+    fn the_oldest_and_the_newest_attempts_take_turns() {
+        let places = Places::new(1);
+        let mut place = places.try_take(GREEDY);
+        let mut waiting: Vec<_> = (0..5)
+            .map(|_| Box::pin(places.take_again(GREEDY, 0)))
+            .collect();
+        assert!(
+            waiting
+                .iter_mut()
+                .all(|one| poll(&mut one.as_mut()).is_none())
+        );
+        for next in [4, 0, 3, 1, 2] {
+            drop(place);
+            place = poll(&mut waiting[next].as_mut());
+            assert!(place.is_some(), "{next}");
+        }
     }
 
     #[test]

@@ -259,6 +259,7 @@ impl Connection {
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD)
             .max_buf_size(HEAD_MAX)
+            .max_header_size(HEAD_MAX)
             .title_case_headers(true)
             .serve_connection(TokioIo::new(stream), service);
         let mut connection = pin!(connection);

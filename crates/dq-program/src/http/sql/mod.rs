@@ -32,7 +32,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dq_client::Config;
+use dq_client::{AsyncPool, Config};
 use dq_server::internals::Readers;
 use http_body_util::BodyExt;
 use hyper::StatusCode;
@@ -63,7 +63,7 @@ pub(super) const THREADS_MAX: usize = threads::THREADS_MAX + watch::THREADS_MAX;
 pub(super) const SESSIONS_MAX: usize =
     threads::SESSIONS_MAX * pools::POOLS_MAX + WRITES_MAX * recent::RECENT_MAX;
 
-/// Single statements that write at the same time.
+/// Single statements that write to one database at the same time.
 const WRITES_MAX: usize = 32;
 
 /// Largest body of a request, bytes.
@@ -98,9 +98,11 @@ pub(super) struct Sql {
     /// The database of requests that name none.
     database: String,
     threads: Threads,
-    /// Places for single statements that write, which take no thread. They are shared by database too: those that wait
-    /// for one write lock leave places for others.
-    writes: Places<(IpAddr, String)>,
+    /// Places for single statements that write, which take no thread. Each database has its own, so that long writes
+    /// hold up no other database; the number of connections bounds their sum.
+    writes: Places<String>,
+    /// Turns to wait for one of these: no client has all places of a database.
+    turns: Places<(IpAddr, String)>,
     streams: Streams,
     memory: Places,
     /// Number of the last request that a client wanted to queue.
@@ -132,7 +134,8 @@ impl Sql {
             readers,
             database,
             threads: Threads::new(),
-            writes: Places::with_share(WRITES_MAX, WRITES_MAX - WRITES_MAX / 4),
+            writes: Places::with_share(usize::MAX, WRITES_MAX),
+            turns: Places::with_share(usize::MAX, WRITES_MAX - WRITES_MAX / 4),
             streams: Streams::new(),
             memory: Places::new(MEMORY),
             sequence: AtomicU64::new(0),
@@ -272,13 +275,32 @@ impl Sql {
             let work = move |stop| job.carry_out(&stop);
             return self.threads.read(client, work).await;
         }
-        if let Some(pool) = job.one_write() {
-            let _place = self.writes.take((client, job.database.clone())).await;
+        if job.is_one_write() {
+            let pool = match self.pool(&job.database, client).await? {
+                Ok(pool) => pool,
+                Err(error) => return Ok(Err(job::refused(&job.database, &error))),
+            };
+            let _turn = self.turns.take((client, job.database.clone())).await;
+            let _place = self.writes.take(job.database.clone()).await;
             return Ok(job.write(pool).await);
         }
         let database = job.database.clone();
         let work = move |stop| job.carry_out(&stop);
         self.threads.write((client, &database), work).await
+    }
+
+    /// Returns the pool for writes to a database. Only opening it takes a thread: a long first write must not keep one.
+    async fn pool(
+        &self,
+        database: &str,
+        client: IpAddr,
+    ) -> Result<dq_client::Result<AsyncPool>, JoinError> {
+        if let Some(pool) = self.pools.known(database) {
+            return Ok(Ok(pool));
+        }
+        let (pools, name) = (self.pools.clone(), database.to_owned());
+        let open = move |_| pools.get(&name, false);
+        self.threads.write((client, database), open).await
     }
 
     fn answer(

@@ -52,23 +52,22 @@ impl Job {
         }
     }
 
-    /// Returns the pool for a request of a single statement that writes and returns no rows. `None`: it is for a thread
-    /// that may block.
-    pub(super) fn one_write(&self) -> Option<AsyncPool> {
+    /// Returns whether the request is a single statement that writes and returns no rows. Others are for a thread that may
+    /// block.
+    pub(super) fn is_one_write(&self) -> bool {
         let [statement] = &self.statements[..] else {
-            return None;
+            return false;
         };
         let mut parts = splitter::split(&statement.sql);
-        let is_plain = self.way != Way::Query
+        self.way != Way::Query
             && Nature::of(&statement.sql) == Nature::Acts
             && work::is_harmless(&statement.sql, false)
             && parts.next().is_some()
             && parts.next().is_none()
-            && !controls_transaction(&statement.sql);
-        is_plain.then(|| self.pools.known(&self.database))?
+            && !controls_transaction(&statement.sql)
     }
 
-    /// Runs the statement of [`Job::one_write`].
+    /// Runs the statement of [`Job::is_one_write`].
     ///
     /// # Errors
     /// There is no leader, and it was not carried out.
