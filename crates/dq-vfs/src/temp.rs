@@ -368,6 +368,16 @@ mod tests {
     }
 
     #[test]
+    fn a_file_moves_to_the_disk_with_the_first_byte_above_the_limit() {
+        let store = TempStore::new(std::env::temp_dir(), 2 * PIECE as u64, 0);
+        let mut file = TempFile::new(Arc::new(store), false);
+        for (size, moves) in [(2 * PIECE, false), (2 * PIECE + 1, true)] {
+            file.write(0, &vec![7; size], || true).unwrap();
+            assert_eq!(matches!(file.place, Place::Disk { .. }), moves);
+        }
+    }
+
+    #[test]
     fn what_ends_with_a_statement_that_may_not_wait_stays_in_memory() {
         let store = Arc::new(TempStore::new(std::env::temp_dir(), PIECE as u64, 0));
         let mut sort = TempFile::new(store.clone(), true);

@@ -1,0 +1,158 @@
+//! The limits in docs/REFERENCE.md that have an option, each just below and just above. Time passes for the node only.
+
+use dq_fuzz::shell::{self, MEMORY_MAX, Setup, Shell};
+use dq_server::internals::exec;
+use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
+
+/// Returns a node with a table, and two clients.
+fn node(setup: Setup) -> (Shell, u64, u64) {
+    let mut shell = Shell::start(setup);
+    let (first, second) = (shell.client("d"), shell.client("d"));
+    write(&mut shell, first, "CREATE TABLE t (a)");
+    (shell, first, second)
+}
+
+#[track_caller]
+fn write(shell: &mut Shell, id: u64, sql: &str) {
+    shell.exec(id, sql);
+    shell.settle();
+    assert_eq!(shell.answers(id), [RESULT], "{sql}");
+}
+
+fn request(sql: &str) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    shell::query(&mut bytes, sql.as_bytes());
+    bytes
+}
+
+/// Returns the code of the only answer since the last call; `None` if it is no failure.
+#[track_caller]
+fn code(shell: &mut Shell, id: u64) -> Option<u64> {
+    shell.settle();
+    let [(kind, code)] = shell.results(id)[..] else {
+        panic!("not one answer");
+    };
+    (kind == FAILURE).then_some(code)
+}
+
+#[test]
+fn duration_of_a_statement() {
+    for (ms, wanted) in [(4999, None), (5000, Some(9))] {
+        let mut setup = Setup::of(0, true);
+        (setup.statement_timeout_ms, setup.move_jobs) = (5000, true);
+        let (mut shell, id, _) = node(setup);
+        shell.defer_jobs = true;
+        // An interrupt stays in force while a statement has more rows: so the time passes between two jobs.
+        let rows = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 10000) SELECT n FROM c";
+        shell.send(id, &request(rows));
+        shell.turn();
+        while shell.answers(id).is_empty() {
+            assert!(shell.run_job());
+        }
+        let (_, job) = shell.take_job().expect("more rows");
+        shell.pass(ms);
+        shell.job_is_back(id, exec::run(*job));
+        shell.settle();
+        let (kind, code) = *shell.results(id).last().expect("answers");
+        assert_eq!((kind == FAILURE).then_some(code), wanted, "after {ms} ms");
+    }
+}
+
+#[test]
+fn wait_for_an_open_transaction() {
+    for (ms, wanted) in [(4999, None), (5000, Some(5))] {
+        let (mut shell, holder, waiter) = node(Setup::of(0, true));
+        shell.machine.set_busy_timeout(5000);
+        write(&mut shell, holder, "BEGIN IMMEDIATE");
+        shell.exec(waiter, "INSERT INTO t VALUES (1)");
+        shell.pass(ms);
+        write(&mut shell, holder, "COMMIT");
+        assert_eq!(code(&mut shell, waiter), wanted, "after {ms} ms");
+    }
+}
+
+#[test]
+fn open_transaction_without_a_request() {
+    for (ms, stays) in [(59_999, true), (60_000, false)] {
+        let (mut shell, holder, waiter) = node(Setup::of(0, true));
+        shell.machine.set_busy_timeout(600_000);
+        write(&mut shell, holder, "BEGIN IMMEDIATE");
+        shell.exec(waiter, "INSERT INTO t VALUES (1)");
+        shell.pass(ms);
+        assert_eq!(
+            shell.connections().contains(&holder),
+            stays,
+            "after {ms} ms"
+        );
+        assert_eq!(shell.answers(waiter).is_empty(), stays);
+    }
+}
+
+#[test]
+fn old_pages() {
+    // The harness keeps 1,024 pages. A row takes one, and the table a few more.
+    for (rows, wanted) in [(1020, None), (1025, Some(10))] {
+        let (mut shell, writer, reader) = node(Setup::of(0, true));
+        let half = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 520) \
+            INSERT INTO t SELECT zeroblob(3000) FROM c";
+        for _ in 0..2 {
+            write(&mut shell, writer, half);
+        }
+        write(&mut shell, reader, "BEGIN");
+        shell.send(reader, &request("SELECT count(*) FROM t"));
+        assert_eq!(code(&mut shell, reader), None);
+        for rest in 0..2 {
+            let update = "UPDATE t SET a = randomblob(3000)";
+            write(
+                &mut shell,
+                writer,
+                &format!("{update} WHERE rowid <= {rows} AND rowid % 2 = {rest}"),
+            );
+        }
+        shell.send(reader, &request("SELECT count(*) FROM t"));
+        assert_eq!(code(&mut shell, reader), wanted, "{rows} rows");
+    }
+}
+
+#[test]
+fn requests_of_all_clients() {
+    for (more, wanted) in [(0, None), (1, Some(7))] {
+        let (mut shell, large, small) = node(Setup::of(0, true));
+        let bytes = request(&format!("SELECT 1 -- {}", "x".repeat(MEMORY_MAX)));
+        shell.send(large, &bytes[..MEMORY_MAX - 1000]);
+        shell.send(small, &bytes[..1000 + more]);
+        shell.close(small);
+        assert_eq!(shell.results(large).pop().map(|(_, code)| code), wanted);
+    }
+}
+
+#[test]
+fn unread_responses_of_all_clients() {
+    for (half, left) in [(MEMORY_MAX / 2 - 100, 2), (MEMORY_MAX / 2, 1)] {
+        let (mut shell, first, second) = node(Setup::of(0, true));
+        for id in [first, second] {
+            shell.read(id, false);
+            shell.send(id, &request(&format!("SELECT zeroblob({half}) AS a")));
+            shell.settle();
+        }
+        assert_eq!(shell.connections().len(), left, "twice {half} bytes");
+        let id = shell.connections()[0];
+        shell.read(id, true);
+        assert_eq!(shell.answers(id).last(), Some(&ROWS));
+    }
+}
+
+#[test]
+fn transaction() {
+    // The harness allows 1,024 pages. A row takes one, and the table a few more.
+    for (rows, wanted) in [(1019, None), (1024, Some(13))] {
+        let (mut shell, id, _) = node(Setup::of(0, true));
+        let numbers =
+            format!("WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT {rows})");
+        shell.exec(
+            id,
+            &format!("{numbers} INSERT INTO t SELECT zeroblob(3000) FROM c"),
+        );
+        assert_eq!(code(&mut shell, id), wanted, "{rows} rows");
+    }
+}
