@@ -129,11 +129,10 @@ pub fn check(backup: &Path, target: &Server, way: Way) {
     }
 }
 
-/// Checks that the databases in a directory can be restored after a backup, if `DQ_CHECK_BACKUPS` is set. Directories that
-/// `backup` refuses, or warns of, are those of tests that damage them.
+/// Checks that the databases in a directory can be restored after a backup, if `DQ_CHECK_BACKUPS` is set.
 ///
 /// # Panics
-/// As [`check`].
+/// As [`check`], or if the backup of a sound directory fails.
 #[track_caller]
 pub fn check_directory(data: &Path) {
     thread_local! {
@@ -151,13 +150,34 @@ pub fn check_directory(data: &Path) {
         .args(["backup", "--dir"])
         .args([data, &all])
         .output();
-    if output.expect("it runs").status.success() {
+    let (succeeds, text) = directory::outcome(output.expect("it runs"));
+    if succeeds {
         let target = Server::start_single(Kind::Ours).expect("starts");
         for way in [Way::Whole, Way::InParts] {
             check(&all, &target, way);
         }
+    } else {
+        assert!(is_excused(data, &all, &text), "backup --dir: {text}");
     }
     CHECKS.set(false);
+}
+
+/// Returns whether the directory is the cause of a failed backup: some tests leave it empty, incomplete or damaged.
+fn is_excused(data: &Path, backup: &Path, message: &str) -> bool {
+    if message.contains("there are no databases") || message.contains("back up another node") {
+        return true;
+    }
+    if message.contains("damaged, and written as found") {
+        let is_damaged = |file: &PathBuf| {
+            let mut sqlite = Command::new("sqlite3");
+            let output = sqlite.arg(file).arg("PRAGMA integrity_check").output();
+            output.expect("it runs").stdout != b"ok\n"
+        };
+        return files(backup).values().any(is_damaged);
+    }
+    let mut program = Command::new(Kind::Ours.program().expect("it was there"));
+    let checked = program.arg("check").arg(data).output();
+    !checked.expect("it runs").status.success()
 }
 
 /// Backs up all databases of a running server, and checks that they can be restored.
