@@ -83,7 +83,7 @@ impl Report {
     pub(super) fn missing_members(&self) -> Option<String> {
         let count = self.leader_status()?.report.members_awaited;
         (count > 0)
-            .then(|| format!("the new cluster waits for {count} more of its --peers to join"))
+            .then(|| format!("the new cluster still waits for {count} of its --peers to join"))
     }
 
     /// Returns which members get a vote as soon as they have the data.

@@ -313,7 +313,7 @@ impl Room {
         };
         let from = stream
             .peer_addr()
-            .map_or("somebody".to_owned(), |address| address.to_string());
+            .map_or("a client".to_owned(), |address| address.to_string());
         log::warn!("{from} is refused: {why}{others}");
         self.told = Some((Instant::now(), why.to_owned()));
     }
