@@ -152,7 +152,7 @@ fn a_json_patch_has_a_bound_to_which_arrays_do_not_count() {
 }
 
 #[test]
-fn a_snippet_of_many_hits_is_interrupted() {
+fn snippets_and_highlights_of_many_hits_are_interrupted() {
     let mut node = Node::new();
     let mut db = node.open();
     let text = repeated("a ", 500_000);
@@ -160,11 +160,14 @@ fn a_snippet_of_many_hits_is_interrupted() {
         &mut db,
         &format!("CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ({text})"),
     );
-    check_interrupted(
-        &mut node,
-        &mut db,
-        "SELECT snippet(f, 0, '[', ']', '', 8) FROM f('a')",
-    );
+    // Within a transaction, no allocation is refused.
+    node.must(&mut db, "BEGIN");
+    for call in [
+        "snippet(f, 0, '[', ']', '', 8)",
+        "highlight(f, 0, '[', ']')",
+    ] {
+        check_interrupted(&mut node, &mut db, &format!("SELECT {call} FROM f('a')"));
+    }
 }
 
 #[test]

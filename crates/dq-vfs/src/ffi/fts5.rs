@@ -1,8 +1,9 @@
 //! Guards around FTS5's `snippet`, `highlight` and `bm25`, which `rank` calls too.
 //!
 //! All three first sort the hits of a row, which takes time by the product of hits and phrases: that has a bound. `snippet`
-//! then compares each hit with each other one: that can be interrupted. SQLite's interface does not tell where its
-//! functions are, so they are read from a private list: see [`super::bounded`] for the versions.
+//! then compares each hit with each other one, and `highlight` goes through its result for each: that can be interrupted.
+//! SQLite's interface does not tell where its functions are, so they are read from a private list: see
+//! [`super::bounded`] for the versions.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int, c_void};
@@ -16,7 +17,7 @@ const PRODUCT_MAX: u64 = 1_000_000_000;
 const TOO_MANY: &CStr =
     c"full-text query too complex: its phrases times their hits in one row exceed 1,000,000,000";
 
-/// Comparisons of `snippet` that take about as long as a thousand steps of a statement.
+/// Looks at hits that take about as long as a thousand steps of a statement.
 const ASKED_AFTER: u64 = 4096;
 
 type Function = unsafe extern "C" fn(
@@ -49,7 +50,7 @@ struct Listed {
 }
 
 thread_local! {
-    /// SQLite's table of functions, for the call at work, and the comparisons since the last question whether to go on.
+    /// SQLite's table of functions, for the call at work, and how often that call has looked at a hit.
     static CALL: Cell<(*const Fts5ExtensionApi, u64)> = const { Cell::new((std::ptr::null(), 0)) };
 }
 
@@ -98,7 +99,7 @@ unsafe extern "C" fn guard(
         let data = (*api).xUserData.expect("in each version")(row);
         let function = std::mem::transmute::<*mut c_void, Function>(data);
         let interruptible = Fts5ExtensionApi {
-            xInstCount: Some(count_hits),
+            xInst: Some(hit),
             ..*api
         };
         CALL.set((api, 0));
@@ -140,22 +141,22 @@ unsafe fn has_too_many_hits(api: &Fts5ExtensionApi, row: *mut Fts5Context) -> bo
     false
 }
 
-/// `xInstCount`, which `snippet` calls before each pass over all hits.
+/// `xInst`, by which the functions look at a hit.
 ///
 /// # Safety
 /// Called by a function that [`guard`] has called.
-unsafe extern "C" fn count_hits(row: *mut Fts5Context, count: *mut c_int) -> c_int {
-    let (api, compared) = CALL.get();
+unsafe extern "C" fn hit(
+    row: *mut Fts5Context,
+    number: c_int,
+    phrase: *mut c_int,
+    column: *mut c_int,
+    offset: *mut c_int,
+) -> c_int {
+    let (api, looks) = CALL.get();
     // SAFETY: `guard` has noted the table, which is static, and the arguments are meant for this function.
-    let (rc, hits) = unsafe {
-        (
-            (*api).xInstCount.expect("in each version")(row, count),
-            *count,
-        )
-    };
-    let compared = compared + u64::from(hits.unsigned_abs());
-    CALL.set((api, compared % ASKED_AFTER));
-    if compared >= ASKED_AFTER && super::statement_ends() {
+    let rc = unsafe { (*api).xInst.expect("in each version")(row, number, phrase, column, offset) };
+    CALL.set((api, looks + 1));
+    if (looks + 1) % ASKED_AFTER == 0 && super::statement_ends() {
         return sqlite::SQLITE_INTERRUPT;
     }
     rc
