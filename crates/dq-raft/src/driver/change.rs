@@ -22,6 +22,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use dq_wire::disk::snapshot_meta;
 use dq_wire::{Configuration, EntryKind, Role, Server};
 
 use super::{Driver, Effect, ProposeError};
@@ -64,6 +65,8 @@ pub enum ChangeError {
     NotFound,
     /// The other node did not take over within an election timeout.
     TransferFailed,
+    /// No snapshot could hold the members with their addresses.
+    TooLarge,
 }
 
 impl ChangeError {
@@ -77,7 +80,7 @@ impl ChangeError {
         }
     }
 
-    /// Returns the text that a client gets, that of C dqlite.
+    /// Returns the text that a client gets: that of C dqlite, if it has one.
     pub fn message(self) -> &'static str {
         match self {
             ChangeError::DuplicateId => "server ID already in use",
@@ -89,6 +92,7 @@ impl ChangeError {
             ChangeError::Busy => "a configuration change is already in progress",
             ChangeError::NoConnection => "no connection to remote server available",
             ChangeError::NotFound => "Resource not found",
+            ChangeError::TooLarge => "the list of members would exceed 1 MiB: remove some first",
             ChangeError::TransferFailed => "leadership transfer failed",
         }
     }
@@ -155,6 +159,11 @@ fn check_address(address: &str) -> Result<(), ChangeError> {
     }
 }
 
+fn check_size(configuration: &Configuration) -> Result<(), ChangeError> {
+    let fits = snapshot_meta::fits(configuration);
+    fits.then_some(()).ok_or(ChangeError::TooLarge)
+}
+
 impl Driver {
     /// Adds a server as spare.
     ///
@@ -183,6 +192,7 @@ impl Driver {
             address: address.to_owned(),
             role: Role::Spare,
         });
+        check_size(&configuration)?;
         self.begin(configuration)
     }
 
@@ -205,6 +215,7 @@ impl Driver {
         }
         let server = configuration.servers.iter_mut().find(|s| s.id == id);
         address.clone_into(&mut server.ok_or(ChangeError::NotFound)?.address);
+        check_size(&configuration)?;
         self.begin(configuration)
     }
 

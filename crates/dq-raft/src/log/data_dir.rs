@@ -11,6 +11,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use dq_wire::disk::names::{FileName, LOCK_FILE};
+use dq_wire::disk::snapshot_meta;
 use dq_wire::{Configuration, Role, Server};
 use nix::unistd::{AccessFlags, access};
 
@@ -278,6 +279,9 @@ pub fn check_members(configuration: &Configuration) -> Result<(), &'static str> 
     }
     if !servers.iter().any(|server| server.role == Role::Voter) {
         return Err("no member is a voter");
+    }
+    if !snapshot_meta::fits(configuration) {
+        return Err("the list of members exceeds 1 MiB");
     }
     Ok(())
 }

@@ -23,6 +23,7 @@ use std::io::{self, BufReader, IoSlice, Read, Write};
 
 use bytes::Bytes;
 use dq_wire::disk::names::{self, FileName, SnapshotName};
+use dq_wire::disk::snapshot_meta;
 use lz4_flex::frame::{BlockMode, BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 
 use crate::disk::{Disk, DiskError};
@@ -128,11 +129,20 @@ impl<D: Disk> SnapshotWriter<D> {
     /// final timestamp. On an error the files are gone.
     ///
     /// # Errors
-    /// The disk's, or [`SnapshotError::Size`] if the data are shorter than announced.
+    /// The disk's, or [`SnapshotError::Size`] if the data are shorter than announced, or
+    /// [`SnapshotError::Corrupt`] if the members could not be read back.
     pub fn finish(mut self) -> Result<SnapshotMeta, SnapshotError> {
         if self.written != self.size {
             self.remove_files();
             return Err(self.wrong_size());
+        }
+        let meta_name = FileName::SnapshotMeta(format::snapshot_name(&self.meta));
+        // A leader of another release may have made it.
+        if !snapshot_meta::fits(&self.meta.configuration) {
+            self.remove_files();
+            let file = meta_name.to_string();
+            let detail = format!("{file}: the list of members exceeds 1 MiB: remove some");
+            return Err(SnapshotError::Corrupt { file, detail });
         }
         let finished = match &mut self.sink {
             Sink::Lz4(encoder) => match encoder.try_finish() {
@@ -141,7 +151,6 @@ impl<D: Disk> SnapshotWriter<D> {
             },
             Sink::Raw(file) => file.sync(),
         };
-        let meta_name = FileName::SnapshotMeta(format::snapshot_name(&self.meta));
         let content = Bytes::from(format::encode_snapshot_meta(&self.meta));
         let finished = finished
             .and_then(|()| write_new(&self.disk, &names::temporary(&meta_name), &[content]));

@@ -126,6 +126,16 @@ fn data_of_another_size_than_announced_are_refused_and_removed() {
 }
 
 #[test]
+fn members_that_could_not_be_read_back_are_refused() {
+    let (disk, mut meta) = (SimDisk::new(), snapshot_meta(3, 1));
+    meta.configuration.servers[0].address = "a".repeat(1 << 20);
+    let writer = SnapshotWriter::create(disk.clone(), meta, 0, Compression::Raw).unwrap();
+    let error = writer.finish().unwrap_err().to_string();
+    assert!(error.contains("the list of members exceeds"), "{error}");
+    assert!(disk.files().is_empty());
+}
+
+#[test]
 fn a_tie_gets_a_higher_timestamp() {
     let (disk, first) = published(&data(10), Compression::Lz4);
     let second = write(&disk, &data(10), Compression::Lz4);

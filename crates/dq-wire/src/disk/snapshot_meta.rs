@@ -18,6 +18,13 @@ use crate::disk::checksum::checksum;
 /// Largest configuration that readers accept, in bytes.
 pub const CONFIGURATION_SIZE_MAX: usize = 1 << 20;
 
+/// Returns whether a snapshot can have this configuration.
+pub fn fits(configuration: &Configuration) -> bool {
+    let mut bytes = Vec::new();
+    configuration.encode(&mut bytes);
+    bytes.len() <= CONFIGURATION_SIZE_MAX
+}
+
 const FORMAT: u64 = 1;
 /// Start of the part under the checksum.
 const COVERED: usize = 2 * WORD;
@@ -68,8 +75,7 @@ impl SnapshotMetaFile {
     /// Returns the content of the file.
     ///
     /// # Panics
-    /// If the configuration is larger than [`CONFIGURATION_SIZE_MAX`]: tens of thousands of
-    /// servers.
+    /// If the configuration is too large: see [`fits`].
     pub fn encode(&self) -> Vec<u8> {
         let mut configuration = Vec::new();
         self.configuration.encode(&mut configuration);

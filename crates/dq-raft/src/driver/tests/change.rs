@@ -259,3 +259,20 @@ fn a_transfer_ends_at_once_if_its_target_has_gone() {
     let result = Err(ChangeError::TransferFailed);
     assert_eq!(bench.others.last(), Some(&Effect::TransferDone { result }));
 }
+
+#[test]
+fn a_configuration_stays_small_enough_for_a_snapshot() {
+    let mut bench = Bench::leader_of_three(&[1]);
+    let refusal = (4..300).find_map(|id| {
+        bench.take();
+        bench.durable();
+        let last = bench.driver.last_index();
+        bench.acknowledge(2, last);
+        let added = bench.driver.add(bench.now, id, &format!("{id:04096}"));
+        added.err().map(|error| (id, error))
+    });
+    assert_eq!(refusal, Some((259, ChangeError::TooLarge)));
+    let moved = bench.driver.change_address(bench.now, 3, &"a".repeat(4096));
+    assert_eq!(moved, Err(ChangeError::TooLarge));
+    assert!(bench.driver.remove(bench.now, 4).is_ok());
+}
