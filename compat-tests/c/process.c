@@ -149,6 +149,43 @@ static void a_forked_process_can_destroy_its_copies(void)
 	dqlite_server_destroy(server);
 }
 
+/* The child has copies of the sockets and of the directory's lock for as long as it lives. */
+static void a_forked_process_keeps_nothing_of_a_stopped_node(void)
+{
+	const char *dir = new_dir();
+	dqlite_node *n = new_node_at(1, "1", dir);
+	struct timeval patience = {60, 0};
+	char address[64], byte;
+	int ends[2], client;
+	pid_t child;
+	CHECK_CODE(dqlite_node_set_bind_address(n, "127.0.0.1:0"), DQLITE_OK);
+	CHECK_CODE(dqlite_node_start(n), DQLITE_OK);
+	snprintf(address, sizeof address, "%s", dqlite_node_get_bind_address(n));
+	client = connect_to(address);
+	CHECK(setsockopt(client, SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof patience) == 0);
+	/* Connections are accepted in their order. */
+	CHECK(ask(address, LEADER, 0, SERVER) == 1);
+	CHECK(pipe(ends) == 0);
+	child = fork();
+	CHECK(child >= 0);
+	if (child == 0) {
+		close(ends[1]);
+		_exit(read(ends[0], &byte, 1) != 0);
+	}
+	dqlite_node_destroy(n);
+	CHECK(read(client, &byte, 1) == 0);
+	CHECK(connect_to(address) < 0);
+	n = new_node_at(1, "1", dir);
+	CHECK_CODE(dqlite_node_set_bind_address(n, address), DQLITE_OK);
+	CHECK_CODE(dqlite_node_start(n), DQLITE_OK);
+	CHECK(ask(address, LEADER, 0, SERVER) == 1);
+	dqlite_node_destroy(n);
+	close(client);
+	close(ends[0]);
+	close(ends[1]);
+	wait_for(child);
+}
+
 /* A daemon makes its node, and starts it in the background. */
 static void a_node_can_be_started_by_a_forked_process(void)
 {
@@ -179,5 +216,6 @@ int main(int argc, char **argv)
 	a_connect_function_has_the_stack_of_other_threads();
 	a_name_can_be_used_again();
 	a_forked_process_can_destroy_its_copies();
+	a_forked_process_keeps_nothing_of_a_stopped_node();
 	return 0;
 }

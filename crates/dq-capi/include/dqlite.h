@@ -87,7 +87,7 @@ DQLITE_API int dqlite_node_create(dqlite_node_id id,
 /*
  * Stops the node if it runs, waits until no call of the connect function is under way, frees it. Once a
  * node has started, a forked process cannot use its copy: this function does nothing there, and others
- * return DQLITE_MISUSE.
+ * return DQLITE_MISUSE. Such a process keeps an abstract address in use until it ends or calls exec.
  */
 DQLITE_API void dqlite_node_destroy(dqlite_node *n);
 

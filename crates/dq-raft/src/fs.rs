@@ -34,6 +34,17 @@ const VIEW_SIZE_MIN: u64 = 1 << 20;
 pub struct FsFile {
     file: File,
     name: String,
+    /// The process that has locked it.
+    locked_by: Option<u32>,
+}
+
+impl Drop for FsFile {
+    fn drop(&mut self) {
+        // A forked process shares the lock. It would keep it beyond the close, and must not end it.
+        if self.locked_by.is_some_and(|id| id == std::process::id()) {
+            let _ = self.file.unlock();
+        }
+    }
 }
 
 impl FsDisk {
@@ -69,6 +80,7 @@ impl FsDisk {
         Ok(FsFile {
             file: file.map_err(|e| error(Operation::Open, name, &e))?,
             name: name.to_owned(),
+            locked_by: None,
         })
     }
 
@@ -84,6 +96,7 @@ impl FsDisk {
         Ok(FsFile {
             file,
             name: name.to_owned(),
+            locked_by: None,
         })
     }
 }
@@ -264,7 +277,8 @@ fn open_patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     open()
 }
 
-fn locked(file: FsFile) -> Result<FsFile, DiskError> {
+fn locked(mut file: FsFile) -> Result<FsFile, DiskError> {
+    file.locked_by = Some(std::process::id());
     let failed = |cause| Err(DiskError::new(Operation::Lock, &file.name, cause));
     loop {
         match file.file.try_lock() {
@@ -461,7 +475,7 @@ mod tests {
         let file = |name: &str, content: &[u8]| {
             let file = disk.create(name).unwrap();
             disk.write_at(&file, 0, &[IoSlice::new(content)]).unwrap();
-            file.file
+            file.file.try_clone().unwrap()
         };
         let whole = file("whole", &content);
         for at in [0, 4096, content.len() - 1] {

@@ -453,8 +453,7 @@ impl EventLoop {
         drop((self.parts.reads, self.parts.mail));
         self.parts.node.interrupt_all();
         // New clients go to another node at once. The program decides about an abstract socket.
-        let kept =
-            Some(self.parts.listener).filter(|listener| matches!(listener, Listener::Unix(..)));
+        let kept = self.parts.listener.close_tcp();
         farewell::close(self.parts.poll, self.sockets);
         if let Some(handshakes) = &mut self.parts.handshakes {
             handshakes.stop();

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::fmt;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{Shutdown, SocketAddr, ToSocketAddrs};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
@@ -209,6 +209,15 @@ impl Listener {
                 Ok(peers.allow(&stream).then_some(Stream::Unix(stream)))
             }
         }
+    }
+
+    /// Ends listening on TCP, also for the copy of the socket that a forked process has. Returns an abstract socket as it is.
+    pub(super) fn close_tcp(self) -> Option<Listener> {
+        let Listener::Tcp(listener) = &self else {
+            return Some(self);
+        };
+        let _ = socket2::SockRef::from(listener).shutdown(Shutdown::Read);
+        None
     }
 
     /// Returns the socket for registration with mio.

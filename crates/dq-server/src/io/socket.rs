@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Read, Write};
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
 use std::os::fd::AsRawFd;
 
 use bytes::{Buf, Bytes};
@@ -37,6 +37,16 @@ pub(crate) struct Socket {
     pub ending: bool,
     /// The network of an accepted connection, as long as nothing has been read from it.
     pub unproven: Option<Network>,
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        // A forked process has a copy of the descriptor, which would keep the connection open.
+        let _ = match &self.stream {
+            Stream::Tcp(stream) => stream.shutdown(Shutdown::Both),
+            Stream::Unix(stream) => stream.shutdown(Shutdown::Both),
+        };
+    }
 }
 
 impl Socket {
