@@ -377,6 +377,7 @@ static void stop_does_not_wait_for_a_dial_but_destroy_does(void)
 	CHECK_CODE(dqlite_node_stop(n), DQLITE_OK);
 	CHECK(now() - began < 2);
 	CHECK(dials.left == 0);
+	CHECK_CODE(dqlite_node_set_connect_func(n, NULL, NULL), DQLITE_OK);
 	CHECK(pthread_create(&thread, NULL, release, &dials) == 0);
 	dqlite_node_destroy(n);
 	CHECK(dials.left == dials.entered);

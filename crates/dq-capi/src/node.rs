@@ -161,7 +161,10 @@ impl NodeObject {
 
     pub(crate) fn set_dialer(&mut self, dialer: Option<Dialer>) -> Result<()> {
         self.must_not_run()?;
-        self.dialer = dialer.map(Arc::new);
+        // A stopped node dials no more, and its end waits for the calls of the function that it had.
+        if matches!(self.state, State::New) {
+            self.dialer = dialer.map(Arc::new);
+        }
         Ok(())
     }
 
