@@ -25,8 +25,8 @@
 //! - A forked process cannot use the objects of its parent: see `home`.
 //! - Mistakes that make C dqlite abort, or are undefined behaviour there, are answered with
 //!   `DQLITE_MISUSE` and a message. Every failure leaves a message.
-//! - No signal's disposition is changed, and none is relied on: sockets are written to without
-//!   raising SIGPIPE.
+//! - No signal's disposition is relied on: sockets are written to without raising SIGPIPE. The only handler is for SIGBUS,
+//!   of mapped files that the disk cannot read; it passes other faults on to the program's.
 //! - SQLite is inside and hidden: the program's own copy, whatever its version and threading mode,
 //!   is neither used nor disturbed. Extensions that a program registers with it are not seen here;
 //!   `dqx_node_set_extension_init` is for those.
