@@ -1,5 +1,31 @@
 //! SQLite databases in memory as a sequence of immutable versions, and connections to them.
 //!
+//! ```
+//! use dq_vfs::{ColumnRef, Db, Access, Step, Version, Vfs, Write};
+//!
+//! let vfs = Vfs::register()?;
+//! let mut head = Version::empty(1);
+//! let mut db = Db::open(&vfs, b"test", head.clone())?;
+//!
+//! db.grant(Access { pin: head.clone(), write: Write::Slot { head: 1 } });
+//! let mut stmt = db.prepare(b"CREATE TABLE t (x)")?.stmt.expect("a statement");
+//! assert_eq!(stmt.step()?, Step::Done);
+//! drop(stmt);
+//! for write_set in db.take_captures() {
+//!     assert_eq!(write_set.base, head.number());
+//!     head = head.successor(head.number() + 1, &write_set.pages, write_set.page_count);
+//! }
+//! db.published(&head);
+//! db.release();
+//!
+//! let mut other = Db::open(&vfs, b"test", head.clone())?;
+//! other.grant(Access { pin: head.clone(), write: Write::None });
+//! let mut stmt = other.prepare(b"SELECT count(*) FROM t")?.stmt.expect("a statement");
+//! assert_eq!(stmt.step()?, Step::Row);
+//! assert_eq!(stmt.column(0), ColumnRef::Integer(0));
+//! # Ok::<(), dq_vfs::Error>(())
+//! ```
+//!
 //! dqlite replicates the pages that transactions change. This crate runs SQLite so that the node gets
 //! these pages, and decides which transactions take effect.
 //!
@@ -30,32 +56,6 @@
 //!
 //! Rules for the node: version numbers are below 2^63, and never used twice in a process, even after an
 //! earlier version has become the head again. Only one connection per database has [`Write::Slot`].
-//!
-//! ```
-//! use dq_vfs::{ColumnRef, Db, Access, Step, Version, Vfs, Write};
-//!
-//! let vfs = Vfs::register()?;
-//! let mut head = Version::empty(1);
-//! let mut db = Db::open(&vfs, b"test", head.clone())?;
-//!
-//! db.grant(Access { pin: head.clone(), write: Write::Slot { head: 1 } });
-//! let mut stmt = db.prepare(b"CREATE TABLE t (x)")?.stmt.expect("a statement");
-//! assert_eq!(stmt.step()?, Step::Done);
-//! drop(stmt);
-//! for write_set in db.take_captures() {
-//!     assert_eq!(write_set.base, head.number());
-//!     head = head.successor(head.number() + 1, &write_set.pages, write_set.page_count);
-//! }
-//! db.published(&head);
-//! db.release();
-//!
-//! let mut other = Db::open(&vfs, b"test", head.clone())?;
-//! other.grant(Access { pin: head.clone(), write: Write::None });
-//! let mut stmt = other.prepare(b"SELECT count(*) FROM t")?.stmt.expect("a statement");
-//! assert_eq!(stmt.step()?, Step::Row);
-//! assert_eq!(stmt.column(0), ColumnRef::Integer(0));
-//! # Ok::<(), dq_vfs::Error>(())
-//! ```
 //!
 //! This crate does not choose versions, queue writers, or deal with raft or disks.
 

@@ -1,5 +1,30 @@
 //! The dqlite formats, bit for bit: on sockets, in log entries and on disk.
 //!
+//! A client asks for the leader:
+//!
+//! ```
+//! use dq_wire::{Header, PROTOCOL_V1, Request, Response};
+//!
+//! let mut sent = PROTOCOL_V1.to_le_bytes().to_vec();
+//! Request::Leader.encode(&mut sent);
+//!
+//! // The server takes the first word, a header, and as many bytes as it says.
+//! let (header, body) = sent[8..].split_at(Header::SIZE);
+//! let header = Header::decode(header)?;
+//! assert_eq!(header.checked_body_size(1 << 20)?, body.len());
+//! assert_eq!(Request::decode(&header, body), Ok(Request::Leader));
+//!
+//! let mut answer = Vec::new();
+//! Response::Server { id: 1, address: b"10.0.0.1:9000" }.encode(&mut answer);
+//! # let (header, body) = answer.split_at(Header::SIZE);
+//! # let header = Header::decode(header)?;
+//! # assert_eq!(
+//! #     Response::decode(&header, body)?,
+//! #     Response::Server { id: 1, address: b"10.0.0.1:9000" }
+//! # );
+//! # Ok::<(), dq_wire::DecodeError>(())
+//! ```
+//!
 //! All bytes that a dqlite node exchanges with other programs have one of these formats, and all
 //! input of a node passes through one of these decoders:
 //!
@@ -33,33 +58,6 @@
 //!
 //! Sockets, files, and the state of a connection. Whether a database is open, a statement exists or
 //! an index follows another is for the caller to check.
-//!
-//! # Example
-//!
-//! A client asks for the leader:
-//!
-//! ```
-//! use dq_wire::{Header, PROTOCOL_V1, Request, Response};
-//!
-//! let mut sent = PROTOCOL_V1.to_le_bytes().to_vec();
-//! Request::Leader.encode(&mut sent);
-//!
-//! // The server takes the first word, a header, and as many bytes as it says.
-//! let (header, body) = sent[8..].split_at(Header::SIZE);
-//! let header = Header::decode(header)?;
-//! assert_eq!(header.checked_body_size(1 << 20)?, body.len());
-//! assert_eq!(Request::decode(&header, body), Ok(Request::Leader));
-//!
-//! let mut answer = Vec::new();
-//! Response::Server { id: 1, address: b"10.0.0.1:9000" }.encode(&mut answer);
-//! # let (header, body) = answer.split_at(Header::SIZE);
-//! # let header = Header::decode(header)?;
-//! # assert_eq!(
-//! #     Response::decode(&header, body)?,
-//! #     Response::Server { id: 1, address: b"10.0.0.1:9000" }
-//! # );
-//! # Ok::<(), dq_wire::DecodeError>(())
-//! ```
 
 #![forbid(unsafe_code)]
 
