@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -33,9 +34,22 @@ impl Drop for Node {
     }
 }
 
-fn start(dir: &std::path::Path) -> Vec<Node> {
-    let free = [(); 6].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-    let free = free.map(|socket| socket.local_addr().expect("it is bound").to_string());
+fn free_addresses<const N: usize>() -> [String; N] {
+    let free = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
+    free.map(|socket| socket.local_addr().expect("it is bound").to_string())
+}
+
+fn wait_until(what: &str, mut is_there: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !is_there() {
+        assert!(began.elapsed() < PATIENCE, "{what}");
+        thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Starts three nodes, and waits until they are ready.
+fn start(dir: &Path) -> Vec<Node> {
+    let free = free_addresses::<6>();
     let (nodes, http) = free.split_at(3);
     let start = |(index, (address, http)): (usize, (&String, &String))| Node {
         process: Command::new(env!("CARGO_BIN_EXE_notes"))
@@ -54,7 +68,10 @@ fn start(dir: &std::path::Path) -> Vec<Node> {
         address: address.clone(),
         http: http.clone(),
     };
-    nodes.iter().zip(http).enumerate().map(start).collect()
+    let nodes: Vec<Node> = nodes.iter().zip(http).enumerate().map(start).collect();
+    let is_ready = |node: &Node| ask(&node.http, "GET /notes", "").is_some();
+    wait_until("all are ready", || nodes.iter().all(is_ready));
+    nodes
 }
 
 /// Sends a request and returns the connection, on which the answer arrives.
@@ -101,14 +118,6 @@ fn follow(http: &str, mut done: impl FnMut(Vec<String>) -> bool) {
 fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut nodes = start(dir.path());
-    let began = Instant::now();
-    while !nodes
-        .iter()
-        .all(|node| ask(&node.http, "GET /notes", "").is_some())
-    {
-        assert!(began.elapsed() < PATIENCE, "all are ready");
-        thread::sleep(Duration::from_millis(50));
-    }
     let cluster = || MemStore::new(nodes.iter().map(|node| node.address.as_str()));
     let pool = Pool::connect(cluster(), "notes").expect("there is a leader");
     let leader = Cluster::new(Config::new(), cluster())
@@ -185,4 +194,39 @@ fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
         "changed"
     );
     assert_eq!(change("changed again"), None, "the version is old");
+}
+
+#[test]
+fn the_program_joins_and_sends_live_queries_of_the_notes() {
+    let program = Path::new(env!("CARGO_BIN_EXE_notes")).with_file_name("dq-server");
+    if !program.is_file() {
+        assert!(std::env::var_os("CI").is_none(), "dq-server is built in CI");
+        return eprintln!("SKIPPED: dq-server is not built");
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let nodes = start(dir.path());
+    let [address, http] = free_addresses();
+    let mut command = Command::new(program);
+    command.arg("run").arg("--dir").arg(dir.path().join("3"));
+    command.args(["--address", &address, "--http", &http]);
+    let process = command.args(["--join", &nodes[0].address]).spawn();
+    let process = process.expect("it starts");
+    let member = Node {
+        process,
+        address,
+        http,
+    };
+    let watch = "GET /db/watch?db=notes&q=SELECT+text+FROM+note";
+    let is_event = |line: &String| line.starts_with("data: ");
+    let mut events = None;
+    wait_until("the first rows are sent", || {
+        let stream = send(&member.http, watch, "", "").ok();
+        events = stream.map(|stream| BufReader::new(stream).lines().map_while(Result::ok));
+        let first = events.as_mut().and_then(|lines| lines.find(is_event));
+        first.is_some_and(|rows| rows.contains("\"columns\""))
+    });
+    ask(&nodes[1].http, "POST /notes", r#"{"text": "milk"}"#).expect("written");
+    let next = events.and_then(|mut lines| lines.find(is_event));
+    let next = next.expect("events go on");
+    assert!(next.contains("milk"), "{next}");
 }
