@@ -412,7 +412,7 @@ fn an_abandoned_result_without_end_costs_the_connection_only() {
         Request::QuerySql {
             sql: b"SELECT huge",
             ..
-        } => Some(Action::Send(rows(&[7; 4096], RowsEnd::Part).repeat(400))),
+        } => Some(Action::Send(rows(&[7; 4096], RowsEnd::Part).repeat(1000))),
         _ => None,
     });
     let pool = pool(&server);
