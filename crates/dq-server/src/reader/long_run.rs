@@ -1,7 +1,7 @@
 //! The run of a watch on a thread that may block.
 //!
 //! It belongs to the watch, and not to the future that waits for it. A program that waits for other things as well drops
-//! that future again and again, and a query that began anew each time might never end.
+//! that future again and again, and a query that restarted each time might never end.
 
 use std::any::Any;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
