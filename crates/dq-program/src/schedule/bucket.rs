@@ -102,9 +102,12 @@ impl Bucket {
         };
         let names = found.common_prefixes.iter().filter_map(Key::filename);
         Ok(names
-            .map(|name| match is_complete(name) {
-                true => name.to_owned(),
-                false => format!("{name}{UNFINISHED}"),
+            .map(|name| {
+                if is_complete(name) {
+                    name.to_owned()
+                } else {
+                    format!("{name}{UNFINISHED}")
+                }
             })
             .collect())
     }

@@ -219,9 +219,10 @@ impl Target {
             #[cfg(feature = "s3")]
             Target::Bucket { bucket, .. } => {
                 bucket.upload(files.path(), &name)?;
-                match is_wanted()? {
-                    true => bucket.complete(&name).map(|()| true),
-                    false => bucket.delete(&name).map(|()| false),
+                if is_wanted()? {
+                    bucket.complete(&name).map(|()| true)
+                } else {
+                    bucket.delete(&name).map(|()| false)
                 }
             }
         }
