@@ -1,85 +1,94 @@
-//! The conformance cases of `conformance/*.txt`, against C dqlite and dq.
-//!
-//! `DQ_CASES=85,90-95,207b` runs only these. `DQ_C_TARGET=c-1.18.6` is the name of the library in
-//! cases, if `DQLITE_LIB` selects another one than Debian's.
+//! The cases of `conformance/*.txt`, against C dqlite and dq: see `conformance/README.md`.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Instant;
+use std::{env, fs, thread};
 
-use compat_tests::conformance::{Case, Outcome, Runner, parse};
+use compat_tests::conformance::{Case, File, Runner};
 use compat_tests::needs;
 use compat_tests::servers::Kind;
 
-/// Number of the last case.
-const LAST: u32 = 246;
+/// Cases that run at the same time on each kind of server: most of them wait for timers.
+const AT_ONCE: usize = 4;
 
-fn cases() -> Vec<Case> {
+fn files() -> Vec<(PathBuf, File)> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance");
-    let mut files: Vec<_> = fs::read_dir(&dir)
-        .expect("the cases are there")
-        .map(|entry| entry.expect("a directory entry").path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
-        .collect();
-    files.sort();
-    let mut cases = Vec::new();
-    for file in files {
-        let source = fs::read_to_string(&file).expect("a case file is text");
-        let name = file.file_name().unwrap_or_default().to_string_lossy();
-        cases.extend(parse(&name, &source).unwrap_or_else(|error| panic!("{error}")));
-    }
-    cases
+    let entries = fs::read_dir(dir).expect("the cases are there");
+    let paths = entries.map(|entry| entry.expect("it can be listed").path());
+    let paths = paths.filter(|path| path.extension() == Some("txt".as_ref()));
+    let read = |path: PathBuf| {
+        let source = fs::read_to_string(&path).expect("it is text");
+        let file = File::parse(&path.to_string_lossy(), &source);
+        (path, file.unwrap_or_else(|error| panic!("{error}")))
+    };
+    paths
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .map(read)
+        .collect()
+}
+
+fn number(id: &str) -> u32 {
+    let digits = id.trim_end_matches(char::is_alphabetic);
+    digits.parse().expect("a case has a number")
 }
 
 fn is_selected(case: &Case) -> bool {
-    let Ok(selection) = std::env::var("DQ_CASES") else {
-        return true;
+    let selects = |part: &str| match part.split_once('-') {
+        Some((first, last)) => (number(first)..=number(last)).contains(&number(&case.id)),
+        None => part == case.id || part == number(&case.id).to_string(),
     };
-    selection.split(',').any(|part| match part.split_once('-') {
-        Some((first, last)) => {
-            let bound = |text: &str| text.parse::<u32>().expect("DQ_CASES has numbers");
-            (bound(first)..=bound(last)).contains(&case.number)
-        }
-        None => part == case.id || part == case.number.to_string(),
-    })
+    env::var("DQ_CASES").map_or(true, |selection| selection.split(',').any(selects))
 }
 
-fn run_all(kind: Kind, target: &str) {
+fn run_all(kind: Kind, server: &str) {
     needs!(kind);
-    let mut runner = Runner::new(kind, target);
-    let (mut passed, mut skipped, mut failed) = (0, 0, Vec::new());
-    for case in cases().iter().filter(|case| is_selected(case)) {
-        let verdict = runner.run(case);
-        println!("{verdict}");
-        match verdict.outcome {
-            Outcome::Passed => passed += 1,
-            Outcome::Skipped(_) => skipped += 1,
-            Outcome::Failed(_) => failed.push(verdict),
+    let rewrite = env::var("DQ_REWRITE").is_ok_and(|name| name == server);
+    let mut files = files();
+    let cases = files.iter_mut().flat_map(|(_, file)| &mut file.cases);
+    let cases = Mutex::new(cases.filter(|case| is_selected(case)));
+    let next = || cases.lock().expect("no thread panics with it").next();
+    let work = || {
+        let (mut runner, mut failures) = (Runner::new(kind, server, rewrite), String::new());
+        while let Some(case) = next() {
+            let began = Instant::now();
+            match runner.run(case) {
+                Ok(None) => println!("{server} {}: ok in {:.2?}", case.id, began.elapsed()),
+                Ok(Some(why)) => println!("{server} {}: skipped, {why}", case.id),
+                Err(error) => failures += &format!("\ncase {} at {error}\n", case.id),
+            }
         }
+        failures
+    };
+    let failures = thread::scope(|scope| {
+        let threads = [(); AT_ONCE].map(|()| scope.spawn(work));
+        threads
+            .map(|thread| thread.join().expect("no case panics"))
+            .concat()
+    });
+    for (path, file) in files.iter().filter(|_| rewrite) {
+        fs::write(path, file.to_string()).expect("the file can be written");
     }
-    println!(
-        "{target}: {passed} passed, {skipped} skipped, {} failed",
-        failed.len()
-    );
-    let list: Vec<_> = failed.iter().map(ToString::to_string).collect();
-    assert!(failed.is_empty(), "{target} differs:\n{}", list.join("\n"));
+    assert!(failures.is_empty(), "{server} differs:\n{failures}");
 }
 
 #[test]
-fn the_cases_are_understood_and_none_is_missing() {
-    let cases = cases();
+fn each_number_up_to_the_last_has_a_case_of_its_own() {
+    let cases: Vec<_> = files().into_iter().flat_map(|file| file.1.cases).collect();
     let ids: BTreeSet<_> = cases.iter().map(|case| &case.id).collect();
-    assert_eq!(ids.len(), cases.len(), "no case has the id of another");
-    let numbers: BTreeSet<_> = cases.iter().map(|case| case.number).collect();
-    let missing: Vec<_> = (1..=LAST).filter(|n| !numbers.contains(n)).collect();
-    assert!(missing.is_empty(), "no cases for {missing:?}");
-    assert_eq!(numbers.last(), Some(&LAST));
+    assert_eq!(ids.len(), cases.len(), "two cases have the same id");
+    let numbers: BTreeSet<_> = ids.into_iter().map(|id| number(id)).collect();
+    assert_eq!(numbers, (1..=241).collect());
 }
 
 #[test]
 fn c_dqlite_answers_as_the_cases_say() {
-    let target = std::env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned());
-    run_all(Kind::C, &target);
+    run_all(
+        Kind::C,
+        &env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned()),
+    );
 }
 
 #[test]

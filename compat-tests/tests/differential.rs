@@ -6,14 +6,13 @@
 
 use std::ops::Add;
 use std::panic::resume_unwind;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use compat_tests::conformance::Target;
+use compat_tests::conformance::memory_dir;
 use compat_tests::differential::{Budget, run, sessions};
 use compat_tests::servers::{Kind, Options, Server};
-use compat_tests::{needs, restored};
+use compat_tests::{kit, needs, restored};
 
 /// Returns the value of an environment variable, or else the given number.
 fn setting(name: &str, default: u64) -> u64 {
@@ -31,17 +30,11 @@ fn first_seed() -> u64 {
 }
 
 fn start(kind: Kind) -> Server {
-    let shm = PathBuf::from("/dev/shm");
-    let server = Server::start(
-        kind,
-        Options {
-            parent_dir: shm.is_dir().then_some(shm),
-            ..Options::default()
-        },
-    )
-    .expect("a node starts");
-    server.wait_leader(server.address()).expect("it leads");
-    server
+    let options = Options {
+        parent_dir: memory_dir(),
+        ..Options::default()
+    };
+    kit::start(kind, options)
 }
 
 #[test]
@@ -54,8 +47,7 @@ fn random_requests_get_the_same_answers_from_c_dqlite_and_dq() {
         time: Duration::from_secs(setting("DQ_DIFF_SECONDS", 90)),
     };
     let (mut c, mut ours) = (start(Kind::C), start(Kind::Ours));
-    let summary =
-        run(&mut c, &Target(target), &mut ours, budget).unwrap_or_else(|how| panic!("{how}"));
+    let summary = run(&mut c, &target, &mut ours, budget).unwrap_or_else(|how| panic!("{how}"));
     println!("seed {}: {summary}", budget.seed);
     assert!(summary.requests > 0, "something was compared");
     assert!(

@@ -1,196 +1,134 @@
 //! A client that sends any bytes, valid or not.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use dq_wire::{Header, PROTOCOL_LEGACY};
+use dq_wire::header::response_type;
+use dq_wire::{DecodeError, Header, PROTOCOL_V1, Response};
 
-use super::frame::Frame;
+use super::request::encode;
 
-/// Largest body that is accepted from a server under test.
-const BODY_SIZE_MAX: u64 = 256 << 20;
-
-/// The result of a read.
+/// A message: its header as it came, and its body.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Received {
-    /// A message.
-    Frame(Frame),
-    /// The connection ended, in order or broken, between two messages.
-    Closed,
-    /// It ended inside a message; the bytes that were received.
-    Cut(Vec<u8>),
-    /// No whole message came in time; the bytes that were received.
-    Timeout(Vec<u8>),
+pub struct Frame {
+    pub header: Header,
+    pub body: Vec<u8>,
 }
 
-/// A plain TCP connection to a node.
+impl Frame {
+    pub fn to_bytes(&self) -> Vec<u8> {
+        [&self.header.encode()[..], &self.body].concat()
+    }
+
+    /// # Errors
+    /// It is no response.
+    pub fn response(&self) -> Result<Response<'_>, DecodeError> {
+        Response::decode(&self.header, &self.body)
+    }
+
+    /// Returns whether it is a ROWS that another message follows.
+    pub fn is_part(&self) -> bool {
+        self.header.kind == response_type::ROWS && self.body.ends_with(&[0xee; 8])
+    }
+}
+
+impl From<&Response<'_>> for Frame {
+    fn from(response: &Response<'_>) -> Frame {
+        let mut bytes = Vec::new();
+        response.encode(&mut bytes);
+        let header = Header::decode(&bytes).expect("an encoded message has a header");
+        let body = bytes.split_off(Header::SIZE);
+        Frame { header, body }
+    }
+}
+
+/// A plain TCP connection to a node. Its methods fail with the errors of the socket.
 #[derive(Debug)]
 pub struct Connection {
-    stream: TcpStream,
-    legacy: bool,
-    corked: Option<Vec<u8>>,
-    bytewise: bool,
-    last_sent: Instant,
-    last_bytes: Vec<u8>,
-    chunk: Vec<u8>,
-    /// Bytes that were read and not taken yet.
-    read_buffer: Vec<u8>,
+    stream: BufReader<TcpStream>,
+    queued: Vec<u8>,
+    /// The most bytes of one write.
+    pub(super) write_size: usize,
 }
 
 impl Connection {
-    /// Connects and sends the protocol word, if there is one.
-    ///
-    /// # Errors
-    /// The node cannot be reached.
-    pub fn open(address: &str, word: Option<u64>) -> io::Result<Connection> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
-        let mut connection = Connection {
-            stream,
-            legacy: word == Some(PROTOCOL_LEGACY),
-            corked: None,
-            bytewise: false,
-            last_sent: Instant::now(),
-            last_bytes: Vec::new(),
-            chunk: vec![0; 64 << 10],
-            read_buffer: Vec::new(),
-        };
-        if let Some(word) = word {
-            connection.send(&word.to_le_bytes())?;
-        }
+    /// Connects and sends the protocol word. A read that waits for `patience` fails with `WouldBlock`.
+    pub fn open(address: &str, patience: Duration) -> io::Result<Connection> {
+        let mut connection = Connection::bare(address, patience)?;
+        connection.queued.extend(PROTOCOL_V1.to_le_bytes());
+        connection.flush();
         Ok(connection)
     }
 
-    /// True if it began with the legacy protocol word.
-    pub fn is_legacy(&self) -> bool {
-        self.legacy
+    /// Connects and sends nothing.
+    pub(super) fn bare(address: &str, patience: Duration) -> io::Result<Connection> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(patience))?;
+        Ok(Connection {
+            stream: BufReader::new(stream),
+            queued: Vec::new(),
+            write_size: usize::MAX,
+        })
     }
 
-    /// Time since the last bytes were sent.
-    pub fn since_sent(&self) -> Duration {
-        self.last_sent.elapsed()
+    /// Keeps a request, given as in a case, for the next write.
+    pub fn queue(&mut self, request: &str) -> io::Result<()> {
+        let bytes = encode(request).map_err(io::Error::other)?;
+        self.queued.extend_from_slice(&bytes);
+        Ok(())
     }
 
-    /// Sends bytes, or keeps them while corked.
-    ///
-    /// # Errors
-    /// The connection is closed. A server may close one at any time, so reading tells more about
-    /// the reason.
-    pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if let Some(corked) = &mut self.corked {
-            corked.extend_from_slice(bytes);
-            return Ok(());
-        }
-        self.last_sent = Instant::now();
-        bytes.clone_into(&mut self.last_bytes);
-        if self.bytewise {
-            return bytes
-                .chunks(1)
-                .try_for_each(|byte| self.stream.write_all(byte));
-        }
-        self.stream.write_all(bytes)
-    }
-
-    /// Sends the last bytes again.
-    ///
-    /// # Errors
-    /// As [`Connection::send`].
-    pub fn send_again(&mut self) -> io::Result<()> {
-        let bytes = std::mem::take(&mut self.last_bytes);
-        self.send(&bytes)
-    }
-
-    /// Keeps all bytes from now on, until [`Connection::flush`].
-    pub fn cork(&mut self) {
-        self.corked.get_or_insert_default();
-    }
-
-    /// Sends the kept bytes.
-    ///
-    /// # Errors
-    /// As [`Connection::send`].
-    pub fn flush(&mut self) -> io::Result<()> {
-        match self.corked.take() {
-            Some(bytes) => self.send(&bytes),
-            None => Ok(()),
-        }
-    }
-
-    /// Sends each byte on its own from now on.
-    pub fn set_bytewise(&mut self) {
-        self.bytewise = true;
+    /// Writes the queued bytes. A server may close a connection at any time: the next read reports that.
+    pub(super) fn flush(&mut self) {
+        let queued = std::mem::take(&mut self.queued);
+        let mut writes = queued.chunks(self.write_size);
+        let _ = writes.try_for_each(|bytes| self.stream.get_mut().write_all(bytes));
     }
 
     /// Ends the sending direction.
-    ///
-    /// # Errors
-    /// The connection is closed.
-    pub fn shutdown(&mut self) -> io::Result<()> {
-        self.stream.shutdown(Shutdown::Write)
+    pub(super) fn shutdown(&mut self) -> io::Result<()> {
+        self.flush();
+        self.stream.get_ref().shutdown(Shutdown::Write)
     }
 
-    /// Returns a second handle of the same socket, for another thread.
-    ///
-    /// # Errors
-    /// The system has no descriptor left.
-    pub fn try_clone_stream(&self) -> io::Result<TcpStream> {
-        self.stream.try_clone()
-    }
-
-    /// Reads the next message, for at most `limit`.
-    ///
-    /// # Errors
-    /// The system refuses, or a header announces a body that no answer has.
-    pub fn receive(&mut self, limit: Duration) -> io::Result<Received> {
-        let deadline = Instant::now() + limit;
-        loop {
-            if let Some(frame) = self.take_frame()? {
-                return Ok(Received::Frame(frame));
-            }
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Ok(Received::Timeout(std::mem::take(&mut self.read_buffer)));
-            }
-            self.stream.set_read_timeout(Some(left))?;
-            match self.stream.read(&mut self.chunk) {
-                Ok(0) => return Ok(self.ended()),
-                Ok(size) => self.read_buffer.extend_from_slice(&self.chunk[..size]),
-                Err(error) => match error.kind() {
-                    io::ErrorKind::WouldBlock
-                    | io::ErrorKind::TimedOut
-                    | io::ErrorKind::Interrupted => {}
-                    io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
-                        return Ok(self.ended());
-                    }
-                    _ => return Err(error),
-                },
-            }
+    /// Reads one message; `None` if the connection has ended before it, in order or broken.
+    pub(super) fn read(&mut self) -> io::Result<Option<Frame>> {
+        self.flush();
+        match self.stream.fill_buf() {
+            Ok([]) => return Ok(None),
+            Ok(_) => {}
+            Err(error) => match error.kind() {
+                ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => return Ok(None),
+                ErrorKind::Interrupted => {}
+                _ => return Err(error),
+            },
         }
-    }
-
-    fn ended(&mut self) -> Received {
-        match std::mem::take(&mut self.read_buffer) {
-            bytes if bytes.is_empty() => Received::Closed,
-            bytes => Received::Cut(bytes),
+        let mut header = [0; Header::SIZE];
+        self.stream.read_exact(&mut header)?;
+        let header = Header::decode(&header).map_err(io::Error::other)?;
+        let mut body = Vec::new();
+        let mut rest = self.stream.by_ref().take(header.body_size());
+        rest.read_to_end(&mut body)?;
+        if rest.limit() > 0 {
+            return Err(ErrorKind::UnexpectedEof.into());
         }
-    }
-
-    fn take_frame(&mut self) -> io::Result<Option<Frame>> {
-        let Ok(header) = Header::decode(&self.read_buffer) else {
-            return Ok(None);
-        };
-        if header.body_size() > BODY_SIZE_MAX {
-            return Err(io::Error::other(format!("absurd header {header:?}")));
-        }
-        // At most `BODY_SIZE_MAX` by now.
-        let size = Header::SIZE + header.body_size() as usize;
-        if self.read_buffer.len() < size {
-            return Ok(None);
-        }
-        let rest = self.read_buffer.split_off(size);
-        let body = self.read_buffer.split_off(Header::SIZE);
-        self.read_buffer = rest;
         Ok(Some(Frame { header, body }))
+    }
+
+    /// Reads all messages of the next answer.
+    pub fn answer(&mut self) -> io::Result<Vec<Frame>> {
+        let mut frames = Vec::new();
+        while frames.last().is_none_or(Frame::is_part) {
+            frames.push(self.read()?.ok_or(ErrorKind::UnexpectedEof)?);
+        }
+        Ok(frames)
+    }
+
+    /// Sends a request, given as in a case, and reads its answer.
+    pub fn ask(&mut self, request: &str) -> io::Result<Vec<Frame>> {
+        self.queue(request)?;
+        self.answer()
     }
 }

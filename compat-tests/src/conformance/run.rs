@@ -1,451 +1,256 @@
-//! Runs cases against servers.
-//!
-//! One node per setting serves all cases that need a single node; each case has a database of its
-//! own there. Cases with a cluster get a fresh one each, since most of them change it. If a node
-//! dies, its case fails, and the next one gets a new node.
+//! Runs the commands of cases, and compares or records the answers.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::time::{Duration, Instant};
 
-use dq_wire::header::response_type;
-use dq_wire::{PROTOCOL_V1, Response, RowsEnd};
+use dq_wire::header::response_type::{RESULT, ROWS};
 
-use super::bed::{Bed, POLL};
-use super::compare::{Mismatch, compare_dump, compare_reply};
-use super::connection::{Connection, Received};
-use super::frame::{Frame, hex, show_frame};
-use super::message::{Message, Request, put_raw};
-use super::print::print_step;
-use super::script::{Action, Case, Expected, Needs, Settings, Step, Target};
-use super::text::Names;
-use crate::servers::{self, Kind};
+use super::answer::{show, show_files, show_sizes};
+use super::nodes::Nodes;
+use super::text::{abbreviate, expand, hex, unquote, words};
+use super::{Case, Connection, Frame, Result, covers};
+use crate::servers::Kind;
 
-/// Longest wait of a case for one answer.
-pub const CASE_DEADLINE: Duration = Duration::from_secs(30);
+/// Longest wait for one answer.
+const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The result of a case.
-#[derive(Debug, Clone)]
-pub enum Outcome {
-    Passed,
-    /// Not run, with the reason.
-    Skipped(String),
-    /// The failed step, with the expected and the received answer.
-    Failed(String),
-}
-
-/// A case and its result.
-#[derive(Debug, Clone)]
-pub struct Verdict {
-    /// The case's number and letter.
-    pub id: String,
-    pub title: String,
-    pub outcome: Outcome,
-    /// Duration of the case.
-    pub took: Duration,
-}
-
-impl fmt::Display for Verdict {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Verdict {
-            id, title, took, ..
-        } = self;
-        match &self.outcome {
-            Outcome::Passed => write!(f, "ok      {id:>5}  {title} ({:.2} s)", took.as_secs_f64()),
-            Outcome::Skipped(why) => write!(f, "skipped {id:>5}  {title}: {why}"),
-            Outcome::Failed(how) => write!(f, "FAILED  {id:>5}  {title}\n    {how}"),
-        }
-    }
-}
-
-/// Runs cases against servers of one kind, which it starts when they are needed.
+/// Runs cases one after another. Those without a `nodes` command share one node, each with a database of its own.
 #[derive(Debug)]
-pub struct Runner {
+pub struct Runner<'a> {
     kind: Kind,
-    target: Target,
-    singles: BTreeMap<Settings, Bed>,
-    databases: u64,
+    /// The name of these servers in cases.
+    server: &'a str,
+    /// Answers are recorded, not compared.
+    rewrite: bool,
+    shared: Option<Nodes>,
 }
 
-impl Runner {
-    /// Returns a runner without servers. `target` is the name of these servers in cases.
-    pub fn new(kind: Kind, target: &str) -> Runner {
+impl<'a> Runner<'a> {
+    pub fn new(kind: Kind, server: &'a str, rewrite: bool) -> Runner<'a> {
+        let shared = None;
         Runner {
             kind,
-            target: Target(target.to_owned()),
-            singles: BTreeMap::new(),
-            databases: 0,
+            server,
+            rewrite,
+            shared,
         }
     }
 
-    pub fn run(&mut self, case: &Case) -> Verdict {
-        let start = Instant::now();
-        let outcome = match self.reason_to_skip(case) {
-            Some(why) => Outcome::Skipped(why),
-            None => {
-                let mut result = self.run_steps(case);
-                // On a busy machine the leader of a cluster of C dqlite may step down within a case.
-                if result.is_err() && self.kind == Kind::C && case.needs == Needs::Cluster {
-                    result = self.run_steps(case);
-                }
-                result.map_or_else(Outcome::Failed, |()| Outcome::Passed)
-            }
-        };
-        Verdict {
-            id: case.id.clone(),
-            title: case.title.clone(),
-            outcome,
-            took: start.elapsed(),
+    /// Runs a case, and returns the reason if it is skipped.
+    ///
+    /// # Errors
+    /// An answer is not the recorded one, a command is wrong, or a node has died.
+    pub fn run(&mut self, case: &mut Case) -> Result<Option<String>> {
+        let is_cluster = case.blocks[0].commands.contains("\nnodes cluster");
+        match self.run_once(case) {
+            // On a busy machine the leader of a cluster of C dqlite may step down within a case.
+            Err(_) if self.kind == Kind::C && is_cluster => self.run_once(case),
+            result => result,
         }
     }
 
-    fn reason_to_skip(&self, case: &Case) -> Option<String> {
-        if case.needs == Needs::Clients {
-            return Some("run by the tests that drive client software".to_owned());
-        }
-        let skip = |targets: &[Target]| targets.iter().any(|t| t.covers(&self.target));
-        let found = case.skips.iter().find(|(targets, _)| skip(targets));
-        found.map(|(_, why)| why.clone())
-    }
-
-    fn run_steps(&mut self, case: &Case) -> Result<(), String> {
-        self.databases += 1;
-        let database = format!("case{}-{}", case.id, self.databases);
-        let mut bed = self.bed(case)?;
+    fn run_once(&mut self, case: &mut Case) -> Result<Option<String>> {
+        let mut shared = self.shared.take();
+        shared.take_if(|nodes| {
+            nodes.servers["L"]
+                .probe_leader()
+                .unwrap_or_default()
+                .is_empty()
+        });
         let mut play = Play {
-            names: bed.names(database),
-            bed: &mut bed,
+            shared: shared.map_or_else(|| Nodes::start(self.kind, self.server, &[]), Ok)?,
+            runner: self,
+            own: None,
+            database: format!("case-{}", case.id),
             connections: BTreeMap::new(),
-            target: &self.target,
+            skipped: None,
         };
-        let result = play.steps(&case.steps, &case.place);
-        drop(play);
-        let result = match (result, bed.dead()) {
-            (Ok(()), None) => Ok(()),
-            (Ok(()), Some(death)) => Err(death),
-            (Err(how), None) => Err(how),
-            (Err(how), Some(death)) => Err(format!("{how}\n    {death}")),
-        };
-        if result.is_ok() && case.needs != Needs::Cluster {
-            self.singles.insert(case.settings, bed);
+        match (play.blocks(case), play.nodes().check_alive()) {
+            (Err(error), Err(death)) => return Err(format!("{error}\n{death}").into()),
+            (played, alive) => played.and(alive)?,
         }
-        result
-    }
-
-    /// Returns the nodes for a case: those of the last one if they still work.
-    fn bed(&mut self, case: &Case) -> Result<Bed, String> {
-        let failed = |error: std::io::Error| format!("nodes do not start: {error}");
-        // 1.11.1 has neither a write queue nor the setting.
-        let mut settings = case.settings;
-        if self.target.0 == "c-1.11.1" {
-            settings.busy_timeout_ms = None;
-        }
-        if case.needs == Needs::Cluster {
-            return Bed::cluster(self.kind, settings).map_err(failed);
-        }
-        if let Some(mut bed) = self.singles.remove(&case.settings) {
-            let well = bed.dead().is_none()
-                && servers::probe_leader(bed.nodes[&'L'].address())
-                    .is_ok_and(|leader| !leader.is_empty());
-            if well {
-                return Ok(bed);
-            }
-        }
-        Bed::single(self.kind, settings).map_err(failed)
+        let Play {
+            shared, skipped, ..
+        } = play;
+        self.shared = Some(shared);
+        Ok(skipped)
     }
 }
 
 /// A running case.
 struct Play<'a> {
-    bed: &'a mut Bed,
-    names: Names,
-    connections: BTreeMap<char, Connection>,
-    target: &'a Target,
+    runner: &'a Runner<'a>,
+    shared: Nodes,
+    own: Option<Nodes>,
+    database: String,
+    /// By their prefix, such as `B: `.
+    connections: BTreeMap<String, Connection>,
+    skipped: Option<String>,
 }
 
 impl Play<'_> {
-    fn steps(&mut self, steps: &[Step], place: &str) -> Result<(), String> {
-        let file = place.split(':').next().unwrap_or(place);
-        let applies = |step: &&Step| {
-            step.only.is_empty() || step.only.iter().any(|only| only.covers(self.target))
-        };
-        let steps: Vec<&Step> = steps.iter().filter(applies).collect();
-        let mut last = String::new();
-        for step in steps {
-            if let Action::Send(_) = step.action {
-                last = print_step(step).unwrap_or_default();
-                last.truncate((0..=400).rfind(|&i| last.is_char_boundary(i)).unwrap_or(0));
-            }
-            self.step(step)
-                .map_err(|what| format!("{file}:{}: after {last}\n    {what}", step.line))?;
-        }
-        Ok(())
-    }
-
-    fn step(&mut self, step: &Step) -> Result<(), String> {
-        let letter = step.connection;
-        match &step.action {
-            Action::Connect { node, word } => {
-                let address = self.address(*node)?;
-                let connection = Connection::open(&address, *word).map_err(text)?;
-                self.connections.insert(letter, connection);
-            }
-            Action::Send(message) => {
-                let mut bytes = Vec::new();
-                message.encode(&mut bytes, &self.names);
-                self.send(letter, &bytes)?;
-            }
-            Action::Bytes(parts) => {
-                let mut bytes = Vec::new();
-                put_raw(&mut bytes, parts, &self.names);
-                self.send(letter, &bytes)?;
-            }
-            Action::Cork => self.connection(letter)?.cork(),
-            // The server may have closed the connection already, which the next expectation finds.
-            Action::Flush => drop(self.connection(letter)?.flush()),
-            Action::Bytewise => self.connection(letter)?.set_bytewise(),
-            Action::Shutdown => self.connection(letter)?.shutdown().map_err(text)?,
-            Action::Close => drop(self.connections.remove(&letter)),
-            Action::Expect {
-                after,
-                eventually,
-                what,
-                instead,
-            } => {
-                let other = instead
-                    .iter()
-                    .find(|(targets, _)| targets.iter().any(|t| t.covers(self.target)));
-                match other {
-                    Some((_, what)) => self.expect(letter, what)?,
-                    None if *eventually => self.expect_eventually(letter, what)?,
-                    None => {
-                        self.expect(letter, what)?;
-                        let waited = self.connection(letter)?.since_sent();
-                        // Timers of servers count whole milliseconds, rounded down.
-                        if waited + Duration::from_millis(2) < *after {
-                            return Err(format!("it took {waited:?}, not {after:?} at least"));
-                        }
-                    }
+    fn blocks(&mut self, case: &mut Case) -> Result<()> {
+        let server = self.runner.server;
+        for block in &mut case.blocks {
+            let (place, recorded) = (&block.place, block.answer(server));
+            let repeats = block.commands.starts_with("eventually\n");
+            let deadline = Instant::now() + PATIENCE;
+            let answer = loop {
+                let answer = self.commands(&block.commands);
+                let answer = answer.map_err(|error| format!("{place}: {error}"))?;
+                if answer == recorded || !repeats || Instant::now() > deadline {
+                    break answer;
                 }
-            }
-            Action::Crowd(count) => self.crowd(*count)?,
-            Action::Restart => {
-                self.connections.clear();
-                let node = self.bed.nodes.get_mut(&'L').ok_or("no node L")?;
-                node.stop().map_err(text)?;
-                node.start_again().map_err(text)?;
-                node.wait_leader(node.address()).map_err(text)?;
-            }
-            Action::StopNode(node) => self.node(*node)?.stop().map_err(text)?,
-            Action::StartNode(node) => self.node(*node)?.start_again().map_err(text)?,
-            Action::PauseNode(node) => self.bed.pause(*node)?,
-            Action::ResumeNode(node) => self.node(*node)?.resume().map_err(text)?,
-            Action::AwaitLeader(node) => self.bed.await_leader(*node)?,
-        }
-        Ok(())
-    }
-
-    fn expect_eventually(&mut self, letter: char, what: &Expected) -> Result<(), String> {
-        let deadline = Instant::now() + CASE_DEADLINE;
-        loop {
-            match self.expect(letter, what) {
-                Err(_) if Instant::now() < deadline => {}
-                result => return result,
-            }
-            std::thread::sleep(POLL);
-            self.connection(letter)?.send_again().map_err(text)?;
-        }
-    }
-
-    fn expect(&mut self, letter: char, what: &Expected) -> Result<(), String> {
-        match what {
-            Expected::Close => match self.connection(letter)?.receive(CASE_DEADLINE) {
-                Ok(Received::Closed) => Ok(()),
-                other => Err(format!(
-                    "expected CLOSE\n    got      {}",
-                    show(other, false)
-                )),
-            },
-            Expected::Reply(reply) => {
-                let frame = self.frame(letter, &format!("{reply:?}"))?;
-                let legacy = self.connection(letter)?.is_legacy();
-                compare_reply(reply, &self.names, &frame, legacy).map_err(mismatch)
-            }
-            Expected::Bytes(parts) => {
-                let mut wanted = Vec::new();
-                put_raw(&mut wanted, parts, &self.names);
-                let frame = self.frame(letter, &hex(&wanted))?;
-                if frame.to_bytes() == wanted {
-                    return Ok(());
-                }
-                let legacy = self.connection(letter)?.is_legacy();
-                Err(mismatch(Mismatch {
-                    expected: format!("these bytes\n      {}", hex(&wanted)),
-                    got: show_frame(&frame, legacy),
-                }))
-            }
-            Expected::AnyResult => {
-                let frame = self.frame(letter, "RESULT")?;
-                kind_is(&frame, response_type::RESULT, "any RESULT")
-            }
-            Expected::Batch(body, rows, end) => {
-                let frame = self.frame(letter, "ROWS")?;
-                kind_is(&frame, response_type::ROWS, "ROWS")?;
-                let got = (frame.body.len(), count_rows(&frame)?, frame.is_part());
-                if got == (*body, *rows, *end == RowsEnd::Part) {
-                    Ok(())
-                } else {
-                    Err(format!(
-                        "expected a body of {body} with {rows} rows, {end:?}\n    got {got:?} (size, rows, part)"
-                    ))
-                }
-            }
-            Expected::Stream(rows, parts) => {
-                let (mut got_rows, mut got_parts) = (0, 0);
-                loop {
-                    let frame = self.frame(letter, "ROWS")?;
-                    kind_is(&frame, response_type::ROWS, "ROWS")?;
-                    got_rows += count_rows(&frame)?;
-                    if !frame.is_part() {
-                        break;
-                    }
-                    got_parts += 1;
-                }
-                if got_rows == *rows && got_parts >= *parts {
-                    Ok(())
-                } else {
-                    Err(format!(
-                        "expected {rows} rows after at least {parts} parts, got {got_rows} after {got_parts}"
-                    ))
-                }
-            }
-            Expected::Drain => loop {
-                let frame = self.frame(letter, "ROWS or EMPTY")?;
-                if frame.header.kind == response_type::EMPTY {
-                    return Ok(());
-                }
-                if is_interrupted(&frame) {
-                    let frame = self.frame(letter, "EMPTY")?;
-                    return kind_is(&frame, response_type::EMPTY, "EMPTY");
-                }
-                kind_is(&frame, response_type::ROWS, "ROWS or EMPTY")?;
-            },
-            Expected::Dumped(sql, output) => {
-                let frame = self.frame(letter, "FILES")?;
-                let (sql, output) = (sql.resolve(&self.names), output.resolve(&self.names));
-                compare_dump(&sql, &output, &frame).map_err(mismatch)
-            }
-        }
-    }
-
-    fn crowd(&mut self, count: usize) -> Result<(), String> {
-        let address = self.address('L')?;
-        let mut connections = Vec::with_capacity(count);
-        for _ in 0..count {
-            connections.push(Connection::open(&address, Some(PROTOCOL_V1)).map_err(text)?);
-        }
-        let mut leader = Vec::new();
-        Message::from(Request::Leader).encode(&mut leader, &self.names);
-        for connection in &mut connections {
-            connection.send(&leader).map_err(text)?;
-        }
-        for (index, connection) in connections.iter_mut().enumerate() {
-            match connection.receive(CASE_DEADLINE) {
-                Ok(Received::Frame(frame)) if frame.header.kind == response_type::SERVER => {}
-                other => {
-                    return Err(format!(
-                        "connection {index} of {count}: {}",
-                        show(other, false)
-                    ));
-                }
+                std::thread::sleep(Duration::from_millis(10));
+            };
+            if self.skipped.is_some() {
+                break;
+            } else if self.runner.rewrite {
+                block.record(server, answer);
+            } else if answer != recorded {
+                let both = format!("---- recorded\n{recorded}\n---- {server}\n{answer:.4000}");
+                return Err(format!("{place}:\n{}\n{both}", block.commands).into());
             }
         }
         Ok(())
     }
 
-    fn frame(&mut self, letter: char, wanted: &str) -> Result<Frame, String> {
-        let connection = self.connection(letter)?;
-        let legacy = connection.is_legacy();
-        match connection.receive(CASE_DEADLINE) {
-            Ok(Received::Frame(frame)) => Ok(frame),
-            other => Err(format!(
-                "expected {}\n    got      {}",
-                wanted.chars().take(400).collect::<String>(),
-                show(other, legacy)
-            )),
+    /// Runs the commands of a block, and returns the lines of their answers.
+    fn commands(&mut self, commands: &str) -> Result<String> {
+        let mut lines = Vec::new();
+        for line in commands.lines().filter(|line| !line.starts_with('#')) {
+            let has_prefix = line.get(1..3) == Some(": ");
+            let (prefix, command) = line.split_at(if has_prefix { 3 } else { 0 });
+            let mut names = vec![("$db".to_owned(), self.database.clone())];
+            for (letter, node) in &self.nodes().servers {
+                names.push((format!("${letter}"), node.address().to_owned()));
+            }
+            let answers = expand(command, &names).and_then(|full| self.command(prefix, &full));
+            for answer in answers.map_err(|error| format!("{line}: {error}"))? {
+                lines.push(format!("{prefix}{}", abbreviate(&answer, &names)));
+            }
+            if self.skipped.is_some() {
+                break;
+            }
+        }
+        Ok(lines.join("\n"))
+    }
+
+    /// Runs a command on the connection with this prefix.
+    fn command(&mut self, prefix: &str, command: &str) -> Result<Vec<String>> {
+        let Runner { kind, server, .. } = *self.runner;
+        match words(command)[..] {
+            ["case", ..] | ["eventually"] => {}
+            ["skip", name, why] => self.skipped = covers(name, server).then(|| why.to_owned()),
+            ["nodes", ref settings @ ..] => self.own = Some(Nodes::start(kind, server, settings)?),
+            [
+                verb @ ("stop" | "start" | "pause" | "resume" | "leader"),
+                node,
+            ] => {
+                self.nodes().command(verb, node)?;
+            }
+            [verb @ ("connect" | "open"), ref node @ ..] if node.len() < 2 => {
+                let address = self.nodes().address(node.first().unwrap_or(&"L"))?;
+                let connection = Connection::open(address, PATIENCE)?;
+                self.connections.insert(prefix.to_owned(), connection);
+                if verb == "open" {
+                    let open = format!("OPEN \"{}\" 0 \"\"", self.database);
+                    let mut answer = self.command(prefix, &open)?;
+                    answer.retain(|line| line != "DB 0");
+                    return Ok(answer);
+                }
+            }
+            ["dial"] => {
+                let connection = Connection::bare(self.nodes().address("L")?, PATIENCE)?;
+                self.connections.insert(prefix.to_owned(), connection);
+            }
+            ["close"] => drop(
+                self.connections
+                    .remove(prefix)
+                    .ok_or("no such connection")?,
+            ),
+            ["crowd", count] => return crowd(self.nodes().address("L")?, count.parse()?),
+            ref words => {
+                let busy_timeout = self.nodes().busy_timeout;
+                let connection = self.connections.get_mut(prefix);
+                return talk(connection.ok_or("no such connection")?, words, busy_timeout);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    fn nodes(&mut self) -> &mut Nodes {
+        self.own.as_mut().unwrap_or(&mut self.shared)
+    }
+}
+
+/// Runs a command that writes to a connection or reads from it.
+fn talk(to: &mut Connection, words: &[&str], busy_timeout: Duration) -> Result<Vec<String>> {
+    let mut parts = words.splitn(2, |word| *word == "|");
+    let (command, view) = (parts.next().unwrap_or(&[]), parts.next().unwrap_or(&[]));
+    let began = Instant::now();
+    // `None` is the end of the connection.
+    let mut frames: Vec<Option<Frame>> = Vec::new();
+    match command {
+        ["bytewise"] => to.write_size = 1,
+        ["shutdown"] => to.shutdown()?,
+        ["queue", request @ ..] => to.queue(&request.join(" "))?,
+        ["send", request @ ..] => to.queue(&request.join(" ")).map(|()| to.flush())?,
+        ["do", rest @ ..] => {
+            let answer = to.ask(&format!("EXEC_SQL {}", rest.join(" ")))?.into_iter();
+            frames.extend(answer.filter(|frame| frame.header.kind != RESULT).map(Some));
+        }
+        ["read"] => frames.push(to.read()?),
+        ["drain"] => {
+            let mut frame = to.read()?;
+            while frame
+                .as_ref()
+                .is_some_and(|frame| frame.header.kind == ROWS)
+            {
+                frame = to.read()?;
+            }
+            // SQLITE_INTERRUPT is the only failure that may end interrupted rows.
+            let is_cut = frame
+                .iter()
+                .any(|frame| show(frame).starts_with("FAILURE 9 "));
+            frames.push(if is_cut { to.read()? } else { frame });
+        }
+        request => {
+            to.queue(&request.join(" "))?;
+            while frames
+                .last()
+                .is_none_or(|last| last.iter().any(Frame::is_part))
+            {
+                frames.push(to.read()?);
+            }
         }
     }
-
-    fn send(&mut self, letter: char, bytes: &[u8]) -> Result<(), String> {
-        // As above: the next expectation finds a closed connection.
-        let _ = self.connection(letter)?.send(bytes);
-        Ok(())
-    }
-
-    fn connection(&mut self, letter: char) -> Result<&mut Connection, String> {
-        let connection = self.connections.get_mut(&letter);
-        connection.ok_or(format!("there is no connection {letter}"))
-    }
-
-    fn node(&mut self, letter: char) -> Result<&mut servers::Server, String> {
-        let node = self.bed.nodes.get_mut(&letter);
-        node.ok_or(format!("there is no node {letter}"))
-    }
-
-    fn address(&mut self, letter: char) -> Result<String, String> {
-        Ok(self.node(letter)?.address().to_owned())
-    }
-}
-
-fn text(error: std::io::Error) -> String {
-    error.to_string()
-}
-
-fn mismatch(mismatch: Mismatch) -> String {
-    format!(
-        "expected {}\n    got      {}",
-        mismatch.expected, mismatch.got
-    )
-}
-
-fn show(received: std::io::Result<Received>, legacy: bool) -> String {
-    match received {
-        Ok(Received::Frame(frame)) => show_frame(&frame, legacy),
-        Ok(Received::Closed) => "CLOSE".to_owned(),
-        Ok(Received::Cut(bytes)) => format!("a message cut short: {}", hex(&bytes)),
-        Ok(Received::Timeout(bytes)) => format!("no answer; bytes so far: {}", hex(&bytes)),
-        Err(error) => error.to_string(),
-    }
-}
-
-fn kind_is(frame: &Frame, kind: u8, what: &str) -> Result<(), String> {
-    if frame.header.kind == kind {
-        Ok(())
-    } else {
-        Err(format!(
-            "expected {what}\n    got      {}",
-            show_frame(frame, false)
-        ))
-    }
-}
-
-/// Returns whether this is SQLITE_INTERRUPT, the only failure that may end interrupted rows.
-fn is_interrupted(frame: &Frame) -> bool {
-    matches!(
-        Response::decode(&frame.header, &frame.body),
-        Ok(Response::Failure { code: 9, .. })
-    )
-}
-
-fn count_rows(frame: &Frame) -> Result<usize, String> {
-    let decoded = Response::decode(&frame.header, &frame.body);
-    let Ok(Response::Rows(mut rows)) = decoded else {
-        return Err(format!("undecodable rows: {}", show_frame(frame, false)));
+    // Timers of servers count whole milliseconds, rounded down.
+    let has_waited = began.elapsed() + Duration::from_millis(2) >= busy_timeout;
+    let line = |frame: Option<Frame>| match (frame, view) {
+        (None, _) => Ok("CLOSE".to_owned()),
+        (Some(frame), []) => Ok(show(&frame)),
+        (Some(frame), ["hex"]) => Ok(hex(&frame.to_bytes())),
+        (Some(frame), ["type"]) => Ok(show(&frame).split(' ').take(1).collect()),
+        (Some(frame), ["sizes"]) => show_sizes(&frame),
+        (Some(frame), ["sqlite3", sql]) => show_files(&frame, str::from_utf8(&unquote(sql)?)?),
+        (Some(frame), ["waits"]) if has_waited => Ok(show(&frame)),
+        (Some(frame), ["waits"]) => Err(format!("too early: {}", show(&frame)).into()),
+        _ => Err("no such view".into()),
     };
-    let mut count = 0;
-    let mut row = Vec::new();
-    while rows.next_row(&mut row).map_err(|e| e.to_string())? {
-        count += 1;
+    frames.into_iter().map(line).collect()
+}
+
+/// Opens many connections, then sends LEADER on each. Returns the different answers.
+fn crowd(address: &str, count: usize) -> Result<Vec<String>> {
+    let connect = |_| Ok(Connection::open(address, PATIENCE)?);
+    let mut crowd: Vec<_> = (0..count).map(connect).collect::<Result<_>>()?;
+    for connection in &mut crowd {
+        connection.queue("LEADER")?;
+        connection.flush();
     }
-    Ok(count)
+    let answer = |connection: &mut Connection| Ok(show(&connection.answer()?[0]));
+    let mut answers: Vec<_> = crowd.iter_mut().map(answer).collect::<Result<_>>()?;
+    answers.dedup();
+    Ok(answers)
 }

@@ -1,117 +1,142 @@
-//! Texts of the case language: literals, repetitions, and names that are known only at run time.
+//! Words, quoted texts, values and bytes, as cases write them.
 
-use std::collections::BTreeMap;
-use std::fmt;
+use dq_wire::codec::put_text;
+use dq_wire::{Value, ValueRef};
 
-/// The values of names in a case while it runs.
-#[derive(Debug, Clone, Default)]
-pub struct Names {
-    /// `$db`: the case's own database.
-    pub database: String,
-    /// `$L`, `$F`, …: addresses of the nodes.
-    pub addresses: BTreeMap<char, String>,
+use super::Result;
+
+/// Splits a line at the spaces outside of quotes.
+pub(super) fn words(line: &str) -> Vec<&str> {
+    let (mut quoted, mut escaped) = (false, false);
+    let ends_word = |c| {
+        quoted ^= c == '"' && !escaped;
+        escaped = c == '\\' && !escaped;
+        c == ' ' && !quoted
+    };
+    let words = line.split(ends_word);
+    words.filter(|word| !word.is_empty()).collect()
 }
 
-/// A text, which may contain names; see the language's description in the parent module.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Text(pub(super) Vec<Piece>);
-
-/// A part of a [`Text`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Piece {
-    Literal(Vec<u8>),
-    Repeat(usize, Vec<u8>),
-    Database,
-    Address(char),
-}
-
-impl Text {
-    /// Returns a text without names.
-    pub fn literal(bytes: impl Into<Vec<u8>>) -> Text {
-        Text(vec![Piece::Literal(bytes.into())])
-    }
-
-    /// Returns the case's own database: `$db`.
-    pub fn database() -> Text {
-        Text(vec![Piece::Database])
-    }
-
-    /// Returns the bytes of the text. A node without an address has an empty one.
-    pub fn resolve(&self, names: &Names) -> Vec<u8> {
-        let mut out = Vec::new();
-        for piece in &self.0 {
-            match piece {
-                Piece::Literal(bytes) => out.extend_from_slice(bytes),
-                Piece::Repeat(count, bytes) => out.extend_from_slice(&bytes.repeat(*count)),
-                Piece::Database => out.extend_from_slice(names.database.as_bytes()),
-                Piece::Address(node) => {
-                    if let Some(address) = names.addresses.get(node) {
-                        out.extend_from_slice(address.as_bytes());
-                    }
-                }
-            }
-        }
-        out
-    }
-}
-
-impl fmt::Display for Text {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut quoted = false;
-        let mut first = true;
-        for piece in &self.0 {
-            if let Piece::Repeat(count, bytes) = piece {
-                if quoted {
-                    f.write_str("\"")?;
-                    quoted = false;
-                }
-                if !first {
-                    f.write_str(" + ")?;
-                }
-                write!(f, "rep({count},\"{}\")", escape(bytes))?;
-            } else {
-                if !quoted {
-                    f.write_str(if first { "\"" } else { " + \"" })?;
-                    quoted = true;
-                }
-                match piece {
-                    Piece::Literal(bytes) => f.write_str(&escape(bytes))?,
-                    Piece::Database => f.write_str("$db")?,
-                    Piece::Address(node) => write!(f, "${node}")?,
-                    Piece::Repeat(..) => {}
-                }
-            }
-            first = false;
-        }
-        match (quoted, first) {
-            (true, _) => f.write_str("\""),
-            (false, true) => f.write_str("\"\""),
-            (false, false) => Ok(()),
-        }
-    }
-}
-
-/// Returns bytes as they are written between quotes.
-pub(super) fn escape(bytes: &[u8]) -> String {
-    let mut out = String::new();
-    for chunk in bytes.utf8_chunks() {
+/// Returns bytes in quotes, on one line and without a `$`.
+pub fn quote(bytes: impl AsRef<[u8]>) -> String {
+    let mut out = String::from('"');
+    for chunk in bytes.as_ref().utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
-                '"' | '\\' | '$' => out.extend(['\\', c]),
-                '\n' => out.push_str("\\n"),
-                '\t' => out.push_str("\\t"),
-                c if c.is_control() => {
-                    let mut buffer = [0; 4];
-                    for byte in c.encode_utf8(&mut buffer).bytes() {
-                        out.push_str(&format!("\\x{byte:02x}"));
-                    }
-                }
-                c => out.push(c),
+                '"' | '\\' => out.extend(['\\', c]),
+                '\n' => out += "\\n",
+                '\0'..' ' | '$' | '\x7f' => out += &format!("\\x{:02x}", u32::from(c)),
+                _ => out.push(c),
             }
         }
-        for byte in chunk.invalid() {
-            out.push_str(&format!("\\x{byte:02x}"));
-        }
+        out.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
     }
-    out
+    out + "\""
+}
+
+/// The inverse of [`quote`].
+pub(super) fn unquote(word: &str) -> Result<Vec<u8>> {
+    let inner = word.strip_prefix('"').and_then(|w| w.strip_suffix('"'));
+    let mut rest = inner.ok_or_else(|| format!("not a text: {word}"))?;
+    let mut out = Vec::new();
+    while let Some((plain, escape)) = rest.split_once('\\') {
+        let (byte, length) = match escape.as_bytes() {
+            [b'n', ..] => (b'\n', 1),
+            [byte @ (b'"' | b'\\'), ..] => (*byte, 1),
+            [b'x', ..] => (u8::from_str_radix(escape.get(1..3).unwrap_or(""), 16)?, 3),
+            _ => return Err(format!("unknown escape in {word}").into()),
+        };
+        out.extend(plain.bytes().chain([byte]));
+        rest = &escape[length..];
+    }
+    out.extend_from_slice(rest.as_bytes());
+    Ok(out)
+}
+
+/// Returns values, each with a space before it.
+pub fn show_values<'a>(values: impl IntoIterator<Item = impl Into<ValueRef<'a>>>) -> String {
+    let show = |value| match value {
+        ValueRef::Integer(n) => format!(" i{n}"),
+        ValueRef::Float(x) => format!(" f{x:?}"),
+        ValueRef::Text(text) => format!(" t{}", quote(text)),
+        ValueRef::Blob(blob) => format!(" b{}", quote(blob)),
+        ValueRef::Null => " n".to_owned(),
+        ValueRef::UnixTime(n) => format!(" u{n}"),
+        ValueRef::Iso8601(text) => format!(" s{}", quote(text)),
+        ValueRef::Boolean(word) => format!(" B{word}"),
+    };
+    values.into_iter().map(Into::into).map(show).collect()
+}
+
+pub(super) fn parse_value(word: &str) -> Result<Value> {
+    Ok(match word.split_at_checked(1) {
+        Some(("i", n)) => Value::Integer(n.parse()?),
+        Some(("f", x)) => Value::Float(x.parse()?),
+        Some(("t", text)) => Value::Text(unquote(text)?),
+        Some(("b", blob)) => Value::Blob(unquote(blob)?),
+        Some(("n", "")) => Value::Null,
+        Some(("u", n)) => Value::UnixTime(n.parse()?),
+        Some(("s", text)) => Value::Iso8601(unquote(text)?),
+        Some(("B", word)) => Value::Boolean(word.parse()?),
+        _ => return Err(format!("not a value: {word}").into()),
+    })
+}
+
+/// Returns hexadecimal digits, with a space after each eight bytes.
+pub(super) fn hex(bytes: &[u8]) -> String {
+    let word = |word: &[u8]| word.iter().map(|byte| format!("{byte:02x}")).collect();
+    bytes.chunks(8).map(word).collect::<Vec<String>>().join(" ")
+}
+
+/// Appends the bytes of hexadecimal digits, or a quoted text with its NUL and padding.
+pub(super) fn put_bytes(out: &mut Vec<u8>, word: &str) -> Result<()> {
+    if word.starts_with('"') {
+        put_text(out, &unquote(word)?);
+        return Ok(());
+    }
+    for at in (0..word.len()).step_by(2) {
+        out.push(u8::from_str_radix(word.get(at..at + 2).unwrap_or(""), 16)?);
+    }
+    Ok(())
+}
+
+/// Replaces each name by its value, and `${3*ab}` by `ababab`.
+pub(super) fn expand(line: &str, names: &[(String, String)]) -> Result<String> {
+    let mut line = line.to_owned();
+    for (name, value) in names {
+        line = line.replace(name, value);
+    }
+    while let Some((before, rest)) = line.split_once("${") {
+        let (count, rest) = rest.split_once('*').ok_or("`*` is missing")?;
+        let (part, after) = rest.split_once('}').ok_or("`}` is missing")?;
+        line = [before, &part.repeat(count.parse()?), after].concat();
+    }
+    Ok(line)
+}
+
+/// The inverse of [`expand`], for names and for long runs of one character.
+pub(super) fn abbreviate(line: &str, names: &[(String, String)]) -> String {
+    let mut line = line.to_owned();
+    for (name, value) in names {
+        let mut bytes = Vec::new();
+        put_text(&mut bytes, value.as_bytes());
+        line = line.replace(&hex(&bytes), &format!("\"{name}\""));
+        line = line.replace(value, name);
+    }
+    let chars: Vec<char> = line.chars().collect();
+    let shorten = |run: &[char]| match run.len() {
+        ..100 => run.iter().collect(),
+        count => format!("${{{count}*{}}}", run[0]),
+    };
+    chars.chunk_by(char::eq).map(shorten).collect()
+}
+
+#[test]
+fn printed_values_are_read_as_the_same() {
+    let line = r#" i-5 f1.5 t"a \n\x00\xff\" é\x24\\" b"" n u5 s"d" B2"#;
+    let parse = |word| parse_value(word).expect("it is a value");
+    let values: Vec<_> = words(line).into_iter().map(parse).collect();
+    let text = b"a \n\0\xff\" \xc3\xa9$\\";
+    assert_eq!(values[2], Value::Text(text.to_vec()));
+    assert_eq!(show_values(&values), line);
 }

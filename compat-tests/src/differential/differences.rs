@@ -4,7 +4,8 @@ use dq_wire::Response;
 use dq_wire::header::response_type;
 
 use super::drive::Exchange;
-use crate::conformance::{Frame, Target, mask_blob_padding};
+use crate::conformance::answer::masked;
+use crate::conformance::{Frame, covers};
 
 /// A known difference.
 pub(super) struct Difference {
@@ -29,7 +30,7 @@ impl Past {
         let [frame] = c.answer.as_slice() else {
             return;
         };
-        match Response::decode(&frame.header, &frame.body) {
+        match frame.response() {
             Ok(Response::Failure { code: 5 | 517, .. }) => self.refused = true,
             Ok(Response::Result { rows_affected, .. }) if rows_affected > 0 => {
                 self.refused = false;
@@ -101,34 +102,23 @@ pub(super) enum Comparison {
 }
 
 /// Compares the answers of C and dq to one request.
-pub(super) fn compare(target: &Target, past: &Past, c: &Exchange, ours: &Exchange) -> Comparison {
-    let (c, ours) = (masked(&c.answer), masked(&ours.answer));
+pub(super) fn compare(target: &str, past: &Past, c: &Exchange, ours: &Exchange) -> Comparison {
+    let [c, ours] = [c, ours].map(|it| it.answer.iter().map(masked).collect::<Vec<_>>());
     if c == ours {
         return Comparison::Same;
     }
     let found = DIFFERENCES.iter().position(|difference| {
-        let covers = |name: &&str| Target((*name).to_owned()).covers(target);
+        let covers = |name: &&str| covers(name, target);
         difference.targets.iter().any(covers) && (difference.explains)(past, &c, &ours)
     });
     found.map_or(Comparison::Different, Comparison::Known)
-}
-
-fn masked(answer: &[Frame]) -> Vec<Frame> {
-    let mut answer = answer.to_vec();
-    for frame in &mut answer {
-        if frame.header.kind == response_type::ROWS {
-            // A body that cannot be read is compared unchanged.
-            let _ = mask_blob_padding(&mut frame.body);
-        }
-    }
-    answer
 }
 
 fn failure(answer: &[Frame]) -> Option<(u64, String)> {
     let [frame] = answer else {
         return None;
     };
-    match Response::decode(&frame.header, &frame.body) {
+    match frame.response() {
         Ok(Response::Failure { code, message }) => {
             Some((code, String::from_utf8_lossy(message).into_owned()))
         }
@@ -140,7 +130,7 @@ fn result(answer: &[Frame]) -> Option<(u64, u64)> {
     let [frame] = answer else {
         return None;
     };
-    match Response::decode(&frame.header, &frame.body) {
+    match frame.response() {
         Ok(Response::Result {
             last_insert_id,
             rows_affected,
@@ -170,22 +160,12 @@ fn failure_behind_rows(c: &[Frame], ours: &[Frame]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conformance::{Message, Request};
-    use dq_wire::Header;
 
     fn exchange(responses: &[Response<'_>]) -> Exchange {
-        let frame = |response: &Response<'_>| {
-            let mut bytes = Vec::new();
-            response.encode(&mut bytes);
-            Frame {
-                header: Header::decode(&bytes).expect("a header"),
-                body: bytes.split_off(Header::SIZE),
-            }
-        };
         Exchange {
             connection: 0,
-            message: Message::from(Request::Leader),
-            answer: responses.iter().map(frame).collect(),
+            request: String::new(),
+            answer: responses.iter().map(Frame::from).collect(),
         }
     }
 
@@ -204,7 +184,7 @@ mod tests {
     }
 
     fn compare_with(past: &Past, c: &Exchange, ours: &Exchange) -> Comparison {
-        compare(&Target("c-1.11.1".to_owned()), past, c, ours)
+        compare("c-1.11.1", past, c, ours)
     }
 
     #[test]
@@ -224,8 +204,7 @@ mod tests {
         )]);
         let past = Past::default();
         assert_eq!(compare_with(&past, &c, &ours), Comparison::Known(0));
-        let newer = Target("c-1.18.6".to_owned());
-        assert_eq!(compare(&newer, &past, &c, &ours), Comparison::Different);
+        assert_eq!(compare("c-1.18.6", &past, &c, &ours), Comparison::Different);
     }
 
     #[test]

@@ -4,13 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use dq_wire::header::request_type;
-use dq_wire::{PROTOCOL_V1, Response};
+use dq_wire::Response;
 
 use super::program::{Ask, CONNECTIONS, Op};
-use crate::conformance::{
-    Connection, Frame, Message, Names, Received, Request, Text, print_message,
-};
+use crate::conformance::{Connection, Frame};
 
 /// Longest wait for one answer. No request takes long, so a server that hangs is a defect.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -22,7 +19,8 @@ const NO_STATEMENT: u32 = 999_999;
 #[derive(Debug, Clone)]
 pub(super) struct Exchange {
     pub(super) connection: usize,
-    pub(super) message: Message,
+    /// As a line of a conformance case.
+    pub(super) request: String,
     pub(super) answer: Vec<Frame>,
 }
 
@@ -43,12 +41,8 @@ pub(super) fn play(
         pipeline,
         pending: Vec::new(),
         done: Vec::with_capacity(ops.len()),
-        names: Names {
-            database: database.to_owned(),
-            ..Names::default()
-        },
     };
-    match player.run(address, ops) {
+    match player.run(address, database, ops) {
         Ok(()) => Ok(player.done),
         Err(error) => Err((error, player.done)),
     }
@@ -60,18 +54,15 @@ struct Player {
     statements: BTreeMap<usize, u32>,
     pipeline: usize,
     /// Unanswered requests, all on the same connection; with the name for a PREPARE.
-    pending: Vec<(usize, Message, Option<usize>)>,
+    pending: Vec<(usize, String, Option<usize>)>,
     done: Vec<Exchange>,
-    names: Names,
 }
 
 impl Player {
-    fn run(&mut self, address: &str, ops: &[Op]) -> io::Result<()> {
+    fn run(&mut self, address: &str, database: &str, ops: &[Op]) -> io::Result<()> {
         for connection in 0..CONNECTIONS {
-            self.connections
-                .push(Connection::open(address, Some(PROTOCOL_V1))?);
-            let open = Request::Open(Text::database(), 0, Text::default());
-            self.send(connection, open, None)?;
+            self.connections.push(Connection::open(address, DEADLINE)?);
+            self.send(connection, format!("OPEN \"{database}\" 0 \"\""), None)?;
             self.settle()?;
         }
         for op in ops {
@@ -84,12 +75,12 @@ impl Player {
             let id = |name| *self.statements.get(name).unwrap_or(&NO_STATEMENT);
             let (request, name) = match &op.ask {
                 Ask::Request(request) => (request.clone(), None),
-                Ask::Prepare(name, sql) => (Request::Prepare(0, sql.clone()), Some(*name)),
-                Ask::Exec(name, params) => (Request::Exec(id(name), params.clone()), None),
-                Ask::Query(name, params) => (Request::Query(id(name), params.clone()), None),
+                Ask::Prepare(name, sql) => (format!("PREPARE {sql}"), Some(*name)),
+                Ask::Exec(name, params) => (format!("EXEC {}{params}", id(name)), None),
+                Ask::Query(name, params) => (format!("QUERY {}{params}", id(name)), None),
                 Ask::Finalize(name) => {
                     let id = self.statements.remove(name).unwrap_or(NO_STATEMENT);
-                    (Request::Finalize(id), None)
+                    (format!("FINALIZE {id}"), None)
                 }
             };
             self.send(op.connection, request, name)?;
@@ -97,54 +88,26 @@ impl Player {
         self.settle()
     }
 
-    fn send(&mut self, connection: usize, request: Request, name: Option<usize>) -> io::Result<()> {
-        let message = Message::from(request);
-        let mut bytes = Vec::new();
-        message.encode(&mut bytes, &self.names);
-        self.connections[connection].cork();
-        self.connections[connection].send(&bytes)?;
-        self.pending.push((connection, message, name));
+    fn send(&mut self, connection: usize, request: String, name: Option<usize>) -> io::Result<()> {
+        self.connections[connection].queue(&request)?;
+        self.pending.push((connection, request, name));
         Ok(())
     }
 
     /// Reads the answers to all requests.
     fn settle(&mut self) -> io::Result<()> {
-        for (connection, message, name) in std::mem::take(&mut self.pending) {
-            self.connections[connection].flush()?;
-            let is_query = matches!(
-                message.kind(),
-                request_type::QUERY | request_type::QUERY_SQL
-            );
-            let mut answer = Vec::new();
-            loop {
-                match self.connections[connection].receive(DEADLINE)? {
-                    Received::Frame(frame) => {
-                        let more = is_query && frame.is_part();
-                        answer.push(frame);
-                        if !more {
-                            break;
-                        }
-                    }
-                    other => {
-                        let request = print_message(&message);
-                        let parts = answer.len();
-                        let kind = match other {
-                            Received::Timeout(_) => io::ErrorKind::TimedOut,
-                            _ => io::ErrorKind::UnexpectedEof,
-                        };
-                        let what = format!("{request} is not answered, after {parts} parts");
-                        return Err(io::Error::new(kind, format!("{what}: {other:?}")));
-                    }
-                }
-            }
+        for (connection, request, name) in std::mem::take(&mut self.pending) {
+            let answer = self.connections[connection].answer().map_err(|error| {
+                io::Error::new(error.kind(), format!("{request} is not answered: {error}"))
+            })?;
             if let (Some(name), [frame]) = (name, answer.as_slice())
-                && let Ok(Response::Stmt { id, .. }) = Response::decode(&frame.header, &frame.body)
+                && let Ok(Response::Stmt { id, .. }) = frame.response()
             {
                 self.statements.insert(name, id);
             }
             self.done.push(Exchange {
                 connection,
-                message,
+                request,
                 answer,
             });
         }

@@ -4,8 +4,9 @@
 //! 1/8, since the digits of others changed between versions, and nothing depends on time, random
 //! numbers or the order of rows.
 
+use dq_wire::Value;
+
 use super::schema::{Column, Kind};
-use crate::conformance::{Text, Value};
 use crate::rng::Rng;
 
 /// Builds the text and the parameters of one statement.
@@ -217,8 +218,8 @@ pub(super) fn random_value(rng: &mut Rng, kind: Kind) -> Value {
         },
         Kind::Date => match rng.below(3) {
             0 => Value::Integer(random_integer(rng)),
-            1 => Value::Iso8601(Text::literal(*rng.pick(&DATES))),
-            _ => Value::Text(Text::literal(*rng.pick(&DATES))),
+            1 => Value::Iso8601(Vec::from(*rng.pick(&DATES))),
+            _ => Value::Text(Vec::from(*rng.pick(&DATES))),
         },
         Kind::Integer => match rng.below(12) {
             0 => Value::Float(random_real(rng)),
@@ -280,7 +281,7 @@ fn random_real(rng: &mut Rng) -> f64 {
     }
 }
 
-fn random_text(rng: &mut Rng) -> Text {
+fn random_text(rng: &mut Rng) -> Vec<u8> {
     const WORDS: [&str; 16] = [
         "",
         "a",
@@ -300,37 +301,35 @@ fn random_text(rng: &mut Rng) -> Text {
         "%_",
     ];
     match rng.below(40) {
-        0 => Text::literal("xyz".repeat(rng.below(2000))),
+        0 => Vec::from("xyz".repeat(rng.below(2000))),
         1..=8 => {
             let words: String = (0..rng.below(5)).map(|_| *rng.pick(&WORDS)).collect();
-            Text::literal(words)
+            Vec::from(words)
         }
-        _ => Text::literal(*rng.pick(&WORDS)),
+        _ => Vec::from(*rng.pick(&WORDS)),
     }
 }
 
-fn random_blob(rng: &mut Rng) -> Text {
+fn random_blob(rng: &mut Rng) -> Vec<u8> {
     let size = match rng.below(60) {
         0 => rng.below(20_000),
         _ => rng.below(20),
     };
-    Text::literal((0..size).map(|_| rng.word() as u8).collect::<Vec<u8>>())
+    (0..size).map(|_| rng.word() as u8).collect()
 }
 
 /// Returns a value as an SQL literal.
 pub(super) fn literal(value: &Value) -> String {
-    let names = Default::default();
     match value {
         Value::Integer(i64::MIN) => "(-9223372036854775807 - 1)".to_owned(),
         Value::Integer(n) | Value::UnixTime(n) => n.to_string(),
         Value::Float(x) => format!("{x:?}"),
         Value::Text(text) | Value::Iso8601(text) => {
-            let text = String::from_utf8_lossy(&text.resolve(&names)).into_owned();
+            let text = String::from_utf8_lossy(text);
             format!("'{}'", text.replace('\'', "''"))
         }
         Value::Blob(blob) => {
-            let bytes = blob.resolve(&names);
-            let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+            let digits: String = blob.iter().map(|byte| format!("{byte:02x}")).collect();
             format!("x'{digits}'")
         }
         Value::Null => "null".to_owned(),

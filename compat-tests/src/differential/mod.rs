@@ -13,7 +13,7 @@
 //!
 //! Every answer must be the same to the byte, except for the padding of blobs and the known
 //! differences in `differences.rs`. A program with another difference is reduced to the requests
-//! that matter and printed in the language of [`crate::conformance`], with both answers.
+//! that matter and printed as a case of [`crate::conformance`], with both answers.
 //!
 //! Some statements end C dqlite's process. [`sessions`] compares with SQLite in this process: these and long statements, and
 //! what they leave on their connection.

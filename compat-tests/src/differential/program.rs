@@ -1,8 +1,10 @@
 //! Programs: the requests of several connections, one after another.
 
+use dq_wire::Value;
+
 use super::schema::{Kind, Schema};
 use super::statement::{Statement, Statements};
-use crate::conformance::{Params, Request, Text, Value};
+use crate::conformance::text::{quote, show_values};
 use crate::rng::Rng;
 
 /// Number of connections of a program.
@@ -16,18 +18,18 @@ pub struct Op {
     pub ask: Ask,
 }
 
-/// A connection's request. Prepared statements are named by the position of their PREPARE among all
-/// of the program, since the server chooses their ids.
+/// A connection's request, in the words of conformance cases. Prepared statements are named by the position of their
+/// PREPARE among all of the program, since the server chooses their ids.
 #[derive(Debug, Clone)]
 pub enum Ask {
     /// Any other request.
-    Request(Request),
+    Request(String),
     /// PREPARE of the statement with this name.
-    Prepare(usize, Text),
+    Prepare(usize, String),
     /// EXEC of it.
-    Exec(usize, Params),
+    Exec(usize, String),
     /// QUERY of it.
-    Query(usize, Params),
+    Query(usize, String),
     /// FINALIZE of it.
     Finalize(usize),
 }
@@ -85,7 +87,7 @@ pub(super) fn generate(seed: u64, length: usize) -> Vec<Op> {
     ops
 }
 
-fn draw(statements: &mut Statements<'_>, session: &mut Session) -> Request {
+fn draw(statements: &mut Statements<'_>, session: &mut Session) -> String {
     if session.in_transaction && statements.rng.percent(15) {
         return end_of_transaction(statements, session);
     }
@@ -110,7 +112,7 @@ fn draw(statements: &mut Statements<'_>, session: &mut Session) -> Request {
         78 if statements.rng.percent(30) => exec(statements.read()),
         78 => exec(statements.mistake(false)),
         79 => query(statements.mistake(true)),
-        80 => Request::Interrupt,
+        80 => "INTERRUPT".to_owned(),
         _ => {
             let mut texts = Vec::new();
             for _ in 0..2 + statements.rng.below(2) {
@@ -123,7 +125,7 @@ fn draw(statements: &mut Statements<'_>, session: &mut Session) -> Request {
     }
 }
 
-fn end_of_transaction(statements: &mut Statements<'_>, session: &mut Session) -> Request {
+fn end_of_transaction(statements: &mut Statements<'_>, session: &mut Session) -> String {
     session.in_transaction = false;
     session.savepoints = 0;
     exec_sql(match statements.rng.below(4) {
@@ -132,7 +134,7 @@ fn end_of_transaction(statements: &mut Statements<'_>, session: &mut Session) ->
     })
 }
 
-fn savepoint(statements: &mut Statements<'_>, session: &mut Session) -> Request {
+fn savepoint(statements: &mut Statements<'_>, session: &mut Session) -> String {
     let name = session.savepoints;
     match statements.rng.below(4) {
         0 if name > 0 => {
@@ -163,7 +165,7 @@ fn prepare(statements: &mut Statements<'_>, session: &mut Session, next: &mut us
     let name = *next;
     *next += 1;
     session.prepared.push((name, reads, statement.params.len()));
-    Ask::Prepare(name, Text::literal(statement.sql))
+    Ask::Prepare(name, quote(statement.sql))
 }
 
 fn run_prepared(statements: &mut Statements<'_>, session: &mut Session) -> Ask {
@@ -177,7 +179,7 @@ fn run_prepared(statements: &mut Statements<'_>, session: &mut Session) -> Ask {
         Value::Integer(n) if n.unsigned_abs() < 1 << 40 => Value::Integer(n),
         _ => Value::Null,
     });
-    let params = Params::Values(values.collect());
+    let params = show_values(&values.collect::<Vec<_>>());
     if reads {
         Ask::Query(name, params)
     } else {
@@ -187,27 +189,24 @@ fn run_prepared(statements: &mut Statements<'_>, session: &mut Session) -> Ask {
 
 fn finalize(statements: &mut Statements<'_>, session: &mut Session) -> Ask {
     if session.prepared.is_empty() {
-        return Ask::Request(Request::Finalize(3));
+        return Ask::Request("FINALIZE 3".to_owned());
     }
     let at = statements.rng.below(session.prepared.len());
     Ask::Finalize(session.prepared.swap_remove(at).0)
 }
 
-fn exec_sql(sql: &str) -> Request {
-    exec(Statement {
-        sql: sql.to_owned(),
-        params: Vec::new(),
-    })
+fn exec_sql(sql: &str) -> String {
+    format!("EXEC_SQL {}", quote(sql))
 }
 
-fn exec(statement: Statement) -> Request {
-    let params = Params::Values(statement.params);
-    Request::ExecSql(Text::literal(statement.sql), params)
+fn exec(statement: Statement) -> String {
+    let params = show_values(&statement.params);
+    format!("EXEC_SQL {}{params}", quote(statement.sql))
 }
 
-fn query(statement: Statement) -> Request {
-    let params = Params::Values(statement.params);
-    Request::QuerySql(Text::literal(statement.sql), params)
+fn query(statement: Statement) -> String {
+    let params = show_values(&statement.params);
+    format!("QUERY_SQL {}{params}", quote(statement.sql))
 }
 
 #[cfg(test)]
@@ -229,8 +228,12 @@ mod tests {
                 ops.iter()
                     .any(|op| op.connection == connection && is(&op.ask))
             };
-            assert!(of(|ask| matches!(ask, Ask::Request(Request::ExecSql(..)))));
-            assert!(of(|ask| matches!(ask, Ask::Request(Request::QuerySql(..)))));
+            assert!(of(
+                |ask| matches!(ask, Ask::Request(r) if r.starts_with("EXEC"))
+            ));
+            assert!(of(
+                |ask| matches!(ask, Ask::Request(r) if r.starts_with("QUERY"))
+            ));
             assert!(of(|ask| matches!(ask, Ask::Prepare(..))));
             assert!(of(|ask| matches!(ask, Ask::Exec(..))));
             assert!(of(|ask| matches!(ask, Ask::Query(..))));

@@ -9,7 +9,7 @@ use super::differences::{Comparison, DIFFERENCES, Past, compare};
 use super::drive::{Exchange, play};
 use super::program::{CONNECTIONS, Op, generate};
 use super::shrink::shrink;
-use crate::conformance::{Action, Step, Target, print_step, show_frame};
+use crate::conformance::answer::show;
 use crate::servers::Server;
 
 /// Requests of one program: enough for a history, few enough to shrink.
@@ -84,7 +84,7 @@ impl fmt::Display for Summary {
 /// it died.
 pub fn run(
     c: &mut Server,
-    target: &Target,
+    target: &str,
     ours: &mut Server,
     budget: Budget,
 ) -> Result<Summary, String> {
@@ -162,7 +162,7 @@ struct Finding {
 
 struct Bench<'a> {
     c: &'a mut Server,
-    target: &'a Target,
+    target: &'a str,
     ours: &'a mut Server,
     databases: &'a mut usize,
 }
@@ -230,7 +230,7 @@ impl Bench<'_> {
             }
         }
         if c_error.is_some() || our_error.is_some() {
-            let gone = |error: &io::Error| error.kind() != io::ErrorKind::TimedOut;
+            let gone = |error: &io::Error| error.kind() != io::ErrorKind::WouldBlock;
             let c_died = c_error.as_ref().is_some_and(gone) && our_error.is_none();
             let c_stalled = c_error.is_some() && our_error.is_none() && !c_died;
             let c_error = c_error.map_or("went on".to_owned(), |error| error.to_string());
@@ -288,45 +288,24 @@ fn split(played: Result<Vec<Exchange>, (io::Error, Vec<Exchange>)>) -> Played {
     }
 }
 
-/// Returns a finding as a case with its requests, and as comments the two answers to the last one.
-fn report(seed: u64, length: usize, target: &Target, finding: &Finding) -> String {
-    let mut out = format!(
-        "answers differ; seed {seed}, {length} requests left after shrinking:\n\n\
-         case 0 \"seed {seed}\"\n"
-    );
+/// Returns a finding as a conformance case with dq's answers, and C's answer to the last request.
+fn report(seed: u64, length: usize, target: &str, finding: &Finding) -> String {
+    let mut out = format!("answers differ; {length} requests are left:\n\ncase 0 Seed {seed}");
+    let prefix = |exchange: &Exchange| char::from(b'A' + exchange.connection as u8);
+    let answer = |exchange: &Exchange| {
+        let line = |frame| format!("{}: {}\n", prefix(exchange), show(frame));
+        exchange.answer.iter().map(line).collect::<String>()
+    };
     for exchange in &finding.ours {
-        let connection = char::from(b'A' + exchange.connection as u8);
-        // The first exchange of each connection is its OPEN.
-        if let crate::conformance::Request::Open(..) = exchange.message.request {
-            out.push_str(&format!("{connection}: connect\n"));
+        let (prefix, request) = (prefix(exchange), &exchange.request);
+        if request.starts_with("OPEN") {
+            out += &format!("\n{prefix}: connect");
         }
-        let step = Step {
-            line: 0,
-            only: Vec::new(),
-            connection,
-            action: Action::Send(exchange.message.clone()),
-        };
-        out.push_str(&print_step(&step).unwrap_or_default());
-        out.push('\n');
-        for frame in &exchange.answer {
-            let shown = show_frame(frame, false);
-            let shown = shown.lines().next().unwrap_or_default();
-            out.push_str(&format!("{connection}: expect {shown}\n"));
-        }
+        out += &format!("\n{prefix}: {request}\n----\n{}", answer(exchange));
     }
-    out.push_str("# our last answer is the one above");
     if let Some(error) = &finding.our_error {
-        out.push_str(&format!(", then: {error}"));
+        out += &format!("then: {error}\n");
     }
-    out.push_str(&format!("\n# {}: ", target.0));
-    match &finding.c {
-        Ok(exchange) => {
-            for frame in &exchange.answer {
-                out.push_str(&show_frame(frame, false));
-                out.push_str("\n# ");
-            }
-        }
-        Err(error) => out.push_str(error),
-    }
-    out
+    let theirs = finding.c.as_ref().map_or_else(String::clone, answer);
+    format!("{out}---- {target}\n{theirs}")
 }

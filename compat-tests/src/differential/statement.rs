@@ -1,8 +1,9 @@
 //! Random statements over a schema that is roughly known.
 
+use dq_wire::Value;
+
 use super::expression::{Builder, random_value};
 use super::schema::{Column, Kind, Schema, Table};
-use crate::conformance::Value;
 use crate::rng::Rng;
 
 /// A statement and the values of its parameters.

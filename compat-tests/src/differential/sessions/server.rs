@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use dq_wire::{PROTOCOL_V1, Response, ValueRef};
+use dq_wire::{Response, ValueRef};
 
 use super::program::{Ask, Program, Step};
 use super::{Cell, Outcome};
-use crate::conformance::{Connection, Frame, Message, Names, Params, Received, Request, Text};
+use crate::conformance::text::quote;
+use crate::conformance::{Connection, Frame};
 
 /// Longest wait for one answer.
 const DEADLINE: Duration = Duration::from_secs(120);
@@ -47,56 +48,35 @@ struct Client {
 
 impl Client {
     fn open(address: &str, database: &str) -> io::Result<Client> {
-        let mut client = Client {
-            connection: Connection::open(address, Some(PROTOCOL_V1))?,
-            prepared: BTreeMap::new(),
-        };
-        let open = Request::Open(Text::literal(database), 0, Text::default());
-        client.ask(open)?;
-        Ok(client)
-    }
-
-    fn ask(&mut self, request: Request) -> io::Result<Frame> {
-        let mut bytes = Vec::new();
-        Message::from(request).encode(&mut bytes, &Names::default());
-        self.connection.send(&bytes)?;
-        self.receive()
-    }
-
-    fn receive(&mut self) -> io::Result<Frame> {
-        match self.connection.receive(DEADLINE)? {
-            Received::Frame(frame) => Ok(frame),
-            other => Err(io::Error::other(format!("{other:?}"))),
-        }
+        let mut connection = Connection::open(address, DEADLINE)?;
+        connection.ask(&format!("OPEN {} 0 \"\"", quote(database)))?;
+        let prepared = BTreeMap::new();
+        Ok(Client {
+            connection,
+            prepared,
+        })
     }
 
     fn run(&mut self, step: &Step) -> io::Result<Outcome> {
-        let sql = || Text::literal(step.sql.as_str());
-        let params = Params::Values(Vec::new());
-        let request = match (step.is_prepared, step.ask) {
-            (false, Ask::Exec) => Request::ExecSql(sql(), params),
-            (false, Ask::Query) => Request::QuerySql(sql(), params),
-            (true, ask) => {
-                let id = match self.prepared.get(&step.sql) {
-                    Some(id) => *id,
-                    None => {
-                        let frame = self.ask(Request::Prepare(0, sql()))?;
-                        match response(&frame)? {
-                            Response::Stmt { id, .. } => id,
-                            other => return refused(&other),
-                        }
-                    }
-                };
-                self.prepared.insert(step.sql.clone(), id);
-                match ask {
-                    Ask::Exec => Request::Exec(id, params),
-                    Ask::Query => Request::Query(id, params),
+        let sql = quote(&step.sql);
+        let verb = match step.ask {
+            Ask::Exec => "EXEC",
+            Ask::Query => "QUERY",
+        };
+        let request = if !step.is_prepared {
+            format!("{verb}_SQL {sql}")
+        } else if let Some(id) = self.prepared.get(&sql) {
+            format!("{verb} {id}")
+        } else {
+            match response(&self.connection.ask(&format!("PREPARE {sql}"))?[0])? {
+                Response::Stmt { id, .. } => {
+                    format!("{verb} {}", self.prepared.entry(sql).or_insert(id))
                 }
+                other => return refused(&other),
             }
         };
-        let mut frame = self.ask(request)?;
         let mut rows = Vec::new();
-        loop {
+        for frame in self.connection.ask(&request)? {
             match response(&frame)? {
                 Response::Rows(mut batch) => {
                     let mut row = Vec::new();
@@ -116,16 +96,13 @@ impl Client {
                 }
                 other => return refused(&other),
             }
-            if !frame.is_part() {
-                return Ok(Outcome::Rows(rows));
-            }
-            frame = self.receive()?;
         }
+        Ok(Outcome::Rows(rows))
     }
 }
 
 fn response(frame: &Frame) -> io::Result<Response<'_>> {
-    Response::decode(&frame.header, &frame.body).map_err(io::Error::other)
+    frame.response().map_err(io::Error::other)
 }
 
 fn refused(response: &Response<'_>) -> io::Result<Outcome> {

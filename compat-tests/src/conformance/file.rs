@@ -1,0 +1,120 @@
+//! Files of cases: paragraphs of commands, `----`, and recorded answers.
+
+use std::fmt;
+
+use super::Result;
+
+/// Returns whether a server's name in a case includes `server`: `c` is each version of C dqlite.
+pub fn covers(name: &str, server: &str) -> bool {
+    name == server || (name == "c" && server.starts_with("c-"))
+}
+
+/// A file. It is displayed as it was read, with the answers that were recorded since.
+#[derive(Debug)]
+pub struct File {
+    /// The first paragraph.
+    comment: String,
+    pub cases: Vec<Case>,
+}
+
+/// The paragraphs from one `case` line to the next.
+#[derive(Debug)]
+pub struct Case {
+    /// A number, with a letter where a number has several cases: `44`, `91b`.
+    pub id: String,
+    pub(super) blocks: Vec<Block>,
+}
+
+/// A paragraph.
+#[derive(Debug)]
+pub(super) struct Block {
+    /// Its first line, as `file:line`.
+    pub(super) place: String,
+    pub(super) commands: String,
+    /// Servers and their answers. The first has no name: it is that of all other servers.
+    answers: Vec<(String, String)>,
+}
+
+impl File {
+    /// # Errors
+    /// A paragraph belongs to no case or has no answer.
+    pub fn parse(name: &str, source: &str) -> Result<File> {
+        let mut paragraphs = source.trim_end().split("\n\n");
+        let comment = paragraphs.next().unwrap_or_default().to_owned();
+        if !comment.lines().all(|line| line.starts_with('#')) {
+            return Err(format!("{name}:1: a file begins with a comment").into());
+        }
+        let (mut cases, mut line) = (Vec::new(), comment.lines().count() + 2);
+        for paragraph in paragraphs {
+            let place = format!("{name}:{line}");
+            line += paragraph.lines().count() + 1;
+            if let Some(title) = paragraph.trim_start().strip_prefix("case ") {
+                let id = title.split(' ').next().unwrap_or_default().to_owned();
+                let blocks = Vec::new();
+                cases.push(Case { id, blocks });
+            }
+            let mut sections = paragraph.split("\n----");
+            let commands = sections.next().unwrap_or_default().to_owned();
+            let answers = sections.map(|section| section.split_once('\n').unwrap_or((section, "")));
+            let own =
+                |(server, answer): (&str, &str)| (server.trim().to_owned(), answer.to_owned());
+            let answers: Vec<_> = answers.map(own).collect();
+            let has_answer = answers.first().is_some_and(|first| first.0.is_empty());
+            let Some(case) = cases.last_mut().filter(|_| has_answer) else {
+                return Err(format!("{place}: `case` or `----` is missing").into());
+            };
+            case.blocks.push(Block {
+                place,
+                commands,
+                answers,
+            });
+        }
+        Ok(File { comment, cases })
+    }
+}
+
+impl fmt::Display for File {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", self.comment)?;
+        for block in self.cases.iter().flat_map(|case| &case.blocks) {
+            writeln!(f, "\n{}", block.commands)?;
+            for (server, answer) in &block.answers {
+                writeln!(f, "{}", format!("---- {server}").trim_end())?;
+                answer.lines().try_for_each(|line| writeln!(f, "{line}"))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Block {
+    /// Returns the recorded answer of a server.
+    pub(super) fn answer(&self, server: &str) -> &str {
+        let own = self.answers.iter().rfind(|(name, _)| covers(name, server));
+        &own.unwrap_or(&self.answers[0]).1
+    }
+
+    /// Records a server's answer: dq's as the first, another one only if it differs.
+    pub(super) fn record(&mut self, server: &str, answer: String) {
+        self.answers.retain(|(name, _)| name != server);
+        if server == "dq" {
+            self.answers[0].1 = answer;
+        } else if self.answer(server) != answer {
+            self.answers.push((server.to_owned(), answer));
+        }
+    }
+}
+
+#[test]
+fn only_an_answer_that_differs_is_recorded_with_its_server() {
+    let source = "# c\n\ncase 1 t\nLEADER\n----\n";
+    let mut file = File::parse("f", source).expect("it is a case");
+    let mut record = |server, answer: &str| {
+        file.cases[0].blocks[0].record(server, answer.to_owned());
+        file.to_string().replace(source, "")
+    };
+    assert_eq!(record("dq", "a\nb"), "a\nb\n");
+    assert_eq!(record("c-1", "c"), "a\nb\n---- c-1\nc\n");
+    assert_eq!(record("c-1", "a\nb"), "a\nb\n");
+    assert!(File::parse("f", "# c\n\ncase 1 t\nLEADER\n").is_err());
+}
