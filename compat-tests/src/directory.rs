@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Output};
 
-use crate::servers::{Kind, Server};
+use crate::program::dq_server;
+use crate::servers::Server;
 
 /// The file that a node locks. Its presence means nothing.
 const LOCK_FILE: &str = "dqlite-lock";
@@ -13,19 +13,22 @@ const LOCK_FILE: &str = "dqlite-lock";
 /// Files by name.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
+/// Returns the names in a directory, sorted.
+pub fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).expect("it is there");
+    let names = entries.map(|entry| entry.expect("it can be listed").file_name());
+    let mut names: Vec<String> = names.map(|name| name.to_string_lossy().into()).collect();
+    names.sort();
+    names
+}
+
 /// Returns all files of a directory.
 ///
 /// # Panics
 /// If it cannot be read.
 pub fn files(dir: &Path) -> Files {
-    let entries = fs::read_dir(dir).expect("it is there");
-    entries
-        .map(|entry| {
-            let entry = entry.expect("it can be listed");
-            let name = entry.file_name().to_string_lossy().into_owned();
-            (name, fs::read(entry.path()).expect("it can be read"))
-        })
-        .collect()
+    let read = |name: String| (name.clone(), fs::read(dir.join(name)).expect("it is read"));
+    names(dir).into_iter().map(read).collect()
 }
 
 /// Replaces all files of a directory by these.
@@ -41,23 +44,6 @@ pub fn restore(dir: &Path, content: &Files) {
     }
 }
 
-/// Runs `dq-server`.
-///
-/// # Panics
-/// If it is missing, or does not run.
-pub fn run(arguments: &[&str], dir: &Path) -> Output {
-    let program = Kind::Ours.program().expect("it was there");
-    let output = Command::new(program).args(arguments).arg(dir).output();
-    output.expect("it runs")
-}
-
-/// Returns whether a program has succeeded, and all of its output.
-pub fn outcome(output: Output) -> (bool, String) {
-    let text = [output.stdout, output.stderr].concat();
-    let text = String::from_utf8_lossy(&text).into_owned();
-    (output.status.success(), text)
-}
-
 /// Returns whether `dq-server check` predicts a successful start, of the node `as_node` if given,
 /// and its output.
 ///
@@ -65,11 +51,11 @@ pub fn outcome(output: Output) -> (bool, String) {
 /// If it changes something, or predicts nothing.
 pub fn check_as(dir: &Path, as_node: Option<(u64, &str)>) -> (bool, String) {
     let before = files(dir);
-    let id = as_node.map(|(id, _)| id.to_string());
-    let output = match (&id, as_node) {
-        (Some(id), Some((_, address))) => run(&["check", "--id", id, "--address", address], dir),
-        _ => run(&["check"], dir),
-    };
+    let mut command = dq_server(["check"]);
+    if let Some((id, address)) = as_node {
+        command.args(["--id", &id.to_string(), "--address", address]);
+    }
+    let output = command.arg(dir).output().expect("it runs");
     assert!(files(dir) == before, "check changes nothing");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let refuses = text.contains("does not start: ");

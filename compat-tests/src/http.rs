@@ -3,7 +3,22 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::servers::DEADLINE;
+use crate::kit::{self, add_voters, cluster};
+use crate::servers::{DEADLINE, Kind, Options, Server, free_address};
+
+/// Starts a server. Returns it with the address of its HTTP.
+pub fn start(id: u64) -> (Server, String) {
+    let http = free_address().expect("a port");
+    let options = Options::quick(id).with(&["--http", &http]);
+    (kit::start(Kind::Ours, options), http)
+}
+
+/// Starts three voters, the first of which leads. Returns them with the addresses of their HTTP.
+pub fn start_three() -> (Vec<Server>, Vec<String>) {
+    let (servers, http): (Vec<Server>, Vec<String>) = (1..=3).map(start).unzip();
+    add_voters(&cluster(&servers[..1]), &servers[1..]);
+    (servers, http)
+}
 
 /// An answer.
 #[derive(Debug, Clone, PartialEq, Eq)]

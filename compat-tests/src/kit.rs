@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 
 use dq_client::{Cluster, Config, Done, Error, ErrorKind, MemStore, Outcome, Params, Pool, Role};
 
+use crate::directory;
+use crate::program::Run;
 use crate::servers::{Kind, Options, Server};
 
 /// Longest time for any step; far above the usual times.
@@ -70,6 +72,13 @@ pub fn wait_for_log(limit: Duration, server: &Server, text: &str) {
     });
 }
 
+/// Returns the number in an environment variable.
+#[track_caller]
+pub fn setting(name: &str) -> Option<u64> {
+    let number = std::env::var(name).ok()?.parse();
+    Some(number.unwrap_or_else(|_| panic!("{name} is no number")))
+}
+
 /// Starts a server. Node 1 leads when this returns.
 #[track_caller]
 pub fn start(kind: Kind, options: Options) -> Server {
@@ -78,6 +87,21 @@ pub fn start(kind: Kind, options: Options) -> Server {
         server.wait_leader(server.address()).expect("it leads");
     }
     server
+}
+
+/// Starts a node of dq with this id.
+#[track_caller]
+pub fn start_as(id: u64, options: &Options) -> Server {
+    let mut options = options.clone();
+    options.id = id;
+    start(Kind::Ours, options)
+}
+
+/// Starts the only voter of a cluster again, and waits until it leads.
+#[track_caller]
+pub fn lead_again(server: &mut Server) {
+    server.start_again().expect("it starts again");
+    server.wait_leader(server.address()).expect("it leads");
 }
 
 /// Starts a node that leads a cluster of one. `None` if it cannot run here, with a message on stderr.
@@ -116,9 +140,7 @@ pub fn add_voters(cluster: &Cluster<'_>, servers: &[Server]) {
 /// Returns an error with the directory's files until the beginning of a server's log has been
 /// removed after a snapshot, so that a new member needs the snapshot.
 pub fn check_log_is_cut(server: &Server) -> Result<(), Vec<String>> {
-    let entries = std::fs::read_dir(server.data_dir()).expect("it is there");
-    let names = entries.map(|entry| entry.expect("it can be listed").file_name());
-    let names: Vec<String> = names.map(|name| name.to_string_lossy().into()).collect();
+    let names = directory::names(&server.data_dir());
     let begins_with = |part: &str| names.iter().any(|name| name.starts_with(part));
     if begins_with("snapshot-") && !begins_with("0000000000000001-") {
         Ok(())
@@ -141,6 +163,22 @@ pub fn cluster<'s>(servers: impl IntoIterator<Item = &'s Server>) -> Cluster<'st
 #[track_caller]
 pub fn pool<'s>(servers: impl IntoIterator<Item = &'s Server>, database: &str) -> Pool {
     Pool::connect(store(servers), database).expect("a leader answers")
+}
+
+/// Returns the settings of a client whose requests fail after so many seconds.
+pub fn within(seconds: u64) -> Config {
+    Config::new().request_timeout(Some(Duration::from_secs(seconds)))
+}
+
+/// Returns a pool for a database, with these settings.
+#[track_caller]
+pub fn pool_with<'s>(
+    config: Config,
+    servers: impl IntoIterator<Item = &'s Server>,
+    database: &str,
+) -> Pool {
+    let pool = config.connect(store(servers), database);
+    pool.expect("a leader answers")
 }
 
 /// Returns what programs look at in an error of the client.
@@ -211,18 +249,15 @@ pub fn build_go(go: &Path, name: &str, directory: &Path) -> io::Result<PathBuf> 
         .prefix(&format!("{name}-"))
         .tempdir_in(directory)?;
     let built = own.path().join(name);
-    let output = Command::new(go)
+    let (succeeds, text) = Command::new(go)
         .args(["build", "-buildvcs=false", "-o"])
         .arg(&built)
         .arg(".")
         .env("GOFLAGS", "-mod=readonly")
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("go").join(name))
-        .output()?;
-    if !output.status.success() {
-        let text = [output.stdout, output.stderr].concat();
-        return Err(io::Error::other(
-            String::from_utf8_lossy(&text).into_owned(),
-        ));
+        .outcome();
+    if !succeeds {
+        return Err(io::Error::other(text));
     }
     let program = directory.join(name);
     std::fs::rename(built, &program)?;

@@ -22,6 +22,7 @@ pub mod kit;
 pub mod load;
 pub mod memory_group;
 mod ports;
+pub mod program;
 pub mod restored;
 pub mod schemas;
 pub mod servers;

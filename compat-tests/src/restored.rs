@@ -3,13 +3,13 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::kit;
+use crate::program::{Run, dq_server};
 use crate::servers::{Kind, Server, find_in_path};
-use crate::{directory, kit};
 
 /// The settings in a database's header that programs see.
 const SETTINGS: &str = "SELECT * FROM pragma_user_version, pragma_application_id";
@@ -26,17 +26,11 @@ pub enum Way {
     InParts,
 }
 
-/// Runs `dq-server`, which has to succeed.
-///
-/// # Panics
-/// If it fails.
+/// Backs up all databases of a running server, which has to succeed.
 #[track_caller]
-pub fn run(arguments: &[&OsStr]) -> String {
-    let program = Kind::Ours.program().expect("it was there");
-    let output = Command::new(program).args(arguments).output();
-    let (succeeds, text) = directory::outcome(output.expect("it runs"));
-    assert!(succeeds, "{arguments:?}: {text}");
-    text
+pub fn back_up(server: &Server, to: &Path) {
+    let mut backup = dq_server(["backup", "--server", server.address()]);
+    backup.arg(to).succeeds();
 }
 
 /// Returns the files below a folder, by their path there.
@@ -68,13 +62,8 @@ fn dump(file: &Path, way: Way) -> Vec<String> {
     let dir = tempfile::tempdir().expect("a directory");
     let copy = dir.path().join("copy");
     fs::copy(file, &copy).expect("copied");
-    let output = Command::new("sqlite3")
-        .arg(copy)
-        .args([SETTINGS, exact, ".dump --preserve-rowids"])
-        .output();
-    let output = output.expect("it was there");
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{}: {output:?}", file.display());
+    let commands = [SETTINGS, exact, ".dump --preserve-rowids"];
+    let text = Command::new("sqlite3").arg(copy).args(commands).succeeds();
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     if way == Way::InParts {
         // There is one table for each kind of statistics that the SQLite which wrote the file supports.
@@ -92,21 +81,12 @@ fn dump(file: &Path, way: Way) -> Vec<String> {
 /// If a command fails, or a database is different then.
 #[track_caller]
 pub fn check(backup: &Path, target: &Server, way: Way) {
-    let server = [OsStr::new("--server"), OsStr::new(target.address())];
-    let restore = match way {
-        Way::Whole => &["restore", "--replace"][..],
-        Way::InParts => &["restore", "--replace", "--in-parts"],
-    };
-    let restore: Vec<&OsStr> = restore.iter().map(OsStr::new).collect();
-    run(&[&restore[..], &server[..], &[backup.as_os_str()]].concat());
+    let mut restore = dq_server(["restore", "--replace", "--server", target.address()]);
+    let in_parts = (way == Way::InParts).then_some("--in-parts");
+    restore.args(in_parts).arg(backup).succeeds();
     let dir = tempfile::tempdir().expect("a directory");
     let again = dir.path().join("again");
-    run(&[
-        &[OsStr::new("backup")][..],
-        &server[..],
-        &[again.as_os_str()],
-    ]
-    .concat());
+    back_up(target, &again);
     let restored = files(&again);
     for (name, file) in files(backup) {
         // SQLite has left these beside a file with a WAL.
@@ -145,12 +125,7 @@ pub fn check_directory(data: &Path) {
     }
     let dir = tempfile::tempdir().expect("a directory");
     let all = dir.path().join("all");
-    let program = Kind::Ours.program().expect("it was there");
-    let output = Command::new(program)
-        .args(["backup", "--dir"])
-        .args([data, &all])
-        .output();
-    let (succeeds, text) = directory::outcome(output.expect("it runs"));
+    let (succeeds, text) = dq_server(["backup", "--dir"]).args([data, &all]).outcome();
     if succeeds {
         let target = Server::start_single(Kind::Ours).expect("starts");
         for way in [Way::Whole, Way::InParts] {
@@ -175,9 +150,7 @@ fn is_excused(data: &Path, backup: &Path, message: &str) -> bool {
         };
         return files(backup).values().any(is_damaged);
     }
-    let mut program = Command::new(Kind::Ours.program().expect("it was there"));
-    let checked = program.arg("check").arg(data).output();
-    !checked.expect("it runs").status.success()
+    !dq_server(["check"]).arg(data).outcome().0
 }
 
 /// Backs up all databases of a running server, and checks that they can be restored.
@@ -192,9 +165,7 @@ pub fn check_all(server: &Server) {
     }
     let dir = tempfile::tempdir().expect("a directory");
     let all = dir.path().join("all");
-    let address = OsStr::new(server.address());
-    let backup = ["backup", "--server"].map(OsStr::new);
-    run(&[&backup[..], &[address, all.as_os_str()]].concat());
+    back_up(server, &all);
     let target = Server::start_single(Kind::Ours).expect("starts");
     for way in [Way::Whole, Way::InParts] {
         check(&all, &target, way);

@@ -1,6 +1,7 @@
 //! A small file system, whose disk can be full.
 
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -48,8 +49,11 @@ fn mount(arguments: &[&str], dir: &Path) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
-/// Fills a disk of at most 64 MiB by a file.
+/// Fills a disk of at most 512 MiB by a file.
 pub fn fill(path: &Path) {
-    // Until the disk is full, which ends the write with an error.
-    let _ = fs::write(path, vec![1; 64 << 20]);
+    let block = vec![1; 1 << 16];
+    if let Ok(mut file) = fs::File::create(path) {
+        // Until the disk is full, which ends the write with an error.
+        let _ = (0..8192).try_for_each(|_| file.write_all(&block));
+    }
 }

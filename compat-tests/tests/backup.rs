@@ -7,8 +7,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use compat_tests::directory::names;
 use compat_tests::kit::{self, Sql, pool, voters, wait_for, wait_for_log};
 use compat_tests::needs;
+use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{self, DEADLINE, Kind, Options, Server};
 use tempfile::TempDir;
 
@@ -33,15 +35,11 @@ impl Setting {
     /// Runs a command of `dq-server` on the cluster and a file or directory. Returns the output.
     #[track_caller]
     fn run(&self, arguments: &str, path: &Path, succeeds: bool) -> String {
-        let output = Command::new(Kind::Ours.program().expect("it is built"))
-            .args(arguments.split(' '))
+        let (has_succeeded, text) = dq_server(arguments.split(' '))
             .args(["--server", self.server.address()])
             .arg(path)
-            .output()
-            .expect("it starts");
-        let text = [output.stdout, output.stderr].concat();
-        let text = String::from_utf8_lossy(&text).into_owned();
-        assert_eq!(output.status.success(), succeeds, "{arguments}: {text}");
+            .outcome();
+        assert_eq!(has_succeeded, succeeds, "{arguments}: {text}");
         text
     }
 
@@ -52,17 +50,6 @@ impl Setting {
     fn number(&self, database: &str, sql: &str) -> i64 {
         pool([&self.server], database).number(sql)
     }
-}
-
-/// Returns the names in a directory.
-fn names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).expect("it is there");
-    let name = |entry: std::io::Result<fs::DirEntry>| entry.expect("it can be listed").file_name();
-    let mut names: Vec<String> = entries
-        .map(|entry| name(entry).to_string_lossy().into_owned())
-        .collect();
-    names.sort();
-    names
 }
 
 #[test]
@@ -171,8 +158,7 @@ fn a_large_database_is_restored_in_parts() {
     };
     let damage = "PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE TABLE u (a NOT NULL)' \
                   WHERE name = 'u'";
-    let damaged = Command::new(sqlite3).arg(&file).arg(damage).status();
-    assert!(damaged.is_ok_and(|status| status.success()));
+    Command::new(sqlite3).arg(&file).arg(damage).succeeds();
     let text = cluster.run("restore --in-parts --database broken", &file, false);
     let why = [
         "NOT NULL constraint failed: u.a",
@@ -365,11 +351,8 @@ fn a_database_that_is_deleted_meanwhile_ends_no_backup() {
     }
     cluster.execute("z", "CREATE TABLE t (a)");
     let all = cluster.path("all");
-    let backup = Command::new(Kind::Ours.program().expect("it is built"))
-        .args(["backup", "--server", cluster.server.address()])
-        .arg(&all)
-        .spawn();
-    let mut backup = backup.expect("it starts");
+    let mut backup = dq_server(["backup", "--server", cluster.server.address()]);
+    let mut backup = backup.arg(&all).spawn().expect("it starts");
     wait_for(DEADLINE, "it has begun", || {
         cluster.path("all.unfinished").exists() || all.exists()
     });
@@ -407,12 +390,11 @@ fn a_sound_file_with_an_unusual_schema_is_no_damage() {
     let made = cluster.path("made");
     fs::create_dir(&made).expect("created");
     for (name, sql) in UNUSUAL {
-        let status = Command::new(&sqlite3)
+        Command::new(&sqlite3)
             .arg(made.join(name))
             .arg("CREATE TABLE t (a); INSERT INTO t VALUES ('1')")
             .arg(OsStr::from_bytes(sql))
-            .status();
-        assert!(status.is_ok_and(|status| status.success()), "{name}");
+            .succeeds();
     }
     cluster.run("restore", &made, true);
     let all = cluster.path("all");

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use compat_tests::directory::{self, files};
-use compat_tests::kit::{Sql, pool};
+use compat_tests::kit::{Sql, lead_again, pool};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Server};
 
@@ -55,8 +55,7 @@ fn starts_with_all_rows(server: &mut Server) {
 fn starts_with(server: &mut Server, expected: RangeInclusive<i64>) {
     let (starts, text) = directory::check(server);
     assert!(starts, "{text}");
-    server.start_again().expect("it starts");
-    server.wait_leader(server.address()).expect("it leads");
+    lead_again(server);
     let pool = pool([&*server], "crash");
     let rows = pool.number("SELECT count(*) FROM t WHERE length(b) = 40");
     assert!(expected.contains(&rows), "{rows}, not {expected:?}");

@@ -7,19 +7,17 @@ use std::process::Command;
 
 use compat_tests::kit::{self, PATIENCE, start};
 use compat_tests::needs;
+use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Options, Server, find_in_path_or_skip};
 use compat_tests::tls::Files;
 
 /// Runs a program in a directory. Returns whether it succeeds, and its output.
 fn run(program: &Path, dir: &Path, arguments: &str) -> (bool, String) {
-    let output = Command::new(program)
+    let mut command = Command::new(program);
+    command
         .args(arguments.split(' '))
         .current_dir(dir)
-        .output()
-        .expect("it starts");
-    let text = [output.stdout, output.stderr].concat();
-    let text = String::from_utf8_lossy(&text).into_owned();
-    (output.status.success(), text)
+        .outcome()
 }
 
 fn files(dir: &Path, name: &str) -> Files {

@@ -23,9 +23,7 @@ fn connected(kind: Kind) -> Option<(Server, Pool)> {
 }
 
 fn pool(server: &Server) -> Pool {
-    config()
-        .connect(MemStore::new([server.address()]), "test.db")
-        .expect("connects")
+    kit::pool_with(config(), [server], "test.db")
 }
 
 fn config() -> Config {

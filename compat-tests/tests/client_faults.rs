@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::{PATIENCE, Sql, cluster, retry, store, voters, wait_for};
+use compat_tests::kit::{PATIENCE, Sql, cluster, retry, setting, store, voters, wait_for};
 use compat_tests::needs;
 use compat_tests::rng::Rng;
 use compat_tests::servers::{Kind, Options, Server};
@@ -187,15 +187,6 @@ impl Drop for End<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
-}
-
-fn setting(name: &str) -> Option<u64> {
-    let value = std::env::var(name).ok()?;
-    Some(
-        value
-            .parse()
-            .unwrap_or_else(|_| panic!("{name} is no number: {value}")),
-    )
 }
 
 #[test]

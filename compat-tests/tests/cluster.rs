@@ -6,17 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use compat_tests::kit::{
-    PATIENCE, Sql, add_voters, cluster, retry, start, store, voters, wait_for,
+    PATIENCE, Sql, add_voters, cluster, pool_with, retry, start, start_as, store, voters, wait_for,
+    within,
 };
 use compat_tests::needs;
+use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Options, Server, find_in_path_or_skip, probe_leader};
 use dq_client::{Cluster, Config, Member, Outcome, Pool, Role};
 
 fn pool(servers: &[Server]) -> Pool {
-    Config::new()
-        .request_timeout(Some(Duration::from_secs(10)))
-        .connect(store(servers), "cluster")
-        .expect("the settings are fine")
+    pool_with(within(10), servers, "cluster")
 }
 
 /// Writes a row, in as many attempts as it takes until it is written, or may have been.
@@ -242,15 +241,7 @@ fn nodes_that_join_get_roles_and_a_dead_voter_is_replaced() {
 fn members_that_lag_too_far_get_a_snapshot() {
     needs!(Kind::Ours);
     let options = Options::quick(1).with(&["--snapshot-threshold=20", "--snapshot-trailing=20"]);
-    let start = |id| {
-        start(
-            Kind::Ours,
-            Options {
-                id,
-                ..options.clone()
-            },
-        )
-    };
+    let start = |id| start_as(id, &options);
     let mut servers: Vec<Server> = (1..=3).map(start).collect();
     let pool = pool(&servers);
     pool.run("CREATE TABLE t (token INTEGER PRIMARY KEY, body BLOB)");
@@ -346,11 +337,8 @@ fn under_writers(servers: &mut Vec<Server>, act: impl FnOnce(&mut Vec<Server>)) 
                 while !stop.load(Ordering::Relaxed) {
                     let insert = format!("INSERT INTO t VALUES ({token})");
                     // It gives up by itself after some seconds without a leader.
-                    let output = Command::new(&shell)
-                        .args(["-s", &addresses, "cluster", &insert])
-                        .output()
-                        .expect("the shell can be started");
-                    if output.status.success() {
+                    let arguments = ["-s", &addresses, "cluster", &insert];
+                    if Command::new(&shell).args(arguments).outcome().0 {
                         acked.insert(token);
                     }
                     token -= 1;

@@ -1,20 +1,17 @@
 //! A database that its own client has damaged: other databases work, nodes join, and an operator
 //! can delete it.
 
-use std::process::{Command, Output};
-
-use compat_tests::kit::{self, PATIENCE, Sql, check_log_is_cut};
+use compat_tests::directory;
+use compat_tests::kit::{self, PATIENCE, Sql, check_log_is_cut, lead_again};
 use compat_tests::needs;
+use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Options, Server};
 use dq_client::{Cluster, Config, Error, MemStore, Pool, Role};
 
 const DELETE: &str = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
 
 fn pool(server: &Server, database: &str) -> Pool {
-    Config::new()
-        .request_timeout(Some(PATIENCE))
-        .connect(MemStore::new([server.address()]), database)
-        .expect("the settings are fine")
+    kit::pool_with(kit::within(PATIENCE.as_secs()), [server], database)
 }
 
 fn options(id: u64) -> Options {
@@ -58,14 +55,6 @@ fn join_and_lead(leader: &Server, id: u64) -> Server {
     joiner
 }
 
-fn export(server: &Server, database: &str, file: &std::path::Path) -> Output {
-    let program = Kind::Ours.program().expect("it was there");
-    let arguments = ["export", "--server", server.address(), "--database"];
-    let command = &mut Command::new(program);
-    let command = command.args(arguments).arg(database).arg("--out").arg(file);
-    command.output().expect("it runs")
-}
-
 #[test]
 fn nodes_join_next_to_rows_that_break_their_own_table() {
     needs!(Kind::Ours);
@@ -86,10 +75,8 @@ fn nodes_join_next_to_rows_that_break_their_own_table() {
     write_until_cut(&first);
     // A backup with the damage counts as none.
     kit::wait_for_log(PATIENCE, &first, "these are damaged: \"mine\"");
-    let saved = std::fs::read_dir(to).expect("it is there");
-    let saved = saved.map(|entry| entry.expect("listed").path());
-    let damaged = saved.filter(|path| path.extension().is_some_and(|end| end == "damaged"));
-    assert!(damaged.count() > 0);
+    let saved = directory::names(backups.path());
+    assert!(saved.iter().any(|name| name.ends_with(".damaged")));
     let second = join_and_lead(&first, 2);
     assert_eq!(pool(&second, "mine").number("SELECT a FROM t"), -1);
 }
@@ -108,13 +95,11 @@ fn a_broken_schema_is_named_joined_exported_and_deleted() {
     first.kill().expect("it is ended");
     first.change_kind(Kind::Ours).expect("it does not run");
     for _ in 0..2 {
-        first.start_again().expect("it starts on it");
-        first.wait_leader(first.address()).expect("it leads");
+        lead_again(&mut first);
         write_until_cut(&first);
         first.stop().expect("it stops");
     }
-    first.start_again().expect("it starts on a snapshot of it");
-    first.wait_leader(first.address()).expect("it leads");
+    lead_again(&mut first);
     let named = |server: &Server| server.log().contains("database \"mine\" is damaged");
     assert!(named(&first), "{}", first.log());
 
@@ -129,12 +114,9 @@ fn a_broken_schema_is_named_joined_exported_and_deleted() {
     );
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("mine");
-    let exported = export(&second, "mine", &file);
-    let text = String::from_utf8_lossy(&exported.stderr);
-    assert!(
-        exported.status.success() && text.contains("damaged"),
-        "{text}"
-    );
+    let export = ["export", "--server", second.address(), "--database", "mine"];
+    let (succeeds, text) = dq_server(export).arg("--out").arg(&file).outcome();
+    assert!(succeeds && text.contains("damaged"), "{text}");
     assert!(std::fs::read(&file).is_ok_and(|bytes| bytes.starts_with(b"SQLite format 3")));
 
     mine.execute(DELETE, ()).expect("deleted");

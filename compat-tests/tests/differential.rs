@@ -14,17 +14,9 @@ use compat_tests::differential::{Budget, run, sessions};
 use compat_tests::servers::{Kind, Options, Server};
 use compat_tests::{kit, needs, restored};
 
-/// Returns the value of an environment variable, or else the given number.
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| {
-        text.parse()
-            .unwrap_or_else(|_| panic!("{name} is a number"))
-    })
-}
-
 /// Returns `DQ_SEED`, or 1, so that runs of the same commit are the same on every machine.
 fn first_seed() -> u64 {
-    let seed = setting("DQ_SEED", 1);
+    let seed = kit::setting("DQ_SEED").unwrap_or(1);
     println!("the first seed is {seed}");
     seed
 }
@@ -43,8 +35,8 @@ fn random_requests_get_the_same_answers_from_c_dqlite_and_dq() {
     let target = std::env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned());
     let budget = Budget {
         seed: first_seed(),
-        requests: setting("DQ_DIFF_REQUESTS", 100_000) as usize,
-        time: Duration::from_secs(setting("DQ_DIFF_SECONDS", 90)),
+        requests: kit::setting("DQ_DIFF_REQUESTS").unwrap_or(100_000) as usize,
+        time: Duration::from_secs(kit::setting("DQ_DIFF_SECONDS").unwrap_or(90)),
     };
     let (mut c, mut ours) = (start(Kind::C), start(Kind::Ours));
     let summary = run(&mut c, &target, &mut ours, budget).unwrap_or_else(|how| panic!("{how}"));
@@ -65,7 +57,7 @@ fn random_requests_get_the_same_answers_from_c_dqlite_and_dq() {
 fn statements_of_any_length_leave_on_their_connection_what_sqlite_leaves() {
     needs!(Kind::Ours);
     let first = first_seed();
-    let count = setting("DQ_SESSIONS", 24);
+    let count = kit::setting("DQ_SESSIONS").unwrap_or(24);
     let ours = start(Kind::Ours);
     let next = AtomicU64::new(0);
     // Several at once: the statements of one move to other threads while those of another begin.

@@ -3,12 +3,13 @@
 //! that are valid do start.
 
 use std::fs;
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
 
 use compat_tests::directory::{self, Files, check_as, files, restore, without_lock};
-use compat_tests::kit::{Sql, cluster, pool, start, voters};
+use compat_tests::kit::{Sql, cluster, lead_again, pool, start, voters};
 use compat_tests::needs;
+use compat_tests::program::dq_server;
 use compat_tests::servers::{DEADLINE, Kind, Options, Server, free_address};
 
 const ROWS: i64 = 300;
@@ -27,16 +28,8 @@ fn fill(server: &Server) {
 
 /// Starts a node with another id and address on a server's directory. It has to end by itself.
 fn start_as(server: &Server, id: u64, address: &str) -> (Output, String) {
-    let program = Kind::Ours.program().expect("it was there");
-    let mut child = Command::new(program)
-        .args([
-            "run",
-            "--id",
-            &id.to_string(),
-            "--address",
-            address,
-            "--dir",
-        ])
+    let mut child = dq_server(["run", "--id", &id.to_string()])
+        .args(["--address", address, "--dir"])
         .arg(server.data_dir())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -106,8 +99,7 @@ fn another_nodes_directory_of_c_is_refused_too() {
     // C dqlite writes no id, but no other server has this address.
     let words = ["dq-node: ", "another node", "node 1 at ", "write 5 into"];
     is_refused_as(&server, 5, server.address(), &words);
-    server.start_again().expect("node 1 starts");
-    server.wait_leader(server.address()).expect("leads");
+    lead_again(&mut server);
     assert_eq!(count(&server), ROWS);
 }
 
@@ -254,8 +246,7 @@ fn damaged_snapshot_files_are_named_and_not_changed() {
         lose(lost.to_vec())(&mut harmed);
         restore(&dir, &harmed);
         assert!(directory::check(&server).0);
-        server.start_again().expect("it starts");
-        server.wait_leader(server.address()).expect("leads");
+        lead_again(&mut server);
         assert_eq!(count(&server), ROWS);
         server.stop().expect("stops");
     }

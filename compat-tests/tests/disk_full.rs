@@ -2,19 +2,16 @@
 //! read-only disk.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use compat_tests::kit::{PATIENCE, Sql, retry, start};
+use compat_tests::kit::{PATIENCE, Sql, lead_again, pool_with, retry, start, within};
+use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Options, Server, skip};
 use compat_tests::small_disk::{SmallDisk, fill};
-use dq_client::{Config, MemStore, Pool, RetryPolicy};
+use dq_client::{Pool, RetryPolicy};
 
 fn pool(server: &Server) -> Pool {
-    Config::new()
-        .retry(RetryPolicy::never())
-        .request_timeout(Some(Duration::from_secs(20)))
-        .connect(MemStore::new([server.address()]), "full")
-        .expect("the settings are fine")
+    pool_with(within(20).retry(RetryPolicy::never()), [server], "full")
 }
 
 /// Starts a node on a file system of its own; `None` if none can be mounted.
@@ -30,12 +27,8 @@ fn on_small_disk_with(arguments: &[&str]) -> Option<(SmallDisk, Server)> {
         skip("a file system cannot be mounted here");
         return None;
     };
-    let mut options = Options {
-        parent_dir: Some(small.path().to_owned()),
-        ..Options::default()
-    };
-    let arguments = arguments.iter().map(|argument| argument.to_string());
-    options.arguments.extend(arguments);
+    let mut options = Options::default().with(arguments);
+    options.parent_dir = Some(small.path().to_owned());
     let server = start(Kind::Ours, options);
     pool(&server).run("CREATE TABLE t (a)");
     Some((small, server))
@@ -60,8 +53,7 @@ fn a_start_on_a_full_disk_serves_reads() {
             _ => server.stop().expect("stops"),
         }
         fill(&ballast(&start.to_string()));
-        server.start_again().expect("it starts");
-        server.wait_leader(server.address()).expect("it leads");
+        lead_again(&mut server);
         assert_eq!(rows(&server), [7], "start {start}");
         let refusal = pool(&server).execute("INSERT INTO t VALUES (8)", ());
         let refusal = refusal.expect_err("there is no space");
@@ -98,20 +90,14 @@ fn a_read_only_directory_can_be_checked_and_exported() {
         return;
     };
     server.stop().expect("stops");
-    let remounted = Command::new("mount")
+    let mut mount = Command::new("mount");
+    mount
         .args(["-o", "remount,ro"])
         .arg(small.path())
-        .status();
-    assert!(remounted.expect("mount runs").success());
+        .succeeds();
     let scratch = tempfile::tempdir().expect("a directory");
     let copy = scratch.path().join("copy.db");
-    let run = |arguments: &[&str]| {
-        let program = Kind::Ours.program().expect("it was there");
-        let output = Command::new(program).args(arguments).output();
-        let output = output.expect("it runs");
-        let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{arguments:?}: {text}");
-    };
+    let run = |arguments: &[&str]| dq_server(arguments).succeeds();
     let dir = server.data_dir();
     let (dir, out) = (dir.to_string_lossy(), copy.to_string_lossy());
     run(&["check", &dir]);

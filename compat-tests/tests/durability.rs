@@ -6,10 +6,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use compat_tests::kit::Sql;
+use compat_tests::kit::{Sql, lead_again, pool_with};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Server};
-use dq_client::{Config, MemStore, Outcome, Pool, RetryPolicy};
+use dq_client::{Config, Outcome, Pool, RetryPolicy};
 
 const WRITERS: i64 = 6;
 const KILLS: usize = 8;
@@ -20,11 +20,8 @@ fn pool(server: &Server) -> Pool {
 
 /// Returns a pool that gives a server up after this time.
 fn pool_within(server: &Server, timeout: Duration) -> Pool {
-    Config::new()
-        .retry(RetryPolicy::never())
-        .request_timeout(Some(timeout))
-        .connect(MemStore::new([server.address()]), "durable")
-        .expect("the settings are fine")
+    let config = Config::new().request_timeout(Some(timeout));
+    pool_with(config.retry(RetryPolicy::never()), [server], "durable")
 }
 
 /// Inserts pairs, each in a transaction of its own, and records the acknowledged ones, and those
@@ -136,10 +133,7 @@ fn exchange(first: Kind, second: Kind, writes: i64) {
             server.kill().expect("it can be killed");
         }
         server.change_kind(kind).expect("it does not run");
-        server
-            .start_again()
-            .unwrap_or_else(|error| panic!("{kind:?}: {error}\n{}", server.log()));
-        server.wait_leader(server.address()).expect("it leads");
+        lead_again(&mut server);
         let pool = pool(&server);
         assert_eq!(
             content(&pool),

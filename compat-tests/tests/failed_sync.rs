@@ -11,11 +11,10 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
-use compat_tests::kit::{PATIENCE, Sql, retry, start, wait_for};
+use compat_tests::kit::{PATIENCE, Sql, lead_again, pool_with, retry, start, wait_for, within};
 use compat_tests::servers::{Kind, Options, Server};
-use dq_client::{Config, MemStore, Pool, RetryPolicy};
+use dq_client::{Pool, RetryPolicy};
 use dq_vfs::{Access, Db, Page, Step, TempStore, Version, Vfs, Write, limit_page_memory};
 
 const BLOCK: u64 = 4096;
@@ -137,11 +136,7 @@ fn take_room_for_metadata(image: &Path) -> io::Result<()> {
 }
 
 fn pool(server: &Server) -> Pool {
-    Config::new()
-        .retry(RetryPolicy::never())
-        .request_timeout(Some(Duration::from_secs(20)))
-        .connect(MemStore::new([server.address()]), "thin")
-        .expect("the settings are fine")
+    pool_with(within(20).retry(RetryPolicy::never()), [server], "thin")
 }
 
 /// Writes rows of this size until one is refused, at most `count`, and adds those that are acknowledged.
@@ -185,8 +180,7 @@ fn what_follows_a_failed_sync_and_a_restart_is_durable() {
     server.kill().expect("it has ended");
     disk.relieve();
 
-    server.start_again().expect("it starts");
-    server.wait_leader(server.address()).expect("it leads");
+    lead_again(&mut server);
     let before = acknowledged.len();
     // The row whose write has failed may be there or not.
     let last = pool(&server).number("SELECT max(n) FROM t");
@@ -196,10 +190,7 @@ fn what_follows_a_failed_sync_and_a_restart_is_durable() {
 
     server.kill().expect("killed");
     disk.mount_again();
-    server.start_again().expect("it starts again");
-    server
-        .wait_leader(server.address())
-        .expect("it leads again");
+    lead_again(&mut server);
     let rows = pool(&server).query("SELECT n FROM t ORDER BY n", (), |row| row.get(0));
     let rows: Vec<i64> = rows.expect("reads are served");
     assert_eq!(rows, acknowledged);

@@ -4,6 +4,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use compat_tests::conformance::request::encode;
 use compat_tests::hostile::{
     Answer, DATABASE, HANDSHAKE, MORE, PATIENCE, Vitals, Wire, encoded, exec, prepare, query,
     query_with, serves,
@@ -112,43 +113,25 @@ fn announced_bodies_of_an_invalid_size_end_the_connection() {
 
 /// Returns one request of every type, all valid.
 fn session() -> Vec<u8> {
-    let values = [ValueRef::Integer(1), ValueRef::Text(b"text")];
-    let params = ParamsBuf::from_values(&values);
-    let (schema, db) = (0, 0);
-    let prepare = |sql| Request::Prepare { schema, db, sql };
-    let mut bytes = HANDSHAKE.to_vec();
-    for request in [
-        Request::Leader,
-        Request::Client { id: 7 },
-        Request::Open {
-            name: DATABASE,
-            flags: 0,
-            vfs: b"",
-        },
-        prepare(b"INSERT INTO alive VALUES (?1 + length(?2))"),
-        Request::Exec {
-            db: 0,
-            stmt: 0,
-            params: params.as_params(),
-        },
-        prepare(b"SELECT ?1, ?2, n FROM alive"),
-        Request::Query {
-            db: 0,
-            stmt: 1,
-            params: params.as_params(),
-        },
-        Request::Finalize { db: 0, stmt: 1 },
-        Request::Interrupt { db: 0 },
-        Request::Cluster { format: 1 },
-        Request::Describe { format: 0 },
-        Request::Weight { weight: 0 },
-        Request::Dump { name: DATABASE },
-    ] {
-        request.encode(&mut bytes);
-    }
-    bytes.extend(exec(b"BEGIN IMMEDIATE; DELETE FROM alive; ROLLBACK"));
-    bytes.extend(query(b"SELECT * FROM alive"));
-    bytes
+    let requests = [
+        "LEADER",
+        "CLIENT 7",
+        r#"OPEN "hostile.db" 0 """#,
+        r#"PREPARE "INSERT INTO alive VALUES (?1 + length(?2))""#,
+        r#"EXEC 0 i1 t"text""#,
+        r#"PREPARE "SELECT ?1, ?2, n FROM alive""#,
+        r#"QUERY 1 i1 t"text""#,
+        "FINALIZE 1",
+        "INTERRUPT",
+        "CLUSTER 1",
+        "DESCRIBE 0",
+        "WEIGHT 0",
+        r#"DUMP "hostile.db""#,
+        r#"EXEC_SQL "BEGIN IMMEDIATE; DELETE FROM alive; ROLLBACK""#,
+        r#"QUERY_SQL "SELECT * FROM alive""#,
+    ];
+    let requests = requests.map(|line| encode(line).expect("it is a request"));
+    [HANDSHAKE.to_vec(), requests.concat()].concat()
 }
 
 #[test]

@@ -5,26 +5,11 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use compat_tests::http::{get, parse, post, request, send};
-use compat_tests::kit::{self, PATIENCE, Sql, add_voters, build_go, cluster, pool, retry};
+use compat_tests::http::{get, parse, post, request, send, start, start_three};
+use compat_tests::kit::{PATIENCE, Sql, build_go, pool, retry};
 use compat_tests::needs;
-use compat_tests::servers::{
-    Kind, Options, Server, find_in_path, find_in_path_or_skip, free_address,
-};
-
-/// Starts a server. Returns it with the address of its HTTP.
-fn start(id: u64) -> (Server, String) {
-    let http = free_address().expect("a port");
-    let options = Options::quick(id).with(&["--http", &http]);
-    (kit::start(Kind::Ours, options), http)
-}
-
-/// Starts three voters, the first of which leads. Returns them with the addresses of their HTTP.
-fn start_three() -> (Vec<Server>, Vec<String>) {
-    let (servers, http): (Vec<Server>, Vec<String>) = (1..=3).map(start).unzip();
-    add_voters(&cluster(&servers[..1]), &servers[1..]);
-    (servers, http)
-}
+use compat_tests::program::Run;
+use compat_tests::servers::{Kind, find_in_path, find_in_path_or_skip};
 
 /// Runs statements, and returns the answer's content.
 fn run(http: &str, path: &str, json: &str) -> String {
@@ -284,13 +269,8 @@ fn the_leader_steps_down_and_members_are_removed() {
 /// Runs a client on the HTTP of a follower.
 fn smoke(mut client: Command) {
     let (_servers, http) = start_three();
-    let output = client.arg(&http[2]).output().expect("it can be started");
-    let text = [output.stdout, output.stderr].concat();
-    let text = String::from_utf8_lossy(&text);
-    assert!(
-        output.status.success() && text.contains("all passed"),
-        "{text}"
-    );
+    let (succeeds, text) = client.arg(&http[2]).outcome();
+    assert!(succeeds && text.contains("all passed"), "{text}");
 }
 
 #[test]

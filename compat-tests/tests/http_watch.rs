@@ -4,17 +4,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use compat_tests::http::{Answer, get, parse, post, request, send};
+use compat_tests::http::{Answer, get, parse, post, request, send, start};
 use compat_tests::kit::{self, PATIENCE, add_voters, cluster};
 use compat_tests::needs;
-use compat_tests::servers::{Kind, Options, Server, free_address};
-
-/// Starts a server. Returns it with the address of its HTTP.
-fn start(id: u64) -> (Server, String) {
-    let http = free_address().expect("a port");
-    let options = Options::quick(id).with(&["--http", &http]);
-    (kit::start(Kind::Ours, options), http)
-}
+use compat_tests::servers::{Kind, Server};
 
 /// An open stream of events.
 struct Events(BufReader<TcpStream>);

@@ -7,7 +7,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::{self, Sql, check_log_is_cut, retry, start, store};
+use compat_tests::kit::{
+    self, Sql, check_log_is_cut, pool_with, retry, setting, start_as, store, within,
+};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
 use dq_client::{Cluster, Config, Pool};
@@ -23,10 +25,7 @@ fn reset_peak(server: &Server) {
 }
 
 fn pool(servers: &[Server]) -> Pool {
-    Config::new()
-        .request_timeout(Some(Duration::from_secs(60)))
-        .connect(store(servers), "db")
-        .expect("the settings are fine")
+    pool_with(within(60), servers, "db")
 }
 
 fn elections(servers: &[Server]) -> usize {
@@ -37,21 +36,10 @@ fn elections(servers: &[Server]) -> usize {
 #[test]
 fn nodes_that_join_a_cluster_with_data_delay_no_client() {
     needs!(Kind::Ours);
-    let mib: u64 = std::env::var("DQ_JOIN_MIB")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(128);
+    let mib = setting("DQ_JOIN_MIB").unwrap_or(128);
     let arguments = ["--snapshot-threshold=64", "--snapshot-trailing=64"];
     let options = Options::default().with(&arguments);
-    let start = |id| {
-        start(
-            Kind::Ours,
-            Options {
-                id,
-                ..options.clone()
-            },
-        )
-    };
+    let start = |id| start_as(id, &options);
     let mut servers = vec![start(1)];
     let filler = pool(&servers);
     filler.run("CREATE TABLE big (id INTEGER PRIMARY KEY, body BLOB)");

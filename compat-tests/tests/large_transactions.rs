@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::{Sql, cluster, pool, retry, start, store, voters};
+use compat_tests::kit::{Sql, cluster, pool, pool_with, retry, start, voters, within};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
-use dq_client::{Config, Pool};
+use dq_client::Pool;
 
 /// Rows that fill a page each: more than 256 MiB together.
 const ROWS: i64 = 66_000;
@@ -15,9 +15,7 @@ const ROWS: i64 = 66_000;
 const OTHER_WRITE_MAX: Duration = Duration::from_secs(10);
 
 fn patient_pool(servers: &[Server]) -> Pool {
-    let config = Config::new().request_timeout(Some(Duration::from_secs(300)));
-    let pool = config.connect(store(servers), "large");
-    pool.expect("the settings are fine")
+    pool_with(within(300), servers, "large")
 }
 
 fn insert() -> String {

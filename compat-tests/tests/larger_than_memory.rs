@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use compat_tests::kit::{pool_with, setting};
 use compat_tests::memory_group::MemoryGroup;
 use compat_tests::servers::{DEADLINE, Kind, Options, Server};
 use dq_client::{Cluster, Config, MemStore, Pool, Role};
@@ -35,10 +36,7 @@ fn config() -> Config {
 }
 
 fn pool(server: &Server) -> Pool {
-    let store = MemStore::new([server.address()]);
-    config()
-        .connect(store, "large")
-        .expect("the settings are fine")
+    pool_with(config(), [server], "large")
 }
 
 fn node(id: u64, group: &MemoryGroup) -> Server {
@@ -121,10 +119,6 @@ fn sort(server: &Server, group: &MemoryGroup, clients: u64, rows: u64) -> u64 {
     })
 }
 
-fn mib(variable: &str, default: u64) -> u64 {
-    std::env::var(variable).map_or(default, |mib| mib.parse().expect("a number"))
-}
-
 /// Has a node lead, once it has all entries.
 fn lead(cluster: &Cluster<'_>, server: &Server) {
     let deadline = Instant::now() + 5 * DEADLINE;
@@ -146,8 +140,8 @@ fn a_node_loads_joins_and_restarts_with_more_data_than_memory() {
     if !Kind::Ours.available_or_skip() {
         return;
     }
-    let allowed = mib("DQ_MEMORY_MIB", 80);
-    let data = mib("DQ_DATA_MIB", allowed * 3 / 2);
+    let allowed = setting("DQ_MEMORY_MIB").unwrap_or(80);
+    let data = setting("DQ_DATA_MIB").unwrap_or(allowed * 3 / 2);
     let groups = [(); 2].map(|()| MemoryGroup::new_or_skip(allowed << 20));
     let [Some(group), Some(other_group)] = groups else {
         return;

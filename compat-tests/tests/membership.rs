@@ -4,11 +4,12 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::thread;
 
 use compat_tests::kit::{PATIENCE, Sql, retry, wait_for};
 use compat_tests::needs;
+use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, free_address};
 use dq_client::{Cluster, Config, MemStore, Member, Pool, Role};
 use tempfile::TempDir;
@@ -40,8 +41,7 @@ impl Machine {
         let log = self.root.path().join("log");
         let log = File::options().create(true).append(true).open(log);
         let log = log.expect("the log can be written");
-        let child = Command::new(Kind::Ours.program().expect("it was there"))
-            .args(["run", "--network-latency-ms", "20", "--address"])
+        let child = dq_server(["run", "--network-latency-ms", "20", "--address"])
             .arg(&self.address)
             .arg("--dir")
             .arg(self.dir())
@@ -268,12 +268,8 @@ fn left_out_members_end(are_first: bool) {
     };
     let member = format!("{}={}", id(&machines[0].address), machines[0].address);
     machines.iter_mut().for_each(Machine::kill);
-    let recovered = Command::new(Kind::Ours.program().expect("it was there"))
-        .args(["recover", "--member", &member])
-        .arg(machines[0].dir())
-        .output()
-        .expect("it runs");
-    assert!(recovered.status.success(), "{recovered:?}");
+    let mut recover = dq_server(["recover", "--member", &member]);
+    recover.arg(machines[0].dir()).succeeds();
     let (survivor, others) = machines.split_at_mut(1);
     if are_first {
         others.iter_mut().for_each(Machine::start);

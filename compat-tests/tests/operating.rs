@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use compat_tests::kit::{self, PATIENCE, Sql, pool, retry, start};
 use compat_tests::needs;
+use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{
     DEADLINE, Kind, Options, Server, find_in_path_or_skip, free_address, skip,
 };
@@ -16,14 +17,9 @@ use dq_client::Config;
 
 /// Runs `dq-server` with these arguments on a cluster. Returns the exit status and the output.
 fn run(arguments: &str, server: &Server) -> (i32, String) {
-    let output = Command::new(Kind::Ours.program().expect("it is built"))
-        .args(arguments.split(' '))
-        .args(["--server", server.address()])
-        .output()
-        .expect("it starts");
-    let text = [output.stdout, output.stderr].concat();
-    let text = String::from_utf8_lossy(&text).into_owned();
-    (output.status.code().expect("no signal"), text)
+    let mut command = dq_server(arguments.split(' '));
+    let (code, text) = command.args(["--server", server.address()]).ends();
+    (code.expect("no signal"), text)
 }
 
 #[track_caller]
@@ -187,10 +183,7 @@ fn a_node_that_fails_logs_its_last_events_as_json() {
 
 /// Runs `dq-server` with these arguments, and returns its output.
 fn output(arguments: &[&str]) -> String {
-    let program = Kind::Ours.program().expect("it is built");
-    let output = Command::new(program).args(arguments).output();
-    let output = output.expect("it starts");
-    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    dq_server(arguments).outcome().1
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use compat_tests::needs;
+use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Server};
 
 fn smoke(kind: Kind) {
@@ -19,22 +20,10 @@ fn smoke(kind: Kind) {
     let server = Server::start_single(kind).expect("starts");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/smoke.py");
     for round in ["on a fresh server", "on its own leftovers"] {
-        let output = Command::new(&python)
-            .arg(&script)
-            .arg(server.address())
-            .output()
-            .expect("Python can be started");
-        let stdout = String::from_utf8_lossy(&output.stdout);
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            output.status.success(),
-            "{round}: {stdout}{stderr}\nserver:\n{}",
-            server.log()
-        );
-        assert!(
-            stdout.contains("dqlite-client: transactions: ok"),
-            "{round}: {stdout}"
-        );
+        let mut command = Command::new(&python);
+        let (succeeds, text) = command.arg(&script).arg(server.address()).outcome();
+        let is_complete = text.contains("dqlite-client: transactions: ok");
+        assert!(succeeds && is_complete, "{round}: {text}{}", server.log());
     }
 }
 

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::process::Command;
 
 use compat_tests::directory::{self, files, without_lock};
-use compat_tests::kit::{self, Sql, add_voters, cluster, start, voters};
+use compat_tests::kit::{self, Sql, add_voters, cluster, lead_again, start, voters};
 use compat_tests::needs;
+use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Options, Server};
 use dq_client::{NodeStore, Pool, Role, YamlStore};
 
@@ -34,8 +35,7 @@ fn rows(pool: &Pool) -> i64 {
 
 /// Runs `dq-server recover`. Returns whether it succeeded, and its output.
 fn recover(dir: &Path, arguments: &[&str]) -> (bool, String) {
-    let arguments = [&["recover"], arguments].concat();
-    directory::outcome(directory::run(&arguments, dir))
+    dq_server(["recover"]).args(arguments).arg(dir).outcome()
 }
 
 /// Checks that [`recover`] is refused with this word, and changes nothing.
@@ -94,10 +94,7 @@ fn majority_is_lost(before: Kind, after: Kind) {
     assert_eq!(last_entry(&survivor).1, index + 1);
 
     survivor.change_kind(after).expect("it is down");
-    survivor.start_again().expect("it starts");
-    survivor
-        .wait_leader(survivor.address())
-        .expect("it leads alone");
+    lead_again(&mut survivor);
     assert_eq!(
         rows(&pool(&survivor)),
         ROWS,
@@ -237,9 +234,7 @@ fn a_log_that_is_known_to_be_incomplete_is_called_so() {
     let files = tempfile::tempdir().expect("a directory");
     let backup = |name: &str| {
         let to = files.path().join(name);
-        let arguments = ["backup", "--dir", &dir.to_string_lossy()].map(str::to_owned);
-        let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        directory::outcome(directory::run(&arguments, &to))
+        dq_server(["backup", "--dir"]).args([&dir, &to]).outcome()
     };
     let says = |goal: &str, expected: bool| {
         let (done, text) = recover(&dir, &["--dry-run", &member]);
@@ -276,12 +271,8 @@ fn the_stock_shell_recovers_the_same_members() {
         &[&member, "--member=9=127.0.0.1:9=spare"],
     );
     assert!(done, "{text}");
-    server.start_again().expect("it starts");
-    server.wait_leader(server.address()).expect("it leads");
-    let output = Command::new(shell)
-        .args(["-s", server.address(), "kept", ".cluster"])
-        .output()
-        .expect("it runs");
-    let text = String::from_utf8_lossy(&output.stdout);
+    lead_again(&mut server);
+    let arguments = ["-s", server.address(), "kept", ".cluster"];
+    let text = Command::new(shell).args(arguments).succeeds();
     assert!(text.contains("127.0.0.1:9|spare"), "{text}");
 }

@@ -6,10 +6,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use compat_tests::kit::{Sql, pool, start};
+use compat_tests::kit::{Sql, lead_again, pool, start};
 use compat_tests::needs;
+use compat_tests::program::{Run, dq_server, sqlite3};
 use compat_tests::servers::{Kind, Options, Server};
 
 /// The databases of each directory, in the order of the dump.
@@ -19,30 +20,14 @@ fn releases() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
 }
 
-/// Runs a program to its end and returns its output.
-#[track_caller]
-fn output(command: &mut Command) -> String {
-    let done = command.stderr(Stdio::inherit()).output().expect("it runs");
-    assert!(done.status.success(), "{command:?}: {}", done.status);
-    String::from_utf8(done.stdout).expect("text")
-}
-
 /// Returns what `sqlite3` dumps of a server's databases.
 fn dump(server: &Server) -> String {
-    let program = Kind::Ours.program().expect("it was started");
     let files = tempfile::tempdir().expect("created");
     let dump = |database: &&str| {
         let file = files.path().join(database);
-        let export = [
-            "export",
-            "--server",
-            server.address(),
-            "--database",
-            database,
-            "--out",
-        ];
-        output(Command::new(&program).args(export).arg(&file));
-        output(Command::new("sqlite3").arg(&file).arg(".dump"))
+        let mut export = dq_server(["export", "--server", server.address(), "--out"]);
+        export.arg(&file).args(["--database", database]).succeeds();
+        sqlite3(&file, ".dump")
     };
     DATABASES.iter().map(dump).collect()
 }
@@ -53,31 +38,21 @@ fn open(archive: &Path, expected: &str) {
     server.stop().expect("stopped");
     fs::remove_dir_all(server.data_dir()).expect("removed");
     let parent = server.data_dir().parent().expect("a directory").to_owned();
-    output(
-        Command::new("tar")
-            .arg("xzf")
-            .arg(archive)
-            .arg("-C")
-            .arg(parent),
-    );
-    let program = Kind::Ours.program().expect("it was started");
-    let checked = output(Command::new(program).arg("check").arg(server.data_dir()));
+    let mut tar = Command::new("tar");
+    tar.arg("xzf").arg(archive).current_dir(parent).succeeds();
+    let checked = dq_server(["check"]).arg(server.data_dir()).succeeds();
     assert!(
         checked.contains("last entry: term 2, index 132\n"),
         "{checked}"
     );
 
-    server.start_again().expect("it starts");
-    server.wait_leader(server.address()).expect("it leads");
+    lead_again(&mut server);
     assert_eq!(dump(&server), expected, "{}", archive.display());
 
     let other = pool([&server], "other");
     other.run("INSERT INTO t VALUES (3, 'new')");
     server.kill().expect("killed");
-    server.start_again().expect("it starts again");
-    server
-        .wait_leader(server.address())
-        .expect("it leads again");
+    lead_again(&mut server);
     let other = pool([&server], "other");
     other.run("DELETE FROM t WHERE b = 'new'");
     other.check_integrity();
@@ -92,11 +67,8 @@ fn open(archive: &Path, expected: &str) {
 #[test]
 fn directories_of_released_versions_open_whole() {
     needs!(Kind::Ours);
-    let expected = output(
-        Command::new("gunzip")
-            .arg("-c")
-            .arg(releases().join("dump.sql.gz")),
-    );
+    let packed = releases().join("dump.sql.gz");
+    let expected = Command::new("gunzip").arg("-c").arg(packed).succeeds();
     let mut opened = 0;
     for entry in fs::read_dir(releases()).expect("listed") {
         let path = entry.expect("listed").path();

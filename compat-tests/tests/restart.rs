@@ -3,11 +3,11 @@
 //! `DQ_RESTART_MIB=1024 cargo test --release -p compat-tests --test restart -- --nocapture` is the long
 //! form. Times and memory are printed; only a generous bound on the peak is asserted.
 
-use std::fs;
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Instant;
 
-use compat_tests::kit::{Sql, pool, start};
+use compat_tests::directory::names;
+use compat_tests::kit::{Sql, lead_again, pool, setting, start};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
 
@@ -48,18 +48,14 @@ fn restart(server: &mut Server, how: &str, mib: u64) {
         server.stop().expect("stopped");
     }
     let start = Instant::now();
-    server.start_again().expect("it starts");
-    server.wait_leader(server.address()).expect("it leads");
+    lead_again(server);
     let took = start.elapsed();
     let (resident, peak) = (
         server.memory_kib("VmRSS").expect("it runs"),
         server.memory_kib("VmHWM").expect("it runs"),
     );
-    let names = fs::read_dir(server.data_dir()).expect("it is there");
-    let is_snapshot = |name: &str| name.starts_with("snapshot-") && name.ends_with(".meta");
-    let has_snapshot = names
-        .filter_map(Result::ok)
-        .any(|entry| entry.file_name().to_str().is_some_and(is_snapshot));
+    let is_snapshot = |name: &String| name.starts_with("snapshot-") && name.ends_with(".meta");
+    let has_snapshot = names(&server.data_dir()).iter().any(is_snapshot);
     let from = if has_snapshot {
         "a snapshot"
     } else {
@@ -91,9 +87,7 @@ fn a_large_database_in_a_snapshot_survives_a_stop_and_a_kill() {
 
 fn fill_and_restart(arguments: &[&str]) {
     needs!(Kind::Ours);
-    let mib = std::env::var("DQ_RESTART_MIB").map_or(DEFAULT_MIB, |text| {
-        text.parse().expect("DQ_RESTART_MIB is a number")
-    });
+    let mib = setting("DQ_RESTART_MIB").unwrap_or(DEFAULT_MIB);
     let mut server = start(Kind::Ours, Options::default().with(arguments));
     let rows = i64::try_from(mib << 20).expect("not that much") / ROW_BYTES;
     {

@@ -2,13 +2,13 @@
 //!
 //! `DQ_SEEDS=1000 cargo test --release -p compat-tests --test restored` tries more databases, from `DQ_SEED` on.
 
-use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use compat_tests::kit::{self, Sql};
 use compat_tests::needs;
+use compat_tests::program::{Run, dq_server};
 use compat_tests::restored::{self, Way};
 use compat_tests::schemas;
 use compat_tests::servers::{Kind, Server, find_in_path_or_skip};
@@ -16,11 +16,6 @@ use dq_client::Config;
 
 /// Number of databases that go through one backup.
 const AT_ONCE: u64 = 20;
-
-fn setting(name: &str, default: u64) -> u64 {
-    let value = std::env::var(name).ok();
-    value.map_or(default, |value| value.parse().expect("a number"))
-}
 
 /// Makes a database file with the `sqlite3` shell, which goes on after statements that fail.
 fn make(file: &Path, sql: &str) {
@@ -43,7 +38,8 @@ fn random_databases_are_the_same_after_a_restore() {
     if find_in_path_or_skip("sqlite3").is_none() {
         return;
     }
-    let (first, count) = (setting("DQ_SEED", 1), setting("DQ_SEEDS", 2 * AT_ONCE));
+    let first = kit::setting("DQ_SEED").unwrap_or(1);
+    let count = kit::setting("DQ_SEEDS").unwrap_or(2 * AT_ONCE);
     for begin in (first..first + count).step_by(AT_ONCE as usize) {
         let server = Server::start_single(Kind::Ours).expect("starts");
         let dir = tempfile::tempdir().expect("a directory");
@@ -96,12 +92,11 @@ fn names_of_databases_at_their_limits_are_restored() {
 
     let dir = tempfile::tempdir().expect("a directory");
     let all = dir.path().join("all");
-    let from = ["backup", "--server", server.address()].map(OsStr::new);
-    restored::run(&[&from[..], &[all.as_os_str()]].concat());
+    restored::back_up(&server, &all);
     assert_eq!(restored::files(&all).len(), names.len());
     let target = Server::start_single(Kind::Ours).expect("starts");
-    let to = ["restore", "--server", target.address()].map(OsStr::new);
-    restored::run(&[&to[..], &[all.as_os_str()]].concat());
+    let mut restore = dq_server(["restore", "--server", target.address()]);
+    restore.arg(&all).succeeds();
     for (number, name) in names.iter().enumerate() {
         let found = pool(&target, name).number("SELECT a FROM t");
         assert_eq!(found, number as i64);

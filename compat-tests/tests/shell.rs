@@ -8,7 +8,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use compat_tests::kit::lead_again;
 use compat_tests::needs;
+use compat_tests::program::sqlite3;
 use compat_tests::servers::{self, Kind, Server};
 
 struct Shell {
@@ -121,12 +123,10 @@ fn scenario(kind: Kind) {
 
     // Nothing is lost by a clean stop, nor by a crash.
     server.stop().expect("stops");
-    server.start_again().expect("starts again");
-    server.wait_leader(&address).expect("leads again");
+    lead_again(&mut server);
     shell.check("INSERT INTO model VALUES ('after', 'stop')", "");
     server.kill().expect("killed");
-    server.start_again().expect("starts after a crash");
-    server.wait_leader(&address).expect("leads after a crash");
+    lead_again(&mut server);
     shell.check(
         "SELECT key, value FROM model ORDER BY key",
         "after|stop\nk|w\nother|<nil>\n",
@@ -143,15 +143,10 @@ fn dump(shell: &Shell, address: &str, dir: &Path) {
         dir.join("demo").is_file() && dir.join("demo-wal").is_file(),
         "two files"
     );
-    let Some(sqlite3) = servers::find_in_path_or_skip("sqlite3") else {
-        return;
-    };
-    let output = Command::new(sqlite3)
-        .arg(dir.join("demo"))
-        .arg("PRAGMA integrity_check; SELECT key, value FROM model ORDER BY key")
-        .output()
-        .expect("sqlite3 can be started");
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "ok\nk|w\nother|\n");
+    if servers::find_in_path_or_skip("sqlite3").is_some() {
+        let sql = "PRAGMA integrity_check; SELECT key, value FROM model ORDER BY key";
+        assert_eq!(sqlite3(&dir.join("demo"), sql), "ok\nk|w\nother|\n");
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use compat_tests::directory::names;
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
 use dq_client::{Config, MemStore};
@@ -62,10 +63,7 @@ fn large_sorts_use_temporary_files_instead_of_memory() {
     let peak = server.memory_kib("VmHWM").expect("it runs");
     println!("peak {} MiB for a sort of 400 MB", peak >> 10);
     assert!(peak < PEAK_KIB, "peak {peak} KiB");
-    let names = std::fs::read_dir(server.data_dir()).expect("it is there");
-    let left = names.filter_map(Result::ok).map(|entry| entry.file_name());
-    let left: Vec<_> = left
-        .filter(|name| name.to_string_lossy().starts_with("tmp-"))
-        .collect();
+    let mut left = names(&server.data_dir());
+    left.retain(|name| name.starts_with("tmp-"));
     assert!(left.is_empty(), "{left:?}");
 }

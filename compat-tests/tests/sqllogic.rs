@@ -35,14 +35,7 @@ const FILES_MIN: usize = 5;
 const RECORDS_MIN: usize = 400;
 
 fn files() -> Vec<PathBuf> {
-    let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("slt");
-    let mut files: Vec<_> = std::fs::read_dir(dir)
-        .expect("the files are there")
-        .map(|entry| entry.expect("a directory entry").path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "slt"))
-        .collect();
-    files.sort();
-    files
+    files_below(&Path::new(env!("CARGO_MANIFEST_DIR")).join("slt"))
 }
 
 /// A failure of SQLite, in the form of both sides.
@@ -221,21 +214,12 @@ fn dq_has_the_same_results_as_plain_sqlite() {
 
 /// Returns the files with tests in a folder and those below it.
 fn files_below(folder: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).expect("the folder can be read") {
-            let path = entry.expect("a directory entry").path();
-            let extension = path.extension().unwrap_or_default();
-            if path.is_dir() {
-                folders.push(path);
-            } else if extension == "test" || extension == "slt" {
-                found.push(path);
-            }
-        }
-    }
-    found.sort();
-    found
+    let is_test = |path: &PathBuf| {
+        path.extension()
+            .is_some_and(|end| end == "test" || end == "slt")
+    };
+    let files = restored::files(folder).into_values();
+    files.filter(is_test).collect()
 }
 
 /// Returns the statements of a file that are meant for SQLite, each with its line.

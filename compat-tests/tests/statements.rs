@@ -1,14 +1,12 @@
 //! `dq-server statements`: an operator finds and ends what holds a cluster up.
 
-use std::ffi::OsStr;
-use std::process::Command;
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
 use compat_tests::http::get;
 use compat_tests::kit::{self, Sql, wait_for};
 use compat_tests::needs;
-use compat_tests::restored::run;
+use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Options, Server, free_address};
 use dq_client::{Connection, Error};
 
@@ -18,9 +16,10 @@ const ENDLESS: &str =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
 fn list(server: &Server, options: &[&str]) -> String {
-    let arguments = ["statements", "--server", server.address()];
-    let arguments = [&arguments[..], options].concat();
-    run(&arguments.iter().map(OsStr::new).collect::<Vec<_>>())
+    let mut list = dq_server(["statements", "--server", server.address()]);
+    let (succeeds, text) = list.args(options).outcome();
+    assert!(succeeds, "{text}");
+    text
 }
 
 /// Returns the id of the statement in the listed line with these words, once there is one.
@@ -39,10 +38,7 @@ fn id_of(server: &Server, words: [&str; 2]) -> String {
 }
 
 fn end(server: &Server, id: &str) -> (bool, String) {
-    let program = Kind::Ours.program().expect("it was there");
-    let arguments = ["statements", "end", id, "--server", server.address()];
-    let output = Command::new(program).args(arguments).output();
-    compat_tests::directory::outcome(output.expect("it runs"))
+    dq_server(["statements", "end", id, "--server", server.address()]).outcome()
 }
 
 fn error(statement: ScopedJoinHandle<'_, Result<(), Error>>) -> Error {

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
-use compat_tests::kit::{Sql, cluster, store, voters};
+use compat_tests::kit::{Sql, cluster, pool_with, voters, within};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
-use dq_client::{Config, Outcome, Pool};
+use dq_client::{Outcome, Pool};
 
 /// The outcomes of clients' writes, which all have a number of their own.
 #[derive(Debug, Default)]
@@ -18,10 +18,7 @@ struct Told {
 }
 
 fn pool(servers: &[Server]) -> Pool {
-    Config::new()
-        .request_timeout(Some(Duration::from_secs(20)))
-        .connect(store(servers), "stops")
-        .expect("the settings are fine")
+    pool_with(within(20), servers, "stops")
 }
 
 /// Writes until it is told to end. The pool repeats writes that were certainly not done.

@@ -6,9 +6,11 @@ use std::net::{Ipv4Addr, Shutdown, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
+use compat_tests::conformance::Frame;
 use compat_tests::hostile::Wire;
 use compat_tests::kit::{self, PATIENCE, Sql, start};
 use compat_tests::needs;
+use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Options, Server, find_in_path_or_skip, free_address};
 use compat_tests::tls::{Authority, Files, Flaw, Secured};
 use dq_client::{Cluster, Config, MemStore, Pool, Role};
@@ -25,8 +27,7 @@ fn config(files: &Files) -> Config {
 }
 
 fn pool<'s>(files: &Files, servers: impl IntoIterator<Item = &'s Server>) -> Pool {
-    let store = MemStore::new(servers.into_iter().map(Server::address));
-    config(files).connect(store, "db").expect("connects")
+    kit::pool_with(config(files), servers, "db")
 }
 
 /// Starts node 1, which leads.
@@ -51,13 +52,7 @@ fn count_voters(mut stream: impl Read + Write) -> io::Result<usize> {
     let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
     Request::Cluster { format: 1 }.encode(&mut bytes);
     stream.write_all(&bytes)?;
-    let mut head = [0; Header::SIZE];
-    stream.read_exact(&mut head)?;
-    let header = Header::decode(&head).map_err(io::Error::other)?;
-    let size = header.checked_body_size(4096).map_err(io::Error::other)?;
-    let mut body = vec![0; size];
-    stream.read_exact(&mut body)?;
-    match Response::decode(&header, &body).map_err(io::Error::other)? {
+    match Frame::read(stream)?.response().map_err(io::Error::other)? {
         Response::Servers { list } => Ok(list
             .iter()
             .filter(|server| server.role == Role::Voter)
@@ -493,15 +488,14 @@ fn one_self_signed_certificate_serves_all_while_it_is_valid() {
     let server = single(&files);
     is_alive(&files, &server);
     if let Some(shell) = find_in_path_or_skip("dqlite") {
-        let output = Command::new(shell)
+        let text = Command::new(shell)
             .arg("--cert")
             .arg(&files.cert)
             .arg("--key")
             .arg(&files.key)
             .args(["-s", server.address(), "db", "SELECT 6 * 7"])
-            .output()
-            .expect("the shell runs");
-        assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "42");
+            .succeeds();
+        assert_eq!(text.trim(), "42");
     }
     // A different certificate of the same name.
     let other = Files::self_signed(&dir.path().join("other"), "cluster", Flaw::None);
@@ -556,14 +550,11 @@ fn the_documented_steps_give_certificates_to_a_node_and_its_clients() {
             .replace("10.0.0.1:9000", address)
             .replace("10.0.0.1", "127.0.0.1")
             .replace("dq-server ", &format!("{} ", program.display()));
-        let output = Command::new("sh")
+        let (succeeds, text) = Command::new("sh")
             .args(["-e", "-c", &commands])
             .current_dir(dir.path())
-            .output()
-            .expect("a shell runs");
-        let text = [output.stdout, output.stderr].concat();
-        let text = String::from_utf8_lossy(&text).into_owned();
-        assert!(output.status.success(), "{commands}: {text}");
+            .outcome();
+        assert!(succeeds, "{commands}: {text}");
         text
     };
     let short = node.replace("cert node", "cert node --days 5");

@@ -10,14 +10,9 @@ use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
 
 /// Returns a node with these timeouts, in ms, and a connection whose transaction has written a row.
 fn with_open_transaction(busy: u32, idle: u32) -> (Server, Connection) {
-    let mut options = Options {
-        busy_timeout_ms: Some(busy),
-        ..Options::default()
-    };
     let idle = idle.to_string();
-    options
-        .arguments
-        .extend(["--idle-transaction-timeout-ms".to_owned(), idle]);
+    let mut options = Options::default().with(&["--idle-transaction-timeout-ms", &idle]);
+    options.busy_timeout_ms = Some(busy);
     let server = start(Kind::Ours, options);
     let mut holder = pool([&server], "app").get().expect("a connection");
     for sql in [

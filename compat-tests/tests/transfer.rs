@@ -2,11 +2,11 @@
 //! stays the same, as the `sqlite3` shell reads it.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use compat_tests::directory;
 use compat_tests::kit::{Sql, pool, start};
 use compat_tests::needs;
+use compat_tests::program::{Run, dq_server, sqlite3};
 use compat_tests::servers::{Kind, Options, Server, find_in_path_or_skip};
 use tempfile::TempDir;
 
@@ -43,14 +43,6 @@ PRAGMA user_version = 42;
 PRAGMA application_id = 7;
 ";
 
-/// Runs `sqlite3` on a file, and returns its output.
-fn sqlite3(file: &Path, sql: &str) -> String {
-    let output = Command::new("sqlite3").arg(file).arg(sql).output();
-    let output = output.expect("it was there");
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8_lossy(&output.stdout).into_owned()
-}
-
 /// Returns SQLite's dump of a file, after an integrity check.
 fn content(file: &Path) -> String {
     assert_eq!(sqlite3(file, "PRAGMA integrity_check"), "ok\n");
@@ -67,9 +59,7 @@ fn content(file: &Path) -> String {
 
 /// Runs `dq-server`. Returns whether it succeeded, and its output.
 fn run(arguments: &[&str]) -> (bool, String) {
-    let program = Kind::Ours.program().expect("it was there");
-    let output = Command::new(program).args(arguments).output();
-    directory::outcome(output.expect("it runs"))
+    dq_server(arguments).outcome()
 }
 
 struct Files {

@@ -17,6 +17,20 @@ pub struct Frame {
 }
 
 impl Frame {
+    /// # Errors
+    /// The stream fails, or ends before the message does.
+    pub fn read(mut stream: impl Read) -> io::Result<Frame> {
+        let mut header = [0; Header::SIZE];
+        stream.read_exact(&mut header)?;
+        let header = Header::decode(&header).map_err(io::Error::other)?;
+        let (mut rest, mut body) = (stream.take(header.body_size()), Vec::new());
+        rest.read_to_end(&mut body)?;
+        if rest.limit() > 0 {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        Ok(Frame { header, body })
+    }
+
     pub fn to_bytes(&self) -> Vec<u8> {
         [&self.header.encode()[..], &self.body].concat()
     }
@@ -105,16 +119,7 @@ impl Connection {
                 _ => return Err(error),
             },
         }
-        let mut header = [0; Header::SIZE];
-        self.stream.read_exact(&mut header)?;
-        let header = Header::decode(&header).map_err(io::Error::other)?;
-        let mut body = Vec::new();
-        let mut rest = self.stream.by_ref().take(header.body_size());
-        rest.read_to_end(&mut body)?;
-        if rest.limit() > 0 {
-            return Err(ErrorKind::UnexpectedEof.into());
-        }
-        Ok(Some(Frame { header, body }))
+        Frame::read(&mut self.stream).map(Some)
     }
 
     /// Reads all messages of the next answer.

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use dq_client::{Cluster, Config, MemStore, Pool, RetryPolicy, Role};
@@ -12,7 +11,9 @@ use dq_client::{Cluster, Config, MemStore, Pool, RetryPolicy, Role};
 use super::content;
 use super::namespace::{self, Namespace};
 use super::wire::{Rule, Wire};
+use crate::kit::retry;
 use crate::servers::{Kind, Options, Server, probe_leader};
+use crate::small_disk::{self, SmallDisk};
 
 /// Longest time for the cluster to recover after all faults have ended.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
@@ -36,13 +37,9 @@ pub fn impatient() -> Config {
 /// # Panics
 /// If there is none for a minute.
 pub fn connect(config: &Config, addresses: &[String], database: &str) -> Pool {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        match config.clone().connect(MemStore::new(addresses), database) {
-            Ok(pool) => return pool,
-            Err(error) => assert!(Instant::now() < deadline, "no leader: {error}"),
-        }
-    }
+    retry(PATIENCE, || {
+        config.clone().connect(MemStore::new(addresses), database)
+    })
 }
 
 /// A cluster of dq, of C dqlite or of both. Nodes are counted from 0; the ids of the first ones are 1, 2, 3.
@@ -122,9 +119,9 @@ impl Bed {
         for (voter, kind) in voters.iter().enumerate().skip(1) {
             // The last one gets a small disk, which can be filled.
             if voter == voters.len() - 1 {
-                bed.small = SmallDisk::mount();
+                bed.small = SmallDisk::mount("384m");
             }
-            let parent = bed.small.as_ref().map(|small| small.path.clone());
+            let parent = bed.small.as_ref().map(|small| small.path().to_owned());
             bed.start_node(*kind, parent);
             bed.add(voter);
         }
@@ -330,12 +327,18 @@ impl Bed {
 
     /// Fills the small disk of the last voter. Returns false if it has none.
     pub fn fill_disk(&self) -> bool {
-        self.small.as_ref().map(SmallDisk::fill).is_some()
+        self.ballast()
+            .inspect(|file| small_disk::fill(file))
+            .is_some()
     }
 
     /// Frees the space again.
     pub fn empty_disk(&self) {
-        self.small.as_ref().map(SmallDisk::empty);
+        let _ = self.ballast().map(fs::remove_file);
+    }
+
+    fn ballast(&self) -> Option<PathBuf> {
+        Some(self.small.as_ref()?.path().join("ballast"))
     }
 }
 
@@ -346,47 +349,3 @@ pub(super) const CUT: Rule = Rule {
     delay_us: 0,
     jitter_us: 0,
 };
-
-/// A file system of its own, small enough to be filled quickly.
-#[derive(Debug)]
-struct SmallDisk {
-    path: PathBuf,
-    // The mount point, removed after the file system is unmounted.
-    _dir: tempfile::TempDir,
-}
-
-impl SmallDisk {
-    fn mount() -> Option<SmallDisk> {
-        let dir = tempfile::tempdir().expect("a directory can be made");
-        let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", "size=384m", "tmpfs"])
-            .arg(dir.path())
-            .status()
-            .is_ok_and(|status| status.success());
-        mounted.then(|| SmallDisk {
-            path: dir.path().to_owned(),
-            _dir: dir,
-        })
-    }
-
-    fn ballast(&self) -> PathBuf {
-        self.path.join("ballast")
-    }
-
-    fn fill(&self) {
-        let mut file = fs::File::create(self.ballast()).expect("a file can be made");
-        let block = vec![1; 1 << 16];
-        // Until the error at the end. Single bytes would gain less than a page.
-        while file.write_all(&block).is_ok() {}
-    }
-
-    fn empty(&self) {
-        let _ = fs::remove_file(self.ballast());
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.path).status();
-    }
-}

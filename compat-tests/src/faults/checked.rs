@@ -1,12 +1,13 @@
 //! Common parts of tests with faults: whether they can run, one at a time, and the check of the history.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use super::run::{Report, Settings, possible, run};
-use crate::kit::build_go;
+use crate::kit::{build_go, setting};
+use crate::program::Run;
 use crate::servers::{Kind, find_in_path_or_skip};
 
 /// Directory for histories and the checker.
@@ -14,15 +15,6 @@ pub const SCRATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tmp");
 
 /// One run at a time: two would compete for the processor.
 static ONE: Mutex<()> = Mutex::new(());
-
-/// Returns a number from the environment.
-///
-/// # Panics
-/// If the variable is no number.
-pub fn number(variable: &str) -> Option<u64> {
-    let text = std::env::var(variable).ok()?;
-    Some(text.parse().expect("a number"))
-}
 
 /// Reads `DQ_FAULTS_NODES`: for each node a `c` for C dqlite, or an `o` for dq.
 fn kinds_from_environment() -> Option<Vec<Kind>> {
@@ -54,16 +46,7 @@ pub fn checker() -> Option<&'static Path> {
 /// # Panics
 /// If it cannot be started.
 pub fn check(checker: &Path, history: &Path) -> (Option<i32>, String) {
-    let Output {
-        status,
-        stdout,
-        stderr,
-    } = Command::new(checker)
-        .arg(history)
-        .output()
-        .expect("the checker can be started");
-    let text = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
-    (status.code(), text)
+    Command::new(checker).arg(history).ends()
 }
 
 /// Runs `act`, which creates networks, alone, on a thread that may stay in one of them. Returns false, with a line on
@@ -104,9 +87,9 @@ pub fn under_faults(nodes: &[Kind], replacing: bool, reads: &str, seconds: u64, 
         return;
     };
     let reads = &std::env::var("DQ_FAULTS_READS").unwrap_or_else(|_| reads.to_owned());
-    let seed = number("DQ_FAULTS_SEED").unwrap_or(seed);
+    let seed = setting("DQ_FAULTS_SEED").unwrap_or(seed);
     let nodes = &kinds_from_environment().unwrap_or_else(|| nodes.to_vec());
-    let seconds = number("DQ_FAULTS_SECONDS").unwrap_or(seconds);
+    let seconds = setting("DQ_FAULTS_SECONDS").unwrap_or(seconds);
     let name: String = nodes.iter().map(|kind| format!("{kind:?}-")).collect();
     let history = Path::new(SCRATCH).join(format!("faults-{name}{reads}-{seed}.jsonl"));
     println!("{nodes:?}, {reads} reads, seed {seed}, {seconds} s, replacing {replacing}");
@@ -119,7 +102,7 @@ pub fn under_faults(nodes: &[Kind], replacing: bool, reads: &str, seconds: u64, 
         pace: if nodes.contains(&Kind::C) { 2 } else { 1 },
         seed,
         clients: 32,
-        rate: number("DQ_FAULTS_RATE").unwrap_or(2500) as f64,
+        rate: setting("DQ_FAULTS_RATE").unwrap_or(2500) as f64,
         shell: Some(shell),
         history: history.clone(),
     };

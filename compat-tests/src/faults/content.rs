@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use crate::program::Run;
 use dq_client::DatabaseFile;
 
 /// Returns the pages of a database from a node's dump. That of C dqlite 1.11.1 has changes in a WAL, which the sqlite3
@@ -34,11 +35,6 @@ pub(super) fn integrity(database: &[u8]) -> String {
 }
 
 fn sqlite3(path: &Path, sql: &str) -> String {
-    let output = Command::new("sqlite3")
-        .arg(path)
-        .arg(sql)
-        .output()
-        .expect("sqlite3 can be started");
-    let text = [output.stdout, output.stderr].concat();
-    String::from_utf8_lossy(&text).trim().to_owned()
+    let (_, text) = Command::new("sqlite3").arg(path).arg(sql).outcome();
+    text.trim().to_owned()
 }

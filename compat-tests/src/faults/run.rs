@@ -15,6 +15,7 @@ use super::namespace::Namespace;
 use super::plan::{Fault, Step, Target, plan};
 use super::seen::Seen;
 use super::wire::Rule;
+use crate::kit::retry;
 use crate::rng::Rng;
 use crate::servers::Kind;
 
@@ -326,13 +327,7 @@ fn check_transfers(
 /// Repeats a query until there is an answer.
 fn query(addresses: &[String], sql: &str) -> Vec<i64> {
     let pool = load::pool(addresses);
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        match pool.query(sql, (), |row| row.get(0)) {
-            Ok(rows) => return rows,
-            Err(error) => assert!(Instant::now() < deadline, "{sql}: {error}"),
-        }
-    }
+    retry(PATIENCE, || pool.query(sql, (), |row| row.get(0)))
 }
 
 /// Checks that acknowledged elements are there and refused ones are not, and the sum of the accounts.

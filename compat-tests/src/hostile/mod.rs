@@ -9,11 +9,11 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use dq_wire::header::Header;
 use dq_wire::request::Request;
 use dq_wire::{ParamsBuf, ValueRef};
 use socket2::{Domain, Socket, Type};
 
+use crate::conformance::Frame;
 use crate::servers::Server;
 
 /// Longest time for an answer, or for a return to normal, on a loaded machine.
@@ -169,19 +169,9 @@ impl Wire {
     /// # Errors
     /// The server has closed, or does not answer in time.
     pub fn answer(&mut self) -> io::Result<Answer> {
-        let mut head = [0; Header::SIZE];
-        self.stream.read_exact(&mut head)?;
-        let header = Header::decode(&head).map_err(|error| io::Error::other(error.to_string()))?;
-        let mut body = Vec::new();
-        let size = header.body_size();
-        (&self.stream).take(size).read_to_end(&mut body)?;
-        if body.len() as u64 != size {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        Ok(Answer {
-            kind: header.kind,
-            body,
-        })
+        let Frame { header, body } = Frame::read(&self.stream)?;
+        let kind = header.kind;
+        Ok(Answer { kind, body })
     }
 
     /// Sends one request and reads one answer.

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use compat_tests::program::Run;
 use compat_tests::servers::{find_in_path_or_skip, skip};
 use dq_client::{MemStore, Pool};
 
@@ -12,14 +13,7 @@ use crate::{library, library_on_system_sqlite, repository};
 
 /// Runs a program, which has to succeed, and returns its output.
 pub(crate) fn run(command: &mut Command) -> String {
-    let output = command.output().expect("the program is there");
-    assert!(
-        output.status.success(),
-        "{command:?}: {}\n{}",
-        output.status,
-        String::from_utf8_lossy(&output.stderr)
-    );
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    command.succeeds()
 }
 
 fn interface() -> BTreeSet<String> {

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
 
+use compat_tests::directory::names;
+use compat_tests::program::Run;
 use compat_tests::servers::find_in_path_or_skip;
 use nix::sys::signal::Signal;
 
@@ -210,12 +212,7 @@ impl Session {
             .programs
             .ask(dir.path(), &self.servers(), &format!(".dump {leader} demo"));
         assert_eq!(said.code, Some(0), "{said:?}");
-        let mut names: Vec<String> = fs::read_dir(dir.path())
-            .expect("the directory")
-            .map(|entry| entry.expect("an entry").file_name())
-            .map(|name| name.to_string_lossy().into_owned())
-            .collect();
-        names.sort();
+        let names = names(dir.path());
         let rows = self.sqlite(
             dir.path(),
             "PRAGMA integrity_check; SELECT count(*) FROM model",
@@ -224,13 +221,8 @@ impl Session {
     }
 
     fn sqlite(&self, dir: &Path, sql: &str) -> String {
-        let output = Command::new(&self.sqlite)
-            .current_dir(dir)
-            .args(["demo", sql])
-            .output()
-            .expect("sqlite3 runs");
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8_lossy(&output.stdout).into_owned()
+        let mut shell = Command::new(&self.sqlite);
+        shell.arg(dir.join("demo")).arg(sql).succeeds()
     }
 
     /// Removes the third node, and adds another one in its place.

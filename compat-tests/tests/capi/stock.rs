@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use compat_tests::kit::wait_for;
 use compat_tests::servers::{find_in_path_or_skip, free_address};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -145,11 +146,8 @@ impl Demo {
     pub(crate) fn end(&mut self, signal: Signal) {
         let pid = Pid::from_raw(self.child.id().try_into().expect("a pid"));
         kill(pid, signal).expect("it runs");
-        let end = Instant::now() + PATIENCE;
-        while self.child.try_wait().expect("our child").is_none() {
-            assert!(Instant::now() < end, "{} does not end", self.db);
-            thread::sleep(Duration::from_millis(10));
-        }
+        let has_ended = || self.child.try_wait().expect("our child").is_some();
+        wait_for(PATIENCE, "the demo ends", has_ended);
     }
 
     /// Kills it, unless it has ended already.

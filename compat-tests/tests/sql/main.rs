@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use compat_tests::kit::{self, Sql, pool, voters};
 use compat_tests::needs;
+use compat_tests::program::dq_server;
 use compat_tests::servers::{self, Kind, Options, Server};
 use dq_client::TxMode;
 
@@ -39,9 +40,7 @@ fn beside_sqlite3(kind: Kind) -> Option<(PathBuf, Server)> {
 
 /// Returns the command `dq-server sql` for a database.
 fn shell(server: &Server, database: &str) -> Command {
-    let mut command = Command::new(Kind::Ours.program().expect("it is built"));
-    command.args(["sql", "--server", server.address(), "--database", database]);
-    command
+    dq_server(["sql", "--server", server.address(), "--database", database])
 }
 
 const SCRIPT: &str = "\

@@ -113,14 +113,7 @@ async fn a_transaction_is_tried_again_only_if_it_was_certainly_not_done() {
         ("COMMIT", NOT_LEADER, 2),
         ("COMMIT", LEADERSHIP_LOST, 1),
     ] {
-        let mut failed = false;
-        let server = FakeServer::start(move |request| match request {
-            Request::ExecSql { sql, .. } if *sql == at.as_bytes() && !failed => {
-                failed = true;
-                Some(Action::Send(failure(code, "failed once")))
-            }
-            _ => None,
-        });
+        let server = FakeServer::once_at(at, Action::Send(failure(code, "failed once")));
         let pool = pool(&server).await;
         // Spawned, since the futures in a server's tasks have to be `Send`.
         let transaction = tokio::spawn(async move {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use dq_client::{Cluster, Config, ErrorKind, MemStore, NodeReport, Outcome, Pool, RetryPolicy};
 use dq_wire::{Request, Response, RowsEncoder, RowsEnd, ValueRef};
 
-use fake::{Action, FakeServer, Fixed, failure, response, rows};
+use fake::{Action, FakeServer, Fixed, failure, response, rows, sort};
 
 const NOT_LEADER: u64 = 10250;
 const LEADERSHIP_LOST: u64 = 10506;
@@ -45,20 +45,14 @@ fn a_write_that_is_lost_after_it_was_sent_is_not_sent_again() {
         let error = pool(&server)
             .execute("INSERT", ())
             .expect_err("the connection is lost");
-        assert_eq!(
-            (error.kind(), error.outcome()),
-            (ErrorKind::Io, Outcome::Unknown)
-        );
+        assert_eq!(sort(&error), (ErrorKind::Io, Outcome::Unknown));
         assert_eq!(server.statements(), ["INSERT"]);
     }
     let server = once(|| Action::Send(failure(LEADERSHIP_LOST, "leadership lost")));
     let error = pool(&server)
         .execute("INSERT", ())
         .expect_err("leadership is lost");
-    assert_eq!(
-        (error.kind(), error.outcome()),
-        (ErrorKind::LeadershipLost, Outcome::Unknown)
-    );
+    assert_eq!(sort(&error), (ErrorKind::LeadershipLost, Outcome::Unknown));
     assert_eq!(server.statements(), ["INSERT"]);
 }
 
@@ -108,10 +102,7 @@ fn a_refused_script_is_not_tried_again() {
     let error = pool(&server)
         .execute("INSERT; INSERT", ())
         .expect_err("refused");
-    assert_eq!(
-        (error.kind(), error.outcome()),
-        (ErrorKind::Busy, Outcome::Unknown)
-    );
+    assert_eq!(sort(&error), (ErrorKind::Busy, Outcome::Unknown));
     assert_eq!(server.statements().len(), 1);
 }
 
@@ -123,14 +114,7 @@ fn a_transaction_is_tried_again_before_its_commit_and_not_after() {
         ("INSERT", 10506, 2),
         ("COMMIT", 10506, 1),
     ] {
-        let mut failed = false;
-        let server = FakeServer::start(move |request| match request {
-            Request::ExecSql { sql, .. } if *sql == at.as_bytes() && !failed => {
-                failed = true;
-                Some(Action::Send(failure(code, "failed once")))
-            }
-            _ => None,
-        });
+        let server = FakeServer::once_at(at, Action::Send(failure(code, "failed once")));
         let mut runs = 0;
         let result = pool(&server).transaction(RetryPolicy::default(), |tx| {
             runs += 1;
@@ -229,10 +213,7 @@ fn without_a_leader_the_error_says_what_each_member_said() {
         .acquire_timeout(Duration::from_millis(500))
         .connect(store, "db")
         .expect_err("nobody leads");
-    assert_eq!(
-        (error.kind(), error.outcome()),
-        (ErrorKind::NoLeader, Outcome::NotDone)
-    );
+    assert_eq!(sort(&error), (ErrorKind::NoLeader, Outcome::NotDone));
     assert!(
         error
             .message()
@@ -258,10 +239,7 @@ fn a_full_pool_is_a_timeout_and_a_returned_connection_ends_the_wait() {
     let pool = pool.connect(store, "db").expect("connects");
     let held = pool.get().expect("the only one");
     let error = pool.get().expect_err("none is left");
-    assert_eq!(
-        (error.kind(), error.outcome()),
-        (ErrorKind::Timeout, Outcome::NotDone)
-    );
+    assert_eq!(sort(&error), (ErrorKind::Timeout, Outcome::NotDone));
     drop(held);
     pool.get().expect("it is back");
 }
@@ -314,10 +292,7 @@ fn a_server_that_hangs_is_a_timeout_with_an_unknown_outcome() {
     let pool = pool.expect("connects");
     let start = Instant::now();
     let error = pool.execute("INSERT", ()).expect_err("no answer");
-    assert_eq!(
-        (error.kind(), error.outcome()),
-        (ErrorKind::Timeout, Outcome::Unknown)
-    );
+    assert_eq!(sort(&error), (ErrorKind::Timeout, Outcome::Unknown));
     assert!(start.elapsed() < Duration::from_secs(4));
     pool.execute("INSERT", ()).expect("another connection");
 }

@@ -8,12 +8,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dq_client::{
-    Config, ConversionError, Error, ErrorKind, FromRow, Outcome, Pool, Result, RetryPolicy, Row,
-    TxMode,
+    Config, ConversionError, ErrorKind, FromRow, Outcome, Pool, Result, RetryPolicy, Row, TxMode,
 };
 use dq_wire::{Request, RowsEnd};
 
-use fake::{Action, FakeServer, Fixed, failure, rows};
+use fake::{Action, FakeServer, Fixed, failure, rows, sort};
 
 const SQLITE_ERROR: u64 = 1;
 const CONSTRAINT: u64 = 19;
@@ -26,32 +25,16 @@ fn pool(server: &FakeServer) -> Pool {
         .expect("connects")
 }
 
-fn sort(error: &Error) -> (ErrorKind, Outcome) {
-    (error.kind(), error.outcome())
-}
-
-/// A server that closes the connection at the first statement with this text.
-fn lost_at(sql: &'static str) -> FakeServer {
-    let mut done = false;
-    FakeServer::start(move |request| match request {
-        Request::ExecSql { sql: given, .. } if *given == sql.as_bytes() && !done => {
-            done = true;
-            Some(Action::Close)
-        }
-        _ => None,
-    })
-}
-
 #[test]
 fn a_connection_that_is_lost_at_begin_has_done_nothing() {
-    let server = lost_at("BEGIN IMMEDIATE");
+    let server = FakeServer::once_at("BEGIN IMMEDIATE", Action::Close);
     let transaction = pool(&server).transaction(RetryPolicy::default(), |tx| tx.execute("a", ()));
     transaction.expect("the second time");
     assert_eq!(
         server.statements(),
         ["BEGIN IMMEDIATE", "BEGIN IMMEDIATE", "a", "COMMIT"]
     );
-    let server = lost_at("BEGIN");
+    let server = FakeServer::once_at("BEGIN", Action::Close);
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
     let error = connection.begin(TxMode::Deferred).expect_err("lost");
@@ -71,7 +54,7 @@ fn a_statement_that_is_lost_in_an_open_transaction_is_not_done() {
         ("BEGIN", "INSERT; COMMIT", Outcome::Unknown),
         ("SAVEPOINT a", "RELEASE a", Outcome::Unknown),
     ] {
-        let server = lost_at(lost);
+        let server = FakeServer::once_at(lost, Action::Close);
         let pool = pool(&server);
         let mut connection = pool.get().expect("a connection");
         connection.execute(before, ()).expect(before);

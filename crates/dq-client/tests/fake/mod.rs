@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use dq_client::{Member, NodeStore, Result, Role};
+use dq_client::{Error, ErrorKind, Member, NodeStore, Outcome, Result, Role};
 use dq_wire::{Header, Request, Response, RowsEncoder, RowsEnd, ValueRef};
 
 /// A node store that never changes.
@@ -52,6 +52,15 @@ pub(crate) struct FakeServer {
 }
 
 impl FakeServer {
+    /// Starts a server that reacts with `action` to the first EXEC_SQL of this text.
+    pub(crate) fn once_at(text: &'static str, action: Action) -> FakeServer {
+        let mut action = Some(action);
+        FakeServer::start(move |request| match request {
+            Request::ExecSql { sql, .. } if *sql == text.as_bytes() => action.take(),
+            _ => None,
+        })
+    }
+
     /// Starts a server that reports itself as the leader and answers all requests with success, except
     /// those for which `handler` returns an action.
     pub(crate) fn start(
@@ -160,6 +169,11 @@ fn agree(request: &Request<'_>, address: &str) -> Vec<u8> {
         }),
         _ => response(&Response::Empty),
     }
+}
+
+/// Returns what programs look at in an error.
+pub(crate) fn sort(error: &Error) -> (ErrorKind, Outcome) {
+    (error.kind(), error.outcome())
 }
 
 /// Returns the encoded response.
