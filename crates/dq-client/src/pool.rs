@@ -14,12 +14,14 @@
 //! [`Pool::execute`], [`Pool::query`] and [`Pool::transaction`] retry statements that were certainly
 //! not carried out (see [`RetryPolicy`]). If the outcome of a write is unknown, the caller decides.
 
+mod connection;
+
 use std::fmt;
-use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+pub use self::connection::Connection;
 use crate::cluster::{self, Cluster};
 use crate::config::Config;
 use crate::conn::Conn;
@@ -481,78 +483,5 @@ enum Failed {
 impl From<Error> for Failed {
     fn from(error: Error) -> Failed {
         Failed::PerhapsForNow(error)
-    }
-}
-
-/// A [`Session`] that goes back to its pool when dropped.
-#[derive(Debug)]
-pub struct Connection {
-    pool: Pool,
-    /// `None` only while the session is being opened, and when it ends.
-    session: Option<Session>,
-}
-
-#[cfg(feature = "tokio")]
-impl Connection {
-    /// Returns the time without progress after which a request fails.
-    pub(crate) fn request_timeout(&self) -> Option<Duration> {
-        self.pool.config().request_timeout
-    }
-
-    /// Closes a session that was ended on purpose. The pool's other sessions stay.
-    pub(crate) fn discard(mut self) {
-        self.session = None;
-    }
-}
-
-impl Connection {
-    /// Closes the connection, which does not go back to the pool: for a session whose settings or temporary tables the
-    /// next user must not see.
-    pub fn close(mut self) {
-        self.session = None;
-    }
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        let mut state = self.pool.lock();
-        match self.session.take() {
-            Some(mut session) if session.is_reusable() => {
-                session.change_user();
-                state.idle.push(Idle {
-                    session,
-                    since: Instant::now(),
-                });
-            }
-            session => {
-                state.open -= 1;
-                // The error that ended this session has most likely ended the others too.
-                if session.is_some_and(|session| session.is_closed()) {
-                    state.open -= state.idle.len();
-                    state.idle.clear();
-                    self.pool.inner.connector.forget_leader();
-                }
-            }
-        }
-        drop(state);
-        self.pool.inner.returned.notify_one();
-    }
-}
-
-impl Deref for Connection {
-    type Target = Session;
-
-    fn deref(&self) -> &Session {
-        self.session
-            .as_ref()
-            .expect("a connection is handed out with its session")
-    }
-}
-
-impl DerefMut for Connection {
-    fn deref_mut(&mut self) -> &mut Session {
-        self.session
-            .as_mut()
-            .expect("a connection is handed out with its session")
     }
 }

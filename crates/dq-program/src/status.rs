@@ -4,143 +4,17 @@
 //!   --server ─▶ the members, from the leader or any that answers ─▶ each is asked for the leader ─▶ Report
 //! ```
 
-use std::io::{self, Write};
-use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use clap::Args;
-use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, MemberReport, NodeStatus, Role};
+use dq_client::{Cluster, Member, MemberReport, NodeStatus, Role};
 
-use crate::tls::Tls;
-
+mod advice;
+mod command;
 mod notes;
 mod output;
 
+pub(crate) use command::{SEARCH, Status, Target, quick};
 pub(crate) use output::Json;
-
-/// Time that a node may take to connect, and to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
-
-/// Time that commands which need a leader search for it: an election is over by then.
-pub(crate) const SEARCH: Duration = Duration::from_secs(15);
-
-/// Time between two looks of `--wait`.
-const AGAIN: Duration = Duration::from_millis(250);
-
-/// Time between two reports of `--watch`.
-const REPEAT: Duration = Duration::from_secs(2);
-
-/// Which cluster.
-#[derive(Debug, Args)]
-pub(crate) struct Target {
-    /// Members of the cluster, separated by commas. One that answers is enough. Default: DQ_SERVER in the environment, or
-    /// else the node that /etc/dq/dq-server.toml configures.
-    #[arg(long, value_delimiter = ',', required = true, value_name = "HOST:PORT", value_parser = crate::trimmed)]
-    server: Vec<String>,
-    #[command(flatten)]
-    tls: Tls,
-}
-
-impl Target {
-    /// Returns the settings of clients, which wait for [`PATIENCE`].
-    pub(crate) fn config(&self) -> Result<Config, Box<dyn std::error::Error>> {
-        Ok(quick(self.tls.client()?))
-    }
-
-    /// Returns the members given on the command line.
-    pub(crate) fn store(&self) -> MemStore {
-        MemStore::new(self.server.iter().cloned())
-    }
-
-    pub(crate) fn cluster(&self) -> Result<Cluster<'static>, Box<dyn std::error::Error>> {
-        Ok(Cluster::new(self.config()?, self.store()))
-    }
-
-    /// Asks the cluster.
-    ///
-    /// # Errors
-    /// No node answers, or the certificates cannot be read.
-    pub(crate) fn report(&self) -> Result<Report, Box<dyn std::error::Error>> {
-        Report::of(&self.cluster()?, &self.server)
-    }
-
-    /// Adds the next step to an error that says that there is no leader.
-    pub(crate) fn with_advice(
-        &self,
-        error: Box<dyn std::error::Error>,
-    ) -> Box<dyn std::error::Error> {
-        let kind = error.downcast_ref().map(dq_client::Error::kind);
-        if kind == Some(ErrorKind::NoLeader)
-            && let Ok(report) = self.report()
-        {
-            return format!("{error}. {}", report.verdict()).into();
-        }
-        error
-    }
-}
-
-/// Returns settings of clients that wait for [`PATIENCE`].
-pub(crate) fn quick(config: Config) -> Config {
-    config
-        .dial_timeout(PATIENCE)
-        .attempt_timeout(PATIENCE)
-        .acquire_timeout(PATIENCE)
-        .request_timeout(Some(PATIENCE))
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Status {
-    #[command(flatten)]
-    target: Target,
-    /// Print one JSON object instead of text.
-    #[arg(long)]
-    json: bool,
-    /// Repeat the report every two seconds, until interrupted.
-    #[arg(long, conflicts_with = "json")]
-    watch: bool,
-    /// Report when all members are up, or after so many seconds.
-    #[arg(long, value_name = "SECONDS", conflicts_with = "watch")]
-    wait: Option<u64>,
-}
-
-impl Status {
-    pub(crate) fn run(&self) -> ExitCode {
-        let began = Instant::now();
-        while self
-            .wait
-            .is_some_and(|seconds| began.elapsed().as_secs() < seconds)
-            && !self.target.report().is_ok_and(|report| report.is_settled())
-        {
-            std::thread::sleep(AGAIN);
-        }
-        loop {
-            let mut out = io::stdout().lock();
-            let written = if self.watch {
-                // Moves to the top and clears the screen.
-                out.write_all(b"\x1b[H\x1b[J")
-            } else {
-                Ok(())
-            };
-            let (shown, code) = match self.target.report() {
-                Ok(report) => {
-                    let shown = if self.json {
-                        writeln!(out, "{}", Json(&report))
-                    } else {
-                        write!(out, "{report}")
-                    };
-                    let has_timed_out = self.wait.is_some() && !report.is_settled();
-                    (shown, report.exit_code().max(has_timed_out.into()))
-                }
-                Err(error) => (writeln!(io::stderr(), "{error}"), 2),
-            };
-            if !self.watch || written.and(shown).and_then(|()| out.flush()).is_err() {
-                return ExitCode::from(code);
-            }
-            drop(out);
-            std::thread::sleep(REPEAT);
-        }
-    }
-}
 
 /// A member's answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -328,36 +202,6 @@ impl Report {
         answer.checked_sub(all / 2 + 1)
     }
 
-    /// Returns why a member must not be removed: without it, the voters that are left are no majority.
-    pub(crate) fn objection_to_removal(&self, id: u64) -> Option<String> {
-        if self.spared().is_none() {
-            return Some(format!(
-                "the cluster has no majority, and can remove no member: {}",
-                self.way_out()
-            ));
-        }
-        let (all, answer) = self.voters_without(Some(id));
-        (answer < all / 2 + 1).then(|| {
-            format!(
-                "without node {id}, {answer} of {all} voters answer, and the cluster would have no majority: start the \
-                 others first, or remove those that are gone for good; `member remove --force` does it all the same"
-            )
-        })
-    }
-
-    /// Returns the next step without a majority.
-    fn way_out(&self) -> String {
-        let missing: Vec<String> = self.silent().map(name).collect();
-        let start = if missing.is_empty() {
-            String::new()
-        } else {
-            format!("start {}; ", missing.join(", "))
-        };
-        format!(
-            "{start}if the majority is gone for good, stop the node with the latest data, and run `dq-server recover` there"
-        )
-    }
-
     fn exit_code(&self) -> u8 {
         let fails = |seen: &Seen| match seen.member.role {
             Role::Voter => !self.acknowledges(seen),
@@ -368,88 +212,7 @@ impl Report {
             Some(_) => self.0.iter().any(fails).into(),
         }
     }
-
-    /// Returns the state of the cluster in words, and the next step for the operator.
-    fn verdict(&self) -> String {
-        let spared = match self.spared() {
-            None => "The cluster has no majority".to_owned(),
-            Some(0) => "No further voter may fail".to_owned(),
-            Some(1) => "1 more voter may fail".to_owned(),
-            Some(count) => format!("{count} more voters may fail"),
-        };
-        let mut steps: Vec<String> = self.0.iter().filter_map(|seen| self.remedy(seen)).collect();
-        let is_gone = |member: &&Member| !self.has_expired(member.id);
-        let gone: Vec<String> = self.silent().filter(is_gone).map(name).collect();
-        match (self.spared(), gone.is_empty()) {
-            (None, false) => steps.push(self.way_out()),
-            (Some(_), false) => steps.push(format!(
-                "start {}; what is gone for good is removed with `dq-server member remove ID`",
-                gone.join(", ")
-            )),
-            (_, true) if self.leader().is_none() && steps.is_empty() => {
-                let reports = self
-                    .0
-                    .iter()
-                    .filter_map(|seen| Some(&seen.node.as_ref()?.report));
-                let mut reasons = reports.filter_map(|report| report.no_leader_because.clone());
-                let unknown =
-                    || "there is no leader yet: the log of each member says why".to_owned();
-                steps.push(reasons.next().unwrap_or_else(unknown));
-            }
-            (_, true) => {}
-        }
-        if steps.is_empty() {
-            format!("{spared}.")
-        } else {
-            format!("{spared}: {}.", steps.join("; "))
-        }
-    }
-
-    fn has_expired(&self, id: u64) -> bool {
-        let mut seen = self.0.iter().filter(|seen| seen.member.id == id);
-        seen.any(|seen| seen.silence().is_some_and(|why| why.contains(EXPIRED)))
-    }
-
-    /// Returns what a member needs that runs, and does not do its part.
-    fn remedy(&self, seen: &Seen) -> Option<String> {
-        let Member { id, address, role } = &seen.member;
-        if self.has_expired(*id) {
-            return Some(format!("give node {id} at {address} a new certificate"));
-        }
-        if let Some(disk) = seen.node.as_ref().and_then(|node| node.disk.as_deref()) {
-            let remedy = match disk {
-                "full" => "free space there",
-                _ => "look at the machine's storage",
-            };
-            return Some(format!("the disk of node {id} {}: {remedy}", is(disk)));
-        }
-        let lost = seen.silence().is_some() || *role != Role::Voter || self.acknowledges(seen);
-        let has_no_vote = seen.node.as_ref().is_some_and(|node| node.has_no_vote);
-        match (lost, has_no_vote) {
-            (true, _) => None,
-            (false, true) => Some(format!(
-                "node {id} votes again when a leader has sent it its log"
-            )),
-            (false, false) if self.is_behind(seen) => Some(format!(
-                "node {id} at {address} does not catch up: look at its disk and its network"
-            )),
-            (false, false) => {
-                let reason = seen.node.as_ref();
-                let reason = reason.and_then(|node| node.report.no_leader_because.clone());
-                let next = match reason {
-                    Some(reason) => format!(", and says: {reason}"),
-                    None => ": look at the network between them".to_owned(),
-                };
-                Some(format!(
-                    "node {id} at {address} does not follow the leader{next}"
-                ))
-            }
-        }
-    }
 }
-
-/// The words of a client whose server has a certificate that is not valid at this time.
-const EXPIRED: &str = "certificate is not valid now";
 
 fn name(member: &Member) -> String {
     format!("node {} at {}", member.id, member.address)
@@ -476,6 +239,7 @@ fn size(bytes: u64) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use super::advice::EXPIRED;
     use super::*;
 
     /// Returns a report on members 1, 2 and so on: `v`, `b` or `s` for the role, a capital letter for one that does

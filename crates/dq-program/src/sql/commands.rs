@@ -6,9 +6,10 @@ use std::path::Path;
 use clap::ValueEnum;
 use dq_client::ValueRef;
 
+use super::cell::plain;
 use super::delimited::Format;
 use super::import::Import;
-use super::output::{Mode, Separators, plain};
+use super::output::{Mode, Separators};
 use super::splitter::ended;
 use super::words::{Options, is_on, split};
 use super::{Next, Problem, Shell, source};

@@ -4,9 +4,10 @@ use std::io::Write;
 
 use dq_client::{Error, ErrorKind, Pool};
 
+use super::cell::plain;
 use super::link::{Link, SharedInterrupt};
 use super::literal::portable;
-use super::output::{Mode, Output, plain};
+use super::output::{Mode, Output};
 use super::splitter::ended;
 use super::words::Options;
 use super::{Problem, Shell};

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use dq_client::ValueRef;
 
-use super::output::{is_null, plain};
+use super::cell::{is_null, plain};
 
 /// SQLite's keywords, which have to be quoted as names.
 const KEYWORDS: &str = " ABORT ACTION ADD AFTER ALL ALTER ALWAYS ANALYZE AND AS ASC ATTACH AUTOINCREMENT BEFORE BEGIN \

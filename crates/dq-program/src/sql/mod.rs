@@ -6,13 +6,16 @@
 //!                                                          output ◀──────────┘
 //! ```
 
+mod cell;
 mod commands;
 mod delimited;
 pub(crate) mod dump;
+mod effect;
 mod grid;
 mod header;
 pub(crate) mod hint;
 mod import;
+mod lines;
 pub(crate) mod link;
 mod literal;
 mod output;
@@ -27,7 +30,7 @@ mod words;
 use std::convert::Infallible;
 use std::fmt;
 use std::fs::File;
-use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -37,6 +40,7 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use dq_client::Pool;
 use encoding_rs::Encoding;
 
+use self::lines::read_line;
 use self::link::Link;
 use self::output::{Mode, Output};
 use self::plan::Explained;
@@ -440,49 +444,6 @@ impl<'s, W: Write> Shell<'s, W> {
         }
         self.output.out.flush()
     }
-}
-
-/// Returns the last character of the lines: a line feed, or in files of old Macs a carriage return.
-fn end_of_lines(input: &mut impl BufRead) -> io::Result<u8> {
-    let start = input.fill_buf()?;
-    let returned = start.iter().position(|byte| *byte == b'\r');
-    let is_within = returned.is_some_and(|at| at + 1 < start.len());
-    Ok(if is_within && !start.contains(&b'\n') {
-        b'\r'
-    } else {
-        b'\n'
-    })
-}
-
-/// Returns the next line without its `end`, which the first line decides. Together with `pending` bytes it may have
-/// [`STATEMENT_BYTES_MAX`].
-fn read_line(
-    input: &mut impl BufRead,
-    end: &mut Option<u8>,
-    pending: usize,
-) -> io::Result<Option<String>> {
-    let end = match *end {
-        Some(end) => end,
-        None => *end.insert(end_of_lines(input)?),
-    };
-    let room = (STATEMENT_BYTES_MAX + 1).saturating_sub(pending);
-    let mut line = Vec::new();
-    let length = input.take(room as u64).read_until(end, &mut line)?;
-    if length == room && line.last() != Some(&end) {
-        let text = format!(
-            "a statement has more than {} MiB",
-            STATEMENT_BYTES_MAX >> 20
-        );
-        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-    }
-    if length == 0 {
-        return Ok(None);
-    }
-    if line.last() == Some(&end) {
-        line.pop();
-    }
-    let not_text = |_| io::Error::new(io::ErrorKind::InvalidData, "the text is not UTF-8");
-    String::from_utf8(line).map(Some).map_err(not_text)
 }
 
 /// Returns the place of a line for messages. Typed lines have no name, as they are right above.

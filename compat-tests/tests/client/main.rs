@@ -1,17 +1,19 @@
 //! `dq-client` against one node, of C dqlite or dq.
 
+mod members;
+
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use compat_tests::kit::{self, Sql, sort, voters};
-use compat_tests::servers::{Kind, Options, Server};
-use compat_tests::{needs, on_both};
+use compat_tests::kit::{self, Sql, sort};
+use compat_tests::on_both;
+use compat_tests::servers::{Kind, Server};
 use dq_client::{
-    Cluster, Config, ErrorKind, FileStore, MemStore, MigrateError, Migration, NodeStore, Outcome,
-    Pool, RetryPolicy, Role, TxMode, Value, ValueRef, YamlStore, named, params,
+    Config, ErrorKind, MigrateError, Migration, Outcome, Pool, RetryPolicy, TxMode, Value,
+    ValueRef, named, params,
 };
 use serde::Deserialize;
 
@@ -449,116 +451,6 @@ fn a_read_that_writes_comes_to_an_end() {
     assert_eq!(count.expect("read"), ["3 1"]);
 }
 
-fn the_pool_survives_a_restart(kind: Kind) {
-    let Some((mut server, pool)) = connected(kind) else {
-        return;
-    };
-    pool.run("CREATE TABLE t (a)");
-    for round in 1..=3i64 {
-        if round % 2 == 0 {
-            server.kill().expect("killed");
-        } else {
-            server.stop().expect("stopped");
-        }
-        server.start_again().expect("starts again");
-        pool.run_with("INSERT INTO t VALUES (?)", [round]);
-        assert_eq!(pool.number("SELECT count(*) FROM t"), round);
-    }
-    server.stop().expect("stopped");
-    let pool = config()
-        .acquire_timeout(Duration::from_millis(300))
-        .connect(MemStore::new([server.address()]), "test.db");
-    let error = pool.expect_err("no server runs");
-    assert_eq!(error.kind(), ErrorKind::NoLeader);
-    assert!(error.message().contains(server.address()), "{error}");
-}
-
-fn the_cluster_is_told_and_changed(kind: Kind) {
-    let Some(server) = kit::node(kind) else {
-        return;
-    };
-    let dir = tempfile::tempdir().expect("a directory");
-    let path = dir.path().join("cluster.yaml");
-    MemStore::new([server.address()])
-        .get()
-        .and_then(|members| YamlStore::new(&path).set(&members))
-        .expect("written");
-    let cluster = Cluster::new(config(), YamlStore::new(&path));
-    let leader = cluster.leader().expect("a leader");
-    assert_eq!((leader.id, leader.address.as_str()), (1, server.address()));
-    let members = cluster.members().expect("members");
-    assert_eq!(members.len(), 1);
-    assert_eq!(
-        YamlStore::new(&path).get().expect("read"),
-        members,
-        "the store is up to date"
-    );
-
-    cluster.set_weight(server.address(), 9).expect("set");
-    let metadata = cluster.describe(server.address()).expect("described");
-    assert_eq!((metadata.failure_domain, metadata.weight), (0, 9));
-
-    cluster
-        .add(2, "127.0.0.1:1", Role::Spare)
-        .expect("a spare need not be reachable");
-    let error = cluster
-        .add(2, "127.0.0.1:2", Role::Spare)
-        .expect_err("the id is in use");
-    assert_eq!(error.kind(), ErrorKind::Sql);
-    let members = cluster.members().expect("members");
-    assert_eq!((members[1].id, members[1].role), (2, Role::Spare));
-    cluster.remove(2).expect("removed");
-    assert_eq!(cluster.members().expect("members").len(), 1);
-
-    let store = FileStore::new(dir.path().join("node-store"));
-    store.set(&members[..1]).expect("written");
-    let pool = config().connect(store, "dumped").expect("connects");
-    pool.run("CREATE TABLE t (a)");
-    let files = pool.cluster().dump("dumped").expect("dumped");
-    assert_eq!(files[0].name, "dumped");
-    assert_eq!(files[1].name, "dumped-wal");
-    assert_eq!(&files[0].data[..15], b"SQLite format 3");
-    assert_eq!(files[0].data.len() % 4096, 0);
-    let again = pool
-        .cluster()
-        .dump_from(server.address(), "dumped")
-        .expect("dumped");
-    assert_eq!(files, again);
-}
-
-fn leadership_is_followed(kind: Kind) {
-    needs!(kind);
-    let options = Options {
-        latency_ms: Some(10),
-        ..Options::default()
-    };
-    let mut servers = voters(&[kind; 3], &options);
-    let cluster = Cluster::new(config(), MemStore::new([servers[0].address()]));
-    assert_eq!(cluster.members().expect("members").len(), 3);
-
-    // The store names one follower only; the client learns the others.
-    let store = MemStore::new([servers[2].address()]);
-    let pool = config().connect(store, "test.db").expect("connects");
-    pool.run("CREATE TABLE t (a)");
-    let mut session = pool.get().expect("a connection");
-    cluster.transfer(Some(2)).expect("transferred");
-    assert_eq!(cluster.leader().expect("a leader").id, 2);
-    let error = session
-        .execute("INSERT INTO t VALUES (1)", ())
-        .expect_err("the old leader");
-    assert_eq!(sort(&error), (ErrorKind::NotLeader, Outcome::NotDone));
-    drop(session);
-    pool.run("INSERT INTO t VALUES (2)");
-
-    servers[1].kill().expect("killed");
-    let done = pool.transaction(RetryPolicy::attempts(50), |tx| {
-        tx.execute("INSERT INTO t VALUES (3)", ())
-    });
-    assert_eq!(done.expect("a third leader was found").rows_affected, 1);
-    let rows = pool.query("SELECT a FROM t ORDER BY a", (), |row| row.get::<i64>(0));
-    assert_eq!(rows.expect("read"), [2, 3]);
-}
-
 on_both! {
     statements_and_values: statements_and_values_on_c, statements_and_values_on_ours;
     parameters_are_numbered_as_the_server_numbers_them:
@@ -574,9 +466,4 @@ on_both! {
         competing_transactions_all_succeed_on_c, competing_transactions_all_succeed_on_ours;
     prepared_statements_are_kept:
         prepared_statements_are_kept_on_c, prepared_statements_are_kept_on_ours;
-    the_pool_survives_a_restart:
-        the_pool_survives_a_restart_on_c, the_pool_survives_a_restart_on_ours;
-    the_cluster_is_told_and_changed:
-        the_cluster_is_told_and_changed_on_c, the_cluster_is_told_and_changed_on_ours;
-    leadership_is_followed: leadership_is_followed_on_c, leadership_is_followed_on_ours;
 }

@@ -1,0 +1,50 @@
+//! Hostile and broken clients: other clients are served meanwhile, and afterwards the server uses
+//! no more resources than before.
+
+mod bytes;
+mod descriptors;
+mod memory;
+mod time;
+
+use compat_tests::hostile::{Vitals, Wire, serves};
+use compat_tests::kit::start;
+use compat_tests::needs;
+use compat_tests::servers::{Kind, Options, Server};
+
+const MIB: u64 = 1 << 20;
+
+/// Memory that an allocator may keep, and a debug build wastes.
+const SLACK: u64 = 64 * MIB;
+
+/// A statement that counts for hours.
+const ENDLESS: &[u8] = b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c \
+    WHERE n < 1000000000000) SELECT sum(n) FROM c";
+
+/// A statement that takes longer than the event loop allows, but not long.
+const SLOW: &[u8] = b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c \
+    WHERE n < 200000) SELECT sum(n) FROM c";
+
+/// A query with endless rows.
+const STREAM: &[u8] = b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c) \
+    SELECT randomblob(1000) FROM c";
+
+/// Runs `attack` on a server that has served a client. Afterwards the server has to return to its
+/// former resources, which `attack` gets too, with an allowance of `slack` bytes.
+fn under_attack(arguments: &[&str], slack: u64, attack: impl FnOnce(&Server, Vitals)) {
+    needs!(Kind::Ours);
+    let server = start(Kind::Ours, Options::default().with(arguments));
+    serves(&server).expect("serves");
+    let before = Vitals::of(&server).expect("runs");
+    attack(&server, before);
+    before.returns(&server, slack).expect("nothing remains");
+}
+
+/// Returns so many clients that have sent these bytes, and read no answer.
+fn senders(server: &Server, count: usize, bytes: &[u8]) -> Vec<Wire> {
+    let sender = |_| {
+        let mut wire = Wire::open(server).expect("opens");
+        wire.send(bytes).expect("sent");
+        wire
+    };
+    (0..count).map(sender).collect()
+}

@@ -1,0 +1,212 @@
+//! Statements, requests and unread answers that take memory.
+
+use std::time::Duration;
+
+use compat_tests::hostile::{
+    DATABASE, HANDSHAKE, PATIENCE, Vitals, Wire, encoded, exec, prepare, query, query_with, serves,
+};
+use compat_tests::kit::wait_for;
+use dq_wire::header::response_type::{DB, RESULT, ROWS, STMT};
+use dq_wire::{Request, ValueRef};
+
+use crate::{MIB, SLACK, STREAM, senders, under_attack};
+
+#[test]
+fn a_closed_connection_frees_thousands_of_statements() {
+    under_attack(&[], SLACK, |server, _| {
+        let mut wire = Wire::open(server).expect("opens");
+        let prepare = prepare(0, b"SELECT n FROM alive WHERE n = ?");
+        for id in 0..5000u32 {
+            let answer = wire.ask(&prepare).expect("answered");
+            assert_eq!(answer.body[4..8], id.to_le_bytes());
+        }
+    });
+}
+
+#[test]
+fn prepared_statements_are_bounded_by_the_memory_they_take() {
+    under_attack(&["--client-memory-mib=32"], SLACK, |server, _| {
+        // A few bytes of text, and half a MiB of parameters.
+        let prepare = prepare(0, b"SELECT ?9999");
+        let mut patient = Wire::open(server).expect("opens");
+        patient.expect(&prepare, STMT);
+        let mut hoarder = Wire::open(server).expect("opens");
+        let mut prepared = 0;
+        while prepared < 1000 && matches!(hoarder.ask(&prepare), Ok(answer) if answer.kind == STMT)
+        {
+            prepared += 1;
+        }
+        assert!((20..100).contains(&prepared), "{prepared} are prepared");
+        patient.expect(&prepare, STMT);
+    });
+}
+
+#[test]
+fn memory_of_unread_rows_goes_back_when_their_clients_leave() {
+    under_attack(&[], SLACK, |server, before| {
+        let mut writer = Wire::open(server).expect("opens");
+        let fill = exec(
+            b"CREATE TABLE large AS WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c \
+        WHERE n < 20) SELECT randomblob(600000) AS a FROM c",
+        );
+        writer.expect(&fill, RESULT);
+        let lazy = senders(server, 200, &query(b"SELECT a FROM large"));
+        // An answer has come, so the statement is at its next row.
+        for wire in &lazy {
+            wire.is_readable();
+        }
+        let now = Vitals::of(server).expect("runs");
+        assert!(now.rss > before.rss + SLACK, "{before:?} {now:?}");
+    });
+}
+
+#[test]
+fn the_memory_of_a_huge_value_is_freed_while_its_client_stays() {
+    under_attack(&[], SLACK, |server, before| {
+        let mut wire = Wire::open(server).expect("opens");
+        let blob = vec![1; 60 << 20];
+        let request = query_with(b"SELECT length(?)", &[ValueRef::Blob(&blob)]);
+        for _ in 0..3 {
+            wire.expect(&request, ROWS);
+        }
+        serves(server).expect("serves");
+        wait_for(PATIENCE, "its memory is freed", || {
+            Vitals::of(server).expect("runs").rss <= before.rss + SLACK
+        });
+    });
+}
+
+#[test]
+fn a_row_that_is_too_large_is_refused_and_changes_nothing() {
+    under_attack(&[], SLACK, |server, _| {
+        let mut wire = Wire::open(server).expect("opens");
+        let huge = b"zeroblob(900000000), zeroblob(900000000), zeroblob(900000000)";
+        let refused = Some((18, "string or blob too big".to_owned()));
+        let select = wire.ask(&query(&[b"SELECT ", &huge[..]].concat()));
+        assert_eq!(select.expect("answered").failure(), refused);
+        let insert = [b"INSERT INTO alive VALUES (5) RETURNING ", &huge[..]].concat();
+        let insert = wire.ask(&query(&insert)).expect("answered");
+        assert_eq!(insert.failure(), refused);
+        let count = wire.ask(&query(b"SELECT count(*) AS c FROM alive"));
+        let count = count.expect("answered");
+        assert_eq!(count.kind, ROWS);
+        assert_eq!(count.body[24..32], [0; 8], "{count:?}");
+        let too_big = wire.ask(&query(b"SELECT zeroblob(2000000000)"));
+        assert_eq!(too_big.expect("answered").failure(), refused);
+    });
+}
+
+#[test]
+fn clients_that_do_not_read_hold_little_memory_and_may_resume() {
+    under_attack(&[], SLACK, |server, before| {
+        let mut lazy = senders(server, 20, &query(STREAM));
+        for _ in 0..50 {
+            serves(server).expect("serves");
+        }
+        before.bounds(server, SLACK);
+        // A client that begins to read late gets its rows.
+        let first = &mut lazy[0];
+        for _ in 0..200 {
+            assert_eq!(first.answer().expect("answered").kind, ROWS);
+        }
+    });
+}
+
+#[test]
+fn a_client_that_never_reads_its_answers_is_not_read_either() {
+    under_attack(&[], SLACK, |server, before| {
+        let quiet = Duration::from_secs(1);
+        let mut clients = Vec::new();
+        for request in [
+            query(b"SELECT zeroblob(10000)"),
+            query(b"SELECT 1"),
+            encoded(&Request::Dump { name: DATABASE }),
+            encoded(&Request::Leader),
+            encoded(&Request::Cluster { format: 1 }),
+            exec(b"SELECT no such column"),
+        ] {
+            let mut wire = Wire::open(server).expect("opens");
+            let count = wire
+                .send_until_stuck(&request.repeat(100_000), quiet)
+                .expect("sends");
+            assert!(count > 0);
+            serves(server).expect("serves");
+            clients.push(wire);
+        }
+        before.bounds(server, SLACK);
+        // Answers to all requests, in order, as soon as they are read.
+        for _ in 0..2000 {
+            assert_eq!(clients[0].answer().expect("answered").kind, ROWS);
+        }
+    });
+}
+
+#[test]
+fn half_sent_requests_over_the_bound_are_refused_largest_first() {
+    under_attack(&["--client-memory-mib=32"], SLACK, |server, before| {
+        let blob = vec![7; 20 << 20];
+        let request = query_with(b"SELECT length(?)", &[ValueRef::Blob(&blob)]);
+        let (most, rest) = request.split_at(request.len() - 1000);
+        // A small one that is sent in part before all others, and completed after them.
+        let small = query(b"SELECT 1");
+        let mut patient = Wire::open(server).expect("opens");
+        patient.send(&small[..20]).expect("sent");
+        let mut senders = senders(server, 20, most);
+        serves(server).expect("serves");
+        before.bounds(server, 32 * MIB + SLACK);
+        let mut refused = 0;
+        for wire in &mut senders {
+            let answer = wire.ask(rest).expect("answered");
+            match answer.failure() {
+                Some((7, text)) => {
+                    assert_eq!(text, "too many large requests at the same time");
+                    refused += 1;
+                }
+                other => assert_eq!((other, answer.kind), (None, ROWS)),
+            }
+            wire.expect(&small, ROWS);
+        }
+        assert!((18..20).contains(&refused), "{refused} of 20 refused");
+        patient.expect(&small[20..], ROWS);
+    });
+}
+
+#[test]
+fn large_answers_that_are_not_read_are_bounded_together() {
+    under_attack(&["--client-memory-mib=32"], 2 * SLACK, |server, before| {
+        let large = query(b"SELECT zeroblob(40000000)");
+        // A single answer may be larger than the bound on all.
+        let mut reader = Wire::open(server).expect("opens");
+        let answer = reader.ask(&large).expect("answered");
+        assert!(answer.body.len() > 40_000_000);
+        let _idle = senders(server, 20, &large);
+        for _ in 0..20 {
+            serves(server).expect("serves");
+        }
+        // Two answers in the making, and one that waits.
+        before.bounds(server, 3 * 40 * MIB + 32 * MIB + SLACK);
+        reader.expect(&query(b"SELECT 1"), ROWS);
+    });
+}
+
+#[test]
+fn the_unused_part_of_a_large_request_is_freed() {
+    under_attack(&[], SLACK, |server, before| {
+        let padding = vec![b'x'; 30 << 20];
+        let open = encoded(&Request::Open {
+            name: DATABASE,
+            flags: 0,
+            vfs: &padding,
+        });
+        let _opened: Vec<Wire> = (0..10)
+            .map(|_| {
+                let mut wire = Wire::connect(server).expect("connects");
+                wire.send(&HANDSHAKE).expect("sent");
+                wire.expect(&open, DB);
+                wire
+            })
+            .collect();
+        serves(server).expect("serves");
+        before.bounds(server, 2 * SLACK);
+    });
+}

@@ -1,0 +1,123 @@
+//! Statements that run for a long time, or for ever.
+
+use std::time::Duration;
+
+use compat_tests::hostile::{PATIENCE, Vitals, Wire, exec, query, serves};
+use compat_tests::kit::{start, voters};
+use compat_tests::needs;
+use compat_tests::servers::{Kind, Options};
+use dq_wire::header::response_type::{RESULT, ROWS};
+
+use crate::{ENDLESS, SLACK, SLOW, senders, under_attack};
+
+#[test]
+fn an_endless_read_delays_no_client_and_ends_with_its_own() {
+    under_attack(&[], SLACK, |server, _| {
+        // More than there are workers.
+        let busy = senders(server, 6, &query(ENDLESS));
+        for _ in 0..50 {
+            serves(server).expect("serves");
+        }
+        drop(busy);
+        // This one needs a worker.
+        let mut wire = Wire::open(server).expect("opens");
+        wire.expect(&query(SLOW), ROWS);
+    });
+}
+
+#[test]
+fn a_client_that_ends_its_sending_side_gets_its_answer() {
+    under_attack(&[], SLACK, |server, _| {
+        let mut wire = Wire::open(server).expect("opens");
+        wire.send(&query(SLOW)).expect("sent");
+        wire.end_sending().expect("connected");
+        let answer = wire.answer().expect("answered");
+        assert_eq!(answer.kind, ROWS, "{answer:?}");
+        assert!(wire.is_hung_up());
+    });
+}
+
+#[test]
+fn a_stop_does_not_wait_for_an_endless_read() {
+    needs!(Kind::Ours);
+    let mut server = start(Kind::Ours, Options::default());
+    let mut wire = Wire::open(&server).expect("opens");
+    wire.send(&query(ENDLESS)).expect("sent");
+    serves(&server).expect("serves");
+    server.stop().expect("stops in time");
+    assert!(wire.is_hung_up());
+}
+
+#[test]
+fn a_text_of_a_hundred_thousand_statements_is_run_to_its_end() {
+    under_attack(&[], SLACK, |server, _| {
+        let mut wire = Wire::open(server).expect("opens");
+        // If each statement copied the rest of the text, this would be a terabyte.
+        let padding = [b"/*".to_vec(), vec![b'-'; 10 << 20], b"*/".to_vec()].concat();
+        let mut text = b"SAVEPOINT a;RELEASE a;".repeat(50_000);
+        text.extend(b"INSERT INTO alive VALUES (77);");
+        text.extend(padding);
+        wire.expect(&exec(&text), RESULT);
+        let cleared = wire.ask(&exec(b"DELETE FROM alive WHERE n = 77"));
+        assert_eq!(cleared.expect("answered").body[8..16], 1u64.to_le_bytes());
+    });
+}
+
+#[test]
+fn long_statements_neither_depose_a_leader_nor_delay_clients() {
+    needs!(Kind::Ours);
+    let options = Options {
+        latency_ms: Some(100),
+        ..Options::default()
+    };
+    let mut servers = voters(&[Kind::Ours; 3], &options);
+    let leader = &servers[0];
+    serves(leader).expect("serves");
+    let before = Vitals::of(leader).expect("runs");
+    // Several times the election timeout of 1.5 s: one that reads and one that writes.
+    let count = |sql: &str| {
+        format!(
+            "{sql} WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c \
+            WHERE n < 40000000) SELECT sum(n) FROM c"
+        )
+    };
+    let mut reads = Wire::open(leader).expect("opens");
+    reads.send(&query(count("").as_bytes())).expect("sent");
+    let mut writes = Wire::open(leader).expect("opens");
+    writes.expect(&exec(b"CREATE TABLE sums (n)"), RESULT);
+    let insert = count("INSERT INTO sums");
+    writes.send(&exec(insert.as_bytes())).expect("sent");
+    let mut others = Wire::open(leader).expect("opens");
+    let mut served = 0;
+    reads.set_patience(Duration::from_millis(1)).expect("set");
+    while !reads.is_readable() {
+        others.expect(&query(b"SELECT count(*) FROM alive"), ROWS);
+        served += 1;
+    }
+    assert!(served > 10, "{served} others were served");
+    reads.set_patience(PATIENCE).expect("set");
+    for (wire, kind) in [(&mut reads, ROWS), (&mut writes, RESULT)] {
+        let answer = wire.answer().expect("answered");
+        assert_eq!(answer.kind, kind, "{answer:?}");
+    }
+    // The leader is still in its first term.
+    for server in &servers {
+        server.wait_leader(leader.address()).expect("still leads");
+    }
+    let log = leader.log();
+    assert!(
+        log.contains("leads term") && !log.contains("leadership ended"),
+        "{log}"
+    );
+    // Endless statements end with their clients, and with the node.
+    let endless = senders(leader, 4, &query(ENDLESS));
+    serves(leader).expect("serves");
+    drop(endless);
+    others.expect(&query(SLOW), ROWS);
+    drop((reads, writes));
+    before.returns(leader, SLACK).expect("nothing remains");
+    others.send(&query(ENDLESS)).expect("sent");
+    serves(leader).expect("serves");
+    servers[0].stop().expect("stops in time");
+    assert!(others.is_hung_up());
+}

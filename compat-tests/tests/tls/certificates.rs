@@ -1,0 +1,294 @@
+//! Which certificates a node accepts, how they are renewed, and the steps of the manual.
+
+use std::io::Write;
+use std::path::Path;
+use std::process::Command;
+
+use compat_tests::kit::{self, PATIENCE, Sql};
+use compat_tests::needs;
+use compat_tests::program::Run;
+use compat_tests::servers::{Kind, Server, find_in_path_or_skip};
+use compat_tests::tls::{Authority, Files, Flaw};
+use dq_client::{Cluster, Config, MemStore, Role};
+use dq_wire::raft_rpc::encode_connect;
+use tempfile::TempDir;
+
+use crate::handshakes::ends;
+use crate::{config, is_alive, pool, refusal, single, wait_for, with_tls};
+
+#[test]
+fn a_clients_certificate_is_not_taken_for_a_nodes() {
+    needs!(Kind::Ours);
+    let dir = TempDir::new().expect("a directory");
+    let path = |name: &str| dir.path().join(name);
+    let authority = Authority::new();
+    let node = authority.issue(&path("node"), &["127.0.0.1"], Flaw::None);
+    let client = authority.issue(&path("client"), &["127.0.0.1"], Flaw::ClientsOnly);
+    let server = single(&node);
+    // As a client it has full access, and clients change the members.
+    is_alive(&client, &server);
+    let cluster = Cluster::new(config(&client), MemStore::new([server.address()]));
+    cluster.add(2, "127.0.0.1:1", Role::Spare).expect("added");
+
+    // The node closes the connection of a member that sends nonsense.
+    let connect_as_node = |files: &Files| {
+        let mut bytes = Vec::new();
+        encode_connect(&mut bytes, 2, b"127.0.0.1:1");
+        bytes.extend([0xff; 64]);
+        let mut connection = files.connect(server.address()).expect("connects");
+        connection.write_all(&bytes).expect("sent");
+        ends(connection.stream);
+    };
+    connect_as_node(&client);
+    let log = server.log();
+    assert!(log.contains("its certificate is a client's"), "{log}");
+    assert!(!log.contains("closed a node's connection"), "{log}");
+    connect_as_node(&node);
+    let log = server.log();
+    assert!(log.contains("closed a node's connection"), "{log}");
+    cluster.remove(2).expect("removed");
+
+    let refuses = |files: &Files, arguments: &[&str]| {
+        let options = with_tls(files).with(arguments);
+        let error = Server::start(Kind::Ours, options).expect_err("no node has such a certificate");
+        let error = error.to_string();
+        assert!(error.contains("do not vouch for it"), "{error}");
+    };
+    refuses(&client, &[]);
+    refuses(&node, &["--tls-node-name", "node.example"]);
+}
+
+#[test]
+fn clients_without_a_trusted_certificate_are_refused() {
+    needs!(Kind::Ours);
+    let dir = TempDir::new().expect("a directory");
+    let path = |name: &str| dir.path().join(name);
+    let (ours, other) = (Authority::new(), Authority::new());
+    let good = ours.issue(&path("good"), &["127.0.0.1"], Flaw::None);
+    let server = single(&good);
+
+    let told = refusal(Config::new(), &server);
+    assert!(told.contains("with TLS only"), "{told}");
+
+    let foreign = other.issue(&path("foreign"), &["127.0.0.1"], Flaw::None);
+    let told = refusal(Config::new().tls(foreign.config()), &server);
+    assert!(told.contains("none of the known authorities"), "{told}");
+
+    // These trust the server, but the server does not trust them.
+    let believing = |mut files: Files| {
+        files.ca.clone_from(&good.ca);
+        Config::new().tls(files.config())
+    };
+    let told = refusal(believing(foreign), &server);
+    assert!(told.contains("does not trust our certificate"), "{told}");
+    let expired = ours.issue(&path("expired"), &["127.0.0.1"], Flaw::Expired);
+    let told = refusal(believing(expired.clone()), &server);
+    assert!(told.contains("finds our certificate expired"), "{told}");
+    let servers_only = ours.issue(&path("servers"), &["127.0.0.1"], Flaw::ServersOnly);
+    let told = refusal(believing(servers_only.clone()), &server);
+    assert!(told.contains("does not trust our certificate"), "{told}");
+
+    // The server's certificate is for another host, and not for the name in the client's own either.
+    let elsewhere = ours.issue(&path("elsewhere"), &["node.example"], Flaw::None);
+    let misplaced = single(&elsewhere);
+    let told = refusal(Config::new().tls(good.config()), &misplaced);
+    assert!(told.contains("for another name"), "{told}");
+    // But sides that share a certificate need no host names.
+    is_alive(&elsewhere, &misplaced);
+
+    let plain = Server::start_single(Kind::Ours).expect("starts");
+    let told = refusal(Config::new().tls(good.config()), &plain);
+    assert!(told.contains("does the other side talk TLS?"), "{told}");
+
+    is_alive(&good, &server);
+    let log = server.log();
+    assert!(
+        log.contains("is refused: a connection without TLS"),
+        "{log}"
+    );
+
+    for flawed in [expired, servers_only] {
+        let error =
+            Server::start(Kind::Ours, with_tls(&flawed)).expect_err("such a node is of no use");
+        let error = error.to_string();
+        assert!(error.contains("do not vouch for it"), "{error}");
+    }
+}
+
+#[test]
+fn a_running_node_takes_new_certificates_if_they_are_valid() {
+    needs!(Kind::Ours);
+    let dir = TempDir::new().expect("a directory");
+    let (old, new) = (Authority::new(), Authority::new());
+    let names = ["127.0.0.1"];
+    let server_dir = dir.path().join("server");
+    let files = old.issue(&server_dir, &names, Flaw::None);
+    let old_client = old.issue(&dir.path().join("old"), &names, Flaw::None);
+    let new_client = new.issue(&dir.path().join("new"), &names, Flaw::None);
+    let server = single(&files);
+    let before = pool(&old_client, [&server]);
+    before.run("CREATE TABLE t (id INTEGER PRIMARY KEY)");
+
+    let write = |path: &Path, bytes: &[u8]| std::fs::write(path, bytes).expect("written");
+    let complains = |what: &str| {
+        wait_for(what, || {
+            is_alive(&old_client, &server);
+            server.log().contains(what)
+        });
+    };
+    let good_key = std::fs::read(&files.key).expect("read");
+    write(&files.key, b"");
+    complains("holds no private key");
+    write(&files.key, &std::fs::read(&new_client.key).expect("read"));
+    complains("the key is not that of the certificate");
+    write(&files.key, &good_key);
+    let foreign = std::fs::read(&new_client.ca).expect("read");
+    let good_ca = std::fs::read(&files.ca).expect("read");
+    write(&files.ca, &foreign);
+    complains("do not vouch for it");
+    assert!(!server.log().contains("read again"));
+    write(&files.ca, &good_ca);
+
+    let moved = new.issue(&server_dir, &names, Flaw::None);
+    assert_eq!(moved.cert, files.cert);
+    wait_for("clients of the new authority get in", || {
+        new_client.connect(server.address()).is_ok()
+    });
+    is_alive(&new_client, &server);
+    assert!(server.log().contains("read again"));
+    let told = refusal(config(&old_client), &server);
+    assert!(told.contains("none of the known authorities"), "{told}");
+    // Existing connections stay.
+    before
+        .execute("INSERT INTO t DEFAULT VALUES", ())
+        .expect("still served");
+}
+
+#[test]
+fn sighup_reads_certificates_again_and_ends_no_node() {
+    needs!(Kind::Ours);
+    let dir = TempDir::new().expect("a directory");
+    let authority = Authority::new();
+    let files = authority.issue(&dir.path().join("server"), &["127.0.0.1"], Flaw::None);
+    let mut server = single(&files);
+    let logs = |server: &Server, text: &str, count: usize| {
+        wait_for(text, || server.log().matches(text).count() == count);
+    };
+    for count in 1..=2 {
+        // Without a new connection, and even if the files have not changed.
+        server.reload().expect("it runs");
+        logs(&server, "read again", count);
+    }
+    let key = std::fs::read(&files.key).expect("read");
+    std::fs::write(&files.key, b"").expect("written");
+    for count in 1..=2 {
+        server.reload().expect("it runs");
+        logs(&server, "the old ones stay in use", count);
+    }
+    std::fs::write(&files.key, key).expect("written");
+    is_alive(&files, &server);
+    server.stop().expect("it stops");
+
+    let plain = Server::start_single(Kind::Ours).expect("starts");
+    plain.reload().expect("it runs");
+    logs(&plain, "there are no certificates to read again", 1);
+    plain.wait_leader(plain.address()).expect("it still leads");
+}
+
+#[test]
+fn one_self_signed_certificate_serves_all_while_it_is_valid() {
+    needs!(Kind::Ours);
+    let dir = TempDir::new().expect("a directory");
+    let files = Files::self_signed(&dir.path().join("one"), "cluster", Flaw::None);
+    let server = single(&files);
+    is_alive(&files, &server);
+    if let Some(shell) = find_in_path_or_skip("dqlite") {
+        let text = Command::new(shell)
+            .arg("--cert")
+            .arg(&files.cert)
+            .arg("--key")
+            .arg(&files.key)
+            .args(["-s", server.address(), "db", "SELECT 6 * 7"])
+            .succeeds();
+        assert_eq!(text.trim(), "42");
+    }
+    // A different certificate of the same name.
+    let other = Files::self_signed(&dir.path().join("other"), "cluster", Flaw::None);
+    let believing = Files {
+        ca: files.ca.clone(),
+        ..other
+    };
+    let told = refusal(config(&believing), &server);
+    assert!(told.contains("does not trust our certificate"), "{told}");
+    let expired = Files::self_signed(&dir.path().join("expired"), "cluster", Flaw::Expired);
+    let error = expired.config().check_node().expect_err("it is over");
+    assert!(error.to_string().contains("not valid now"), "{error}");
+}
+
+/// Returns the commands in a section of docs/OPERATING.md, by numbered step.
+fn documented_steps(section: &str) -> Vec<String> {
+    let document = include_str!("../../../docs/OPERATING.md");
+    let (_, rest) = document
+        .split_once(&format!("### {section}\n"))
+        .expect("it is there");
+    let section = rest.split("\n## ").next().expect("some text");
+    let steps = section
+        .split('\n')
+        .fold(Vec::<String>::new(), |mut steps, line| {
+            if line.starts_with(|c: char| c.is_ascii_digit()) {
+                steps.push(String::new());
+            }
+            if let (Some(step), Some(command)) = (steps.last_mut(), line.strip_prefix("       ")) {
+                step.push_str(command);
+                step.push('\n');
+            }
+            steps
+        });
+    assert!(steps.iter().all(|step| !step.is_empty()));
+    steps
+}
+
+#[test]
+fn the_documented_steps_give_certificates_to_a_node_and_its_clients() {
+    needs!(Kind::Ours);
+    if find_in_path_or_skip("dqlite").is_none() {
+        return;
+    }
+    let dir = TempDir::new().expect("a directory");
+    let steps = documented_steps("Issue certificates");
+    let [authority, node, client, start, connect] = &steps[..] else {
+        panic!("{steps:?}");
+    };
+    let program = Kind::Ours.program().expect("it is built");
+    let run = |commands: &str, address: &str| {
+        let commands = commands
+            .replace("10.0.0.1:9000", address)
+            .replace("10.0.0.1", "127.0.0.1")
+            .replace("dq-server ", &format!("{} ", program.display()));
+        let (succeeds, text) = Command::new("sh")
+            .args(["-e", "-c", &commands])
+            .current_dir(dir.path())
+            .outcome();
+        assert!(succeeds, "{commands}: {text}");
+        text
+    };
+    let short = node.replace("cert node", "cert node --days 5");
+    for step in [authority, &short, client] {
+        run(step, "");
+    }
+    assert!(start.contains("--tls-cert node1.crt --tls-key node1.key --tls-ca ca.crt"));
+    let file = |name| dir.path().join(name);
+    let files = Files {
+        cert: file("node1.crt"),
+        key: file("node1.key"),
+        ca: file("ca.crt"),
+    };
+    let server = single(&files);
+    let text = run(connect, server.address());
+    assert!(text.contains("leads") && text.contains("42"), "{text}");
+    kit::wait_for_log(
+        PATIENCE,
+        &server,
+        "node1.crt: a certificate expires in 5 days",
+    );
+}

@@ -1,0 +1,139 @@
+//! Reports about writers, readers and large values.
+
+use compat_tests::faults;
+use compat_tests::kit::{PATIENCE, Sql, start};
+use compat_tests::needs;
+use compat_tests::servers::{Kind, Options, Server};
+use dq_client::{MemStore, Outcome, TxMode};
+
+use crate::{DATABASE, ask, pool_of};
+
+/// canonical/dqlite#321: many writers at once, and some never got their turn: "context deadline
+/// exceeded", "database is locked".
+#[test]
+fn each_of_many_concurrent_writers_gets_its_turn() {
+    needs!(Kind::Ours);
+    let server = Server::start_single(Kind::Ours).expect("starts");
+    let addresses = [server.address().to_owned()];
+    let setup = pool_of(&addresses);
+    setup.run("CREATE TABLE t (writer INTEGER, n INTEGER)");
+    std::thread::scope(|scope| {
+        for writer in 0..100 {
+            let pool = faults::impatient()
+                .pool_size(1)
+                .request_timeout(Some(PATIENCE))
+                .connect(MemStore::new(&addresses), DATABASE)
+                .expect("the settings are fine");
+            scope.spawn(move || {
+                for n in 0..20 {
+                    pool.run_with("INSERT INTO t VALUES (?, ?)", (writer, n));
+                }
+            });
+        }
+    });
+    let query = "SELECT count(*) FROM (SELECT writer FROM t GROUP BY writer HAVING count(*) = 20)";
+    assert_eq!(ask(&setup, query), 100);
+}
+
+/// canonical/dqlite#305: all clients waited while the WAL was checkpointed, and a reader could
+/// prevent that for ever.
+#[test]
+fn a_long_reader_delays_no_writer_and_keeps_its_snapshot() {
+    needs!(Kind::Ours);
+    let options = Options::default().with(&["--snapshot-threshold", "50"]);
+    let server = start(Kind::Ours, options);
+    let addresses = [server.address().to_owned()];
+    let (writer, reader) = (pool_of(&addresses), pool_of(&addresses));
+    writer.run("CREATE TABLE t (id INTEGER PRIMARY KEY, body BLOB)");
+    let mut session = reader.get().expect("it leads");
+    let mut transaction = session.begin(TxMode::Deferred).expect("it leads");
+    let mut count = || {
+        transaction
+            .query_row("SELECT count(*) FROM t", (), |row| row.get::<i64>(0))
+            .expect("its snapshot is kept")
+    };
+    assert_eq!(count(), Some(0));
+    // A page each and more, several times the size at which C dqlite checkpoints its WAL.
+    for id in 0..3000 {
+        writer.run_with("INSERT INTO t VALUES (?, randomblob(3000))", (id,));
+        if id % 500 == 0 {
+            assert_eq!(count(), Some(0));
+        }
+    }
+    assert_eq!(ask(&writer, "SELECT count(*) FROM t"), 3000);
+    drop(transaction);
+    assert_eq!(ask(&reader, "SELECT count(*) FROM t"), 3000);
+}
+
+/// canonical/dqlite#349: an empty text, or one of comments only, ended the server.
+#[test]
+fn an_empty_text_ends_nothing() {
+    needs!(Kind::Ours);
+    let mut server = Server::start_single(Kind::Ours).expect("starts");
+    let pool = pool_of(&[server.address().to_owned()]);
+    for text in [
+        "",
+        " ",
+        ";",
+        ";;",
+        "-- nothing",
+        "/* nothing */",
+        "/*",
+        "\n",
+    ] {
+        // It may succeed or fail.
+        let _ = pool.execute(text, ());
+        let _ = pool.query(text, (), |_| Ok(()));
+        let mut session = pool.get().expect("it is there");
+        if let Ok(mut statement) = session.prepare(text) {
+            let _ = statement.execute(());
+        }
+    }
+    assert_eq!(ask(&pool, "SELECT 7"), 7);
+    assert!(server.exit_status().expect("our child").is_none());
+}
+
+/// canonical/dqlite#432: a value of 20 MB gave "disk I/O error", and the connection was of no use.
+#[test]
+fn values_of_twenty_megabytes_are_stored() {
+    needs!(Kind::Ours);
+    let server = Server::start_single(Kind::Ours).expect("starts");
+    let pool = faults::impatient()
+        .request_timeout(Some(PATIENCE))
+        .connect(MemStore::new([server.address()]), DATABASE)
+        .expect("the settings are fine");
+    pool.run("CREATE TABLE t (body BLOB)");
+    pool.run_with("INSERT INTO t VALUES (?)", (vec![7u8; 20 << 20],));
+    assert_eq!(ask(&pool, "SELECT length(body) FROM t"), 20 << 20);
+    let error = pool
+        .execute("INSERT INTO t VALUES (zeroblob(2000000000))", ())
+        .expect_err("too large");
+    assert_eq!(error.outcome(), Outcome::NotDone, "{error}");
+    assert_ne!(error.sqlite_code(), Some(10), "{error}");
+    assert_eq!(ask(&pool, "SELECT count(*) FROM t"), 1);
+}
+
+/// canonical/dqlite#377, canonical/go-dqlite#210: with more than 255 parameters rows went missing.
+#[test]
+fn more_than_255_parameters_all_count() {
+    needs!(Kind::Ours);
+    let server = Server::start_single(Kind::Ours).expect("starts");
+    let pool = pool_of(&[server.address().to_owned()]);
+    pool.run("CREATE TABLE t (id INTEGER PRIMARY KEY)");
+    for count in [255usize, 256, 257, 1000, 32766] {
+        let marks = vec!["(?)"; count].join(", ");
+        let values: Vec<i64> = (0..count as i64).collect();
+        pool.run("DELETE FROM t");
+        pool.run_with(&format!("INSERT INTO t VALUES {marks}"), &values);
+        assert_eq!(ask(&pool, "SELECT count(*) FROM t"), count as i64);
+        let marks = vec!["?"; count].join(", ");
+        let found = pool
+            .query(
+                &format!("SELECT id FROM t WHERE id IN ({marks})"),
+                &values,
+                |row| row.get::<i64>(0),
+            )
+            .expect("read");
+        assert_eq!(found.len(), count);
+    }
+}

@@ -1,0 +1,80 @@
+//! A session that is lent by a pool.
+
+use std::ops::{Deref, DerefMut};
+use std::time::Instant;
+
+use super::{Idle, Pool};
+use crate::session::Session;
+
+/// A [`Session`] that goes back to its pool when dropped.
+#[derive(Debug)]
+pub struct Connection {
+    pub(super) pool: Pool,
+    /// `None` only while the session is being opened, and when it ends.
+    pub(super) session: Option<Session>,
+}
+
+#[cfg(feature = "tokio")]
+impl Connection {
+    /// Returns the time without progress after which a request fails.
+    pub(crate) fn request_timeout(&self) -> Option<std::time::Duration> {
+        self.pool.config().request_timeout
+    }
+
+    /// Closes a session that was ended on purpose. The pool's other sessions stay.
+    pub(crate) fn discard(mut self) {
+        self.session = None;
+    }
+}
+
+impl Connection {
+    /// Closes the connection, which does not go back to the pool: for a session whose settings or temporary tables the
+    /// next user must not see.
+    pub fn close(mut self) {
+        self.session = None;
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        let mut state = self.pool.lock();
+        match self.session.take() {
+            Some(mut session) if session.is_reusable() => {
+                session.change_user();
+                state.idle.push(Idle {
+                    session,
+                    since: Instant::now(),
+                });
+            }
+            session => {
+                state.open -= 1;
+                // The error that ended this session has most likely ended the others too.
+                if session.is_some_and(|session| session.is_closed()) {
+                    state.open -= state.idle.len();
+                    state.idle.clear();
+                    self.pool.inner.connector.forget_leader();
+                }
+            }
+        }
+        drop(state);
+        self.pool.inner.returned.notify_one();
+    }
+}
+
+impl Deref for Connection {
+    type Target = Session;
+
+    fn deref(&self) -> &Session {
+        self.session
+            .as_ref()
+            .expect("a connection is handed out with its session")
+    }
+}
+
+impl DerefMut for Connection {
+    fn deref_mut(&mut self) -> &mut Session {
+        self.session
+            .as_mut()
+            .expect("a connection is handed out with its session")
+    }
+}

@@ -1,0 +1,118 @@
+//! The next step for the operator, in words.
+
+use dq_client::{Member, Role};
+
+use super::{Report, Seen, is, name};
+
+impl Report {
+    /// Returns why a member must not be removed: without it, the voters that are left are no majority.
+    pub(crate) fn objection_to_removal(&self, id: u64) -> Option<String> {
+        if self.spared().is_none() {
+            return Some(format!(
+                "the cluster has no majority, and can remove no member: {}",
+                self.way_out()
+            ));
+        }
+        let (all, answer) = self.voters_without(Some(id));
+        (answer < all / 2 + 1).then(|| {
+            format!(
+                "without node {id}, {answer} of {all} voters answer, and the cluster would have no majority: start the \
+                 others first, or remove those that are gone for good; `member remove --force` does it all the same"
+            )
+        })
+    }
+
+    /// Returns the next step without a majority.
+    fn way_out(&self) -> String {
+        let missing: Vec<String> = self.silent().map(name).collect();
+        let start = if missing.is_empty() {
+            String::new()
+        } else {
+            format!("start {}; ", missing.join(", "))
+        };
+        format!(
+            "{start}if the majority is gone for good, stop the node with the latest data, and run `dq-server recover` there"
+        )
+    }
+
+    /// Returns the state of the cluster in words, and the next step for the operator.
+    pub(super) fn verdict(&self) -> String {
+        let spared = match self.spared() {
+            None => "The cluster has no majority".to_owned(),
+            Some(0) => "No further voter may fail".to_owned(),
+            Some(1) => "1 more voter may fail".to_owned(),
+            Some(count) => format!("{count} more voters may fail"),
+        };
+        let mut steps: Vec<String> = self.0.iter().filter_map(|seen| self.remedy(seen)).collect();
+        let is_gone = |member: &&Member| !self.has_expired(member.id);
+        let gone: Vec<String> = self.silent().filter(is_gone).map(name).collect();
+        match (self.spared(), gone.is_empty()) {
+            (None, false) => steps.push(self.way_out()),
+            (Some(_), false) => steps.push(format!(
+                "start {}; what is gone for good is removed with `dq-server member remove ID`",
+                gone.join(", ")
+            )),
+            (_, true) if self.leader().is_none() && steps.is_empty() => {
+                let reports = self
+                    .0
+                    .iter()
+                    .filter_map(|seen| Some(&seen.node.as_ref()?.report));
+                let mut reasons = reports.filter_map(|report| report.no_leader_because.clone());
+                let unknown =
+                    || "there is no leader yet: the log of each member says why".to_owned();
+                steps.push(reasons.next().unwrap_or_else(unknown));
+            }
+            (_, true) => {}
+        }
+        if steps.is_empty() {
+            format!("{spared}.")
+        } else {
+            format!("{spared}: {}.", steps.join("; "))
+        }
+    }
+
+    fn has_expired(&self, id: u64) -> bool {
+        let mut seen = self.0.iter().filter(|seen| seen.member.id == id);
+        seen.any(|seen| seen.silence().is_some_and(|why| why.contains(EXPIRED)))
+    }
+
+    /// Returns what a member needs that runs, and does not do its part.
+    fn remedy(&self, seen: &Seen) -> Option<String> {
+        let Member { id, address, role } = &seen.member;
+        if self.has_expired(*id) {
+            return Some(format!("give node {id} at {address} a new certificate"));
+        }
+        if let Some(disk) = seen.node.as_ref().and_then(|node| node.disk.as_deref()) {
+            let remedy = match disk {
+                "full" => "free space there",
+                _ => "look at the machine's storage",
+            };
+            return Some(format!("the disk of node {id} {}: {remedy}", is(disk)));
+        }
+        let lost = seen.silence().is_some() || *role != Role::Voter || self.acknowledges(seen);
+        let has_no_vote = seen.node.as_ref().is_some_and(|node| node.has_no_vote);
+        match (lost, has_no_vote) {
+            (true, _) => None,
+            (false, true) => Some(format!(
+                "node {id} votes again when a leader has sent it its log"
+            )),
+            (false, false) if self.is_behind(seen) => Some(format!(
+                "node {id} at {address} does not catch up: look at its disk and its network"
+            )),
+            (false, false) => {
+                let reason = seen.node.as_ref();
+                let reason = reason.and_then(|node| node.report.no_leader_because.clone());
+                let next = match reason {
+                    Some(reason) => format!(", and says: {reason}"),
+                    None => ": look at the network between them".to_owned(),
+                };
+                Some(format!(
+                    "node {id} at {address} does not follow the leader{next}"
+                ))
+            }
+        }
+    }
+}
+
+/// The words of a client whose server has a certificate that is not valid at this time.
+pub(super) const EXPIRED: &str = "certificate is not valid now";

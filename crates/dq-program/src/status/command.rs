@@ -1,0 +1,136 @@
+//! The options of `dq-server status`, and those with which other commands name a cluster.
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use dq_client::{Cluster, Config, ErrorKind, MemStore};
+
+use crate::tls::Tls;
+
+use super::{Json, Report};
+
+/// Time that a node may take to connect, and to answer.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Time that commands which need a leader search for it: an election is over by then.
+pub(crate) const SEARCH: Duration = Duration::from_secs(15);
+
+/// Time between two looks of `--wait`.
+const AGAIN: Duration = Duration::from_millis(250);
+
+/// Time between two reports of `--watch`.
+const REPEAT: Duration = Duration::from_secs(2);
+
+/// Which cluster.
+#[derive(Debug, Args)]
+pub(crate) struct Target {
+    /// Members of the cluster, separated by commas. One that answers is enough. Default: DQ_SERVER in the environment, or
+    /// else the node that /etc/dq/dq-server.toml configures.
+    #[arg(long, value_delimiter = ',', required = true, value_name = "HOST:PORT", value_parser = crate::trimmed)]
+    server: Vec<String>,
+    #[command(flatten)]
+    tls: Tls,
+}
+
+impl Target {
+    /// Returns the settings of clients, which wait for [`PATIENCE`].
+    pub(crate) fn config(&self) -> Result<Config, Box<dyn std::error::Error>> {
+        Ok(quick(self.tls.client()?))
+    }
+
+    /// Returns the members given on the command line.
+    pub(crate) fn store(&self) -> MemStore {
+        MemStore::new(self.server.iter().cloned())
+    }
+
+    pub(crate) fn cluster(&self) -> Result<Cluster<'static>, Box<dyn std::error::Error>> {
+        Ok(Cluster::new(self.config()?, self.store()))
+    }
+
+    /// Asks the cluster.
+    ///
+    /// # Errors
+    /// No node answers, or the certificates cannot be read.
+    pub(crate) fn report(&self) -> Result<Report, Box<dyn std::error::Error>> {
+        Report::of(&self.cluster()?, &self.server)
+    }
+
+    /// Adds the next step to an error that says that there is no leader.
+    pub(crate) fn with_advice(
+        &self,
+        error: Box<dyn std::error::Error>,
+    ) -> Box<dyn std::error::Error> {
+        let kind = error.downcast_ref().map(dq_client::Error::kind);
+        if kind == Some(ErrorKind::NoLeader)
+            && let Ok(report) = self.report()
+        {
+            return format!("{error}. {}", report.verdict()).into();
+        }
+        error
+    }
+}
+
+/// Returns settings of clients that wait for [`PATIENCE`].
+pub(crate) fn quick(config: Config) -> Config {
+    config
+        .dial_timeout(PATIENCE)
+        .attempt_timeout(PATIENCE)
+        .acquire_timeout(PATIENCE)
+        .request_timeout(Some(PATIENCE))
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Status {
+    #[command(flatten)]
+    target: Target,
+    /// Print one JSON object instead of text.
+    #[arg(long)]
+    json: bool,
+    /// Repeat the report every two seconds, until interrupted.
+    #[arg(long, conflicts_with = "json")]
+    watch: bool,
+    /// Report when all members are up, or after so many seconds.
+    #[arg(long, value_name = "SECONDS", conflicts_with = "watch")]
+    wait: Option<u64>,
+}
+
+impl Status {
+    pub(crate) fn run(&self) -> ExitCode {
+        let began = Instant::now();
+        while self
+            .wait
+            .is_some_and(|seconds| began.elapsed().as_secs() < seconds)
+            && !self.target.report().is_ok_and(|report| report.is_settled())
+        {
+            std::thread::sleep(AGAIN);
+        }
+        loop {
+            let mut out = io::stdout().lock();
+            let written = if self.watch {
+                // Moves to the top and clears the screen.
+                out.write_all(b"\x1b[H\x1b[J")
+            } else {
+                Ok(())
+            };
+            let (shown, code) = match self.target.report() {
+                Ok(report) => {
+                    let shown = if self.json {
+                        writeln!(out, "{}", Json(&report))
+                    } else {
+                        write!(out, "{report}")
+                    };
+                    let has_timed_out = self.wait.is_some() && !report.is_settled();
+                    (shown, report.exit_code().max(has_timed_out.into()))
+                }
+                Err(error) => (writeln!(io::stderr(), "{error}"), 2),
+            };
+            if !self.watch || written.and(shown).and_then(|()| out.flush()).is_err() {
+                return ExitCode::from(code);
+            }
+            drop(out);
+            std::thread::sleep(REPEAT);
+        }
+    }
+}
