@@ -44,6 +44,10 @@ impl Seen {
     }
 }
 
+/// The state of a node that answers and knows no members, and the next step.
+const NO_CLUSTER: &str =
+    "the node runs, and has no cluster yet: start all of its --peers, or the members at --join";
+
 /// The members and their answers.
 #[derive(Debug)]
 pub(crate) struct Report(Vec<Seen>);
@@ -58,22 +62,20 @@ impl Report {
         servers: &[String],
     ) -> Result<Report, Box<dyn std::error::Error>> {
         let mut members = cluster.members().unwrap_or_default();
-        let mut silent = Vec::new();
+        let mut reasons = Vec::new();
         for address in servers {
             if members.is_empty() {
                 match cluster.members_at(address) {
+                    Ok(found) if found.is_empty() => {
+                        reasons.push(format!("{address}: {NO_CLUSTER}"));
+                    }
                     Ok(found) => members = found,
-                    Err(error) => silent.push(format!("{address}: {error}")),
+                    Err(error) => reasons.push(format!("{address}: {error}")),
                 }
             }
         }
         if members.is_empty() {
-            let why = if silent.is_empty() {
-                "the node has no cluster yet".to_owned()
-            } else {
-                silent.join("; ")
-            };
-            return Err(format!("no member answers: {why}").into());
+            return Err(format!("cannot list the members: {}", reasons.join("; ")).into());
         }
         Ok(Report(std::thread::scope(|scope| {
             let asked: Vec<_> = members

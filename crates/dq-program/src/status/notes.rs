@@ -6,8 +6,12 @@ use dq_client::{HostReport, Role};
 
 use super::{Report, Seen, name, size};
 
-/// Free space below which a disk is low, bytes. Large databases need more: a snapshot is as large as they are.
+/// Free space below which a large disk is low, bytes; a small one is low with less than a quarter free. Large databases
+/// need more: a snapshot is as large as they are.
 const FREE_MIN: u64 = 1 << 30;
+
+/// Free space below which each disk is low, bytes: the next segments of the log take that.
+const FREE_FOR_LOG: u64 = 64 << 20;
 
 /// Time before its expiry from which a certificate should be replaced.
 const CERTIFICATE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -121,7 +125,7 @@ fn low_disk(seen: &Seen, host: &HostReport) -> Option<String> {
     // A full disk is in the line above.
     let node = seen.node.as_ref().filter(|node| node.disk.is_none())?;
     let snapshot = node.database_bytes;
-    let is_low = free < FREE_MIN.max(snapshot);
+    let is_low = free < (all / 4).clamp(FREE_FOR_LOG, FREE_MIN).max(snapshot);
     is_low.then(|| {
         format!(
             "its disk has {} of {} free: free space there, before writes stop",
@@ -205,6 +209,22 @@ mod tests {
         assert!(found.contains(&want[1].to_owned()), "{found:?}");
         assert!(found.contains(&want[2].to_owned()), "{found:?}");
         assert!(found.contains(&want[3].to_owned()), "{found:?}");
+    }
+
+    #[test]
+    fn a_small_disk_is_low_only_when_it_fills() {
+        let is_low = |free: u64, all: u64, data: u64| {
+            let found = notes("v", |_, node, host| {
+                (host.disk_free, host.disk_size) = (Some(free << 20), Some(all << 20));
+                node.database_bytes = data << 20;
+            });
+            !found.is_empty()
+        };
+        assert!(!is_low(480, 512, 1));
+        assert!(is_low(120, 512, 1));
+        assert!(is_low(200, 512, 250), "a snapshot does not fit");
+        assert!(is_low(40, 64, 1), "the log does not fit");
+        assert!(!is_low(1100, 100_000, 1));
     }
 
     #[test]
