@@ -5,7 +5,8 @@
  *
  * - Pointers to nodes and servers come from the respective create function and are not used any more
  *   once their destroy function was called. Functions may be called from any thread; each object does
- *   one thing at a time.
+ *   one thing at a time. A call from within another one on the same object and thread returns
+ *   DQLITE_MISUSE, except that a connect function may use its node during a transfer of leadership.
  * - Texts are C strings in UTF-8, and copied during the call. Texts that are returned belong to the
  *   object.
  * - Functions that return int return DQLITE_OK or one of the other codes; dqlite_node_errmsg then says
@@ -151,7 +152,7 @@ DQLITE_API int dqlite_node_set_snapshot_params(dqlite_node *n,
 					       unsigned snapshot_threshold,
 					       unsigned snapshot_trailing);
 
-/* The unit in which the log is written: a power of two from 512 to 262144 bytes. Before the start. */
+/* Takes a power of two from 512 to 262144 bytes, and has no effect here. Before the start. */
 DQLITE_API int dqlite_node_set_block_size(dqlite_node *n, size_t size);
 
 /*
@@ -195,7 +196,12 @@ DQLITE_API int dqlite_node_start(dqlite_node *n);
  */
 DQLITE_API int dqlite_node_handover(dqlite_node *n);
 
-/* Stops the node: statements are interrupted, connections closed; the address is free again. */
+/*
+ * Stops the node: statements are interrupted, connections closed; the address is free again. It waits
+ * neither for a statement nor for the connect function. If the node has a connect function and an
+ * abstract name of five hexadecimal digits, as the kernel chooses them, connections to that name are
+ * accepted and closed until another node binds it: go-dqlite's app ends the program if they are refused.
+ */
 DQLITE_API int dqlite_node_stop(dqlite_node *n);
 
 /* A member of a cluster. */

@@ -103,7 +103,7 @@ impl Backup {
             )
             .into()),
             (count, _) => Err(format!(
-                "{path}: {count} damaged, and written as found: `sqlite3 FILE .recover` saves what can be read"
+                "{path}: {count} damaged, and written as found: `sqlite3 FILE .dump` prints what can be read"
             )
             .into()),
         }

@@ -5,6 +5,7 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::{self, Write};
+use std::mem;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, Args, Command};
@@ -70,10 +71,12 @@ fn options(program: &Command) -> String {
         .map(|(row, _)| row.clone())
         .collect();
     let mut text = table("Options of several commands", None, shared);
+    let mut above = Vec::new();
     for (name, command) in commands {
         let (shared, own): (Vec<&Arg>, Vec<&Arg>) = command.get_arguments().partition(is_shared);
         let shared = shared.into_iter().filter_map(Arg::get_long);
-        let shared: Vec<String> = shared.map(|name| format!("`--{name}`")).collect();
+        let mut shared: Vec<String> = shared.map(family).collect();
+        shared.dedup();
         let mut about = command
             .get_about()
             .map(ToString::to_string)
@@ -81,13 +84,23 @@ fn options(program: &Command) -> String {
         if !shared.is_empty() {
             let _ = write!(about, ". Also takes {}", shared.join(", "));
         }
-        text += &table(
-            &format!("`{name}`"),
-            Some(&about),
-            own.into_iter().map(row).collect(),
-        );
+        let mut rows: Vec<String> = own.into_iter().map(row).collect();
+        if mem::replace(&mut above, rows.clone()) == rows && rows.len() > 1 {
+            about += ", with the options above";
+            rows.clear();
+        }
+        text += &table(&format!("`{name}`"), Some(&about), rows);
     }
     text.trim_start().to_owned()
+}
+
+/// Returns the name of a shared option; those of TLS have one together.
+fn family(option: &str) -> String {
+    if option.starts_with("tls-") {
+        "`--tls-*`".to_owned()
+    } else {
+        format!("`--{option}`")
+    }
 }
 
 /// Collects the commands that do something, with their names.

@@ -1,0 +1,95 @@
+//! The commands that make and use certificates.
+
+use std::fs;
+
+use compat_tests::needs;
+use compat_tests::servers::{Kind, find_in_path_or_skip};
+
+use crate::commands::in_order;
+use crate::pages::{OPERATING, section};
+use crate::shares;
+use crate::site::{PEERS, Site};
+
+const STATUS: &str = "dq-server status --server 10.0.0.1:9000 --tls-cert app1.crt --tls-key app1.key --tls-ca ca.crt";
+
+#[test]
+fn the_certificates_of_the_manual_admit_nodes_and_clients() {
+    needs!(Kind::Ours);
+    if ["openssl", "dqlite", "curl"]
+        .into_iter()
+        .any(|name| find_in_path_or_skip(name).is_none())
+    {
+        return;
+    }
+    let mut site = Site::new(shares::certificates());
+    one_for_all(&mut site);
+    one_for_each(&mut site);
+    https(&mut site);
+    another_authority(&site);
+    site.check_all_are_used();
+}
+
+fn one_for_all(site: &mut Site) {
+    let openssl = in_order(section(OPERATING, "TLS")).remove(0);
+    site.expect(&openssl, &[], &[]);
+    let run = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --tls-cert cluster.crt --tls-key cluster.key --tls-ca cluster.crt";
+    site.start(1, run, &[]);
+    let shared = [("app1", "cluster"), ("ca.crt", "cluster.crt")];
+    site.expect(STATUS, &shared, &["leads"]);
+    site.stop(1);
+    fs::remove_dir_all(site.root.path().join("1/dq")).expect("removed");
+}
+
+fn one_for_each(site: &mut Site) {
+    site.expect("dq-server cert ca", &[], &[]);
+    site.expect("dq-server cert client app1", &[], &[]);
+    for machine in 1..=3 {
+        let own = format!("node{machine} 10.0.0.{machine}");
+        site.expect(
+            "dq-server cert node node1 10.0.0.1",
+            &[("node1 10.0.0.1", &own)],
+            &[],
+        );
+        site.start(machine, &run(), &[("node1", &format!("node{machine}"))]);
+    }
+    site.expect(STATUS, &[], &["1 more voter may fail."]);
+    site.expect("cat app1.crt ca.crt > app1-chain.crt", &[], &[]);
+    let shell =
+        r#"dqlite --cert app1-chain.crt --key app1.key -s 10.0.0.1:9000 demo "SELECT 6 * 7""#;
+    site.expect(shell, &[], &["42"]);
+}
+
+fn run() -> String {
+    format!("{PEERS} --tls-cert node1.crt --tls-key node1.key --tls-ca ca.crt")
+}
+
+fn https(site: &mut Site) {
+    site.stop(1);
+    site.aside("rm node1.crt node1.key", "");
+    // 127.0.0.1 would become the first address once more.
+    let other = ("127.0.0.1", "10.0.0.9");
+    site.expect(
+        "dq-server cert node node1 10.0.0.1 127.0.0.1",
+        &[other],
+        &[],
+    );
+    site.start(1, &run(), &[("--dir", "--http 10.0.0.9:4001 --dir")]);
+    let curl = "curl --cert app1.crt --key app1.key --cacert ca.crt";
+    site.aside(
+        &format!("{curl} 'https://10.0.0.9:4001/db/query?q=SELECT+6*7'"),
+        "[[42]]",
+    );
+}
+
+/// Lets the running nodes accept a client of a second CA.
+fn another_authority(site: &Site) {
+    site.aside(
+        "mkdir next && cd next && dq-server cert ca && dq-server cert client app2",
+        "",
+    );
+    let status = STATUS.replace("app1", "next/app2");
+    site.aside(&format!("! {status}"), "");
+    site.aside("cp ca.crt old.crt && cp next/ca.crt new.crt", "");
+    site.expect("cat old.crt new.crt > ca.crt", &[], &[]);
+    site.aside(&status, "1 more voter may fail.");
+}

@@ -1,0 +1,132 @@
+//! The commands for developers, with their seconds, seeds and sizes made small.
+
+use std::process::Command;
+
+use compat_tests::servers::find_in_path_or_skip;
+
+use crate::pages::repository;
+use crate::steps::{Step, aside, documented};
+
+pub(crate) const ALL: &[&[Step]] = &[NEW_MUTANT, SIMULATOR, TESTS, SUITES, BENCHMARKS];
+
+/// Runs steps in the repository. `$SCRATCH` is an empty directory.
+fn follow(steps: &[Step]) {
+    let scratch = tempfile::tempdir().expect("a directory");
+    for step in steps {
+        let mut shell = Command::new("sh");
+        shell.arg("-ec").current_dir(repository());
+        step.run(shell.env("SCRATCH", scratch.path()));
+    }
+}
+
+const IN_SCRATCH: &str = r#"cd "$SCRATCH";"#;
+
+const NEW_MUTANT: &[Step] = &[
+    documented("grep -m1 '' crates/dq-mutants/mutants/*.diff").prints("/KeepOldLog.diff:"),
+    aside("mkdir -p crates/dq-mutants/mutants; echo rule >code; git init; git add code; echo broken >code").before(IN_SCRATCH),
+    documented("git diff -U1 >crates/dq-mutants/mutants/NAME.diff").before(IN_SCRATCH),
+    aside("sed -i '1i A sentence.' crates/dq-mutants/mutants/NAME.diff").before(IN_SCRATCH),
+    documented("git apply -R crates/dq-mutants/mutants/NAME.diff").before(IN_SCRATCH),
+    aside("cat code").before(IN_SCRATCH).prints("rule"),
+];
+
+#[test]
+fn the_steps_for_a_new_mutant_take_its_change_back() {
+    if find_in_path_or_skip("git").is_some() {
+        follow(NEW_MUTANT);
+    }
+}
+
+const SIMULATOR: &[Step] = &[
+    documented("cargo run --release -p dq-sim -- --fresh --seeds 100").with(&[("100", "2")]),
+    documented("cargo run --release -p dq-sim -- --first SEED --seeds 1 --verbose")
+        .with(&[("SEED", "7")]),
+    documented("cargo run --release -p dq-sim -- --proofs --fresh --seeds 1000000 --seconds 60")
+        .with(&[("60", "1")]),
+    documented("cargo run --release -p dq-sim -- --people all").after("--seeds 1"),
+];
+
+#[test]
+#[ignore = "compiles for minutes"]
+fn the_commands_for_the_simulator_succeed() {
+    follow(SIMULATOR);
+}
+
+/// The result of a filter that leaves one test: without any, cargo succeeds too.
+const ONE: &str = " 1 passed";
+
+const TESTS: &[Step] = &[
+    documented("cargo test --workspace --test disk a_power_cut").prints("is_no_worse ... ok"),
+    documented("DQ_FUZZ_SECONDS=600 cargo test --workspace --test harness random").with(&[("600", "2")]).prints(ONE),
+    documented("DQ_FAULTS_SECONDS=3600 cargo test --workspace --test faults").with(&[("3600", "10")]),
+    documented("DQ_VFS_STEPS=100000 cargo test --workspace --test model").with(&[("100000", "300")]),
+    documented("DQ_VFS_STEPS=100000 cargo test --workspace --test noted").with(&[("100000", "300")]),
+    documented("DQ_DIFF_SECONDS=3600 cargo test --workspace --test differential").with(&[("3600", "5")]),
+    aside(r#"echo '{"kind":"write","key":"k","value":1,"outcome":"ok","invoke":1,"return":2}' >history"#).before(IN_SCRATCH),
+    documented("cd compat-tests/go/linearize && go run . HISTORY").with(&[("HISTORY", r#""$SCRATCH/history""#)]),
+];
+
+#[test]
+#[ignore = "runs other tests"]
+fn the_commands_for_single_tests_succeed() {
+    follow(TESTS);
+}
+
+const SUITES: &[Step] = &[
+    documented("scripts/test-programs tests/cluster").prints("compat-tests/tests/cluster.rs"),
+    documented("cargo test --workspace --test mutants -- --ignored --nocapture")
+        .after("a_log_that_contradicts")
+        .prints(ONE),
+    documented("scripts/test quick").prints("all passed"),
+];
+
+#[test]
+#[ignore = "runs other tests"]
+fn the_commands_for_many_tests_succeed() {
+    follow(SUITES);
+}
+
+/// The rule under the head of a table.
+const TABLE: &str = "|--";
+
+/// Options for one round of a tenth of a second.
+const BRIEFLY: &str =
+    "--rounds 1 --duration 0.1 --warm-up 0 --size 1 --workloads insert --connections 1";
+
+const BENCHMARKS: &[Step] = &[
+    documented("scripts/bench --help").prints("failover"),
+    documented("scripts/bench").after(BRIEFLY).prints(TABLE),
+    documented("scripts/bench --nodes 1,3")
+        .after(BRIEFLY)
+        .prints(TABLE),
+    documented("scripts/bench --update")
+        .with(&[("--update", r#"--update "$SCRATCH""#)])
+        .after(BRIEFLY),
+    aside(r#"ls "$SCRATCH""#).prints(".csv"),
+    documented("scripts/bench reads").prints(TABLE),
+    documented("scripts/bench watches").prints(TABLE),
+    documented("scripts/bench memory")
+        .after("--sizes 0.1 --duration 1")
+        .prints(TABLE),
+    documented("scripts/bench stall")
+        .after("--size 10")
+        .prints(TABLE),
+    documented("scripts/bench service")
+        .after("--rounds 1 --duration 0.1 --nodes 1 --only create")
+        .prints(TABLE),
+    documented("scripts/bench soak")
+        .after("--minutes 0.5 --interval 10")
+        .prints(TABLE),
+    documented("scripts/bench failover")
+        .after("--rounds 1 --latency 20 --idle 1")
+        .prints(TABLE),
+    documented("scripts/bench peers")
+        .after("--rounds 1 --duration 0.1")
+        .prints(TABLE),
+];
+
+#[test]
+#[ignore = "compiles for minutes"]
+fn the_commands_for_benchmarks_print_their_tables() {
+    follow(BENCHMARKS);
+}

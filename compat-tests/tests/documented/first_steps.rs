@@ -1,0 +1,107 @@
+//! The commands of the README, and the programs of docs/CLIENTS.md as clients of that cluster.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use compat_tests::needs;
+use compat_tests::servers::{Kind, find_in_path_or_skip, skip};
+
+use crate::pages::{CLIENTS, program};
+use crate::shares;
+use crate::site::Site;
+
+#[test]
+fn the_first_steps_and_a_program_in_each_language() {
+    needs!(Kind::Ours);
+    if find_in_path_or_skip("dqlite").is_none() {
+        return;
+    }
+    let mut site = Site::new(shares::first_steps());
+    let run = "target/release/dq-server run --address 127.0.0.1:900";
+    site.start(1, &format!("{run}1 --dir /tmp/dq-1"), &[]);
+    for machine in [2, 3] {
+        let join = format!("{run}{machine} --dir /tmp/dq-{machine} --join 127.0.0.1:9001");
+        site.start(machine, &join, &[]);
+    }
+    let status = "target/release/dq-server status --server 127.0.0.1:9001";
+    site.expect(status, &[], &["1 more voter may fail."]);
+    let shell = "target/release/dq-server sql --server 127.0.0.1:9001 --database demo";
+    let create = r#""CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)""#;
+    site.expect(&format!("{shell} {create}"), &[], &[]);
+    let insert = r#""INSERT INTO t (name) VALUES ('first') RETURNING *""#;
+    site.expect(&format!("{shell} {insert}"), &[], &["1|first"]);
+    let typed = [(
+        "target/release/dq-server sql",
+        "echo 'SELECT * FROM t;' | dq-server sql",
+    )];
+    site.expect(shell, &typed, &["1|first"]);
+
+    // The programs know this member only, and have to find the leader.
+    site.aside("dq-server member lead --server 127.0.0.1:9001", "");
+    rust_program(&site);
+    go_program(&site);
+    python_program(&site);
+    let dqlite = r#"dqlite -s 127.0.0.1:9001 demo "SELECT * FROM note""#;
+    site.expect(dqlite, &[], &["from Rust"]);
+    let members = "dqlite -s 127.0.0.1:9001,127.0.0.1:9002,127.0.0.1:9003 demo .cluster";
+    site.expect(members, &[], &["127.0.0.1:9003"]);
+    site.check_all_are_used();
+}
+
+#[track_caller]
+fn expect_note(command: &mut Command, note: &str) {
+    let output = command.output().expect("it starts");
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&text);
+    assert!(output.status.success() && text.contains(note), "{text}");
+}
+
+/// The program in Rust, which a process of this test runs: it gets the address from its environment.
+mod documented_program {
+    include!("client.rs");
+
+    #[test]
+    #[ignore = "runs in a process of its own, for another test"]
+    fn runs() {
+        main().expect("it succeeds");
+    }
+}
+
+fn rust_program(site: &Site) {
+    let source = include_str!("client.rs");
+    assert_eq!(program(CLIENTS, "rust"), source);
+    let mut command = Command::new(std::env::current_exe().expect("it is known"));
+    command
+        .args(["--exact", "first_steps::documented_program::runs"])
+        .args(["--ignored", "--nocapture"])
+        .env("DQ_SERVER", site.here(1, "127.0.0.1:9001"));
+    expect_note(&mut command, "from Rust");
+}
+
+/// Runs the program in Go with Debian's packages.
+fn go_program(site: &Site) {
+    const PACKAGES: &str = "/usr/share/gocode";
+    let packages = Path::new(PACKAGES).join("src/github.com/canonical/go-dqlite");
+    let Some(go) = find_in_path_or_skip("go") else {
+        return;
+    };
+    if !packages.is_dir() {
+        return skip("no golang-github-canonical-go-dqlite-dev");
+    }
+    let file = site.root.path().join("main.go");
+    fs::write(&file, site.here(1, program(CLIENTS, "go"))).expect("written");
+    let mut command = Command::new(go);
+    let command = command.arg("run").arg(file).current_dir(&site.root);
+    let command = command.env("GO111MODULE", "off").env("GOPATH", PACKAGES);
+    expect_note(command, "from Go");
+}
+
+fn python_program(site: &Site) {
+    let Some(python) = std::env::var_os("DQ_PYTHON") else {
+        eprintln!("SKIPPED: DQ_PYTHON names no Python with dqlite-client");
+        return;
+    };
+    let text = site.here(1, program(CLIENTS, "python"));
+    expect_note(Command::new(python).args(["-c", &text]), "from Python");
+}

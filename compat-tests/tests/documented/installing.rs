@@ -1,0 +1,199 @@
+//! The commands that build and install, each list in a fresh copy of this machine. What they compile stays in `target`.
+
+use std::sync::{Mutex, PoisonError};
+
+use crate::machine::Machine;
+use crate::pages::{CLIENTS, README, program};
+use crate::steps::{Step, aside, documented};
+
+pub(crate) const ALL: &[&[Step]] = &[PROGRAM, STATIC, CRATES, SERVICE, LIBRARY, SYSTEM_SQLITE];
+
+/// The end of a command that goes on until the copy ends.
+const BESIDE: &str = ">/tmp/beside.log 2>&1 &";
+
+fn follow(steps: &[Step]) {
+    // Different builds have the same names in `target`.
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    let Some(machine) = Machine::boot() else {
+        return;
+    };
+    let programs = [
+        ("NODE_IN_RUST", program(README, "rust")),
+        ("CLIENT_IN_RUST", program(CLIENTS, "rust")),
+        ("CLIENT_IN_PYTHON", program(CLIENTS, "python")),
+        ("NODE_IN_C", program(CLIENTS, "c")),
+    ];
+    for step in steps {
+        step.run(machine.shell(step.is_online).envs(programs));
+    }
+}
+
+const PROGRAM: &[Step] = &[
+    aside("rm -f target/release/dq-server"),
+    documented("cargo build --release -p dq-program").online(),
+    aside("target/release/dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1").after(BESIDE),
+    aside("target/release/dq-server status --server 127.0.0.1:9001 --wait 60"),
+    aside("${DQ_PYTHON:-python3.13} -m venv /opt/python"),
+    documented("pip install dqlite-client")
+        .before(". /opt/python/bin/activate;")
+        .online(),
+    aside(r#"/opt/python/bin/python -c "$CLIENT_IN_PYTHON""#).prints("from Python"),
+];
+
+#[test]
+#[ignore = "compiles for minutes"]
+fn the_built_program_serves_the_installed_python_client() {
+    follow(PROGRAM);
+}
+
+const STATIC: &[Step] = &[
+    documented("rustup target add x86_64-unknown-linux-musl").online(),
+    documented("cargo build --release -p dq-program --target x86_64-unknown-linux-musl").online(),
+    // A system without any library.
+    aside("mkdir /opt/bare; cp target/x86_64-unknown-linux-musl/release/dq-server /opt/bare"),
+    aside("chroot /opt/bare /dq-server run --address 10.0.0.1:9000 --dir /data").after(BESIDE),
+    aside("chroot /opt/bare /dq-server sql --server 10.0.0.1:9000 --database app")
+        .after("'CREATE TABLE t (a); INSERT INTO t VALUES (6); SELECT a * 7 FROM t'")
+        .prints("42"),
+];
+
+#[test]
+#[ignore = "compiles for minutes"]
+#[cfg(target_arch = "x86_64")]
+fn the_static_program_runs_without_libraries() {
+    follow(STATIC);
+}
+
+/// The beginning of a command in one of the reader's own projects.
+const IN_NODE: &str = "export CARGO_TARGET_DIR=$PWD/target/reader; cd /opt/node;";
+const IN_CLIENT: &str = "export CARGO_TARGET_DIR=$PWD/target/reader; cd /opt/client;";
+
+/// The last commit of this repository stands for the published one.
+const PUBLISHED: &[(&str, &str)] = &[("https://github.com/dq-rs/dq", "file:///opt/published")];
+
+const CRATES: &[Step] = &[
+    aside("git init /opt/published; git archive HEAD | tar -x -C /opt/published"),
+    aside(
+        "cd /opt/published; git add .; git -c user.name=dq -c user.email=dq@localhost commit -m dq",
+    ),
+    aside(r#"cargo new /opt/node; printf %s "$NODE_IN_RUST" >/opt/node/src/main.rs"#),
+    documented("cargo add --git https://github.com/dq-rs/dq dq-server --features tokio")
+        .with(PUBLISHED)
+        .before(IN_NODE)
+        .online(),
+    documented("cargo add tokio --features macros,rt-multi-thread,signal")
+        .before(IN_NODE)
+        .online(),
+    aside("cargo build; sed -i '/.peers(/d' src/main.rs; cargo build")
+        .before(IN_NODE)
+        .online(),
+    aside("target/reader/debug/node").after(BESIDE),
+    aside(r#"timeout 60 sh -c 'until grep "Ok(..first" /tmp/beside.log; do sleep 0.1; done'"#),
+    aside(r#"cargo new /opt/client; printf %s "$CLIENT_IN_RUST" >/opt/client/src/main.rs"#),
+    documented("cargo add --git https://github.com/dq-rs/dq dq-client")
+        .with(PUBLISHED)
+        .before(IN_CLIENT)
+        .online(),
+    aside("cargo build").before(IN_CLIENT).online(),
+    aside("DQ_SERVER=10.0.0.1:9000 target/reader/debug/client").prints("from Rust"),
+];
+
+#[test]
+#[ignore = "compiles for minutes"]
+fn the_added_crates_are_enough_for_the_programs_in_rust() {
+    follow(CRATES);
+}
+
+const BUILD_PACKAGES: Step = documented("scripts/build-deb")
+    .before("rm -rf target/deb;")
+    .online();
+
+/// Fails unless the service runs, and has the row that was written first.
+const HAS_ITS_ROW: Step = aside("dq-server sql --database app 'SELECT * FROM t'").prints("kept");
+
+const SERVICE: &[Step] = &[
+    BUILD_PACKAGES,
+    documented("apt install ./target/deb/dq-server_*.deb").before("yes |"),
+    // The reader sets the address.
+    aside(r#"printf '#!/bin/sh\nsed -i s/^#address/address/ "$1"' >/usr/local/bin/editor; chmod +x /usr/local/bin/editor"#),
+    documented("editor /etc/dq/dq-server.toml"),
+    documented("systemctl enable --now dq-server"),
+    aside("dq-server status --wait 60").prints("10.0.0.1:9000"),
+    aside(r#"dq-server sql --database app "CREATE TABLE t (a); INSERT INTO t VALUES ('kept')""#),
+    aside("stat -c %U /var/lib/dq/metadata1").prints("dq"),
+    aside("systemctl kill --signal KILL dq-server"),
+    HAS_ITS_ROW,
+    // An upgrade restarts the node.
+    aside(r#"test "$before" != "$(systemctl show -P MainPID dq-server)""#)
+        .before("before=$(systemctl show -P MainPID dq-server); apt reinstall -y ./target/deb/dq-server_*.deb;"),
+    HAS_ITS_ROW,
+    // TLS and backups, with a key and a folder that its user owns.
+    aside("cd /etc/dq; dq-server cert ca; dq-server cert node node 10.0.0.1; chown dq node.key"),
+    aside("install -d -o dq /mnt/backup; sed -i -E 's/^#(tls|backup)-/\\1-/' /etc/dq/dq-server.toml"),
+    aside("systemctl restart dq-server"),
+    HAS_ITS_ROW,
+    aside("timeout 60 sh -c 'until ls /mnt/backup/*Z/app*; do sleep 0.1; done'"),
+    aside("apt remove -y dq-server; test -e /var/lib/dq/metadata1; ! systemctl is-active dq-server"),
+];
+
+#[test]
+#[ignore = "compiles for minutes"]
+fn the_package_runs_as_a_service_of_systemd() {
+    follow(SERVICE);
+}
+
+const LIBRARY: &[Step] = &[
+    documented("scripts/build-capi")
+        .before("rm -rf target/capi;")
+        .online(),
+    documented("ldd $(which dqlite-demo)")
+        .before("LD_LIBRARY_PATH=$PWD/target/capi/lib")
+        .prints("/target/capi/lib/libdqlite.so.0"),
+    documented(
+        "LD_LIBRARY_PATH=$PWD/target/capi/lib dqlite-demo --db 127.0.0.1:9001 --api 127.0.0.1:8001",
+    )
+    .after(">/tmp/beside.log 2>&1 & echo $! >/tmp/demo"),
+    aside(
+        "curl --retry 60 --retry-delay 1 --retry-connrefused -X PUT -d kept http://127.0.0.1:8001/key",
+    ),
+    aside("curl http://127.0.0.1:8001/key").prints("kept"),
+    aside("kill $(cat /tmp/demo); tail -f /dev/null --pid $(cat /tmp/demo)"),
+    BUILD_PACKAGES,
+    documented("apt install ./target/deb/libdqlite0-dq_*.deb").before("yes |"),
+    aside("dpkg -S /usr/lib/*/libdqlite.so.0").prints("libdqlite0-dq:"),
+    aside("apt install -y ./target/deb/libdqlite-dev-dq_*.deb"),
+    documented("pkg-config --cflags --libs dqlite")
+        .before(r#"printf %s "$NODE_IN_C" | gcc -o /opt/node -x c - $("#)
+        .after(")"),
+    aside("mkdir -p /tmp/dq-c; echo | /opt/node").prints("serving"),
+    // Back to C dqlite, with the directory that dq has written.
+    documented("apt install libdqlite0")
+        .before("apt update; yes |")
+        .online(),
+    aside("dpkg -S /usr/lib/*/libdqlite.so.0").prints("libdqlite0:"),
+    aside("dqlite-demo --db 127.0.0.1:9001 --api 127.0.0.1:8001").after(BESIDE),
+    aside("curl --retry 60 --retry-delay 1 --retry-connrefused http://127.0.0.1:8001/key")
+        .prints("kept"),
+];
+
+#[test]
+#[ignore = "compiles for minutes"]
+fn the_c_library_replaces_debians_and_gives_way_again() {
+    follow(LIBRARY);
+}
+
+const SYSTEM_SQLITE: &[Step] = &[
+    documented("scripts/build-capi --system-sqlite").online(),
+    aside("ldd target/capi/lib/libdqlite.so.0").prints("libsqlite3.so.0"),
+    documented("scripts/build-deb --system-sqlite")
+        .before("rm -rf target/deb;")
+        .online(),
+    aside("dpkg-deb --field target/deb/libdqlite0-dq_*.deb Depends").prints("libsqlite3-0"),
+];
+
+#[test]
+#[ignore = "compiles for minutes"]
+fn the_c_library_can_be_built_on_the_systems_sqlite() {
+    follow(SYSTEM_SQLITE);
+}

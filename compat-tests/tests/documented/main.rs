@@ -1,0 +1,20 @@
+//! The manual: its commands and programs are run as they are written there, its links lead somewhere, and its options and
+//! messages are those of the program.
+//!
+//! `commands` finds the commands of all pages, and `shares` gives each to one test. A test fails if it leaves a command of
+//! its share out, or runs one that the manual does not have. Tests that compile for minutes are ignored: `scripts/soak`
+//! runs them.
+
+mod certificates;
+mod commands;
+mod developing;
+mod first_steps;
+mod installing;
+mod links;
+mod machine;
+mod operating;
+mod pages;
+mod reference;
+mod shares;
+mod site;
+mod steps;

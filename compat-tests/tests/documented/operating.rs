@@ -1,0 +1,240 @@
+//! The tasks of an operator, and all commands that no other test takes.
+
+use std::fs;
+
+use compat_tests::kit::{PATIENCE, retry};
+use compat_tests::needs;
+use compat_tests::servers::{Kind, find_in_path_or_skip};
+use dq_client::{MemStore, Pool};
+
+use crate::pages::{CLIENTS, REFERENCE, program, section};
+use crate::shares;
+use crate::site::{PEERS, STATUS, Site};
+
+const CUSTOMERS: &str = r#"dq-server sql --server 10.0.0.1:9000 --database app --mode json -c "SELECT * FROM customer""#;
+
+#[test]
+fn the_tasks_of_an_operator() {
+    needs!(Kind::Ours);
+    if ["curl", "sqlite3"]
+        .into_iter()
+        .any(|name| find_in_path_or_skip(name).is_none())
+    {
+        return;
+    }
+    let mut site = Site::new(shares::operating());
+    let settings = section(REFERENCE, "Configuration file");
+    let settings = settings
+        .lines()
+        .filter(|line| line.starts_with("    ") && line.contains(" = "));
+    let settings = site.here(1, &settings.collect::<Vec<_>>().join("\n"));
+    fs::write(site.root.path().join("1/dq-server.toml"), settings).expect("written");
+    site.start(1, "dq-server run --config /etc/dq/dq-server.toml", &[]);
+    let waits = "the node runs, and has no cluster yet: start all of its --peers";
+    site.aside(&format!("! {STATUS} 2>&1"), waits);
+    for machine in [2, 3] {
+        site.start(machine, PEERS, &[]);
+    }
+    let server = [("dq-server", "DQ_SERVER=10.0.0.1:9000 dq-server")];
+    site.expect(
+        "dq-server status --wait 60",
+        &server,
+        &["1 more voter may fail."],
+    );
+
+    sql(&site);
+    statements(&site);
+    help(&site);
+    members(&mut site);
+    site.stop(1);
+    http(&mut site);
+    backups(&site);
+    regular_backups(&mut site);
+    recovery(&mut site);
+    files(&site);
+    indices(&site);
+    site.check_all_are_used();
+}
+
+fn sql(site: &Site) {
+    let schema = "CREATE TABLE customer (id INTEGER PRIMARY KEY, name TEXT);\nINSERT INTO customer (name) VALUES ('first');\n";
+    fs::write(site.root.path().join("schema.sql"), schema).expect("written");
+    let load = "dq-server sql --server 10.0.0.1:9000 --database app --bail -f schema.sql";
+    site.expect(load, &[], &[]);
+    site.expect(CUSTOMERS, &[], &[r#""name":"first""#]);
+    let shell = "dq-server sql --server 10.0.0.1:9000,10.0.0.2:9000 --database app";
+    let typed = [(
+        "dq-server sql",
+        "echo 'SELECT id, name FROM customer;' | dq-server sql",
+    )];
+    site.expect(shell, &typed, &["1|first"]);
+}
+
+/// Finds a transaction that is left open, and ends it.
+fn statements(site: &Site) {
+    let list = "dq-server statements --server 10.0.0.1:9000";
+    site.expect(list, &[], &["No client has a statement"]);
+    let members = MemStore::new([site.here(1, "10.0.0.1:9000")]);
+    let pool = Pool::connect(members, "app").expect("it leads");
+    let mut open = pool.get().expect("a connection");
+    open.execute("BEGIN IMMEDIATE", ()).expect("begun");
+    let table = site.expect(list, &[], &["has a transaction open"]);
+    let id = table.lines().nth(1).and_then(|line| line.split(' ').next());
+    let id = format!(
+        "{} --server 10.0.0.1:9000",
+        id.expect("a line begins with an id")
+    );
+    site.expect("dq-server statements end 1-4711", &[("1-4711", &id)], &[]);
+    site.expect(list, &[], &["No client has a statement"]);
+}
+
+/// Loads a compressed CSV file, and a dump with a virtual table.
+fn files(site: &Site) {
+    site.aside(r"printf 'town,people\nBern,134000\n' | gzip >towns.gz", "");
+    let import = "gunzip -c FILE | dq-server sql --database app -c '.import /dev/stdin TABLE'";
+    let values = [
+        ("FILE", "towns.gz"),
+        ("TABLE", "town"),
+        (" sql", " sql --server 10.0.0.1:9000"),
+    ];
+    site.expect(import, &values, &[]);
+    let sql = "dq-server sql --server 10.0.0.1:9000 --database";
+    site.aside(&format!("{sql} app 'SELECT town FROM town'"), "Bern");
+
+    let schema =
+        "CREATE VIRTUAL TABLE book USING fts5 (text); INSERT INTO book VALUES ('two words');";
+    site.aside(
+        &format!("sqlite3 :memory: \"{schema}\" .dump >books.sql"),
+        "",
+    );
+    site.expect(
+        "sqlite3 FILE < DUMP",
+        &[("FILE", "books.db"), ("DUMP", "books.sql")],
+        &[],
+    );
+    site.aside(
+        "dq-server import --server 10.0.0.1:9000 --database books books.db",
+        "",
+    );
+    site.aside(
+        &format!("{sql} books \"SELECT * FROM book('words')\""),
+        "two words",
+    );
+}
+
+fn help(site: &Site) {
+    site.expect(
+        "dq-server help COMMAND",
+        &[("COMMAND", "run")],
+        &["--peers"],
+    );
+    site.expect(
+        "dq-server completions SHELL",
+        &[("SHELL", "bash")],
+        &["--peers"],
+    );
+    site.expect("dq-server manual DIR", &[("DIR", "pages")], &[]);
+    site.aside("cat pages/dq-server-run.1", "peers");
+}
+
+/// Adds a member, replaces another one by it, and removes one.
+fn members(site: &mut Site) {
+    let join = "dq-server run --address 10.0.0.4:9000 --dir /var/lib/dq --join 10.0.0.1:9000,10.0.0.2:9000";
+    site.start(4, join, &[]);
+    let (old, new) = (site.id(3), site.id(4));
+    let replace = "dq-server member replace OLD-ID NEW-ID --server 10.0.0.1:9000";
+    site.expect(replace, &[("OLD-ID", &old), ("NEW-ID", &new)], &[]);
+    site.stop(3);
+    fs::remove_dir_all(site.root.path().join("3/dq")).expect("removed");
+    site.start(3, PEERS, &[]);
+    let again = site.id(3);
+    assert_ne!(again, old, "an empty directory gets a new id");
+    let remove = "dq-server member remove ID --server 10.0.0.1:9000";
+    site.expect(remove, &[("ID", &again)], &[]);
+    site.stop(3);
+}
+
+fn http(site: &mut Site) {
+    let run = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --http 127.0.0.1:4001";
+    site.start(1, run, &[]);
+    site.expect(STATUS, &[], &["1 more voter may fail."]);
+    let execute = r#"curl -H 'Content-Type: application/json' 'http://127.0.0.1:4001/db/execute' -d '["CREATE TABLE IF NOT EXISTS note (id INTEGER PRIMARY KEY, text TEXT)", ["INSERT INTO note (text) VALUES (?)", "from curl"]]'"#;
+    site.expect(execute, &[], &[r#""last_insert_id":1"#]);
+    let query = "curl -G 'http://127.0.0.1:4001/db/query' --data-urlencode 'q=SELECT * FROM note'";
+    site.expect(query, &[], &[r#"[[1,"from curl"]]"#]);
+
+    // The request of the page in JavaScript. Its stream has no end but curl's limit.
+    let path = program(CLIENTS, "js")
+        .split('"')
+        .nth(1)
+        .expect("it has a URL");
+    let watch = format!("curl -Nm 1 'http://127.0.0.1:4001{path}'");
+    site.aside(&format!("{watch} | grep ^data:"), r#""values":[[1,"from"#);
+}
+
+/// Runs the query that finds indices over expressions.
+fn indices(site: &Site) {
+    let text = include_str!("../../../docs/COMPATIBILITY.md");
+    let (_, query) = text.split_once("this query lists:").expect("it is there");
+    let (query, _) = query.split_once("\n## ").expect("a section follows");
+    let schema = "CREATE TABLE IF NOT EXISTS t (a); CREATE INDEX IF NOT EXISTS plain ON t (a);
+                  CREATE INDEX IF NOT EXISTS lowered ON t (lower(a));";
+    let sql = "dq-server sql --server 10.0.0.1:9000 --database indices";
+    let found = site.aside(&format!("{sql} \"{schema}{query}\""), "lowered");
+    assert_eq!(found, "lowered\n");
+}
+
+fn backups(site: &Site) {
+    let backup = "dq-server backup --server 10.0.0.1:9000,10.0.0.2:9000";
+    site.expect(&format!("{backup} /backup/2026-12-18"), &[], &[]);
+    site.expect(&format!("{backup} --database app /backup/app.db"), &[], &[]);
+    let export = "dq-server export --server 10.0.0.1:9000 --database NAME --out FILE";
+    site.expect(export, &[("NAME", "app"), ("FILE", "exported.db")], &[]);
+    let extract = "sqlite3 FILE .dump";
+    site.expect(extract, &[("FILE", "exported.db")], &["'first'"]);
+    let delete = r#"dq-server sql --server 10.0.0.1:9000 --database NAME -c "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT""#;
+    site.expect(delete, &[("NAME", "app")], &[]);
+    let restore = "dq-server restore --server 10.0.0.1:9000,10.0.0.2:9000";
+    for backup in [
+        "/backup/2026-12-18",
+        "--replace --database app /backup/2026-12-18",
+        "--database copy /backup/app.db",
+    ] {
+        site.expect(&format!("{restore} {backup}"), &[], &[]);
+        site.expect(CUSTOMERS, &[], &["first"]);
+    }
+}
+
+fn regular_backups(site: &mut Site) {
+    let run = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --backup-to /mnt/backup --backup-every 6h --backup-keep 28";
+    for machine in [1, 2, 4] {
+        site.stop(machine);
+        site.start(machine, run, &[]);
+        site.expect(STATUS, &[], &["1 more voter may fail."]);
+    }
+    retry(PATIENCE, || {
+        let made = fs::read_dir(site.root.path().join("mnt")).expect("it is there");
+        let names: Vec<_> = made
+            .map(|entry| entry.expect("it can be read").file_name())
+            .collect();
+        let is_complete = |name: &std::ffi::OsString| !name.to_string_lossy().contains('.');
+        names.iter().any(is_complete).then_some(()).ok_or(names)
+    });
+}
+
+/// Makes a cluster of one node out of a directory.
+fn recovery(site: &mut Site) {
+    let id = site.id(1);
+    for machine in [1, 2, 4] {
+        site.stop(machine);
+    }
+    let report = [&*format!("the directory of node {id}"), "last entry: term "];
+    site.expect("dq-server check DIR", &[("DIR", "/var/lib/dq")], &report);
+    let recover = "dq-server recover /var/lib/dq --member 3=10.0.0.3:9000";
+    let member = [("3=10.0.0.3", &*format!("{id}=10.0.0.1"))];
+    site.expect(&format!("{recover} --dry-run"), &member, &[]);
+    site.expect(recover, &member, &[]);
+    let run = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --http 127.0.0.1:4001";
+    site.start(1, run, &[]);
+    site.expect(CUSTOMERS, &[], &["first"]);
+}

@@ -1,0 +1,59 @@
+//! The pages of the manual, and their parts.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+pub(crate) const OPERATING: &str = include_str!("../../../docs/OPERATING.md");
+pub(crate) const REFERENCE: &str = include_str!("../../../docs/REFERENCE.md");
+pub(crate) const CLIENTS: &str = include_str!("../../../docs/CLIENTS.md");
+pub(crate) const README: &str = include_str!("../../../README.md");
+
+pub(crate) fn repository() -> PathBuf {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
+    tests.parent().expect("it has a parent").to_owned()
+}
+
+/// Returns all pages of the repository, by their paths.
+pub(crate) fn pages() -> BTreeMap<PathBuf, String> {
+    let mut folders = vec![repository()];
+    let mut pages = BTreeMap::new();
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).expect("it can be listed") {
+            let path = entry.expect("it can be read").path();
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            let is_source = !name.starts_with('.') && name != "target";
+            if path.is_dir() && is_source {
+                folders.push(path);
+            } else if name.ends_with(".md") {
+                let text = fs::read_to_string(&path).expect("it can be read");
+                pages.insert(path, text);
+            }
+        }
+    }
+    pages
+}
+
+/// Returns the texts of the manual: the pages at the root of the repository, and in docs/.
+pub(crate) fn manual() -> Vec<String> {
+    let folders = [repository(), repository().join("docs")];
+    let is_part = |path: &Path| folders.iter().any(|folder| path.parent() == Some(folder));
+    let pages = pages().into_iter().filter(|(path, _)| is_part(path));
+    pages.map(|(_, text)| text).collect()
+}
+
+/// Returns the section of a page that has this title.
+pub(crate) fn section<'a>(page: &'a str, title: &str) -> &'a str {
+    let (_, rest) = page
+        .split_once(&format!("\n## {title}\n"))
+        .expect("the section is there");
+    rest.split("\n## ").next().unwrap_or_default()
+}
+
+/// Returns the program in a language that a page has.
+pub(crate) fn program<'a>(page: &'a str, language: &str) -> &'a str {
+    let (_, rest) = page
+        .split_once(&format!("```{language}\n"))
+        .expect("it is there");
+    rest.split_once("```\n").expect("it ends").0
+}

@@ -1,0 +1,114 @@
+//! The options and messages of the manual are those of the program.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::process::Command;
+
+use compat_tests::needs;
+use compat_tests::servers::Kind;
+
+use crate::commands::names;
+use crate::pages::{OPERATING, REFERENCE, manual, repository, section};
+
+/// Returns the text between the markers of a generated part.
+fn options() -> &'static str {
+    let (_, rest) = REFERENCE.split_once("<!-- options:").expect("it is there");
+    let (_, rest) = rest.split_once("-->\n").expect("it is a comment");
+    let (options, _) = rest.split_once("<!-- end").expect("it ends");
+    options.trim()
+}
+
+#[test]
+fn the_options_of_the_reference_are_those_of_the_program() {
+    needs!(Kind::Ours);
+    let program = Kind::Ours.program().expect("it is built");
+    let output = Command::new(program).args(["manual", "--options"]).output();
+    let printed = String::from_utf8(output.expect("it starts").stdout).expect("text");
+    assert!(
+        options() == printed.trim(),
+        "docs/REFERENCE.md: put the output of `dq-server manual --options` between the markers"
+    );
+
+    // Other pages name no option that the program does not have.
+    let words = |text: &str| -> BTreeSet<String> {
+        text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '-'))
+            .filter(|word| word.len() > 3 && word.starts_with("--") && !word.ends_with('-'))
+            .map(str::to_owned)
+            .collect()
+    };
+    let mut known = words(&printed);
+    known.extend(words(section(REFERENCE, "Shell")));
+    let others = "--cert --format --help --key --network --now --release --target";
+    known.extend(words(others));
+    for page in [
+        OPERATING,
+        include_str!("../../../docs/SECURITY.md"),
+        include_str!("../../../docs/COMPATIBILITY.md"),
+        include_str!("../../../docs/PERFORMANCE.md"),
+    ] {
+        let unknown: Vec<_> = words(page).difference(&known).cloned().collect();
+        assert!(unknown.is_empty(), "{unknown:?}");
+    }
+}
+
+/// Returns the sources of the crates in one text, with each literal on one line.
+fn sources() -> String {
+    let mut folders = vec![repository().join("crates")];
+    let mut text = String::new();
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).expect("it can be listed") {
+            let path = entry.expect("it can be read").path();
+            if path.is_dir() {
+                folders.push(path);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                text += &fs::read_to_string(path).expect("it can be read");
+            }
+        }
+    }
+    let mut lines = text.split("\\\n");
+    let first = lines.next().unwrap_or_default().to_owned();
+    lines.fold(first, |text, line| text + line.trim_start())
+}
+
+#[test]
+fn the_messages_of_the_reference_are_in_the_source() {
+    let sources = sources();
+    let messages = section(REFERENCE, "Messages");
+    let rows = messages.lines().filter(|line| line.starts_with("| `"));
+    let mut count = 0;
+    for row in rows {
+        let message = row.split(" | ").next().unwrap_or_default();
+        for part in message.split('`').skip(1).step_by(2) {
+            for words in part.split('…').map(str::trim) {
+                // A short word proves nothing; and this text is the operating system's.
+                if words.len() < 4 || words == "No space left on device" {
+                    continue;
+                }
+                assert!(sources.contains(words), "{words:?} of {part:?}");
+                count += 1;
+            }
+        }
+    }
+    assert!(count > 40, "{count}");
+}
+
+#[test]
+fn commands_that_the_manual_names_have_the_named_options() {
+    needs!(Kind::Ours);
+    let program = Kind::Ours.program().expect("it is built");
+    let names: BTreeSet<String> = manual().iter().flat_map(|text| names(text)).collect();
+    assert!(names.len() > 20, "{names:?}");
+    for name in &names {
+        let words = name.split(' ').skip(1);
+        let (options, command): (Vec<&str>, Vec<&str>) =
+            words.partition(|word| word.starts_with('-'));
+        let output = Command::new(&program).arg("help").args(command).output();
+        let output = output.expect("it starts");
+        let help = String::from_utf8_lossy(&output.stdout);
+        let is_listed = |option: &&str| help.split_whitespace().any(|word| word == *option);
+        assert!(
+            output.status.success() && options.iter().all(is_listed),
+            "{name}"
+        );
+    }
+}

@@ -1,0 +1,88 @@
+//! Which test runs which command. A command that is named nowhere falls to `operating`, which fails unless it runs it.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use crate::commands::{commands, languages};
+use crate::pages::{CLIENTS, OPERATING, README, manual, repository, section};
+use crate::{developing, installing};
+
+/// Scripts that run the tests, or beside them, and a file that calls each.
+const CALLED: [(&str, &str); 4] = [
+    ("scripts/test", ".ci/run"),
+    ("scripts/demo", "scripts/test"),
+    ("scripts/outside", "scripts/test"),
+    ("scripts/go-suites", "scripts/test"),
+];
+
+/// Commands that no test runs, as the manual says: they need a registry of images, and the right to start containers.
+const NOT_RUN: [&str; 2] = [
+    "podman build --format docker -t dq -f scripts/package/Containerfile .",
+    "podman run -v dq:/data -e DQ_ADDRESS=10.0.0.1:9000 --network host dq",
+];
+
+/// The command that runs the ignored tests.
+const SOAK: &str = "scripts/soak 60";
+
+fn all() -> BTreeSet<String> {
+    manual().iter().flat_map(|text| commands(text)).collect()
+}
+
+/// Returns the commands that are listed here, or in the steps of a test.
+fn listed() -> BTreeSet<String> {
+    let steps = installing::ALL
+        .iter()
+        .chain(developing::ALL)
+        .copied()
+        .flatten();
+    let listed = steps.filter_map(|step| step.documented());
+    let listed = listed.chain(CALLED.map(|(script, _)| script));
+    listed
+        .chain(NOT_RUN)
+        .chain([SOAK])
+        .map(str::to_owned)
+        .collect()
+}
+
+pub(crate) fn certificates() -> BTreeSet<String> {
+    let mut share = commands(section(OPERATING, "TLS"));
+    let of_http = commands(section(OPERATING, "Use HTTP")).into_iter();
+    share.extend(of_http.filter(|command| command.contains(" cert ")));
+    share
+}
+
+pub(crate) fn first_steps() -> BTreeSet<String> {
+    let pages = &commands(README) | &commands(CLIENTS);
+    &(&pages - &commands(section(CLIENTS, "HTTP"))) - &listed()
+}
+
+pub(crate) fn operating() -> BTreeSet<String> {
+    let taken = &(&certificates() | &first_steps()) | &listed();
+    &all() - &taken
+}
+
+#[test]
+fn the_listed_commands_are_in_the_manual() {
+    let unknown = &listed() - &all();
+    assert!(unknown.is_empty(), "not documented: {unknown:#?}");
+    for (script, caller) in CALLED {
+        let text = fs::read_to_string(repository().join(caller)).expect("it can be read");
+        let mut code = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with('#'));
+        assert!(code.any(|line| line.contains(script)), "{caller}: {script}");
+    }
+    let containers = section(OPERATING, "Run in containers");
+    assert!(commands(containers).iter().eq(NOT_RUN));
+    assert!(containers.contains("No test runs these two commands."));
+}
+
+#[test]
+fn the_manual_has_no_program_without_a_test() {
+    let manual = manual();
+    let found = manual.iter().flat_map(|text| languages(text));
+    let mut found: Vec<&str> = found.filter(|language| *language != "text").collect();
+    found.sort_unstable();
+    // `installing` runs C, Python and both in Rust; `first_steps` Go and Python; `operating` the request of JavaScript.
+    assert_eq!(found, ["c", "go", "js", "python", "rust", "rust"]);
+}

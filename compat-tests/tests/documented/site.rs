@@ -1,0 +1,184 @@
+//! Runs commands of the manual on this machine.
+//!
+//! Each machine of the manual is a loopback address of this one, with directories of its own: 10.0.0.N becomes 127.X.Y.N.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use compat_tests::kit::{PATIENCE, retry};
+use compat_tests::servers::Kind;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tempfile::TempDir;
+
+/// The machines of a test, and its share of the commands.
+pub(crate) struct Site {
+    documented: BTreeSet<String>,
+    used: RefCell<BTreeSet<String>>,
+    /// The first three numbers of the addresses.
+    net: String,
+    pub(crate) root: TempDir,
+    nodes: BTreeMap<u8, Child>,
+}
+
+impl Site {
+    pub(crate) fn new(documented: BTreeSet<String>) -> Site {
+        static NEXT: AtomicU32 = AtomicU32::new(1);
+        let (process, number) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let site = Site {
+            documented,
+            used: RefCell::default(),
+            net: format!("127.{}.{number}", 1 + process % 250),
+            root: tempfile::tempdir().expect("a directory"),
+            nodes: BTreeMap::new(),
+        };
+        assert!(site.documented.len() > 5, "{:?}", site.documented);
+        for name in ["1", "2", "3", "4", "backup", "mnt"] {
+            fs::create_dir(site.root.path().join(name)).expect("created");
+        }
+        site
+    }
+
+    /// Returns a text with the addresses and paths of a machine.
+    pub(crate) fn here(&self, machine: u8, text: &str) -> String {
+        let (root, net) = (self.root.path().display(), &self.net);
+        text.replace("target/release/dq-server", "dq-server")
+            .replace("10.0.0.", &format!("{net}."))
+            .replace("127.0.0.1", &format!("{net}.1"))
+            .replace("/var/lib/dq", &format!("{root}/{machine}/dq"))
+            .replace("/etc/dq/", &format!("{root}/{machine}/"))
+            .replace("/mnt/backup", &format!("{root}/mnt"))
+            .replace(" /backup/", &format!(" {root}/backup/"))
+            .replace("/tmp/dq-", &format!("{root}/dq-"))
+    }
+
+    /// Returns a documented command as one for this machine, with what stands for the reader's own values replaced.
+    fn command(&self, machine: u8, command: &str, values: &[(&str, &str)]) -> String {
+        assert!(
+            self.documented.contains(command),
+            "not documented: {command}"
+        );
+        self.used.borrow_mut().insert(command.to_owned());
+        let mut text = command.to_owned();
+        for (name, value) in values {
+            assert!(text.contains(name), "{name} in {command}");
+            text = text.replace(name, value);
+        }
+        self.here(machine, &text)
+    }
+
+    fn shell(&self, text: &str) -> Command {
+        let program = Kind::Ours.program().expect("it is built");
+        let programs = program.parent().unwrap_or(Path::new(".")).display();
+        let path = std::env::var("PATH").unwrap_or_default();
+        let mut command = Command::new("sh");
+        command
+            .args(["-c", text])
+            .current_dir(&self.root)
+            .env("PATH", format!("{programs}:{path}"))
+            .env("HOME", self.root.path())
+            .env_remove("DQ_SERVER")
+            .env("DQ_NETWORK_LATENCY_MS", "20");
+        command
+    }
+
+    /// Runs a documented command until it succeeds and prints these words. Returns its output.
+    #[track_caller]
+    pub(crate) fn expect(&self, command: &str, values: &[(&str, &str)], words: &[&str]) -> String {
+        let words: Vec<String> = words.iter().map(|word| self.here(1, word)).collect();
+        retry(PATIENCE, || {
+            let output = self.shell(&self.command(1, command, values)).output();
+            let output = output.expect("there is a shell");
+            let text = [output.stdout, output.stderr].concat();
+            let text = String::from_utf8_lossy(&text).into_owned();
+            let is_right = words.iter().all(|word| text.contains(word));
+            if output.status.success() && is_right {
+                Ok(text)
+            } else {
+                Err(format!("{command}: {}: {text}", output.status))
+            }
+        })
+    }
+
+    /// Runs a command of the test's own, until it succeeds and prints this. Returns its output.
+    #[track_caller]
+    pub(crate) fn aside(&self, command: &str, words: &str) -> String {
+        retry(PATIENCE, || {
+            let output = self
+                .shell(&self.here(1, command))
+                .output()
+                .expect("there is a shell");
+            let text = String::from_utf8_lossy(&output.stdout).into_owned();
+            let is_right = output.status.success() && text.contains(words);
+            is_right.then_some(text).ok_or(output)
+        })
+    }
+
+    /// Starts a node on a machine by a documented command, with the machine's own address.
+    pub(crate) fn start(&mut self, machine: u8, command: &str, values: &[(&str, &str)]) {
+        let own = format!("--address 10.0.0.{machine}:");
+        let mut values = values.to_vec();
+        if command.contains("--address 10.0.0.1:") {
+            values.push(("--address 10.0.0.1:", &own));
+        }
+        let command = self.command(machine, command, &values);
+        let log = self.root.path().join(format!("{machine}.log"));
+        let log = fs::File::options().append(true).create(true).open(log);
+        let mut node = self.shell(&format!("exec {command}"));
+        let node = node.stdout(Stdio::null()).stderr(log.expect("a log"));
+        let node = node.spawn();
+        self.nodes.insert(machine, node.expect("there is a shell"));
+    }
+
+    /// Stops the node on a machine, as an operator does.
+    pub(crate) fn stop(&mut self, machine: u8) {
+        let mut node = self.nodes.remove(&machine).expect("it runs");
+        let pid = Pid::from_raw(node.id().cast_signed());
+        kill(pid, Signal::SIGTERM).expect("it runs");
+        assert!(
+            node.wait().expect("it ends").success(),
+            "{}",
+            self.log(machine)
+        );
+    }
+
+    fn log(&self, machine: u8) -> String {
+        fs::read_to_string(self.root.path().join(format!("{machine}.log"))).unwrap_or_default()
+    }
+
+    /// Returns the id of the node on a machine.
+    pub(crate) fn id(&self, machine: u8) -> String {
+        let address = format!("10.0.0.{machine}:9000");
+        let table = self.expect(STATUS, &[], &[&address]);
+        let address = self.here(machine, &address);
+        let line = table.lines().find(|line| line.contains(&address));
+        let id = line.and_then(|line| line.split_whitespace().next());
+        id.expect("a line begins with an id").to_owned()
+    }
+
+    pub(crate) fn check_all_are_used(&self) {
+        let used = self.used.borrow();
+        let unused: Vec<_> = self.documented.difference(&used).collect();
+        assert!(unused.is_empty(), "not run: {unused:#?}");
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        for (machine, node) in &mut self.nodes {
+            let _ = node.kill();
+            let _ = node.wait();
+            if std::thread::panicking() {
+                let log = self.root.path().join(format!("{machine}.log"));
+                eprintln!("{machine}: {}", fs::read_to_string(log).unwrap_or_default());
+            }
+        }
+    }
+}
+
+pub(crate) const STATUS: &str = "dq-server status --server 10.0.0.1:9000";
+pub(crate) const PEERS: &str = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --peers 10.0.0.1:9000,10.0.0.2:9000,10.0.0.3:9000";
