@@ -29,8 +29,9 @@ pub mod data_dir;
 pub mod decoders;
 pub mod peer;
 pub mod random;
-pub mod reached;
 pub mod session;
 pub mod shell;
 mod sql;
 mod stops;
+
+pub use dq_raft::reached;

@@ -118,12 +118,18 @@
 
 #[cfg(feature = "test-util")]
 pub mod c_node;
+#[cfg(feature = "test-util")]
+pub mod cluster;
 pub mod disk;
 mod driver;
 pub mod fs;
+#[cfg(feature = "test-util")]
+pub mod kit;
 pub mod log;
 mod membership;
 mod message;
+#[cfg(feature = "test-util")]
+pub mod reached;
 #[cfg(feature = "test-util")]
 pub mod rng;
 #[cfg(feature = "test-util")]

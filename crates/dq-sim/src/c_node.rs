@@ -9,19 +9,18 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use dq_raft::c_node::{CNode, Options, Program};
-use dq_raft::{DiskOp, LogEntry, Message, PeerId, Persist, Recovered, SnapshotMeta};
+use dq_raft::rng::Rng;
+use dq_raft::{DiskOp, LogEntry, Message, PeerId, Persist, Recovered, SnapshotMeta, kit};
 use dq_server::internals::node::change::{self, Change};
 use dq_server::internals::node::pieces::Unfinished;
 use dq_server::internals::snapshot;
 use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
+use dq_wire::EntryKind;
 use dq_wire::command::Command;
 use dq_wire::disk::fsm_snapshot::{DatabaseHead, encode_database_head, encode_snapshot_head};
-use dq_wire::{Configuration, EntryKind, Role, Server};
 
 use crate::net::LinkId;
-use crate::node::Identity;
 use crate::plan::Plan;
-use crate::rng::Rng;
 
 /// Databases by name.
 pub(crate) type Databases = BTreeMap<Bytes, Version>;
@@ -52,36 +51,16 @@ pub(crate) struct CDisk {
 }
 
 impl CDisk {
-    /// Returns the disk of a node that has begun a cluster.
-    pub(crate) fn of_sole_voter(us: &Identity) -> CDisk {
-        let server = Server {
-            id: us.id,
-            address: us.address.clone(),
-            role: Role::Voter,
-        };
-        let servers = vec![server];
-        let mut bytes = Vec::new();
-        Configuration { servers }.encode(&mut bytes);
-        let first = LogEntry {
-            index: 1,
-            term: 1,
-            kind: EntryKind::Change,
-            payload: Bytes::from(bytes).into(),
-        };
+    /// Returns the disk of the first node, which has begun a cluster.
+    pub(crate) fn of_sole_voter() -> CDisk {
         CDisk {
-            durable: Recovered {
-                term: 1,
-                entries: vec![first],
-                ..Recovered::default()
-            },
+            durable: kit::bootstrapped(&kit::voters(1)),
             ..CDisk::default()
         }
     }
 
     pub(crate) fn last(&self) -> u64 {
-        let snapshot = self.durable.snapshot.as_ref();
-        let last = self.durable.entries.last().map(|entry| entry.index);
-        last.or(snapshot.map(|meta| meta.index)).unwrap_or(0)
+        kit::last_index(&self.durable)
     }
 
     /// Returns whether there is work that needs room.
@@ -91,27 +70,10 @@ impl CDisk {
     }
 
     fn perform(&mut self, op: DiskOp) {
-        let entries = &mut self.durable.entries;
-        match op {
-            DiskOp::HardState { .. } | DiskOp::LostLog { .. } => {}
-            DiskOp::Truncate { from } => {
-                let kept = entries.partition_point(|entry| entry.index < from);
-                entries.truncate(kept);
-            }
-            DiskOp::Append { entries: new } => entries.extend(new),
-            DiskOp::InstallSnapshot { meta } => {
-                entries.clear();
-                self.durable.snapshot = Some(meta);
-                self.databases = std::mem::take(&mut self.arrived);
-            }
-            DiskOp::Prune {
-                snapshot_index,
-                trailing,
-            } => {
-                let gone = entries.partition_point(|e| e.index + trailing <= snapshot_index);
-                entries.drain(..gone);
-            }
+        if matches!(op, DiskOp::InstallSnapshot { .. }) {
+            self.databases = std::mem::take(&mut self.arrived);
         }
+        kit::perform(&mut self.durable, op);
     }
 
     /// Begins with the next work. Returns false if there is none.

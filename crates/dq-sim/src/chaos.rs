@@ -174,7 +174,7 @@ impl World {
         match fault {
             Fault::PowerCutInWrite if runs => self.fail_soon(node, DiskFault::PowerCut),
             Fault::PowerCutAt if runs => {
-                let aim = self.rng.pick(&AIMS);
+                let aim = *self.rng.pick(&AIMS);
                 let after = DiskFault::PowerCutAfter(self.rng.below(12));
                 self.nodes[node].disk.fail_when(aim, after);
             }

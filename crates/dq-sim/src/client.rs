@@ -10,11 +10,11 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
+use dq_raft::rng::Rng;
 use dq_wire::{Header, PROTOCOL_V1, ParamsBuf, Request, Response, Role, RowsEnd, Value, ValueRef};
 
 use crate::history::History;
 use crate::plan::MS;
-use crate::rng::Rng;
 
 /// An action that a client requests from the world.
 #[derive(Debug)]

@@ -40,7 +40,6 @@ mod pipeline;
 mod plan;
 pub mod proofs;
 mod registers;
-mod rng;
 mod sticky_client;
 mod trace;
 mod workload;
@@ -51,10 +50,10 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use dq_raft::rng::Rng;
 use dq_vfs::{Vfs, World as SqlWorld};
 
 pub use plan::{Fault, Limits, PEOPLE, Plan};
-pub use rng::Rng;
 pub use trace::print_log;
 
 /// The result of a seed.
@@ -107,16 +106,21 @@ fn vfs() -> Result<Arc<Vfs>, String> {
         .clone()
 }
 
+/// Returns the generator of a seed.
+pub fn seeded(seed: u64) -> Rng {
+    Rng::new(seed ^ 0x5851_f42d_4c95_7f2d)
+}
+
 /// Runs a seed with its own plan.
 pub fn run(seed: u64, verbose: bool) -> Report {
-    let mut rng = Rng::new(seed);
+    let mut rng = seeded(seed);
     let plan = Plan::new(&mut rng);
     run_plan(seed, plan, rng, verbose)
 }
 
 /// Runs a seed in which operators repeat one mistake.
 pub fn run_with_people(seed: u64, mistake: Fault, verbose: bool) -> Report {
-    let mut rng = Rng::new(seed);
+    let mut rng = seeded(seed);
     let plan = Plan::with_people(&mut rng, mistake);
     run_plan(seed, plan, rng, verbose)
 }

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
+use dq_raft::cluster;
+use dq_sim::proofs;
 
 /// Simulates clusters, one per seed.
 #[derive(Debug, Parser)]
@@ -137,39 +139,26 @@ fn main() -> ExitCode {
 
 /// Runs seeds that test only the confirmation of leaders.
 fn prove(arguments: &Arguments, began: Instant) -> ExitCode {
-    use dq_sim::proofs::{Range, many, run};
-
-    if arguments.verbose {
-        let last = arguments.first.saturating_add(arguments.seeds);
-        for seed in arguments.first..last {
-            println!("seed {seed}: {:?}", run(seed, true).failures);
-        }
+    let seeds = arguments.first..arguments.first.saturating_add(arguments.seeds);
+    for seed in seeds.clone().take_while(|_| arguments.verbose) {
+        let outcome = proofs::run(seed, |rng| {
+            let mut plan = cluster::Plan::new(rng);
+            println!("seed {seed}: {plan:#?}");
+            plan.verbose = true;
+            plan
+        });
+        println!("seed {seed}: {:?}", outcome.err());
     }
-    let total = many(Range {
-        first: arguments.first,
-        seeds: arguments.seeds,
-        seconds: arguments.seconds,
-        jobs: arguments.jobs,
-    });
-    for report in &total.failed {
-        print_failure("--proofs ", report.seed, &report.failures);
+    let end = arguments
+        .seconds
+        .and_then(|most| began.checked_add(Duration::from_secs(most)));
+    let (reached, failed) = proofs::many(seeds, arguments.jobs as usize, end);
+    for (seed, why) in &failed {
+        print_failure("--proofs ", *seed, std::slice::from_ref(why));
     }
-    let (counts, seconds) = (total.counts, began.elapsed().as_secs_f64());
-    println!(
-        "proofs: seeds {}, simulated {} s in {seconds:.0} s, {} elections, {} changes, {} faults, \
-         {} writes, {} reads ({} a second), {} of them asked of a deposed leader; failures {}",
-        total.seeds,
-        counts.micros / 1_000_000,
-        counts.elections,
-        counts.changes,
-        counts.faults,
-        counts.writes,
-        counts.reads,
-        (counts.reads as f64 / seconds) as u64,
-        counts.tempted,
-        total.failed.len(),
-    );
-    if total.failed.is_empty() && counts.reads > 0 {
+    let seconds = began.elapsed().as_secs();
+    println!("{reached}proofs: {seconds} s; failures {}", failed.len());
+    if failed.is_empty() && reached.get("reads") > 0 {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

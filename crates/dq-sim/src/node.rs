@@ -359,13 +359,7 @@ impl Process {
                 DiskWork::Persist(persist) => Some(&persist.ops),
                 DiskWork::Publish(_) => None,
             });
-        let touched = ops.flatten().filter_map(|op| match op {
-            DiskOp::Truncate { from } => Some(*from),
-            DiskOp::Append { entries } => entries.first().map(|entry| entry.index),
-            _ => None,
-        });
-        let last = self.writer.last_index();
-        touched.fold(last, |certain, first| certain.min(first.saturating_sub(1)))
+        dq_raft::kit::untouched(self.writer.last_index(), ops.flatten())
     }
 
     /// Writes a snapshot under temporary names.

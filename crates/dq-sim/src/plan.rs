@@ -5,8 +5,7 @@
 
 use dq_raft::ReadMode;
 use dq_raft::c_node::Program;
-
-use crate::rng::Rng;
+use dq_raft::rng::Rng;
 
 /// Microseconds per millisecond.
 pub(crate) const MS: u64 = 1000;
@@ -142,13 +141,13 @@ impl Limits {
     fn new(rng: &mut Rng) -> Limits {
         let all = Limits::default();
         Limits {
-            log: rng.pick(&[0, all.log, all.log, 1 << 20]),
-            unstored: rng.pick(&[32 << 10, 256 << 10, all.unstored]),
-            ahead: rng.pick(&[16 << 10, 128 << 10, all.ahead]),
-            clients: rng.pick(&[16 << 10, 256 << 10, all.clients, all.clients]),
-            peers: rng.pick(&[8 << 10, 64 << 10, all.peers]),
-            old_pages: rng.pick(&[128 << 10, 1 << 20, all.old_pages]),
-            pieces: rng.pick(&[4 << 10, 16 << 10, all.pieces, all.pieces]),
+            log: *rng.pick(&[0, all.log, all.log, 1 << 20]),
+            unstored: *rng.pick(&[32 << 10, 256 << 10, all.unstored]),
+            ahead: *rng.pick(&[16 << 10, 128 << 10, all.ahead]),
+            clients: *rng.pick(&[16 << 10, 256 << 10, all.clients, all.clients]),
+            peers: *rng.pick(&[8 << 10, 64 << 10, all.peers]),
+            old_pages: *rng.pick(&[128 << 10, 1 << 20, all.old_pages]),
+            pieces: *rng.pick(&[4 << 10, 16 << 10, all.pieces, all.pieces]),
         }
     }
 }
@@ -285,13 +284,13 @@ impl Plan {
         let peers = rng.aside(4).chance(500);
         let program_reads = rng.aside(5).chance(300);
         let c_library = rng.aside(6).chance(350);
-        let nodes = rng.pick(&[1, 3, 3, 3, 3, 5]);
-        let mode = match rng.pick(&[ReadMode::Quorum, ReadMode::Quorum, ReadMode::Lease]) {
+        let nodes = *rng.pick(&[1, 3, 3, 3, 3, 5]);
+        let mode = match *rng.pick(&[ReadMode::Quorum, ReadMode::Quorum, ReadMode::Lease]) {
             _ if c_library => ReadMode::Lease,
             mode => mode,
         };
-        let election_ms = rng.pick(&[150, 300, 1000, 3000]);
-        let delay_max = rng.pick(&[300, 2 * MS, 10 * MS]).min(election_ms * MS / 15);
+        let election_ms = *rng.pick(&[150, 300, 1000, 3000]);
+        let delay_max = (*rng.pick(&[300, 2 * MS, 10 * MS])).min(election_ms * MS / 15);
         let mut faults: Vec<Fault> = FAULTS
             .into_iter()
             .filter(|_| rng.chance(400))
@@ -305,14 +304,14 @@ impl Plan {
         if shape >= SHAPES_END {
             faults.extend(damages(rng.aside(2), nodes));
         }
-        let snapshot_threshold = rng.pick(&[8, 30, 100, 1024]);
-        let clients = rng.pick(&[1, 2, 4]);
-        let think = rng.pick(&[MS, 5 * MS, 40 * MS]);
-        let disk_max = rng.pick(&[100, 2 * MS, 20 * MS]);
+        let snapshot_threshold = *rng.pick(&[8, 30, 100, 1024]);
+        let clients = *rng.pick(&[1, 2, 4]);
+        let think = *rng.pick(&[MS, 5 * MS, 40 * MS]);
+        let disk_max = *rng.pick(&[100, 2 * MS, 20 * MS]);
         let chaos = rng.between(6, 20) * election_ms * MS;
         // The number of operations is limited: more of the same finds little, and the time is better spent on other
         // seeds.
-        let operations = rng.pick(&[150, 500, 500, 2000]);
+        let operations = *rng.pick(&[150, 500, 500, 2000]);
         let one = think + 2 * delay_max + disk_max;
         let period = election_ms * MS;
         let busy = period * operations * one / (chaos * WORKLOADS * clients as u64);
@@ -321,28 +320,28 @@ impl Plan {
             faults.push(Fault::Confide);
         }
         let interrupts = usize::from(later.chance(250));
-        let overlaps = later.pick(&[0, 0, 0, 200]);
-        let idle_transaction_timeout_ms = later.pick(&[0, 0, 20, 500]);
+        let overlaps = *later.pick(&[0, 0, 0, 200]);
+        let idle_transaction_timeout_ms = *later.pick(&[0, 0, 20, 500]);
         let mut plan = Plan {
             nodes,
             mode,
             election_ms,
-            heartbeat_ms: election_ms / rng.pick(&[6, 10]),
-            busy_timeout_ms: match rng.pick(&[0, 0, 50, 1000]) {
+            heartbeat_ms: election_ms / *rng.pick(&[6, 10]),
+            busy_timeout_ms: match *rng.pick(&[0, 0, 50, 1000]) {
                 _ if c_library => 5000,
                 timeout => timeout,
             },
             idle_transaction_timeout_ms,
-            delay: (rng.pick(&[20, 100]), delay_max),
+            delay: (*rng.pick(&[20, 100]), delay_max),
             disk: (30, disk_max),
             snapshot_threshold,
-            snapshot_trailing: snapshot_threshold + rng.pick(&[0, 10, 500]),
-            segment_size: rng.pick(&[32 << 10, 64 << 10, 256 << 10]),
-            deferred: rng.pick(&[0, 50, 500]),
-            deferred_for: rng.pick(&[MS, 20 * MS, 2 * election_ms * MS]),
-            skew: rng.pick(&[0, 1000, 40_000]),
+            snapshot_trailing: snapshot_threshold + *rng.pick(&[0, 10, 500]),
+            segment_size: *rng.pick(&[32 << 10, 64 << 10, 256 << 10]),
+            deferred: *rng.pick(&[0, 50, 500]),
+            deferred_for: *rng.pick(&[MS, 20 * MS, 2 * election_ms * MS]),
+            skew: *rng.pick(&[0, 1000, 40_000]),
             clients,
-            loyal: rng.pick(&[1, 1, 3]),
+            loyal: *rng.pick(&[1, 1, 3]),
             think,
             bursts: (period, busy.clamp(4 * MS, period)),
             churn: shape < 250,
@@ -351,11 +350,11 @@ impl Plan {
             c_nodes: (2..=nodes).filter(|_| rng.chance(200)).collect(),
             early_nodes: Vec::new(),
             retuned: election_ms >= 1000 && rng.chance(300),
-            at_leader: rng.pick(&[0, 500, 800]),
+            at_leader: *rng.pick(&[0, 500, 800]),
             chaos,
             fault_interval: rng.between(election_ms / 4, election_ms * 2) * MS,
             faults,
-            slow_reading: rng.pick(&[0, 0, 500]),
+            slow_reading: *rng.pick(&[0, 0, 500]),
             limits,
             overlaps,
             interrupts,
@@ -441,7 +440,7 @@ impl Plan {
                 Program::DqWithoutPieces,
                 Program::DqWithPieces,
             ];
-            match rng.pick(&programs) {
+            match *rng.pick(&programs) {
                 Program::C => {}
                 early => {
                     // The later one takes the first one for itself, and sends it entries that end it.

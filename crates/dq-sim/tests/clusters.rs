@@ -5,7 +5,7 @@
 
 use dq_raft::ReadMode;
 use dq_raft::c_node::Program;
-use dq_sim::{Fault, Plan, Report, Rng};
+use dq_sim::{Fault, Plan, Report, seeded};
 
 fn number(name: &str, default: u64) -> u64 {
     let set = std::env::var(name).ok();
@@ -18,7 +18,7 @@ fn check(change: impl Fn(u64, &mut Plan)) -> Vec<Report> {
     let first = number("DQ_SIM_FIRST", 1);
     let seeds = first..first + number("DQ_SIM_PLANS", 4);
     let run = |seed| {
-        let mut rng = Rng::new(seed);
+        let mut rng = seeded(seed);
         let mut plan = Plan::new(&mut rng);
         plan.nodes = 3;
         (plan.election_ms, plan.heartbeat_ms) = (300, 30);

@@ -3,8 +3,9 @@
 //! The rules of dq itself are tested by the crate `dq-mutants`, which breaks them one at a time.
 
 use dq_raft::ReadMode;
-use dq_sim::Rng;
-use dq_sim::proofs::{Counts, Fault, Plan, Report, Rule, run_plan};
+use dq_raft::cluster::{Fault, Plan, Rule};
+use dq_raft::reached::Reached;
+use dq_sim::proofs;
 
 /// Machines that stop together with their clocks, as a virtual machine may.
 fn frozen(plan: &mut Plan) {
@@ -24,28 +25,22 @@ fn apart(plan: &mut Plan) {
 /// not.
 fn only_a_lease_minds(change: fn(&mut Plan)) {
     let run = |seed, mode| {
-        let mut rng = Rng::new(seed);
-        let mut plan = Plan::quick(&mut rng);
-        change(&mut plan);
-        plan.modes = vec![mode];
-        run_plan(seed, plan, rng, false)
+        proofs::run(seed, |rng| {
+            let mut plan = Plan::quick(rng);
+            change(&mut plan);
+            plan.modes = vec![mode];
+            plan
+        })
     };
-    let stale = |report: &Report| report.failures.iter().any(|why| why.starts_with("stale"));
-    let lease = (1..=2000)
-        .map(|seed| run(seed, ReadMode::Lease))
-        .find(stale);
-    let lease = lease.expect("a lease minds");
-    println!("| with a lease | {} | {} |", lease.seed, lease.failures[0]);
-    let mut counts = Counts::default();
+    let stale = |seed| run(seed, ReadMode::Lease).is_err_and(|why| why.starts_with("stale"));
+    assert!((1..=2000).any(stale), "a lease minds");
+    let mut reached = Reached::default();
     for seed in 1..=500 {
-        let report = run(seed, ReadMode::Quorum);
-        assert_eq!(report.failures, Vec::<String>::new(), "seed {seed}");
-        counts += report.counts;
+        reached
+            .add(&run(seed, ReadMode::Quorum).unwrap_or_else(|why| panic!("seed {seed}: {why}")));
     }
-    assert!(
-        counts.reads > 5000 && counts.tempted > 50,
-        "{counts:?} is no test"
-    );
+    let enough = reached.get("reads") > 5000 && reached.get("reads at a deposed leader") > 50;
+    assert!(enough, "this is no test:\n{reached}");
 }
 
 #[test]
@@ -61,17 +56,16 @@ fn clocks_far_apart_make_a_lease_stale_but_no_quorum() {
 #[test]
 fn a_clock_that_is_read_once_a_turn_makes_a_lease_stale() {
     let run = |seed, clock_per_turn| {
-        let mut rng = Rng::new(seed);
-        let mut plan = Plan::aimed(&mut rng, Rule::ClockPerTurn);
-        plan.clock_per_turn = clock_per_turn;
-        run_plan(seed, plan, rng, false).failures
+        let plan = |rng: &mut _| Plan {
+            clock_per_turn,
+            ..Plan::aimed(rng, Rule::ClockPerTurn)
+        };
+        proofs::run(seed, plan).err()
     };
-    let stale = (1..=2000).find(|&seed| !run(seed, true).is_empty());
-    let stale = stale.expect("a lease minds");
-    let why = run(stale, true).remove(0);
+    let stale = (1..=2000).find_map(|seed| Some((seed, run(seed, true)?)));
+    let (stale, why) = stale.expect("a lease minds");
     assert!(why.starts_with("stale"), "{why}");
-    println!("| with a clock per turn | {stale} | {why} |");
     for seed in 1..=stale {
-        assert_eq!(run(seed, false), Vec::<String>::new(), "seed {seed}");
+        assert_eq!(run(seed, false), None, "seed {seed}");
     }
 }

@@ -1,14 +1,14 @@
 //! Programs that read in the processes of their nodes see what was acknowledged, whatever happens to leaders.
 
 use dq_raft::ReadMode;
-use dq_sim::{Fault, Plan, Rng};
+use dq_sim::{Fault, Plan, seeded};
 
 /// Runs seeds with plans in which leaders change all the time; returns how often a program has read.
 #[track_caller]
 fn check(mode: ReadMode, seeds: std::ops::RangeInclusive<u64>) -> u64 {
     let mut reads = 0;
     for seed in seeds {
-        let mut rng = Rng::new(seed);
+        let mut rng = seeded(seed);
         let mut plan = Plan::new(&mut rng);
         plan.program_reads = true;
         plan.nodes = 3;

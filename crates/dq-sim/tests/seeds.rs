@@ -37,27 +37,23 @@ fn the_same_seed_gives_the_same_run() {
 
 #[test]
 fn no_read_is_stale_when_leaders_change_under_faults() {
-    let total = dq_sim::proofs::many(dq_sim::proofs::Range {
-        first: 1,
-        seeds: 2000,
-        seconds: None,
-        jobs: 1,
-    });
+    let (reached, failed) = dq_sim::proofs::many(1..2001, 1, None);
     assert!(
-        total.failed.is_empty(),
-        "{:?}; run `cargo run --release -p dq-sim -- --proofs --first SEED --seeds 1 --verbose`",
-        total.failed
+        failed.is_empty(),
+        "{failed:?}; run `cargo run --release -p dq-sim -- --proofs --first SEED --seeds 1 --verbose`"
     );
-    let counts = total.counts;
-    assert!(
-        counts.elections > 2000 && counts.reads > 50_000 && counts.tempted > 200,
-        "{counts:?} is no test"
-    );
+    let least = [
+        ("elections", 2000),
+        ("reads", 50_000),
+        ("reads at a deposed leader", 200),
+    ];
+    let enough = least.iter().all(|(what, least)| reached.get(what) > *least);
+    assert!(enough, "this is no test:\n{reached}");
 }
 
 #[test]
 fn the_same_seed_gives_the_same_run_of_drivers() {
-    let run = |seed| dq_sim::proofs::run(seed, false).counts;
+    let run = |seed| dq_sim::proofs::run(seed, dq_raft::cluster::Plan::new);
     for seed in 1..50 {
         assert_eq!(run(seed), run(seed), "seed {seed}");
     }

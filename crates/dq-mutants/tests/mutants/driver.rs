@@ -1,11 +1,7 @@
 //! Mutants that a single driver shows.
 
-use bytes::Bytes;
-use dq_raft::{
-    AppendEntries, Driver, Effect, EntryKind, LogEntry, Message, Options, PeerId, RaftRole,
-    Recovered, Stamp,
-};
-use dq_wire::{Configuration, Role, Server};
+use dq_raft::kit::{bootstrapped, options, peer, voters};
+use dq_raft::{AppendEntries, Driver, Effect, Message, RaftRole, Recovered, Stamp};
 
 use crate::{cases, is_found};
 
@@ -18,20 +14,8 @@ cases! {
     };
 }
 
-const OPTIONS: Options = Options {
-    id: 1,
-    election_timeout_ms: 300,
-    heartbeat_ms: 50,
-    seed: 1,
-    log_bytes_max: 1 << 20,
-};
-
 /// Lets a leader of term 5 send a heartbeat.
 fn hear_leader(driver: &mut Driver) {
-    let leader = PeerId {
-        id: 2,
-        address: "10.0.0.2:9000".to_owned(),
-    };
     let heartbeat = AppendEntries {
         term: 5,
         prev_index: 9,
@@ -40,13 +24,13 @@ fn hear_leader(driver: &mut Driver) {
         entries: Vec::new(),
         stamp: Stamp::default(),
     };
-    let heard = driver.receive(1, &leader, Message::AppendEntries(heartbeat));
+    let heard = driver.receive(1, &peer(2), Message::AppendEntries(heartbeat));
     heard.expect("a heartbeat");
 }
 
 /// Returns whether a node without a log asks its first leader whether it has a vote.
 fn asks_its_leader() -> bool {
-    let driver = Driver::new(OPTIONS, Recovered::default()).expect("no log");
+    let driver = Driver::new(options(1), Recovered::default()).expect("no log");
     let mut driver = driver.with_inquiry();
     driver.start(0);
     hear_leader(&mut driver);
@@ -58,26 +42,7 @@ fn asks_its_leader() -> bool {
 /// Its directory is from the time before the others joined. Restoring it breaks guarantees of this node, so no whole
 /// cluster can be checked then.
 fn elects_itself() -> bool {
-    let us = Configuration {
-        servers: vec![Server {
-            id: 1,
-            address: "10.0.0.1:9000".to_owned(),
-            role: Role::Voter,
-        }],
-    };
-    let mut payload = Vec::new();
-    us.encode(&mut payload);
-    let log = Recovered {
-        term: 1,
-        entries: vec![LogEntry {
-            index: 1,
-            term: 1,
-            kind: EntryKind::Change,
-            payload: Bytes::from(payload).into(),
-        }],
-        ..Recovered::default()
-    };
-    let mut driver = Driver::new(OPTIONS, log).expect("a log");
+    let mut driver = Driver::new(options(1), bootstrapped(&voters(1))).expect("a log");
     driver.start(0);
     hear_leader(&mut driver);
     let mut effects = Vec::new();

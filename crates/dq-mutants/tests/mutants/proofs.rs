@@ -3,8 +3,7 @@
 //! The rules for confirming leaders are broken one at a time, each under the faults that matter for it, and the
 //! simulation of drivers has to see a stale read.
 
-use dq_sim::Rng;
-use dq_sim::proofs::{Plan, Rule, run_plan};
+use dq_raft::cluster::{Plan, Rule};
 
 use crate::{cases, is_found};
 
@@ -13,19 +12,17 @@ const SEEDS: u64 = 2000;
 
 /// Returns the failure of a seed, and checks that it is the one that a broken rule leads to.
 fn failure(seed: u64, rule: Rule) -> Option<String> {
-    let mut rng = Rng::new(seed);
-    let plan = Plan::aimed(&mut rng, rule);
-    let failures = run_plan(seed, plan, rng, false).failures;
-    let is_stale = failures.first()?.starts_with("stale");
+    let why = dq_sim::proofs::run(seed, |rng| Plan::aimed(rng, rule)).err()?;
+    let is_stale = why.starts_with("stale");
     // Two majorities decide, each for itself.
-    let is_decided_twice = failures[0].contains(" of term ");
+    let is_decided_twice = why.contains(" of term ");
     let seen = match rule {
         Rule::SecondChange => is_decided_twice,
         Rule::AnswerWithoutLog => is_decided_twice || is_stale,
         _ => is_stale,
     };
-    assert!(seen, "{failures:?}");
-    failures.into_iter().next()
+    assert!(seen, "{why}");
+    Some(why)
 }
 
 macro_rules! found {

@@ -18,7 +18,7 @@
 
 use dq_raft::ReadMode;
 use dq_raft::c_node::Program;
-use dq_sim::{Fault, Limits, Plan, Report, Rng};
+use dq_sim::{Fault, Limits, Plan, Report, seeded};
 
 use crate::{cases, is_found};
 
@@ -119,13 +119,13 @@ fn confiding(plan: &mut Plan) {
 }
 
 fn run(seed: u64, change: fn(&mut Plan)) -> Report {
-    let mut plan = Plan::new(&mut Rng::new(seed));
+    let mut plan = Plan::new(&mut seeded(seed));
     busy(&mut plan);
     change(&mut plan);
     // DQ_SIM_VERBOSE=3 prints the events of that seed.
     let wanted = std::env::var("DQ_SIM_VERBOSE").is_ok_and(|wanted| wanted == seed.to_string());
     // A generator of its own: the plan may take as many numbers as it likes.
-    dq_sim::run_plan(seed, plan, Rng::new(!seed), wanted)
+    dq_sim::run_plan(seed, plan, seeded(!seed), wanted)
 }
 
 /// Returns the failure of a seed.

@@ -11,6 +11,7 @@ use dq_raft::fs::FsDisk;
 use dq_raft::log::recover::recover;
 use dq_raft::log::snapshot::SnapshotReader;
 use dq_raft::log::writer::LogWriter;
+use dq_raft::rng::Rng;
 use dq_raft::sim_disk::{Fault, Loss, SimDisk};
 use dq_raft::{DiskOp, LogEntry, Persist, Recovered};
 
@@ -75,7 +76,7 @@ impl Step {
 
 /// Returns a repeatable run of about `commits` writes.
 fn script(commits: u64, seed: u64) -> Vec<Step> {
-    let mut random = Random(seed);
+    let mut random = Rng::new(seed);
     let mut steps = vec![
         Step::write(1, [hard_state(1, 0), append([entry(1, 1, 0)])]),
         Step::Prepare,
@@ -91,7 +92,7 @@ fn script(commits: u64, seed: u64) -> Vec<Step> {
     let mut applied = 1;
     for id in 2..commits {
         let last = model.last_index();
-        let append_some = |random: &mut Random, from: u64, term: u64| {
+        let append_some = |random: &mut Rng, from: u64, term: u64| {
             let count = random.below(4);
             let entries: Vec<_> = (from..=from + count)
                 .map(|index| entry(index, term, random.below(60) as usize))
@@ -100,7 +101,7 @@ fn script(commits: u64, seed: u64) -> Vec<Step> {
         };
         match random.below(20) {
             0 | 1 if last > applied + 1 => {
-                let from = random.within(applied + 1..=last);
+                let from = random.between(applied + 1, last);
                 let term = model.term + 1;
                 let batch = [
                     hard_state(term, random.below(3)),
@@ -114,7 +115,7 @@ fn script(commits: u64, seed: u64) -> Vec<Step> {
                 .last()
                 .is_some_and(|e| e.index > model.snapshot.0 + 3) =>
             {
-                let index = random.within(model.snapshot.0 + 1..=last);
+                let index = random.between(model.snapshot.0 + 1, last);
                 applied = applied.max(index);
                 let found = model.entries.iter().find(|entry| entry.index == index);
                 let term = found.unwrap().term;
@@ -472,20 +473,4 @@ fn the_real_disk_and_the_simulated_one_end_with_the_same_files() {
     check_against(&found, &model, None).unwrap();
     open(&simulated).unwrap();
     assert_eq!(files(&real), simulated.files(), "after opening, too");
-}
-
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(99_991);
-        (self.0 >> 33) % end
-    }
-
-    fn within(&mut self, range: RangeInclusive<u64>) -> u64 {
-        range.start() + self.below(range.end() - range.start() + 1)
-    }
 }

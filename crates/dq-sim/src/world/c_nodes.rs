@@ -46,7 +46,7 @@ impl Slot {
 
 impl World {
     pub(super) fn c_boot(&mut self, node: usize) {
-        let seed = self.rng.bits();
+        let seed = self.rng.word();
         let slot = &self.nodes[node];
         let local = slot.clock.millis(self.now);
         let process = CProcess::boot(
@@ -319,7 +319,7 @@ impl World {
                 }
             }
             Item::Bytes(bytes) => {
-                self.hash = hash(self.hash, &bytes);
+                self.hash = xxh3_64_with_seed(&bytes, self.hash);
                 self.c_post(node, CMail::Bytes(conn, bytes));
             }
             Item::Eof => self.c_post(node, CMail::Closed(conn)),

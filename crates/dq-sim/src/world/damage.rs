@@ -101,7 +101,7 @@ impl World {
         };
         let at = self.rng.below(end as u64) as usize;
         // One bit, one in each of four bytes, or one in each sector.
-        let step = self.rng.pick(&[content.len(), content.len(), 1, 512]);
+        let step = *self.rng.pick(&[content.len(), content.len(), 1, 512]);
         let count = match step {
             512 => usize::MAX,
             _ => 4,
@@ -179,8 +179,8 @@ impl World {
         if self.plan.nodes == 1 || !self.may_be_damaged(node) {
             return false;
         }
-        let aim = self.rng.pick(&WRITES);
-        let choice = self.rng.bits();
+        let aim = *self.rng.pick(&WRITES);
+        let choice = self.rng.word();
         let slot = &mut self.nodes[node];
         slot.disk.fail_when(aim, DiskFault::Misdirected(choice));
         slot.damage = Some(Damage::Ahead);

@@ -123,7 +123,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::rng::Rng;
+    use dq_raft::rng::Rng;
 
     /// Compares two runs in which wakes are requested repeatedly, and the last requested time counts: one with all
     /// events in the queue, one with those that an alarm puts there.
@@ -143,10 +143,10 @@ mod tests {
         };
         for _ in 0..100_000 {
             // At least one: a run ends when there are no more events.
-            let far = rng.pick(&[0, 3, 30, 1000]);
+            let far = *rng.pick(&[0, 3, 30, 1000]);
             push(&mut events, &mut expected, now + rng.below(far));
             if rng.below(3) > 0 {
-                let far = rng.pick(&[1, 3, 30, 1000]);
+                let far = *rng.pick(&[1, 3, 30, 1000]);
                 let time = now + rng.below(far);
                 wanted = Some(time);
                 events.ask(&mut alarm, time, Event::Turn(ALARM));

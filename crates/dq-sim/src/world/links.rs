@@ -134,7 +134,7 @@ impl World {
                         Mail::Accepted(conn)
                     }
                     Item::Bytes(bytes) => {
-                        self.hash = hash(self.hash, &bytes);
+                        self.hash = xxh3_64_with_seed(&bytes, self.hash);
                         if bytes.len() > 1 && self.rng.chance(30) {
                             // A read may end anywhere.
                             let cut = self.rng.between(1, bytes.len() as u64 - 1) as usize;
@@ -151,7 +151,7 @@ impl World {
             End::Client(client) => {
                 let incoming = match item {
                     Item::Bytes(bytes) => {
-                        self.hash = hash(self.hash, &bytes);
+                        self.hash = xxh3_64_with_seed(&bytes, self.hash);
                         Incoming::Bytes(bytes)
                     }
                     Item::Open => return,

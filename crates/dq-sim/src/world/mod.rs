@@ -42,6 +42,7 @@ use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
 use dq_raft::c_node::Program;
+use dq_raft::rng::{Rng, mix};
 use dq_raft::sim_disk::{Loss, SimDisk};
 use dq_raft::{Message, SnapshotMeta};
 use dq_server::internals::exec::{self, Job};
@@ -52,6 +53,7 @@ use dq_server::internals::node::{Input, Output};
 use dq_server::internals::snapshot;
 use dq_vfs::{Version, Vfs};
 use dq_wire::{PROTOCOL_V1, Request};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::c_node::{CDisk, CProcess, Databases};
 use crate::checks::Checks;
@@ -64,7 +66,6 @@ use crate::node::{
     Running,
 };
 use crate::plan::{Fault, MS, Plan, SECOND};
-use crate::rng::{Rng, hash, mix};
 use crate::workload;
 use damage::Damage;
 use events::{Alarm, Events};
@@ -300,7 +301,7 @@ impl World {
                 ..Slot::new(us, clock, &plan)
             };
             if i == 0 && slot.is_c {
-                slot.c_disk = CDisk::of_sole_voter(&slot.us);
+                slot.c_disk = CDisk::of_sole_voter();
             }
             nodes.push(slot);
         }

@@ -32,7 +32,7 @@ impl World {
         }
         self.look_for_damage(node);
         if self.plan.retuned {
-            self.nodes[node].command.divisor = self.rng.pick(&[1, 1, 4, 10]);
+            self.nodes[node].command.divisor = *self.rng.pick(&[1, 1, 4, 10]);
         }
         let slot = &mut self.nodes[node];
         let before = slot.is_damaged().then(|| slot.disk.files());
@@ -137,7 +137,7 @@ impl World {
                 _ if death == Death::Blackout => Loss::Everything,
                 0 => Loss::Everything,
                 1 => Loss::AllAfter(self.rng.below(8) as usize),
-                _ => Loss::Random(self.rng.bits()),
+                _ => Loss::Random(self.rng.word()),
             };
             self.nodes[node].disk.power_cut(loss);
         }

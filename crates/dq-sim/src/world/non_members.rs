@@ -19,7 +19,7 @@ impl World {
             id: ID,
             address: "non-member".to_owned(),
         };
-        let term = self.rng.pick(&[near + 1, near + 2, 1 << 62, u64::MAX - 1]);
+        let term = *self.rng.pick(&[near + 1, near + 2, 1 << 62, u64::MAX - 1]);
         let pre_vote = self.rng.chance(200);
         let request = Message::RequestVote(RequestVote {
             term,

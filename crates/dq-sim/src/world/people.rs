@@ -238,7 +238,7 @@ impl World {
     /// Starts a new node with the command line of a member, and another address to listen on.
     pub(crate) fn start_at_address_of(&mut self, node: usize) -> bool {
         let member = self.nodes[node].us.clone();
-        let id = self.rng.pick(&[member.id, FOREIGN_ID]);
+        let id = *self.rng.pick(&[member.id, FOREIGN_ID]);
         self.invite((id, &member.address), SimDisk::new(), 1, true)
     }
 
@@ -282,8 +282,8 @@ impl World {
         self.die(node, Death::Kill);
         let command = CommandLine {
             divisor: 1,
-            mode: self.rng.pick(&[ReadMode::Quorum, ReadMode::Lease]),
-            busy_timeout_ms: self.rng.pick(&[0, 50, 1000]),
+            mode: *self.rng.pick(&[ReadMode::Quorum, ReadMode::Lease]),
+            busy_timeout_ms: *self.rng.pick(&[0, 50, 1000]),
         };
         self.trace(|| format!("n{} will have {command:?}", node + 1));
         self.nodes[node].command = command;

@@ -119,7 +119,7 @@ impl World {
         };
         let dir = DataDir::with_disk(self.nodes[best].disk.clone());
         let recovered =
-            dir.map(|dir| succession::replace_members(&dir, &members, self.rng.bits(), &options));
+            dir.map(|dir| succession::replace_members(&dir, &members, self.rng.word(), &options));
         if !matches!(recovered, Ok(Ok(_))) {
             self.fail(format!("a recovery fails: {recovered:?}"));
         }

@@ -2,8 +2,8 @@
 
 use dq_wire::{Configuration, EntryKind};
 
-use super::network::*;
 use crate::driver::{Driver, Effect, ProposeError, RaftRole, ReadOptions};
+use crate::kit::*;
 use crate::message::*;
 use crate::types::{LogEntry, Payload, Persist, Recovered, SnapshotMeta};
 

@@ -3,8 +3,8 @@
 use dq_wire::{EntryKind, Role};
 
 use super::bench::*;
-use super::network::*;
 use crate::driver::{ChangeError, ChangeToken, Driver, Effect, Leadership, ProposeError, RaftRole};
+use crate::kit::*;
 use crate::types::DiskOp;
 
 /// Returns the number of voters that raft-rs knows of.
@@ -275,4 +275,16 @@ fn a_configuration_stays_small_enough_for_a_snapshot() {
     let moved = bench.driver.change_address(bench.now, 3, &"a".repeat(4096));
     assert_eq!(moved, Err(ChangeError::TooLarge));
     assert!(bench.driver.remove(bench.now, 4).is_ok());
+}
+
+#[test]
+fn a_voter_of_the_change_before_the_last_stands() {
+    // Its vote came and went, and it knows of neither commit. The other voter may lack the last entry.
+    let with = |role| configuration(&[(1, role), (2, Role::Voter)]);
+    let mut log = bootstrapped(&with(Role::Standby));
+    for (index, role) in [(2, Role::Voter), (3, Role::Standby)] {
+        log.entries
+            .push(entry(index, 1, EntryKind::Change, change(&with(role))));
+    }
+    Bench::new(log).until_pre_candidate();
 }

@@ -3,9 +3,9 @@
 use dq_wire::Role;
 
 use super::bench::*;
-use super::network::*;
 use super::reads::{echo, leader, lease, stamps};
 use crate::driver::{Driver, Options, ReadOptions};
+use crate::kit::*;
 use crate::message::*;
 
 #[test]

@@ -1,8 +1,8 @@
 //! Leaders whose disk is full or does not answer.
 
 use super::bench::*;
-use super::network::*;
 use crate::driver::{DiskTrouble, RaftRole};
+use crate::kit::*;
 use crate::message::*;
 
 /// Longer than a disk may be in trouble, ms.

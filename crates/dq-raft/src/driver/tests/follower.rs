@@ -4,8 +4,8 @@ use dq_wire::{EntryKind, Role};
 use raft::StateRole;
 
 use super::bench::*;
-use super::network::*;
 use crate::driver::{Bounds, Driver, Effect, Options, RaftRole};
+use crate::kit::*;
 use crate::message::*;
 use crate::types::{DiskOp, Recovered};
 

@@ -1,9 +1,8 @@
 //! A sole voter of another program gives a new node its vote, while clients write.
 
-use dq_wire::Role;
-
-use super::network::*;
 use crate::c_node::Program;
+use crate::cluster::*;
+use crate::rng::Rng;
 use crate::types::Recovered;
 
 /// The fate of the new node's connection once it is to get its vote.
@@ -15,39 +14,38 @@ enum Link {
 }
 
 /// Lets a cluster of one node grow to two. Returns whether it takes writes afterwards.
-fn grows(program: Program, link: Link, seed: u64, world: World) -> bool {
-    let alone = configuration(&[(1, Role::Voter)]);
-    let mut network = Network::of_programs(&alone, &[(1, program)], seed, world);
-    network.run(100);
+fn grows(plan: Plan, link: Link, seed: u64) -> bool {
+    let mut cluster = Cluster::new(plan, Rng::new(seed));
+    cluster.run(100);
     for number in 0..30 {
-        network.propose(number);
-        network.run(5);
+        cluster.propose(number);
+        cluster.run(5);
     }
-    network.insert(2, Recovered::default());
-    network.start(2);
-    network.run(50);
+    cluster.add(Recovered::default());
+    cluster.start(2);
+    cluster.run(50);
     let (mut asked, mut back) = (0, u64::MAX);
     for number in 100..700 {
-        network.propose(number);
+        cluster.propose(number);
         // The first request adds the node, the second one gives it a vote.
-        if asked < 2 && number % 7 == 0 && network.give_vote(1, 2) {
+        if asked < 2 && number % 7 == 0 && cluster.give_vote(1, 2) {
             asked += 1;
             if asked == 2 && link == Link::Cut {
-                network.cut.insert(2);
+                cluster.unplugged.push(2);
                 back = number + 100;
             }
         }
         if number == back {
-            network.cut.clear();
+            cluster.unplugged.clear();
         }
-        network.run(3);
+        cluster.run(3);
     }
     assert_eq!(asked, 2, "the node is to get a vote");
-    network.heal();
+    cluster.heal();
     // C dqlite sends a lost snapshot again after 30 s.
     (0..70).any(|number| {
-        let last = network.propose(1000 + number);
-        network.run_until(1000, |n| {
+        let last = cluster.propose(1000 + number);
+        cluster.run_until(1000, |n| {
             last.is_some_and(|last| n.applied(1).min(n.applied(2)) >= last)
         })
     })
@@ -55,28 +53,26 @@ fn grows(program: Program, link: Link, seed: u64, world: World) -> bool {
 
 #[test]
 fn a_new_voter_of_an_older_leader_is_never_silent_for_ever() {
-    let world = World {
-        delay_ms: 20,
-        disk_ms: 10,
-        ..World::KIND
-    };
     for program in [Program::C, Program::DqWithoutPieces, Program::DqWithPieces] {
-        for (loss_percent, snapshot_every, link) in [
+        for (loss, snapshot_every, link) in [
             (0, 40, Link::Works),
             (0, u64::MAX, Link::Cut),
             (0, 40, Link::Cut),
-            (5, 40, Link::Cut),
+            (50, 40, Link::Cut),
         ] {
-            let world = World {
-                loss_percent,
+            let plan = Plan {
+                models: vec![(1, program)],
+                delay: (0, 20 * MS),
+                disk: (0, 10 * MS),
+                loss,
                 snapshot_every,
-                ..world
+                ..Plan::calm(1)
             };
-            let stuck = (1..=60).filter(|seed| !grows(program, link, *seed, world));
+            let stuck = (1..=60).filter(|seed| !grows(plan.clone(), link, *seed));
             assert_eq!(
                 stuck.collect::<Vec<_>>(),
                 [],
-                "{program:?}, loss {loss_percent} %, snapshots every {snapshot_every}, link {link:?}"
+                "{program:?}, loss {loss} ‰, snapshots every {snapshot_every}, link {link:?}"
             );
         }
     }

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use dq_wire::{EntryKind, Role};
 
 use super::bench::log;
-use super::network::*;
 use crate::driver::{Driver, Effect, ReadMode, ReadOptions};
+use crate::kit::*;
 use crate::log::cache::Trailing;
 use crate::message::*;
+use crate::rng::Rng;
 use crate::types::{LogEntry, SnapshotMeta};
 
 /// Returns a number that is mostly small, sometimes zero, sometimes huge.

@@ -3,9 +3,9 @@
 use dq_wire::{EntryKind, Role};
 
 use super::bench::*;
-use super::network::*;
 use crate::c_node::{self, CNode};
 use crate::driver::{Driver, Effect, Leadership, Options, ProposeError, RaftRole};
+use crate::kit::*;
 use crate::log::cache::Trailing;
 use crate::message::*;
 use crate::types::DiskOp;

@@ -2,11 +2,13 @@
 //! commits afterwards, also after a restart.
 
 use super::bench::*;
-use super::network::*;
+use crate::cluster::*;
 use crate::driver::Driver;
 use crate::driver::admission::{FOLLOWED_END, LEAP_END, STEP};
+use crate::kit::*;
 use crate::log::format::TERM_END;
 use crate::message::*;
+use crate::rng::Rng;
 use crate::types::{LogEntry, SnapshotMeta};
 
 const LIMITS: [u64; 17] = [
@@ -160,24 +162,29 @@ fn messages(from: u64, term: u64, last: (u64, u64)) -> Vec<Message> {
 
 /// Requires that these nodes apply a new entry in time.
 #[track_caller]
-fn must_commit(network: &mut Network, ids: &[u64], when: &str) {
+fn must_commit(cluster: &mut Cluster, ids: &[u64], when: &str) {
     let done = (0..40).any(|_| {
-        network.run(500);
-        network.propose(1).is_some_and(|last| {
-            network.run_until(500, |n| ids.iter().all(|id| n.applied(*id) >= last))
+        cluster.run(500);
+        cluster.propose(1).is_some_and(|last| {
+            cluster.run_until(500, |n| ids.iter().all(|id| n.applied(*id) >= last))
         })
     });
     if !done {
-        let states: String = ids.iter().map(|id| network.describe(*id)).collect();
+        let states: String = ids.iter().map(|id| cluster.describe(*id)).collect();
         panic!("nothing is committed {when}:{states}");
     }
 }
 
-fn restart_all(network: &mut Network) {
-    for id in network.ids() {
-        network.crash(id);
+/// Starts three voters, some of them C dqlite nodes.
+fn mixed(c_nodes: &[u64]) -> Cluster {
+    Cluster::new(Plan::calm(3).with_c_nodes(c_nodes), Rng::new(1))
+}
+
+fn restart_all(cluster: &mut Cluster) {
+    for id in cluster.ids() {
+        cluster.crash(id, true);
     }
-    network.heal();
+    cluster.heal();
 }
 
 /// Returns whether a message lies about the log and not about a number: no node can tell such a lie from the truth. The
@@ -203,13 +210,13 @@ fn try_limits(from: u64, kind: usize, field: usize, led: bool) {
     for limit in LIMITS {
         for to in (1..=3).filter(|to| *to != from) {
             // Two lies about what is committed could not both be true.
-            let mut network = Network::of_voters(3, 1, World::KIND);
-            must_commit(&mut network, &[1, 2, 3], "at first");
-            let leader = network.leader();
+            let mut cluster = Cluster::of_voters(3, 1);
+            must_commit(&mut cluster, &[1, 2, 3], "at first");
+            let leader = cluster.leader();
             if !led {
-                restart_all(&mut network);
+                restart_all(&mut cluster);
             }
-            let driver = network.driver(to);
+            let driver = cluster.driver(to);
             let last = driver.last_index();
             let last = (last, driver.term_at(last).expect("the last one"));
             let term = driver.term();
@@ -219,21 +226,21 @@ fn try_limits(from: u64, kind: usize, field: usize, led: bool) {
                 Number::Short(number) => *number = limit as u32,
                 Number::Sequence(number) => *number = limit as u32 & (u32::MAX >> 1),
             }
-            if tells_another_history(&mut message, network.driver(to), led || from != STRANGER) {
+            if tells_another_history(&mut message, cluster.driver(to), led || from != STRANGER) {
                 continue;
             }
             let text = format!("{message:?} from {from} to {to}");
             // A message may also be refused as malformed.
-            let _ = network.forge(to, from, message);
+            let _ = cluster.deliver(to, from, message);
             if led && from == STRANGER {
-                must_commit(&mut network, &[1, 2, 3], &format!("after {text}"));
-                assert_eq!(network.leader(), leader, "{text}");
-                assert_eq!(network.driver(to).term(), term, "{text}");
+                must_commit(&mut cluster, &[1, 2, 3], &format!("after {text}"));
+                assert_eq!(cluster.leader(), leader, "{text}");
+                assert_eq!(cluster.driver(to).term(), term, "{text}");
             }
-            must_commit(&mut network, &[1, 2, 3], &format!("after {text}"));
-            restart_all(&mut network);
+            must_commit(&mut cluster, &[1, 2, 3], &format!("after {text}"));
+            restart_all(&mut cluster);
             must_commit(
-                &mut network,
+                &mut cluster,
                 &[1, 2, 3],
                 &format!("after {text} and a restart"),
             );
@@ -271,14 +278,14 @@ fn numbers_of_a_non_member_at_their_limits_stop_no_election() {
 
 #[test]
 fn a_sole_voter_follows_a_leader_that_it_does_not_know() {
-    let mut network = Network::of_voters(1, 1, World::KIND);
-    must_commit(&mut network, &[1], "at first");
-    let beat = append(network.driver(1).term() + 1, (100, 1), 0, &[]);
-    let heard = network.forge(1, STRANGER, beat);
-    assert_eq!((heard, network.leader()), (Ok(()), None));
+    let mut cluster = Cluster::of_voters(1, 1);
+    must_commit(&mut cluster, &[1], "at first");
+    let beat = append(cluster.driver(1).term() + 1, (100, 1), 0, &[]);
+    let heard = cluster.deliver(1, STRANGER, beat);
+    assert_eq!((heard, cluster.leader()), (Ok(()), None));
 }
 
-fn ask_for_term(network: &mut Network, to: u64, from: u64, term: u64) {
+fn ask_for_term(cluster: &mut Cluster, to: u64, from: u64, term: u64) {
     let request = RequestVote {
         term,
         candidate: from,
@@ -287,40 +294,40 @@ fn ask_for_term(network: &mut Network, to: u64, from: u64, term: u64) {
         disrupt_leader: true,
         pre_vote: false,
     };
-    let _ = network.forge(to, from, Message::RequestVote(request));
+    let _ = cluster.deliver(to, from, Message::RequestVote(request));
 }
 
 #[test]
 fn a_node_that_was_away_follows_its_cluster_to_any_term() {
-    let mut network = Network::of_voters(3, 1, World::KIND);
-    must_commit(&mut network, &[1, 2, 3], "at first");
-    network.crash(3);
+    let mut cluster = Cluster::of_voters(3, 1);
+    must_commit(&mut cluster, &[1, 2, 3], "at first");
+    cluster.crash(3, true);
     for step in 1..=5 {
-        must_commit(&mut network, &[1, 2], "at first");
-        ask_for_term(&mut network, 1, 2, LEAP_END + step * STEP);
+        must_commit(&mut cluster, &[1, 2], "at first");
+        ask_for_term(&mut cluster, 1, 2, LEAP_END + step * STEP);
     }
-    must_commit(&mut network, &[1, 2], "at first");
-    assert!(network.driver(1).term() > LEAP_END + 5 * STEP);
-    network.heal();
-    must_commit(&mut network, &[1, 2, 3], "at first");
+    must_commit(&mut cluster, &[1, 2], "at first");
+    assert!(cluster.driver(1).term() > LEAP_END + 5 * STEP);
+    cluster.heal();
+    must_commit(&mut cluster, &[1, 2, 3], "at first");
 }
 
 #[test]
 fn nodes_of_c_dqlite_are_followed_to_a_non_members_term() {
     for c_nodes in [&[2][..], &[2, 3]] {
         for term in [(1 << 62) - 1, (1 << 63) - 1, 1 << 63, LEAP_END] {
-            let mut network = Network::mixed(3, c_nodes, 1, World::KIND);
-            must_commit(&mut network, &[1, 2, 3], "at first");
-            ask_for_term(&mut network, 2, STRANGER, term);
+            let mut cluster = mixed(c_nodes);
+            must_commit(&mut cluster, &[1, 2, 3], "at first");
+            ask_for_term(&mut cluster, 2, STRANGER, term);
             must_commit(
-                &mut network,
+                &mut cluster,
                 &[1, 2, 3],
                 &format!("with {c_nodes:?} after term {term}"),
             );
-            assert!(network.driver(1).term() >= term);
-            restart_all(&mut network);
+            assert!(cluster.driver(1).term() >= term);
+            restart_all(&mut cluster);
             must_commit(
-                &mut network,
+                &mut cluster,
                 &[1, 2, 3],
                 &format!("with {c_nodes:?} after term {term}"),
             );
@@ -330,12 +337,12 @@ fn nodes_of_c_dqlite_are_followed_to_a_non_members_term() {
 
 #[test]
 fn a_node_of_c_dqlite_near_the_last_term_disturbs_no_other() {
-    let mut network = Network::mixed(3, &[2], 1, World::KIND);
-    must_commit(&mut network, &[1, 2, 3], "at first");
-    ask_for_term(&mut network, 2, STRANGER, u64::MAX - STEP);
-    must_commit(&mut network, &[1, 3], "at first");
-    let (leader, term) = (network.leader(), network.driver(1).term());
-    network.run(5000);
-    must_commit(&mut network, &[1, 3], "at first");
-    assert_eq!((network.leader(), network.driver(1).term()), (leader, term));
+    let mut cluster = mixed(&[2]);
+    must_commit(&mut cluster, &[1, 2, 3], "at first");
+    ask_for_term(&mut cluster, 2, STRANGER, u64::MAX - STEP);
+    must_commit(&mut cluster, &[1, 3], "at first");
+    let (leader, term) = (cluster.leader(), cluster.driver(1).term());
+    cluster.run(5000);
+    must_commit(&mut cluster, &[1, 3], "at first");
+    assert_eq!((cluster.leader(), cluster.driver(1).term()), (leader, term));
 }

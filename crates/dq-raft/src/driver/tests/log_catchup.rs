@@ -3,8 +3,9 @@
 use dq_wire::Role;
 
 use super::bench::*;
-use super::network::*;
+use crate::cluster::*;
 use crate::driver::{Driver, Effect, Options};
+use crate::kit::*;
 use crate::log::cache::Trailing;
 use crate::message::*;
 use crate::types::{DiskOp, LogEntry, LogRange};
@@ -411,24 +412,20 @@ fn entries_read_for_an_ended_leadership_are_dropped() {
 fn lagging_followers_are_served_from_disk_under_faults() {
     let mut read_back = 0;
     for seed in 0..20 {
-        let world = World {
-            loss_percent: 2,
-            delay_ms: 5,
-            ..World::KIND
-        };
-        let mut network = Network::of_voters(3, seed, world);
-        network.run(1000);
+        let mut cluster = Cluster::of_voters(3, seed);
+        (cluster.plan.loss, cluster.plan.delay) = (20, (0, 5 * MS));
+        cluster.run(1000);
         for round in 0..20 {
-            network.cut = [round % 3 + 1].into();
+            cluster.unplugged = [round % 3 + 1].into();
             for number in 0..20 {
-                network.propose(round * 100 + number);
-                network.run(10);
+                cluster.propose(round * 100 + number);
+                cluster.run(10);
             }
-            network.cut.clear();
-            network.run(100);
+            cluster.unplugged.clear();
+            cluster.run(100);
         }
-        network.run(2000);
-        read_back += network.counts.get("entries read back");
+        cluster.run(2000);
+        read_back += cluster.reached.get("entries read back");
     }
     assert!(read_back > 100, "{read_back} entries");
 }

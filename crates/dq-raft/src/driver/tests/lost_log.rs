@@ -1,8 +1,8 @@
 //! A voter whose log is gone, and is sent to it again.
 
 use super::bench::*;
-use super::network::*;
 use crate::driver::{Driver, RaftRole};
+use crate::kit::*;
 use crate::message::Message;
 use crate::types::{DiskOp, Recovered};
 use dq_wire::{EntryKind, Role};

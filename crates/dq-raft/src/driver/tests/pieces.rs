@@ -3,8 +3,8 @@
 use dq_wire::{Role, encode_piece_header};
 
 use super::bench::*;
-use super::network::*;
 use crate::driver::{Driver, Effect, Options};
+use crate::kit::*;
 use crate::log::cache::Trailing;
 use crate::message::*;
 

@@ -3,9 +3,10 @@
 use dq_wire::{EntryKind, Role};
 
 use super::bench::*;
-use super::network::*;
+use crate::cluster::*;
 use crate::driver::bounds::STAMPS_MAX;
 use crate::driver::{Driver, RaftRole, ReadMode, ReadOptions, ReadState};
+use crate::kit::*;
 use crate::message::*;
 
 pub(super) fn lease(found: u64) -> ReadOptions {
@@ -363,35 +364,31 @@ fn before_a_transfer_a_majority_learns_that_leases_are_released() {
 
 #[test]
 fn a_leader_that_is_cut_off_confirms_no_reads() {
-    let mut network = Network::of_voters(3, 11, World::KIND);
-    assert!(network.run_until(2000, |n| n.leader().is_some()));
-    network.run(50);
-    let old = network.leader().expect("elected");
-    network.cut.insert(old);
+    let mut cluster = Cluster::of_voters(3, 11);
+    assert!(cluster.run_until(2000, |n| n.leader().is_some()));
+    cluster.run(50);
+    let old = cluster.leader().expect("elected");
+    cluster.unplugged.push(old);
     let other = old % 3 + 1;
-    let (term, last_index) = (network.driver(old).term(), network.driver(old).last_index());
+    let (term, last_index) = (cluster.driver(old).term(), cluster.driver(old).last_index());
     // Another node is told to stand, so that the election need not wait for the old leader's
     // silence.
     let now = timeout_now(term, last_index, term);
-    network
-        .with(other, |driver, at| driver.receive(at, &peer(old), now))
-        .expect("well formed");
-    assert!(network.run_until(40, |n| n.leader() == Some(other)));
+    cluster.deliver(other, old, now).expect("well formed");
+    assert!(cluster.run_until(40, |n| n.leader() == Some(other)));
     assert!(
-        network.driver(old).leadership().is_some(),
+        cluster.driver(old).leadership().is_some(),
         "it believes to lead"
     );
-    let ticket = network
-        .driver(old)
-        .read_request(network.now)
-        .expect("leads");
-    network.with(old, |driver, now| driver.confirm(now));
-    network.run(20);
+    let ticket = cluster.with(old, |driver, now| driver.read_request(now));
+    let ticket = ticket.flatten().expect("leads");
+    cluster.with(old, |driver, now| driver.confirm(now));
+    cluster.run(20);
     assert_ne!(
-        network.driver(old).read_state(&ticket),
+        cluster.driver(old).read_state(&ticket),
         ReadState::Confirmed
     );
-    assert!(network.driver(old).leadership().is_some());
+    assert!(cluster.driver(old).leadership().is_some());
 }
 
 #[test]

@@ -2,8 +2,9 @@
 
 use dq_wire::EntryKind;
 
-use super::network::*;
+use crate::cluster::*;
 use crate::driver::{Driver, Effect, Leadership, ProposeError, RaftRole};
+use crate::kit::*;
 use crate::types::{DiskOp, Recovered};
 
 fn effects(driver: &mut Driver) -> Vec<Effect> {
@@ -77,17 +78,17 @@ fn a_node_without_configuration_waits_for_a_leader_for_ever() {
 
 #[test]
 fn a_sole_voter_with_a_long_log_replays_it_and_goes_on() {
-    let mut network = Network::of_voters(1, 1, World::KIND);
-    network.run(10);
+    let mut cluster = Cluster::of_voters(1, 1);
+    cluster.run(10);
     for number in 0..50 {
-        network.propose(number).expect("leads");
+        cluster.propose(number).expect("leads");
     }
-    network.run(100);
-    assert_eq!(network.applied(1), 52);
-    network.crash(1);
-    network.start(1);
-    network.propose(99).expect("leads at once");
-    network.run(100);
-    assert_eq!(network.applied(1), 54);
-    assert_eq!(network.driver(1).term(), 3);
+    cluster.run(100);
+    assert_eq!(cluster.applied(1), 52);
+    cluster.crash(1, true);
+    cluster.start(1);
+    cluster.propose(99).expect("leads at once");
+    cluster.run(100);
+    assert_eq!(cluster.applied(1), 54);
+    assert_eq!(cluster.driver(1).term(), 3);
 }

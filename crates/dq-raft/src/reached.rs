@@ -1,6 +1,4 @@
-//! The events that an input has caused. A fuzzer that stays at the surface is of no use, and
-//! nothing else would tell. So the corpus has to reach the events that a harness is for, which
-//! `tests/harness.rs` checks.
+//! Counts of the events in a random test: a run in which nothing happens proves nothing, and nothing else would tell.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +9,29 @@ pub struct Reached(BTreeMap<&'static str, u64>);
 impl Reached {
     /// Counts an event.
     pub fn note(&mut self, what: &'static str) {
-        *self.0.entry(what).or_default() += 1;
+        self.note_many(what, 1);
     }
 
-    /// Adds the events of another input.
+    /// Counts several events of one kind.
+    pub fn note_many(&mut self, what: &'static str, count: u64) {
+        *self.0.entry(what).or_default() += count;
+    }
+
+    /// Returns how often an event has happened.
+    pub fn get(&self, what: &str) -> u64 {
+        self.0.get(what).copied().unwrap_or(0)
+    }
+
+    /// Adds the events of another run.
     pub fn add(&mut self, other: &Reached) {
         for (what, count) in &other.0 {
-            *self.0.entry(what).or_default() += count;
+            self.note_many(what, *count);
         }
     }
 
     /// Returns those of `wanted` that have never happened.
     pub fn missing<'a>(&self, wanted: &[&'a str]) -> Vec<&'a str> {
-        let missing = |what: &&&str| !self.0.contains_key(**what);
+        let missing = |what: &&&str| self.get(what) == 0;
         wanted.iter().filter(missing).copied().collect()
     }
 }

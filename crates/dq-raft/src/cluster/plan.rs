@@ -1,12 +1,14 @@
 //! The plan of a seed: the cluster, the times, the mix of faults.
 
-use dq_raft::ReadMode;
+use dq_wire::{Configuration, Role};
 
-use super::aimed::{AIMED, Rule, aim, quick};
+use super::aimed::{AIMED, Rule, aim};
+use crate::ReadMode;
+use crate::c_node::Program;
 use crate::rng::Rng;
 
 /// Microseconds per millisecond.
-pub(super) const MS: u64 = 1000;
+pub const MS: u64 = 1000;
 
 /// The plan of a run, decided by its seed. Times in microseconds unless named.
 #[derive(Debug, Clone)]
@@ -14,7 +16,10 @@ pub struct Plan {
     /// Nodes that vote at the beginning.
     pub voters: u64,
     /// Nodes that do not, but may be made voters.
+    pub standbys: u64,
     pub spares: u64,
+    /// The nodes that run other programs.
+    pub models: Vec<(u64, Program)>,
     /// Modes of reads; every start of a node takes one of them.
     pub modes: Vec<ReadMode>,
     /// Election timeout and heartbeat interval, ms: the first start takes the first pair, every later start of a node
@@ -41,7 +46,7 @@ pub struct Plan {
     pub silent: Vec<u64>,
     /// Mean time between reads.
     pub read_interval: u64,
-    /// Mean time between writes.
+    /// Mean time between writes; with 0 a new leader makes none either.
     pub write_interval: u64,
     /// Mean time between two groups of faults.
     pub fault_interval: u64,
@@ -53,6 +58,54 @@ pub struct Plan {
     pub at_leader: u64,
     /// Duration of the run.
     pub length: u64,
+    /// Messages of a thousand that break their connection.
+    pub loss: u64,
+    /// Drivers have room for a few entries only, so that followers that lag are served from disk, or get a snapshot.
+    pub short_log: bool,
+    /// Entries between two snapshots, with a short log.
+    pub snapshot_every: u64,
+    /// A node without a log asks its leader whether it has a vote.
+    pub inquires: bool,
+    /// Each message is encoded and decoded, and each entry compared with all others of its index and term.
+    pub examines: bool,
+    /// Events are printed.
+    pub verbose: bool,
+}
+
+/// Three voters, a lease that lasts almost as long as an election timeout, and a quick network.
+impl Default for Plan {
+    fn default() -> Plan {
+        Plan {
+            voters: 3,
+            standbys: 0,
+            spares: 0,
+            models: Vec::new(),
+            modes: vec![ReadMode::Lease],
+            timeouts: vec![(300, 100)],
+            skew: 0,
+            extreme: false,
+            clock_per_turn: false,
+            delay: (20, 2 * MS),
+            late: Vec::new(),
+            disk: (20, MS),
+            bound: (20, 2 * MS),
+            disrupt: 0,
+            silent: Vec::new(),
+            read_interval: 60 * MS,
+            write_interval: 100 * MS,
+            fault_interval: 150 * MS,
+            burst: 20 * MS,
+            faults: Vec::new(),
+            at_leader: 500,
+            length: 4000 * MS,
+            loss: 0,
+            short_log: false,
+            snapshot_every: u64::MAX,
+            inquires: false,
+            examines: false,
+            verbose: false,
+        }
+    }
 }
 
 /// A kind of fault.
@@ -118,7 +171,7 @@ impl Plan {
     /// Returns the plan of a seed: a random one, or one aimed at some rule.
     pub fn new(rng: &mut Rng) -> Plan {
         if rng.chance(500) {
-            let rule = rng.pick(&AIMED);
+            let rule = *rng.pick(&AIMED);
             Plan::aimed(rng, rule)
         } else {
             Plan::any(rng)
@@ -132,33 +185,68 @@ impl Plan {
         plan
     }
 
-    /// Returns a plan with three voters, a lease that lasts almost as long as an election timeout, and a quick network.
+    /// Returns the default plan, with random faults.
     pub fn quick(rng: &mut Rng) -> Plan {
-        let mut plan = Plan::any(rng);
-        quick(&mut plan);
-        plan
+        let faults = Plan::any(rng).faults;
+        Plan {
+            faults,
+            ..Plan::default()
+        }
+    }
+
+    /// Returns a plan for a test that causes all events itself, with every check.
+    pub fn calm(voters: u64) -> Plan {
+        Plan {
+            voters,
+            modes: vec![ReadMode::Quorum],
+            timeouts: vec![(300, 50)],
+            delay: (0, MS),
+            write_interval: 0,
+            short_log: true,
+            inquires: true,
+            examines: true,
+            ..Plan::default()
+        }
+    }
+
+    /// Lets these nodes run C dqlite.
+    pub fn with_c_nodes(mut self, ids: &[u64]) -> Plan {
+        self.models = ids.iter().map(|id| (*id, Program::C)).collect();
+        self
+    }
+
+    pub(super) fn configuration(&self) -> Configuration {
+        let roles = [
+            (Role::Voter, self.voters),
+            (Role::Standby, self.standbys),
+            (Role::Spare, self.spares),
+        ];
+        let roles = roles
+            .into_iter()
+            .flat_map(|(role, count)| (0..count).map(move |_| role));
+        crate::kit::configuration(&(1..).zip(roles).collect::<Vec<_>>())
     }
 
     /// Returns a random plan.
     fn any(rng: &mut Rng) -> Plan {
-        let voters = rng.pick(&[1, 2, 3, 3, 3, 3, 3, 5]);
+        let voters = *rng.pick(&[1, 2, 3, 3, 3, 3, 3, 5]);
         let modes = match rng.below(8) {
             0 => vec![ReadMode::Quorum],
             1 => vec![ReadMode::Lease, ReadMode::Quorum],
             _ => vec![ReadMode::Lease],
         };
         let mut timeouts = Vec::new();
-        for _ in 0..rng.pick(&[1, 1, 3]) {
-            let election = rng.pick(&[60, 150, 300, 1000]);
+        for _ in 0..*rng.pick(&[1, 1, 3]) {
+            let election = *rng.pick(&[60, 150, 300, 1000]);
             // A lease lasts three heartbeats, or a little less than the election timeout.
-            timeouts.push((election, election / rng.pick(&[2, 3, 3, 5, 10])));
+            timeouts.push((election, election / *rng.pick(&[2, 3, 3, 5, 10])));
         }
         let election = timeouts[0].0 * MS;
         let mut faults: Vec<Fault> = FAULTS.into_iter().filter(|_| rng.chance(400)).collect();
-        let spares = rng.pick(&[0, 0, 1, 2]);
+        let spares = *rng.pick(&[0, 0, 1, 2]);
         if (voters, spares) == (3, 0) && rng.chance(500) {
             let other = match timeouts.len() {
-                1 => rng.pick(&[Fault::Wipe, Fault::Lose]),
+                1 => *rng.pick(&[Fault::Wipe, Fault::Lose]),
                 _ => Fault::Lose,
             };
             faults
@@ -174,29 +262,29 @@ impl Plan {
             let (from, to) = (rng.between(1, voters), rng.between(1, voters));
             late.push((from, to, rng.below(election)));
         }
-        let longest = rng.pick(&[200, 2 * MS, election / 20, election / 4]);
+        let longest = *rng.pick(&[200, 2 * MS, election / 20, election / 4]);
         Plan {
             voters,
             spares,
             modes,
             timeouts: timeouts.clone(),
             // The largest that the margin allows: a tenth between the fastest and the slowest.
-            skew: rng.pick(&[0, 0, 45]),
+            skew: *rng.pick(&[0, 0, 45]),
             extreme: rng.chance(500),
-            clock_per_turn: false,
             delay: (20, longest),
             late,
-            disk: (20, rng.pick(&[100, 2 * MS, election / 4])),
-            bound: (20, rng.pick(&[2 * MS, election / 4, 4 * election])),
-            disrupt: rng.pick(&[0, 0, 300, 1000]),
+            disk: (20, *rng.pick(&[100, 2 * MS, election / 4])),
+            bound: (20, *rng.pick(&[2 * MS, election / 4, 4 * election])),
+            disrupt: *rng.pick(&[0, 0, 300, 1000]),
             silent: (1..=voters).filter(|_| rng.chance(60)).collect(),
-            read_interval: election / rng.pick(&[4, 20]),
-            write_interval: election / rng.pick(&[1, 4, 20]),
-            fault_interval: election / rng.pick(&[1, 3]),
-            burst: rng.pick(&[2 * longest, 1000 * timeouts[0].1, election]),
+            read_interval: election / *rng.pick(&[4, 20]),
+            write_interval: election / *rng.pick(&[1, 4, 20]),
+            fault_interval: election / *rng.pick(&[1, 3]),
+            burst: *rng.pick(&[2 * longest, 1000 * timeouts[0].1, election]),
             faults,
-            at_leader: rng.pick(&[0, 300, 800]),
+            at_leader: *rng.pick(&[0, 300, 800]),
             length: 12 * election,
+            ..Plan::default()
         }
     }
 }

@@ -4,9 +4,8 @@
 //! of these. With intact rules these plans are the most likely to reveal a mistake, so every other seed takes one of
 //! them.
 
-use dq_raft::ReadMode;
-
 use super::plan::{Fault, MS, Plan};
+use crate::ReadMode;
 
 /// A rule for the confirmation of leaders, by the name of the mutant that breaks it: see the crate `dq-mutants`.
 /// `ClockPerTurn` is a rule for the program around the driver, and has no mutant.
@@ -36,7 +35,7 @@ pub enum Rule {
 }
 
 /// The rules that plans are aimed at.
-pub const AIMED: [Rule; 21] = [
+pub(super) const AIMED: [Rule; 21] = [
     Rule::NoProof,
     Rule::ForgetPromise,
     Rule::WaitNewPromise,
@@ -59,28 +58,6 @@ pub const AIMED: [Rule; 21] = [
     Rule::SecondChange,
     Rule::AnswerWithoutLog,
 ];
-
-/// Sets three voters, a lease that lasts almost as long as an election timeout, and a quick network.
-pub(super) fn quick(plan: &mut Plan) {
-    plan.voters = 3;
-    plan.spares = 0;
-    plan.modes = vec![ReadMode::Lease];
-    plan.timeouts = vec![(300, 100)];
-    plan.skew = 0;
-    plan.extreme = false;
-    plan.delay = (20, 2 * MS);
-    plan.late = Vec::new();
-    plan.disk = (20, MS);
-    plan.bound = (20, 2 * MS);
-    plan.disrupt = 0;
-    plan.silent = Vec::new();
-    plan.read_interval = 60 * MS;
-    plan.write_interval = 100 * MS;
-    plan.fault_interval = 150 * MS;
-    plan.burst = 20 * MS;
-    plan.at_leader = 500;
-    plan.length = 4000 * MS;
-}
 
 /// Sets long leases, and nodes that restart with short timeouts.
 fn hasty(plan: &mut Plan) {

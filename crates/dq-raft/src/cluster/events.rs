@@ -1,0 +1,143 @@
+//! Scheduled events, and the passing of time.
+
+use super::Cluster;
+use super::node::Process;
+use crate::{LogRange, Message};
+
+pub(super) enum Event {
+    /// A message arrives, if this connection from the first node to the second one has lasted.
+    Deliver(u64, u64, u64, Message),
+    /// A cut is over: the first node has a new connection to the second one.
+    Reconnect(u64, u64),
+    /// Work of a node ends, if this life of it has lasted.
+    Done(u64, u64, Work),
+    Start(u64),
+    /// A read arrives at a node that did not run when it was sent, and when this index was known.
+    Ask(u64, u64),
+    Read,
+    Write,
+    Fault,
+}
+
+/// Work of a node that takes time.
+pub(super) enum Work {
+    /// The first piece in the disk's queue.
+    Persist,
+    /// Storing this bound on leases, ms.
+    Bound(u64),
+    ReadLog(LogRange),
+    /// Asking this leader for its members.
+    Inquiry(u64),
+}
+
+impl Event {
+    /// Returns the node that has to run for it.
+    fn runs_on(&self) -> Option<u64> {
+        match *self {
+            Event::Deliver(_, id, ..) | Event::Reconnect(id, _) => Some(id),
+            Event::Done(id, ..) | Event::Ask(id, _) => Some(id),
+            Event::Start(_) | Event::Read | Event::Write | Event::Fault => None,
+        }
+    }
+}
+
+impl Cluster {
+    pub(super) fn schedule(&mut self, at: u64, event: Event) {
+        self.scheduled += 1;
+        self.events.insert((at, self.scheduled), event);
+    }
+
+    /// Schedules the end of some work, after a random time in this range.
+    pub(super) fn begin(&mut self, id: u64, (shortest, longest): (u64, u64), work: Work) {
+        let at = self.now + self.rng.between(shortest, longest);
+        let node = self.node(id);
+        self.schedule(
+            at.max(node.disk.slow_until),
+            Event::Done(id, node.life, work),
+        );
+    }
+
+    /// Handles the next event or deadline. Returns false if there is none until `end`.
+    pub(super) fn step(&mut self, end: u64) -> bool {
+        let timers = self.nodes.iter().map(|node| (node.deadline, node.peer.id));
+        let (timer, id) = timers.min().expect("a cluster has a node");
+        let next = self.events.keys().next().map_or(u64::MAX, |(at, _)| *at);
+        if timer.min(next) > end {
+            return false;
+        }
+        self.now = self.now.max(timer.min(next));
+        if timer < next {
+            if self.input(id, Process::tick).is_none() {
+                self.node_mut(id).deadline = self.node(id).paused_until;
+            }
+        } else if let Some((_, event)) = self.events.pop_first() {
+            match event.runs_on().map(|id| self.node(id).paused_until) {
+                Some(until) if until > self.now => self.schedule(until, event),
+                _ => self.happen(event),
+            }
+        }
+        self.tempt();
+        true
+    }
+
+    fn happen(&mut self, event: Event) {
+        match event {
+            Event::Deliver(from, to, life, message) => self.arrive(from, to, life, message),
+            Event::Reconnect(from, to) => _ = self.with(from, |driver, _| driver.unreachable(to)),
+            Event::Done(id, life, work) if self.node(id).life == life => self.finish(id, work),
+            Event::Done(..) => {}
+            Event::Start(id) => self.start(id),
+            Event::Ask(id, at_least) => self.ask(id, at_least),
+            Event::Read => {
+                self.read();
+                self.again(self.plan.read_interval, event);
+            }
+            Event::Write => {
+                self.ids().for_each(|id| self.write(id));
+                self.again(self.plan.write_interval, event);
+            }
+            Event::Fault => {
+                let wait = self.fault();
+                self.schedule(self.now + wait, event);
+            }
+        }
+    }
+
+    fn again(&mut self, mean: u64, event: Event) {
+        let at = self.now + 1 + self.rng.below(2 * mean);
+        self.schedule(at, event);
+    }
+
+    fn finish(&mut self, id: u64, work: Work) {
+        let disk = &mut self.nodes[id as usize - 1].disk;
+        match work {
+            Work::Persist => {
+                let persist = disk.complete_one();
+                self.check_durable(id);
+                self.input(id, |process, now| process.durable(now, persist));
+            }
+            Work::Bound(bound_ms) => {
+                (disk.storing_bound, disk.bound_ms) = (false, bound_ms);
+                self.with(id, |driver, _| driver.set_lease_bound(bound_ms));
+            }
+            Work::ReadLog(range) => {
+                let found = (range.first..=range.last).filter_map(|index| disk.entry(index));
+                let found: Vec<_> = found.cloned().collect();
+                self.reached
+                    .note_many("entries read back", found.len() as u64);
+                // Reads may fail only where there are snapshots to send instead.
+                let fails = self.plan.snapshot_every != u64::MAX && self.rng.percent(3);
+                let found = (!fails).then_some(found);
+                self.with(id, |driver, now| driver.log_read(now, range, found));
+            }
+            Work::Inquiry(leader) => {
+                let answers = self.ids().contains(&leader) && self.are_plugged(id, leader);
+                let members = answers.then(|| self.node(leader).configuration().cloned());
+                let members = members.flatten();
+                self.with(id, |driver, now| {
+                    driver.answered(now, leader, members.as_ref())
+                });
+            }
+        }
+    }
+}

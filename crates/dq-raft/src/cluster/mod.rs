@@ -1,0 +1,308 @@
+//! A cluster of drivers in one thread and in virtual time, with checks after each step.
+//!
+//! A node is its [`Driver`] or a model of C dqlite, a list for a disk, and a clock. The cluster takes the place of the
+//! event loop: it passes the time, carries out the effects, stores the bound on leases, and reports connections.
+//! Connections keep their order, and each has its own delays. A crash loses the work that is not durable.
+//!
+//! A test causes its own events, or lets [`run`] choose them by a [`Plan`]. The latter finds stale reads, which take a
+//! coincidence: leases that are running or released, a network that is late in one direction only, an election within
+//! milliseconds. Whole nodes are too slow for that; here thousands of runs take a second.
+//!
+//! ```text
+//!   writes ─▶ each believed leader     ── applied ─▶ acknowledged: the log is at least this long
+//!                                                          │
+//!   a read at every other node that believes to lead ◀─────┘   confirmed with less: stale
+//! ```
+//!
+//! A check that fails panics. Left out: databases, clients, and all that the simulation of whole nodes checks.
+
+#![allow(missing_docs, reason = "for tests")]
+
+mod aimed;
+mod effects;
+mod events;
+mod faults;
+mod links;
+mod node;
+mod plan;
+mod reads;
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use dq_wire::{EntryKind, Role};
+
+use crate::kit::{bootstrapped, command, peer};
+use crate::reached::Reached;
+use crate::rng::Rng;
+use crate::{Driver, Effect, LogEntry, Message, Payload, ReadMode, ReceiveError, Recovered};
+pub use aimed::Rule;
+use events::Event;
+use links::Link;
+use node::{Clock, Node, Process};
+pub use plan::{Fault, MS, Plan};
+
+/// Most nodes of a cluster.
+const NODES_MAX: usize = 8;
+
+/// Nodes, their links, and what the checks remember.
+pub struct Cluster {
+    pub plan: Plan,
+    pub rng: Rng,
+    /// The time, microseconds.
+    pub now: u64,
+    pub reached: Reached,
+    /// Messages to and from this node are lost, and no sender is told.
+    pub unplugged: Vec<u64>,
+    nodes: Vec<Node>,
+    links: [[Link; NODES_MAX]; NODES_MAX],
+    /// By time, and in the order in which they were scheduled.
+    events: BTreeMap<(u64, u64), Event>,
+    scheduled: u64,
+    /// The server that restarts with an empty disk once its removal is committed.
+    to_wipe: Option<u64>,
+    /// The last index that was acknowledged, or read.
+    known: u64,
+    /// The same for writes alone, and whether it has grown since the last reads at other nodes.
+    known_write: (u64, bool),
+    leaders: BTreeMap<u64, u64>,
+    committed: BTreeMap<u64, LogEntry>,
+    /// Each entry that was sent or stored, by index and term: the term of the one before it, and its bytes.
+    seen: BTreeMap<(u64, u64), (u64, Payload)>,
+    /// Room for effects.
+    effects: Vec<Effect>,
+}
+
+/// Runs a cluster with the clients and the faults of its plan, and returns its events.
+pub fn run(plan: Plan, rng: Rng) -> Reached {
+    let mut cluster = Cluster::new(plan, rng);
+    cluster.schedule(cluster.plan.read_interval, Event::Read);
+    cluster.schedule(cluster.plan.write_interval, Event::Write);
+    // Most clusters have a leader by then.
+    let election = MS * cluster.plan.timeouts[0].0;
+    let first = cluster.rng.between(election, 3 * election);
+    cluster.schedule(first, Event::Fault);
+    while cluster.now < cluster.plan.length {
+        cluster.step(u64::MAX);
+    }
+    cluster.reached.note_many("microseconds", cluster.now);
+    cluster.reached
+}
+
+impl Cluster {
+    /// Starts the nodes of a plan.
+    pub fn new(plan: Plan, rng: Rng) -> Cluster {
+        let configuration = plan.configuration();
+        let mut cluster = Cluster {
+            plan,
+            rng,
+            now: 0,
+            reached: Reached::default(),
+            unplugged: Vec::new(),
+            nodes: Vec::new(),
+            links: Default::default(),
+            events: BTreeMap::new(),
+            scheduled: 0,
+            to_wipe: None,
+            known: 0,
+            known_write: (0, false),
+            leaders: BTreeMap::new(),
+            committed: BTreeMap::new(),
+            seen: BTreeMap::new(),
+            effects: Vec::new(),
+        };
+        for (from, to, late) in cluster.plan.late.clone() {
+            cluster.link(from, to).late = late;
+        }
+        for _ in &configuration.servers {
+            cluster.add(bootstrapped(&configuration));
+        }
+        cluster.ids().for_each(|id| cluster.start(id));
+        cluster
+    }
+
+    /// Starts so many voters, with [`Plan::calm`].
+    pub fn of_voters(count: u64, seed: u64) -> Cluster {
+        Cluster::new(Plan::calm(count), Rng::new(seed))
+    }
+
+    /// Adds a node that is down, with the next id.
+    pub fn add(&mut self, durable: Recovered) {
+        let skew = self.plan.skew;
+        let off = if self.plan.extreme {
+            *self.rng.pick(&[0, 2 * skew])
+        } else {
+            self.rng.between(0, 2 * skew)
+        };
+        let clock = Clock::new(1000 - skew + off, self.rng.between(1000 * MS, 2000 * MS));
+        let id = self.nodes.len() as u64 + 1;
+        self.nodes.push(Node::new(id, durable, clock));
+    }
+
+    /// Starts a node, if it is down.
+    pub fn start(&mut self, id: u64) {
+        if self.is_up(id) {
+            return;
+        }
+        let mode = if self.plan.silent.contains(&id) {
+            ReadMode::Leader
+        } else {
+            *self.rng.pick(&self.plan.modes)
+        };
+        let node = &mut self.nodes[id as usize - 1];
+        let timeouts = match node.life {
+            0 => self.plan.timeouts[0],
+            _ => *self.rng.pick(&self.plan.timeouts),
+        };
+        node.start(self.now, &self.plan, mode, timeouts, self.rng.word());
+        self.say(format_args!("{id} starts: {mode:?} {timeouts:?}"));
+        self.carry_out(id);
+    }
+
+    /// Ends the faults that a test has caused, and starts all nodes that are down.
+    pub fn heal(&mut self) {
+        self.plan.loss = 0;
+        self.unplugged.clear();
+        self.ids().for_each(|id| self.start(id));
+    }
+
+    /// Runs until `done` returns true, or for so many ms. Returns whether it did.
+    pub fn run_until(&mut self, ms: u64, mut done: impl FnMut(&Cluster) -> bool) -> bool {
+        let end = self.now + ms * MS;
+        while !done(self) {
+            if !self.step(end) {
+                self.now = end;
+                return false;
+            }
+        }
+        true
+    }
+
+    pub fn run(&mut self, ms: u64) {
+        self.run_until(ms, |_| false);
+    }
+
+    /// Gives a node's driver an input, and carries out the effects. `None` if no driver runs there.
+    pub fn with<R>(&mut self, id: u64, input: impl FnOnce(&mut Driver, u64) -> R) -> Option<R> {
+        let input = |process: &mut Process, now| process.driver().map(|d| input(d, now));
+        self.input(id, input).flatten()
+    }
+
+    /// As [`Cluster::with`], for a node of either kind.
+    fn input<R>(&mut self, id: u64, input: impl FnOnce(&mut Process, u64) -> R) -> Option<R> {
+        if !self.is_up(id) || self.node(id).paused_until > self.now {
+            return None;
+        }
+        let now = self.clock(id);
+        let result = input(self.node_mut(id).process.as_mut()?, now);
+        self.carry_out(id);
+        Some(result)
+    }
+
+    /// Delivers a message on a connection that claims to be from node `from`.
+    pub fn deliver(&mut self, to: u64, from: u64, message: Message) -> Result<(), ReceiveError> {
+        let from = self
+            .nodes
+            .get((from as usize).wrapping_sub(1))
+            .map_or_else(|| peer(from), |node| node.peer.clone());
+        let result = self.input(to, |process, now| process.receive(now, &from, message));
+        result.unwrap_or(Ok(()))
+    }
+
+    /// Proposes a command at the node that leads in the highest term. Returns the entry's index.
+    pub fn propose(&mut self, number: u64) -> Option<u64> {
+        let leader = self.leader_among(|_| true)?;
+        let payload = command(number);
+        self.input(leader, |process, now| {
+            process.propose(now, EntryKind::Command, payload)
+        })?
+    }
+
+    /// Has a client ask the leader `id`, a model, to add node `to`, or to make it a voter. Returns whether it begins to.
+    pub fn give_vote(&mut self, id: u64, to: u64) -> bool {
+        let began = self.input(id, |process, now| match process {
+            Process::Model(model) => model.give_vote(now, &peer(to)),
+            Process::Driver(_) => false,
+        });
+        began == Some(true)
+    }
+
+    /// Returns the driver that leads in the highest term.
+    pub fn leader(&self) -> Option<u64> {
+        self.leader_among(|node| node.driver().is_some())
+    }
+
+    fn leader_among(&self, counts: impl Fn(&&Node) -> bool) -> Option<u64> {
+        let nodes = self.nodes.iter().filter(counts);
+        let terms = nodes.filter_map(|node| Some((node.led_term?, node.peer.id)));
+        terms.max().map(|(_, id)| id)
+    }
+
+    /// Returns the servers that get entries, as the leader sees it.
+    pub fn members(&self) -> Vec<u64> {
+        let leader = self.leader_among(|_| true);
+        let configuration = leader.and_then(|id| self.node(id).configuration());
+        let servers = configuration.iter().flat_map(|all| &all.servers);
+        let members = servers.filter(|server| server.role != Role::Spare);
+        members.map(|server| server.id).collect()
+    }
+
+    /// Returns the last index that any node has applied.
+    pub fn committed(&self) -> u64 {
+        self.committed.keys().next_back().copied().unwrap_or(0)
+    }
+
+    pub fn ids(&self) -> RangeInclusive<u64> {
+        1..=self.nodes.len() as u64
+    }
+
+    pub fn is_up(&self, id: u64) -> bool {
+        self.node(id).process.is_some()
+    }
+
+    pub fn driver(&self, id: u64) -> &Driver {
+        self.node(id).driver().expect("a driver runs there")
+    }
+
+    pub fn applied(&self, id: u64) -> u64 {
+        self.node(id).applied
+    }
+
+    /// Returns a line about a node, for the messages of failed tests.
+    pub fn describe(&self, id: u64) -> String {
+        let state = match &self.node(id).process {
+            Some(Process::Driver(driver)) => {
+                let state = (driver.role(), driver.leader_id(), driver.term());
+                let log = (driver.commit_index(), driver.last_index());
+                format!("{state:?}, log {log:?}, {:?}", driver.progress())
+            }
+            Some(Process::Model(c)) => format!("{:?} of C dqlite, term {}", c.role, c.term),
+            None => "down".to_owned(),
+        };
+        format!("\nnode {id}: {state}, applied {}", self.applied(id))
+    }
+
+    /// Returns the present time of a node: its clock, read after the input.
+    fn clock(&mut self, id: u64) -> u64 {
+        let node = &mut self.nodes[id as usize - 1];
+        if let Some((then, left)) = node.sampled.filter(|_| self.plan.clock_per_turn) {
+            node.sampled = (left > 1).then_some((then, left - 1));
+            return then;
+        }
+        node.clock.millis(self.now)
+    }
+
+    fn node(&self, id: u64) -> &Node {
+        &self.nodes[id as usize - 1]
+    }
+
+    fn node_mut(&mut self, id: u64) -> &mut Node {
+        &mut self.nodes[id as usize - 1]
+    }
+
+    fn say(&self, what: std::fmt::Arguments<'_>) {
+        if self.plan.verbose {
+            println!("{:>9.3} {what}", self.now as f64 / MS as f64);
+        }
+    }
+}

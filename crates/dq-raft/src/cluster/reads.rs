@@ -1,0 +1,122 @@
+//! Clients that write, and read at every node that believes to lead.
+
+use dq_wire::EntryKind;
+
+use super::Cluster;
+use super::events::Event;
+use crate::kit::command;
+use crate::{Driver, ReadState};
+
+/// Most reads that wait at one node: the oldest client gives up.
+const READS_MAX: usize = 4;
+
+impl Cluster {
+    /// Takes note that a client knows what this node has applied.
+    pub(super) fn learn(&mut self, id: u64) {
+        let node = &self.nodes[id as usize - 1];
+        self.known = self.known.max(node.applied);
+        if node.applied_write > self.known_write.0 {
+            self.known_write = (node.applied_write, true);
+        }
+    }
+
+    /// Sends reads to the deposed leaders right after a write, before they learn of a new leader.
+    pub(super) fn tempt(&mut self) {
+        while std::mem::take(&mut self.known_write.1) {
+            let newest = self.newest_term();
+            for id in self.ids() {
+                if self.node(id).led_term < newest {
+                    self.send_read(id);
+                }
+            }
+        }
+    }
+
+    fn newest_term(&self) -> Option<u64> {
+        self.nodes.iter().filter_map(|node| node.led_term).max()
+    }
+
+    /// Sends a read to every node that believes to lead.
+    pub fn read(&mut self) {
+        self.ids().for_each(|id| self.send_read(id));
+    }
+
+    /// Sends a read to this node, if it believes to lead. The request waits for a paused node.
+    fn send_read(&mut self, id: u64) {
+        let node = self.node(id);
+        match (node.led_term, node.paused_until) {
+            (None, _) => {}
+            (_, until) if until > self.now => self.schedule(until, Event::Ask(id, self.known)),
+            _ => self.ask(id, self.known),
+        }
+    }
+
+    pub(super) fn ask(&mut self, id: u64, at_least: u64) {
+        if self.plan.silent.contains(&id) {
+            return; // this mode confirms no leader, and grants no leases
+        }
+        let (now, newest) = (self.clock(id), self.newest_term());
+        let node = self.node_mut(id);
+        let Some(ticket) = node.driver().and_then(|driver| driver.read_request(now)) else {
+            return;
+        };
+        if node.reads.len() >= READS_MAX {
+            node.reads.remove(0);
+        }
+        node.reads.push((ticket, at_least));
+        if node.led_term.is_some() && node.led_term < newest {
+            self.reached.note("reads at a deposed leader");
+        }
+        self.finish_reads(id);
+    }
+
+    pub(super) fn finish_reads(&mut self, id: u64) {
+        let node = self.node_mut(id);
+        let mut reads = std::mem::take(&mut node.reads);
+        let Some(driver) = node.driver() else { return };
+        let (mut fresh, mut unasked, mut done) = (false, false, 0);
+        let applied = node.applied;
+        reads.retain(|(ticket, at_least)| {
+            let state = driver.read_state(ticket);
+            if state == ReadState::Confirmed {
+                assert!(
+                    applied >= *at_least,
+                    "stale: node {id} answers with {applied}, but {at_least} was there before"
+                );
+                done += 1;
+            }
+            unasked |= state == ReadState::Unasked;
+            fresh |= state == ReadState::NeedsEntry;
+            !matches!(state, ReadState::Confirmed | ReadState::Lost)
+        });
+        node.reads = reads;
+        if done > 0 {
+            self.reached.note_many("reads", done);
+            self.learn(id);
+        }
+        if unasked {
+            self.with(id, Driver::confirm);
+        }
+        if fresh && self.propose_at(id, EntryKind::Barrier) {
+            self.reached.note("entries for reads");
+            self.carry_out(id);
+        }
+    }
+
+    /// Writes at this node, if it believes to lead.
+    pub(super) fn write(&mut self, id: u64) {
+        if self.node(id).led_term.is_some() {
+            let payload = command(id);
+            self.input(id, |process, now| {
+                process.propose(now, EntryKind::Command, payload)
+            });
+        }
+    }
+
+    /// Proposes an entry, and leaves its effects to the caller. Returns whether the node took it.
+    pub(super) fn propose_at(&mut self, id: u64, kind: EntryKind) -> bool {
+        let now = self.clock(id);
+        let process = self.node_mut(id).process.as_mut();
+        process.is_some_and(|process| process.propose(now, kind, command(id)).is_some())
+    }
+}

@@ -1,0 +1,41 @@
+//! Seeds of clusters of drivers, which test the confirmation of leaders alone: see [`dq_raft::cluster`].
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Instant;
+
+use dq_raft::cluster::{self, Plan};
+use dq_raft::reached::Reached;
+use dq_raft::rng::Rng;
+
+/// Runs a seed with the plan that `plan` makes of it. Returns its events, or the check that has failed.
+pub fn run(seed: u64, plan: impl FnOnce(&mut Rng) -> Plan) -> Result<Reached, String> {
+    let mut rng = crate::seeded(seed);
+    let plan = plan(&mut rng);
+    let outcome = catch_unwind(AssertUnwindSafe(|| cluster::run(plan, rng)));
+    outcome.map_err(|panic| crate::panic_text(&*panic).to_owned())
+}
+
+/// Runs seeds with their own plans on so many threads, and begins none after `end`. Returns the events of all, and the
+/// seeds that have failed.
+pub fn many(
+    seeds: std::ops::Range<u64>,
+    jobs: usize,
+    end: Option<Instant>,
+) -> (Reached, Vec<(u64, String)>) {
+    let jobs = jobs.max(1);
+    let total = std::sync::Mutex::new((Reached::default(), Vec::new()));
+    let part = |job| {
+        let seeds = seeds.clone().skip(job).step_by(jobs);
+        for seed in seeds.take_while(|_| end.is_none_or(|end| Instant::now() < end)) {
+            let outcome = run(seed, Plan::new);
+            let (reached, failed) = &mut *total.lock().expect("a run catches its own panics");
+            reached.note("seeds");
+            match outcome {
+                Ok(more) => reached.add(&more),
+                Err(why) => failed.push((seed, why)),
+            }
+        }
+    };
+    std::thread::scope(|scope| (0..jobs).for_each(|job| _ = scope.spawn(move || part(job))));
+    total.into_inner().expect("a run catches its own panics")
+}
