@@ -31,6 +31,7 @@ mod checks;
 mod client;
 mod files;
 mod history;
+pub mod host;
 mod interrupts;
 mod members;
 mod message_checks;

@@ -12,25 +12,22 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::log::writer::WriterOptions;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{
-    Bounds, Compression, DataDir, DiskError, DiskOp, LogReader, LogWriter, OpenError, Options,
-    Persist, Prepared, ReadMode, RecoverError, RecoverOptions, SnapshotError, SnapshotMeta,
-    SnapshotWriter,
+    Bounds, Compression, DataDir, DiskError, DiskOp, OpenError, Options, Prepared, ReadMode,
+    RecoverError, RecoverOptions, SnapshotError,
 };
 use dq_server::internals::Boot;
 use dq_server::internals::Settings;
 use dq_server::internals::node::Input;
 use dq_server::internals::node::reads::NoReadIndex;
-use dq_server::internals::node::replay::Databases;
 use dq_server::internals::node::{self};
 use dq_server::internals::outbound::Outbound;
 use dq_server::internals::plan::Us;
-use dq_server::internals::receiver;
-use dq_server::internals::snapshot;
 use dq_server::{RoleTargets, StartError};
-use dq_vfs::{Version, Vfs};
+use dq_vfs::Vfs;
 use dq_wire::Configuration;
 use dq_wire::disk::names::SnapshotName;
 
+use crate::host::{DiskWork, Host};
 use crate::message_checks::OnDisk;
 use crate::net::LinkId;
 use crate::plan::Plan;
@@ -45,32 +42,12 @@ pub(crate) enum Mail {
     Bytes(u64, Bytes),
     Closed(u64),
     DiskFailed(String),
-    /// A snapshot was received, or refused.
-    SnapshotReceived(u64, Box<Result<(SnapshotMeta, Databases), String>>),
     /// This bound on leases is durable.
     LeaseStored(u64),
     /// Another node asks for the read index.
     ReadIndexAsked(Asker),
     /// What the leader answers to this question.
     ReadIndex(u64, Result<u64, NoReadIndex>),
-}
-
-/// Work for the disk, in order.
-#[derive(Debug)]
-pub(crate) enum DiskWork {
-    Persist(Persist),
-    /// Publish a snapshot whose files have their temporary names.
-    Publish(Box<SnapshotMeta>),
-}
-
-/// A snapshot that is being received.
-#[derive(Debug)]
-pub(crate) struct Arriving {
-    pub(crate) meta: SnapshotMeta,
-    /// Its size in bytes.
-    pub(crate) size: u64,
-    /// The data so far.
-    pub(crate) chunks: Vec<Bytes>,
 }
 
 pub(crate) struct Process {
@@ -80,10 +57,7 @@ pub(crate) struct Process {
     pub(crate) search: Option<Search>,
     /// Inputs that are still to be handled.
     pub(crate) mail: VecDeque<Mail>,
-    pub(crate) writer: LogWriter<SimDisk>,
-    pub(crate) reader: LogReader<SimDisk>,
-    /// Keeps the directory locked.
-    pub(crate) dir: DataDir<SimDisk>,
+    pub(crate) host: Host,
     pub(crate) disk_queue: VecDeque<DiskWork>,
     /// Disk work under way: still to be done when its time is over, or done already.
     pub(crate) disk_running: Option<Running>,
@@ -92,8 +66,6 @@ pub(crate) struct Process {
     pub(crate) outbound: Outbound<LinkId>,
     /// The time at which the next one is opened, ms of the node's clock.
     pub(crate) dials_at: Option<u64>,
-    /// Snapshots that are being received.
-    pub(crate) arriving: BTreeMap<u64, Arriving>,
     /// Snapshots that are stored, and not yet reported to the node.
     pub(crate) in_transit: BTreeSet<SnapshotName>,
     /// The directory has changed since its last check.
@@ -216,8 +188,6 @@ pub(crate) struct Identity {
     pub(crate) address: String,
 }
 
-const COMPRESSION: Compression = Compression::Lz4;
-
 impl Process {
     /// Starts a process on a disk, as the real program does.
     pub(crate) fn boot(
@@ -262,15 +232,12 @@ impl Process {
             machine,
             search,
             mail: VecDeque::new(),
-            writer,
-            reader: LogReader::new(disk.clone()),
-            dir,
+            host: Host::new(dir, writer, vfs.clone(), Compression::Lz4),
             disk_queue: VecDeque::new(),
             disk_running: None,
             accepted: BTreeMap::new(),
             outbound: Outbound::new(heartbeat_ms),
             dials_at: None,
-            arriving: BTreeMap::new(),
             in_transit: BTreeSet::new(),
             files_changed: true,
             is_full: false,
@@ -287,7 +254,7 @@ impl Process {
     pub(crate) fn prepare(&mut self) -> Result<(), DiskError> {
         let mut prepared = Prepared::Unfinished;
         while prepared == Prepared::Unfinished {
-            prepared = self.writer.prepare()?;
+            prepared = self.host.writer.prepare()?;
         }
         let is_full = prepared == Prepared::NoSpace;
         if std::mem::replace(&mut self.is_full, is_full) != is_full {
@@ -299,36 +266,22 @@ impl Process {
 
     /// Does disk work, all of it in one go. Returns the reports for the end of its duration.
     pub(crate) fn write(&mut self, work: Vec<DiskWork>) -> Result<Vec<Mail>, DiskError> {
-        let mut batch = Vec::new();
-        let mut mail = Vec::new();
-        for work in work {
-            match work {
-                DiskWork::Persist(persist) => batch.push(persist),
-                DiskWork::Publish(meta) => {
-                    self.writer.publish_snapshot(&meta)?;
-                    mail.push(Mail::Input(Input::SnapshotWritten(meta, true)));
+        let mut last = self.host.writer.last_index();
+        let inputs = self.host.write(&work)?;
+        for op in work.iter().flat_map(DiskWork::ops) {
+            match op {
+                DiskOp::HardState { term, vote } => self.hard_state = (*term, *vote),
+                DiskOp::Append { entries } => {
+                    last = entries.last().map_or(last, |entry| entry.index)
                 }
+                DiskOp::Truncate { from } => last = from.saturating_sub(1),
+                DiskOp::InstallSnapshot { meta } => last = meta.index,
+                DiskOp::Prune { .. } | DiskOp::LostLog { .. } => {}
             }
+            let stored = self.stored.entry(self.hard_state.0).or_default();
+            *stored = (*stored).max(last);
         }
-        if !batch.is_empty() {
-            let mut last = self.writer.last_index();
-            let id = self.writer.write(&batch)?;
-            for op in batch.iter().flat_map(|persist| &persist.ops) {
-                match op {
-                    DiskOp::HardState { term, vote } => self.hard_state = (*term, *vote),
-                    DiskOp::Append { entries } => {
-                        last = entries.last().map_or(last, |entry| entry.index);
-                    }
-                    DiskOp::Truncate { from } => last = from.saturating_sub(1),
-                    DiskOp::InstallSnapshot { meta } => last = meta.index,
-                    DiskOp::Prune { .. } | DiskOp::LostLog { .. } => {}
-                }
-                let stored = self.stored.entry(self.hard_state.0).or_default();
-                *stored = (*stored).max(last);
-            }
-            mail.push(Mail::Input(Input::Durable(id)));
-        }
-        Ok(mail)
+        Ok(inputs.into_iter().map(Mail::Input).collect())
     }
 
     /// Returns the state of the disk, including work that is about to be reported durable.
@@ -352,36 +305,8 @@ impl Process {
             Some(Running::Ahead(work)) => &work[..],
             _ => &[],
         };
-        let ops = ahead
-            .iter()
-            .chain(&self.disk_queue)
-            .filter_map(|work| match work {
-                DiskWork::Persist(persist) => Some(&persist.ops),
-                DiskWork::Publish(_) => None,
-            });
-        dq_raft::kit::untouched(self.writer.last_index(), ops.flatten())
-    }
-
-    /// Writes a snapshot under temporary names.
-    pub(crate) fn write_snapshot(
-        &self,
-        meta: SnapshotMeta,
-        databases: &[(Bytes, Version)],
-    ) -> Result<SnapshotMeta, SnapshotError> {
-        snapshot::write_snapshot(self.dir.disk(), meta, databases, COMPRESSION)
-    }
-
-    /// Stores and checks a snapshot that was received whole.
-    pub(crate) fn store_snapshot(
-        &self,
-        vfs: &Arc<Vfs>,
-        arrived: Arriving,
-    ) -> Result<(SnapshotMeta, Databases), String> {
-        let Arriving { meta, size, chunks } = arrived;
-        let disk = self.dir.disk().clone();
-        let writer = SnapshotWriter::create(disk, meta, size, COMPRESSION)
-            .map_err(|error| error.to_string())?;
-        receiver::receive(writer, size, vfs, chunks.into_iter(), |_| ())
+        let ops = ahead.iter().chain(&self.disk_queue).flat_map(DiskWork::ops);
+        dq_raft::kit::untouched(self.host.writer.last_index(), ops)
     }
 }
 

@@ -8,8 +8,7 @@ use bytes::Bytes;
 use dq_raft::log::writer::WriterOptions;
 use dq_raft::sim_disk::{Loss, SimDisk};
 use dq_raft::{
-    Compression, DataDir, DiskError, LogReader, LogWriter, Message, Options, ReadMode, ReadOptions,
-    RecoverOptions, SnapshotMeta, Usage,
+    Compression, DataDir, DiskError, Message, Options, ReadMode, ReadOptions, RecoverOptions, Usage,
 };
 use dq_server::RoleTargets;
 use dq_server::internals::Boot;
@@ -19,6 +18,7 @@ use dq_server::internals::lease;
 use dq_server::internals::node::session::Origin;
 use dq_server::internals::node::{self, Input, Node, Polled};
 use dq_server::internals::offline;
+use dq_sim::host::Host;
 use dq_vfs::{Version, Vfs};
 
 use crate::reached::Reached;
@@ -112,18 +112,14 @@ pub struct Shell {
     /// Messages to peers that have not been answered.
     pub said: VecDeque<(u64, Message)>,
     setup: Setup,
-    disk: SimDisk,
-    writer: LogWriter<SimDisk>,
-    reader: LogReader<SimDisk>,
-    dir: DataDir<SimDisk>,
-    vfs: Arc<Vfs>,
+    host: Host,
     now: u64,
     wires: BTreeMap<u64, Wire>,
     next: u64,
     jobs: VecDeque<(u64, Box<Job>)>,
-    durable: VecDeque<u64>,
-    written: VecDeque<Box<SnapshotMeta>>,
-    arriving: BTreeMap<u64, world::Arriving>,
+    /// Deferred reports: of the log, and of snapshots.
+    durable: VecDeque<Input<'static>>,
+    written: VecDeque<Input<'static>>,
     polls: VecDeque<Vec<(u64, String)>>,
 }
 
@@ -176,8 +172,7 @@ impl Shell {
             recover: setup.recover_options(),
         };
         let loaded = boot.load(&dir).map_err(|error| error.to_string())?;
-        let vfs = vfs();
-        let (machine, writer) = loaded.machine(settings(setup), vfs.clone(), None);
+        let (machine, writer) = loaded.machine(settings(setup), vfs(), None);
         let mut shell = Shell {
             machine,
             defer_jobs: false,
@@ -187,18 +182,13 @@ impl Shell {
             reached: Reached::default(),
             said: VecDeque::new(),
             setup,
-            reader: LogReader::new(disk.clone()),
-            disk,
-            writer,
-            dir,
-            vfs,
+            host: Host::new(dir, writer, vfs(), setup.compression()),
             now,
             wires: BTreeMap::new(),
             next: 2,
             jobs: VecDeque::new(),
             durable: VecDeque::new(),
             written: VecDeque::new(),
-            arriving: BTreeMap::new(),
             polls: VecDeque::new(),
         };
         shell.machine.start(shell.now);
@@ -209,7 +199,7 @@ impl Shell {
 
     /// Returns the disk after a power cut, without the data that were not durable.
     fn disk_after_power_cut(&self) -> SimDisk {
-        let disk = self.disk.fork();
+        let disk = self.host.disk().fork();
         disk.power_cut(Loss::Everything);
         disk
     }
@@ -253,7 +243,7 @@ impl Shell {
         if snapshots.any(|index| index > applied) {
             return; // a leader's snapshot is durable, and the node has not been told so
         }
-        let found = offline::databases_at(&disk, applied, &self.vfs);
+        let found = offline::databases_at(&disk, applied, &vfs());
         let found = found.expect("a node can read what it has written");
         self.compare(&contents(
             found.iter().map(|(name, version)| (name, version)),
@@ -282,7 +272,7 @@ impl Shell {
 
     /// Returns the files on its disk.
     pub fn files(&self) -> BTreeMap<String, Vec<u8>> {
-        self.disk.files()
+        self.host.disk().files()
     }
 
     /// Returns the databases that have more than the page that opening one makes, with all their pages.
@@ -346,7 +336,7 @@ impl Shell {
     /// Closes a connection from the other side.
     pub fn close(&mut self, id: u64) {
         if self.wires.remove(&id).is_some() {
-            self.arriving.remove(&id);
+            self.host.closed(id);
             self.step(Input::Closed(id));
         }
     }
@@ -475,14 +465,11 @@ impl Shell {
 
     /// Reports deferred disk work.
     pub fn finish_disk(&mut self) -> bool {
-        if let Some(id) = self.durable.pop_front() {
-            self.step(Input::Durable(id));
-        } else if let Some(meta) = self.written.pop_front() {
-            self.step(Input::SnapshotWritten(meta, true));
-        } else {
-            return false;
-        }
-        true
+        let report = self
+            .durable
+            .pop_front()
+            .or_else(|| self.written.pop_front());
+        report.map(|report| self.step(report)).is_some()
     }
 
     /// Defers nothing any more, and runs everything to its end.

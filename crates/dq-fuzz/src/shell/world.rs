@@ -1,29 +1,37 @@
 //! Carries out the node's outputs.
 
-use bytes::{Bytes, BytesMut};
-use dq_raft::{DiskOp, Message, Persist, RaftRole, SnapshotMeta, SnapshotReader, SnapshotWriter};
+use bytes::BytesMut;
+use dq_raft::{DiskOp, Message, RaftRole, SnapshotReader};
 use dq_server::internals::exec::Job;
 use dq_server::internals::node::messages::{self, Received};
-use dq_server::internals::node::replay::Databases;
 use dq_server::internals::node::{Input, Output, Polled};
-use dq_server::internals::receiver;
 use dq_server::internals::snapshot;
+use dq_sim::host::{DiskWork, Left};
 
 use super::{SAID_MAX, Shell, jobs, works};
-
-/// A snapshot that is being received.
-#[derive(Debug)]
-pub(super) struct Arriving {
-    meta: SnapshotMeta,
-    size: u64,
-    chunks: Vec<Bytes>,
-}
 
 impl Shell {
     pub(super) fn carry_out(&mut self) {
         while let Some(output) = self.machine.poll_output() {
-            self.output(output);
+            if matches!(output, Output::Discard(_)) {
+                self.reached.note("snapshot discarded");
+            }
+            match self.host.carry_out(output) {
+                Left::Write(work) => self.persist(work),
+                Left::Report(inputs) => inputs.into_iter().for_each(|input| self.report(input)),
+                Left::Output(output) => self.output(output),
+            }
         }
+    }
+
+    fn report(&mut self, input: Input<'_>) {
+        match &input {
+            Input::LogRead(..) => self.reached.note("log read back"),
+            Input::SnapshotReceived(_, it) if it.is_ok() => self.reached.note("snapshot arrived"),
+            Input::SnapshotReceived(..) => self.reached.note("snapshot refused"),
+            _ => {}
+        }
+        self.again(input);
     }
 
     fn again(&mut self, input: Input<'_>) {
@@ -47,51 +55,22 @@ impl Shell {
                     wire.notify |= notify;
                 }
             }
-            Output::Close(conn) | Output::Cut(conn) => {
-                self.wires.remove(&conn);
-                self.arriving.remove(&conn);
-            }
+            Output::Close(conn) | Output::Cut(conn) => _ = self.wires.remove(&conn),
             Output::Pause(conn) => {
                 self.reached.note("connection paused");
                 self.pause(conn, true);
             }
             Output::Resume(conn) => self.pause(conn, false),
             Output::Execute(conn, job) => self.execute(conn, job),
-            Output::Persist(persist) => self.persist(persist),
-            Output::ReadLog(range) => {
-                self.reached.note("log read back");
-                let entries = self.reader.read(range).ok();
-                self.again(Input::LogRead(range, entries));
-            }
             Output::Snapshot(meta, databases) => {
                 self.reached.note("snapshot taken");
-                let compression = self.setup.compression();
-                let meta =
-                    snapshot::write_snapshot(self.dir.disk(), *meta, &databases, compression)
-                        .expect("the disk works");
-                works(self.writer.publish_snapshot(&meta));
-                self.written.push_back(Box::new(meta));
+                let work = self.host.write_snapshot(&meta, &databases);
+                let written = works(self.host.write(&[work.expect("the disk works")]));
+                self.written.extend(written);
                 if !self.defer_disk
-                    && let Some(meta) = self.written.pop_front()
+                    && let Some(report) = self.written.pop_front()
                 {
-                    self.again(Input::SnapshotWritten(meta, true));
-                }
-            }
-            Output::ReceiveSnapshot(conn, meta, size) => {
-                let arriving = Arriving {
-                    meta: *meta,
-                    size,
-                    chunks: Vec::new(),
-                };
-                self.arriving.insert(conn, arriving);
-                self.arrived(conn);
-            }
-            Output::SnapshotData(conn, bytes) => {
-                if let Some(arriving) = self.arriving.get_mut(&conn) {
-                    let size = bytes.len();
-                    arriving.chunks.push(bytes);
-                    self.again(Input::SnapshotStored(conn, size));
-                    self.arrived(conn);
+                    self.again(report);
                 }
             }
             Output::SendPeer { to, message, .. } => self.carry_to_peer(to, message),
@@ -117,14 +96,8 @@ impl Shell {
             } else {
                 "leadership not handed over"
             }),
-            Output::Discard(meta) => {
-                self.reached.note("snapshot discarded");
-                dq_raft::discard_snapshot(self.dir.disk(), &meta);
-            }
-            Output::CancelSnapshot(_) | Output::Applied(..) => {}
-            Output::ReadReady(..) | Output::AskReadIndex(_) | Output::EndRead(_) => {
-                unreachable!("no program reads here")
-            }
+            Output::Applied(..) => {}
+            _ => unreachable!("no program reads here, and the host has carried out the rest"),
         }
     }
 
@@ -149,8 +122,8 @@ impl Shell {
         self.again(Input::Finished(conn, finished));
     }
 
-    fn persist(&mut self, persist: Persist) {
-        for op in &persist.ops {
+    fn persist(&mut self, work: DiskWork) {
+        for op in work.ops() {
             self.reached.note(match op {
                 DiskOp::HardState { .. } => "disk: term and vote",
                 DiskOp::Truncate { .. } => "disk: truncate",
@@ -160,13 +133,12 @@ impl Shell {
                 DiskOp::LostLog { .. } => "disk: a log that was lost",
             });
         }
-        let id = works(self.writer.write(&[persist]));
-        self.durable.push_back(id);
+        self.durable.extend(works(self.host.write(&[work])));
         if !self.defer_disk
-            && let Some(id) = self.durable.pop_back()
+            && let Some(report) = self.durable.pop_back()
         {
             self.durable.clear();
-            self.again(Input::Durable(id));
+            self.again(report);
         }
     }
 
@@ -190,7 +162,7 @@ impl Shell {
         }
         if let Message::InstallSnapshot { meta, .. } = &message {
             // It may have been replaced by a newer one since.
-            if let Ok(mut reader) = SnapshotReader::open(self.dir.disk(), meta) {
+            if let Ok(mut reader) = SnapshotReader::open(self.host.disk(), meta) {
                 size = reader.size();
                 snapshot::read_snapshot(&mut reader).expect("a snapshot on disk is sound");
             }
@@ -226,33 +198,5 @@ impl Shell {
         {
             self.again(Input::Bytes(conn, &bytes));
         }
-    }
-
-    /// Checks a received snapshot, as the receiver does.
-    fn arrived(&mut self, conn: u64) {
-        let whole = |arriving: &Arriving| {
-            let arrived: usize = arriving.chunks.iter().map(Bytes::len).sum();
-            arrived as u64 >= arriving.size
-        };
-        if !self.arriving.get(&conn).is_some_and(whole) {
-            return;
-        }
-        let Some(arriving) = self.arriving.remove(&conn) else {
-            return;
-        };
-        let received = Box::new(self.store(arriving));
-        self.reached.note(match *received {
-            Ok(_) => "snapshot arrived",
-            Err(_) => "snapshot refused",
-        });
-        self.again(Input::SnapshotReceived(conn, received));
-    }
-
-    fn store(&self, arriving: Arriving) -> Result<(SnapshotMeta, Databases), String> {
-        let Arriving { meta, size, chunks } = arriving;
-        let disk = self.dir.disk().clone();
-        let writer = SnapshotWriter::create(disk, meta, size, self.setup.compression())
-            .map_err(|error| error.to_string())?;
-        receiver::receive(writer, size, &self.vfs, chunks.into_iter(), |_| ())
     }
 }

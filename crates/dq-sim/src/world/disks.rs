@@ -23,7 +23,7 @@ impl World {
         let work: Vec<DiskWork> = process.disk_queue.drain(..).collect();
         let running = if self.rng.chance(500) {
             let done = process.write(work);
-            if done.is_err() && !process.dir.disk().has_power() {
+            if done.is_err() && !process.host.disk().has_power() {
                 return ControlFlow::Break(Death::Power);
             }
             Running::Done(done)
@@ -67,7 +67,7 @@ impl World {
                 self.watch_space(node, &mut process);
                 self.start_disk(node, &mut process)
             }
-            Err(_) if !process.dir.disk().has_power() => ControlFlow::Break(Death::Power),
+            Err(_) if !process.host.disk().has_power() => ControlFlow::Break(Death::Power),
             Err(error) => {
                 process.mail.push_back(Mail::DiskFailed(error.to_string()));
                 ControlFlow::Continue(())
@@ -92,7 +92,7 @@ impl World {
         let is_idle = process.disk_running.is_none() && !self.is_frozen(node);
         let flow = match is_idle.then(|| process.prepare()) {
             None | Some(Ok(())) => ControlFlow::Continue(()),
-            Some(Err(_)) if !process.dir.disk().has_power() => ControlFlow::Break(Death::Power),
+            Some(Err(_)) if !process.host.disk().has_power() => ControlFlow::Break(Death::Power),
             Some(Err(error)) => {
                 process.mail.push_back(Mail::DiskFailed(error.to_string()));
                 ControlFlow::Continue(())
@@ -129,13 +129,12 @@ impl World {
         if let Err(why) = self.checks[cluster].look_at_snapshot(&meta, &databases) {
             self.fail(format!("node {}: {why}", node + 1));
         }
-        let flow = match process.write_snapshot((*meta).clone(), &databases) {
-            Ok(written) => {
-                let work = DiskWork::Publish(Box::new(written));
+        let flow = match process.host.write_snapshot(&meta, &databases) {
+            Ok(work) => {
                 process.disk_queue.push_back(work);
                 self.start_disk(node, &mut process)
             }
-            Err(_) if !process.dir.disk().has_power() => ControlFlow::Break(Death::Power),
+            Err(_) if !process.host.disk().has_power() => ControlFlow::Break(Death::Power),
             Err(_) => {
                 process
                     .mail
@@ -147,46 +146,23 @@ impl World {
         self.schedule_turn(node);
     }
 
-    pub(super) fn snapshot_data(
+    /// Reports work that is done, when its time is over.
+    pub(super) fn report(
         &mut self,
         node: usize,
         process: &mut Process,
-        conn: u64,
-        bytes: &Bytes,
-    ) -> ControlFlow<Death> {
-        let Some(arriving) = process.arriving.get_mut(&conn) else {
-            return ControlFlow::Continue(());
-        };
-        arriving.chunks.push(bytes.clone());
-        let arrived: usize = arriving.chunks.iter().map(Bytes::len).sum();
-        let whole = arrived as u64 >= arriving.size;
-        let later = self.disk_time(node);
-        self.mail_after(
-            later,
-            node,
-            Mail::Input(Input::SnapshotStored(conn, bytes.len())),
-        );
-        if whole && let Some(arrived) = process.arriving.remove(&conn) {
-            let index = arrived.meta.index;
-            let stored = process.store_snapshot(&self.vfs, arrived);
-            if let Ok((meta, _)) = &stored {
-                process.in_transit.insert(files::name_of(meta));
-            }
-            if !process.dir.disk().has_power() {
-                return ControlFlow::Break(Death::Power);
-            }
-            self.trace(|| {
-                let what = stored
-                    .as_ref()
-                    .map_or_else(String::clone, |_| "stored".to_owned());
-                format!("n{} snapshot at {index} arrived: {what}", node + 1)
-            });
-            self.mail_after(
-                later + 1,
-                node,
-                Mail::SnapshotReceived(conn, Box::new(stored)),
-            );
+        inputs: Vec<Input<'static>>,
+    ) {
+        if inputs.is_empty() {
+            return;
         }
-        ControlFlow::Continue(())
+        for (later, input) in (self.disk_time(node)..).zip(inputs) {
+            if let Input::SnapshotReceived(_, received) = &input {
+                let stored = (**received).as_ref().map(|(meta, _)| files::name_of(meta));
+                self.trace(|| format!("n{} has received a snapshot: {stored:?}", node + 1));
+                process.in_transit.extend(stored);
+            }
+            self.mail_after(later, node, Mail::Input(input));
+        }
     }
 }

@@ -59,11 +59,11 @@ use crate::c_node::{CDisk, CProcess, Databases};
 use crate::checks::Checks;
 use crate::client::{Client, Command, Incoming, Phase, Port, Shared};
 use crate::history::History;
+use crate::host::{DiskWork, Left};
 use crate::message_checks::Said;
 use crate::net::{End, Item, LinkId, Net, Site};
 use crate::node::{
-    Arriving, BootError, Clock, Command as Start, CommandLine, DiskWork, Identity, Mail, Process,
-    Running,
+    BootError, Clock, Command as Start, CommandLine, Identity, Mail, Process, Running,
 };
 use crate::plan::{Fault, MS, Plan, SECOND};
 use crate::workload;

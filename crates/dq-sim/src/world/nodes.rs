@@ -261,8 +261,8 @@ impl World {
             self.after(later, Event::Promise(node, self.nodes[node].life, bound_ms));
         }
         if let Some(id) = process.machine.cluster_id_to_store()
-            && id.write(process.dir.disk()).is_err()
-            && !process.dir.disk().has_power()
+            && id.write(process.host.disk()).is_err()
+            && !process.host.disk().has_power()
         {
             return ControlFlow::Break(Death::Power);
         }
@@ -295,27 +295,27 @@ impl World {
         mail: Mail,
     ) -> ControlFlow<Death> {
         let input = match mail {
-            Mail::Input(input) => input,
             Mail::Accepted(conn) => Input::Accepted(conn, Origin::default()),
             Mail::Bytes(conn, bytes) => {
                 return self.step(node, process, Input::Bytes(conn, &bytes));
             }
             Mail::Closed(conn) => {
                 process.accepted.remove(&conn);
-                process.arriving.remove(&conn);
+                process.host.closed(conn);
                 Input::Closed(conn)
             }
             Mail::DiskFailed(why) => {
                 self.trace(|| format!("n{} ends: {why}", node + 1));
                 return ControlFlow::Break(Death::Kill);
             }
-            Mail::SnapshotReceived(conn, received) => {
+            Mail::Input(Input::SnapshotReceived(conn, received)) => {
                 if let Ok((meta, _)) = &*received {
                     process.in_transit.remove(&files::name_of(meta));
                 }
                 process.files_changed = true;
                 Input::SnapshotReceived(conn, received)
             }
+            Mail::Input(input) => input,
             Mail::ReadIndexAsked(asker) => return self.read_index_asked(node, process, asker),
             Mail::ReadIndex(question, answer) => {
                 return self.read_index_answered(node, process, question, answer);
@@ -355,7 +355,20 @@ impl World {
                 }
                 *left -= 1;
             }
-            self.output(node, process, output)?;
+            process.files_changed |= matches!(output, Output::Discard(_));
+            match process.host.carry_out(output) {
+                Left::Write(work) => {
+                    process.disk_queue.push_back(work);
+                    self.start_disk(node, process)?;
+                    continue;
+                }
+                Left::Report(inputs) => self.report(node, process, inputs),
+                Left::Output(output) => self.output(node, process, output)?,
+            }
+            // Any operation may have cut it; a failure in a snapshot that is being received is not reported elsewhere.
+            if !process.host.disk().has_power() {
+                return ControlFlow::Break(Death::Power);
+            }
         }
         self.nodes[node].said.stepped(process.machine.driver());
         let applied = process.machine.driver().applied_index();
@@ -399,12 +412,7 @@ impl World {
         }
     }
 
-    pub(super) fn output(
-        &mut self,
-        node: usize,
-        process: &mut Process,
-        output: Output,
-    ) -> ControlFlow<Death> {
+    fn output(&mut self, node: usize, process: &mut Process, output: Output) -> ControlFlow<Death> {
         match output {
             Output::Send {
                 conn,
@@ -434,15 +442,6 @@ impl World {
             Output::Pause(conn) => self.pause(process.accepted.get(&conn).copied(), true),
             Output::Resume(conn) => self.pause(process.accepted.get(&conn).copied(), false),
             Output::Execute(conn, job) => self.execute(node, process, conn, job),
-            Output::Persist(persist) => {
-                process.disk_queue.push_back(DiskWork::Persist(persist));
-                return self.start_disk(node, process);
-            }
-            Output::ReadLog(range) => {
-                let entries = process.reader.read(range).ok();
-                let later = self.disk_time(node);
-                self.mail_after(later, node, Mail::Input(Input::LogRead(range, entries)));
-            }
             Output::Snapshot(meta, databases) => {
                 let later = self.disk_time(node);
                 self.later_after(later, node, Later::Snapshot(meta, databases));
@@ -452,43 +451,20 @@ impl World {
                 address,
                 message,
             } => self.send_peer(node, process, to, &address, message),
-            Output::ReceiveSnapshot(conn, meta, size) => {
-                let arriving = Arriving {
-                    meta: *meta,
-                    size,
-                    chunks: Vec::new(),
-                };
-                process.arriving.insert(conn, arriving);
-            }
-            Output::SnapshotData(conn, bytes) => {
-                return self.snapshot_data(node, process, conn, &bytes);
-            }
-            Output::Discard(meta) => {
-                dq_raft::discard_snapshot(process.dir.disk(), &meta);
-                process.files_changed = true;
-                if !process.dir.disk().has_power() {
-                    return ControlFlow::Break(Death::Power);
-                }
-            }
             Output::Poll(members) => self.ask_members(node, &members),
             Output::Applied(name, version) => process.readers.applied(name, version),
             Output::ReadReady(id, answer) => self.read_ready(node, process, id, answer),
             Output::AskReadIndex(address) => self.ask_read_index(node, process, &address),
             Output::Transferred(_) => process.mail.push_back(Mail::Input(Input::Stop)),
             Output::Stopped => return ControlFlow::Break(Death::Kill),
-            // Snapshots are received whole here, and freeing memory takes no time.
-            Output::CancelSnapshot(_) | Output::EndRead(_) => {}
+            // Freeing memory takes no time here.
+            Output::EndRead(_) => {}
             Output::Fatal(why) => {
                 self.fail(format!("node {} gave up: {why}", node + 1));
                 return ControlFlow::Break(Death::Kill);
             }
+            _ => unreachable!("the host has carried it out"),
         }
-        // Any operation may have cut it; a failure in a snapshot that is being received is not
-        // reported elsewhere.
-        if process.dir.disk().has_power() {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(Death::Power)
-        }
+        ControlFlow::Continue(())
     }
 }

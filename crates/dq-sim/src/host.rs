@@ -1,0 +1,168 @@
+//! The part of an event loop that works on the disk, without threads, for the simulator and the fuzzers.
+//!
+//! [`Host::carry_out`] takes each output of a node, and returns what is left to its caller: the connections, and the
+//! time at which work is done and reported.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use dq_raft::sim_disk::SimDisk;
+use dq_raft::{
+    Compression, DataDir, DiskError, DiskOp, LogReader, LogWriter, Persist, SnapshotError,
+    SnapshotMeta, SnapshotWriter,
+};
+use dq_server::internals::node::{Input, Output};
+use dq_server::internals::{receiver, snapshot};
+use dq_vfs::{Version, Vfs};
+
+/// What is left of an output.
+pub enum Left {
+    /// Work for [`Host::write`], in order.
+    Write(DiskWork),
+    /// Inputs for the node, in order: the results of work that is done.
+    Report(Vec<Input<'static>>),
+    /// The output itself: it is for a connection, a worker or the program. [`Output::Snapshot`] is for
+    /// [`Host::write_snapshot`].
+    Output(Output),
+}
+
+/// Work for the log's writer.
+#[derive(Debug)]
+pub enum DiskWork {
+    Persist(Persist),
+    /// Publish a snapshot whose files have their temporary names.
+    Publish(Box<SnapshotMeta>),
+}
+
+impl DiskWork {
+    pub fn ops(&self) -> &[DiskOp] {
+        match self {
+            DiskWork::Persist(persist) => &persist.ops,
+            DiskWork::Publish(_) => &[],
+        }
+    }
+}
+
+/// A snapshot that is being received.
+struct Arriving {
+    meta: SnapshotMeta,
+    /// Its size in bytes.
+    size: u64,
+    /// The data so far.
+    chunks: Vec<Bytes>,
+}
+
+/// The directory of a running node.
+pub struct Host {
+    pub writer: LogWriter<SimDisk>,
+    reader: LogReader<SimDisk>,
+    /// Keeps the directory locked.
+    dir: DataDir<SimDisk>,
+    vfs: Arc<Vfs>,
+    compression: Compression,
+    /// By connection.
+    arriving: BTreeMap<u64, Arriving>,
+}
+
+impl Host {
+    pub fn new(
+        dir: DataDir<SimDisk>,
+        writer: LogWriter<SimDisk>,
+        vfs: Arc<Vfs>,
+        compression: Compression,
+    ) -> Host {
+        Host {
+            writer,
+            reader: LogReader::new(dir.disk().clone()),
+            dir,
+            vfs,
+            compression,
+            arriving: BTreeMap::new(),
+        }
+    }
+
+    pub fn disk(&self) -> &SimDisk {
+        self.dir.disk()
+    }
+
+    pub fn carry_out(&mut self, output: Output) -> Left {
+        let mut inputs = Vec::new();
+        match output {
+            Output::Persist(persist) => return Left::Write(DiskWork::Persist(persist)),
+            Output::ReadLog(range) => {
+                inputs.push(Input::LogRead(range, self.reader.read(range).ok()))
+            }
+            Output::ReceiveSnapshot(conn, meta, size) => {
+                let (meta, chunks) = (*meta, Vec::new());
+                self.arriving.insert(conn, Arriving { meta, size, chunks });
+                inputs.extend(self.store_if_whole(conn));
+            }
+            Output::SnapshotData(conn, bytes) => {
+                if let Some(arriving) = self.arriving.get_mut(&conn) {
+                    inputs.push(Input::SnapshotStored(conn, bytes.len()));
+                    arriving.chunks.push(bytes);
+                    inputs.extend(self.store_if_whole(conn));
+                }
+            }
+            Output::Discard(meta) => dq_raft::discard_snapshot(self.disk(), &meta),
+            // Snapshots are sent whole here.
+            Output::CancelSnapshot(_) => {}
+            Output::Close(conn) | Output::Cut(conn) => {
+                self.closed(conn);
+                return Left::Output(output);
+            }
+            _ => return Left::Output(output),
+        }
+        Left::Report(inputs)
+    }
+
+    /// Forgets a connection that has ended.
+    pub fn closed(&mut self, conn: u64) {
+        self.arriving.remove(&conn);
+    }
+
+    /// Does disk work, all of it in one go. Returns its reports.
+    pub fn write(&mut self, work: &[DiskWork]) -> Result<Vec<Input<'static>>, DiskError> {
+        let (mut batch, mut inputs) = (Vec::new(), Vec::new());
+        for work in work {
+            match work {
+                DiskWork::Persist(persist) => batch.push(persist.clone()),
+                DiskWork::Publish(meta) => {
+                    self.writer.publish_snapshot(meta)?;
+                    inputs.push(Input::SnapshotWritten(meta.clone(), true));
+                }
+            }
+        }
+        if !batch.is_empty() {
+            inputs.push(Input::Durable(self.writer.write(&batch)?));
+        }
+        Ok(inputs)
+    }
+
+    /// Writes a snapshot under temporary names. Returns the work that publishes it.
+    pub fn write_snapshot(
+        &self,
+        meta: &SnapshotMeta,
+        databases: &[(Bytes, Version)],
+    ) -> Result<DiskWork, SnapshotError> {
+        let written =
+            snapshot::write_snapshot(self.disk(), meta.clone(), databases, self.compression);
+        Ok(DiskWork::Publish(Box::new(written?)))
+    }
+
+    /// Stores and checks a snapshot, if all of it has arrived.
+    fn store_if_whole(&mut self, conn: u64) -> Option<Input<'static>> {
+        let Arriving { size, chunks, .. } = self.arriving.get(&conn)?;
+        if (chunks.iter().map(Bytes::len).sum::<usize>() as u64) < *size {
+            return None;
+        }
+        let Arriving { meta, size, chunks } = self.arriving.remove(&conn)?;
+        let received = SnapshotWriter::create(self.disk().clone(), meta, size, self.compression)
+            .map_err(|error| error.to_string())
+            .and_then(|writer| {
+                receiver::receive(writer, size, &self.vfs, chunks.into_iter(), |_| ())
+            });
+        Some(Input::SnapshotReceived(conn, Box::new(received)))
+    }
+}
