@@ -16,6 +16,8 @@ use super::*;
 pub(crate) struct Readers {
     /// The databases as they see them.
     newest: BTreeMap<Bytes, Version>,
+    /// Their connection, which is kept as real readers keep theirs: opening one costs more than many reads.
+    db: Option<Db>,
     watches: Watches,
     /// The tokens of the lists that were read, with their watches.
     seen: BTreeMap<i64, (Vec<i64>, Arc<Alarm>)>,
@@ -227,10 +229,15 @@ fn read_list(process: &mut Process, list: i64, vfs: &Arc<Vfs>) -> Result<Vec<i64
     let Some(version) = process.readers.newest.get(&name).cloned() else {
         return Ok(Vec::new());
     };
-    let mut db = Db::open(vfs, &name, version.clone()).map_err(text)?;
+    let mut db = match process.readers.db.take() {
+        Some(db) => db,
+        None => Db::open(vfs, &name, version.clone()).map_err(text)?,
+    };
     db.grant_noted(version.clone(), PAGES_MAX);
     let tokens = query(&mut db, list)?;
     let pages = db.take_noted();
+    db.release();
+    process.readers.db = Some(db);
     process.readers.watch(list, &tokens, (version, pages))?;
     Ok(tokens)
 }
