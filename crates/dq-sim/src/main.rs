@@ -1,6 +1,5 @@
 //! Runs seeds, prints the failed ones and a summary, and exits with 1 if any failed.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -8,6 +7,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use clap::Parser;
 use dq_raft::cluster;
 use dq_sim::proofs;
+
+use total::Total;
+
+mod total;
 
 /// Simulates clusters, one per seed.
 #[derive(Debug, Parser)]
@@ -51,28 +54,6 @@ struct Arguments {
     proofs: bool,
 }
 
-/// The results of a range of seeds.
-#[derive(Debug, Default)]
-struct Total {
-    seeds: u64,
-    failed: u64,
-    micros: u64,
-    compared: u64,
-    moments: u64,
-    faults: BTreeMap<String, u64>,
-    hashes: BTreeMap<u64, u64>,
-    /// Counts of faults by kind and place.
-    sites: BTreeMap<String, u64>,
-    /// Seeds by awaited event and the share of its limit that it took, in hundredths.
-    shares: BTreeMap<(String, u64), u64>,
-    /// Per awaited event, the largest share in thousandths, and its seed.
-    largest: BTreeMap<String, (u64, u64)>,
-    /// For clusters of three nodes: simulated microseconds, and processor time in microseconds.
-    three: (u64, u64),
-    /// Seeds in which a use of memory came within a tenth of its bound.
-    reached: BTreeMap<String, u64>,
-}
-
 fn main() -> ExitCode {
     let mut arguments = Arguments::parse();
     if arguments.verbose {
@@ -95,42 +76,17 @@ fn main() -> ExitCode {
         _ => run_jobs(&arguments),
     };
     if arguments.part {
-        println!("{}", total.to_line());
+        print!("{}", total.to_lines());
         return ExitCode::SUCCESS;
     }
-    if let Some(path) = &arguments.hashes {
-        let lines = total.hashes.iter();
-        let lines = lines.map(|(seed, hash)| format!("{seed} {hash:016x}\n"));
-        if let Err(error) = std::fs::write(path, lines.collect::<String>()) {
-            println!("cannot write {}: {error}", path.display());
-            return ExitCode::FAILURE;
-        }
+    if let Some(path) = &arguments.hashes
+        && let Err(error) = std::fs::write(path, total.hashes())
+    {
+        println!("cannot write {}: {error}", path.display());
+        return ExitCode::FAILURE;
     }
-    let list = |counts: &BTreeMap<String, u64>| {
-        let counts = counts.iter().map(|(what, count)| format!("{what} {count}"));
-        counts.collect::<Vec<_>>().join(", ")
-    };
-    println!(
-        "seeds in which memory came within a tenth of its bound: {}",
-        list(&total.reached).replace('-', " ")
-    );
-    println!("what faults hit: {}", list(&total.sites).replace('-', " "));
-    let seconds = total.micros / 1_000_000;
-    println!(
-        "time taken, in hundredths of the bound, at 50/99/100 % of the seeds: {}",
-        total.quantiles()
-    );
-    println!(
-        "seeds {}, simulated {seconds} s in {} s, {} events of clients, {} comparisons, faults: {}; three nodes {} times real time per core; failures {}",
-        total.seeds,
-        began.elapsed().as_secs(),
-        total.moments,
-        total.compared,
-        list(&total.faults),
-        total.three.0 / total.three.1.max(1),
-        total.failed,
-    );
-    if total.failed == 0 && total.seeds > 0 {
+    total.print(began.elapsed());
+    if total.get("failures") == 0 && total.get("seeds") > 0 {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -213,35 +169,12 @@ fn run_seeds(arguments: &Arguments, began: Instant) -> Total {
         }
         let before = processor_micros();
         let mut report = dq_sim::run(seed, arguments.verbose);
-        if report.nodes == 3 {
-            total.three.0 += report.micros;
-            total.three.1 += processor_micros() - before;
-        }
-        for (what, permille) in &report.shares {
-            let what = what.replace(' ', "-");
-            total.note_largest(&what, (*permille, seed));
-            let key = (what, permille.div_ceil(10));
-            *total.shares.entry(key).or_default() += 1;
-        }
+        let micros = processor_micros() - before;
         if arguments.twice && dq_sim::run(seed, false).hash != report.hash {
             report.failures.push("two runs differ".to_owned());
         }
-        total.hashes.insert(seed, report.hash);
-        total.seeds += 1;
-        total.micros += report.micros;
-        total.compared += report.compared;
-        total.moments += report.moments;
-        for (fault, count) in report.faults {
-            *total.faults.entry(format!("{fault:?}")).or_default() += count;
-        }
-        for (site, count) in report.sites {
-            *total.sites.entry(site).or_default() += count;
-        }
-        for (what, permille) in report.reached {
-            *total.reached.entry(what.replace(' ', "-")).or_default() += u64::from(permille > 900);
-        }
+        total.add_report(&report, micros);
         if !report.failures.is_empty() {
-            total.failed += 1;
             print_failure("", seed, &report.failures);
         }
     }
@@ -275,136 +208,9 @@ fn run_jobs(arguments: &Arguments) -> Total {
             |error| error.to_string(),
             |output| String::from_utf8_lossy(&output.stdout).into_owned(),
         );
-        let text = text.trim_end();
-        let (failures, line) = text.rsplit_once('\n').unwrap_or(("", text));
-        if !failures.is_empty() {
-            println!("{failures}");
-        }
-        if !total.add_line(line) {
-            println!("a process ended early: {line}");
-            total.failed += 1;
-        }
+        total.add_lines(&text);
     }
     total
-}
-
-impl Total {
-    fn note_largest(&mut self, what: &str, share: (u64, u64)) {
-        let largest = self.largest.entry(what.to_owned()).or_default();
-        *largest = share.max(*largest);
-    }
-
-    /// Returns, per awaited event, the share of its limit that half of the seeds stayed within, 99 in a hundred, and
-    /// all, and the seed that came closest.
-    fn quantiles(&self) -> String {
-        let mut texts = Vec::new();
-        let mut names: Vec<&String> = self.shares.keys().map(|(what, _)| what).collect();
-        names.dedup();
-        for name in names {
-            let of_name = || self.shares.iter().filter(|((what, _), _)| what == name);
-            let all: u64 = of_name().map(|(_, count)| count).sum();
-            let at = |percent: u64| {
-                let mut seen = 0;
-                let mut reached = of_name().map(|((_, share), count)| {
-                    seen += count;
-                    (*share, seen)
-                });
-                reached.find(|(_, seen)| seen * 100 >= all * percent)
-            };
-            let shares = [50, 99, 100].map(|percent| at(percent).map_or(0, |(share, _)| share));
-            let [half, most, worst] = shares;
-            let seed = self.largest.get(name).map_or(0, |(_, seed)| *seed);
-            let name = name.replace('-', " ");
-            texts.push(format!("{name} {half}/{most}/{worst} (seed {seed})"));
-        }
-        texts.join(", ")
-    }
-
-    /// Returns the counts as a line for the parent process.
-    fn to_line(&self) -> String {
-        let Total {
-            seeds,
-            failed,
-            micros,
-            compared,
-            moments,
-            faults,
-            hashes,
-            sites,
-            shares,
-            largest,
-            three,
-            reached,
-        } = self;
-        let mut line = format!(
-            "total {seeds} {failed} {micros} {compared} {moments} {} {}",
-            three.0, three.1
-        );
-        for (fault, count) in faults {
-            line.push_str(&format!(" {fault}={count}"));
-        }
-        for (seed, hash) in hashes {
-            line.push_str(&format!(" {seed}#{hash}"));
-        }
-        for (what, count) in reached {
-            line.push_str(&format!(" {what}:{count}"));
-        }
-        for (site, count) in sites {
-            line.push_str(&format!(" {site}@{count}"));
-        }
-        for ((what, percent), count) in shares {
-            line.push_str(&format!(" {what}/{percent}/{count}"));
-        }
-        for (what, (permille, seed)) in largest {
-            line.push_str(&format!(" {what}^{permille}^{seed}"));
-        }
-        line
-    }
-
-    /// Adds the counts of another process. Returns false if the line has none.
-    fn add_line(&mut self, line: &str) -> bool {
-        let mut words = line.split(' ');
-        if words.next() != Some("total") {
-            return false;
-        }
-        let counts = [
-            &mut self.seeds,
-            &mut self.failed,
-            &mut self.micros,
-            &mut self.compared,
-            &mut self.moments,
-            &mut self.three.0,
-            &mut self.three.1,
-        ];
-        for count in counts {
-            let Some(more) = words.next().and_then(|word| word.parse::<u64>().ok()) else {
-                return false;
-            };
-            *count += more;
-        }
-        for word in words {
-            if let Some((fault, count)) = word.split_once('=') {
-                *self.faults.entry(fault.to_owned()).or_default() +=
-                    count.parse::<u64>().unwrap_or(0);
-            } else if let Some((seed, hash)) = word.split_once('#') {
-                let (seed, hash) = (seed.parse().unwrap_or(0), hash.parse().unwrap_or(0));
-                self.hashes.insert(seed, hash);
-            } else if let [what, percent, count] = word.split('/').collect::<Vec<_>>()[..] {
-                let key = (what.to_owned(), percent.parse().unwrap_or(u64::MAX));
-                *self.shares.entry(key).or_default() += count.parse::<u64>().unwrap_or(0);
-            } else if let [what, permille, seed] = word.split('^').collect::<Vec<_>>()[..] {
-                let share = (permille.parse().unwrap_or(0), seed.parse().unwrap_or(0));
-                self.note_largest(what, share);
-            } else if let Some((site, count)) = word.split_once('@') {
-                *self.sites.entry(site.to_owned()).or_default() +=
-                    count.parse::<u64>().unwrap_or(0);
-            } else if let Some((what, count)) = word.split_once(':') {
-                *self.reached.entry(what.to_owned()).or_default() +=
-                    count.parse::<u64>().unwrap_or(0);
-            }
-        }
-        true
-    }
 }
 
 /// Prints why a seed has failed, and the command that repeats it.
