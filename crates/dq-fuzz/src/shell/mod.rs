@@ -5,14 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use dq_raft::log::writer::WriterOptions;
 use dq_raft::sim_disk::{Loss, SimDisk};
-use dq_raft::{
-    Compression, DataDir, DiskError, Message, Options, ReadMode, ReadOptions, RecoverOptions, Usage,
-};
-use dq_server::RoleTargets;
+use dq_raft::{DataDir, DiskError, Message, Options, ReadMode, ReadOptions, Usage};
 use dq_server::internals::Boot;
-use dq_server::internals::Settings;
 use dq_server::internals::exec::{Finished, Job};
 use dq_server::internals::lease;
 use dq_server::internals::node::session::Origin;
@@ -24,76 +19,19 @@ use dq_vfs::{Version, Vfs};
 use crate::reached::Reached;
 pub use client::{exec, opening, prepare, query};
 pub use followers::{Answer, encoded, hello};
+use setup::settings;
+pub use setup::{MEMORY_MAX, Setup};
 use wire::Wire;
 
 mod client;
 mod followers;
 mod jobs;
+mod setup;
 mod wire;
 mod world;
 
-/// Bound on the memory of requests, and of answers, of all connections in a harness.
-pub const MEMORY_MAX: usize = 1 << 20;
-
-/// Largest request body.
-const REQUEST_MAX: u64 = 2 << 20;
-
 /// Most unanswered messages to peers that are kept.
 const SAID_MAX: usize = 16;
-
-/// Settings of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Setup {
-    pub id: u64,
-    /// An empty disk becomes a cluster of its own.
-    pub bootstrap: bool,
-    /// Followers grant leases.
-    pub lease: bool,
-    /// Snapshots are compressed.
-    pub compress: bool,
-    /// The leader manages roles.
-    pub roles: bool,
-    /// Snapshots are frequent, and so little of the log is kept that followers are served from disk, or get a snapshot.
-    pub short_log: bool,
-    /// Statements of all clients run beside the event loop.
-    pub move_jobs: bool,
-    /// Longest time of a statement, ms; 0 for no limit.
-    pub statement_timeout_ms: u64,
-}
-
-impl Setup {
-    /// Returns the settings that a byte chooses.
-    pub fn of(byte: u8, bootstrap: bool) -> Setup {
-        Setup {
-            id: 1,
-            bootstrap,
-            lease: byte & 1 != 0,
-            compress: byte & 2 == 0,
-            roles: byte & 4 != 0,
-            short_log: byte & 8 != 0,
-            move_jobs: byte & 32 != 0,
-            statement_timeout_ms: 0,
-        }
-    }
-
-    fn recover_options(self) -> RecoverOptions {
-        RecoverOptions {
-            writer: WriterOptions {
-                segment_size: 1 << 18,
-                prepared_count: 2,
-            },
-            ..RecoverOptions::default()
-        }
-    }
-
-    fn compression(self) -> Compression {
-        if self.compress {
-            Compression::Lz4
-        } else {
-            Compression::Raw
-        }
-    }
-}
 
 /// A node and its surroundings.
 pub struct Shell {
@@ -511,22 +449,6 @@ fn contents<'a>(
             (name.clone(), pages.copied().collect())
         })
         .collect()
-}
-
-fn settings(setup: Setup) -> Settings {
-    let mut settings = Settings::new(setup.id, "1");
-    settings.client_memory_max = MEMORY_MAX;
-    settings.request_bytes_max = REQUEST_MAX;
-    settings.transaction_bytes_max = 4 << 20;
-    settings.pieces_above = 1 << 20;
-    settings.uncommitted_bytes_max = 2 << 20;
-    settings.old_pages_max = 4 << 20;
-    let entries = if setup.short_log { 3 } else { 16 };
-    settings.snapshot_threshold = entries;
-    settings.snapshot_trailing = entries;
-    settings.statement_timeout_ms = setup.statement_timeout_ms;
-    settings.roles = setup.roles.then(RoleTargets::default);
-    settings
 }
 
 /// Unwraps a result of the disk, which works in a harness, except that a peer can make the node use names that exist

@@ -47,8 +47,11 @@ mod lost_log;
 mod read_index;
 mod ready;
 mod receive;
+mod snapshots;
+mod start;
 mod status;
 mod time;
+mod transfer;
 
 #[cfg(test)]
 mod tests;
@@ -56,16 +59,15 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-use bytes::Bytes;
-use dq_wire::{Configuration, EntryKind, Role, Server};
-use raft::eraftpb::{Entry, HardState, MessageType};
-use raft::{Config, RaftState, RawNode, StateRole};
+use dq_wire::{Configuration, EntryKind, Role};
+use raft::eraftpb::{Entry, MessageType};
+use raft::{RawNode, StateRole};
 
-use crate::log::cache::{EntryId, LogCache, Trailing};
-use crate::membership::{Membership, TrackerTarget};
-use crate::message::{AppendEntries, Message, Stamp};
-use crate::translate::{self, INSTALL_TIMEOUT_MS, PeerState, View};
-use crate::types::{DiskOp, LogEntry, LogRange, Payload, Persist, Recovered, SnapshotMeta};
+use crate::log::cache::{EntryId, LogCache};
+use crate::membership::Membership;
+use crate::message::Message;
+use crate::translate::{self, PeerState, View};
+use crate::types::{LogEntry, LogRange, Payload, Persist, SnapshotMeta};
 
 pub use bounds::{Bounds, Usage};
 pub use change::{ChangeError, ChangeToken};
@@ -73,6 +75,7 @@ pub use disk::DiskTrouble;
 pub use lease::ReadOptions;
 pub use read_index::{ReadMode, ReadRequest, ReadState};
 pub use receive::ReceiveError;
+pub use start::DriverError;
 pub use status::{PeerProgress, RaftRole};
 
 /// Largest payload of an entry in bytes: the limit of peers, less room for headers.
@@ -94,26 +97,6 @@ pub struct Options {
     /// applied, are kept on disk only. Followers that need those are served from there.
     pub log_bytes_max: u64,
 }
-
-/// The reason why a driver cannot be made.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DriverError {
-    /// The options contradict each other.
-    Options(&'static str),
-    /// The log or the snapshot is invalid, or they contradict each other.
-    Log(String),
-}
-
-impl fmt::Display for DriverError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            DriverError::Options(why) => write!(f, "raft options: {why}"),
-            DriverError::Log(why) => write!(f, "raft log: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for DriverError {}
 
 /// The reason why no entry was proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -238,7 +221,7 @@ pub struct Driver {
     leadership_changes: u64,
     peers: BTreeMap<u64, PeerState>,
     change: Option<change::Change>,
-    transfer: Option<change::Transfer>,
+    transfer: Option<transfer::Transfer>,
     read_index: read_index::ReadIndex,
     lease: lease::Lease,
     next_token: u64,
@@ -262,155 +245,6 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Returns a driver in the state of a data directory. The last CHANGE of the log is in effect.
-    ///
-    /// # Errors
-    /// The options are invalid, or log and snapshot contradict each other.
-    pub fn new(options: Options, recovered: Recovered) -> Result<Driver, DriverError> {
-        let ticks = time::Ticks::new(&options)?;
-        let Recovered {
-            term,
-            vote,
-            snapshot,
-            mut entries,
-            lost_log,
-        } = recovered;
-        check_recovered(snapshot.as_ref(), &entries).map_err(DriverError::Log)?;
-        let snapshot_index = snapshot.as_ref().map_or(0, |meta| meta.index);
-        // A log that ends before the snapshot adds nothing to it.
-        if entries
-            .last()
-            .is_some_and(|last| last.index < snapshot_index)
-        {
-            entries.clear();
-        }
-        let membership = membership_of(snapshot.as_ref(), &entries).map_err(DriverError::Log)?;
-        let has_log = snapshot.is_some() || !entries.is_empty();
-        let mut cache = LogCache::new(snapshot, entries);
-        cache.evict(snapshot_index, options.log_bytes_max);
-
-        let commit = if snapshot_index > 0 {
-            snapshot_index
-        } else {
-            u64::from(cache.last() > 0)
-        };
-        let target = TrackerTarget::new(membership.effective().0, options.id, None);
-        cache.set_initial(RaftState::new(
-            HardState {
-                term,
-                vote,
-                commit,
-                ..HardState::default()
-            },
-            target.conf_state(),
-        ));
-        let config = Config {
-            id: options.id,
-            election_tick: ticks.election,
-            heartbeat_tick: ticks.heartbeat,
-            applied: snapshot_index,
-            max_size_per_msg: u64::MAX,
-            max_uncommitted_size: u64::MAX,
-            max_inflight_msgs: 256,
-            check_quorum: true,
-            pre_vote: true,
-            ..Config::default()
-        };
-        let raw = RawNode::new(&config, cache, &log::logger())
-            .map_err(|error| DriverError::Log(error.to_string()))?;
-        let mut driver = Driver {
-            options,
-            bounds: Bounds::default(),
-            raw,
-            membership,
-            tracked: None,
-            effects: Vec::new(),
-            failed: false,
-            disk: disk::DiskState::default(),
-            clock: time::Clock::new(ticks),
-            campaigns: 0,
-            leadership: None,
-            leadership_changes: 0,
-            peers: BTreeMap::new(),
-            change: None,
-            transfer: None,
-            read_index: read_index::ReadIndex::default(),
-            lease: lease::Lease::default(),
-            next_token: 1,
-            pending: VecDeque::new(),
-            next_persist: 1,
-            hard_state: (term, vote),
-            incoming_snapshot: None,
-            told_to_stand: None,
-            contacts: BTreeMap::new(),
-            addresses: BTreeMap::new(),
-            reads: BTreeMap::new(),
-            reads_max: 0,
-            lost_log: lost_log::LostLog::at_start(lost_log, has_log),
-            inquiry: inquiry::Inquiry::default(),
-        };
-        driver.pin_timeout();
-        Ok(driver)
-    }
-
-    /// Starts the driver, once. A sole voter elects itself at once, or when the leases of the process before have
-    /// expired.
-    pub fn start(&mut self, now_ms: u64) {
-        self.clock.start(now_ms);
-        self.hold_old_lease();
-        self.settle_lost_log();
-        self.drain();
-        self.campaign_if_alone();
-        self.drain();
-    }
-
-    /// Begins a cluster whose only member, a voter, is this node. Returns false if the node has a log, and so a
-    /// cluster, already.
-    pub fn bootstrap(&mut self, now_ms: u64, address: &str) -> bool {
-        self.advance_to(now_ms);
-        if self.failed || self.last_index() > 0 || !self.disk_is_idle() {
-            return false;
-        }
-        let (id, term) = (self.options.id, self.raw.raft.term.max(1));
-        let servers = vec![Server {
-            id,
-            address: address.to_owned(),
-            role: Role::Voter,
-        }];
-        let mut bytes = Vec::new();
-        Configuration { servers }.encode(&mut bytes);
-        let entry = LogEntry {
-            index: 1,
-            term,
-            kind: EntryKind::Change,
-            payload: Payload::from(Bytes::from(bytes)),
-        };
-        let at = EntryId { index: 1, term };
-        let staged = entry.payload.clone();
-        self.raw.mut_store().stage(at, entry.kind, staged);
-        let append = AppendEntries {
-            term,
-            prev_index: 0,
-            prev_term: 0,
-            leader_commit: 1,
-            entries: vec![entry],
-            stamp: Stamp::default(),
-        };
-        let message = translate::append_in(id, id, &append);
-        self.call(|raw| {
-            // raft-rs takes its first entry from a leader. There is none, so nothing is to be answered or followed.
-            let result = raw.step(message);
-            raw.raft.msgs.clear();
-            raw.raft.become_follower(term, 0);
-            result
-        })
-        .expect("raft-rs takes the first entry of a log");
-        self.has_lost_nothing();
-        self.inquiry = inquiry::Inquiry::Closed;
-        self.drain();
-        true
-    }
-
     /// Proposes entries as one message. Returns the index of the last one; if they are applied, then under this term at
     /// the indexes up to it.
     ///
@@ -504,73 +338,6 @@ impl Driver {
         self.end_leadership();
     }
 
-    /// Reports a snapshot that this node has taken of everything up to `meta.index`. Entries up to it are dropped, here
-    /// and on disk, except `trailing`.
-    pub fn snapshot_taken(&mut self, meta: SnapshotMeta, trailing: Trailing) {
-        if self.failed {
-            return;
-        }
-        let snapshot_index = meta.index;
-        let mut trailing = trailing;
-        let mut needed = self.needed_by_followers();
-        // Pieces of transactions go as soon as nodes that read them need them no more, and at once if another node needs
-        // what comes after them.
-        if let Some(last) = self.raw.store().last_piece() {
-            trailing.entries = trailing.entries.min(snapshot_index.saturating_sub(last));
-            let reads = |peer: &PeerState| peer.reads_pieces() != Some(false);
-            needed = needed.filter(|_| self.peers.values().all(reads));
-        }
-        let kept = self.raw.mut_store().compact(meta, trailing, needed);
-        let id = self.next_persist;
-        self.next_persist += 1;
-        // Entries that followers can still ask for stay on disk, and no others.
-        let ops = vec![DiskOp::Prune {
-            snapshot_index,
-            trailing: kept.map_or(trailing.entries, |after| snapshot_index - after),
-        }];
-        self.effects.push(Effect::Persist(Persist { id, ops }));
-    }
-
-    /// Reports progress of a snapshot: more of it has been written to the peer's connection, or all of it has, and the
-    /// peer keeps the connection open while it checks and installs it. The peer is given time as long as there is
-    /// progress and it answers heartbeats. Returns false if no snapshot to it is under way any more.
-    pub fn snapshot_progress(&mut self, now_ms: u64, to: u64) -> bool {
-        self.advance_to(now_ms);
-        self.drain();
-        let now = self.clock.now();
-        let silent = 2 * self.options.election_timeout_ms;
-        let heard = self.contacts.get(&to).is_some_and(|at| at + silent >= now);
-        let peer = self.peers.get_mut(&to);
-        let Some(send) = peer.and_then(|peer| peer.snapshot.as_mut()) else {
-            return false;
-        };
-        if heard {
-            send.deadline = now + INSTALL_TIMEOUT_MS;
-            self.note_snapshot_progress(to);
-        }
-        true
-    }
-
-    /// Reports that the peer has read all of a snapshot and closed the connection, or that it could not be sent.
-    pub fn snapshot_sent(&mut self, to: u64, ok: bool) {
-        let deadline = self.clock.now() + INSTALL_TIMEOUT_MS;
-        let Some(send) = self
-            .peers
-            .get_mut(&to)
-            .and_then(|peer| peer.snapshot.as_mut())
-        else {
-            return;
-        };
-        if ok && !send.refused {
-            // The peer's own answer reports the installation.
-            send.sent = true;
-            send.deadline = deadline;
-        } else {
-            self.snapshot_failed(to);
-            self.drain();
-        }
-    }
-
     /// Reports that messages to this peer have been lost. Call it once per connection that breaks.
     pub fn unreachable(&mut self, id: u64) {
         if self.failed {
@@ -589,28 +356,6 @@ impl Driver {
         self.call(|raw| raw.report_unreachable(id));
         self.transfer_target_lost(id);
         self.drain();
-    }
-
-    fn snapshot_failed(&mut self, to: u64) {
-        if let Some(peer) = self.peers.get_mut(&to) {
-            peer.snapshot = None;
-        }
-        self.call(|raw| raw.report_snapshot(to, raft::SnapshotStatus::Failure));
-    }
-
-    /// Returns the lowest match index among the followers heard of within an election timeout.
-    fn needed_by_followers(&self) -> Option<u64> {
-        self.leadership?;
-        let since = self
-            .clock
-            .now()
-            .saturating_sub(self.options.election_timeout_ms);
-        let live = |id: u64| self.contacts.get(&id).is_some_and(|at| *at >= since);
-        let prs = self.raw.raft.prs();
-        prs.iter()
-            .filter(|(id, _)| live(**id))
-            .map(|(_, progress)| progress.matched)
-            .min()
     }
 
     /// Makes one call into raft-rs, with the steps that have to follow each.
@@ -679,57 +424,6 @@ impl Driver {
             cache: raft.store(),
         }
     }
-}
-
-/// Refuses a state on which raft-rs would panic.
-fn check_recovered(snapshot: Option<&SnapshotMeta>, entries: &[LogEntry]) -> Result<(), String> {
-    let snapshot_index = snapshot.map_or(0, |meta| meta.index);
-    if snapshot.is_some_and(|meta| meta.index == 0 || meta.term == 0) {
-        return Err("the snapshot has no position".to_owned());
-    }
-    let Some(first) = entries.first() else {
-        return Ok(());
-    };
-    if first.index == 0 || first.index > snapshot_index + 1 {
-        return Err(format!(
-            "it begins at {}, but the snapshot ends at {snapshot_index}",
-            first.index
-        ));
-    }
-    for (entry, index) in entries.iter().zip(first.index..) {
-        if entry.index != index || entry.term == 0 {
-            return Err(format!("entry {index} is missing or has no term"));
-        }
-    }
-    if let Some(meta) = snapshot {
-        let at = entries.iter().find(|entry| entry.index == meta.index);
-        if at.is_some_and(|entry| entry.term != meta.term) {
-            return Err(format!("entry {} is not the snapshot's", meta.index));
-        }
-    }
-    Ok(())
-}
-
-/// Returns the configurations of a log. Those behind the snapshot count as uncommitted until their entries are
-/// committed again, except one at index 1, which bootstraps the cluster.
-fn membership_of(
-    snapshot: Option<&SnapshotMeta>,
-    entries: &[LogEntry],
-) -> Result<Membership, String> {
-    let snapshot_index = snapshot.map_or(0, |meta| meta.index);
-    let mut membership = snapshot.map_or_else(Membership::default, |meta| {
-        Membership::new(meta.configuration.clone(), meta.configuration_index)
-    });
-    let changes = entries.iter().filter(|e| e.kind == EntryKind::Change);
-    for entry in changes.filter(|entry| entry.index > snapshot_index) {
-        let configuration = decode_change(&entry.payload)
-            .ok_or_else(|| format!("entry {} is not a configuration", entry.index))?;
-        membership.append(entry.index, configuration);
-        if entry.index == 1 {
-            membership.commit(1);
-        }
-    }
-    Ok(membership)
 }
 
 /// Returns the configuration in a CHANGE; `None` if it cannot be decoded, or has no voters, since then there could

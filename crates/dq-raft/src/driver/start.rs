@@ -1,0 +1,240 @@
+//! The start of a driver: from the content of a directory, or as the first node of a cluster.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+
+use bytes::Bytes;
+use dq_wire::{Configuration, EntryKind, Role, Server};
+use raft::eraftpb::HardState;
+use raft::{Config, RaftState, RawNode};
+
+use super::{
+    Bounds, Driver, Options, decode_change, disk, inquiry, lease, log, lost_log, read_index, time,
+};
+use crate::log::cache::{EntryId, LogCache};
+use crate::membership::{Membership, TrackerTarget};
+use crate::message::{AppendEntries, Stamp};
+use crate::translate;
+use crate::types::{LogEntry, Payload, Recovered, SnapshotMeta};
+
+/// The reason why a driver cannot be made.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DriverError {
+    /// The options contradict each other.
+    Options(&'static str),
+    /// The log or the snapshot is invalid, or they contradict each other.
+    Log(String),
+}
+
+impl fmt::Display for DriverError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            DriverError::Options(why) => write!(f, "raft options: {why}"),
+            DriverError::Log(why) => write!(f, "raft log: {why}"),
+        }
+    }
+}
+
+impl std::error::Error for DriverError {}
+
+impl Driver {
+    /// Returns a driver in the state of a data directory. The last CHANGE of the log is in effect.
+    ///
+    /// # Errors
+    /// The options are invalid, or log and snapshot contradict each other.
+    pub fn new(options: Options, recovered: Recovered) -> Result<Driver, DriverError> {
+        let ticks = time::Ticks::new(&options)?;
+        let Recovered {
+            term,
+            vote,
+            snapshot,
+            mut entries,
+            lost_log,
+        } = recovered;
+        check_recovered(snapshot.as_ref(), &entries).map_err(DriverError::Log)?;
+        let snapshot_index = snapshot.as_ref().map_or(0, |meta| meta.index);
+        // A log that ends before the snapshot adds nothing to it.
+        if entries
+            .last()
+            .is_some_and(|last| last.index < snapshot_index)
+        {
+            entries.clear();
+        }
+        let membership = membership_of(snapshot.as_ref(), &entries).map_err(DriverError::Log)?;
+        let has_log = snapshot.is_some() || !entries.is_empty();
+        let mut cache = LogCache::new(snapshot, entries);
+        cache.evict(snapshot_index, options.log_bytes_max);
+
+        let commit = if snapshot_index > 0 {
+            snapshot_index
+        } else {
+            u64::from(cache.last() > 0)
+        };
+        let target = TrackerTarget::new(membership.effective().0, options.id, None);
+        cache.set_initial(RaftState::new(
+            HardState {
+                term,
+                vote,
+                commit,
+                ..HardState::default()
+            },
+            target.conf_state(),
+        ));
+        let config = Config {
+            id: options.id,
+            election_tick: ticks.election,
+            heartbeat_tick: ticks.heartbeat,
+            applied: snapshot_index,
+            max_size_per_msg: u64::MAX,
+            max_uncommitted_size: u64::MAX,
+            max_inflight_msgs: 256,
+            check_quorum: true,
+            pre_vote: true,
+            ..Config::default()
+        };
+        let raw = RawNode::new(&config, cache, &log::logger())
+            .map_err(|error| DriverError::Log(error.to_string()))?;
+        let mut driver = Driver {
+            options,
+            bounds: Bounds::default(),
+            raw,
+            membership,
+            tracked: None,
+            effects: Vec::new(),
+            failed: false,
+            disk: disk::DiskState::default(),
+            clock: time::Clock::new(ticks),
+            campaigns: 0,
+            leadership: None,
+            leadership_changes: 0,
+            peers: BTreeMap::new(),
+            change: None,
+            transfer: None,
+            read_index: read_index::ReadIndex::default(),
+            lease: lease::Lease::default(),
+            next_token: 1,
+            pending: VecDeque::new(),
+            next_persist: 1,
+            hard_state: (term, vote),
+            incoming_snapshot: None,
+            told_to_stand: None,
+            contacts: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            reads: BTreeMap::new(),
+            reads_max: 0,
+            lost_log: lost_log::LostLog::at_start(lost_log, has_log),
+            inquiry: inquiry::Inquiry::default(),
+        };
+        driver.pin_timeout();
+        Ok(driver)
+    }
+
+    /// Starts the driver, once. A sole voter elects itself at once, or when the leases of the process before have
+    /// expired.
+    pub fn start(&mut self, now_ms: u64) {
+        self.clock.start(now_ms);
+        self.hold_old_lease();
+        self.settle_lost_log();
+        self.drain();
+        self.campaign_if_alone();
+        self.drain();
+    }
+
+    /// Begins a cluster whose only member, a voter, is this node. Returns false if the node has a log, and so a
+    /// cluster, already.
+    pub fn bootstrap(&mut self, now_ms: u64, address: &str) -> bool {
+        self.advance_to(now_ms);
+        if self.failed || self.last_index() > 0 || !self.disk_is_idle() {
+            return false;
+        }
+        let (id, term) = (self.options.id, self.raw.raft.term.max(1));
+        let servers = vec![Server {
+            id,
+            address: address.to_owned(),
+            role: Role::Voter,
+        }];
+        let mut bytes = Vec::new();
+        Configuration { servers }.encode(&mut bytes);
+        let entry = LogEntry {
+            index: 1,
+            term,
+            kind: EntryKind::Change,
+            payload: Payload::from(Bytes::from(bytes)),
+        };
+        let at = EntryId { index: 1, term };
+        let staged = entry.payload.clone();
+        self.raw.mut_store().stage(at, entry.kind, staged);
+        let append = AppendEntries {
+            term,
+            prev_index: 0,
+            prev_term: 0,
+            leader_commit: 1,
+            entries: vec![entry],
+            stamp: Stamp::default(),
+        };
+        let message = translate::append_in(id, id, &append);
+        self.call(|raw| {
+            // raft-rs takes its first entry from a leader. There is none, so nothing is to be answered or followed.
+            let result = raw.step(message);
+            raw.raft.msgs.clear();
+            raw.raft.become_follower(term, 0);
+            result
+        })
+        .expect("raft-rs takes the first entry of a log");
+        self.has_lost_nothing();
+        self.inquiry = inquiry::Inquiry::Closed;
+        self.drain();
+        true
+    }
+}
+
+/// Refuses a state on which raft-rs would panic.
+fn check_recovered(snapshot: Option<&SnapshotMeta>, entries: &[LogEntry]) -> Result<(), String> {
+    let snapshot_index = snapshot.map_or(0, |meta| meta.index);
+    if snapshot.is_some_and(|meta| meta.index == 0 || meta.term == 0) {
+        return Err("the snapshot has no position".to_owned());
+    }
+    let Some(first) = entries.first() else {
+        return Ok(());
+    };
+    if first.index == 0 || first.index > snapshot_index + 1 {
+        return Err(format!(
+            "it begins at {}, but the snapshot ends at {snapshot_index}",
+            first.index
+        ));
+    }
+    for (entry, index) in entries.iter().zip(first.index..) {
+        if entry.index != index || entry.term == 0 {
+            return Err(format!("entry {index} is missing or has no term"));
+        }
+    }
+    if let Some(meta) = snapshot {
+        let at = entries.iter().find(|entry| entry.index == meta.index);
+        if at.is_some_and(|entry| entry.term != meta.term) {
+            return Err(format!("entry {} is not the snapshot's", meta.index));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the configurations of a log. Those behind the snapshot count as uncommitted until their entries are
+/// committed again, except one at index 1, which bootstraps the cluster.
+fn membership_of(
+    snapshot: Option<&SnapshotMeta>,
+    entries: &[LogEntry],
+) -> Result<Membership, String> {
+    let snapshot_index = snapshot.map_or(0, |meta| meta.index);
+    let mut membership = snapshot.map_or_else(Membership::default, |meta| {
+        Membership::new(meta.configuration.clone(), meta.configuration_index)
+    });
+    let changes = entries.iter().filter(|e| e.kind == EntryKind::Change);
+    for entry in changes.filter(|entry| entry.index > snapshot_index) {
+        let configuration = decode_change(&entry.payload)
+            .ok_or_else(|| format!("entry {} is not a configuration", entry.index))?;
+        membership.append(entry.index, configuration);
+        if entry.index == 1 {
+            membership.commit(1);
+        }
+    }
+    Ok(membership)
+}

@@ -1,0 +1,116 @@
+//! The answers of nodes, as clients decode them.
+
+use bytes::BytesMut;
+use dq_wire::{Header, Response, Role, RowsEnd, Value, ValueRef};
+
+/// The reason why a request has failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// The node's code and text.
+    Refused(u64, String),
+    /// The request may have been executed.
+    Unknown,
+}
+
+impl Failure {
+    /// Returns true if the request was certainly not executed, and may be sent again. 12 means that its database was
+    /// closed, with a leadership, between two requests; 7 and 10 that the request, or its result, takes too much
+    /// memory; 13 that the disk is full.
+    pub(crate) fn is_harmless(&self) -> bool {
+        matches!(
+            self,
+            Failure::Refused(5 | 7 | 10 | 12 | 13 | 517 | 10250, _)
+        )
+    }
+
+    /// Returns true if the node has closed the database, with its leadership.
+    pub(crate) fn ends_session(&self) -> bool {
+        matches!(self, Failure::Refused(12 | 10250 | 10506, _))
+    }
+
+    /// Returns true if the request may have been executed.
+    pub(crate) fn is_unknown(&self) -> bool {
+        matches!(self, Failure::Refused(10506, _) | Failure::Unknown)
+    }
+}
+
+/// An answer of a node.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Answer {
+    /// Rows affected, and the last row's id.
+    Done(u64, u64),
+    Rows(Vec<Vec<Value>>),
+    /// The leader's address; empty if none is known.
+    Leader(String),
+    Statement(u32),
+    Members(Vec<(u64, Role)>),
+    /// An answer without content.
+    Fine,
+}
+
+#[derive(Debug)]
+pub(super) enum Piece {
+    /// Rows, and whether they are the last.
+    Rows(Vec<Vec<Value>>, bool),
+    /// An answer that is one message.
+    Answer(Result<Answer, Failure>),
+}
+
+/// Takes an answer off the buffer; rows are collected until their last batch.
+pub(super) fn take_message(
+    buffer: &mut BytesMut,
+    rows: &mut Vec<Vec<Value>>,
+) -> Option<Result<Answer, Failure>> {
+    loop {
+        match take_piece(buffer)? {
+            Piece::Rows(mut more, done) => {
+                rows.append(&mut more);
+                if done {
+                    return Some(Ok(Answer::Rows(std::mem::take(rows))));
+                }
+            }
+            Piece::Answer(answer) => return Some(answer),
+        }
+    }
+}
+
+pub(super) fn take_piece(buffer: &mut BytesMut) -> Option<Piece> {
+    let header = Header::decode(buffer).ok()?;
+    let size = Header::SIZE + usize::try_from(header.body_size()).ok()?;
+    if buffer.len() < size {
+        return None;
+    }
+    let message = buffer.split_to(size).freeze();
+    let body = message.get(Header::SIZE..).unwrap_or_default();
+    let Ok(response) = Response::decode(&header, body) else {
+        return Some(Piece::Answer(Err(Failure::Unknown)));
+    };
+    Some(Piece::Answer(match response {
+        Response::Failure { code, message } => {
+            let text = String::from_utf8_lossy(message).into_owned();
+            Err(Failure::Refused(code, text))
+        }
+        Response::Server { address, .. } => Ok(Answer::Leader(
+            String::from_utf8_lossy(address).into_owned(),
+        )),
+        Response::Result {
+            rows_affected,
+            last_insert_id,
+        } => Ok(Answer::Done(rows_affected, last_insert_id)),
+        Response::Stmt { id, .. } => Ok(Answer::Statement(id)),
+        Response::Servers { list } => Ok(Answer::Members(
+            list.iter().map(|server| (server.id, server.role)).collect(),
+        )),
+        Response::Rows(mut batch) => {
+            let (mut row, mut rows) = (Vec::new(), Vec::new());
+            while let Ok(true) = batch.next_row(&mut row) {
+                rows.push(row.iter().map(ValueRef::to_value).collect());
+            }
+            match batch.end() {
+                Some(end) => return Some(Piece::Rows(rows, end == RowsEnd::Done)),
+                None => Err(Failure::Unknown),
+            }
+        }
+        _ => Ok(Answer::Fine),
+    }))
+}
