@@ -4,8 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use crate::connection::Connection;
+use crate::ffi::ending::Ending;
 use crate::ffi::like::Definitions;
-use crate::ffi::memory::{Held, Refusal};
+use crate::ffi::memory::Held;
 use crate::read_set::ReadSet;
 use crate::sqlite::interrupt::Ended;
 use crate::temp::TempStore;
@@ -22,7 +23,7 @@ pub(crate) struct Shared {
     pub(crate) budget: Budget,
     pub(crate) ended: Ended,
     pub(crate) memory: Held,
-    pub(crate) refusal: Cell<Refusal>,
+    pub(crate) ending: Ending,
     pub(crate) like: Definitions,
     /// Whether ATTACH with a computed name is allowed, because it can only reach this crate's VFS.
     pub(crate) allow_computed_attach: bool,
@@ -43,7 +44,7 @@ impl Shared {
             budget: Budget::default(),
             ended: Ended::default(),
             memory: Held::default(),
-            refusal: Cell::new(Refusal::Forbidden),
+            ending: Ending::default(),
             like: Definitions::default(),
             allow_computed_attach,
             has_attached: Cell::new(false),

@@ -132,6 +132,18 @@ fn large_arguments_take_no_hours() {
 }
 
 #[test]
+fn small_random_values_do_not_repeat() {
+    let mut node = Node::new();
+    let mut db = node.open();
+    let sql = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 1000) \
+        SELECT count(DISTINCT random()), count(DISTINCT randomblob(11)), count(DISTINCT random() < 0) FROM c";
+    assert_eq!(
+        node.must(&mut db, sql),
+        [[1000, 1000, 2].map(Value::Integer)]
+    );
+}
+
+#[test]
 fn random_blobs_have_their_length_and_differ() {
     let mut node = Node::new();
     let mut db = node.open();

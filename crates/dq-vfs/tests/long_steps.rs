@@ -6,8 +6,8 @@ mod stock;
 
 use std::sync::Arc;
 
-use common::{Node, Value};
-use dq_vfs::Db;
+use common::{Node, Rows, Value};
+use dq_vfs::{Db, Error};
 use stock::{Folder, Stock};
 
 /// Returns an expression for a text that has a piece so many times.
@@ -47,6 +47,20 @@ fn patterns_with_many_wildcards_are_interrupted_and_keep_the_transaction() {
     assert_eq!(node.must(&mut db, "SELECT a FROM t"), [[Value::Integer(1)]]);
 }
 
+/// Runs a statement, and calls `interrupt` again and again until it has failed because of that.
+#[track_caller]
+fn check_ended(node: &mut Node, db: &mut Db, sql: &str, interrupt: impl Fn()) {
+    let error = std::thread::scope(|scope| {
+        let running = scope.spawn(|| node.run(db, sql).unwrap_err());
+        while !running.is_finished() {
+            interrupt();
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
+        running.join().unwrap()
+    });
+    assert_eq!((error.code, &error.message[..]), (9, &b"interrupted"[..]));
+}
+
 #[test]
 fn a_row_of_many_large_values_is_interrupted() {
     let mut node = Node::new();
@@ -55,22 +69,118 @@ fn a_row_of_many_large_values_is_interrupted() {
     // Twenty minutes without a jump.
     let sum = vec!["length(hex(zeroblob(n)))"; 900].join(" + ");
     let query = format!("SELECT {sum} FROM (SELECT 400000000 + random() % 2 AS n)");
-    for sql in [query.clone(), format!("INSERT INTO t {query}")] {
-        let handle = db.interrupt_handle();
-        let error = std::thread::scope(|scope| {
-            let running = scope.spawn(|| node.run(&mut db, &sql).unwrap_err());
-            while !running.is_finished() {
-                if dq_vfs::large_value_bytes() > 300_000_000 {
-                    handle.interrupt();
-                }
-                std::thread::sleep(std::time::Duration::from_millis(1));
+    let insert = format!("INSERT INTO t {query}");
+    let handle = db.interrupt_handle();
+    let is_in_row = || dq_vfs::large_value_bytes() > 300_000_000;
+    let begin = "BEGIN; INSERT INTO t VALUES (1)";
+    // The query leaves its transaction as it is, and the INSERT at least undoes itself.
+    for (before, sql, rows) in [
+        ("SELECT 1", &query, 0..=0),
+        ("SELECT 1", &insert, 0..=0),
+        (begin, &query, 1..=1),
+        ("SELECT 1", &insert, 0..=1),
+    ] {
+        node.must(&mut db, before);
+        check_ended(&mut node, &mut db, sql, || {
+            if is_in_row() {
+                handle.interrupt();
             }
-            running.join().unwrap()
         });
-        assert_eq!((error.code, &error.message[..]), (9, &b"interrupted"[..]));
+        let sql = "SELECT count(*), length(hex(zeroblob(100000))) FROM t";
+        let found = node.must(&mut db, sql).remove(0);
+        let mut allowed = rows.map(|rows| [rows, 200_000].map(Value::Integer));
+        assert!(allowed.any(|row| found == row), "{found:?}");
     }
-    let sql = "SELECT count(*), length(hex(zeroblob(100000))) FROM t";
-    assert_eq!(node.must(&mut db, sql), [[0, 200_000].map(Value::Integer)]);
+}
+
+#[test]
+fn preparing_many_ctes_or_named_parameters_is_interrupted_and_keeps_the_transaction() {
+    let mut node = Node::new();
+    let mut db = node.open();
+    node.must(&mut db, "BEGIN; CREATE TABLE t AS SELECT 7");
+    // Minutes each. SQLite looks for interrupts at spaces and at the end, and reports the error before that.
+    let ctes: String = (0..250_000)
+        .map(|n| format!("[{n}]AS(VALUES(1)),"))
+        .collect();
+    let names: String = (0..250_000).map(|n| format!(":a{n},")).collect();
+    let handle = db.interrupt_handle();
+    for sql in [format!("WITH{ctes})"), format!("SELECT(1)IN({names})")] {
+        check_ended(&mut node, &mut db, &sql, || handle.interrupt());
+    }
+    node.must(&mut db, "COMMIT");
+    assert_eq!(node.must(&mut db, "SELECT * FROM t"), [[Value::Integer(7)]]);
+}
+
+#[track_caller]
+fn check_refused(result: Result<Rows, Error>, reason: &str) {
+    let error = result.unwrap_err();
+    assert_eq!(error.code, 1, "{error}");
+    assert!(error.to_string().contains(reason), "{error}");
+}
+
+#[test]
+fn the_steps_of_json_paths_times_the_bytes_have_a_bound() {
+    let mut node = Node::new();
+    let mut db = node.open();
+    // 10,000 steps and escapes in 20,002 bytes. Dots in values do not count.
+    let path = format!(r#"'$."{}"'"#, r"\n".repeat(9999));
+    let mut calls = [
+        "j -> P",
+        "j ->> P",
+        "json_type(j, P)",
+        "json_array_length(j, P)",
+    ]
+    .map(|call| (call.to_owned(), 0))
+    .to_vec();
+    for kind in ["json", "jsonb"] {
+        let paths = ["extract", "remove"].map(|name| (format!("{kind}_{name}(j, '$', P)"), 1));
+        let pairs = ["insert", "replace", "set"];
+        let pairs = pairs.map(|name| (format!("{kind}_{name}(j, '$', '..', P, 0)"), 3));
+        let tables = ["each", "tree"];
+        let tables = tables.map(|name| (format!("(SELECT key FROM {kind}_{name}(j, P))"), 0));
+        calls.extend(paths.into_iter().chain(pairs).chain(tables));
+        calls.push((format!("{kind}_array_insert(j, P || '[0]', 0)"), 3));
+    }
+    for (call, more) in calls {
+        // The index is one more step.
+        let most = 10_000_000_000 / (10_000 + usize::from(call.contains("[0]")));
+        let call = call.replace('P', &path);
+        let mut run = |bytes: usize| {
+            let json = format!("printf('%{}s', '{{}}')", bytes - 20_002 - more);
+            node.run(&mut db, &format!("SELECT {call} FROM (SELECT {json} AS j)"))
+        };
+        assert_eq!(run(most).unwrap().len(), 1);
+        check_refused(run(most + 1), "JSON paths too complex");
+    }
+}
+
+#[test]
+fn full_text_queries_and_their_nears_have_bounds() {
+    let mut node = Node::new();
+    let mut db = node.open();
+    for (module, options) in [("fts3", ""), ("fts4", ""), ("fts5", ", locale = 1")] {
+        node.must(
+            &mut db,
+            &format!(
+                "DROP TABLE IF EXISTS f; CREATE VIRTUAL TABLE f USING {module}(a{options}); \
+                 INSERT INTO f VALUES ('one')"
+            ),
+        );
+        let mut search = |bytes: usize| {
+            let sql = format!("SELECT a FROM f WHERE f MATCH printf('%{bytes}s', 'one')");
+            node.run(&mut db, &sql)
+        };
+        assert_eq!(search(100_000).unwrap().len(), 1);
+        check_refused(search(100_001), "full-text query too long");
+    }
+    for form in ["Q", "CAST(Q AS BLOB)", "fts5_locale('\"', Q)"] {
+        let mut near = |phrases: usize| {
+            let query = form.replace('Q', &format!("'NEAR({})'", "one ".repeat(phrases)));
+            node.run(&mut db, &format!("SELECT a FROM f({query})"))
+        };
+        assert_eq!(near(64).unwrap().len(), 1);
+        check_refused(near(65), "more than 64 phrases");
+    }
 }
 
 #[test]

@@ -2,32 +2,39 @@
 //!
 //! | functions | instead |
 //! |---|---|
-//! | `instr`, `replace`, `trim`, `unhex`, `randomblob` | linear: [`text`] |
+//! | `instr`, `replace`, `trim`, `unhex`, `random`, `randomblob` | linear, and without a lock: [`text`] |
 //! | `LIKE`, `GLOB` | linear, or can be interrupted: [`like`] |
 //! | `json_patch` | has a bound: [`json_patch`] |
+//! | JSON functions with paths | have a bound: [`json_paths`] |
+//! | full-text searches, `json_each`, `json_tree` | have a bound: [`super::filters`] |
 //! | FTS5's `snippet`, `highlight`, `bm25` | have a bound, and can be interrupted: [`fts5`] |
 //!
-//! Two of these modules rely on private structures of SQLite. So all but the first row is for the private copy in a
+//! Most of these modules rely on private structures of SQLite. So all but the first row is for the private copy in a
 //! version of [`KNOWN`] only; the tests of these functions fail with any other.
 
 use std::ffi::c_int;
 use std::ops::Range;
 use std::ptr::null_mut;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use libsqlite3_sys as sqlite;
 
-use super::{fts5, json_patch, like, process, text};
+use super::filters::Filters;
+use super::{fts5, json_patch, json_paths, like, process, text};
 
-/// The versions of SQLite whose source the structures in [`like`] and [`fts5`] were compared with.
+/// The versions of SQLite whose source the structures in [`super::private`], [`like`] and [`fts5`] were compared with.
 const KNOWN: Range<c_int> = 3_054_000..3_055_000;
 
-/// Whether SQLite is a known one, and was compiled without options that change `LIKE`.
+/// Whether SQLite is a known one, and was compiled without options that change `LIKE` or these structures.
 static IS_KNOWN: LazyLock<bool> = LazyLock::new(|| {
     let options = [
         c"LIKE_DOESNT_MATCH_BLOBS",
         c"CASE_SENSITIVE_LIKE",
         c"ENABLE_ICU",
+        c"DEBUG",
+        c"ENABLE_EXPLAIN_COMMENTS",
+        c"ENABLE_STMT_SCANSTATUS",
+        c"VDBE_COVERAGE",
     ];
     // SAFETY: both functions can be called at any time, and the names end with a zero.
     unsafe {
@@ -38,6 +45,31 @@ static IS_KNOWN: LazyLock<bool> = LazyLock::new(|| {
             && !options.iter().any(is_used)
     }
 });
+
+static FILTERS: OnceLock<Filters> = OnceLock::new();
+
+/// Sets up what all connections share. Returns SQLite's code.
+///
+/// # Safety
+/// This is called once, after SQLite is initialised.
+pub(super) unsafe fn set_up() -> c_int {
+    if !*IS_KNOWN {
+        return sqlite::SQLITE_OK;
+    }
+    let mut db = null_mut();
+    // SAFETY: as required of the caller, the version is known, and only this function has the connection.
+    unsafe {
+        let mut rc = sqlite::sqlite3_open(c":memory:".as_ptr(), &mut db);
+        if rc == sqlite::SQLITE_OK {
+            match json_paths::guard_all(db).and_then(|()| Filters::new(db)) {
+                Some(filters) => _ = FILTERS.set(filters),
+                None => rc = sqlite::SQLITE_INTERNAL,
+            }
+        }
+        sqlite::sqlite3_close(db);
+        rc
+    }
+}
 
 /// Adds the functions to a connection. Returns SQLite's code.
 ///
@@ -54,7 +86,8 @@ pub(crate) unsafe fn add(db: *mut sqlite::sqlite3) -> c_int {
     // SAFETY: as required of the caller, and the version is known.
     let add = || unsafe {
         check(text::add(db))?;
-        if *IS_KNOWN {
+        if let Some(filters) = FILTERS.get() {
+            check(filters.add(db))?;
             check(json_patch::add(db))?;
             check(like::add(db))?;
             check(fts5::add(db, call_once(db)?))?;

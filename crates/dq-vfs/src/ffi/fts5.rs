@@ -15,7 +15,7 @@ use sqlite::{Fts5Context, Fts5ExtensionApi};
 const PRODUCT_MAX: u64 = 1_000_000_000;
 
 const TOO_MANY: &CStr =
-    c"full-text query too complex: its phrases times their hits in one row exceed 1,000,000,000";
+    c"full-text query too complex: its phrases times their hits in one row exceed 1,000,000,000; use fewer phrases";
 
 /// Looks at hits that take about as long as a thousand steps of a statement.
 const ASKED_AFTER: u64 = 4096;

@@ -34,3 +34,18 @@ pub(super) unsafe fn add(
         )
     }
 }
+
+/// Returns the arguments of a call.
+///
+/// # Safety
+/// SQLite has passed both to the running function, and the result is used only there.
+pub(super) unsafe fn arguments<'a>(
+    count: c_int,
+    values: *mut *mut sqlite::sqlite3_value,
+) -> &'a [*mut sqlite::sqlite3_value] {
+    if values.is_null() {
+        return &[];
+    }
+    // SAFETY: guaranteed by the caller.
+    unsafe { std::slice::from_raw_parts(values, count.unsigned_abs() as usize) }
+}

@@ -9,13 +9,13 @@ use std::ptr::null_mut;
 
 use libsqlite3_sys as sqlite;
 
-use super::text::blob_of;
+use super::text::{blob_of, size_of_value};
 
 /// Largest product of the members of a patch and the bytes of both arguments.
 const PRODUCT_MAX: u64 = 10_000_000_000;
 
 const TOO_MANY: &CStr =
-    c"JSON patch too complex: its members times the bytes of both arguments exceed 10,000,000,000";
+    c"JSON patch too complex: its members times the bytes of both arguments exceed 10,000,000,000; use several patches";
 
 /// The subtype by which SQLite tells JSON from other texts.
 const JSON: u32 = b'J' as u32;
@@ -110,12 +110,7 @@ impl Original {
     unsafe fn is_too_complex(&self, values: [*mut sqlite::sqlite3_value; 2]) -> Option<bool> {
         // SAFETY: guaranteed by the caller. The result's bytes are used before the statement is finalized.
         unsafe {
-            let [target, patch] = values.map(|value| match sqlite::sqlite3_value_type(value) {
-                sqlite::SQLITE_TEXT | sqlite::SQLITE_BLOB => {
-                    sqlite::sqlite3_value_bytes(value) as u64
-                }
-                _ => 0,
-            });
+            let [target, patch] = values.map(|value| size_of_value(value));
             if patch * (target + patch) <= PRODUCT_MAX {
                 return Some(false);
             }

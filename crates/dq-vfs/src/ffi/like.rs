@@ -12,7 +12,8 @@ use std::ptr::NonNull;
 
 use libsqlite3_sys as sqlite;
 
-use super::function::{self, Call};
+use super::function;
+use super::private::{self, Definition};
 use super::text::text_of;
 use crate::pattern::{Stopped, Syntax, matches};
 use crate::text::{Chars, code};
@@ -20,23 +21,6 @@ use crate::text::{Chars, code};
 /// Flags of a definition: an index may be used, and the case matters.
 const MAY_USE_INDEX: u32 = 0x4;
 const HAS_CASE: u32 = 0x8;
-
-/// The beginning of SQLite's `sqlite3_context`.
-#[repr(C)]
-struct Context {
-    result: *mut c_void,
-    definition: *mut Definition,
-}
-
-/// The beginning of SQLite's `FuncDef`.
-#[repr(C)]
-struct Definition {
-    arguments: i16,
-    flags: u32,
-    data: *mut c_void,
-    next: *mut c_void,
-    call: Call,
-}
 
 /// SQLite's `compareInfo`: the data of a function, which the query planner reads too.
 #[repr(C)]
@@ -116,7 +100,7 @@ unsafe extern "C" fn first_call(
 ) {
     // SAFETY: the context is valid during this call, and points to the definition, which only this connection uses.
     unsafe {
-        let definition = (*context.cast::<Context>()).definition;
+        let definition = private::definition(context);
         let data = sqlite::sqlite3_user_data(context);
         if (*definition).data != data || c_int::from((*definition).arguments) != count {
             return sqlite::sqlite3_result_error_code(context, sqlite::SQLITE_INTERNAL);
@@ -140,7 +124,7 @@ unsafe extern "C" fn call(
 ) {
     // SAFETY: guaranteed by the caller; context and values are valid during this call.
     unsafe {
-        let values = std::slice::from_raw_parts(values, count.unsigned_abs() as usize);
+        let values = function::arguments(count, values);
         let syntax = match syntax(context, values) {
             Ok(Some(syntax)) => syntax,
             Ok(None) => return,

@@ -4,8 +4,7 @@
 //! frees is subtracted. This takes one addition per allocation, and includes everything: statements, schema,
 //! cache, sorters, virtual tables.
 //!
-//! SQLite looks for interrupts only where a statement jumps, and a single row may call thousands of functions on large
-//! values. So an interrupted statement gets no large allocation, which ends it: see [`step`].
+//! An interrupted statement may be refused memory, which ends it: see [`super::ending`].
 //!
 //! If the program shares SQLite, this allocator is not installed. Then SQLite is asked for the sum, which takes
 //! time in proportion to the number of objects, and does not include sorters and virtual tables.
@@ -15,8 +14,6 @@ use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use libsqlite3_sys as sqlite;
-
-use crate::shared::Shared;
 
 /// Size of the header of each allocation, which has its size. SQLite requires alignment to 8 bytes.
 const HEAD: usize = 8;
@@ -118,47 +115,6 @@ pub(crate) unsafe fn ask(db: *mut sqlite::sqlite3) -> usize {
     parts.into_iter().map(part).sum()
 }
 
-/// Whether a connection that has been interrupted is refused large allocations.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Refusal {
-    Forbidden,
-    Allowed,
-    /// One was refused in this step.
-    Made,
-}
-
-/// Makes a step of a statement. Returns SQLite's code, and whether an allocation was refused. None is refused within an
-/// explicit transaction, which SQLite would roll back, or once a commit has begun.
-///
-/// # Safety
-/// The statement is open, and this thread has entered its connection.
-pub(crate) unsafe fn step(
-    shared: &Shared,
-    db: *mut sqlite::sqlite3,
-    stmt: *mut sqlite::sqlite3_stmt,
-) -> (c_int, Refusal) {
-    // SAFETY: guaranteed by the caller.
-    let rc = unsafe {
-        if sqlite::sqlite3_get_autocommit(db) != 0 {
-            shared.refusal.set(Refusal::Allowed);
-        }
-        sqlite::sqlite3_step(stmt)
-    };
-    (rc, shared.refusal.replace(Refusal::Forbidden))
-}
-
-/// Returns whether this thread's statement is refused a large allocation.
-fn is_refused() -> bool {
-    let refuses = |shared: &Shared| {
-        let refuses = shared.refusal.get() != Refusal::Forbidden && shared.ended.is_interrupted();
-        if refuses {
-            shared.refusal.set(Refusal::Made);
-        }
-        refuses
-    };
-    super::inside().is_some_and(refuses)
-}
-
 /// Makes SQLite allocate with the functions below. Must be called before SQLite is initialised. Returns the
 /// result code of `sqlite3_config`.
 pub(crate) fn configure() -> c_int {
@@ -209,7 +165,7 @@ unsafe extern "C" fn reallocate(place: *mut c_void, bytes: c_int) -> *mut c_void
         } else {
             (size(place) as usize, place.byte_sub(HEAD))
         };
-        if wanted >= LARGE && wanted > before && is_refused() {
+        if wanted > before && super::ending::refuses(wanted >= LARGE) {
             return std::ptr::null_mut();
         }
         let begin = libc::realloc(begin, wanted + HEAD);

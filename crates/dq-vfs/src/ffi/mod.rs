@@ -12,14 +12,20 @@
 //! callback aborts the process, so no transaction is applied in part.
 
 pub(crate) mod bounded;
+pub(crate) mod ending;
+mod filters;
 mod fts5;
+mod full_text;
 mod function;
 mod json_patch;
+mod json_paths;
 pub(crate) mod like;
 pub(crate) mod main_file;
 pub(crate) mod math;
 pub(crate) mod memory;
+mod private;
 pub(crate) mod process;
+mod random;
 pub(crate) mod replace;
 pub(crate) mod temp_file;
 mod text;

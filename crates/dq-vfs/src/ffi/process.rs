@@ -94,7 +94,11 @@ fn set_up_own() -> (bool, c_int) {
         if rc.iter().chain([&uri]).any(|rc| *rc != sqlite::SQLITE_OK) {
             log::warn!("SQLite was configured by another part of the process: {rc:?}, {uri}");
         }
-        (uri == sqlite::SQLITE_OK, sqlite::sqlite3_initialize())
+        let code = match sqlite::sqlite3_initialize() {
+            sqlite::SQLITE_OK => bounded::set_up(),
+            code => code,
+        };
+        (uri == sqlite::SQLITE_OK, code)
     }
 }
 

@@ -1,15 +1,12 @@
 //! Functions of SQL that replace SQLite's own, with the same results. A single call of SQLite's `instr`, `replace`, `trim`
-//! or `unhex` may take hours, and one of `randomblob` may hold a lock for seconds that each commit of the process needs.
+//! or `unhex` may take hours, and `random` and `randomblob` hold a lock: see [`random`].
 
 use std::ffi::{CStr, c_int, c_void};
 
 use libsqlite3_sys as sqlite;
 
-use super::function;
+use super::{function, random};
 use crate::text::{CharSet, Replacement, position, unhex};
-
-/// Bytes that `randomblob` takes from SQLite's generator at a time. The generator's lock is free in between.
-const RANDOM_BYTES: usize = 16 * 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Function {
@@ -17,11 +14,12 @@ enum Function {
     Replace,
     Trim { start: bool, end: bool },
     Unhex,
+    Random,
     RandomBlob,
 }
 
-static FUNCTIONS: [(&CStr, c_int, Function); 11] = {
-    use Function::{Instr, RandomBlob, Replace, Trim, Unhex};
+static FUNCTIONS: [(&CStr, c_int, Function); 12] = {
+    use Function::{Instr, Random, RandomBlob, Replace, Trim, Unhex};
     let (start, end) = (true, true);
     [
         (c"instr", 2, Instr),
@@ -34,6 +32,7 @@ static FUNCTIONS: [(&CStr, c_int, Function); 11] = {
         (c"rtrim", 2, Trim { start: false, end }),
         (c"unhex", 1, Unhex),
         (c"unhex", 2, Unhex),
+        (c"random", 0, Random),
         (c"randomblob", 1, RandomBlob),
     ]
 };
@@ -45,7 +44,7 @@ static FUNCTIONS: [(&CStr, c_int, Function); 11] = {
 pub(super) unsafe fn add(db: *mut sqlite::sqlite3) -> c_int {
     for (name, arguments, function) in &FUNCTIONS {
         let flags = match function {
-            Function::RandomBlob => sqlite::SQLITE_INNOCUOUS,
+            Function::Random | Function::RandomBlob => sqlite::SQLITE_INNOCUOUS,
             _ => sqlite::SQLITE_INNOCUOUS | sqlite::SQLITE_DETERMINISTIC,
         };
         let data = std::ptr::from_ref(function).cast_mut().cast::<c_void>();
@@ -62,6 +61,7 @@ pub(super) unsafe fn add(db: *mut sqlite::sqlite3) -> c_int {
 enum Answer<'a> {
     Null,
     Integer(usize),
+    Random(i64),
     /// Is copied.
     Text(&'a [u8]),
     NewText(Buffer),
@@ -81,7 +81,7 @@ unsafe extern "C" fn call(
     // SAFETY: `add` has passed this pointer; there are `count` values, valid during this call; SQLite's handle is too.
     let (function, values, length_max) = unsafe {
         let function = *sqlite::sqlite3_user_data(context).cast::<Function>();
-        let values = std::slice::from_raw_parts(values, count.unsigned_abs() as usize);
+        let values = function::arguments(count, values);
         let db = sqlite::sqlite3_context_db_handle(context);
         let length_max = sqlite::sqlite3_limit(db, sqlite::SQLITE_LIMIT_LENGTH, -1);
         (function, values, length_max.unsigned_abs() as usize)
@@ -92,6 +92,7 @@ unsafe extern "C" fn call(
         Function::Replace => arguments.replace().unwrap_or(Answer::Null),
         Function::Trim { start, end } => arguments.trim(start, end).unwrap_or(Answer::Null),
         Function::Unhex => arguments.unhex().unwrap_or(Answer::Null),
+        Function::Random => Answer::Random(random::integer()),
         Function::RandomBlob => arguments.random_blob(),
     };
     // SAFETY: the context is valid during this call, and buffers were allocated by SQLite.
@@ -210,10 +211,7 @@ impl<'a> Arguments<'a> {
         let Some(mut buffer) = Buffer::new(len) else {
             return Answer::NoMemory;
         };
-        for part in buffer.bytes().chunks_mut(RANDOM_BYTES) {
-            // SAFETY: the part is valid for writes of its length.
-            unsafe { sqlite::sqlite3_randomness(part.len() as c_int, part.as_mut_ptr().cast()) };
-        }
+        random::fill(buffer.bytes());
         Answer::Blob(buffer)
     }
 }
@@ -228,6 +226,7 @@ impl Answer<'_> {
             match self {
                 Answer::Null => sqlite::sqlite3_result_null(context),
                 Answer::Integer(number) => sqlite::sqlite3_result_int64(context, number as i64),
+                Answer::Random(number) => sqlite::sqlite3_result_int64(context, number),
                 Answer::Text(text) => {
                     let (start, len) = (text.as_ptr().cast(), text.len() as u64);
                     let copied = sqlite::SQLITE_TRANSIENT();
@@ -281,16 +280,30 @@ pub(super) unsafe fn blob_of<'a>(value: *mut sqlite::sqlite3_value) -> &'a [u8] 
     }
 }
 
+/// Returns the bytes of a text or a BLOB, and 0 for other values, which keep their type.
+///
+/// # Safety
+/// As for [`text_of`].
+pub(super) unsafe fn size_of_value(value: *mut sqlite::sqlite3_value) -> u64 {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        match sqlite::sqlite3_value_type(value) {
+            sqlite::SQLITE_TEXT | sqlite::SQLITE_BLOB => sqlite::sqlite3_value_bytes(value) as u64,
+            _ => 0,
+        }
+    }
+}
+
 /// A copy of a value.
-struct Copied(*mut sqlite::sqlite3_value);
+pub(super) struct Copied(*mut sqlite::sqlite3_value);
 
 impl Copied {
-    fn new(value: *mut sqlite::sqlite3_value) -> Copied {
+    pub(super) fn new(value: *mut sqlite::sqlite3_value) -> Copied {
         // SAFETY: the value is that of a running function.
         Copied(unsafe { sqlite::sqlite3_value_dup(value) })
     }
 
-    fn text(&self) -> Option<&[u8]> {
+    pub(super) fn text(&self) -> Option<&[u8]> {
         // There is none if memory was short.
         if self.0.is_null() {
             return None;

@@ -157,10 +157,11 @@ fn add(world: Box<dyn World>) -> Result<&'static CStr, Error> {
     }
 }
 
-/// Seeds SQLite's random number generator, which `random()` uses.
+/// Seeds SQLite's random number generator, which `random()` uses from then on.
 ///
 /// There is one generator per process. Intended for simulations that must be reproducible.
 pub fn seed_randomness(seed: u32) {
+    super::random::IS_SEEDED.store(true, std::sync::atomic::Ordering::Relaxed);
     // SAFETY: the operation takes an int and a connection or null.
     unsafe {
         sqlite::sqlite3_test_control(

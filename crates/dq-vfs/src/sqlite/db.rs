@@ -286,8 +286,11 @@ impl Db {
         let start = sql.as_ptr().cast::<c_char>();
         // SAFETY: the connection is open, and this thread has entered it; `start` is valid for `length` bytes.
         let rc = unsafe {
-            sqlite::sqlite3_prepare_v3(entered.db(), start, length, 0, &mut stmt, &mut tail)
+            entered.shared().ending.prepare(entered.db(), |db| {
+                sqlite::sqlite3_prepare_v3(db, start, length, 0, &mut stmt, &mut tail)
+            })
         };
+        let rc = rc.ok_or_else(|| Error::from_code(sqlite::SQLITE_INTERRUPT))?;
         if rc != sqlite::SQLITE_OK {
             // SAFETY: as above.
             return Err(unsafe { Error::last(entered.db(), rc) });

@@ -13,7 +13,7 @@ use libsqlite3_sys as sqlite;
 use log::error;
 
 use super::interrupt::InterruptHandle;
-use crate::ffi::memory::{Mark, Refusal};
+use crate::ffi::memory::Mark;
 use crate::ffi::{self, process};
 use crate::shared::Shared;
 use crate::{Error, reclaim};
@@ -268,6 +268,6 @@ pub(super) unsafe extern "C" fn on_autovacuum(
 pub(super) unsafe extern "C" fn on_commit(shared: *mut c_void) -> c_int {
     // SAFETY: guaranteed by the caller.
     let shared = unsafe { &*shared.cast::<Shared>() };
-    shared.refusal.set(Refusal::Forbidden);
+    shared.ending.forbid();
     c_int::from(!shared.connection.borrow_mut().commit_begins())
 }

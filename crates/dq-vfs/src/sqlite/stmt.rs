@@ -9,7 +9,6 @@ use libsqlite3_sys as sqlite;
 use super::bound::Bound;
 use super::handle::{Entered, Handle};
 use crate::Error;
-use crate::ffi::memory::{self, Refusal};
 
 /// A prepared statement of a [`Db`](crate::Db).
 ///
@@ -211,12 +210,12 @@ impl Stmt {
         }
         entered.renew_schema()?;
         // SAFETY: the statement is open, and this thread has entered its connection.
-        match unsafe { memory::step(entered.shared(), entered.db(), self.stmt) } {
-            (sqlite::SQLITE_ROW, _) => Ok(Step::Row),
-            (sqlite::SQLITE_DONE, _) => Ok(Step::Done),
-            (_, Refusal::Made) => Err(Error::from_code(sqlite::SQLITE_INTERRUPT)),
+        match unsafe { entered.shared().ending.step(entered.db(), self.stmt) } {
+            Some(sqlite::SQLITE_ROW) => Ok(Step::Row),
+            Some(sqlite::SQLITE_DONE) => Ok(Step::Done),
+            None => Err(Error::from_code(sqlite::SQLITE_INTERRUPT)),
             // SAFETY: the connection is open, and this thread has entered it.
-            (rc, _) => Err(unsafe { Error::last(entered.db(), rc) }),
+            Some(rc) => Err(unsafe { Error::last(entered.db(), rc) }),
         }
     }
 
