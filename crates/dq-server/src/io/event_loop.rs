@@ -36,7 +36,7 @@ use super::schedule::Client;
 use super::socket::Socket;
 use super::unproven::Unproven;
 use super::watchdog::Watchdog;
-use super::workers::{AtWork, HELD_UP_MICROS, Moved, Workers};
+use super::workers::{AtWork, Moved, Workers, has_held_up};
 use crate::exec::Job;
 use crate::metrics::ShellMetrics;
 use crate::node::session::ConnId;
@@ -242,7 +242,7 @@ impl EventLoop {
                 self.running = None;
                 let took = now_micros().saturating_sub(began);
                 // If the loop should have left, it was up to the processors.
-                if took >= HELD_UP_MICROS && !was_leaving {
+                if has_held_up(&finished, took) && !was_leaving {
                     let client = self.client(conn);
                     self.parts.workers.held_up(now_ms(), client, session, took);
                 }

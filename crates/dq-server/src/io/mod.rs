@@ -30,7 +30,7 @@ pub mod outbound;
 pub(crate) mod patience;
 pub(crate) mod peers;
 pub(crate) mod poll;
-pub(crate) mod priority;
+pub mod priority;
 pub(crate) mod read_index;
 pub(crate) mod reads;
 pub mod receiver;

@@ -1,24 +1,47 @@
 //! The processor's priority of threads that run long statements. The event loop and short statements are served before
 //! them.
+//!
+//! Raising a priority takes a privilege, and a new thread has that of the thread that starts it. So a lowered thread ends with
+//! its statement, and starts no other one.
 
 use std::cell::OnceCell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use nix::time::ClockId;
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 use rustix::thread::gettid;
 
-/// Steps by which the priority of a long statement is below that of the process.
-const STEPS: i32 = 10;
+/// A priority, in steps below that of the process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Priority {
+    /// That of the event loop.
+    #[default]
+    Usual = 0,
+    /// A tenth of the usual share of a busy processor.
+    Low = 10,
+    /// A seventieth of it.
+    Lowest = 19,
+}
+
+impl Priority {
+    /// Returns the priority of a long statement. With the low one, many would together outweigh the event loop.
+    pub fn of_long(is_among_many: bool) -> Priority {
+        if is_among_many {
+            Priority::Lowest
+        } else {
+            Priority::Low
+        }
+    }
+}
 
 /// A running thread. It may have ended when this is used: then nothing happens.
 #[derive(Clone, Debug)]
-pub(crate) struct Thread(Arc<Mutex<State>>);
+pub struct Thread(Arc<Mutex<State>>);
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    Running(Pid),
-    /// It runs after others, for good: raising a priority takes a privilege.
-    Lowered,
+    Running(Pid, Priority),
     Ended,
 }
 
@@ -37,19 +60,23 @@ impl Drop for Ending {
 
 impl Thread {
     /// Returns the calling thread.
-    pub(crate) fn current() -> Thread {
+    pub fn current() -> Thread {
         HERE.with(|here| {
-            let new = || Ending(Thread(Arc::new(Mutex::new(State::Running(gettid())))));
+            let state = || State::Running(gettid(), Priority::Usual);
+            let new = || Ending(Thread(Arc::new(Mutex::new(state()))));
             here.get_or_init(new).0.clone()
         })
     }
 
-    /// Makes the thread run after others.
-    pub(crate) fn lower(&self) {
+    /// Gives the thread this priority, unless it has a lower one.
+    pub fn lower(&self, priority: Priority) {
         let mut state = self.state();
-        if let State::Running(thread) = *state {
-            *state = State::Lowered;
-            let lower = |now| setpriority_process(Some(thread), now + STEPS);
+        if let State::Running(thread, before) = *state
+            && priority > before
+        {
+            *state = State::Running(thread, priority);
+            let steps = priority as i32 - before as i32;
+            let lower = |now| setpriority_process(Some(thread), now + steps);
             if let Err(error) = getpriority_process(Some(thread)).and_then(lower) {
                 log::debug!("a long statement keeps its priority: {error}");
             }
@@ -57,8 +84,19 @@ impl Thread {
     }
 
     /// Returns whether the thread runs after others.
-    pub(crate) fn is_lowered(&self) -> bool {
-        matches!(*self.state(), State::Lowered)
+    pub fn is_lowered(&self) -> bool {
+        matches!(*self.state(), State::Running(_, priority) if priority > Priority::Usual)
+    }
+
+    /// Returns the processor time that the thread has used; `None` if it has ended.
+    pub fn processor_time(&self) -> Option<Duration> {
+        let state = self.state();
+        let State::Running(thread, _) = *state else {
+            return None;
+        };
+        // The clock of a thread in Linux, as `pthread_getcpuclockid` makes it.
+        let clock = ClockId::from_raw((!thread.as_raw_nonzero().get() << 3) | 6);
+        clock.now().ok().map(Duration::from)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -84,10 +122,13 @@ mod tests {
             getpriority_process(Some(gettid())).expect("a priority")
         });
         let thread = threads.recv().expect("a thread");
-        thread.lower();
+        for priority in [Priority::Low, Priority::Low, Priority::Usual] {
+            thread.lower(priority);
+        }
+        assert!(thread.processor_time().is_some());
         lowered.send(()).expect("a receiver");
-        assert_eq!(running.join().expect("no panic"), (before + STEPS).min(19));
-        thread.lower();
+        assert_eq!(running.join().expect("no panic"), (before + 10).min(19));
+        thread.lower(Priority::Lowest);
         assert!(!thread.is_lowered(), "it has ended");
         assert_eq!(
             getpriority_process(Some(gettid())).expect("a priority"),

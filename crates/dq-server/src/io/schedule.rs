@@ -5,6 +5,7 @@
 //! takes none for now: long reads cannot take their places. Within a lane clients take turns, and each may run no more
 //! statements than others could still start. A statement that has run for [`LONG_MS`] does not count against the threads that
 //! always exist: even with many endless statements, the next one begins soon. It does count while memory is short.
+//! While there are as many long ones as threads, that time is [`BRIEF_MS`], so that a burst of them passes quickly.
 //! Beside long statements, a client's oldest and newest waiting ones take turns: one that follows a burst of long ones from
 //! its address does not wait for all of them.
 //! A statement that was interrupted, and is in a step that cannot end, counts for nothing.
@@ -19,6 +20,9 @@ pub(crate) const RUNNING_MAX: usize = 128;
 
 /// Running time after which a statement counts as long, ms.
 pub(crate) const LONG_MS: u64 = 25;
+
+/// Running time after which a statement lets the next one begin, beside many long ones, ms.
+pub(crate) const BRIEF_MS: u64 = 2;
 
 /// The address that a client connects from; `None` for all unix sockets.
 pub(crate) type Client = Option<IpAddr>;
@@ -63,7 +67,8 @@ struct Waiting<T> {
 struct Running {
     session: u64,
     client: Client,
-    since: u64,
+    /// The time from which it counts as long.
+    long_at: u64,
 }
 
 impl<T> Schedule<T> {
@@ -86,12 +91,12 @@ impl<T> Schedule<T> {
         });
     }
 
-    /// Adds a statement that runs already.
+    /// Adds a statement that runs already, and is long.
     pub(crate) fn began(&mut self, now: u64, client: Client, session: u64, kind: Kind) {
         self.lanes[kind as usize].running.push(Running {
             session,
             client,
-            since: now,
+            long_at: now,
         });
     }
 
@@ -113,7 +118,7 @@ impl<T> Schedule<T> {
         let lanes = self.lanes.iter();
         let blocked = lanes.filter(|lane| !lane.waiting.is_empty());
         // With only long ones at work, the reason is the memory: there is no event when that is free.
-        let at = |lane: &Lane<T>| lane.short(now).min().unwrap_or(now + LONG_MS);
+        let at = |lane: &Lane<T>| lane.short(now, self.threads).min().unwrap_or(now + LONG_MS);
         blocked.map(at).min()
     }
 
@@ -142,15 +147,26 @@ impl<T> Lane<T> {
         }
     }
 
-    /// Returns the times at which the statements that are not long yet become so.
-    fn short(&self, now: u64) -> impl Iterator<Item = u64> {
-        let times = self.running.iter().map(|running| running.since + LONG_MS);
+    fn long(&self, now: u64) -> usize {
+        let running = self.running.iter();
+        running.filter(|running| running.long_at <= now).count()
+    }
+
+    /// Returns the times until which statements count against the threads.
+    fn short(&self, now: u64, threads: usize) -> impl Iterator<Item = u64> {
+        let sooner = if self.long(now) >= threads {
+            LONG_MS - BRIEF_MS
+        } else {
+            0
+        };
+        let times = self.running.iter();
+        let times = times.map(move |running| running.long_at.saturating_sub(sooner));
         times.filter(move |at| *at > now)
     }
 
     fn next(&mut self, now: u64, threads: usize, is_crowded: impl Fn() -> bool) -> Option<T> {
         let free = RUNNING_MAX.saturating_sub(self.running.len());
-        if self.waiting.is_empty() || self.short(now).count() >= threads {
+        if self.waiting.is_empty() || self.short(now, threads).count() >= threads {
             return None;
         }
         if self.running.len() >= threads && is_crowded() {
@@ -164,7 +180,7 @@ impl<T> Lane<T> {
         let in_turn = self.waiting.range(after);
         let mut in_turn = in_turn.chain(self.waiting.range(..=self.last));
         let client = *in_turn.find(|(client, _)| has_share(client))?.0;
-        let has_long = self.short(now).count() < self.running.len();
+        let has_long = self.long(now) > 0;
         let queue = self.waiting.get_mut(&client)?;
         let passes = has_long && !std::mem::replace(&mut queue.front_mut()?.was_passed, true);
         let next = if passes {
@@ -179,7 +195,7 @@ impl<T> Lane<T> {
         self.running.push(Running {
             session: next.session,
             client,
-            since: now,
+            long_at: now + LONG_MS,
         });
         Some(next.statement)
     }
@@ -209,6 +225,21 @@ mod tests {
         assert_eq!(start(&mut schedule, 1000 + LONG_MS), [3]);
         assert_eq!((schedule.waiting(), schedule.running()), (0, 3));
         assert_eq!(schedule.deadline(1000 + LONG_MS), None);
+    }
+
+    #[test]
+    fn a_burst_of_long_statements_has_begun_within_100_ms() {
+        let mut schedule = Schedule::new(2);
+        for session in 0..40 {
+            schedule.push(client(1), session, Kind::Write, session);
+        }
+        let mut now = 0;
+        assert_eq!(start(&mut schedule, now).len(), 2);
+        while let Some(next) = schedule.deadline(now) {
+            now = next;
+            assert_eq!(start(&mut schedule, now).len(), 2, "at {now}");
+        }
+        assert_eq!(now, LONG_MS + 18 * BRIEF_MS);
     }
 
     #[test]

@@ -2,22 +2,22 @@
 //!
 //! A few of them always exist. When more statements may run than that, see [`Schedule`], a thread is started for each
 //! that is missing, and ends after one statement. While the values of running statements take much memory, no thread
-//! is added. The threads of long statements run after all others of the machine.
+//! is added. The threads of long statements run after all others of the machine, and sooner so if they are many.
 
 use std::convert::Infallible;
 use std::io;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
 use dq_vfs::InterruptHandle;
 
 use super::mailbox::{Mail, Mailbox};
-use super::priority::Thread;
-use super::schedule::{Client, Kind, Schedule};
+use super::priority::{Priority, Thread};
+use super::schedule::{Client, Kind, LONG_MS, Schedule};
 use super::threads;
-use crate::exec::{self, Finished, Job};
+use crate::exec::{self, Finished, Job, Outcome};
 use crate::node::session::ConnId;
 
 /// Time that a stop waits for interrupted statements: a single call of an SQL function cannot be interrupted.
@@ -27,7 +27,10 @@ const STOP: Duration = Duration::from_secs(1);
 const MOVED_MAX: usize = 8;
 
 /// Running time from which a statement counts as having held the event loop up, microseconds.
-pub(crate) const HELD_UP_MICROS: u64 = 5000;
+const HELD_UP_MICROS: u64 = 5000;
+
+/// The same for one that has exceeded its budget there: many of these in one turn add up.
+const HELD_UP_IN_VAIN_MICROS: u64 = 1000;
 
 /// Factor of that time for which the client's statements run on workers afterwards.
 const BARRED_FACTOR: u64 = 10;
@@ -38,13 +41,36 @@ const BARRED_MAX: usize = 4;
 /// Running time after which the thread of a statement runs after others, ms.
 const LOWERED_MS: u64 = 100;
 
+/// The same time among many statements, ms: those of a burst would otherwise delay the event loop together.
+const LOWERED_SOON_MS: u64 = 3;
+
 /// Held by a thread while it may run a statement; a stop waits until all are dropped.
 pub(crate) type AtWork = Sender<Infallible>;
 
-/// The thread that runs a job, once there is one.
-type Place = Arc<OnceLock<Thread>>;
+/// The thread that runs a job, while it does.
+#[derive(Clone, Debug, Default)]
+struct Place(Arc<Mutex<Option<Runner>>>);
+
+#[derive(Debug)]
+struct Runner {
+    thread: Thread,
+    /// Its number, if it is one of those that always exist.
+    number: Option<usize>,
+}
+
+impl Place {
+    fn lock(&self) -> MutexGuard<'_, Option<Runner>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 type Queued = (ConnId, Box<Job>, Place);
+
+/// Returns whether a job that took this long on the event loop has held it up.
+pub(crate) fn has_held_up(job: &Finished, micros: u64) -> bool {
+    let in_vain = || matches!(job.outcome, Outcome::Elsewhere { .. });
+    micros >= HELD_UP_MICROS || micros >= HELD_UP_IN_VAIN_MICROS && in_vain()
+}
 
 /// A statement that was begun on the event loop, and goes on beside it.
 #[derive(Debug)]
@@ -70,6 +96,7 @@ struct Running {
     interrupt: InterruptHandle,
     /// It was begun on the event loop.
     is_moved: bool,
+    priority: Priority,
 }
 
 /// What the threads share.
@@ -81,42 +108,49 @@ struct Pool {
 }
 
 impl Pool {
-    /// Starts a thread, which always exists if `stays`, and otherwise ends after one job.
-    fn spawn(&self, name: &str, stays: bool) -> io::Result<()> {
+    /// Starts a thread. One with a number runs jobs until there are no more, or until a long one has lowered it; others
+    /// end after one job.
+    fn spawn(&self, number: Option<usize>) -> io::Result<()> {
         let pool = self.clone();
+        let name = number.map_or("dq-sql".to_owned(), |number| format!("dq-sql-{number}"));
         // A job that is lost in a panic may hold the write lock of its database.
-        threads::spawn(name, &self.mailbox, move || {
-            if stays {
-                pool.work()
-            } else {
-                pool.queue.try_iter().take(1).for_each(|job| pool.run(job))
+        threads::spawn(&name, &self.mailbox, move || {
+            if number.is_none() {
+                return pool
+                    .queue
+                    .try_iter()
+                    .take(1)
+                    .for_each(|job| pool.run(job, None));
+            }
+            while !Thread::current().is_lowered()
+                && let Ok(job) = pool.queue.recv()
+            {
+                pool.run(job, number);
             }
         })?;
         Ok(())
     }
 
-    /// Runs jobs until there are no more, or until a long one has lowered this thread: then another one takes its place.
-    fn work(&self) {
-        for job in &self.queue {
-            self.run(job);
-            if !Thread::current().is_lowered() {
-                continue;
-            }
-            let name = std::thread::current();
-            match self.spawn(name.name().unwrap_or("dq-sql"), true) {
-                Ok(()) => return,
-                Err(error) => {
-                    log::warn!("SQL worker stays at a low priority: cannot start a thread: {error}")
-                }
-            }
-        }
+    fn run(&self, (conn, job, place): Queued, number: Option<usize>) {
+        let thread = Thread::current();
+        *place.lock() = Some(Runner { thread, number });
+        let finished = Box::new(exec::run(*job));
+        *place.lock() = None;
+        self.mailbox.send(Mail::Finished(conn, finished));
     }
 
-    fn run(&self, (conn, job, place): Queued) {
-        // No other thread has the job.
-        let _ = place.set(Thread::current());
-        let finished = Box::new(exec::run(*job));
-        self.mailbox.send(Mail::Finished(conn, finished));
+    /// Lowers the thread of a job, and starts another in its place if it always exists. Returns `None` if there is no thread
+    /// to lower, or no other one.
+    fn lower(&self, place: &Place, priority: Priority) -> Option<()> {
+        let mut place = place.lock();
+        let runner = place.as_mut()?;
+        if runner.number.is_some() {
+            let complain = |error| log::debug!("a long statement keeps its priority: {error}");
+            self.spawn(runner.number).map_err(complain).ok()?;
+            runner.number = None;
+        }
+        runner.thread.lower(priority);
+        Some(())
     }
 }
 
@@ -159,7 +193,7 @@ impl Workers {
             at_work,
         };
         for number in 0..count.get() {
-            pool.spawn(&format!("dq-sql-{number}"), true)?;
+            pool.spawn(Some(number))?;
         }
         Ok(Workers {
             pool,
@@ -198,16 +232,18 @@ impl Workers {
             self.running.push(Running {
                 session: job.session,
                 since: now,
-                place: Arc::clone(place),
+                place: place.clone(),
                 interrupt: job.handle.interrupt_handle(),
                 is_moved: false,
+                priority: Priority::Usual,
             });
             // The threads live as long as the sender.
             let _ = self.jobs.send(next);
-            let here = self.running.iter().filter(|running| !running.is_moved);
+            let is_here = |it: &&Running| !it.is_moved && it.priority == Priority::Usual;
+            let here = self.running.iter().filter(is_here);
             // If another thread has taken the job already, that thread was free.
             if here.count() > self.threads
-                && let Err(error) = self.pool.spawn("dq-sql", false)
+                && let Err(error) = self.pool.spawn(None)
             {
                 log::warn!("long statement waits for another one: cannot start a thread: {error}");
             }
@@ -217,16 +253,30 @@ impl Workers {
     /// Lets long statements run after others. One that was interrupted leaves its place although it has not
     /// ended: it may be in a step that takes hours, for a client that is gone.
     fn look_after_long(&mut self, now: u64) {
-        for running in &self.running {
-            if now < running.since + LOWERED_MS {
-                continue;
+        let steps = self.lowering();
+        for running in &mut self.running {
+            let due = steps.iter().rfind(|(ms, _)| now >= running.since + ms);
+            if let Some(&(_, priority)) = due
+                && priority > running.priority
+                && self.pool.lower(&running.place, priority).is_some()
+            {
+                running.priority = priority;
             }
-            if let Some(thread) = running.place.get() {
-                thread.lower();
-            }
-            if running.interrupt.is_pending() {
+            if now >= running.since + LOWERED_MS && running.interrupt.is_pending() {
                 self.schedule.ended(running.session);
             }
+        }
+    }
+
+    /// Returns the running times after which statements get a lower priority.
+    fn lowering(&self) -> &'static [(u64, Priority)] {
+        if self.running.len() > 2 * self.threads {
+            &[
+                (LOWERED_SOON_MS, Priority::Low),
+                (LONG_MS, Priority::Lowest),
+            ]
+        } else {
+            &[(LOWERED_MS, Priority::Low)]
         }
     }
 
@@ -245,12 +295,24 @@ impl Workers {
         if moved.is_stuck {
             self.bar(u64::MAX, moved.client, moved.session);
         }
+        // The event loop has only just got a new thread, which must not wait behind many that it has left.
+        let priority = if self.running.len() >= self.threads {
+            Priority::Low
+        } else {
+            Priority::Usual
+        };
+        moved.thread.lower(priority);
+        let runner = Runner {
+            thread: moved.thread,
+            number: None,
+        };
         self.running.push(Running {
             session: moved.session,
             since: now,
-            place: Arc::new(OnceLock::from(moved.thread)),
+            place: Place(Arc::new(Mutex::new(Some(runner)))),
             interrupt: moved.interrupt,
             is_moved: true,
+            priority,
         });
     }
 
@@ -290,10 +352,10 @@ impl Workers {
 
     /// Returns the time at which [`Workers::tick`] is due.
     pub(crate) fn deadline(&self, now: u64) -> Option<u64> {
-        let lowered = self
-            .running
-            .iter()
-            .map(|running| running.since + LOWERED_MS);
+        let steps = self.lowering();
+        let running = self.running.iter();
+        let times = steps.iter().map(|(ms, _)| *ms).chain([LOWERED_MS]);
+        let lowered = running.flat_map(|it| times.clone().map(move |ms| it.since + ms));
         let next = lowered.filter(|at| *at > now).min();
         next.into_iter().chain(self.schedule.deadline(now)).min()
     }
