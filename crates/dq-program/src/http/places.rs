@@ -79,6 +79,11 @@ impl<C: Client> Places<C> {
         (self.lock().give(&client, count)).then(|| self.place(client, count))
     }
 
+    /// Returns the number of places that are taken.
+    pub(in crate::http) fn taken(&self) -> usize {
+        self.lock().taken.values().sum()
+    }
+
     /// Waits for a place.
     pub(in crate::http) async fn take(&self, client: C) -> Place<C> {
         self.wait(client, 0, false).await

@@ -19,6 +19,7 @@ mod pools;
 mod quick;
 mod recent;
 mod results;
+mod runners;
 mod statement;
 mod stop;
 mod threads;
@@ -37,7 +38,6 @@ use dq_server::internals::Readers;
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};
-use tokio::task::JoinError;
 use tokio::time::timeout;
 
 pub(super) use self::job::refused;
@@ -46,7 +46,7 @@ use self::near::Near;
 use self::pools::Pools;
 use self::results::{Form, Results};
 use self::statement::Statement;
-use self::threads::Threads;
+use self::threads::{Lost, Threads};
 use self::watch::Streams;
 use super::answer::{Answer, Failure, indented, json};
 use super::client::Client;
@@ -56,12 +56,16 @@ use super::places::{Place, Places};
 use super::slow::Slow;
 use crate::sql::link::Nature;
 
-/// Threads at work at the same time.
-pub(super) const THREADS_MAX: usize = threads::THREADS_MAX + watch::THREADS_MAX;
+/// Threads of the runtime at work at the same time: each connection may wait for a write.
+pub(super) const THREADS_MAX: usize = super::CONNECTIONS_MAX + watch::THREADS_MAX;
 
 /// Connections to the leader at the same time.
-pub(super) const SESSIONS_MAX: usize =
-    threads::SESSIONS_MAX * pools::POOLS_MAX + WRITES_MAX * recent::RECENT_MAX;
+pub(super) const SESSIONS_MAX: usize = (threads::READERS_MAX + POOL_SIZE) * recent::RECENT_MAX;
+
+/// Connections of a pool: one for each place of the writes to a database.
+const POOL_SIZE: usize = threads::WRITERS_MAX + WRITES_MAX;
+
+const _: () = assert!(POOL_SIZE >= threads::READERS_MAX);
 
 /// Single statements that write to one database at the same time.
 const WRITES_MAX: usize = 32;
@@ -125,7 +129,7 @@ impl Sql {
         slow: Arc<Slow>,
     ) -> Sql {
         let config = config
-            .pool_size(threads::SESSIONS_MAX + WRITES_MAX)
+            .pool_size(POOL_SIZE)
             // Requests have a limit of their own.
             .request_timeout(None);
         Sql {
@@ -250,7 +254,7 @@ impl Sql {
         let done = timeout(limit, self.carry_out(job, client.address()));
         let why = match done.await {
             Ok(Ok(out)) => return self.answer(way, parameters, out?, client),
-            Ok(Err(_)) => "a defect of dq-server, see its log".to_owned(),
+            Ok(Err(Lost)) => "a defect of dq-server, see its log".to_owned(),
             Err(_) => format!("not finished within {limit:?}"),
         };
         if way == Way::Query {
@@ -267,7 +271,7 @@ impl Sql {
         &self,
         mut job: Job,
         client: IpAddr,
-    ) -> Result<Result<Vec<u8>, Failure>, JoinError> {
+    ) -> Result<Result<Vec<u8>, Failure>, Lost> {
         if job.way == Way::Query {
             if let Some(out) = job.read_at_once().await {
                 return Ok(out);
@@ -294,7 +298,7 @@ impl Sql {
         &self,
         database: &str,
         client: IpAddr,
-    ) -> Result<dq_client::Result<AsyncPool>, JoinError> {
+    ) -> Result<dq_client::Result<AsyncPool>, Lost> {
         if let Some(pool) = self.pools.known(database) {
             return Ok(Ok(pool));
         }

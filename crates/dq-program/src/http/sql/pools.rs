@@ -2,11 +2,8 @@
 
 use dq_client::{AsyncPool, Config, Result};
 
-use super::recent::{RECENT_MAX, Recent};
+use super::recent::Recent;
 use crate::http::members::Known;
-
-/// Pools that are kept: two for a database that is read and written.
-pub(super) const POOLS_MAX: usize = 2 * RECENT_MAX;
 
 /// Pools by database.
 #[derive(Debug)]
