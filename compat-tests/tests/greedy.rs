@@ -1,84 +1,261 @@
 //! Greedy clients beside an ordinary one, whose small reads and writes are answered: with one and with forty of them, at its
 //! own address and at another one, over the wire and over HTTP.
+//!
+//! The first test is the session fuzzer's judge, for the real program. `DQ_GREEDY_SEED` chooses the first seed, and
+//! `DQ_GREEDY_SECONDS` goes on with further ones. It prints the longest times, and fails above `DQ_GREEDY_MS` if that is set.
 
-use std::io::Write as _;
-use std::net::{Ipv4Addr, TcpStream};
-use std::time::Duration;
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
 
-use compat_tests::hostile::{Wire, exec, query};
+use compat_tests::hostile::{HANDSHAKE, Wire, encoded, exec, query};
 use compat_tests::http::{get, post, request};
-use compat_tests::kit::{pool, start, wait_for};
+use compat_tests::kit::{PATIENCE, pool, start, wait_for};
 use compat_tests::needs;
+use compat_tests::rng::Rng;
 use compat_tests::servers::{Kind, Options, Server, free_address};
+use dq_wire::Request;
 use dq_wire::header::response_type::{RESULT, ROWS};
-
-/// A deadline for machines under load, not a goal.
-const PATIENCE: Duration = Duration::from_secs(10);
-
-const ENDLESS: &str =
-    "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
+use socket2::{Domain, Socket, Type};
 
 const HERE: Ipv4Addr = Ipv4Addr::LOCALHOST;
 const ELSEWHERE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
-fn connect(server: &Server, from: Ipv4Addr) -> Wire {
-    let mut wire = Wire::connect_from(server, from).expect("connects");
-    wire.shake_hands().expect("opens");
-    wire
+/// What an endless statement does for each of its rows `n`: nothing, or a single step that would be long in SQLite.
+const STEPS: [&str; 6] = [
+    "n",
+    "random()",
+    "instr(zeroblob(1000000) || n, zeroblob(500000) || x'01')",
+    "length(randomblob(1000000))",
+    "hex(zeroblob(500000)) || n LIKE '%' || replace(hex(zeroblob(20000)), '00', '0_') || 'x%'",
+    "json_extract('[' || replace(hex(zeroblob(100000)), '00', '1,') || n || ']', '$[#-1]', '$[#-2]')",
+];
+
+/// The small requests of the ordinary client.
+const SMALL: [&str; 6] = [
+    "read",
+    "write",
+    "new read",
+    "new write",
+    "HTTP read",
+    "HTTP write",
+];
+
+#[derive(Debug, Clone, Copy)]
+enum Via {
+    Wire,
+    Http,
 }
 
-/// Makes small requests on connections that are open already, and on new ones.
-fn check_served(server: &Server, http: &str, ordinary: &mut Wire) {
-    let mut new = connect(server, HERE);
-    for wire in [ordinary, &mut new] {
-        wire.set_patience(PATIENCE).expect("it is not zero");
-        for _ in 0..5 {
-            wire.expect(&query(b"SELECT a FROM t WHERE rowid = 1"), ROWS);
-            wire.expect(&exec(b"INSERT INTO t VALUES (1)"), RESULT);
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+    Transaction,
+}
+
+/// A node, and its ordinary client.
+struct Judge {
+    server: Server,
+    http: String,
+    ordinary: Wire,
+}
+
+impl Judge {
+    fn start() -> Judge {
+        let http = free_address().expect("a port");
+        let server = start(Kind::Ours, Options::default().with(&["--http", &http]));
+        let mut ordinary = Wire::open(&server).expect("opens");
+        ordinary.expect(&exec(b"CREATE TABLE t AS SELECT 1 AS a"), RESULT);
+        Judge {
+            server,
+            http,
+            ordinary,
         }
     }
-    let read = get(http, "/db/query?db=hostile.db&q=SELECT+1");
-    assert_eq!(read.status, 200, "{}", read.body);
-    let written = post(
-        http,
-        "/db/execute",
-        r#"["CREATE TABLE IF NOT EXISTS t (a)"]"#,
-    );
-    assert!(!written.body.contains("error"), "{}", written.body);
-    assert_eq!(get(http, "/readyz").status, 200);
+
+    /// Lets greedy clients arrive at once, of which some leave early. Returns the longest time of each of [`SMALL`].
+    fn round(&mut self, rng: &mut Rng, via: Via, count: usize, from: Ipv4Addr) -> [Duration; 6] {
+        let mut accesses = vec![Access::Read, Access::Write, Access::Transaction];
+        // Clients of one kind take all places of that kind.
+        if rng.percent(75) {
+            accesses = vec![*rng.pick(&accesses)];
+        }
+        let mut greedy: Vec<(TcpStream, Vec<u8>)> = (0..count)
+            .map(|number| {
+                let (access, step) = (*rng.pick(&accesses), *rng.pick(&STEPS));
+                self.greedy(via, from, number, access, step)
+            })
+            .collect();
+        for (stream, request) in &mut greedy {
+            stream.write_all(request).expect("sent");
+        }
+        let mut longest = [Duration::ZERO; 6];
+        wait_for(PATIENCE, "a statement counts as long", || {
+            self.is_served(&mut longest);
+            long_statements(&self.server) > 0
+        });
+        for _ in 0..5 {
+            self.is_served(&mut longest);
+            if greedy.len() > 1 && rng.percent(30) {
+                greedy.swap_remove(rng.below(greedy.len()));
+            }
+        }
+        for (stream, _) in greedy {
+            stream.set_nonblocking(true).expect("set");
+            let mut answer = Vec::new();
+            let end = (&stream).read_to_end(&mut answer).map_err(|it| it.kind());
+            let answer = String::from_utf8_lossy(&answer);
+            let still_runs = (Err(ErrorKind::WouldBlock), "");
+            assert_eq!((end, &*answer), still_runs, "a greedy statement has ended");
+        }
+        // The writes of clients that have left go on for 2 s: only long runs wait for that.
+        if accesses == [Access::Read] || setting("DQ_GREEDY_SECONDS").is_some() {
+            let has_ended = || long_statements(&self.server) == 0;
+            wait_for(PATIENCE, "the work ends with its clients", has_ended);
+        } else {
+            *self = Judge::start();
+        }
+        longest
+    }
+
+    /// Returns the connection of a greedy client, and its request. Each one that writes has a database of its own.
+    fn greedy(
+        &self,
+        via: Via,
+        from: Ipv4Addr,
+        number: usize,
+        access: Access,
+        step: &str,
+    ) -> (TcpStream, Vec<u8>) {
+        let rows = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c)";
+        let endless = format!("{rows} SELECT count({step}) FROM c");
+        let (database, sql) = match access {
+            Access::Read => ("read".to_owned(), endless),
+            _ => (
+                format!("written-{number}"),
+                format!("CREATE TABLE t AS {endless}"),
+            ),
+        };
+        if let Via::Http = via {
+            let (path, first) = match access {
+                Access::Read => ("query?", ""),
+                Access::Write => ("execute?", ""),
+                Access::Transaction => ("execute?transaction&", r#""CREATE TABLE u (a)", "#),
+            };
+            let path = format!("/db/{path}db={database}&timeout=1h");
+            let body = format!(r#"[{first}"{sql}"]"#);
+            let text = request("POST", &path, &["Content-Type: application/json"], &body);
+            return (connect(&self.http, from), text.into_bytes());
+        }
+        let mut stream = connect(self.server.address(), from);
+        let (name, flags, vfs) = (database.as_bytes(), 0, &b""[..]);
+        let open = encoded(&Request::Open { name, flags, vfs });
+        let opening = [&HANDSHAKE[..], &open].concat();
+        stream.write_all(&opening).expect("sent");
+        stream.read_exact(&mut [0; 16]).expect("the database");
+        let request = match access {
+            Access::Read => query(sql.as_bytes()),
+            Access::Write => exec(sql.as_bytes()),
+            Access::Transaction => exec(format!("BEGIN; CREATE TABLE u (a); {sql}").as_bytes()),
+        };
+        (stream, request)
+    }
+
+    /// Makes each of the [`SMALL`] requests, and raises the longest times.
+    fn is_served(&mut self, longest: &mut [Duration; 6]) {
+        let (read, write) = (
+            "SELECT a FROM t WHERE rowid = 1",
+            "INSERT INTO t VALUES (1)",
+        );
+        let on_wire = |wire: &mut Wire, writes| {
+            if writes {
+                wire.expect(&exec(write.as_bytes()), RESULT);
+            } else {
+                wire.expect(&query(read.as_bytes()), ROWS);
+            }
+        };
+        let over_http = |path: &str, sql: &str, wanted: &str| {
+            let path = format!("/db/{path}?db=hostile.db");
+            let answer = post(&self.http, &path, &format!(r#"["{sql}"]"#)).body;
+            assert!(answer.contains(wanted), "{answer}");
+        };
+        for (number, longest) in longest.iter_mut().enumerate() {
+            let began = Instant::now();
+            match number {
+                0 | 1 => on_wire(&mut self.ordinary, number == 1),
+                2 | 3 => on_wire(&mut Wire::open(&self.server).expect("opens"), number == 3),
+                4 => over_http("query", read, r#""values":[[1]]"#),
+                _ => over_http("execute", write, r#""rows_affected":1"#),
+            }
+            *longest = began.elapsed().max(*longest);
+        }
+        assert_eq!(get(&self.http, "/readyz").status, 200);
+    }
+}
+
+/// Returns a connection that is reset when it is dropped: after a plain close, the node would wait whether its client listens.
+fn connect(address: &str, from: Ipv4Addr) -> TcpStream {
+    let to: SocketAddr = address.parse().expect("an address");
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+    let from = SocketAddr::from((from, 0));
+    socket.bind(&from.into()).expect("on loopback");
+    socket.set_linger(Some(Duration::ZERO)).expect("set");
+    socket.connect(&to.into()).expect("it listens");
+    socket.into()
+}
+
+/// Returns the number of threads for statements that run after others.
+fn long_statements(server: &Server) -> usize {
+    let process = format!("/proc/{}", server.pid().expect("it runs"));
+    let nice_of = |folder: &std::path::Path| {
+        let stat = std::fs::read_to_string(folder.join("stat")).ok()?;
+        let (name, fields) = stat.split_once('(')?.1.rsplit_once(") ")?;
+        let nice: i32 = fields.split(' ').nth(16)?.parse().ok()?;
+        Some((name.to_owned(), nice))
+    };
+    let (_, usual) = nice_of(process.as_ref()).expect("it runs");
+    let threads = std::fs::read_dir(format!("{process}/task")).expect("it runs");
+    let threads = threads.filter_map(|thread| nice_of(&thread.ok()?.path()));
+    let runs_sql = |name: &str| {
+        ["dq-sql", "dq-node", "dq-http"]
+            .iter()
+            .any(|it| name.starts_with(it))
+    };
+    threads
+        .filter(|(name, nice)| runs_sql(name) && *nice > usual)
+        .count()
+}
+
+fn setting(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().expect("a number"))
 }
 
 #[test]
 fn an_ordinary_client_is_served_beside_greedy_ones() {
     needs!(Kind::Ours);
-    let http = free_address().expect("a port");
-    let server = start(Kind::Ours, Options::quick(1).with(&["--http", &http]));
-    let mut ordinary = connect(&server, HERE);
-    ordinary.expect(&exec(b"CREATE TABLE t (a)"), RESULT);
-    ordinary.expect(&exec(b"INSERT INTO t VALUES (1)"), RESULT);
-    for count in [1, 40] {
-        for address in [HERE, ELSEWHERE] {
-            let greedy = (0..count).map(|_| {
-                let mut wire = connect(&server, address);
-                wire.send(&query(ENDLESS.as_bytes())).expect("sent");
-                wire
-            });
-            let _greedy: Vec<Wire> = greedy.collect();
-            check_served(&server, &http, &mut ordinary);
+    let end = Instant::now() + Duration::from_secs(setting("DQ_GREEDY_SECONDS").unwrap_or(0));
+    let mut judge = Judge::start();
+    let mut slowest = 0;
+    println!("longest times in ms: {SMALL:?}");
+    for seed in setting("DQ_GREEDY_SEED").unwrap_or(1).. {
+        let mut rng = Rng::new(seed);
+        for via in [Via::Wire, Via::Http] {
+            for (count, from) in [(1, HERE), (1, ELSEWHERE), (40, HERE), (40, ELSEWHERE)] {
+                print!("seed {seed}, {count} at {from} by {via:?}: ");
+                let times = judge.round(&mut rng, via, count, from);
+                let times = times.map(|time| time.as_millis() as u64);
+                println!("{times:?}");
+                slowest = times.into_iter().fold(slowest, u64::max);
+            }
         }
-        let path = format!(
-            "/db/query?q={}",
-            ENDLESS.replace('+', "%2B").replace(' ', "+")
-        );
-        let greedy = (0..count).map(|_| {
-            let mut stream = TcpStream::connect(&http).expect("it listens");
-            let text = request("GET", &path, &[&format!("Host: {http}")], "");
-            stream.write_all(text.as_bytes()).expect("sent");
-            stream
-        });
-        let _greedy: Vec<TcpStream> = greedy.collect();
-        check_served(&server, &http, &mut ordinary);
+        if Instant::now() >= end {
+            break;
+        }
     }
+    let most = setting("DQ_GREEDY_MS").unwrap_or(u64::MAX);
+    assert!(slowest <= most, "an answer took {slowest} ms");
 }
 
 #[test]
@@ -94,7 +271,7 @@ fn writes_over_http_that_wait_for_one_database_leave_places_for_another() {
     for path in [locked, other] {
         post(&http, path, r#"["CREATE TABLE t (a)"]"#);
     }
-    let mut holder = connect(&server, HERE);
+    let mut holder = Wire::open(&server).expect("opens");
     holder.expect(&exec(b"BEGIN IMMEDIATE"), RESULT);
     let insert = r#"["INSERT INTO t VALUES (1)"]"#;
     let waiting = (0..40).map(|_| {
@@ -124,13 +301,14 @@ fn writes_over_http_that_wait_for_many_databases_leave_places_for_another() {
     let http = free_address().expect("a port");
     let arguments = ["--http", &http, "--busy-timeout-ms", "600000"];
     let server = start(Kind::Ours, Options::quick(1).with(&arguments));
-    let create = r#"["CREATE TABLE t (a)"]"#;
+    let single = r#"["CREATE TABLE t (a)"]"#;
+    let several = r#"["CREATE TABLE u (a)", "CREATE TABLE v (a)"]"#;
     let mut held = Vec::new();
-    for name in ["a", "b"] {
+    for (name, body) in [("a", single), ("b", single), ("c", several), ("d", several)] {
         let mut holder = pool([&server], name).get().expect("a connection");
         holder.execute("BEGIN IMMEDIATE", ()).expect("begun");
         let path = format!("/db/execute?db={name}");
-        let text = request("POST", &path, &["Content-Type: application/json"], create);
+        let text = request("POST", &path, &["Content-Type: application/json"], body);
         let waiting = (0..20).map(|_| {
             let mut stream = TcpStream::connect(&http).expect("it listens");
             stream.write_all(text.as_bytes()).expect("sent");
@@ -138,10 +316,13 @@ fn writes_over_http_that_wait_for_many_databases_leave_places_for_another() {
         });
         held.push((holder, waiting.collect::<Vec<_>>()));
     }
-    wait_for(PATIENCE, "all are at the leader", || {
+    // Of the requests with several statements, 8 for each database.
+    wait_for(PATIENCE, "all that may are at the leader", || {
         let metrics = get(&http, "/metrics").body;
-        metrics.contains("dq_waiting{for=\"write\"} 40")
+        metrics.contains("dq_waiting{for=\"write\"} 56")
     });
-    let written = post(&http, "/db/execute?db=other&timeout=10s", create).body;
-    assert!(!written.contains("error"), "{written}");
+    for body in [single, several] {
+        let written = post(&http, "/db/execute?db=other&timeout=10s", body).body;
+        assert!(!written.contains("error"), "{written}");
+    }
 }

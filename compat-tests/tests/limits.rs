@@ -1,17 +1,23 @@
-//! The fixed limits in docs/REFERENCE.md: each value is taken, and the next one refused with a reason, on a connection that
-//! stays usable. Limits with an option are in `dq-fuzz/tests/limits.rs`, those of functions in
-//! `dq-vfs/tests/long_steps.rs`.
+//! The limits in docs/REFERENCE.md: each value is taken, and the next one refused with a reason, on a connection that
+//! stays usable. Limits on time and on the requests of clients are in `dq-fuzz/tests/limits.rs`, those of functions in
+//! `dq-vfs/tests/long_steps.rs`, and those on long statements in `dq-server/src/io/schedule.rs`.
+//!
+//! The ignored tests take gigabytes, or depend on the clock: `cargo test --test limits -- --ignored --test-threads 1`.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::thread;
+use std::time::Duration;
 
-use compat_tests::hostile::{Wire, query};
-use compat_tests::http::{get, post, request, send};
+use compat_tests::hostile::{Wire, exec, prepare, query};
+use compat_tests::http::{get, post, request, send, talk};
 use compat_tests::kit::{self, PATIENCE, Sql};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server, free_address};
-use dq_client::{Config, Error, Pool};
-use dq_wire::header::response_type::ROWS;
+use compat_tests::small_disk::SmallDisk;
+use compat_tests::tls::{Authority, Flaw};
+use dq_client::{Config, Error, Pool, Role};
+use dq_wire::header::response_type::{RESULT, ROWS, STMT};
 use dq_wire::header::{BODY_SIZE_DEFAULT_MAX, Header};
 use dq_wire::{ParamsBuf, Request};
 
@@ -92,19 +98,19 @@ fn each_limit_is_where_the_manual_says() {
     assert!(error.to_string().contains("505 bytes"), "{error}");
 }
 
-#[test]
-fn connections_are_as_many_as_the_open_files_allow() {
-    needs!(Kind::Ours);
+/// Checks that a node with this limit on open files takes so many connections, and no more.
+fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
     let options = Options {
-        open_files_max: Some(64 + 100),
-        ..Options::default()
+        open_files_max: Some(open_files),
+        ..Options::default().with(arguments)
     };
     let server = kit::start(Kind::Ours, options);
     // The connection that has waited for the start may still count.
     let open = || kit::retry(PATIENCE, || Wire::open(&server));
-    let mut clients: Vec<Wire> = (0..100).map(|_| open()).collect();
+    let mut clients: Vec<Wire> = (0..count).map(|_| open()).collect();
     Wire::open(&server).expect_err("one too many");
-    kit::wait_for_log(PATIENCE, &server, "limit of 100 connections reached");
+    let reached = format!("limit of {count} connections reached");
+    kit::wait_for_log(PATIENCE, &server, &reached);
     for client in &mut clients {
         client.expect(&query(b"SELECT 1"), ROWS);
     }
@@ -112,10 +118,264 @@ fn connections_are_as_many_as_the_open_files_allow() {
     open();
 }
 
-fn with_http() -> (Server, String) {
+#[test]
+fn connections_are_as_many_as_the_open_files_allow() {
+    needs!(Kind::Ours);
+    check_connections(64 + 100, &[], 100);
+}
+
+#[test]
+#[ignore = "needs more than 1,024 open files"]
+fn http_keeps_its_share_of_the_open_files() {
+    needs!(Kind::Ours);
     let http = free_address().expect("a port");
-    let server = kit::start(Kind::Ours, Options::quick(1).with(&["--http", &http]));
-    (server, http)
+    check_connections(576 + 600, &["--http", &http], 600);
+}
+
+fn with_http() -> (Server, String) {
+    with_http_and(&[])
+}
+
+fn with_http_and(arguments: &[&str]) -> (Server, String) {
+    let http = free_address().expect("a port");
+    let options = Options::default().with(&["--http", &http]).with(arguments);
+    (kit::start(Kind::Ours, options), http)
+}
+
+#[track_caller]
+fn metric(http: &str, name: &str) -> u64 {
+    // The node answers with the same values for this long.
+    thread::sleep(Duration::from_millis(10));
+    let metrics = get(http, "/metrics").body;
+    let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+    value.expect(name).trim().parse().expect("a number")
+}
+
+#[test]
+fn pages_beyond_the_memory_are_read_from_the_page_file() {
+    needs!(Kind::Ours);
+    let (server, http) = with_http_and(&["--memory", "4M"]);
+    let pool = kit::pool([&server], "app");
+    pool.run("CREATE TABLE t (a)");
+    // The log keeps a few replaced pages.
+    pool.run("INSERT INTO t VALUES (zeroblob(1000 * 4092))");
+    assert_eq!(metric(&http, "dq_page_file_bytes "), 0);
+    pool.run("INSERT INTO t VALUES (printf('%.*c', 25 * 4092, 'x'))");
+    assert!((1..=25 * 4096).contains(&metric(&http, "dq_page_file_bytes ")));
+    let letters = "SELECT length(a) FROM t WHERE rowid = 2 AND trim(a, 'x') = ''";
+    assert_eq!(pool.number(letters), 25 * 4092);
+}
+
+#[test]
+fn entries_beyond_the_memory_of_the_log_are_read_from_the_disk() {
+    needs!(Kind::Ours);
+    const LIMIT: u64 = 1 << 20;
+    let (server, http) = with_http_and(&["--log-memory-kib", "1024"]);
+    let pool = kit::pool([&server], "app");
+    pool.run("CREATE TABLE t (a)");
+    let held = || metric(&http, "dq_memory_bytes{part=\"log\"} ");
+    let write = || pool.run("INSERT INTO t VALUES (zeroblob(10 * 4092))");
+    let before = held();
+    write();
+    let entry = held() - before;
+    // Entries differ by a page.
+    let rows = (LIMIT - before) / entry - 1;
+    for _ in 1..rows {
+        write();
+    }
+    assert!(held() >= before + rows * entry, "all entries stay");
+    for _ in 0..3 {
+        write();
+    }
+    // The metric counts the positions of the entries too.
+    kit::wait_for(PATIENCE, "the oldest entries go", || held() <= LIMIT + 4096);
+    let options = Options {
+        id: 2,
+        ..Options::default()
+    };
+    let servers = [server, kit::start(Kind::Ours, options)];
+    kit::add_voters(&kit::cluster(&servers), &servers[1..]);
+    kit::retry(PATIENCE, || kit::cluster(&servers).transfer(Some(2)));
+    let count = "SELECT count(*) FROM t";
+    assert_eq!(
+        kit::pool(&servers[1..], "app").number(count),
+        rows as i64 + 3
+    );
+    assert_eq!(metric(&http, "dq_snapshot_index "), 0);
+}
+
+#[test]
+fn above_the_memory_of_sqlite_for_all_clients_the_largest_is_closed() {
+    needs!(Kind::Ours);
+    let (server, http) = with_http_and(&["--client-memory-mib", "8"]);
+    let held = || metric(&http, "dq_memory_bytes{part=\"sqlite\"} ");
+    // Half a MiB of parameters.
+    let statement = prepare(0, b"SELECT ?9999");
+    let [mut small, mut large] = [(); 2].map(|()| Wire::open(&server).expect("opens"));
+    small.expect(&statement, STMT);
+    large.expect(&statement, STMT);
+    let before = held();
+    large.expect(&statement, STMT);
+    let each = held() - before;
+    for _ in 0..((8 << 20) - held()) / each {
+        large.expect(&statement, STMT);
+    }
+    large.expect(&query(b"SELECT 1"), ROWS);
+    large.send(&statement).expect("sent");
+    assert!(large.is_hung_up());
+    small.expect(&statement, STMT);
+}
+
+#[test]
+fn temporary_tables_beyond_their_memory_need_room_on_the_disk() {
+    needs!(Kind::Ours);
+    let Some(disk) = SmallDisk::mount("512m") else {
+        return compat_tests::servers::skip("no file system can be mounted");
+    };
+    let options = Options {
+        parent_dir: Some(disk.path().to_owned()),
+        ..Options::default()
+    };
+    let server = kit::start(Kind::Ours, options);
+    let mut wire = Wire::open(&server).expect("opens");
+    let mut failure = |mib: u32| {
+        // SQLite's cache has 2 MB of the table.
+        let sql = format!("CREATE TEMP TABLE t AS SELECT zeroblob({mib} << 20); DROP TABLE t");
+        let answer = wire.ask(&exec(sql.as_bytes())).expect("answered");
+        answer.failure().map(|(code, _)| code)
+    };
+    assert_eq!([63, 67].map(&mut failure), [None, Some(13)]);
+    disk.resize("640m");
+    assert_eq!(failure(67), None);
+}
+
+#[test]
+#[ignore = "takes 6 GB"]
+fn a_row_has_2_gib() {
+    needs!(Kind::Ours);
+    let server = kit::start(Kind::Ours, Options::default());
+    let mut wire = Wire::open(&server).expect("opens");
+    let row = |bytes: u64| {
+        let rest = bytes - 2_000_000_000;
+        query(format!("SELECT zeroblob(1e9), zeroblob(1e9), zeroblob({rest})").as_bytes())
+    };
+    let refused = wire.ask(&row((2 << 30) + 1)).expect("answered");
+    assert_eq!(refused.failure().map(|(code, _)| code), Some(18));
+    assert!(wire.expect(&row(2 << 30), ROWS).body.len() > 2 << 30);
+}
+
+#[test]
+#[ignore = "takes 1 GB"]
+fn a_transaction_has_256_mib_while_a_member_does_not_answer() {
+    needs!(Kind::Ours);
+    let server = kit::start(Kind::Ours, Options::default());
+    let silent = free_address().expect("a port");
+    let added = kit::cluster([&server]).add(2, &silent, Role::Standby);
+    added.expect("a standby need not answer");
+    let mut wire = Wire::open(&server).expect("opens");
+    wire.expect(&exec(b"CREATE TABLE t (a)"), RESULT);
+    // The first page and the table's change too.
+    let insert = |pages: u32| {
+        let bytes = (pages - 2) * 4092 + 1000;
+        exec(format!("INSERT INTO t VALUES (zeroblob({bytes}))").as_bytes())
+    };
+    let refused = wire.ask(&insert(65_537)).expect("answered").failure();
+    let (code, message) = refused.expect("too large");
+    assert!(code == 13 && message.contains("node 2"), "{code} {message}");
+    wire.expect(&insert(65_536), RESULT);
+    let pool = kit::pool([&server], "hostile.db");
+    assert_eq!(pool.number("PRAGMA page_count"), 65_536);
+}
+
+#[test]
+#[ignore = "writes 2 GiB"]
+fn a_file_over_http_has_1_gib() {
+    needs!(Kind::Ours);
+    let (server, http) = with_http();
+    let folder = tempfile::tempdir().expect("a directory");
+    let path = folder.path().join("small.db");
+    let made = rusqlite::Connection::open(&path).expect("opens");
+    (made.execute_batch("CREATE TABLE t AS SELECT 7")).expect("written");
+    let file = std::fs::read(&path).expect("it is there");
+    let status = |size: u64| {
+        let mut stream = TcpStream::connect(&http).expect("it listens");
+        let head = request(
+            "POST",
+            "/db/load",
+            &["Content-Type: application/octet-stream"],
+            "",
+        );
+        let head = head.replace("Length: 0", &format!("Length: {size}"));
+        // The header of a database tells its pages.
+        let body = file.as_slice().chain(io::repeat(0)).take(size);
+        io::copy(&mut head.as_bytes().chain(body), &mut stream).expect("sent");
+        talk(&mut stream, b"")[9..12].to_owned()
+    };
+    assert_eq!([(1 << 30) + 1, 1 << 30].map(status), ["413", "200"]);
+    assert_eq!(kit::pool([&server], "app").number("SELECT * FROM t"), 7);
+}
+
+#[test]
+#[ignore = "depends on the clock"]
+fn head_and_body_over_http_have_30_s_each() {
+    needs!(Kind::Ours);
+    let (_server, http) = with_http();
+    let json = ["Content-Type: application/json"];
+    let text = request("POST", "/db/query", &json, r#"["SELECT 1"]"#);
+    // The status of the answer, if the request pauses at the end of its head and at the end of its body.
+    let status = |pauses: [u64; 2]| {
+        let mut stream = TcpStream::connect(&http).expect("it listens");
+        let (head, rest) = text
+            .as_bytes()
+            .split_at(text.find('[').expect("a body") - 1);
+        let (body, end) = rest.split_at(rest.len() - 1);
+        for (part, seconds) in [head, body].into_iter().zip(pauses) {
+            stream.write_all(part).expect("sent");
+            thread::sleep(Duration::from_secs(seconds));
+        }
+        talk(&mut stream, end).get(9..12).map(str::to_owned)
+    };
+    let found = thread::scope(|scope| {
+        let all = [[29, 29], [31, 0], [0, 31]].map(|pauses| scope.spawn(move || status(pauses)));
+        all.map(|one| one.join().expect("no panic"))
+    });
+    let wanted = [Some("200"), None, Some("408")];
+    assert_eq!(found.each_ref().map(Option::as_deref), wanted);
+}
+
+#[test]
+#[ignore = "depends on the clock, and needs more than 2,048 open files"]
+fn tls_handshakes_have_their_time_and_their_number() {
+    needs!(Kind::Ours);
+    let folder = tempfile::tempdir().expect("a directory");
+    let files = Authority::new().issue(folder.path(), &["127.0.0.1"], Flaw::None);
+    let options = Options {
+        tls: Some(files.clone()),
+        open_files_max: Some(4096),
+        ..Options::default()
+    };
+    let server = kit::start(Kind::Ours, options);
+    let connect = || TcpStream::connect(server.address()).expect("it listens");
+    let [early, late] = [connect(), connect()];
+    let shakes_hands = |stream: &TcpStream, seconds| {
+        thread::sleep(Duration::from_secs(seconds));
+        let limit = |left| stream.set_read_timeout(Some(left));
+        let config = files.config();
+        (config.connect(server.address(), stream, limit, PATIENCE)).is_ok()
+    };
+    assert!(shakes_hands(&early, 9));
+    assert!(!shakes_hands(&late, 2));
+
+    let connect = || Wire::connect(&server).expect("it listens");
+    let mut silent: Vec<Wire> = (0..1024).map(|_| connect()).collect();
+    let closed = |silent: &[Wire]| {
+        thread::sleep(Duration::from_secs(1));
+        let is_closed = |wire: &&Wire| wire.is_closed().expect("asked");
+        silent.iter().filter(is_closed).count()
+    };
+    assert_eq!(closed(&silent), 0);
+    silent.push(connect());
+    assert_eq!(closed(&silent), 1);
 }
 
 #[test]
