@@ -1,16 +1,18 @@
 //! Each rule that is broken on purpose is noticed, and the same runs pass with the rule intact.
 //!
-//! `cargo test --release --workspace --test mutants -- --ignored` builds the program with all mutants, and runs each of
-//! its cases in a process of its own; with `--nocapture` it prints how many seeds each one took. `DQ_SIM_VERBOSE=3`
-//! prints the events of seed 3 as well.
+//! `cargo test --workspace --test mutants -- --ignored` builds the program with all mutants, and runs each of its cases
+//! in a process of its own; with `--nocapture` it prints the seed that finds each. `DQ_SIM_VERBOSE=3` prints the events
+//! of seed 3 as well.
 
 mod disk;
 mod driver;
 mod histories;
+mod known;
 mod proofs;
 mod sessions;
 mod simulator;
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
@@ -23,22 +25,35 @@ const FAILED: &str = "failed: ";
 /// a seed.
 fn is_found(mutant: &str, seeds: u64, run: impl Fn(u64) -> Option<String>) {
     if let Ok(seeds) = env::var("DQ_MUTANT_SEEDS") {
-        let seeds: u64 = seeds.parse().expect("a number");
-        if let Some((seed, why)) = (1..=seeds).find_map(|seed| Some((seed, run(seed)?))) {
-            println!(
-                "{FAILED}{seed} | {}",
-                why.lines().next().unwrap_or("no text")
-            );
+        let (first, last) = seeds.split_once("..=").expect("a range");
+        let mut seeds = first.parse().expect("a number")..=last.parse().expect("a number");
+        if let Some((seed, why)) = seeds.find_map(|seed| Some((seed, run(seed)?))) {
+            let why = why.lines().next().unwrap_or("no text");
+            println!("{FAILED}{seed} | {why}");
         }
         return;
     }
-    let this = env::current_exe().expect("this program has a path");
-    let found = first_failure(program(), mutant, seeds);
-    let found = found.unwrap_or_else(|| panic!("{mutant} was not found in {seeds} seeds"));
+    let search = |tried: RangeInclusive<u64>| {
+        let found = first_failure(program(), mutant, tried.clone())?;
+        let (seed, _) = found.split_once(' ').expect("a seed and a failure");
+        let tried = *tried.start()..=seed.parse().expect("a number");
+        Some((found, tried))
+    };
+    let known = known::seed(&case()).filter(|seed| *seed <= seeds);
+    let found = known.and_then(|seed| search(seed..=seed));
+    let found = found.or_else(|| search(1..=seeds));
+    let (found, tried) = found.unwrap_or_else(|| panic!("{mutant} was not found in {seeds} seeds"));
     println!("| {mutant} | {found} |");
-    let (seed, _) = found.split_once(' ').expect("a seed and a failure");
-    let intact = first_failure(&this, "", seed.parse().expect("a number"));
+    known::note(&case(), *tried.end());
+    let this = env::current_exe().expect("this program has a path");
+    let intact = first_failure(&this, "", tried);
     assert_eq!(intact, None, "{mutant}: the intact program fails, too");
+}
+
+/// Returns the name of the calling test.
+fn case() -> String {
+    let name = thread::current().name().map(str::to_owned);
+    name.expect("a test's thread has its name")
 }
 
 /// Returns the program with all mutants, which the first caller builds.
@@ -56,13 +71,12 @@ fn program() -> &'static Path {
 
 /// Runs the calling test's seeds in a process of this program, and returns the first one that fails, with the reason.
 /// SQLite has one generator of random numbers per process, so a process runs one seed at a time.
-fn first_failure(program: &Path, mutant: &str, seeds: u64) -> Option<String> {
-    let test = thread::current().name().map(str::to_owned);
+fn first_failure(program: &Path, mutant: &str, seeds: RangeInclusive<u64>) -> Option<String> {
     let output = Command::new(program)
-        .args(["--exact", &test.expect("a test's thread has its name")])
+        .args(["--exact", &case()])
         .args(["--ignored", "--nocapture", "--test-threads=1"])
         .env("DQ_MUTANT", mutant)
-        .env("DQ_MUTANT_SEEDS", seeds.to_string())
+        .env("DQ_MUTANT_SEEDS", format!("{seeds:?}"))
         .output()
         .expect("it starts");
     let text = String::from_utf8_lossy(&output.stdout);

@@ -1,0 +1,38 @@
+//! The seed by which each case has found its mutant, in `seeds.txt`.
+//!
+//! A case tries that seed first, and searches from 1 on only if it passes. So a change of the simulator makes the cases
+//! slower, and no less strict. With `DQ_MUTANT_SEARCH=1` all cases search, and the file is written anew.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::{env, fs};
+
+const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/seeds.txt");
+
+fn is_searching() -> bool {
+    env::var_os("DQ_MUTANT_SEARCH").is_some()
+}
+
+fn read() -> BTreeMap<String, u64> {
+    let text = fs::read_to_string(FILE).expect("it is in the repository");
+    let lines = text.lines().filter_map(|line| line.split_once(' '));
+    let entry = |(case, seed): (&str, &str)| (case.to_owned(), seed.parse().expect("a number"));
+    lines.map(entry).collect()
+}
+
+/// Returns the seed that a case tries first.
+pub(crate) fn seed(case: &str) -> Option<u64> {
+    (!is_searching()).then(read)?.get(case).copied()
+}
+
+/// Notes the seed that a case has found.
+pub(crate) fn note(case: &str, seed: u64) {
+    static WRITING: Mutex<()> = Mutex::new(());
+    if is_searching() {
+        let _alone = WRITING.lock();
+        let mut seeds = read();
+        seeds.insert(case.to_owned(), seed);
+        let lines = seeds.iter().map(|(case, seed)| format!("{case} {seed}\n"));
+        fs::write(FILE, lines.collect::<String>()).expect("it can be written");
+    }
+}
