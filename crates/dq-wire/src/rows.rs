@@ -13,8 +13,8 @@
 //! No type has the code 14 or 15, so the first byte of a row is never that of an end. Each batch
 //! repeats the columns.
 //!
-//! [`RowsEncoder`] copies the values from SQLite directly into the buffer for the socket: the types
-//! of a row first, then its values, without a list of them in between.
+//! [`RowsEncoder`] copies the values from SQLite directly into the buffer for the socket, without a list of them
+//! in between.
 
 use crate::codec::{DecodeError, Reader, WORD, put_text, put_u64, put_zeros};
 use crate::header::{begin_message, finish_message, response_type};
@@ -104,19 +104,28 @@ impl RowsEncoder {
     /// If there is not one type per column, if there are no columns at all (an empty row looks like
     /// no row), or if the last row lacks values.
     pub fn begin_row(&mut self, types: impl IntoIterator<Item = ValueType>) {
+        self.write_row(types, |value_type, _| value_type);
+        self.missing = self.columns;
+    }
+
+    /// Writes the codes of a row. `write` returns the type of a column, and may write its value.
+    fn write_row<T>(
+        &mut self,
+        columns: impl IntoIterator<Item = T>,
+        write: impl Fn(T, &mut Vec<u8>) -> ValueType,
+    ) {
         assert_eq!(self.missing, 0, "the last row is complete");
         assert_ne!(self.columns, 0, "a row has columns");
-        let start = self.out.len();
+        let codes = self.out.len();
         put_zeros(&mut self.out, codes_size(self.columns));
-        let codes = &mut self.out[start..];
         let mut count = 0;
-        for value_type in types {
+        for column in columns {
             assert!(count < self.columns, "one type per column");
-            codes[count / 2] |= value_type.code() << (count % 2 * 4);
+            let code = write(column, &mut self.out).code();
+            self.out[codes + count / 2] |= code << (count % 2 * 4);
             count += 1;
         }
         assert_eq!(count, self.columns, "one type per column");
-        self.missing = self.columns;
         self.rows += 1;
     }
 
@@ -135,10 +144,18 @@ impl RowsEncoder {
     /// # Panics
     /// As [`begin_row`](RowsEncoder::begin_row).
     pub fn push_row(&mut self, row: &[ValueRef<'_>]) {
-        self.begin_row(row.iter().map(ValueRef::value_type));
-        for &value in row {
-            self.put_value(value);
-        }
+        self.push_values(row.iter().copied());
+    }
+
+    /// Writes a row, and asks for each of its values once.
+    ///
+    /// # Panics
+    /// As [`begin_row`](RowsEncoder::begin_row).
+    pub fn push_values<'v>(&mut self, row: impl IntoIterator<Item = ValueRef<'v>>) {
+        self.write_row(row, |value, out| {
+            value.encode(out);
+            value.value_type()
+        });
     }
 
     /// Returns the size of the message so far in bytes, with its header.

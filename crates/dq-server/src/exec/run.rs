@@ -300,7 +300,8 @@ impl Run {
     /// Makes rows, as complete messages, until the statement ends or the job has made enough.
     fn fetch(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Outcome {
         let writes = prepared.writes();
-        let mut messages = Vec::new();
+        // Room for a short answer, which would grow four times.
+        let mut messages = Vec::with_capacity(256);
         let mut stepped = if rows.streaming {
             // Rows that are sent cannot be taken back, so the rest runs to its end without a budget.
             self.grant(db, writes);
@@ -324,9 +325,7 @@ impl Run {
         };
         loop {
             let stmt = &prepared.stmt;
-            let names: Vec<&[u8]> = (0..stmt.column_count())
-                .map(|i| stmt.column_name(i))
-                .collect();
+            let names = (0..stmt.column_count()).map(|i| stmt.column_name(i));
             let mut batch = RowsEncoder::begin(messages, names);
             loop {
                 match stepped {

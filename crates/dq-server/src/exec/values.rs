@@ -73,23 +73,15 @@ pub(super) fn row_size(stmt: &Stmt) -> usize {
         .fold(0, usize::saturating_add)
 }
 
-/// Encodes the statement's current row: the types first, then the values.
+/// Encodes the statement's current row.
 pub(super) fn push_row(
     batch: &mut RowsEncoder,
     stmt: &Stmt,
     classes: &[ColumnClass],
     typed_null: TypedNull,
 ) {
-    let values = || {
-        classes
-            .iter()
-            .enumerate()
-            .map(|(i, class)| value(stmt, i, *class, typed_null))
-    };
-    batch.begin_row(values().map(|value| value.value_type()));
-    for value in values() {
-        batch.put_value(value);
-    }
+    let columns = classes.iter().enumerate();
+    batch.push_values(columns.map(|(i, class)| value(stmt, i, *class, typed_null)));
 }
 
 /// Returns the value of a column as clients get it.

@@ -9,7 +9,7 @@ mod mail;
 mod outputs;
 mod sockets;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,13 +27,13 @@ use super::listener::Listener;
 use super::log_writer::LogWriterThread;
 use super::mailbox::Mail;
 use super::patience::Patience;
-use super::peers::{Noticed, Peers};
+use super::peers::Peers;
 use super::priority::Thread;
 use super::read_index::Questions;
 use super::reads::{OldRead, Reads};
 use super::receiver::Receiver;
 use super::schedule::Client;
-use super::socket::Socket;
+use super::socket::{Socket, Sockets};
 use super::unproven::Unproven;
 use super::watchdog::Watchdog;
 use super::workers::{AtWork, Moved, Workers, has_held_up};
@@ -90,7 +90,7 @@ pub(crate) type Ended = Result<Option<Listener>, String>;
 pub(crate) struct EventLoop {
     parts: Parts,
     patience: Patience,
-    sockets: HashMap<ConnId, Socket>,
+    sockets: Sockets,
     /// Connections from which nothing has been read yet.
     unproven: Unproven<ConnId>,
     next_conn: ConnId,
@@ -173,7 +173,7 @@ impl EventLoop {
         Ok(EventLoop {
             parts,
             patience: Patience::default(),
-            sockets: HashMap::new(),
+            sockets: Sockets::default(),
             unproven: Unproven::default(),
             next_conn: FIRST_CONN,
             events: VecDeque::new(),
@@ -240,20 +240,24 @@ impl EventLoop {
                 let (event_loop, finished, was_leaving) = watchdog.run_job(self, conn, job)?;
                 self = event_loop;
                 self.running = None;
-                let took = now_micros().saturating_sub(began);
+                let micros = now_micros();
+                let took = micros.saturating_sub(began);
                 // If the loop should have left, it was up to the processors.
                 if has_held_up(&finished, took) && !was_leaving {
                     let client = self.client(conn);
-                    self.parts.workers.held_up(now_ms(), client, session, took);
+                    self.parts
+                        .workers
+                        .held_up(micros / 1000, client, session, took);
                 }
-                self.give(Input::Finished(conn, finished));
+                self.step_at(micros, Input::Finished(conn, finished));
+                self.carry_out();
             }
             let ended = now_micros();
             self.counted.turn.record(ended.saturating_sub(began));
             if let Some(result) = self.stopped.take() {
                 break result;
             }
-            let timeout = self.timeout();
+            let timeout = self.timeout(ended / 1000);
             let waited = (self.patience).wait(&mut self.parts.poll, &mut events, timeout, ended);
             match waited {
                 Ok(()) => {}
@@ -262,7 +266,7 @@ impl EventLoop {
             }
             self.few = events.iter().count() <= FEW_EVENTS;
             self.events.extend(events.iter().cloned());
-            self.reading = std::mem::take(&mut self.to_read);
+            self.reading.append(&mut self.to_read);
         };
         Some(self.close(result))
     }
@@ -284,11 +288,10 @@ impl EventLoop {
         }
     }
 
-    fn timeout(&self) -> Duration {
+    fn timeout(&self, now: u64) -> Duration {
         if !self.to_read.is_empty() {
             return Duration::ZERO;
         }
-        let now = now_ms();
         let mut at = self.parts.node.deadline();
         let others = [
             self.accept_again_at,
@@ -337,14 +340,12 @@ impl EventLoop {
         match event.token() {
             WAKER => {}
             LISTENER => self.accept(),
-            Token(token) => {
-                let id = token as ConnId;
-                match self.parts.peers.event(now_ms(), id, event) {
-                    Noticed::Other => self.socket_event(id, event),
-                    Noticed::Nothing => {}
-                    Noticed::Lost(peer) => self.give(Input::PeerLost(peer)),
+            Token(token) if self.parts.peers.has(token as ConnId) => {
+                if let Some(peer) = self.parts.peers.event(now_ms(), token as ConnId, event) {
+                    self.give(Input::PeerLost(peer));
                 }
             }
+            Token(token) => self.socket_event(token as ConnId, event),
         }
     }
 
@@ -369,7 +370,7 @@ impl EventLoop {
         self.give(Input::TurnEnd);
         self.flush();
         self.parts.peers.tick(now);
-        for id in self.parts.peers.flush(now) {
+        for id in self.parts.peers.flush(now, self.parts.poll.registry()) {
             self.give(Input::PeerLost(id));
         }
         self.give_back_memory();
@@ -422,7 +423,10 @@ impl EventLoop {
     }
 
     fn step(&mut self, input: Input<'_>) {
-        let micros = now_micros();
+        self.step_at(now_micros(), input);
+    }
+
+    fn step_at(&mut self, micros: u64, input: Input<'_>) {
         self.parts.node.measure(micros);
         self.parts.node.step(micros / 1000, input);
         self.lower_confirmation();

@@ -3,14 +3,13 @@
 //! If input is left unread when a connection is closed, the kernel resets it, and a reset may overtake answers on
 //! their way. So queued answers are sent first, and input that has arrived is read and dropped.
 
-use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
 
 use mio::{Events, Poll};
 
 use super::clock::now_ms;
-use super::socket::Socket;
+use super::socket::{Socket, Sockets};
 use crate::node::session::ConnId;
 
 /// Time that clients may take to read queued answers, ms.
@@ -20,10 +19,10 @@ const FAREWELL_MS: u64 = 500;
 const READS_MAX: usize = 64;
 
 /// Closes these connections. Clients that do not read in time lose the rest of their answers.
-pub(super) fn close(mut poll: Poll, mut sockets: HashMap<ConnId, Socket>) {
+pub(super) fn close(mut poll: Poll, mut sockets: Sockets) {
     let until = now_ms() + FAREWELL_MS;
     let mut scratch = vec![0; 64 * 1024];
-    sockets.retain(|_, socket| !has_ended(socket, &mut scratch));
+    sockets.retain(|_, socket| !has_ended(socket, &poll, &mut scratch));
     let mut events = Events::with_capacity(1024);
     while !sockets.is_empty() && now_ms() < until {
         let left = Duration::from_millis(until.saturating_sub(now_ms()));
@@ -35,7 +34,7 @@ pub(super) fn close(mut poll: Poll, mut sockets: HashMap<ConnId, Socket>) {
         for event in &events {
             let id = event.token().0 as ConnId;
             let socket = sockets.get_mut(&id);
-            if socket.is_some_and(|socket| has_ended(socket, &mut scratch)) {
+            if socket.is_some_and(|socket| has_ended(socket, &poll, &mut scratch)) {
                 sockets.remove(&id);
             }
         }
@@ -49,9 +48,9 @@ pub(super) fn close(mut poll: Poll, mut sockets: HashMap<ConnId, Socket>) {
 }
 
 /// Sends queued answers. Returns true if all have left, or no more can be sent.
-fn has_ended(socket: &mut Socket, scratch: &mut [u8]) -> bool {
+fn has_ended(socket: &mut Socket, poll: &Poll, scratch: &mut [u8]) -> bool {
     socket.closing = true;
-    if socket.flush().is_err() {
+    if socket.flush_watched(poll.registry()).is_err() {
         return true;
     }
     if !socket.is_flushed() {
@@ -74,13 +73,13 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use bytes::Bytes;
-    use mio::{Interest, Token};
+    use mio::Token;
 
     use super::super::listener::Stream;
     use super::*;
 
     /// Returns a connection with a queued answer of this size, and its client.
-    fn connection(poll: &Poll, answer: usize) -> (HashMap<ConnId, Socket>, TcpStream) {
+    fn connection(poll: &Poll, answer: usize) -> (Sockets, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound");
         let client = TcpStream::connect(address).expect("it listens");
@@ -88,12 +87,11 @@ mod tests {
         stream.set_nonblocking(true).expect("set");
         let stream = mio::net::TcpStream::from_std(stream);
         let mut socket = Socket::new(Stream::Tcp(stream), None);
-        let interest = Interest::READABLE | Interest::WRITABLE;
-        poll.registry()
-            .register(socket.source(), Token(2), interest)
+        socket
+            .register(poll.registry(), Token(2))
             .expect("registered");
         socket.push(Bytes::from(vec![7; answer]));
-        (HashMap::from([(2, socket)]), client)
+        (Sockets::from_iter([(2, socket)]), client)
     }
 
     #[test]

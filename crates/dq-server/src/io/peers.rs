@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crossbeam_channel::Sender;
 use dq_raft::log::identity::ClusterId;
 use mio::event::Event;
-use mio::{Interest, Registry, Token};
+use mio::{Registry, Token};
 
 use super::dial::{Connector, Hello, Link};
 use super::listener::Stream;
@@ -26,17 +26,6 @@ use crate::node::session::ConnId;
 
 /// Bytes queued for a connected node above which it is disconnected; a single larger message passes.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-
-/// The meaning of a poll event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Noticed {
-    /// It belongs to no stream of these.
-    Other,
-    /// There is nothing to do.
-    Nothing,
-    /// The stream to this peer has ended.
-    Lost(u64),
-}
 
 /// All peers.
 #[derive(Debug)]
@@ -188,8 +177,7 @@ impl Peers {
             let stream = mio::net::TcpStream::from_std(stream);
             let mut socket = Socket::new(Stream::Tcp(stream), tls);
             let token = usize::try_from(token).map_err(io::Error::other)?;
-            let interest = Interest::READABLE | Interest::WRITABLE;
-            registry.register(socket.source(), Token(token), interest)?;
+            socket.register(registry, Token(token))?;
             Ok(socket)
         });
         match connected {
@@ -232,11 +220,11 @@ impl Peers {
     }
 
     /// Sends queued messages. Returns the peers that were lost.
-    pub(crate) fn flush(&mut self, now: u64) -> Vec<u64> {
+    pub(crate) fn flush(&mut self, now: u64, registry: &Registry) -> Vec<u64> {
         let streams = self.streams.streams();
         let lost: Vec<u64> = streams
             .filter_map(|(id, Connection { socket, .. })| {
-                (!socket.is_flushed() && socket.flush().is_err()).then_some(id)
+                (!socket.is_flushed() && socket.flush_watched(registry).is_err()).then_some(id)
             })
             .collect();
         for &id in &lost {
@@ -245,29 +233,25 @@ impl Peers {
         lost
     }
 
-    /// Handles an event of a stream, if it is one of these.
-    pub(crate) fn event(&mut self, now: u64, token: ConnId, event: &Event) -> Noticed {
-        let Some(&id) = self.tokens.get(&token) else {
-            return Noticed::Other;
-        };
-        if event.is_readable() || event.is_read_closed() || event.is_error() {
-            // Peers never send on a stream that this node has opened: the event can only be its end.
-            let Some(Connection { socket, .. }) = self.streams.stream(id) else {
-                return Noticed::Nothing;
-            };
-            let mut byte = [0; 64];
-            match socket.read(&mut byte) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                ended => {
-                    if let Err(error) = ended {
-                        self.complain(id, &error);
-                    }
-                    self.disconnect(id, now);
-                    return Noticed::Lost(id);
-                }
-            }
+    /// Returns whether a token is that of a stream to a peer.
+    pub(crate) fn has(&self, token: ConnId) -> bool {
+        self.tokens.contains_key(&token)
+    }
+
+    /// Handles an event of a stream. Returns its peer if the stream is lost.
+    pub(crate) fn event(&mut self, now: u64, token: ConnId, event: &Event) -> Option<u64> {
+        let id = *self.tokens.get(&token)?;
+        if !(event.is_readable() || event.is_read_closed() || event.is_error()) {
+            return None;
         }
-        Noticed::Nothing
+        // Peers never send on a stream that this node has opened: the event can only be its end.
+        match self.streams.stream(id)?.socket.read(&mut [0; 64]) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
+            Err(error) => self.complain(id, &error),
+            Ok(_) => {}
+        }
+        self.disconnect(id, now);
+        Some(id)
     }
 
     fn disconnect(&mut self, id: u64, now: u64) {
@@ -344,7 +328,7 @@ mod tests {
                 self.poll.poll(&mut events, None).expect("polled");
                 for event in &events {
                     let token = event.token().0 as ConnId;
-                    if self.peers.event(now, token, event) == Noticed::Lost(2) {
+                    if self.peers.event(now, token, event) == Some(2) {
                         return;
                     }
                 }
@@ -364,7 +348,7 @@ mod tests {
         }
         assert!(bench.dialled(0));
         let (mut stream, _) = listener.accept().expect("accepted");
-        assert!(bench.peers.flush(0).is_empty());
+        assert!(bench.peers.flush(0, bench.poll.registry()).is_empty());
         drop(bench);
         let mut said = Vec::new();
         stream.read_to_end(&mut said).expect("read");

@@ -1,6 +1,6 @@
 //! A socket of the event loop with its queue, and TLS in between if it is in use.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::AsRawFd;
@@ -8,15 +8,20 @@ use std::os::fd::AsRawFd;
 use bytes::{Buf, Bytes};
 use dq_tls::Connection;
 use mio::event::Source;
-use nix::sys::socket::{MsgFlags, sendmsg};
+use mio::{Interest, Registry, Token};
+use nix::sys::socket::{MsgFlags, send, sendmsg};
 
 use super::listener::Stream;
 use super::schedule::Client;
 use super::tls::Layer;
 use super::unproven::Network;
+use crate::node::session::ConnId;
 
 /// Pieces given to the kernel at a time.
 const PIECES: usize = 64;
+
+/// Sockets by their connections.
+pub(crate) type Sockets = HashMap<ConnId, Socket, foldhash::fast::FixedState>;
 
 /// A socket with its queue of pieces to send.
 #[derive(Debug)]
@@ -25,6 +30,8 @@ pub(crate) struct Socket {
     tls: Option<Box<Layer>>,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
+    /// The token and the events with which [`Socket::register`] has put it into a poll.
+    watched: Option<(Token, Interest)>,
     /// Notify the node when the queue is empty.
     pub notify: bool,
     /// Close when the queue is empty.
@@ -57,6 +64,7 @@ impl Socket {
             tls: tls.map(|connection| Box::new(Layer::new(connection))),
             queue: VecDeque::new(),
             queued_bytes: 0,
+            watched: None,
             notify: false,
             closing: false,
             paused: false,
@@ -136,6 +144,30 @@ impl Socket {
         }
     }
 
+    /// Lets a poll report data that arrives.
+    pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
+        self.watched = Some((token, Interest::READABLE));
+        registry.register(self.source(), token, Interest::READABLE)
+    }
+
+    /// As [`Socket::flush`], and lets the poll report room for more as long as something is left. A unix socket reports
+    /// room whenever the other side reads, which would wake the event loop a second time for each request.
+    pub(crate) fn flush_watched(&mut self, registry: &Registry) -> io::Result<()> {
+        self.flush()?;
+        let wanted = if self.is_flushed() {
+            Interest::READABLE
+        } else {
+            Interest::READABLE | Interest::WRITABLE
+        };
+        match self.watched {
+            Some((token, interest)) if interest != wanted => {
+                self.watched = Some((token, wanted));
+                registry.reregister(self.source(), token, wanted)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Takes one step of sending; returns 0 if there is nothing to do.
     fn flush_some(&mut self) -> io::Result<usize> {
         if let Some(tls) = &mut self.tls
@@ -156,12 +188,17 @@ impl Socket {
             }
             return Ok(0);
         }
-        let mut slices = [IoSlice::new(&[]); PIECES];
-        let count = self.queue.len().min(PIECES);
-        for (slice, piece) in slices.iter_mut().zip(&self.queue) {
-            *slice = IoSlice::new(piece);
-        }
-        let slices = &slices[..count];
+        let (one, mut many);
+        let slices = if self.queue.len() == 1 {
+            one = [IoSlice::new(&self.queue[0])];
+            &one
+        } else {
+            many = [IoSlice::new(&[]); PIECES];
+            for (slice, piece) in many.iter_mut().zip(&self.queue) {
+                *slice = IoSlice::new(piece);
+            }
+            &many[..self.queue.len().min(PIECES)]
+        };
         let count = match &mut self.tls {
             None => self.stream.write_vectored(slices)?,
             Some(tls) => tls.encrypt(slices)?,
@@ -226,10 +263,52 @@ impl Write for Stream {
             Stream::Tcp(stream) => stream.as_raw_fd(),
             Stream::Unix(stream) => stream.as_raw_fd(),
         };
-        Ok(sendmsg::<()>(fd, slices, &[], QUIETLY, None)?)
+        Ok(match slices {
+            [one] => send(fd, one, QUIETLY)?,
+            _ => sendmsg::<()>(fd, slices, &[], QUIETLY, None)?,
+        })
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+    use std::time::Duration;
+
+    use mio::{Events, Poll};
+
+    use super::*;
+
+    #[test]
+    fn room_is_reported_only_while_bytes_wait_for_it() {
+        let (ours, mut theirs) = UnixStream::pair().expect("made");
+        ours.set_nonblocking(true).expect("set");
+        let ours = Stream::Unix(mio::net::UnixStream::from_std(ours));
+        let (mut socket, mut poll) = (Socket::new(ours, None), Poll::new().expect("made"));
+        socket.register(poll.registry(), Token(7)).expect("watched");
+        let mut events = Events::with_capacity(4);
+        for size in [8, 4 << 20, 8] {
+            socket.push(vec![1; size].into());
+            socket.flush_watched(poll.registry()).expect("sent");
+            let mut received = 0;
+            while received < size {
+                let sent = size - socket.queued_bytes();
+                let mut bytes = vec![0; sent - received];
+                theirs.read_exact(&mut bytes).expect("read");
+                received = sent;
+                poll.poll(&mut events, Some(Duration::ZERO))
+                    .expect("polled");
+                assert_eq!(
+                    events.is_empty(),
+                    socket.is_flushed(),
+                    "at {sent} of {size}"
+                );
+                socket.flush_watched(poll.registry()).expect("sent");
+            }
+        }
     }
 }

@@ -255,6 +255,8 @@ impl Node {
                 last_insert_id,
                 rows_affected,
             } => {
+                // The header and two words, without growing twice.
+                bytes.reserve_exact(24);
                 Response::Result {
                     last_insert_id,
                     rows_affected,

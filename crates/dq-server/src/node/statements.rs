@@ -234,8 +234,9 @@ impl Node {
         let (session, request) = (conn.session.as_mut()?, conn.request.as_mut()?);
         request.time.pause(self.now);
         let in_transaction = !handle.autocommit();
-        let writes = handle.txn_state() == TxnState::Write;
-        let is_stale = handle.txn_state() == TxnState::Read
+        let transaction = handle.txn_state();
+        let writes = transaction == TxnState::Write;
+        let is_stale = transaction == TxnState::Read
             && handle.db().pinned().is_some_and(|pin| {
                 let head = self.leadership.head(&session.database);
                 head.is_some_and(|head| head.version.number() != pin)

@@ -309,7 +309,12 @@ impl Db {
     pub fn txn_state(&self) -> TxnState {
         let entered = self.handle.enter();
         // SAFETY: the connection is open, and this thread has entered it.
-        match unsafe { sqlite::sqlite3_txn_state(entered.db(), c"main".as_ptr()) } {
+        let state = |schema| unsafe { sqlite::sqlite3_txn_state(entered.db(), schema) };
+        // To look a name up takes longer than to ask all schemas.
+        if state(std::ptr::null()) == sqlite::SQLITE_TXN_NONE {
+            return TxnState::None;
+        }
+        match state(c"main".as_ptr()) {
             sqlite::SQLITE_TXN_WRITE => TxnState::Write,
             sqlite::SQLITE_TXN_READ => TxnState::Read,
             _ => TxnState::None,

@@ -2,8 +2,8 @@
 
 use std::io;
 
+use mio::Token;
 use mio::event::Event;
-use mio::{Interest, Token};
 
 use super::{ACCEPT_PAUSE_MS, ACCEPTS, DISPLACING_MAX, EventLoop};
 use crate::io::clock::{now_micros, now_ms};
@@ -100,13 +100,7 @@ impl EventLoop {
         let Ok(token) = usize::try_from(id) else {
             return;
         };
-        let interest = Interest::READABLE | Interest::WRITABLE;
-        if let Err(error) =
-            self.parts
-                .poll
-                .registry()
-                .register(socket.source(), Token(token), interest)
-        {
+        if let Err(error) = socket.register(self.parts.poll.registry(), Token(token)) {
             log::warn!("cannot watch a connection: {error}");
             return;
         }
@@ -222,7 +216,7 @@ impl EventLoop {
             let Some(socket) = self.sockets.get_mut(&id) else {
                 continue;
             };
-            if socket.flush().is_err() {
+            if socket.flush_watched(self.parts.poll.registry()).is_err() {
                 self.drop_socket(id);
                 continue;
             }
