@@ -188,22 +188,16 @@ impl Node {
         if self.leadership.reads.is_due {
             return;
         }
-        for (id, (request, committed)) in std::mem::take(&mut self.leadership.reads.confirming) {
-            match self.raft.driver.read_state(&request) {
-                ReadState::Confirmed if self.databases.applied >= committed => {
-                    self.read_is_ready(id)
-                }
+        let mut from = 0;
+        while let Some((id, state)) = self.next_settled_read(from) {
+            self.leadership.reads.confirming.remove(&id);
+            if state == ReadState::Lost {
                 // The next leader is asked.
-                ReadState::Lost => {
-                    self.leadership.reads.unasked.insert(id);
-                }
-                _ => {
-                    self.leadership
-                        .reads
-                        .confirming
-                        .insert(id, (request, committed));
-                }
+                self.leadership.reads.unasked.insert(id);
+            } else {
+                self.read_is_ready(id);
             }
+            from = id;
         }
         while let Some(&(index, id)) = self.leadership.reads.applying.first()
             && index <= self.databases.applied
@@ -211,6 +205,16 @@ impl Node {
             self.leadership.reads.applying.pop_first();
             self.read_is_ready(id);
         }
+    }
+
+    /// Returns the first read from this id on that waits no longer for the confirmation of this node.
+    fn next_settled_read(&self, from: ReadId) -> Option<(ReadId, ReadState)> {
+        let mut reads = self.leadership.reads.confirming.range(from..);
+        reads.find_map(|(id, (request, committed))| {
+            let state = self.raft.driver.read_state(request);
+            let is_ready = state == ReadState::Confirmed && self.databases.applied >= *committed;
+            (is_ready || state == ReadState::Lost).then_some((*id, state))
+        })
     }
 
     fn read_is_ready(&mut self, id: ReadId) {
