@@ -15,12 +15,6 @@ const CALLED: [(&str, &str); 4] = [
     ("scripts/go-suites", "scripts/test"),
 ];
 
-/// Commands that no test runs, as the manual says: they need a registry of images, and the right to start containers.
-const NOT_RUN: [&str; 2] = [
-    "podman build --format docker -t dq -f scripts/package/Containerfile .",
-    "podman run -v dq:/data -e DQ_ADDRESS=10.0.0.1:9000 --network host dq",
-];
-
 /// The command that runs the ignored tests.
 const SOAK: &str = "scripts/soak 60";
 
@@ -37,11 +31,7 @@ fn listed() -> BTreeSet<String> {
         .flatten();
     let listed = steps.filter_map(|step| step.documented());
     let listed = listed.chain(CALLED.map(|(script, _)| script));
-    listed
-        .chain(NOT_RUN)
-        .chain([SOAK])
-        .map(str::to_owned)
-        .collect()
+    listed.chain([SOAK]).map(str::to_owned).collect()
 }
 
 pub(crate) fn certificates() -> BTreeSet<String> {
@@ -72,9 +62,6 @@ fn the_listed_commands_are_in_the_manual() {
             .filter(|line| !line.trim_start().starts_with('#'));
         assert!(code.any(|line| line.contains(script)), "{caller}: {script}");
     }
-    let containers = section(OPERATING, "Run in containers");
-    assert!(commands(containers).iter().eq(NOT_RUN));
-    assert!(containers.contains("No test runs these two commands."));
 }
 
 #[test]

@@ -85,7 +85,8 @@ fn mirror(
         if fs::read(&target).is_ok_and(|present| present == content) {
             return Ok(());
         }
-        return fs::write(&target, content);
+        fs::write(&target, content)?;
+        return fs::set_permissions(&target, fs::metadata(&source)?.permissions());
     }
     fs::create_dir_all(&target)?;
     let names = |directory: &Path| -> io::Result<BTreeSet<OsString>> {
