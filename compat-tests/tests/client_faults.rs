@@ -4,7 +4,7 @@
 //! [not done](Outcome::NotDone) is repeated, which writes it once; one whose outcome is unknown is there once or not at all.
 //! Some transactions fail in the middle on purpose, and their program goes on.
 //!
-//! A longer run: `DQ_FAULTS_SECONDS=600 DQ_FAULTS_SEED=7 cargo test --release -p compat-tests --test client_faults`.
+//! A longer run: `DQ_FAULTS_SECONDS=600 DQ_FAULTS_SEED=7 cargo test --workspace --test client_faults`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

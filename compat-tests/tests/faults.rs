@@ -4,7 +4,7 @@
 //! A longer run, or another one:
 //!
 //! ```text
-//! DQ_FAULTS_SECONDS=3600 DQ_FAULTS_SEED=7 cargo test --release -p compat-tests --test faults \
+//! DQ_FAULTS_SECONDS=3600 DQ_FAULTS_SEED=7 cargo test --workspace --test faults \
 //!     three_nodes_under_faults_are_linearizable_with_quorum_reads -- --nocapture
 //! ```
 

@@ -38,7 +38,7 @@ fn check(name: &str) {
     panic!(
         "the public API of {name} has changed. Programs that were written for a release have to compile still: what goes \
          stays as a deprecated item. If the change is wanted, record it, and tell users in CHANGELOG.md:\n    \
-         {UPDATE}=1 cargo test --release --workspace --locked --test interface"
+         {UPDATE}=1 cargo test --workspace --locked --test interface"
     );
 }
 
