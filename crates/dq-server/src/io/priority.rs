@@ -8,6 +8,7 @@ use std::cell::OnceCell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use dq_vfs::Turns;
 use nix::time::ClockId;
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 use rustix::thread::gettid;
@@ -20,8 +21,8 @@ pub enum Priority {
     Usual = 0,
     /// A tenth of the usual share of a busy processor.
     Low = 10,
-    /// A seventieth of it.
-    Lowest = 19,
+    /// A thirtieth of it, in [`Turns`] with the other threads of this priority.
+    Lowest = 15,
 }
 
 impl Priority {
@@ -37,7 +38,10 @@ impl Priority {
 
 /// A running thread. It may have ended when this is used: then nothing happens.
 #[derive(Clone, Debug)]
-pub struct Thread(Arc<Mutex<State>>);
+pub struct Thread {
+    state: Arc<Mutex<State>>,
+    turns: Turns,
+}
 
 #[derive(Clone, Copy, Debug)]
 enum State {
@@ -62,8 +66,11 @@ impl Thread {
     /// Returns the calling thread.
     pub fn current() -> Thread {
         HERE.with(|here| {
-            let state = || State::Running(gettid(), Priority::Usual);
-            let new = || Ending(Thread(Arc::new(Mutex::new(state()))));
+            let new = || {
+                let state = Arc::new(Mutex::new(State::Running(gettid(), Priority::Usual)));
+                let turns = Turns::of_this_thread();
+                Ending(Thread { state, turns })
+            };
             here.get_or_init(new).0.clone()
         })
     }
@@ -75,6 +82,9 @@ impl Thread {
             && priority > before
         {
             *state = State::Running(thread, priority);
+            if priority == Priority::Lowest {
+                self.turns.begin();
+            }
             let steps = priority as i32 - before as i32;
             let lower = |now| setpriority_process(Some(thread), now + steps);
             if let Err(error) = getpriority_process(Some(thread)).and_then(lower) {
@@ -100,7 +110,7 @@ impl Thread {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

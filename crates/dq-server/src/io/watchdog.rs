@@ -30,6 +30,12 @@ use crate::node::session::ConnId;
 /// Time that the event loop waits for a statement: at least this, at most twice as long.
 const PATIENCE: Duration = Duration::from_millis(20);
 
+/// The same time for a watchdog's first checks after a statement was stuck: those of a burst would add up.
+const HURRIED: Duration = Duration::from_millis(4);
+
+/// Number of those checks.
+const HURRIED_LOOKS: usize = 8;
+
 /// Number of checks without a new statement after which the watchdog sleeps until there is one.
 const QUIET_LOOKS: u32 = 10;
 
@@ -53,6 +59,8 @@ struct State {
     begun: u64,
     /// The statement has exceeded its budget, and the event loop is to go on at once.
     leaves: bool,
+    /// The last statement that lost the event loop was stuck.
+    was_stuck: bool,
     /// The watchdog waits until the next one begins.
     asleep: bool,
     /// The event loop has ended.
@@ -173,6 +181,8 @@ impl Watchdog {
     fn watch(self: &Arc<Watchdog>) {
         let (mut seen, mut quiet) = (0, 0);
         let mut state = self.state();
+        let looks = if state.was_stuck { HURRIED_LOOKS } else { 0 };
+        let mut hurried = std::iter::repeat_n(HURRIED, looks);
         while !state.ended {
             if state.begun != seen && !state.leaves {
                 (seen, quiet) = (state.begun, 0);
@@ -182,6 +192,7 @@ impl Watchdog {
                     Ok(thread) => {
                         state.thread = Some(thread);
                         let is_stuck = !mem::take(&mut state.leaves);
+                        state.was_stuck = is_stuck;
                         let event_loop = state.event_loop.take();
                         drop(state);
                         self.taken.notify_one();
@@ -201,7 +212,8 @@ impl Watchdog {
                 let woken = self.wake.wait_while(state, awake);
                 woken.unwrap_or_else(PoisonError::into_inner)
             } else {
-                let woken = self.wake.wait_timeout(state, PATIENCE);
+                let patience = hurried.next().unwrap_or(PATIENCE);
+                let woken = self.wake.wait_timeout(state, patience);
                 woken.unwrap_or_else(PoisonError::into_inner).0
             };
         }

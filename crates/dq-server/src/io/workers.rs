@@ -38,6 +38,9 @@ const BARRED_FACTOR: u64 = 10;
 /// Number of connections that have held the event loop up from which on all of the same address count.
 const BARRED_MAX: usize = 4;
 
+/// Time for which several of them have held it up from which on they do so, too, microseconds. One counts half of it at most.
+const BARRED_MICROS: u64 = 30_000;
+
 /// Running time after which the thread of a statement runs after others, ms.
 const LOWERED_MS: u64 = 100;
 
@@ -175,6 +178,8 @@ struct Barred {
     until: u64,
     client: Client,
     session: u64,
+    /// Its part of [`BARRED_MICROS`].
+    micros: u64,
 }
 
 impl Workers {
@@ -293,7 +298,7 @@ impl Workers {
         let kind = if has_lock { Kind::Write } else { Kind::Read };
         self.schedule.began(now, moved.client, moved.session, kind);
         if moved.is_stuck {
-            self.bar(u64::MAX, moved.client, moved.session);
+            self.bar(u64::MAX, moved.client, moved.session, BARRED_MICROS);
         }
         // The event loop has only just got a new thread, which must not wait behind many that it has left.
         let priority = if self.running.len() >= self.threads {
@@ -318,14 +323,15 @@ impl Workers {
 
     /// Notes that a job of this session took this long on the event loop.
     pub(crate) fn held_up(&mut self, now: u64, client: Client, session: u64, micros: u64) {
-        self.bar(now + micros * BARRED_FACTOR / 1000, client, session);
+        self.bar(now + micros * BARRED_FACTOR / 1000, client, session, micros);
     }
 
-    fn bar(&mut self, until: u64, client: Client, session: u64) {
+    fn bar(&mut self, until: u64, client: Client, session: u64, micros: u64) {
         self.barred.push(Barred {
             until,
             client,
             session,
+            micros: micros.min(BARRED_MICROS / 2),
         });
     }
 
@@ -347,6 +353,7 @@ impl Workers {
         let mut here = self.barred.iter().filter(|barred| barred.client == client);
         moved.count() >= MOVED_MAX
             || here.clone().count() >= BARRED_MAX
+            || here.clone().map(|barred| barred.micros).sum::<u64>() >= BARRED_MICROS
             || here.any(|barred| barred.session == session)
     }
 
@@ -440,5 +447,10 @@ mod tests {
         assert!(barred(&mut workers, until - 1, other).is_empty());
         assert!(barred(&mut workers, until, one).is_empty());
         assert!(!workers.is_any_barred());
+
+        workers.held_up(2000, one, 0, BARRED_MICROS);
+        assert_eq!(barred(&mut workers, 2000, one), [0]);
+        workers.held_up(2000, one, 1, BARRED_MICROS / 2);
+        assert_eq!(barred(&mut workers, 2000, one).len(), 10, "two long ones");
     }
 }

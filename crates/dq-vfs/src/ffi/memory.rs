@@ -165,6 +165,9 @@ unsafe extern "C" fn reallocate(place: *mut c_void, bytes: c_int) -> *mut c_void
         } else {
             (size(place) as usize, place.byte_sub(HEAD))
         };
+        if wanted >= LARGE {
+            super::wait_for_turn();
+        }
         if wanted > before && super::ending::refuses(wanted >= LARGE) {
             return std::ptr::null_mut();
         }

@@ -75,7 +75,15 @@ fn inside<'a>() -> Option<&'a Shared> {
 /// Called by a function after as much work as a thousand steps take. Returns whether the function has to fail with
 /// SQLITE_INTERRUPT.
 fn statement_ends() -> bool {
+    wait_for_turn();
     inside().is_some_and(|shared| shared.budget.spend() || shared.ended.is_interrupted())
+}
+
+/// Called where a long statement holds no lock but that of its connection: see [`crate::turns`].
+fn wait_for_turn() {
+    if let Some(shared) = inside() {
+        crate::turns::wait(|| shared.ended.is_interrupted());
+    }
 }
 
 /// Runs `open`, in which SQLite opens the database file of `shared`.

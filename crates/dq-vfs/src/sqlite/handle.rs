@@ -239,6 +239,7 @@ impl Drop for Entered<'_> {
 pub(super) unsafe extern "C" fn on_progress(shared: *mut c_void) -> c_int {
     // SAFETY: guaranteed by the caller.
     let shared = unsafe { &*shared.cast::<Shared>() };
+    crate::turns::wait(|| shared.ended.is_interrupted());
     c_int::from(shared.budget.spend() || shared.ended.is_set())
 }
 

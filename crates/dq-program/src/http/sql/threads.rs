@@ -1,7 +1,7 @@
 //! The threads that carry out requests, with places for short queries that long ones cannot take.
 //!
 //! ```text
-//!   query ─▶ short place ── ends within 50 ms; sooner beside many long ones ───▶ answer
+//!   query ─▶ short place ── ends within 25 ms; sooner beside many long ones ───▶ answer
 //!                  │ does not
 //!                  ├─ a long place is free ─▶ goes on, at a low priority ──────▶ answer
 //!                  └─ none is ─▶ is ended ─▶ again, for 50, 100, 200, 400 ms ──▶ answer
@@ -41,7 +41,7 @@ const WRITERS_EACH: usize = 8;
 const MANY: usize = 3;
 
 /// Time after which a query gives its short place to others.
-const SHORT_MS: u64 = 50;
+const SHORT_MS: u64 = 25;
 
 /// Processor time after which it does so beside many long ones, so that a burst passes quickly. A query by key takes less, however
 /// long it waits for the processor.
