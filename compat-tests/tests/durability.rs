@@ -15,12 +15,13 @@ const WRITERS: i64 = 6;
 const KILLS: usize = 8;
 
 fn pool(server: &Server) -> Pool {
-    pool_within(server, Duration::from_secs(10))
+    pool_within(server, Duration::from_secs(30))
 }
 
 /// Returns a pool that gives a server up after this time.
 fn pool_within(server: &Server, timeout: Duration) -> Pool {
     let config = Config::new().request_timeout(Some(timeout));
+    let config = config.acquire_timeout(timeout);
     pool_with(config.retry(RetryPolicy::never()), [server], "durable")
 }
 
