@@ -13,6 +13,9 @@ use dq_vfs::{Db, Page, Version, free_in_background, live_pages, pages_freed_here
 const LARGE: usize = 20_000;
 const AT_ONCE: u64 = 3_000;
 
+/// More pages than SQLite keeps in its cache, where they are not counted.
+const CACHED: usize = 2_000;
+
 /// The number of live pages is one of the whole process.
 fn turn() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
@@ -43,7 +46,10 @@ fn in_large_transaction() -> (Node, Db) {
     let mut node = Node::new();
     let mut db = node.open();
     node.must(&mut db, "CREATE TABLE t (x)");
-    let insert = format!("INSERT INTO t VALUES (zeroblob({}))", LARGE * 4096);
+    let insert = format!(
+        "INSERT INTO t VALUES (zeroblob({}))",
+        (LARGE + CACHED) * 4096
+    );
     node.must(&mut db, &format!("BEGIN; {insert}"));
     (node, db)
 }

@@ -198,6 +198,37 @@ pub(crate) fn decode_snapshot_meta(
         term: name.term,
         timestamp: name.timestamp,
         configuration: file.configuration,
-        configuration_index: file.configuration_index,
+        // A later index would put the next CHANGE out of order, and other nodes would refuse the snapshot.
+        configuration_index: file.configuration_index.min(name.index),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_configuration_of_a_snapshot_is_not_later_than_its_last_entry() {
+        let server = dq_wire::Server {
+            id: 1,
+            address: "a".into(),
+            role: dq_wire::Role::Voter,
+        };
+        let configuration = dq_wire::Configuration {
+            servers: vec![server],
+        };
+        for (stored, read) in [(7, 7), (9, 9), (u64::MAX, 9)] {
+            let file = SnapshotMetaFile {
+                configuration_index: stored,
+                configuration: configuration.clone(),
+            };
+            let name = SnapshotName {
+                term: 1,
+                index: 9,
+                timestamp: 0,
+            };
+            let meta = decode_snapshot_meta(name, &file.encode()).expect("it is valid");
+            assert_eq!(meta.configuration_index, read);
+        }
+    }
 }
