@@ -1,4 +1,4 @@
-//! Statements that run for a long time, or for ever.
+//! Statements that run for a long time, or forever.
 
 use std::time::Duration;
 

@@ -36,7 +36,7 @@ fn each_of_many_concurrent_writers_gets_its_turn() {
 }
 
 /// canonical/dqlite#305: all clients waited while the WAL was checkpointed, and a reader could
-/// prevent that for ever.
+/// prevent that forever.
 #[test]
 fn a_long_reader_delays_no_writer_and_keeps_its_snapshot() {
     needs!(Kind::Ours);

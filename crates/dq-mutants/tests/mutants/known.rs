@@ -1,7 +1,7 @@
 //! The seed by which each case has found its mutant, in `seeds.txt`.
 //!
 //! A case tries that seed first, and searches from 1 on only if it passes. So a change of the simulator makes the cases
-//! slower, and no less strict. With `DQ_MUTANT_SEARCH=1` all cases search, and the file is written anew.
+//! slower, and no less strict. With `DQ_MUTANT_SEARCH=1` all cases search, and the file is rewritten.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
