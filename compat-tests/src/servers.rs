@@ -24,6 +24,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{self, Signal};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
@@ -392,7 +393,12 @@ impl Server {
     /// # Errors
     /// It does not run.
     pub fn pause(&self) -> io::Result<()> {
-        self.signal(Signal::SIGSTOP)
+        self.signal(Signal::SIGSTOP)?;
+        // The signal stops one thread, and that one the others: until it gets a processor, they go on.
+        let pid = self.process()?;
+        let stopped = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+        waitid(Id::Pid(pid), stopped)?;
+        Ok(())
     }
 
     /// Continues a frozen process (SIGCONT).
@@ -471,11 +477,15 @@ impl Server {
     }
 
     fn signal(&self, signal: Signal) -> io::Result<()> {
+        signal::kill(self.process()?, signal).map_err(io::Error::from)
+    }
+
+    fn process(&self) -> io::Result<Pid> {
         let pid = self
             .pid()
             .ok_or_else(|| io::Error::other("the server does not run"))?;
         let pid = i32::try_from(pid).map_err(|_| io::Error::other("process id out of range"))?;
-        signal::kill(Pid::from_raw(pid), signal).map_err(io::Error::from)
+        Ok(Pid::from_raw(pid))
     }
 
     fn wait_until(
