@@ -171,22 +171,41 @@ fn half_sent_requests_over_the_bound_are_refused_largest_first() {
     });
 }
 
-#[test]
-fn large_answers_that_are_not_read_are_bounded_together() {
+/// Lets 20 clients ask for a value of 40 MB and not read it, and checks the peak of the node's memory.
+fn large_answers_are_bounded_together(sql: &[u8]) {
     under_attack(&["--client-memory-mib=32"], 2 * SLACK, |server, before| {
-        let large = query(b"SELECT zeroblob(40000000)");
+        let large = query(sql);
         // A single answer may be larger than the bound on all.
         let mut reader = Wire::open(server).expect("opens");
         let answer = reader.ask(&large).expect("answered");
         assert!(answer.body.len() > 40_000_000);
-        let _idle = senders(server, 20, &large);
+        while !reader.answer().expect("the end").body.ends_with(&[0xff; 8]) {}
+        let mut idle = senders(server, 20, &large);
         for _ in 0..20 {
             serves(server).expect("serves");
         }
-        // Two answers in the making, and one that waits.
-        before.bounds(server, 3 * 40 * MIB + 32 * MIB + SLACK);
+        for wire in &mut idle {
+            assert!(wire.is_readable() || wire.is_hung_up(), "no answer");
+        }
+        // Two answers in the making, and one that waits: each is a value of SQLite and a message.
+        let peak = server.memory_kib("VmHWM").expect("runs") << 10;
+        let bound = before.rss + 3 * 2 * 40_000_000 + SLACK / 2;
+        assert!(peak < bound, "{peak} bytes after {before:?}");
         reader.expect(&query(b"SELECT 1"), ROWS);
     });
+}
+
+#[test]
+fn large_answers_that_are_not_read_are_bounded_together() {
+    large_answers_are_bounded_together(b"SELECT zeroblob(40000000)");
+}
+
+#[test]
+fn large_answers_are_bounded_also_if_their_statements_begin_small() {
+    large_answers_are_bounded_together(
+        b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c WHERE n < 200000) \
+          SELECT zeroblob(200 * max(n)) FROM c",
+    );
 }
 
 #[test]

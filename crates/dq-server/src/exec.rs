@@ -26,7 +26,7 @@
 //!
 //! Left out: queueing, timeouts, replication, and when an answer may leave.
 
-use dq_vfs::{Notice, Version, WriteSet};
+use dq_vfs::{Notice, Place, Ration, Version, WriteSet};
 use dq_wire::ParamsBuf;
 
 use crate::sql::{self, SqlText};
@@ -230,6 +230,8 @@ pub struct Job {
     pub inline: bool,
     /// The form in which NULL is sent from a column whose declared type gives its values types of their own.
     pub typed_null: TypedNull,
+    /// The bound of its [`Ration`]. Only a host with several threads sets one: the job may wait for other jobs.
+    pub values_max: usize,
 }
 
 /// The form in which NULL is sent from a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP.
@@ -334,6 +336,8 @@ pub struct Finished {
     pub write_sets: Vec<WriteSet>,
     /// Highest version number that the job pinned; 0 if it pinned none.
     pub pinned: u64,
+    /// The place that it took to exceed the bound on values.
+    pub place: Option<Place>,
 }
 
 impl Finished {
@@ -377,6 +381,7 @@ fn run_with(job: Job, leave: Option<Notice>) -> Finished {
         refuse,
         inline,
         typed_null,
+        values_max,
     } = job;
     let mut run = Run {
         read_pin,
@@ -389,13 +394,17 @@ fn run_with(job: Job, leave: Option<Notice>) -> Finished {
         pinned: 0,
         write_sets: Vec::new(),
     };
-    let outcome = match &mut work {
+    let ration = Ration {
+        bytes_max: values_max,
+        is_writer: has_write_lock,
+    };
+    let (outcome, place) = ration.apply(|| match &mut work {
         Work::Prepare { sql, tail } => run.prepare(&mut handle, sql, *tail),
         Work::ExecText(text) => run.exec_text(&mut handle, text),
         Work::Exec(call) => run.exec(&mut handle, call),
         Work::QueryText(text) => run.query_text(&mut handle, text),
         Work::Query(call) => run.query(&mut handle, call),
-    };
+    });
     handle.db.set_budget(None);
     let mut write_sets = run.write_sets;
     write_sets.append(&mut handle.db.take_captures());
@@ -407,5 +416,6 @@ fn run_with(job: Job, leave: Option<Notice>) -> Finished {
         outcome,
         write_sets,
         pinned,
+        place,
     }
 }

@@ -69,6 +69,7 @@ mod page_file;
 mod partial;
 mod pattern;
 mod radix;
+mod ration;
 mod read_set;
 mod reclaim;
 mod region;
@@ -93,6 +94,7 @@ pub use ffi::vfs::{SystemWorld, Vfs, World, seed_randomness};
 pub use file_view::FileView;
 pub use page::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
 pub use partial::PartialVersion;
+pub use ration::{Place, Ration};
 pub use reclaim::free_in_background;
 pub use shared::Notice;
 pub use slab::{

@@ -247,7 +247,7 @@ impl NodeBuilder {
         let questions = Questions::new(connector.clone(), timeouts.election, mailbox.clone());
         let hello = Hello::new(id, &address);
         let values_max = self.settings.client_memory_max;
-        let workers = Workers::start(self.sql_threads, values_max, &mailbox);
+        let workers = Workers::start(self.sql_threads, &mailbox);
         let mut peers = Peers::new(connector, hello, mailbox.clone(), timeouts.heartbeat);
         if let Some(cluster) = candidate.cluster {
             peers.set_cluster(cluster);
@@ -283,6 +283,7 @@ impl NodeBuilder {
             dir,
             outlasts_lease: self.outlasts_lease,
             connections_max,
+            values_max,
             id,
             address: address.clone(),
         })

@@ -159,6 +159,8 @@ pub(crate) struct Parts {
     pub outlasts_lease: bool,
     /// Connections accepted at the same time.
     pub connections_max: usize,
+    /// The bound on the values of running statements, bytes.
+    pub values_max: usize,
     /// The id, for metrics.
     pub id: u64,
     /// The address, for metrics.
@@ -237,7 +239,7 @@ impl EventLoop {
                     interrupt: job.handle.interrupt_handle(),
                 });
                 let began = now_micros();
-                let (event_loop, finished, was_leaving) = watchdog.run_job(self, conn, job)?;
+                let (event_loop, mut finished, was_leaving) = watchdog.run_job(self, conn, job)?;
                 self = event_loop;
                 self.running = None;
                 let micros = now_micros();
@@ -249,6 +251,7 @@ impl EventLoop {
                         .workers
                         .held_up(micros / 1000, client, session, took);
                 }
+                let _place = finished.place.take();
                 self.step_at(micros, Input::Finished(conn, finished));
                 self.carry_out();
             }

@@ -4,7 +4,7 @@
 //! writers of their database wait for them. So have queries with a budget, which are here only because the event loop
 //! takes none for now: long reads cannot take their places. Within a lane clients take turns, and each may run no more
 //! statements than others could still start. A statement that has run for [`LONG_MS`] does not count against the threads that
-//! always exist: even with many endless statements, the next one begins soon. It does count while memory is short.
+//! always exist: even with many endless statements, the next one begins soon.
 //! While there are as many long ones as threads, that time is [`BRIEF_MS`], so that a burst of them passes quickly.
 //! Beside long statements, a client's oldest and newest waiting ones take turns: one that follows a burst of long ones from
 //! its address does not wait for all of them.
@@ -100,10 +100,10 @@ impl<T> Schedule<T> {
         });
     }
 
-    /// Returns the statement that begins now, if one may. Beside long statements it may only unless `is_crowded`.
-    pub(crate) fn next(&mut self, now: u64, is_crowded: impl Fn() -> bool) -> Option<T> {
+    /// Returns the statement that begins now, if one may.
+    pub(crate) fn next(&mut self, now: u64) -> Option<T> {
         let mut lanes = self.lanes.iter_mut();
-        lanes.find_map(|lane| lane.next(now, self.threads, &is_crowded))
+        lanes.find_map(|lane| lane.next(now, self.threads))
     }
 
     /// Notes that the statement of this session has ended.
@@ -117,7 +117,7 @@ impl<T> Schedule<T> {
     pub(crate) fn deadline(&self, now: u64) -> Option<u64> {
         let lanes = self.lanes.iter();
         let blocked = lanes.filter(|lane| !lane.waiting.is_empty());
-        // With only long ones at work, the reason is the memory: there is no event when that is free.
+        // With only long ones at work, an interrupt may free a place, and there is no event for that.
         let at = |lane: &Lane<T>| lane.short(now, self.threads).min().unwrap_or(now + LONG_MS);
         blocked.map(at).min()
     }
@@ -164,12 +164,9 @@ impl<T> Lane<T> {
         times.filter(move |at| *at > now)
     }
 
-    fn next(&mut self, now: u64, threads: usize, is_crowded: impl Fn() -> bool) -> Option<T> {
+    fn next(&mut self, now: u64, threads: usize) -> Option<T> {
         let free = RUNNING_MAX.saturating_sub(self.running.len());
         if self.waiting.is_empty() || self.short(now, threads).count() >= threads {
-            return None;
-        }
-        if self.running.len() >= threads && is_crowded() {
             return None;
         }
         let has_share = |client: &Client| {
@@ -211,7 +208,7 @@ mod tests {
 
     /// Starts all that may begin at `now`, and returns them.
     fn start(schedule: &mut Schedule<u64>, now: u64) -> Vec<u64> {
-        std::iter::from_fn(|| schedule.next(now, || false)).collect()
+        std::iter::from_fn(|| schedule.next(now)).collect()
     }
 
     #[test]
@@ -240,19 +237,6 @@ mod tests {
             assert_eq!(start(&mut schedule, now).len(), 2, "at {now}");
         }
         assert_eq!(now, LONG_MS + 18 * BRIEF_MS);
-    }
-
-    #[test]
-    fn while_memory_is_short_long_statements_keep_their_threads() {
-        let mut schedule = Schedule::new(2);
-        for session in 1..=3 {
-            schedule.push(client(1), session, Kind::Read, session);
-        }
-        assert_eq!(start(&mut schedule, 0), [1, 2]);
-        let later = 10 * LONG_MS;
-        assert_eq!(schedule.next(later, || true), None);
-        assert_eq!(schedule.deadline(later), Some(later + LONG_MS));
-        assert_eq!(schedule.next(later, || false), Some(3));
     }
 
     #[test]
@@ -291,7 +275,7 @@ mod tests {
         }
         assert_eq!(start(&mut schedule, 0).len(), RUNNING_MAX / 2);
         schedule.push(client(1), 200, Kind::ShortRead, 200);
-        assert_eq!(schedule.next(0, || true), Some(200));
+        assert_eq!(schedule.next(0), Some(200));
     }
 
     #[test]
@@ -311,7 +295,7 @@ mod tests {
             schedule.push(client(number), session, Kind::Read, session);
         }
         let mut order = Vec::new();
-        while let Some(session) = schedule.next(0, || false) {
+        while let Some(session) = schedule.next(0) {
             order.push(session);
             schedule.ended(session);
         }

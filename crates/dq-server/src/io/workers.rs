@@ -1,8 +1,8 @@
 //! The SQL workers: threads that run statements which are too long for the event loop.
 //!
 //! A few of them always exist. When more statements may run than that, see [`Schedule`], a thread is started for each
-//! that is missing, and ends after one statement. While the values of running statements take much memory, no thread
-//! is added. The threads of long statements run after all others of the machine, and sooner so if they are many.
+//! that is missing, and ends after one statement. The threads of long statements run after all others of the machine, and
+//! sooner so if they are many.
 
 use std::convert::Infallible;
 use std::io;
@@ -163,8 +163,6 @@ pub(crate) struct Workers {
     pool: Pool,
     /// Number of threads that always exist.
     threads: usize,
-    /// Memory of large values above which no thread is added, bytes.
-    memory_max: usize,
     jobs: Sender<Queued>,
     schedule: Schedule<Queued>,
     running: Vec<Running>,
@@ -183,13 +181,8 @@ struct Barred {
 }
 
 impl Workers {
-    /// Starts `count` threads, and adds more only while the values of running statements take less than `memory_max`
-    /// bytes.
-    pub(crate) fn start(
-        count: NonZeroUsize,
-        memory_max: usize,
-        mailbox: &Mailbox,
-    ) -> io::Result<Workers> {
+    /// Starts `count` threads.
+    pub(crate) fn start(count: NonZeroUsize, mailbox: &Mailbox) -> io::Result<Workers> {
         let (jobs, queue) = unbounded();
         let (at_work, ended) = bounded(0);
         let pool = Pool {
@@ -203,7 +196,6 @@ impl Workers {
         Ok(Workers {
             pool,
             threads: count.get(),
-            memory_max,
             jobs,
             schedule: Schedule::new(count.get()),
             running: Vec::new(),
@@ -231,8 +223,7 @@ impl Workers {
     /// Starts the jobs that may run now, and looks after those that run.
     pub(crate) fn tick(&mut self, now: u64) {
         self.look_after_long(now);
-        let is_crowded = || dq_vfs::large_value_bytes() >= self.memory_max;
-        while let Some(next) = self.schedule.next(now, is_crowded) {
+        while let Some(next) = self.schedule.next(now) {
             let (_, job, place) = &next;
             self.running.push(Running {
                 session: job.session,
@@ -403,7 +394,7 @@ mod tests {
         let poll = mio::Poll::new().expect("a poll");
         let waker = mio::Waker::new(poll.registry(), mio::Token(0)).expect("a waker");
         let (mailbox, mail) = Mailbox::new(waker);
-        let workers = Workers::start(NonZeroUsize::MIN, 0, &mailbox);
+        let workers = Workers::start(NonZeroUsize::MIN, &mailbox);
         (workers.expect("started"), mail)
     }
 

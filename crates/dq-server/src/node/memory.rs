@@ -11,9 +11,9 @@
 //! still arriving, it is refused and the rest of it is skipped: the connection stays usable. Other connections are
 //! closed. A single answer or message is let through, however large.
 //!
-//! Not counted are pages of databases, which are shared, temporary files, and the memory of running statements. Nor
-//! are the first 16 KiB of answers per connection, as the node does not ask whether they have left, and the first
-//! [`SQLITE_BYTES`](crate::node::session::SQLITE_BYTES) of SQLite's memory.
+//! Not counted are pages of databases, which are shared, temporary files, and the memory of running statements, which
+//! has a [`Ration`](dq_vfs::Ration). Nor are the first 16 KiB of answers per connection, as the node does not ask whether they
+//! have left, and the first [`SQLITE_BYTES`](crate::node::session::SQLITE_BYTES) of SQLite's memory.
 //!
 //! [`Settings::client_memory_max`]: crate::config::Settings::client_memory_max
 //! [`Settings::peer_memory_max`]: crate::config::Settings::peer_memory_max

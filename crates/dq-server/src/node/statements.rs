@@ -153,6 +153,7 @@ impl Node {
             refuse,
             inline,
             typed_null: session.typed_null,
+            values_max: usize::MAX,
         };
         self.out.push_back(Output::Execute(conn.id, Box::new(job)));
     }
@@ -189,6 +190,7 @@ impl Node {
             mut outcome,
             write_sets,
             pinned,
+            place: _,
         } = finished;
         // The leadership of an earlier session ended while its job ran; the client has got its answer.
         let Some(session) = conn

@@ -26,7 +26,9 @@ impl EventLoop {
                 self.give(Input::Durable(id));
             }
             Mail::DiskFailed(why) => self.stopped = Some(Err(why)),
-            Mail::Finished(conn, finished) => {
+            Mail::Finished(conn, mut finished) => {
+                // Kept until the node has counted the answer, and has made room for it.
+                let _place = finished.place.take();
                 self.parts.workers.finished(now_ms(), &finished);
                 self.give(Input::Finished(conn, finished));
             }

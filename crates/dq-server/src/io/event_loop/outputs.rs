@@ -98,7 +98,8 @@ impl EventLoop {
         }
     }
 
-    fn execute(&mut self, conn: ConnId, job: Box<Job>) {
+    fn execute(&mut self, conn: ConnId, mut job: Box<Job>) {
+        job.values_max = self.parts.values_max;
         if job.inline {
             let is_barred = self.parts.workers.is_any_barred() && {
                 let client = self.client(conn);
