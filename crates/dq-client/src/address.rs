@@ -40,14 +40,14 @@ const KEEPALIVE_RETRIES: u32 = 3;
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A connected stream to a server.
+/// A connected socket, with TLS if that is in use.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct Network {
     socket: Socket,
     tls: Option<Arc<Session>>,
 }
 
-impl Stream {
+impl Network {
     /// Connects to `address`. If it is a name, tries each address that it resolves to.
     ///
     /// `timeout` does not include the time to resolve a name.
@@ -55,7 +55,7 @@ impl Stream {
         address: &str,
         timeout: Duration,
         tls: Option<&TlsConfig>,
-    ) -> io::Result<Stream> {
+    ) -> io::Result<Network> {
         if let Some(name) = address.strip_prefix('@') {
             return connect_abstract(name);
         }
@@ -63,7 +63,7 @@ impl Stream {
         let deadline = deadline(timeout);
         let socket = connect_any(&resolved, deadline)?;
         set_options(&socket, address)?;
-        let mut stream = Stream { socket, tls: None };
+        let mut stream = Network { socket, tls: None };
         if let Some(tls) = tls {
             let left = deadline.saturating_duration_since(Instant::now());
             let limit = |left| stream.set_timeout(Some(left));
@@ -108,8 +108,8 @@ impl Stream {
     }
 
     /// Returns a second handle to the same connection.
-    pub(crate) fn try_clone(&self) -> io::Result<Stream> {
-        Ok(Stream {
+    pub(crate) fn try_clone(&self) -> io::Result<Network> {
+        Ok(Network {
             socket: self.socket.try_clone()?,
             tls: self.tls.clone(),
         })
@@ -132,7 +132,7 @@ impl Stream {
     }
 }
 
-impl Read for Stream {
+impl Read for Network {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         match &self.tls {
             None => Uninterrupted(&self.socket).read(buf),
@@ -141,7 +141,7 @@ impl Read for Stream {
     }
 }
 
-impl Write for Stream {
+impl Write for Network {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         match &self.tls {
             None => Uninterrupted(&self.socket).write(buf),
@@ -192,7 +192,7 @@ fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
-/// Connects a TCP socket to an address as `Stream::connect` does.
+/// Connects a TCP socket to an address as `Network::connect` does.
 ///
 /// # Errors
 /// The address cannot be resolved, or none that it stands for can be reached in time.
@@ -241,7 +241,7 @@ fn set_options(socket: &Socket, address: &str) -> io::Result<()> {
     Ok(())
 }
 
-fn connect_abstract(name: &str) -> io::Result<Stream> {
+fn connect_abstract(name: &str) -> io::Result<Network> {
     if !cfg!(any(target_os = "linux", target_os = "android")) {
         return Err(io::Error::new(
             io::ErrorKind::Unsupported,
@@ -253,7 +253,7 @@ fn connect_abstract(name: &str) -> io::Result<Stream> {
     socket.set_nonblocking(true)?;
     socket.connect(&SockAddr::unix(format!("\0{name}"))?)?;
     socket.set_nonblocking(false)?;
-    Ok(Stream { socket, tls: None })
+    Ok(Network { socket, tls: None })
 }
 
 #[cfg(test)]
@@ -315,20 +315,20 @@ mod tests {
         let name = format!("dq-client-test-{}", std::process::id());
         let address = UnixAddr::from_abstract_name(&name).expect("a name");
         let listener = UnixListener::bind_addr(&address).expect("bound");
-        let mut stream = Stream::connect(&format!("@{name}"), TIMEOUT, None).expect("connects");
+        let mut stream = Network::connect(&format!("@{name}"), TIMEOUT, None).expect("connects");
         let (mut accepted, _) = listener.accept().expect("accepted");
         stream.write_all(b"hello").expect("written");
         let mut bytes = [0; 5];
         accepted.read_exact(&mut bytes).expect("read");
         assert_eq!(&bytes, b"hello");
-        assert!(Stream::connect("@dq-client-nobody-here", TIMEOUT, None).is_err());
+        assert!(Network::connect("@dq-client-nobody-here", TIMEOUT, None).is_err());
     }
 
     #[test]
     fn a_stream_is_stale_when_the_peer_has_closed_or_spoken() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let address = listener.local_addr().expect("bound").to_string();
-        let mut stream = Stream::connect(&address, TIMEOUT, None).expect("connects");
+        let mut stream = Network::connect(&address, TIMEOUT, None).expect("connects");
         let (accepted, _) = listener.accept().expect("accepted");
         assert!(!stream.is_stale());
         drop(accepted);
@@ -336,7 +336,7 @@ mod tests {
         assert_eq!(stream.read(&mut [0]).expect("end of stream"), 0);
         assert!(stream.is_stale());
 
-        let stream = Stream::connect(&address, TIMEOUT, None).expect("connects");
+        let stream = Network::connect(&address, TIMEOUT, None).expect("connects");
         let (mut accepted, _) = listener.accept().expect("accepted");
         accepted.write_all(b"unasked").expect("written");
         stream
@@ -350,7 +350,7 @@ mod tests {
     fn reads_time_out() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let address = listener.local_addr().expect("bound").to_string();
-        let mut stream = Stream::connect(&address, TIMEOUT, None).expect("connects");
+        let mut stream = Network::connect(&address, TIMEOUT, None).expect("connects");
         stream.set_timeout(Some(Duration::ZERO)).expect("set");
         let error = stream.read(&mut [0]).expect_err("nothing comes");
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);

@@ -452,12 +452,7 @@ impl<'c> Cluster<'c> {
 
     fn connect_to(&self, address: &str) -> Result<Conn> {
         let config = &self.connector().config;
-        Conn::connect(
-            address,
-            config.dial_timeout,
-            self.timeout,
-            config.tls.as_ref(),
-        )
+        Conn::connect(config, address, config.dial_timeout, self.timeout)
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use dq_tls::TlsConfig;
 
 use crate::error::Result;
+use crate::pipe::Entrance;
 use crate::pool::Pool;
 use crate::retry::RetryPolicy;
 use crate::store::NodeStore;
@@ -28,6 +29,7 @@ pub struct Config {
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) setup: Option<Arc<str>>,
     pub(crate) read_only: bool,
+    pub(crate) entrance: Option<Arc<dyn Entrance>>,
 }
 
 impl Default for Config {
@@ -47,6 +49,7 @@ impl Default for Config {
             tls: None,
             setup: None,
             read_only: false,
+            entrance: None,
         }
     }
 }
@@ -176,6 +179,15 @@ impl Config {
     pub fn setup(self, sql: &str) -> Config {
         Config {
             setup: Some(sql.into()),
+            ..self
+        }
+    }
+
+    /// Connects to a node in this process without a socket.
+    #[doc(hidden)]
+    pub fn entrance(self, entrance: Arc<dyn Entrance>) -> Config {
+        Config {
+            entrance: Some(entrance),
             ..self
         }
     }

@@ -13,17 +13,15 @@
 //! is noticed.
 
 use std::io::{self, Read, Write};
-#[cfg(feature = "tokio")]
-use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dq_tls::TlsConfig;
 use dq_wire::{Request, Response};
 
-use crate::address::Stream;
+use crate::config::Config;
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::protocol::{Protocol, Reply};
+use crate::stream::Stream;
 
 /// A connection to one server.
 #[derive(Debug)]
@@ -123,12 +121,12 @@ impl InterruptState {
 impl Conn {
     /// Connects, and queues the protocol version, which the server does not answer.
     pub(crate) fn connect(
+        config: &Config,
         address: &str,
         dial_timeout: Duration,
         timeout: Option<Duration>,
-        tls: Option<&TlsConfig>,
     ) -> Result<Conn> {
-        let stream = Stream::connect(address, dial_timeout, tls)
+        let stream = Stream::connect(config, address, dial_timeout)
             .map_err(|error| Error::io(&format!("connect to {address}"), error))?;
         let context = |error| Error::io(address, error);
         stream.set_timeout(timeout).map_err(context)?;
@@ -315,10 +313,10 @@ impl Conn {
         self.lost = Some(error);
     }
 
-    /// Returns the socket, to wait for its data.
+    /// Returns the stream, to wait for its data.
     #[cfg(feature = "tokio")]
-    pub(crate) fn socket(&self) -> BorrowedFd<'_> {
-        self.stream.socket()
+    pub(crate) fn stream(&self) -> &Stream {
+        &self.stream
     }
 
     /// Returns whether a response is missing.

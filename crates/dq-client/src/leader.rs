@@ -231,7 +231,7 @@ fn probe(config: &Config, address: &str) -> Result<Conn> {
 /// Connects to a server and requests the leader.
 fn ask(config: &Config, address: &str) -> Result<(Conn, Option<Leader>)> {
     let timeout = config.probe_timeout();
-    let mut conn = Conn::connect(address, timeout, Some(timeout), config.tls.as_ref())?;
+    let mut conn = Conn::connect(config, address, timeout, Some(timeout))?;
     let leader = leader(&mut conn)?;
     Ok((conn, leader))
 }

@@ -136,6 +136,8 @@ mod error;
 mod leader;
 mod migrate;
 mod params;
+#[doc(hidden)]
+pub mod pipe;
 mod pool;
 pub mod protocol;
 mod retry;
@@ -147,6 +149,7 @@ pub mod signals;
 mod sql;
 mod statement;
 mod store;
+mod stream;
 mod transaction;
 mod value;
 

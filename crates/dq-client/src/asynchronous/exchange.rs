@@ -12,7 +12,7 @@ use std::panic;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{io, thread};
+use std::{future, io, thread};
 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -21,7 +21,9 @@ use super::work::{self, GRACE, Held};
 use crate::conn::Arrived;
 use crate::error::{Outcome, Result};
 use crate::params::{self, Params};
+use crate::pipe::ClientEnd;
 use crate::session::{Call, Done, Session};
+use crate::stream::Stream;
 use crate::transaction::TxMode;
 use crate::value::Value;
 
@@ -226,22 +228,21 @@ impl Waiting {
             Arrived::Part => {}
             arrived => return arrived == Arrived::Whole,
         }
-        let Some(socket) = watch(conn.socket().as_raw_fd()) else {
+        let Some(source) = Source::of(conn.stream()) else {
             return false;
         };
         loop {
-            let readable = tokio::time::timeout(limit.unwrap_or(Duration::MAX), socket.readable());
-            let mut ready = match readable.await {
-                Ok(Ok(ready)) => ready,
+            match tokio::time::timeout(limit.unwrap_or(Duration::MAX), source.readable()).await {
+                Ok(Ok(())) => {}
                 // The runtime is shutting down.
                 Ok(Err(_)) => return false,
                 Err(_) => {
                     conn.lose(io::ErrorKind::TimedOut.into());
                     return false;
                 }
-            };
+            }
             match conn.arrived() {
-                Arrived::Part => ready.clear_ready(),
+                Arrived::Part => {}
                 arrived => return arrived == Arrived::Whole,
             }
         }
@@ -256,6 +257,30 @@ impl Drop for Waiting {
         if let Err(error) = thread.spawn(move || held.cancel(GRACE)) {
             log::warn!("a cancelled statement is not interrupted: {error}");
         }
+    }
+}
+
+/// A stream that a task can wait for.
+enum Source {
+    Socket(AsyncFd<Socket>),
+    Pipe(ClientEnd),
+}
+
+impl Source {
+    fn of(stream: &Stream) -> Option<Source> {
+        match stream {
+            Stream::Network(network) => watch(network.socket().as_raw_fd()).map(Source::Socket),
+            Stream::Pipe(pipe) => Some(Source::Pipe(pipe.clone())),
+        }
+    }
+
+    /// Waits for new data. The caller reads all that there is before it waits again.
+    async fn readable(&self) -> io::Result<()> {
+        match self {
+            Source::Socket(socket) => socket.readable().await?.clear_ready(),
+            Source::Pipe(pipe) => future::poll_fn(|context| pipe.poll_readable(context)).await,
+        }
+        Ok(())
     }
 }
 

@@ -201,6 +201,7 @@ impl Sockets<'_> {
                 let search = latency.map_or(SEARCH, |latency| (latency * 40).max(SEARCH_MIN));
                 let config = client
                     .clone()
+                    .entrance(node.entrance())
                     .acquire_timeout(search)
                     .attempt_timeout(search);
                 databases = Some(Databases::new(

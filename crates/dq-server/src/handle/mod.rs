@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dq_client::Pool;
+use dq_client::pipe::Entrance;
 
 use crate::io::event_loop::Ended;
 use crate::io::listener::{BindAddr, Listener};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::meter::Meter;
+use crate::io::pipes::Pipes;
 use crate::metrics::Metrics;
 use crate::node::Input;
 use crate::node::Status;
@@ -61,6 +63,7 @@ struct Running {
     local_addr: BindAddr,
     mailbox: Mailbox,
     meter: Meter,
+    pipes: Arc<Pipes>,
     readers: Readers,
     founding: Founding,
     /// Receives the event loop's result, with its listening socket; `None` once that was received.
@@ -121,6 +124,12 @@ impl Node {
     /// keep it.
     pub fn pool(&self, database: &str) -> Pool {
         self.0.readers.pool(database)
+    }
+
+    /// Returns the way into this node for other clients of its process.
+    #[doc(hidden)]
+    pub fn entrance(&self) -> Arc<dyn Entrance> {
+        self.0.pipes.clone()
     }
 
     /// Returns the source of [`Node::reader`], for other threads.

@@ -26,6 +26,7 @@ use crate::io::log_writer::LogWriterThread;
 use crate::io::mailbox::Mailbox;
 use crate::io::meter::Meter;
 use crate::io::peers::Peers;
+use crate::io::pipes::Pipes;
 use crate::io::read_index::Questions;
 use crate::io::reads::Reads;
 use crate::io::receiver::Receiver;
@@ -227,10 +228,14 @@ impl NodeBuilder {
         let (id, address) = (candidate.id, candidate.address.clone());
         let known = self.known(&candidate);
         let client = self.with_tls(Config::new());
-        let pool_client = self.with_tls(self.client.clone());
         let poll = Poll::new().map_err(StartError::Io)?;
         let waker = Waker::new(poll.registry(), WAKER_TOKEN).map_err(StartError::Io)?;
         let (mailbox, mail) = Mailbox::new(waker);
+        let pipes = Arc::new(Pipes {
+            address: address.clone(),
+            mailbox: mailbox.clone(),
+        });
+        let pool_client = self.with_tls(self.client.clone().entrance(pipes.clone()));
         let log_writer = LogWriterThread::start(writer, mailbox.clone()).map_err(StartError::Io)?;
         let compression = if self.compress {
             Compression::Lz4
@@ -304,6 +309,7 @@ impl NodeBuilder {
             local_addr,
             meter: Meter::new(mailbox.clone(), host),
             mailbox,
+            pipes,
             readers: Readers::new(readers.clone(), Leader::new(pool_client, known, readers)),
             result: Mutex::new(Some(result)),
         })))

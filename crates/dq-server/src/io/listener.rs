@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
+use dq_client::pipe::NodeEnd;
 use mio::event::Source;
 use mio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -181,6 +182,8 @@ pub enum Stream {
     Tcp(TcpStream),
     /// Unix.
     Unix(UnixStream),
+    /// A pipe in memory.
+    Pipe(NodeEnd),
 }
 
 impl Stream {
@@ -188,7 +191,7 @@ impl Stream {
     pub fn network(&self) -> Network {
         match self {
             Stream::Tcp(stream) => Network::of(stream),
-            Stream::Unix(_) => Network::LOCAL,
+            Stream::Unix(_) | Stream::Pipe(_) => Network::LOCAL,
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dq_client::pipe::NodeEnd;
 use dq_raft::SnapshotMeta;
 use dq_raft::log::identity::ClusterId;
 use dq_wire::HostReport;
@@ -39,6 +40,10 @@ pub enum Mail {
     Dialled(u64, u64, std::io::Result<Link>),
     /// The TLS handshake of a connection is over; `None` if it failed.
     Secured(Option<Box<Secured>>),
+    /// The program has connected in memory; the pipe reports to this mailbox.
+    Piped(NodeEnd, Mailbox),
+    /// A pipe has new requests or room for answers, or it is closed.
+    PipeReady(ConnId),
     /// This bound on leases is durable; `None` if it could not be stored.
     LeaseStored(Option<u64>),
     /// The snapshot is stored and read, or cannot be used.
@@ -107,10 +112,15 @@ impl Mailbox {
 
     /// Sends mail. After the loop has ended there is no receiver, which is no error.
     pub fn send(&self, mail: Mail) {
-        if self.sender.send(mail).is_ok()
-            && let Err(error) = self.waker.wake()
-        {
+        self.deliver(mail);
+    }
+
+    /// Sends mail, and returns whether the loop is still there.
+    pub(crate) fn deliver(&self, mail: Mail) -> bool {
+        let is_there = self.sender.send(mail).is_ok();
+        if is_there && let Err(error) = self.waker.wake() {
             log::error!("cannot wake the event loop: {error}");
         }
+        is_there
     }
 }

@@ -29,6 +29,7 @@ pub mod meter;
 pub mod outbound;
 pub(crate) mod patience;
 pub(crate) mod peers;
+pub(crate) mod pipes;
 pub(crate) mod poll;
 pub mod priority;
 pub(crate) mod read_index;

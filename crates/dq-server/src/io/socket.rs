@@ -52,6 +52,7 @@ impl Drop for Socket {
         let _ = match &self.stream {
             Stream::Tcp(stream) => stream.shutdown(Shutdown::Both),
             Stream::Unix(stream) => stream.shutdown(Shutdown::Both),
+            Stream::Pipe(_) => Ok(()),
         };
     }
 }
@@ -82,11 +83,11 @@ impl Socket {
         }
     }
 
-    /// Returns the address of the other side as long as it is connected; none for unix sockets.
+    /// Returns the address of the other side as long as it is connected; none for unix sockets and pipes.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         match &self.stream {
             Stream::Tcp(stream) => stream.peer_addr().ok(),
-            Stream::Unix(_) => None,
+            Stream::Unix(_) | Stream::Pipe(_) => None,
         }
     }
 
@@ -147,7 +148,19 @@ impl Socket {
     /// Lets a poll report data that arrives.
     pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
         self.watched = Some((token, Interest::READABLE));
-        registry.register(self.source(), token, Interest::READABLE)
+        let register = |source| registry.register(source, token, Interest::READABLE);
+        self.source().map_or(Ok(()), register)
+    }
+
+    /// Takes the socket out of a poll.
+    pub(crate) fn deregister(&mut self, registry: &Registry) {
+        // If this fails, closing the socket does it.
+        let _ = self.source().map(|source| registry.deregister(source));
+    }
+
+    /// Returns whether this is a pipe whose client has left.
+    pub(crate) fn is_closed_pipe(&self) -> bool {
+        matches!(&self.stream, Stream::Pipe(pipe) if pipe.is_closed())
     }
 
     /// As [`Socket::flush`], and lets the poll report room for more as long as something is left. A unix socket reports
@@ -162,7 +175,8 @@ impl Socket {
         match self.watched {
             Some((token, interest)) if interest != wanted => {
                 self.watched = Some((token, wanted));
-                registry.reregister(self.source(), token, wanted)
+                let reregister = |source| registry.reregister(source, token, wanted);
+                self.source().map_or(Ok(()), reregister)
             }
             _ => Ok(()),
         }
@@ -199,9 +213,11 @@ impl Socket {
             }
             &many[..self.queue.len().min(PIECES)]
         };
-        let count = match &mut self.tls {
-            None => self.stream.write_vectored(slices)?,
-            Some(tls) => tls.encrypt(slices)?,
+        let count = match (&mut self.tls, &mut self.stream) {
+            // An event loop that stops gets no mail about room.
+            (None, Stream::Pipe(pipe)) if self.closing => pipe.write_last(slices)?,
+            (None, stream) => stream.write_vectored(slices)?,
+            (Some(tls), _) => tls.encrypt(slices)?,
         };
         self.sent(count);
         some(count)
@@ -219,11 +235,12 @@ impl Socket {
         }
     }
 
-    /// Returns the socket for registration with mio.
-    pub(crate) fn source(&mut self) -> &mut dyn Source {
+    /// Returns the socket for registration with mio. A pipe reports by mail instead.
+    fn source(&mut self) -> Option<&mut dyn Source> {
         match &mut self.stream {
-            Stream::Tcp(stream) => stream,
-            Stream::Unix(stream) => stream,
+            Stream::Tcp(stream) => Some(stream),
+            Stream::Unix(stream) => Some(stream),
+            Stream::Pipe(_) => None,
         }
     }
 }
@@ -241,6 +258,7 @@ impl Read for Stream {
         match self {
             Stream::Tcp(stream) => stream.read(into),
             Stream::Unix(stream) => stream.read(into),
+            Stream::Pipe(pipe) => pipe.read(into),
         }
     }
 }
@@ -262,6 +280,7 @@ impl Write for Stream {
         let fd = match self {
             Stream::Tcp(stream) => stream.as_raw_fd(),
             Stream::Unix(stream) => stream.as_raw_fd(),
+            Stream::Pipe(pipe) => return pipe.write(slices),
         };
         Ok(match slices {
             [one] => send(fd, one, QUIETLY)?,

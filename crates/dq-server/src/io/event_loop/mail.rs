@@ -42,6 +42,8 @@ impl EventLoop {
                     self.adopt(socket, secured.is_node);
                 }
             }
+            Mail::Piped(pipe, mailbox) => self.adopt_pipe(pipe, mailbox),
+            Mail::PipeReady(id) => self.pipe_event(id),
             Mail::Dialled(id, attempt, stream) => self.dialled(id, attempt, stream),
             Mail::LeaseStored(Some(bound_ms)) => {
                 self.store_lease_at = Some(0);

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use dq_client::pipe::NodeEnd;
 use mio::Token;
 use mio::event::Event;
 
@@ -10,6 +11,8 @@ use crate::io::clock::{now_micros, now_ms};
 use crate::io::dial::Link;
 use crate::io::handshakes::Handshakes;
 use crate::io::listener::Stream;
+use crate::io::mailbox::Mailbox;
+use crate::io::pipes;
 use crate::io::socket::Socket;
 use crate::node::Input;
 use crate::node::session::{ConnId, Origin};
@@ -121,6 +124,29 @@ impl EventLoop {
         self.unproven.insert(network, id);
         self.sockets.insert(id, socket);
         self.give(Input::Accepted(id, origin));
+    }
+
+    /// Adds a connection of the program. It takes no file, so it is never refused.
+    pub(super) fn adopt_pipe(&mut self, pipe: NodeEnd, mailbox: Mailbox) {
+        let id = self.next_conn;
+        pipe.watch(pipes::waker(id, mailbox));
+        self.counted.accepted += 1;
+        self.adopt(Socket::new(Stream::Pipe(pipe), None), false);
+        self.pipe_event(id);
+    }
+
+    pub(super) fn pipe_event(&mut self, id: ConnId) {
+        let Some(socket) = self.sockets.get_mut(&id) else {
+            return;
+        };
+        if socket.is_closed_pipe() {
+            return self.drop_socket(id);
+        }
+        if !socket.is_flushed() {
+            self.to_flush.insert(id);
+        }
+        socket.drained = false;
+        self.read(id);
     }
 
     pub(super) fn socket_event(&mut self, id: ConnId, event: &Event) {
@@ -241,8 +267,7 @@ impl EventLoop {
             if let Some(network) = socket.unproven {
                 self.unproven.remove(network, id);
             }
-            // Closing it removes it from the poll too.
-            let _ = self.parts.poll.registry().deregister(socket.source());
+            socket.deregister(self.parts.poll.registry());
         }
         self.parts.receiver.ended(id);
     }

@@ -1,0 +1,327 @@
+//! Connections in memory, between a program and the node in its process.
+//!
+//! They carry the bytes of the protocol as a socket does, so sessions, limits and outcomes are the same. They save the system
+//! calls of each request, and TLS. The client's end blocks, or wakes a task; the node's end never blocks.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::io::{self, IoSlice, Read};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+/// Bytes that each direction holds.
+const CAPACITY: usize = 256 * 1024;
+
+/// Memory that an empty direction keeps, bytes.
+const KEPT: usize = 8 * 1024;
+
+/// A node in this process.
+pub trait Entrance: fmt::Debug + Send + Sync {
+    /// Connects, if the node has this address and runs.
+    fn enter(&self, address: &str) -> Option<ClientEnd>;
+}
+
+/// Returns the ends of a new connection.
+pub fn pair() -> (ClientEnd, NodeEnd) {
+    let pipe = Arc::new(Pipe::default());
+    (ClientEnd(Arc::clone(&pipe)), NodeEnd(pipe))
+}
+
+#[derive(Debug, Default)]
+struct Pipe {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    requests: VecDeque<u8>,
+    answers: VecDeque<u8>,
+    is_closed: bool,
+    /// Longest wait of the client.
+    timeout: Option<Duration>,
+    /// Number of the client's threads that wait.
+    sleepers: usize,
+    /// The client's task, while it waits.
+    task: Option<Waker>,
+    node: Option<Waker>,
+    /// The node has more answers than there was room for.
+    node_needs_room: bool,
+}
+
+type Locked<'a> = MutexGuard<'a, State>;
+
+impl Pipe {
+    fn lock(&self) -> Locked<'_> {
+        // Each change is a single step, so a panic leaves the state consistent.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Blocks until the state is ready or the connection is closed.
+    fn wait(&self, is_ready: impl Fn(&State) -> bool) -> io::Result<Locked<'_>> {
+        let mut state = self.lock();
+        let timeout = state.timeout.unwrap_or(Duration::MAX);
+        let must_wait = |state: &mut State| !state.is_closed && !is_ready(state);
+        if must_wait(&mut state) {
+            state.sleepers += 1;
+            let waited = self.changed.wait_timeout_while(state, timeout, must_wait);
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            state.sleepers -= 1;
+        }
+        if must_wait(&mut state) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        Ok(state)
+    }
+
+    fn wake_client(&self, mut state: Locked<'_>) {
+        let (task, has_sleepers) = (state.task.take(), state.sleepers > 0);
+        drop(state);
+        task.into_iter().for_each(Waker::wake);
+        if has_sleepers {
+            self.changed.notify_all();
+        }
+    }
+
+    fn close(&self) {
+        let mut state = self.lock();
+        state.is_closed = true;
+        let node = state.node.take();
+        self.wake_client(state);
+        node.into_iter().for_each(Waker::wake);
+    }
+}
+
+fn wake_node(state: Locked<'_>) {
+    let node = state.node.clone();
+    drop(state);
+    node.into_iter().for_each(Waker::wake);
+}
+
+/// Moves bytes out of a direction: all of them, or until `into` is full.
+fn take(bytes: &mut VecDeque<u8>, into: &mut [u8]) -> io::Result<usize> {
+    let count = bytes.len().min(into.len());
+    bytes.read_exact(&mut into[..count])?;
+    if bytes.is_empty() {
+        bytes.shrink_to(KEPT);
+    }
+    Ok(count)
+}
+
+/// The client's end. Clones share it, and it stays open until [`ClientEnd::close`].
+#[derive(Debug, Clone)]
+pub struct ClientEnd(Arc<Pipe>);
+
+impl ClientEnd {
+    pub(crate) fn set_timeout(&self, timeout: Option<Duration>) {
+        self.0.lock().timeout = timeout;
+    }
+
+    /// Waits for answers, and takes them. Returns 0 at the end of the connection.
+    pub(crate) fn read(&self, into: &mut [u8]) -> io::Result<usize> {
+        let mut state = self.0.wait(|state| !state.answers.is_empty())?;
+        let count = take(&mut state.answers, into)?;
+        if state.node_needs_room && state.answers.len() <= CAPACITY / 2 {
+            state.node_needs_room = false;
+            wake_node(state);
+        }
+        Ok(count)
+    }
+
+    /// Waits for room, and sends as much as fits.
+    pub(crate) fn write(&self, bytes: &[u8]) -> io::Result<usize> {
+        let mut state = self.0.wait(|state| state.requests.len() < CAPACITY)?;
+        if state.is_closed {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        let before = state.requests.len();
+        let count = bytes.len().min(CAPACITY - before);
+        state.requests.extend(&bytes[..count]);
+        // Otherwise the node has been woken, and reads until there is no more.
+        if before == 0 {
+            wake_node(state);
+        }
+        Ok(count)
+    }
+
+    /// Returns whether [`ClientEnd::read`] would not block.
+    pub(crate) fn is_readable(&self) -> bool {
+        let state = self.0.lock();
+        state.is_closed || !state.answers.is_empty()
+    }
+
+    /// Lets a task wait until [`ClientEnd::read`] would not block.
+    pub fn poll_readable(&self, context: &Context<'_>) -> Poll<()> {
+        let mut state = self.0.lock();
+        if state.is_closed || !state.answers.is_empty() {
+            return Poll::Ready(());
+        }
+        state.task = Some(context.waker().clone());
+        Poll::Pending
+    }
+
+    pub(crate) fn close(&self) {
+        self.0.close();
+    }
+}
+
+/// The node's end. Dropping it closes the connection; the client still gets the answers that were sent.
+#[derive(Debug)]
+pub struct NodeEnd(Arc<Pipe>);
+
+impl NodeEnd {
+    /// Sets the waker that is told of new requests, of room for answers, and of the end. It is not told of earlier ones.
+    pub fn watch(&self, waker: Waker) {
+        self.0.lock().node = Some(waker);
+    }
+
+    /// Returns whether the client has closed the connection.
+    pub fn is_closed(&self) -> bool {
+        self.0.lock().is_closed
+    }
+
+    /// Takes requests: all of them, or until `into` is full.
+    ///
+    /// # Errors
+    /// There are none now, or the client has closed the connection.
+    pub fn read(&self, into: &mut [u8]) -> io::Result<usize> {
+        let mut state = self.0.lock();
+        let count = match (state.is_closed, state.requests.len()) {
+            (true, _) => return Err(io::ErrorKind::ConnectionReset.into()),
+            (false, 0) => return Err(io::ErrorKind::WouldBlock.into()),
+            (false, count) => count,
+        };
+        let taken = take(&mut state.requests, into);
+        if count >= CAPACITY {
+            self.0.wake_client(state);
+        }
+        taken
+    }
+
+    /// Sends as many answers as fit.
+    ///
+    /// # Errors
+    /// There is no room now, or the client has closed the connection.
+    pub fn write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.write_within(CAPACITY, slices)
+    }
+
+    /// Sends answers that precede the end of the connection, without waiting for room.
+    ///
+    /// # Errors
+    /// The client has closed the connection.
+    pub fn write_last(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.write_within(usize::MAX, slices)
+    }
+
+    fn write_within(&self, capacity: usize, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        let mut state = self.0.lock();
+        let before = state.answers.len();
+        if state.is_closed {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        } else if before >= capacity {
+            state.node_needs_room = true;
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        for slice in slices {
+            let count = slice.len().min(capacity - state.answers.len());
+            state.answers.extend(&slice[..count]);
+        }
+        let count = state.answers.len() - before;
+        self.0.wake_client(state);
+        Ok(count)
+    }
+}
+
+impl Drop for NodeEnd {
+    fn drop(&mut self) {
+        self.0.lock().node = None;
+        self.0.close();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Receiver, Sender, channel};
+    use std::task::Wake;
+    use std::thread;
+
+    use super::*;
+
+    struct Bell(Sender<()>);
+
+    impl Wake for Bell {
+        fn wake(self: Arc<Self>) {
+            let _ = self.0.send(());
+        }
+    }
+
+    fn bell() -> (Waker, Receiver<()>) {
+        let (sender, rung) = channel();
+        (Arc::new(Bell(sender)).into(), rung)
+    }
+
+    fn kind<T: fmt::Debug>(result: io::Result<T>) -> io::ErrorKind {
+        result.expect_err("it fails").kind()
+    }
+
+    #[test]
+    fn a_node_that_acts_only_when_it_is_woken_passes_more_than_the_capacity() {
+        let ((client, node), (waker, rung)) = (pair(), bell());
+        node.watch(waker);
+        let sent: Vec<u8> = (0..5 * CAPACITY + 7).map(|i| (i % 251) as u8).collect();
+        let size = sent.len();
+        let echo = thread::spawn(move || {
+            let (mut all, mut part, mut echoed) = (Vec::new(), [0; 50_000], 0);
+            while echoed < size {
+                rung.recv_timeout(Duration::from_secs(60)).expect("woken");
+                while let Ok(count) = node.read(&mut part) {
+                    all.extend(&part[..count]);
+                }
+                while all.len() == size
+                    && let Ok(count @ 1..) = node.write(&[IoSlice::new(&all[echoed..])])
+                {
+                    echoed += count;
+                }
+            }
+        });
+        let mut left = &sent[..];
+        while !left.is_empty() {
+            left = &left[client.write(left).expect("sent")..];
+        }
+        let (mut received, mut part) = (Vec::<u8>::new(), [0; 30_000]);
+        while let count @ 1.. = client.read(&mut part).expect("read") {
+            received.extend(&part[..count]);
+        }
+        assert!(received == sent);
+        echo.join().expect("no panic");
+        assert_eq!(kind(client.write(b"more")), io::ErrorKind::BrokenPipe);
+    }
+
+    #[test]
+    fn a_client_waits_no_longer_than_its_timeout() {
+        let (client, _node) = pair();
+        client.set_timeout(Some(Duration::from_millis(1)));
+        assert_eq!(kind(client.read(&mut [0])), io::ErrorKind::TimedOut);
+        let written = client.write(&vec![0; CAPACITY + 1]);
+        assert_eq!(written.expect("a part"), CAPACITY);
+        assert_eq!(kind(client.write(&[0])), io::ErrorKind::TimedOut);
+    }
+
+    #[test]
+    fn each_side_is_woken_by_the_end_of_the_other() {
+        let ((client, node), (waker, rung)) = (pair(), bell());
+        let context = Context::from_waker(&waker);
+        assert!(client.poll_readable(&context).is_pending());
+        drop(node);
+        assert_eq!(rung.try_iter().count(), 1);
+        assert!(client.poll_readable(&context).is_ready());
+
+        let (client, node) = pair();
+        node.watch(waker);
+        client.close();
+        assert_eq!(rung.try_iter().count(), 1);
+        assert_eq!(kind(node.read(&mut [0])), io::ErrorKind::ConnectionReset);
+    }
+}

@@ -1,0 +1,98 @@
+//! The stream of a connection: a socket, or a pipe to the node in this process.
+
+use std::io::{self, Read, Write};
+use std::time::Duration;
+
+use crate::address::Network;
+use crate::config::Config;
+use crate::pipe::ClientEnd;
+
+/// A connected stream to a server.
+#[derive(Debug)]
+pub(crate) enum Stream {
+    Network(Network),
+    Pipe(ClientEnd),
+}
+
+impl Stream {
+    pub(crate) fn connect(config: &Config, address: &str, timeout: Duration) -> io::Result<Stream> {
+        let entrance = config.entrance.as_ref();
+        match entrance.and_then(|entrance| entrance.enter(address)) {
+            Some(pipe) => Ok(Stream::Pipe(pipe)),
+            None => Network::connect(address, timeout, config.tls.as_ref()).map(Stream::Network),
+        }
+    }
+
+    /// Reads what has arrived, without blocking.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn read_now(&self, buf: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Stream::Network(network) => network.read_now(buf),
+            Stream::Pipe(pipe) if pipe.is_readable() => pipe.read(buf),
+            Stream::Pipe(_) => Err(io::ErrorKind::WouldBlock.into()),
+        }
+    }
+
+    /// Limits the time of each read and write.
+    pub(crate) fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+        match self {
+            Stream::Network(network) => network.set_timeout(timeout)?,
+            Stream::Pipe(pipe) => pipe.set_timeout(timeout),
+        }
+        Ok(())
+    }
+
+    /// Returns whether the server has closed the idle stream, or has sent something.
+    pub(crate) fn is_stale(&self) -> bool {
+        match self {
+            Stream::Network(network) => network.is_stale(),
+            Stream::Pipe(pipe) => pipe.is_readable(),
+        }
+    }
+
+    /// Returns another handle of the stream.
+    pub(crate) fn try_clone(&self) -> io::Result<Stream> {
+        match self {
+            Stream::Network(network) => network.try_clone().map(Stream::Network),
+            Stream::Pipe(pipe) => Ok(Stream::Pipe(pipe.clone())),
+        }
+    }
+
+    /// Ends the stream, also for a thread that waits on it.
+    pub(crate) fn shut_down(&self) {
+        match self {
+            Stream::Network(network) => network.shut_down(),
+            Stream::Pipe(pipe) => pipe.close(),
+        }
+    }
+
+    /// Tells the server that the client leaves.
+    pub(crate) fn close(&self) {
+        match self {
+            Stream::Network(network) => network.close(),
+            Stream::Pipe(pipe) => pipe.close(),
+        }
+    }
+}
+
+impl Read for Stream {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Stream::Network(network) => network.read(buf),
+            Stream::Pipe(pipe) => pipe.read(buf),
+        }
+    }
+}
+
+impl Write for Stream {
+    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+        match self {
+            Stream::Network(network) => network.write(buf),
+            Stream::Pipe(pipe) => pipe.write(buf),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

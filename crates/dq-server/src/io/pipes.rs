@@ -1,0 +1,45 @@
+//! Connections in memory, for the clients of the node's own program: see [`dq_client::pipe`].
+
+use std::sync::Arc;
+use std::task::{Wake, Waker};
+
+use dq_client::pipe::{self, ClientEnd, Entrance};
+
+use super::mailbox::{Mail, Mailbox};
+use crate::node::session::ConnId;
+
+/// Connects clients to the event loop.
+#[derive(Debug)]
+pub(crate) struct Pipes {
+    /// The address that the node advertises.
+    pub address: String,
+    pub mailbox: Mailbox,
+}
+
+impl Entrance for Pipes {
+    fn enter(&self, address: &str) -> Option<ClientEnd> {
+        if address != self.address {
+            return None;
+        }
+        let (client, node) = pipe::pair();
+        let mail = Mail::Piped(node, self.mailbox.clone());
+        // After a stop, another node may have the address.
+        self.mailbox.deliver(mail).then_some(client)
+    }
+}
+
+/// Returns the waker by which a pipe reports to the event loop.
+pub(super) fn waker(conn: ConnId, mailbox: Mailbox) -> Waker {
+    Arc::new(Bell { conn, mailbox }).into()
+}
+
+struct Bell {
+    conn: ConnId,
+    mailbox: Mailbox,
+}
+
+impl Wake for Bell {
+    fn wake(self: Arc<Self>) {
+        self.mailbox.send(Mail::PipeReady(self.conn));
+    }
+}
