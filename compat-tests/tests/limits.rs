@@ -1,6 +1,6 @@
 //! The limits in docs/REFERENCE.md: each value is taken, and the next one refused with a reason, on a connection that
 //! stays usable. Limits on time and on the requests of clients are in `dq-fuzz/tests/limits.rs`, those of functions in
-//! `dq-vfs/tests/long_steps.rs`, and those on long statements in `dq-server/src/io/schedule.rs`.
+//! `dq-vfs/tests/long_steps.rs`, and those on large values in `hostile/memory.rs` and `dq-vfs/src/ration.rs`.
 //!
 //! The ignored tests take gigabytes, or depend on the clock: `cargo test --test limits -- --ignored --test-threads 1`.
 
@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use compat_tests::hostile::{Wire, exec, prepare, query};
+use compat_tests::hostile::{HANDSHAKE, Vitals, Wire, encoded, exec, prepare, query};
 use compat_tests::http::{get, post, request, send, talk};
 use compat_tests::kit::{self, PATIENCE, Sql};
 use compat_tests::needs;
@@ -17,9 +17,10 @@ use compat_tests::servers::{Kind, Options, Server, free_address};
 use compat_tests::small_disk::SmallDisk;
 use compat_tests::tls::{Authority, Flaw};
 use dq_client::{Config, Error, Pool, Role};
-use dq_wire::header::response_type::{RESULT, ROWS, STMT};
+use dq_wire::header::response_type::{DB, RESULT, ROWS, STMT};
 use dq_wire::header::{BODY_SIZE_DEFAULT_MAX, Header};
 use dq_wire::{ParamsBuf, Request};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 fn ask(pool: &Pool, sql: &str) -> Result<i64, Error> {
     pool.query_one(sql, ())
@@ -98,6 +99,12 @@ fn each_limit_is_where_the_manual_says() {
     assert!(error.to_string().contains("505 bytes"), "{error}");
 }
 
+fn open_from(server: &Server, host: u8) -> io::Result<Wire> {
+    let mut wire = Wire::connect_from(server, Ipv4Addr::new(127, 0, 0, host))?;
+    wire.shake_hands()?;
+    Ok(wire)
+}
+
 /// Checks that a node with this limit on open files takes so many connections, and no more.
 fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
     let options = Options {
@@ -106,8 +113,12 @@ fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
     };
     let server = kit::start(Kind::Ours, options);
     // The connection that has waited for the start may still count.
-    let open = || kit::retry(PATIENCE, || Wire::open(&server));
-    let mut clients: Vec<Wire> = (0..count).map(|_| open()).collect();
+    let open = |number: usize| {
+        // One address has too few ports for all.
+        let from = 1 + (number / 10_000) as u8;
+        kit::retry(PATIENCE, || open_from(&server, from))
+    };
+    let mut clients: Vec<Wire> = (0..count).map(open).collect();
     Wire::open(&server).expect_err("one too many");
     let reached = format!("limit of {count} connections reached");
     kit::wait_for_log(PATIENCE, &server, &reached);
@@ -115,7 +126,7 @@ fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
         client.expect(&query(b"SELECT 1"), ROWS);
     }
     clients.pop();
-    open();
+    open(0);
 }
 
 #[test]
@@ -130,6 +141,83 @@ fn http_keeps_its_share_of_the_open_files() {
     needs!(Kind::Ours);
     let http = free_address().expect("a port");
     check_connections(576 + 600, &["--http", &http], 600);
+}
+
+#[test]
+#[ignore = "takes up to 5 GB; reaches the limit of 65,536 where a process may open more files than that"]
+fn connections_are_no_more_than_65536() {
+    needs!(Kind::Ours);
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("has a limit");
+    let files = most.min(70_000);
+    setrlimit(Resource::RLIMIT_NOFILE, files, most).expect("may be raised");
+    check_connections(files as u32, &[], (files as usize - 64).min(65_536));
+}
+
+#[test]
+fn the_list_of_the_members_has_1_mib() {
+    let Some(server) = kit::node(Kind::Ours) else {
+        return;
+    };
+    let cluster = kit::cluster([&server]);
+    // Abstract sockets with names that are too long for one: nothing is connected to.
+    let address = |id: u64, length: usize| format!("@{id:0width$}", width = length - 1);
+    let add = |id: u64, length: usize| cluster.add(id, &address(id, length), Role::Spare);
+    // The list has a head of 9 bytes, and 10 bytes for each member beside its address.
+    let mut left = (1 << 20) - 9 - 10 - server.address().len();
+    let mut id = 100;
+    while left > 4000 {
+        add(id, 3000).expect("added");
+        (id, left) = (id + 1, left - 3010);
+    }
+    let error = add(id, left - 10 + 1).expect_err("a byte too many");
+    assert_eq!(error.sqlite_code(), Some(1), "{error}");
+    assert!(error.to_string().contains("1 MiB"), "{error}");
+    add(id, left - 10).expect("it fits");
+}
+
+/// Checks that these clients' endless statements all run, and that one of `more` waits until one of them ends.
+fn check_long_statements(hosts: impl Iterator<Item = u8>, more: u8, writes: bool) {
+    let (server, http) = with_http();
+    let count = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < ?1) SELECT count(*) FROM c";
+    let begin = |number: usize, host: u8, rows: &str| {
+        let mut wire = Wire::connect_from(&server, Ipv4Addr::new(127, 0, 0, host)).expect("open");
+        let name = format!("db{number}");
+        let (name, flags, vfs) = (name.as_bytes(), 0, &b""[..]);
+        wire.send(&HANDSHAKE).expect("sent");
+        wire.expect(&encoded(&Request::Open { name, flags, vfs }), DB);
+        let count = count.replace("?1", rows);
+        // So long a text does not begin on the event loop.
+        let write = format!("CREATE TABLE t AS {count} -- {}", "x".repeat(70_000));
+        let request = if writes {
+            exec(write.as_bytes())
+        } else {
+            query(count.as_bytes())
+        };
+        wire.send(&request).expect("sent");
+        wire
+    };
+    let endless = |(number, host)| begin(number, host, "1e18");
+    let mut running: Vec<Wire> = hosts.enumerate().map(endless).collect();
+    let waiting = || metric(&http, "dq_waiting{for=\"thread\"}");
+    let threads = || Vitals::of(&server).expect("runs").threads;
+    kit::wait_for(PATIENCE, "all run", || {
+        threads() > running.len() && waiting() == 0
+    });
+    let mut last = begin(running.len(), more, "20000");
+    kit::wait_for(PATIENCE, "it waits", || waiting() == 1);
+    assert!((0..30).all(|_| waiting() == 1), "it has begun");
+    running.clear();
+    let answer = last.answer().expect("it runs when there is a place");
+    assert_eq!(answer.failure(), None);
+}
+
+#[test]
+fn long_statements_are_128_of_a_kind_and_64_of_one_address() {
+    needs!(Kind::Ours);
+    for writes in [false, true] {
+        check_long_statements(1..=128, 129, writes);
+        check_long_statements(std::iter::repeat_n(1, 64), 1, writes);
+    }
 }
 
 fn with_http() -> (Server, String) {
