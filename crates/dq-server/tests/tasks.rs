@@ -2,8 +2,9 @@
 #![cfg(feature = "tokio")]
 
 use std::thread::{self, ThreadId};
+use std::time::Duration;
 
-use dq_client::{FromRow, Outcome, Result, Role, Row};
+use dq_client::{Cluster, Config, FromRow, MemStore, Outcome, Result, Role, Row};
 use dq_server::{AsyncReader, Node};
 use tempfile::TempDir;
 
@@ -178,4 +179,41 @@ async fn the_founder_of_a_cluster_is_ready_when_a_majority_votes() {
     for node in nodes {
         node.stop_async().await.expect("stopped");
     }
+}
+
+#[tokio::test]
+async fn the_programs_connections_to_its_own_node_need_no_socket() {
+    let (node, _dir, _) = numbers().await;
+    let db = node.database("numbers").expect("it opens");
+    let cluster = Cluster::new(Config::new(), MemStore::new([node.address()]));
+    let clients = || {
+        let listed = cluster.statements_at(node.address()).expect("answered");
+        let listed = listed.expect("it is dq").into_iter();
+        listed.map(|one| one.client).collect::<Vec<_>>()
+    };
+    let open = db.begin().await.expect("begun");
+    assert_eq!(clients(), ["a local process"]);
+    open.commit().await.expect("committed");
+
+    // More than a pipe holds, in both directions.
+    let blob: Vec<u8> = (0..3_000_000u32).map(|i| (i % 251) as u8).collect();
+    let echo = db.leader().query_one::<Vec<u8>>("SELECT ?", (&blob,));
+    assert!(echo.await.expect("answered") == blob);
+    let all = db.leader().query::<i64>("SELECT n FROM number", ()).await;
+    assert!(all.expect("read").into_iter().eq(1..=100_000));
+
+    // A write ends with its future, and frees the write lock.
+    let endless = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c)
+                   INSERT INTO number SELECT -count(*) FROM c";
+    let dropped = tokio::time::timeout(Duration::from_millis(100), db.execute(endless, ()));
+    dropped.await.expect_err("it does not end");
+    let mut tasks = tokio::task::JoinSet::new();
+    for db in vec![db.clone(); 200] {
+        tasks.spawn(async move { db.execute("INSERT INTO number VALUES (NULL)", ()).await });
+    }
+    for done in tasks.join_all().await {
+        done.expect("more tasks than connections are served");
+    }
+    let count = db.read().query_one("SELECT count(*) FROM number", ());
+    assert_eq!(count.await.ok(), Some(100_200));
 }
