@@ -140,6 +140,7 @@ mod params;
 pub mod pipe;
 mod pool;
 pub mod protocol;
+mod reports;
 mod retry;
 mod row;
 mod rows;
@@ -157,7 +158,7 @@ mod value;
 pub use address::connect_tcp;
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncConnection, AsyncPool, AsyncTransaction};
-pub use cluster::{ActiveStatement, Cluster, Database, DatabaseFile, Metadata, NodeStatus};
+pub use cluster::Cluster;
 pub use config::Config;
 #[cfg(feature = "serde")]
 pub use deserialize::column;
@@ -168,6 +169,7 @@ pub use leader::Leader;
 pub use migrate::{MigrateError, Migration};
 pub use params::{Bindings, Named, Params};
 pub use pool::{Connection, Pool};
+pub use reports::{ActiveStatement, Database, DatabaseFile, Metadata, NodeStatus};
 pub use retry::RetryPolicy;
 pub use row::{ColumnIndex, FromRow, Row};
 #[doc(hidden)]

@@ -39,14 +39,16 @@
 //!
 //! The node, not this module, knows which version is the head, and which connection may write.
 
+mod files;
+mod whole;
+
 use log::error;
 
 use crate::region::Region;
-use crate::replacement::{Refusal, Replacement, all_pages};
-use crate::version::{damaged_page_one, deleted_page_one};
-use crate::wal::{Part, WAL_HEADER_SIZE, Wal, commit_size, frame_page_no};
+use crate::replacement::Replacement;
+use crate::wal::Wal;
 use crate::wal_index::{self, HEADER_SIZE};
-use crate::{PAGE_SIZE, Page, PageNo, Version};
+use crate::{Page, PageNo, Version};
 
 use libsqlite3_sys as sqlite;
 use std::ptr::NonNull;
@@ -490,108 +492,6 @@ impl Connection {
         }
     }
 
-    /// Returns whether SQLite has only corrected the header: if page 1 states a wrong size, SQLite writes it in
-    /// every transaction.
-    fn corrects_header(&self, pages: &[(PageNo, Page)]) -> bool {
-        let [(PageNo(1), new)] = pages else {
-            return false;
-        };
-        // All bytes except change counter, size, and the fields that SQLite updates at each change.
-        let rest = |page: &Page| {
-            let bytes = *page.bytes();
-            [&bytes[..24], &bytes[32..92], &bytes[100..]].concat()
-        };
-        let old = self.pin.as_ref().and_then(|pin| pin.page(PageNo(1)));
-        old.is_some_and(|old| rest(old) == rest(new))
-    }
-
-    /// Creates the write set that deletes the database.
-    fn delete_database(&mut self, base: u64) {
-        let old = self
-            .wal
-            .page_one()
-            .or_else(|| self.pin.as_ref()?.page(PageNo(1)));
-        let Some(old) = old else { return };
-        let page = deleted_page_one(old);
-        let version = Version::from_pages(unnamed_number(), [page.clone()]);
-        self.write_sets.push(WriteSet {
-            base,
-            pages: vec![(PageNo(1), page)],
-            page_count: 1,
-            delete_database: true,
-        });
-        // A running statement can continue to read the pinned version, but cannot write.
-        self.chain = Some(Chain {
-            base,
-            replaced_by: Some(version),
-        });
-        self.shown = CacheState::Nothing;
-    }
-
-    /// Creates the write set that replaces all pages.
-    fn replace_database(&mut self, base: u64, replacement: Replacement) {
-        let pinned = || self.pin.as_ref()?.page(PageNo(1));
-        let old = self.wal.page_one().or_else(pinned);
-        let version = replacement.into_version(unnamed_number(), old);
-        self.write_sets.push(WriteSet {
-            base,
-            pages: all_pages(&version),
-            page_count: version.page_count(),
-            delete_database: false,
-        });
-        self.chain = Some(Chain {
-            base,
-            replaced_by: Some(version),
-        });
-        self.shown = CacheState::Nothing;
-    }
-
-    /// Takes pages of the database that is to replace this one when the open transaction commits.
-    pub(crate) fn put_pages(&mut self, first: i64, bytes: &[u8]) -> Result<(), Refusal> {
-        if self.writing.is_none() {
-            return Err(Refusal::Misuse(
-                "pages are taken in a write transaction only: use BEGIN IMMEDIATE",
-            ));
-        }
-        if self.wal.has_uncommitted() || self.delete_asked {
-            return Err(Refusal::Misuse(
-                "a transaction that takes pages must do nothing else",
-            ));
-        }
-        if self.replacement.len() + bytes.len() / PAGE_SIZE > self.page_limit {
-            self.over_page_limit = true;
-            return Err(Refusal::Full);
-        }
-        self.replacement.put(first, bytes)
-    }
-
-    /// Returns the number of pages that are to replace the database.
-    pub(crate) fn replacement_pages(&self) -> usize {
-        self.replacement.len()
-    }
-
-    /// Records that the open transaction deletes the database. Returns an error message if it cannot.
-    pub(crate) fn ask_delete_database(&mut self) -> Result<(), &'static str> {
-        if self.writing.is_none() {
-            return Err(
-                "PRAGMA delete_database must be run in a write transaction. \
-                        Use BEGIN IMMEDIATE to start one.",
-            );
-        }
-        if self.wal.has_uncommitted() {
-            return Err(
-                "PRAGMA delete_database must be the only statement run in the transaction.",
-            );
-        }
-        self.delete_asked = true;
-        Ok(())
-    }
-
-    /// Returns whether the open transaction deletes or replaces the database.
-    pub(crate) fn is_deleting(&self) -> bool {
-        self.delete_asked || !self.replacement.is_empty()
-    }
-
     /// Records that SQLite begins to commit, so that releasing the write lock is no rollback. Returns false if
     /// the commit must fail now, because there will be no commit frame to fail at.
     pub(crate) fn commit_begins(&mut self) -> bool {
@@ -615,110 +515,6 @@ impl Connection {
     /// Returns whether the write lock is held.
     pub(crate) fn is_writing(&self) -> bool {
         self.writing.is_some()
-    }
-
-    // The main file.
-
-    /// Returns the version that the main file shows.
-    pub(crate) fn main(&self) -> Option<&Version> {
-        self.pin
-            .as_ref()
-            .or_else(|| self.grant.as_ref().map(|grant| &grant.pin))
-    }
-
-    /// Returns a page of the main file as SQLite sees it.
-    pub(crate) fn main_page(&self, page_no: PageNo) -> Option<&Page> {
-        let version = self.main()?;
-        if page_no == PageNo(1) && !version.has_sound_header() {
-            Some(damaged_page_one())
-        } else {
-            version.page(page_no)
-        }
-    }
-
-    /// Returns a pointer to the page at `offset`. SQLite returns it by `unfetch` before the version is unpinned.
-    pub(crate) fn fetch(&mut self, offset: u64, amount: usize) -> Option<NonNull<u8>> {
-        if amount > PAGE_SIZE || !offset.is_multiple_of(PAGE_SIZE as u64) {
-            return None;
-        }
-        let page_no = u32::try_from(offset / PAGE_SIZE as u64)
-            .ok()?
-            .checked_add(1)?;
-        let page = self.pin.as_ref()?.page(PageNo(page_no))?;
-        self.fetched += 1;
-        Some(NonNull::from(page.bytes()).cast())
-    }
-
-    pub(crate) fn unfetch(&mut self) {
-        self.fetched = self.fetched.saturating_sub(1);
-        if self.fetched == 0 {
-            self.overdue.clear();
-        }
-    }
-
-    /// `PRAGMA mmap_size`: sets the limit unless it is negative, and returns the previous one.
-    pub(crate) fn set_mmap_size(&mut self, bytes: i64) -> i64 {
-        let before = self.mmap_size;
-        if bytes >= 0 {
-            self.mmap_size = bytes;
-        }
-        before
-    }
-
-    // The WAL file.
-
-    pub(crate) fn wal(&self) -> &Wal {
-        &self.wal
-    }
-
-    /// Writes the WAL's header or the header of a frame.
-    pub(crate) fn write_wal_header(&mut self, part: Part, bytes: &[u8]) -> Result<(), Code> {
-        let written = self.write_header(part, bytes);
-        // SQLite rolls the transaction back.
-        self.committing &= written.is_ok();
-        written
-    }
-
-    fn write_header(&mut self, part: Part, bytes: &[u8]) -> Result<(), Code> {
-        let failed = Code(sqlite::SQLITE_IOERR_WRITE);
-        match part {
-            Part::WalHeader => {
-                let header: [u8; WAL_HEADER_SIZE] = bytes.try_into().map_err(|_| failed)?;
-                self.wal.set_header(header);
-            }
-            Part::FrameHeader(index) => {
-                let header = bytes.try_into().map_err(|_| failed)?;
-                // SQLite may correct the header of the old database. Other changes would be lost.
-                if !self.replacement.is_empty() && frame_page_no(&header) != 1 {
-                    return Err(failed);
-                }
-                // This is the only place where a commit can fail and roll back cleanly.
-                if commit_size(&header) != 0 {
-                    self.may_commit()?;
-                }
-                if !self
-                    .wal
-                    .stays_within(index, frame_page_no(&header), self.page_limit)
-                {
-                    self.over_page_limit = true;
-                    return Err(Code(sqlite::SQLITE_FULL));
-                }
-                if self.writing.is_none() || !self.wal.set_frame_header(index, header) {
-                    return Err(failed);
-                }
-            }
-            Part::FramePage(_) => return Err(failed),
-        }
-        Ok(())
-    }
-
-    /// Writes the page of a frame.
-    pub(crate) fn write_wal_page(&mut self, index: usize, page: Page) -> Result<(), Code> {
-        if self.writing.is_some() && self.wal.set_frame_page(index, page) {
-            Ok(())
-        } else {
-            Err(Code(sqlite::SQLITE_IOERR_WRITE))
-        }
     }
 }
 

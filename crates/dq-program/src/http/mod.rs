@@ -126,6 +126,34 @@ impl Options {
             metrics: open("metrics", &self.metrics)?,
         })
     }
+
+    /// Returns whether SQL is served on this address, and logs what an operator should know about that.
+    fn runs_sql(&self, local: SocketAddr, has_tls: bool) -> bool {
+        let is_safe = has_tls || local.ip().to_canonical().is_loopback();
+        let runs_sql = match self.http_sql {
+            SqlAccess::Auto => is_safe,
+            SqlAccess::On => true,
+            SqlAccess::Off => false,
+        };
+        match (runs_sql, is_safe) {
+            (true, false) => log::warn!(
+                "no TLS on {local}: every process that reaches this port can run SQL; use --tls-cert or a firewall"
+            ),
+            (false, _) if self.http_sql == SqlAccess::Auto => log::info!(
+                "HTTP runs no SQL: {local} can be reached without a certificate; use --tls-cert, or --http-sql on"
+            ),
+            _ => {}
+        }
+        runs_sql
+    }
+
+    /// Returns the names of this machine that requests without TLS may use.
+    fn names(&self, node: &str) -> Vec<String> {
+        let own = [self.http.as_deref().unwrap_or_default(), node];
+        let known = own.map(host_of).into_iter();
+        let known = known.chain(self.http_name.iter().map(String::as_str));
+        known.map(str::to_ascii_lowercase).collect()
+    }
 }
 
 impl Sockets<'_> {
@@ -179,23 +207,8 @@ impl Sockets<'_> {
         let slow = Arc::new(Slow::new(slow));
         let (mut sql, mut databases, mut names) = (None, None, None);
         if let Some((listener, local)) = http {
-            let is_safe = tls.is_some() || local.ip().to_canonical().is_loopback();
-            let runs_sql = match options.http_sql {
-                SqlAccess::Auto => is_safe,
-                SqlAccess::On => true,
-                SqlAccess::Off => false,
-            };
             log::info!("HTTP at {}", url.unwrap_or_default());
-            match (runs_sql, is_safe) {
-                (true, false) => log::warn!(
-                    "no TLS on {local}: every process that reaches this port can run SQL; use --tls-cert or a firewall"
-                ),
-                (false, _) if options.http_sql == SqlAccess::Auto => log::info!(
-                    "HTTP runs no SQL: {local} can be reached without a certificate; use --tls-cert, or --http-sql on"
-                ),
-                _ => {}
-            }
-            if runs_sql {
+            if options.runs_sql(local, tls.is_some()) {
                 let database = options.http_database.clone();
                 let readers = node.readers().clone();
                 let search = latency.map_or(SEARCH, |latency| (latency * 40).max(SEARCH_MIN));
@@ -220,10 +233,7 @@ impl Sockets<'_> {
                 ));
             }
             if tls.is_none() {
-                let own = [options.http.as_deref().unwrap_or_default(), node.address()];
-                let known = own.map(host_of).into_iter();
-                let known = known.chain(options.http_name.iter().map(String::as_str));
-                names = Some(known.map(str::to_ascii_lowercase).collect());
+                names = Some(options.names(node.address()));
             }
             ports.push(Port {
                 listener,

@@ -71,27 +71,9 @@ impl Driver {
             u64::from(cache.last() > 0)
         };
         let target = TrackerTarget::new(membership.effective().0, options.id, None);
-        cache.set_initial(RaftState::new(
-            HardState {
-                term,
-                vote,
-                commit,
-                ..HardState::default()
-            },
-            target.conf_state(),
-        ));
-        let config = Config {
-            id: options.id,
-            election_tick: ticks.election,
-            heartbeat_tick: ticks.heartbeat,
-            applied: snapshot_index,
-            max_size_per_msg: u64::MAX,
-            max_uncommitted_size: u64::MAX,
-            max_inflight_msgs: 256,
-            check_quorum: true,
-            pre_vote: true,
-            ..Config::default()
-        };
+        let hard_state = hard_state(term, vote, commit);
+        cache.set_initial(RaftState::new(hard_state, target.conf_state()));
+        let config = raft_config(options.id, &ticks, snapshot_index);
         let raw = RawNode::new(&config, cache, &log::logger())
             .map_err(|error| DriverError::Log(error.to_string()))?;
         let mut driver = Driver {
@@ -185,6 +167,31 @@ impl Driver {
         self.inquiry = inquiry::Inquiry::Closed;
         self.drain();
         true
+    }
+}
+
+/// Returns the settings of raft-rs. Sizes are bounded by the driver.
+fn raft_config(id: u64, ticks: &time::Ticks, applied: u64) -> Config {
+    Config {
+        id,
+        election_tick: ticks.election,
+        heartbeat_tick: ticks.heartbeat,
+        applied,
+        max_size_per_msg: u64::MAX,
+        max_uncommitted_size: u64::MAX,
+        max_inflight_msgs: 256,
+        check_quorum: true,
+        pre_vote: true,
+        ..Config::default()
+    }
+}
+
+fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
+    HardState {
+        term,
+        vote,
+        commit,
+        ..HardState::default()
     }
 }
 

@@ -23,6 +23,7 @@ use super::background::Background;
 use super::clock::{now_micros, now_ms};
 use super::farewell;
 use super::handshakes::Handshakes;
+use super::heap::Heap;
 use super::listener::Listener;
 use super::log_writer::LogWriterThread;
 use super::mailbox::Mail;
@@ -53,14 +54,8 @@ const READ_BYTES: usize = 64 * 1024;
 /// Connections accepted in one go.
 const ACCEPTS: usize = 64;
 
-/// Number of connections from which trimming the heap is worthwhile.
-const CROWD: usize = 256;
-
 /// Connections above the limit while handshakes are being ended to make room.
 const DISPLACING_MAX: usize = 16;
-
-/// Bytes held for connections from which trimming the heap is worthwhile.
-const HOARD: usize = 32 << 20;
 
 /// Pause of the listener after the process ran out of file descriptors, ms.
 const ACCEPT_PAUSE_MS: u64 = 100;
@@ -111,9 +106,7 @@ pub(crate) struct EventLoop {
     /// Sockets of `to_read` that are read in this turn.
     reading: BTreeSet<ConnId>,
     accept_again_at: Option<u64>,
-    /// Peaks of the connections, and of the bytes held for them, since the heap was last trimmed.
-    connections_peak: Peak,
-    held_peak: Peak,
+    heap: Heap,
     /// Connections are being refused, and that has been logged.
     refusing: bool,
     /// Replies to callers that wait for a transfer of leadership.
@@ -187,8 +180,7 @@ impl EventLoop {
             to_read: BTreeSet::new(),
             reading: BTreeSet::new(),
             accept_again_at: None,
-            connections_peak: Peak(0),
-            held_peak: Peak(0),
+            heap: Heap::default(),
             refusing: false,
             transferring: Vec::new(),
             store_lease_at: Some(0),
@@ -376,7 +368,8 @@ impl EventLoop {
         for id in self.parts.peers.flush(now, self.parts.poll.registry()) {
             self.give(Input::PeerLost(id));
         }
-        self.give_back_memory();
+        let held = self.parts.node.held_bytes();
+        self.heap.give_back(self.sockets.len(), held);
         if self.store_lease_at.is_some_and(|at| at <= now)
             && let Some(bound_ms) = self.parts.node.lease_bound_to_store()
         {
@@ -405,18 +398,6 @@ impl EventLoop {
     /// Returns the client that a connection belongs to; closed connections count as one client.
     fn client(&self, conn: ConnId) -> Client {
         self.sockets.get(&conn).and_then(Socket::client)
-    }
-
-    /// Returns free heap memory to the system when half of many connections have closed, or half of the memory held
-    /// for connections was freed: it lies between memory in use, and the allocator would keep it.
-    fn give_back_memory(&mut self) {
-        let fewer = self.connections_peak.has_halved(self.sockets.len(), CROWD);
-        let less = self
-            .held_peak
-            .has_halved(self.parts.node.held_bytes(), HOARD);
-        if fewer || less {
-            dq_vfs::trim_heap();
-        }
     }
 
     /// Gives the node one input and carries out its outputs.
@@ -483,35 +464,5 @@ impl EventLoop {
         // Unlocked last: the log writer has used it until now.
         drop(self.parts.dir);
         result.and(closed).map(|()| kept)
-    }
-}
-
-/// The highest value since the heap was last trimmed.
-#[derive(Debug)]
-struct Peak(usize);
-
-impl Peak {
-    /// Returns whether the value has fallen to half of a peak of at least `worth`. Then the next peak begins.
-    fn has_halved(&mut self, now: usize, worth: usize) -> bool {
-        let halved = self.0 >= worth && now <= self.0 / 2;
-        self.0 = if halved { now } else { self.0.max(now) };
-        halved
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Peak;
-
-    #[test]
-    fn memory_is_given_back_once_when_half_of_much_has_gone() {
-        let mut peak = Peak(0);
-        let mut halves = |now| peak.has_halved(now, 100);
-        assert_eq!([90, 10, 0].map(&mut halves), [false; 3], "it was not much");
-        assert_eq!(
-            [150, 80, 75, 70].map(&mut halves),
-            [false, false, true, false]
-        );
-        assert_eq!([200, 0, 0].map(&mut halves), [false, true, false]);
     }
 }

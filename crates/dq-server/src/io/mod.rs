@@ -20,6 +20,7 @@ pub mod dial;
 pub(crate) mod event_loop;
 mod farewell;
 pub(crate) mod handshakes;
+mod heap;
 pub(crate) mod host;
 pub mod lease;
 pub mod listener;

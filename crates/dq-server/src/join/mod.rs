@@ -257,6 +257,15 @@ impl Joiner {
                 here.unwrap_or_default()
             ));
         }
+        self.check_begins(&asked)?;
+        if self.peers.as_ref().is_some_and(|peers| peers.is_empty()) {
+            thread::sleep(QUIET.saturating_sub(self.began.elapsed()));
+        }
+        self.begin()
+    }
+
+    /// Checks that it is this node's turn to begin a cluster, when none of the nodes that were asked has one.
+    fn check_begins(&self, asked: &[&str]) -> Result<(), String> {
         let Some(peers) = &self.peers else {
             if asked.is_empty() {
                 let address = &self.us.address;
@@ -281,10 +290,7 @@ impl Joiner {
                 )
             });
         }
-        if peers.is_empty() && self.began.elapsed() < QUIET {
-            thread::sleep(QUIET.saturating_sub(self.began.elapsed()));
-        }
-        self.begin()
+        Ok(())
     }
 
     /// Asks nodes what they know, all at once; `None` for nodes that do not answer.

@@ -46,6 +46,7 @@ pub(crate) mod leader;
 #[cfg(feature = "tokio")]
 mod long_run;
 pub(crate) mod shared;
+mod sum;
 mod watch;
 
 /// Connections that are kept for each database; while more threads read, others are opened for them.

@@ -18,13 +18,12 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use dq_client::{Column, Error, ErrorKind, FromRow, Params, Result, Row, Value, local};
-use dq_wire::ValueRef;
-use xxhash_rust::xxh3::Xxh3;
 
 use super::connection::Noted;
 #[cfg(feature = "tokio")]
 use super::long_run::LongRun;
 use super::shared::Question;
+use super::sum::Sum;
 use super::{Freshness, Reader};
 use crate::io::clock::now_micros;
 use crate::io::mailbox::Mail;
@@ -32,9 +31,6 @@ use crate::io::watches::{Alarm, Bell, WatchId, Watched};
 
 /// Watches of a node at the same time.
 const WATCHES_MAX: usize = 10_000;
-
-/// Largest result, bytes.
-const RESULT_MAX: usize = 16 << 20;
 
 /// The rows are confirmed to be the newest this often, unless [`Reader::at_most`] says more.
 const CONFIRM: Duration = Duration::from_secs(10);
@@ -429,49 +425,11 @@ impl Query {
         }
         Run {
             outcome,
-            hash: sum.hash.digest(),
+            hash: sum.digest(),
             noted,
             began,
             ended: now_micros(),
         }
-    }
-}
-
-/// The hash and the size of a result.
-#[derive(Default)]
-struct Sum {
-    hash: Xxh3,
-    size: usize,
-}
-
-impl Sum {
-    fn add(&mut self, row: &Row<'_>) -> Result<()> {
-        for column in 0..row.columns().len() {
-            match row.get_ref(column)? {
-                ValueRef::Null => self.put(b'n', b""),
-                ValueRef::Integer(n) | ValueRef::UnixTime(n) => self.put(b'i', &n.to_le_bytes()),
-                ValueRef::Boolean(word) => self.put(b'b', &word.to_le_bytes()),
-                ValueRef::Float(x) => self.put(b'f', &x.to_bits().to_le_bytes()),
-                ValueRef::Text(text) | ValueRef::Iso8601(text) => self.put(b't', text),
-                ValueRef::Blob(blob) => self.put(b'x', blob),
-            }
-        }
-        if self.size > RESULT_MAX {
-            let message = format!(
-                "the result of a watch has {} MiB at most: ask for fewer rows",
-                RESULT_MAX >> 20
-            );
-            return Err(Error::new(ErrorKind::Sql, message));
-        }
-        Ok(())
-    }
-
-    fn put(&mut self, kind: u8, bytes: &[u8]) {
-        let mut head = [kind; 9];
-        head[1..].copy_from_slice(&(bytes.len() as u64).to_le_bytes());
-        self.hash.update(&head);
-        self.hash.update(bytes);
-        self.size += head.len() + bytes.len();
     }
 }
 

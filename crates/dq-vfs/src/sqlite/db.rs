@@ -8,7 +8,7 @@ use libsqlite3_sys as sqlite;
 
 use super::authorizer::authorize;
 use super::handle::{Handle, on_autovacuum, on_commit, on_progress};
-use super::stmt::{ColumnRef, Step, Stmt};
+use super::stmt::Stmt;
 use crate::connection::{Access, Write, WriteSet};
 use crate::ffi;
 use crate::ffi::memory::Mark;
@@ -489,52 +489,6 @@ impl Drop for Db {
 impl fmt::Debug for Db {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Db(..)")
-    }
-}
-
-impl Version {
-    /// Checks that SQLite can read the schema. Takes time in proportion to the schema's size, and executes
-    /// nothing in it.
-    ///
-    /// # Errors
-    /// SQLite's error for the damage.
-    pub fn check_schema(&self, vfs: &Arc<Vfs>) -> Result<(), Error> {
-        let mut db = Db::open(vfs, b"check_schema", self.clone())?;
-        db.grant(Access {
-            pin: self.clone(),
-            write: Write::None,
-        });
-        db.prepare(b"SELECT 1 FROM sqlite_schema").map(|_| ())
-    }
-
-    /// Checks that this is a valid database of the kind that dqlite replicates: 4096-byte pages, WAL mode,
-    /// and no problems reported by SQLite's `PRAGMA quick_check`.
-    ///
-    /// Reads the whole database. The error is SQLite's, or SQLITE_CORRUPT (11) with the first problem
-    /// as its message.
-    pub fn quick_check(&self, vfs: &Arc<Vfs>) -> Result<(), Error> {
-        let header = self.page(PageNo(1)).map(|page| &page.bytes()[16..20]);
-        if header != Some(&[0x10, 0x00, 2, 2]) {
-            return Err(Error::from_code(sqlite::SQLITE_NOTADB));
-        }
-        let mut db = Db::open(vfs, b"quick_check", self.clone())?;
-        db.grant(Access {
-            pin: self.clone(),
-            write: Write::None,
-        });
-        let prepared = db.prepare(b"PRAGMA quick_check(1)")?;
-        let mut stmt = prepared.stmt.expect("the text holds a statement");
-        match stmt.step()? {
-            Step::Row => match stmt.column(0) {
-                ColumnRef::Text(b"ok") => Ok(()),
-                ColumnRef::Text(complaint) => Err(Error {
-                    code: sqlite::SQLITE_CORRUPT,
-                    message: complaint.to_vec(),
-                }),
-                _ => Err(Error::from_code(sqlite::SQLITE_CORRUPT)),
-            },
-            Step::Done => Err(Error::from_code(sqlite::SQLITE_CORRUPT)),
-        }
     }
 }
 

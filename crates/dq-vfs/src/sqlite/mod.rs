@@ -6,6 +6,7 @@
 
 pub(crate) mod authorizer;
 mod bound;
+mod check;
 pub(crate) mod db;
 pub(crate) mod error;
 mod file;

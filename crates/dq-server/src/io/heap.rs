@@ -1,0 +1,55 @@
+//! Returns free heap memory to the system: it lies between memory in use, and the allocator would keep it.
+
+/// Number of connections from which trimming the heap is worthwhile.
+const CROWD: usize = 256;
+
+/// Bytes held for connections from which trimming the heap is worthwhile.
+const HOARD: usize = 32 << 20;
+
+/// The peaks of the connections, and of the bytes held for them.
+#[derive(Debug, Default)]
+pub(super) struct Heap {
+    connections: Peak,
+    held: Peak,
+}
+
+impl Heap {
+    /// Trims the heap when half of many connections have closed, or half of the memory held for connections was freed.
+    pub(super) fn give_back(&mut self, connections: usize, held: usize) {
+        let fewer = self.connections.has_halved(connections, CROWD);
+        let less = self.held.has_halved(held, HOARD);
+        if fewer || less {
+            dq_vfs::trim_heap();
+        }
+    }
+}
+
+/// The highest value since the heap was last trimmed.
+#[derive(Debug, Default)]
+struct Peak(usize);
+
+impl Peak {
+    /// Returns whether the value has fallen to half of a peak of at least `worth`. Then the next peak begins.
+    fn has_halved(&mut self, now: usize, worth: usize) -> bool {
+        let halved = self.0 >= worth && now <= self.0 / 2;
+        self.0 = if halved { now } else { self.0.max(now) };
+        halved
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Peak;
+
+    #[test]
+    fn memory_is_given_back_once_when_half_of_much_has_gone() {
+        let mut peak = Peak(0);
+        let mut halves = |now| peak.has_halved(now, 100);
+        assert_eq!([90, 10, 0].map(&mut halves), [false; 3], "it was not much");
+        assert_eq!(
+            [150, 80, 75, 70].map(&mut halves),
+            [false, false, true, false]
+        );
+        assert_eq!([200, 0, 0].map(&mut halves), [false, true, false]);
+    }
+}
