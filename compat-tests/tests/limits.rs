@@ -140,7 +140,7 @@ fn connections_are_as_many_as_the_open_files_allow() {
 fn http_keeps_its_share_of_the_open_files() {
     needs!(Kind::Ours);
     let http = free_address().expect("a port");
-    check_connections(576 + 600, &["--http", &http], 600);
+    check_connections(768 + 800, &["--http", &http], 800);
 }
 
 #[test]

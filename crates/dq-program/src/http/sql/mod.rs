@@ -68,7 +68,7 @@ const POOL_SIZE: usize = threads::WRITERS_MAX + WRITES_MAX;
 const _: () = assert!(POOL_SIZE >= threads::READERS_MAX);
 
 /// Single statements that write to one database at the same time.
-const WRITES_MAX: usize = 32;
+const WRITES_MAX: usize = 64;
 
 /// Largest body of a request, bytes.
 const BODY_MAX: usize = 16 << 20;
