@@ -274,7 +274,7 @@ fn writes_over_http_that_wait_for_one_database_leave_places_for_another() {
     let mut holder = Wire::open(&server).expect("opens");
     holder.expect(&exec(b"BEGIN IMMEDIATE"), RESULT);
     let insert = r#"["INSERT INTO t VALUES (1)"]"#;
-    let waiting = (0..40).map(|_| {
+    let waiting = (0..70).map(|_| {
         let mut stream = TcpStream::connect(&http).expect("it listens");
         let text = request(
             "POST",
@@ -289,7 +289,7 @@ fn writes_over_http_that_wait_for_one_database_leave_places_for_another() {
     wait_for(PATIENCE, "they have their whole share", || {
         get(&http, "/metrics")
             .body
-            .contains("dq_waiting{for=\"write\"} 24")
+            .contains("dq_waiting{for=\"write\"} 48")
     });
     let written = post(&http, other, insert).body;
     assert!(written.contains("\"rows_affected\":1"), "{written}");
