@@ -6,6 +6,7 @@ use compat_tests::hostile::{
     DATABASE, HANDSHAKE, PATIENCE, Vitals, Wire, encoded, exec, prepare, query, query_with, serves,
 };
 use compat_tests::kit::wait_for;
+use compat_tests::servers::Server;
 use dq_wire::header::response_type::{DB, RESULT, ROWS, STMT};
 use dq_wire::{Request, ValueRef};
 
@@ -171,6 +172,19 @@ fn half_sent_requests_over_the_bound_are_refused_largest_first() {
     });
 }
 
+/// A statement that computes for a while, and then makes a value of 40 MB.
+const SMALL_THEN_LARGE: &[u8] =
+    b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c WHERE n < 200000) \
+      SELECT zeroblob(200 * max(n)) FROM c";
+
+/// Allows two answers of 40 MB in the making, and one that waits: each is a value of SQLite and a message.
+#[track_caller]
+fn check_peak(server: &Server, before: Vitals) {
+    let peak = server.memory_kib("VmHWM").expect("runs") << 10;
+    let bound = before.rss + 3 * 2 * 40_000_000 + SLACK / 2;
+    assert!(peak < bound, "{peak} bytes after {before:?}");
+}
+
 /// Lets 20 clients ask for a value of 40 MB and not read it, and checks the peak of the node's memory.
 fn large_answers_are_bounded_together(sql: &[u8]) {
     under_attack(&["--client-memory-mib=32"], 2 * SLACK, |server, before| {
@@ -187,10 +201,7 @@ fn large_answers_are_bounded_together(sql: &[u8]) {
         for wire in &mut idle {
             assert!(wire.is_readable() || wire.is_hung_up(), "no answer");
         }
-        // Two answers in the making, and one that waits: each is a value of SQLite and a message.
-        let peak = server.memory_kib("VmHWM").expect("runs") << 10;
-        let bound = before.rss + 3 * 2 * 40_000_000 + SLACK / 2;
-        assert!(peak < bound, "{peak} bytes after {before:?}");
+        check_peak(server, before);
         reader.expect(&query(b"SELECT 1"), ROWS);
     });
 }
@@ -202,10 +213,18 @@ fn large_answers_that_are_not_read_are_bounded_together() {
 
 #[test]
 fn large_answers_are_bounded_also_if_their_statements_begin_small() {
-    large_answers_are_bounded_together(
-        b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c WHERE n < 200000) \
-          SELECT zeroblob(200 * max(n)) FROM c",
-    );
+    large_answers_are_bounded_together(SMALL_THEN_LARGE);
+}
+
+#[test]
+fn large_answers_are_bounded_also_if_their_clients_leave() {
+    under_attack(&["--client-memory-mib=32"], 2 * SLACK, |server, before| {
+        let mut waiting = senders(server, 20, &query(b"SELECT zeroblob(40000000)"));
+        assert!(waiting[5].is_readable() || waiting[5].is_hung_up());
+        drop(waiting);
+        before.returns(server, 2 * SLACK).expect("all have ended");
+        check_peak(server, before);
+    });
 }
 
 #[test]

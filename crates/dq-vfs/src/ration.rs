@@ -58,9 +58,8 @@ impl Ration {
             ration: self,
             allocated: 0,
         });
-        let result = statements();
-        let is_placed = matches!(STATE.replace(State::Unlimited), State::Placed);
-        (result, is_placed.then(|| Place(self.taken())))
+        let applied = Applied(self);
+        (statements(), applied.end())
     }
 
     fn taken(self) -> &'static AtomicUsize {
@@ -68,15 +67,31 @@ impl Ration {
     }
 }
 
-/// Returns when this thread may allocate `bytes` beside those that are `in_use`, or its statement is interrupted.
-pub(crate) fn wait(bytes: usize, in_use: impl Fn() -> usize, is_interrupted: impl Fn() -> bool) {
+/// The ration of this thread. A panic ends it too, since other nodes of the process need its place.
+struct Applied(Ration);
+
+impl Applied {
+    fn end(&self) -> Option<Place> {
+        let is_placed = matches!(STATE.replace(State::Unlimited), State::Placed);
+        is_placed.then(|| Place(self.0.taken()))
+    }
+}
+
+impl Drop for Applied {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+/// Returns when this thread may allocate `bytes` beside those that are `in_use`, or the allocation is refused anyway.
+pub(crate) fn wait(bytes: usize, in_use: impl Fn() -> usize, is_refused: impl Fn() -> bool) {
     let State::Limited { ration, allocated } = STATE.get() else {
         return;
     };
     let allocated = allocated.saturating_add(bytes);
     STATE.set(State::Limited { ration, allocated });
     let one_more = |taken| (taken < PLACES).then_some(taken + 1);
-    while allocated > FREE_BYTES && in_use() + bytes > ration.bytes_max && !is_interrupted() {
+    while allocated > FREE_BYTES && in_use() + bytes > ration.bytes_max && !is_refused() {
         let taken = ration.taken();
         if (taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more)).is_ok() {
             return STATE.set(State::Placed);

@@ -35,13 +35,6 @@ pub fn large_value_bytes() -> usize {
     LARGE_BYTES.load(Ordering::Relaxed)
 }
 
-/// Returns when large values may grow by so many bytes: see [`crate::ration`].
-fn wait_for_room(bytes: usize) {
-    if let Some(shared) = super::inside() {
-        crate::ration::wait(bytes, large_value_bytes, || shared.ended.is_interrupted());
-    }
-}
-
 /// Counts an allocation that had `before` bytes and now has `after`; 0 if there is none.
 fn count(before: usize, after: usize) {
     BALANCE.set(BALANCE.get() + after as isize - before as isize);
@@ -174,11 +167,12 @@ unsafe extern "C" fn reallocate(place: *mut c_void, bytes: c_int) -> *mut c_void
         };
         if wanted >= LARGE {
             super::wait_for_turn();
-            wait_for_room(if before >= LARGE {
-                wanted.saturating_sub(before)
-            } else {
-                wanted
-            });
+        }
+        if wanted >= LARGE && wanted > before {
+            let counted = if before >= LARGE { before } else { 0 };
+            // An interrupt alone does not end the wait: many statements would get their memory at once.
+            let is_refused = || super::ending::refuses(true);
+            crate::ration::wait(wanted - counted, large_value_bytes, is_refused);
         }
         if wanted > before && super::ending::refuses(wanted >= LARGE) {
             return std::ptr::null_mut();
