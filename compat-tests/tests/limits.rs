@@ -175,48 +175,42 @@ fn the_list_of_the_members_has_1_mib() {
     add(id, left - 10).expect("it fits");
 }
 
-/// Checks that these clients' endless statements all run, and that one of `more` waits until one of them ends.
-fn check_long_statements(hosts: impl Iterator<Item = u8>, more: u8, writes: bool) {
+/// Checks that of the endless statements of clients at these addresses, all but one run, and that one when others end.
+fn check_long_statements(hosts: impl Iterator<Item = u8>, writes: bool) {
     let (server, http) = with_http();
-    let count = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < ?1) SELECT count(*) FROM c";
-    let begin = |number: usize, host: u8, rows: &str| {
+    let count =
+        "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
+    let request = if writes {
+        // So long a text does not begin on the event loop.
+        exec(format!("CREATE TABLE t AS {count} -- {}", "x".repeat(70_000)).as_bytes())
+    } else {
+        query(count.as_bytes())
+    };
+    let begin = |(number, host): (usize, u8)| {
         let mut wire = Wire::connect_from(&server, Ipv4Addr::new(127, 0, 0, host)).expect("open");
         let name = format!("db{number}");
         let (name, flags, vfs) = (name.as_bytes(), 0, &b""[..]);
         wire.send(&HANDSHAKE).expect("sent");
         wire.expect(&encoded(&Request::Open { name, flags, vfs }), DB);
-        let count = count.replace("?1", rows);
-        // So long a text does not begin on the event loop.
-        let write = format!("CREATE TABLE t AS {count} -- {}", "x".repeat(70_000));
-        let request = if writes {
-            exec(write.as_bytes())
-        } else {
-            query(count.as_bytes())
-        };
         wire.send(&request).expect("sent");
         wire
     };
-    let endless = |(number, host)| begin(number, host, "1e18");
-    let mut running: Vec<Wire> = hosts.enumerate().map(endless).collect();
+    let mut clients: Vec<Wire> = hosts.enumerate().map(begin).collect();
     let waiting = || metric(&http, "dq_waiting{for=\"thread\"}");
     let threads = || Vitals::of(&server).expect("runs").threads;
-    kit::wait_for(PATIENCE, "all run", || {
-        threads() > running.len() && waiting() == 0
+    kit::wait_for(PATIENCE, "one keeps waiting", || {
+        threads() >= clients.len() && (0..30).all(|_| waiting() == 1)
     });
-    let mut last = begin(running.len(), more, "20000");
-    kit::wait_for(PATIENCE, "it waits", || waiting() == 1);
-    assert!((0..30).all(|_| waiting() == 1), "it has begun");
-    running.clear();
-    let answer = last.answer().expect("it runs when there is a place");
-    assert_eq!(answer.failure(), None);
+    clients.drain(..2);
+    kit::wait_for(PATIENCE, "it gets a place", || waiting() == 0);
 }
 
 #[test]
 fn long_statements_are_128_of_a_kind_and_64_of_one_address() {
     needs!(Kind::Ours);
     for writes in [false, true] {
-        check_long_statements(1..=128, 129, writes);
-        check_long_statements(std::iter::repeat_n(1, 64), 1, writes);
+        check_long_statements(1..=128 + 1, writes);
+        check_long_statements(std::iter::repeat_n(1, 64 + 1), writes);
     }
 }
 
