@@ -177,11 +177,11 @@ const SMALL_THEN_LARGE: &[u8] =
     b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c WHERE n < 200000) \
       SELECT zeroblob(200 * max(n)) FROM c";
 
-/// Allows two answers of 40 MB in the making, and one that waits: each is a value of SQLite and a message.
+/// Allows two answers of 40 MB in the making, each as a value of SQLite and as a message, and one that waits.
 #[track_caller]
 fn check_peak(server: &Server, before: Vitals) {
     let peak = server.memory_kib("VmHWM").expect("runs") << 10;
-    let bound = before.rss + 3 * 2 * 40_000_000 + SLACK / 2;
+    let bound = before.rss + 5 * 40 * MIB + 16 * MIB;
     assert!(peak < bound, "{peak} bytes after {before:?}");
 }
 

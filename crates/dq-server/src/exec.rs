@@ -47,6 +47,9 @@ const ROWS_MESSAGE_BYTES: usize = 4096;
 /// Size of the ROWS messages that one job makes before it returns them, so that a slow reader holds little memory.
 const ROWS_JOB_BYTES: usize = 64 * 1024;
 
+/// Size of a query's messages from which it makes its next step before they leave: SQLite keeps the last row until then.
+const HUGE_ROWS_BYTES: usize = 4 << 20;
+
 /// Rows of a statement that also writes are kept back up to this size, so that nothing is sent
 /// before the change is committed.
 const RETURNING_BYTES: usize = 1024 * 1024;
@@ -206,6 +209,8 @@ impl Call {
 struct Rows {
     /// The statement is in mid-stream: the next job continues it.
     streaming: bool,
+    /// It stands at a row that is in no message yet.
+    is_ahead: bool,
     classes: Vec<ColumnClass>,
 }
 

@@ -202,6 +202,15 @@ async fn the_programs_connections_to_its_own_node_need_no_socket() {
     let all = db.leader().query::<i64>("SELECT n FROM number", ()).await;
     assert!(all.expect("read").into_iter().eq(1..=100_000));
 
+    // After a huge row the node steps ahead: no row is lost or repeated.
+    let sql = "SELECT n, zeroblob(n % 3 * 5000000) FROM number WHERE n <= 5";
+    let rows = db.leader().query::<(i64, Vec<u8>)>(sql, ()).await;
+    let sizes = rows
+        .expect("read")
+        .into_iter()
+        .map(|(n, blob)| (n, blob.len() as i64));
+    assert!(sizes.eq((1..=5).map(|n| (n, n % 3 * 5_000_000))));
+
     // A write ends with its future, and frees the write lock.
     let endless = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c)
                    INSERT INTO number SELECT -count(*) FROM c";

@@ -6,7 +6,7 @@ use dq_wire::{RowsEncoder, RowsEnd};
 use super::handle::{Handle, Length, Prepared, lookup};
 use super::values::{bind, bind_query, column_classes, push_row, row_size};
 use super::{
-    Call, INLINE_STEPS, Outcome, RETURNING_BYTES, ROW_BYTES_MAX, ROWS_JOB_BYTES,
+    Call, HUGE_ROWS_BYTES, INLINE_STEPS, Outcome, RETURNING_BYTES, ROW_BYTES_MAX, ROWS_JOB_BYTES,
     ROWS_MESSAGE_BYTES, Rows, STATEMENTS_PER_JOB, Text, TypedNull,
 };
 use crate::sql::{self, SqlText};
@@ -297,27 +297,34 @@ impl Run {
         }
     }
 
+    /// Begins a query, or continues it after the rows of its last job.
+    fn first_step(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Stepped {
+        if rows.streaming {
+            // Rows that are sent cannot be taken back, so the rest runs to its end without a budget.
+            self.grant(db, prepared.writes());
+            if std::mem::take(&mut rows.is_ahead) {
+                return Stepped::Row;
+            }
+            return self.step(db, prepared);
+        }
+        if let Err(outcome) = self.admit(db, prepared) {
+            return Stepped::Stop(outcome);
+        }
+        let first = self.step(db, prepared);
+        if !matches!(first, Stepped::Stop(_)) {
+            // The columns are those of the rows only now: the first step prepares the statement again if the
+            // schema has changed.
+            rows.classes = column_classes(&prepared.stmt);
+        }
+        first
+    }
+
     /// Makes rows, as complete messages, until the statement ends or the job has made enough.
     fn fetch(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Outcome {
         let writes = prepared.writes();
         // Room for a short answer, which would grow four times.
         let mut messages = Vec::with_capacity(256);
-        let mut stepped = if rows.streaming {
-            // Rows that are sent cannot be taken back, so the rest runs to its end without a budget.
-            self.grant(db, writes);
-            self.step(db, prepared)
-        } else {
-            if let Err(outcome) = self.admit(db, prepared) {
-                return outcome;
-            }
-            let first = self.step(db, prepared);
-            if !matches!(first, Stepped::Stop(_)) {
-                // The columns are those of the rows only now: the first step prepares the statement again if the
-                // schema has changed.
-                rows.classes = column_classes(&prepared.stmt);
-            }
-            first
-        };
+        let mut stepped = self.first_step(db, prepared, rows);
         let enough = if writes && !rows.streaming {
             RETURNING_BYTES
         } else {
@@ -354,15 +361,19 @@ impl Run {
                 stepped = self.step(db, prepared);
             }
             messages = batch.finish(RowsEnd::Part);
-            if messages.len() >= enough {
-                rows.streaming = true;
-                return Outcome::Rows {
-                    messages,
-                    done: false,
-                };
+            let is_enough = messages.len() >= enough;
+            if is_enough && (writes || messages.len() < HUGE_ROWS_BYTES) {
+                break;
             }
             stepped = self.step(db, prepared);
+            if is_enough && matches!(stepped, Stepped::Row) {
+                rows.is_ahead = true;
+                break;
+            }
         }
+        rows.streaming = true;
+        let done = false;
+        Outcome::Rows { messages, done }
     }
 }
 

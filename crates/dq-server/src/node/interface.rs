@@ -22,7 +22,7 @@ pub enum Input<'a> {
     Closed(ConnId),
     /// All bytes sent with `notify` on a connection have left.
     Drained(ConnId),
-    /// The time named by [`Node::deadline`] has come.
+    /// The time named by [`Node::deadline`](super::Node::deadline) has come.
     Deadline,
     /// Everything up to the [`Output::Persist`] with this id is durable.
     Durable(u64),
@@ -47,7 +47,7 @@ pub enum Input<'a> {
     /// The members' answers to [`Output::Poll`].
     Polled(Vec<Polled>),
     /// The program wants to read, and waits for [`Output::ReadReady`]. The ids of its reads are from
-    /// [`PROGRAM_READS`](reads::PROGRAM_READS) on, and never used twice.
+    /// [`PROGRAM_READS`](super::reads::PROGRAM_READS) on, and never used twice.
     Read(ReadId),
     /// A read of the program has ended, or no longer waits.
     ReadEnded(ReadId),
