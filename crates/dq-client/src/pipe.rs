@@ -109,7 +109,7 @@ fn take(bytes: &mut VecDeque<u8>, into: &mut [u8]) -> io::Result<usize> {
     Ok(count)
 }
 
-/// The client's end. Clones share it, and it stays open until [`ClientEnd::close`].
+/// The client's end. Clones share it, and it stays open until one of them closes it.
 #[derive(Debug, Clone)]
 pub struct ClientEnd(Arc<Pipe>);
 
@@ -151,7 +151,7 @@ impl ClientEnd {
         state.is_closed || !state.answers.is_empty()
     }
 
-    /// Lets a task wait until [`ClientEnd::read`] would not block.
+    /// Lets a task wait until a read would not block.
     pub fn poll_readable(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
         if state.is_closed || !state.answers.is_empty() {
