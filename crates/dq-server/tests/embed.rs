@@ -1,6 +1,8 @@
 //! A node inside a program: started, used and stopped through the library.
 
 use std::fs::OpenOptions;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
@@ -334,4 +336,22 @@ fn metrics_are_had_as_values_and_as_text() {
     let line = "\ndq_transactions_total 2\n";
     assert!(metrics.to_string().contains(line));
     node.stop().expect("it stops");
+}
+
+#[test]
+fn connections_are_as_many_as_the_option_allows_and_the_program_is_never_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let builder = Node::builder(dir.path()).id(1).address(address());
+    let node = builder.connections_max(20).start().expect("it starts");
+    let connect = || {
+        let mut stream = TcpStream::connect(node.address())?;
+        // The version of the protocol, and LEADER.
+        stream.write_all(&[1u64, 1, 0].map(u64::to_le_bytes).concat())?;
+        stream.read_exact(&mut [0; 8]).map(|()| stream)
+    };
+    let taken: Vec<_> = (0..20).map(|_| connect().expect("served")).collect();
+    connect().expect_err("one too many");
+    let written = node.pool("own").execute("CREATE TABLE t (x)", ());
+    written.expect("it needs no socket");
+    drop(taken);
 }
