@@ -29,6 +29,12 @@ fn clusters_survive_a_few_fixed_seeds() {
 }
 
 #[test]
+fn a_member_that_is_left_out_before_it_knows_the_identity_of_its_cluster_ends() {
+    let report = dq_sim::run_with_people(1_798_257_621_844_387, dq_sim::Fault::LeftOut, false);
+    assert!(report.failures.is_empty(), "{:?}", report.failures);
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
     let hashes = [check(2).hash, check(2).hash];
     assert_eq!(hashes[0], hashes[1]);

@@ -49,13 +49,18 @@ pub const CLUSTER_FILE: &str = "dq-cluster";
 /// draws. C dqlite ignores it, so clusters that C dqlite has begun have none.
 ///
 /// A recovery gives the cluster another identity, since the members that it leaves out may still run. It keeps the
-/// lineage and counts one further, so those members see that theirs is out of date:
+/// lineage and counts one further, so those members see that theirs is out of date. The mark tells it to members that
+/// had not learnt the identity yet.
 ///
 /// ```text
-/// | 16 bits: dq | 48 bits: lineage, 0 if there was no identity | 16 bits: recoveries, from any number on | 48 random bits |
+/// | 16 bits: dq | 48 bits: lineage, 0 if there was no identity |
+/// | 16 bits: recoveries, from any number on | 16 bits: the mark after a recovery, else random | 32 random bits |
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClusterId(pub [u64; 2]);
+
+/// The mark of an identity that a recovery has made: "rc".
+const RECOVERED: u64 = 0x7263;
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -66,20 +71,29 @@ impl fmt::Display for ClusterId {
 impl ClusterId {
     /// Returns an identity made of random words.
     pub fn new([high, low]: [u64; 2]) -> ClusterId {
-        ClusterId([0x6471 << 48 | high >> 16, low])
+        let is_marked = low >> 32 & 0xffff == RECOVERED;
+        ClusterId([0x6471 << 48 | high >> 16, low ^ u64::from(is_marked) << 32])
     }
 
     /// Returns the identity of a cluster after a recovery, with these random bits; `former` is the one before it.
     pub fn after_recovery(former: Option<ClusterId>, random: u64) -> ClusterId {
         let [lineage, count] = former.map_or([0x6471 << 48, 0], |former| former.0);
         let count = (count >> 48).wrapping_add(1) << 48;
-        ClusterId([lineage, count | random >> 16])
+        ClusterId([
+            lineage,
+            count | RECOVERED << 32 | random >> 16 & 0xffff_ffff,
+        ])
     }
 
     /// Returns whether a recovery has made this identity out of `former`, perhaps with others in between.
     pub fn succeeds(self, former: ClusterId) -> bool {
         let recoveries = (self.0[1] >> 48).wrapping_sub(former.0[1] >> 48) & 0xffff;
         self.0[0] == former.0[0] && (1..1 << 15).contains(&recoveries)
+    }
+
+    /// Returns whether the cluster has got its identity from a recovery.
+    pub fn is_after_recovery(self) -> bool {
+        self.is_first_after_recovery() || self.0[1] >> 32 & 0xffff == RECOVERED
     }
 
     /// Returns whether the cluster has got its identity from a recovery, and had none before.
@@ -307,6 +321,9 @@ mod tests {
         assert!(!ClusterId::new([8 << 16, 0]).succeeds(first));
         let named = ClusterId::after_recovery(None, 5);
         assert!(named.is_first_after_recovery() && !second.is_first_after_recovery());
+        assert!(named.is_after_recovery() && second.is_after_recovery());
+        let drawn_alike = ClusterId::new([7 << 16, second.0[1]]);
+        assert!(!first.is_after_recovery() && !drawn_alike.is_after_recovery());
     }
 
     #[test]

@@ -177,7 +177,7 @@ pub enum Meeting {
 pub fn meet(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Meeting {
     match (ours, theirs) {
         (Some(ours), Some(theirs)) if ours != theirs => Meeting::Foreign,
-        (None, Some(theirs)) if theirs.is_first_after_recovery() => Meeting::Doubtful,
+        (None, Some(theirs)) if theirs.is_after_recovery() => Meeting::Doubtful,
         _ => Meeting::Same,
     }
 }
@@ -190,7 +190,7 @@ pub fn left_behind(us: &Us, other: &Heard) -> Option<String> {
     let theirs = other.cluster.filter(|_| !us.members.servers.is_empty())?;
     // The identity does not tell which cluster was recovered, as that had none, or the node did not know it yet. So a
     // common member has to tell it, and there has to be a leader: a member that lags knows an old list.
-    let may_be_ours = theirs.is_first_after_recovery() && other.leader != 0 && {
+    let may_be_ours = theirs.is_after_recovery() && other.leader != 0 && {
         let mut members = other.members.iter().filter(|member| member.id != us.id);
         members.any(|member| {
             let known = us.members.server(member.id);
@@ -198,7 +198,10 @@ pub fn left_behind(us: &Us, other: &Heard) -> Option<String> {
         })
     };
     let is_later = match us.cluster {
-        Some(ours) => theirs.succeeds(ours) || may_be_ours && !ours.is_first_after_recovery(),
+        Some(ours) if theirs.is_first_after_recovery() && !ours.is_first_after_recovery() => {
+            may_be_ours
+        }
+        Some(ours) => theirs.succeeds(ours),
         // A node that joined after the recovery may not know the identity yet.
         None => may_be_ours && other.members.iter().all(|member| member.id != us.id),
     };
@@ -479,9 +482,15 @@ mod tests {
                 None
             );
         }
-        // Added after the recovery, it may not know the identity yet.
-        let recovered = Some(ClusterId::after_recovery(None, 5));
-        assert_eq!(left_behind(&node, &heard(&all, recovered, 1)), None);
+        for former in [None, Some(former)] {
+            // A node without the identity was left out before it had learnt it, or was added since.
+            let recovered = Some(ClusterId::after_recovery(former, 5));
+            assert_eq!(meet(None, recovered), Meeting::Doubtful);
+            assert!(left_behind(&node, &heard(&[(1, A)], recovered, 1)).is_some());
+            assert_eq!(left_behind(&node, &heard(&all, recovered, 1)), None);
+        }
+        let removed = heard(&[(1, A)], Some(former), 1);
+        assert_eq!(left_behind(&node, &removed), None);
     }
 
     #[test]
