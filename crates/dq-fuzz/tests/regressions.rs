@@ -35,6 +35,35 @@ fn a_writer_resumes_when_a_full_disk_has_space_again() {
 }
 
 #[test]
+fn temporary_tables_do_not_keep_what_a_failed_large_transaction_wrote() {
+    let mut setup = Setup::of(0, true);
+    setup.move_jobs = true;
+    let mut shell = Shell::start(setup);
+    let id = shell.client("d");
+    let tables = "CREATE TABLE t (a); CREATE TEMP TABLE done (a); \
+        CREATE TEMP TRIGGER note AFTER INSERT ON t BEGIN INSERT INTO done VALUES (1); END";
+    shell.exec(id, tables);
+    shell.settle();
+    assert_eq!(shell.answers(id), [response_type::RESULT]);
+    shell.defer_jobs = true;
+    let large = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 30000) \
+        INSERT INTO t SELECT zeroblob(50) FROM c";
+    shell.exec(id, large);
+    while let Some((conn, job)) = shell.take_job() {
+        let finished = exec::run(*job);
+        // The disk becomes full when SQLite has committed, before the first piece is proposed.
+        shell.disk_full(!finished.write_sets.is_empty());
+        shell.job_is_back(conn, finished);
+    }
+    shell.turn();
+    assert_eq!(shell.results(id), [(response_type::FAILURE, 13)]);
+    shell.settle();
+    shell.exec(id, "INSERT INTO t SELECT a FROM done");
+    shell.settle();
+    assert_eq!(shell.results(id), [(response_type::FAILURE, 12)]);
+}
+
+#[test]
 fn a_text_of_many_statements_waits_for_its_uncommitted_bytes() {
     let mut shell = Shell::start(Setup::of(0, true));
     let id = shell.client("d");

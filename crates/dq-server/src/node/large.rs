@@ -255,7 +255,12 @@ impl Node {
             code: FULL.code,
             message: FULL.message.into(),
         };
-        self.with(conn, |node, conn| node.finished(conn, finished));
+        self.with(conn, |node, conn| {
+            if let Some(session) = &mut conn.session {
+                session.is_void |= session.serial == finished.session;
+            }
+            node.finished(conn, finished);
+        });
         if pieces > 0 {
             let undo = Payload::from(Bytes::from(encode_undo(0)));
             let outcome = self

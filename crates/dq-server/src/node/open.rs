@@ -145,6 +145,7 @@ impl Node {
             seen: 0,
             proven: false,
             outdated: false,
+            is_void: false,
             transaction_limit: limit,
             read_only,
             texts: BTreeMap::new(),

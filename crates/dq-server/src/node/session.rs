@@ -155,6 +155,9 @@ pub struct Session {
     /// The session's transaction or statement was ended because it kept too many old pages, and the client has not
     /// been told.
     pub outdated: bool,
+    /// A transaction that SQLite has committed was given up. Temporary tables and counters still show it, so the session
+    /// ends before its next statement.
+    pub is_void: bool,
     /// The largest transaction that its SQLite connection allows, bytes.
     pub transaction_limit: usize,
     /// It was opened to read only, and needs no leader.

@@ -395,6 +395,9 @@ impl Node {
         if self.leadership.leader.is_none() && !read_only || self.leadership.is_stopping() {
             return self.refuse_with(conn, &NOT_LEADER);
         }
+        if conn.session.as_ref().is_some_and(|session| session.is_void) {
+            self.close_session(conn);
+        }
         let session = match &mut conn.session {
             Some(session) if db == 0 => session,
             _ => return self.refuse(conn, 12, "no database opened"),
