@@ -185,7 +185,14 @@ impl SimDisk {
         self.state().pending.len()
     }
 
-    /// Limits the total size of all files; allocating or writing beyond it fails with `ENOSPC`.
+    /// Takes all free space. As on ext4, files can still be overwritten, and the space of removed ones is free again.
+    pub fn fill(&self) {
+        let used = self.state().used();
+        self.set_space(Some(used));
+    }
+
+    /// Limits the total size of all files; allocating or writing beyond it fails with `ENOSPC`. While the files are
+    /// larger than the limit, overwriting fails too, as on a full btrfs or ZFS.
     pub fn set_space(&self, bytes: Option<u64>) {
         self.state().space = bytes;
     }

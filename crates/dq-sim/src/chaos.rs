@@ -67,11 +67,11 @@ impl World {
         }
     }
 
-    /// Returns whether the disk of a member is full or does not answer.
+    /// Returns whether the disk of a member is full, does not answer, or lacks data that it had.
     fn has_unfit_disk(&self) -> bool {
         let now = self.now;
         let mut members = self.members().iter();
-        members.any(|slot| slot.unfit_until > now)
+        members.any(|slot| slot.unfit_until > now || slot.damage.is_some())
     }
 
     /// Returns the duration of trouble with a disk.
@@ -198,7 +198,12 @@ impl World {
             }
             Fault::DiskError if runs => self.fail_soon(node, DiskFault::Error(EIO)),
             Fault::DiskFull => {
-                self.nodes[node].disk.set_space(Some(0));
+                // A node goes on where it can write to the space that it has allocated, and ends where it cannot.
+                if self.seed.is_multiple_of(2) {
+                    self.nodes[node].disk.fill();
+                } else {
+                    self.nodes[node].disk.set_space(Some(0));
+                }
                 let later = self.a_while_for_disks(node);
                 self.after(later, Event::Relief(Relief::Space(node)));
             }

@@ -46,7 +46,7 @@ struct Arguments {
     #[arg(long)]
     twice: bool,
     /// Let operators repeat this mistake, or each in turn ("all"): LostDirectory, OldDirectory, ExchangedDirectories,
-    /// SameIdTwice, OtherCluster, OtherOptions, LongAbsence.
+    /// SameIdTwice, OtherCluster, OtherOptions, LongAbsence, SameAddress, FirstAlone, LeftOut.
     #[arg(long)]
     people: Option<String>,
     /// Confirmation of leaders only: drivers without databases, thousands of short runs a second.

@@ -27,6 +27,7 @@ fn check(change: impl Fn(u64, &mut Plan)) -> Vec<Report> {
         (plan.churn, plan.alone, plan.standbys) = (false, false, false);
         (plan.c_nodes, plan.early_nodes) = (Vec::new(), Vec::new());
         plan.retuned = false;
+        plan.deferred_for = plan.deferred_for.min(600_000);
         change(seed, &mut plan);
         let verbose = number("DQ_SIM_VERBOSE", 0) == seed;
         dq_sim::run_plan(seed, plan, rng, verbose)

@@ -186,16 +186,14 @@ impl State {
         });
     }
 
+    /// Returns the total size of all files.
+    pub(super) fn used(&self) -> u64 {
+        let size = |inode: &usize| self.inodes[*inode].current.len() as u64;
+        self.names.values().map(size).sum()
+    }
+
     pub(super) fn charge(&self, more: u64) -> Result<(), i32> {
-        let Some(space) = self.space else {
-            return Ok(());
-        };
-        let used: u64 = self
-            .names
-            .values()
-            .map(|inode| self.inodes[*inode].current.len() as u64)
-            .sum();
-        if used + more > space {
+        if self.space.is_some_and(|space| self.used() + more > space) {
             return Err(libc_errno::ENOSPC);
         }
         Ok(())

@@ -323,8 +323,7 @@ fn a_start_on_a_full_disk_has_space_for_its_first_entries() {
     writer.close().unwrap();
     for term in 3..=6 {
         // Other programs have taken all free space.
-        let used: usize = disk.files().values().map(Vec::len).sum();
-        disk.set_space(Some(used as u64));
+        disk.fill();
         let (recovered, mut writer) = recover(disk.clone(), &large).unwrap();
         assert_eq!(recovered.entries.len() as u64, term - 1);
         assert_eq!(writer.prepare(), Ok(Prepared::NoSpace));
@@ -365,8 +364,7 @@ fn a_large_entry_takes_the_reserved_space_of_other_segments() {
 /// Takes all free space for another program. The node has enough for its next entries, and goes on.
 fn fill_disk(disk: &SimDisk, writer: &mut LogWriter<SimDisk>) {
     assert_eq!(prepare(writer), Prepared::Ready);
-    let used: usize = disk.files().values().map(Vec::len).sum();
-    disk.set_space(Some(used as u64));
+    disk.fill();
     assert_eq!(prepare(writer), Prepared::Ready);
 }
 
