@@ -69,7 +69,7 @@ const INLINE_TEXT_BYTES: usize = 64 * 1024;
 pub(crate) const INLINE_STEPS: u64 = 20_000;
 
 /// The SQL work of a request. It carries the progress made so far, so that the same value is run again until the
-/// request is done.
+/// request is done. The progress is boxed, since the work moves at each change of the request's state.
 #[derive(Debug)]
 pub enum Work {
     /// PREPARE of a statement.
@@ -80,13 +80,13 @@ pub enum Work {
         tail: bool,
     },
     /// EXEC_SQL: statements are run one after the other.
-    ExecText(Text),
+    ExecText(Box<Text>),
     /// EXEC of a prepared statement.
-    Exec(Call),
+    Exec(Box<Call>),
     /// QUERY_SQL: a single statement.
-    QueryText(Text),
+    QueryText(Box<Text>),
     /// QUERY of a prepared statement.
-    Query(Call),
+    Query(Box<Call>),
 }
 
 impl Work {
@@ -172,15 +172,15 @@ pub struct Text {
 
 impl Text {
     /// Returns a text of which nothing has run.
-    pub fn new(sql: SqlText, params: ParamsBuf) -> Text {
-        Text {
+    pub fn new(sql: SqlText, params: ParamsBuf) -> Box<Text> {
+        Box::new(Text {
             sql,
             offset: 0,
             params,
             current: None,
             kept: None,
             rows: Rows::default(),
-        }
+        })
     }
 }
 
@@ -195,13 +195,13 @@ pub struct Call {
 
 impl Call {
     /// Returns a call that has not begun.
-    pub fn new(id: u32, params: ParamsBuf) -> Call {
-        Call {
+    pub fn new(id: u32, params: ParamsBuf) -> Box<Call> {
+        Box::new(Call {
             id,
             params,
             bound: false,
             rows: Rows::default(),
-        }
+        })
     }
 }
 

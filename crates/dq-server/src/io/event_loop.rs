@@ -91,6 +91,10 @@ pub(crate) struct EventLoop {
     next_conn: ConnId,
     /// Events of this turn that are still to be handled.
     events: VecDeque<Event>,
+    /// The last reading of the clock, µs. Inputs from outside get a new one; the end of a turn does not.
+    micros: u64,
+    /// The node's deadline at the end of the last turn, ms. One that this turn sets is due in the next turn at the earliest.
+    due_at: u64,
     /// The turn has few events, so each one's answers leave at once.
     few: bool,
     /// A job that runs on this thread before further outputs are carried out.
@@ -172,6 +176,8 @@ impl EventLoop {
             unproven: Unproven::default(),
             next_conn: FIRST_CONN,
             events: VecDeque::new(),
+            micros: 0,
+            due_at: 0,
             few: false,
             job: None,
             running: None,
@@ -193,7 +199,8 @@ impl EventLoop {
 
     /// Starts raft and carries out its disk work until there is no more: a sole voter leads when this returns.
     pub(crate) fn start(&mut self) -> Result<(), String> {
-        self.parts.node.start(now_ms());
+        self.micros = now_micros();
+        self.parts.node.start(self.micros / 1000);
         self.carry_out();
         while self.parts.log_writer.is_busy() && self.stopped.is_none() {
             match self.parts.mail.recv() {
@@ -221,7 +228,7 @@ impl EventLoop {
         self.go_on_without_job(is_stuck);
         let mut events = Events::with_capacity(1024);
         let result = loop {
-            let began = now_micros();
+            let began = self.micros;
             while let Some((conn, job)) = self.turn() {
                 let session = job.session;
                 self.running = Some(RunningJob {
@@ -252,13 +259,14 @@ impl EventLoop {
             if let Some(result) = self.stopped.take() {
                 break result;
             }
+            self.due_at = self.parts.node.deadline();
             let timeout = self.timeout(ended / 1000);
             let waited = (self.patience).wait(&mut self.parts.poll, &mut events, timeout, ended);
-            match waited {
-                Ok(()) => {}
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            self.micros = match waited {
+                Ok(micros) => micros,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => now_micros(),
                 Err(error) => break Err(format!("poll: {error}")),
-            }
+            };
             self.few = events.iter().count() <= FEW_EVENTS;
             self.events.extend(events.iter().cloned());
             self.reading.append(&mut self.to_read);
@@ -287,7 +295,7 @@ impl EventLoop {
         if !self.to_read.is_empty() {
             return Duration::ZERO;
         }
-        let mut at = self.parts.node.deadline();
+        let mut at = self.due_at;
         let others = [
             self.accept_again_at,
             self.parts.peers.deadline(),
@@ -347,12 +355,13 @@ impl EventLoop {
     /// Handles due deadlines and tells the node that the turn has ended. If that makes a job, this is called again
     /// when the job has run.
     fn end_turn(&mut self) {
-        let now = now_ms();
+        let now = self.micros / 1000;
         if self.accept_again_at.is_some_and(|at| at <= now) {
             self.accept();
         }
-        if self.parts.node.deadline() <= now {
+        if self.due_at <= now {
             self.give(Input::Deadline);
+            self.due_at = self.parts.node.deadline();
         }
         self.parts.workers.tick(now);
         if self.parts.reads.is_unclear() {
@@ -362,7 +371,8 @@ impl EventLoop {
         if let Some(id) = self.parts.reads.next_confirmation() {
             self.give(Input::Read(id));
         }
-        self.give(Input::TurnEnd);
+        self.step_at(self.micros, Input::TurnEnd);
+        self.carry_out();
         self.flush();
         self.parts.peers.tick(now);
         for id in self.parts.peers.flush(now, self.parts.poll.registry()) {
@@ -411,6 +421,7 @@ impl EventLoop {
     }
 
     fn step_at(&mut self, micros: u64, input: Input<'_>) {
+        self.micros = micros;
         self.parts.node.measure(micros);
         self.parts.node.step(micros / 1000, input);
         self.lower_confirmation();

@@ -36,7 +36,7 @@ pub(crate) struct Patience {
 }
 
 impl Patience {
-    /// Waits for events up to `timeout`. The last turn ended at `since`, µs.
+    /// Waits for events up to `timeout`. The last turn ended at `since`, µs. Returns the end of the wait.
     ///
     /// # Errors
     /// As [`Poll::poll`].
@@ -46,39 +46,37 @@ impl Patience {
         events: &mut Events,
         timeout: Duration,
         since: u64,
-    ) -> io::Result<()> {
+    ) -> io::Result<u64> {
         if timeout.is_zero() {
-            return poll.poll(events, Some(timeout));
+            return poll.poll(events, Some(timeout)).map(|()| since);
         }
         let pays = self.pays();
-        let is_short = pays && self.ask(poll, events, since)? || {
-            poll.poll(events, Some(timeout))?;
-            !pays && now_micros().saturating_sub(since) < MOMENT + WAKING
-        };
-        let sources = events.iter().map(|event| 1 << (event.token().0 % 64));
-        self.note(if is_short {
-            sources.fold(0, |all, source: u64| all | source)
-        } else {
-            0
-        });
-        Ok(())
+        if pays && let Some(now) = self.ask(poll, events, since)? {
+            self.note(sources(events));
+            return Ok(now);
+        }
+        poll.poll(events, Some(timeout))?;
+        let now = now_micros();
+        let is_short = !pays && now.saturating_sub(since) < MOMENT + WAKING;
+        self.note(if is_short { sources(events) } else { 0 });
+        Ok(now)
     }
 
-    /// Asks for events for a moment. Returns whether there are any.
-    fn ask(&mut self, poll: &mut Poll, events: &mut Events, since: u64) -> io::Result<bool> {
+    /// Asks for events for a moment. Returns the time of the question that has found some.
+    fn ask(&mut self, poll: &mut Poll, events: &mut Events, since: u64) -> io::Result<Option<u64>> {
         let mut before = since;
         loop {
             poll.poll(events, Some(Duration::ZERO))?;
             if !events.is_empty() {
-                return Ok(true);
+                return Ok(Some(before));
             }
             let now = now_micros();
             if now.saturating_sub(before) >= DISTURBED {
                 self.sources = [0; 16];
-                return Ok(false);
+                return Ok(None);
             }
             if now.saturating_sub(since) >= MOMENT {
-                return Ok(false);
+                return Ok(None);
             }
             before = now;
         }
@@ -94,6 +92,12 @@ impl Patience {
         self.sources[self.next] = sources;
         self.next = (self.next + 1) % self.sources.len();
     }
+}
+
+/// Returns a bit for each source of these events.
+fn sources(events: &Events) -> u64 {
+    let bits = events.iter().map(|event| 1 << (event.token().0 % 64));
+    bits.fold(0, |all, source: u64| all | source)
 }
 
 #[cfg(test)]

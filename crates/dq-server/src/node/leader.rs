@@ -28,6 +28,8 @@ pub(super) struct Leader {
     pub(super) serving: bool,
     /// The databases that sessions may write, by name.
     pub(super) heads: BTreeMap<Bytes, Head>,
+    /// The databases whose write lock has a queue, or had one in this turn. Only these have deadlines.
+    pub(super) contended: BTreeSet<Bytes>,
     /// The writes that are not applied.
     pub(super) pipeline: Pipeline,
     /// Sessions that wait until this leader serves.
@@ -58,6 +60,7 @@ impl Leader {
             first_index,
             serving: false,
             heads: BTreeMap::new(),
+            contended: BTreeSet::new(),
             pipeline: Pipeline::default(),
             awaiting_start: BTreeSet::new(),
             awaiting_change: BTreeSet::new(),
@@ -88,7 +91,8 @@ impl Leader {
     /// Returns the next time at which a writer has waited for too long for another client's transaction, or that
     /// transaction has to give way.
     pub(super) fn deadline(&self, settings: &Settings) -> Option<u64> {
-        let deadlines = self.heads.values().filter_map(|head| {
+        let deadlines = self.contended.iter().filter_map(|name| {
+            let head = self.heads.get(name)?;
             let busy = head.lock.busy_deadline(settings.busy_timeout_ms)?;
             let idle = head
                 .lock
@@ -96,6 +100,13 @@ impl Leader {
             Some(idle.map_or(busy, |idle| idle.min(busy)))
         });
         deadlines.min()
+    }
+
+    /// Forgets the databases whose write lock has no queue any more.
+    pub(super) fn forget_empty_queues(&mut self) {
+        let has_queue = |head: &Head| head.lock.waiting() > 0;
+        self.contended
+            .retain(|name| self.heads.get(name).is_some_and(has_queue));
     }
 
     /// Returns whether any write has executed and is not applied.

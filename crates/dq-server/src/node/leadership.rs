@@ -156,6 +156,7 @@ impl Node {
             }
         }
         self.databases.end_leadership(leader);
+        answers.sort_unstable_by_key(|(id, _)| *id);
         for (id, why) in answers {
             self.with(id, |node, conn| node.finish_refused(conn, why));
         }

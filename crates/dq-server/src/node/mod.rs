@@ -58,6 +58,7 @@ mod apply;
 mod beside;
 pub mod change;
 mod cluster;
+mod conns;
 mod contacts;
 pub mod database;
 mod databases;
@@ -247,6 +248,9 @@ impl Node {
         // A stop waits for answers that are ready.
         self.serve_runnable();
         self.settle_quiesce();
+        if let Some(leader) = &mut self.leadership.leader {
+            leader.forget_empty_queues();
+        }
     }
 
     /// Ends what takes too much memory, and lets those go on that have waited for it.

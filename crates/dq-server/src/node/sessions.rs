@@ -4,11 +4,12 @@
 //! hand. Nothing looks it up meanwhile, and what concerns all connections waits until it is back: see
 //! [`Node::with`](super::Node::with).
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use dq_raft::ReadRequest;
 
 use super::beside::LEAVE_MS;
+use super::conns::Conns;
 use super::measure::Measure;
 use super::memory::Held;
 use super::requests::{Place, State};
@@ -18,8 +19,7 @@ use crate::config::Settings;
 /// The connections of a node.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    /// `None` while a connection is taken out.
-    conns: BTreeMap<ConnId, Option<Box<Conn>>>,
+    conns: Conns,
     /// Number of connections that are taken out.
     taken: usize,
     /// Connections on which a snapshot arrives.
@@ -50,14 +50,12 @@ impl Sessions {
             origin,
             ..Conn::default()
         };
-        self.conns.insert(id, Some(Box::new(conn)));
+        self.conns.insert(conn);
     }
 
     /// Takes a connection out, to continue it.
     pub(super) fn take(&mut self, id: ConnId) -> Option<Box<Conn>> {
-        let slot = self.conns.get_mut(&id)?;
-        debug_assert!(slot.is_some(), "connection {id} is continued already");
-        let conn = slot.take()?;
+        let conn = self.conns.take(id)?;
         self.taken += 1;
         Some(conn)
     }
@@ -66,13 +64,10 @@ impl Sessions {
     pub(super) fn put_back(&mut self, mut conn: Box<Conn>) {
         self.taken -= 1;
         if conn.forgotten {
-            self.conns.remove(&conn.id);
-            return;
+            return self.conns.remove(conn.id);
         }
         self.recount(&mut conn);
-        if let Some(slot) = self.conns.get_mut(&conn.id) {
-            *slot = Some(conn);
-        }
+        self.conns.put_back(conn);
     }
 
     /// Returns whether all connections are in the map.
@@ -81,11 +76,11 @@ impl Sessions {
     }
 
     pub(super) fn get(&self, id: ConnId) -> Option<&Conn> {
-        self.conns.get(&id)?.as_deref()
+        self.conns.get(id)
     }
 
     pub(super) fn get_mut(&mut self, id: ConnId) -> Option<&mut Conn> {
-        self.conns.get_mut(&id)?.as_deref_mut()
+        self.conns.get_mut(id)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -94,11 +89,11 @@ impl Sessions {
 
     /// Returns the connections in the order in which they were accepted.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Conn> {
-        self.conns.values().filter_map(Option::as_deref)
+        self.conns.iter()
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Conn> {
-        self.conns.values_mut().filter_map(Option::as_deref_mut)
+        self.conns.iter_mut()
     }
 
     /// Removes what is noted about a connection that is forgotten.
@@ -140,7 +135,7 @@ impl Sessions {
 
     /// As [`Sessions::wake`], for a session that is not being continued.
     pub(super) fn wake_by_id(&mut self, id: ConnId) {
-        if let Some(Some(conn)) = self.conns.get_mut(&id)
+        if let Some(conn) = self.conns.get_mut(id)
             && !std::mem::replace(&mut conn.runnable, true)
         {
             self.runnable.push_back(id);

@@ -33,6 +33,8 @@ pub(super) struct Snapshots {
     pub(super) log_bytes: u64,
     /// Size of the databases in the snapshot that was taken last.
     bytes: u64,
+    /// The last entry after which the log was too small for a snapshot: reads do not add up the databases again.
+    too_early_at: u64,
     /// A snapshot is being written.
     running: bool,
     /// A follower needs a newer snapshot than there is.
@@ -63,6 +65,9 @@ impl Node {
         if since < self.settings.snapshot_threshold && !self.databases.snapshots.after_pieces {
             return;
         }
+        if self.databases.snapshots.too_early_at == applied {
+            return;
+        }
         let size: u64 = self
             .databases
             .by_name
@@ -73,6 +78,7 @@ impl Node {
         // wait until the log has grown in proportion, within the bounds that restarts ask for.
         let worthwhile = (size * dq_vfs::PAGE_SIZE as u64 / 2).min(SNAPSHOT_LOG_BYTES);
         if self.databases.snapshots.log_bytes < worthwhile {
+            self.databases.snapshots.too_early_at = applied;
             return;
         }
         self.take_snapshot(applied);

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::head::Head;
 use super::listing::ENDED;
 use super::{Leadership, Node, Output};
 use crate::config::Settings;
@@ -231,9 +232,11 @@ impl Node {
         if let Some(request) = &mut conn.request {
             request.state.advance(State::AwaitingLock);
         }
-        if let (true, Some(session)) = (crowded, &conn.session) {
-            let name = session.database.clone();
-            self.leadership.note_backpressure(name);
+        if let (Some(leader), Some(session)) = (&mut self.leadership.leader, &conn.session) {
+            leader.contended.insert(session.database.clone());
+            if crowded {
+                leader.backpressured.insert(session.database.clone());
+            }
         }
     }
 
@@ -331,9 +334,13 @@ impl Node {
         let timeout_ms = self.settings.busy_timeout_ms;
         let now = self.now;
         let mut expired = Vec::new();
-        let leader = self.leadership.leader.iter_mut();
-        for head in leader.flat_map(|leader| leader.heads.values_mut()) {
-            let lock = &mut head.lock;
+        let Some(leader) = &mut self.leadership.leader else {
+            return;
+        };
+        for name in &leader.contended {
+            let Some(Head { lock, .. }) = leader.heads.get_mut(name) else {
+                continue;
+            };
             let holder = lock.holder.and_then(|id| match served {
                 Some(served) if served.id == id => Some(served),
                 _ => self.sessions.get(id),
@@ -367,9 +374,13 @@ impl Node {
     pub(super) fn end_idle_transactions(&mut self) {
         let timeout_ms = self.settings.idle_transaction_timeout_ms;
         let now = self.now;
-        let leader = self.leadership.leader.iter_mut();
-        let heads = leader.flat_map(|leader| leader.heads.values_mut());
-        let idle = heads.filter_map(|head| head.lock.take_idle_holder(now, timeout_ms));
+        let Some(leader) = &mut self.leadership.leader else {
+            return;
+        };
+        let idle = leader.contended.iter().filter_map(|name| {
+            let head = leader.heads.get_mut(name)?;
+            head.lock.take_idle_holder(now, timeout_ms)
+        });
         for id in idle.collect::<Vec<_>>() {
             let Some(conn) = self.sessions.get(id) else {
                 continue;

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::EventLoop;
-use crate::io::clock::now_ms;
+use crate::io::clock::{now_micros, now_ms};
 use crate::io::listener::Stream;
 use crate::io::mailbox::Mail;
 use crate::io::socket::Socket;
@@ -106,7 +106,8 @@ impl EventLoop {
             Mail::FailureDomain(code) => self.parts.node.set_failure_domain(code),
             Mail::BusyTimeout(ms) => self.parts.node.set_busy_timeout(ms),
             Mail::Begin(reply) => {
-                let begun = self.parts.node.begin_cluster(now_ms());
+                self.micros = now_micros();
+                let begun = self.parts.node.begin_cluster(self.micros / 1000);
                 self.carry_out();
                 // The search for a cluster may have ended.
                 let _ = reply.send(begun);

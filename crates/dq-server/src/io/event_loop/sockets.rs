@@ -195,10 +195,10 @@ impl EventLoop {
                     // with it: the poll reports that only once.
                     let more = socket.has_more(count == self.scratch.len()) || socket.ending;
                     socket.drained = !more;
-                    let micros = now_micros();
-                    self.parts.node.measure(micros);
+                    self.micros = now_micros();
+                    self.parts.node.measure(self.micros);
                     let input = Input::Bytes(id, &self.scratch[..count]);
-                    self.parts.node.step(micros / 1000, input);
+                    self.parts.node.step(self.micros / 1000, input);
                     self.lower_confirmation();
                     self.carry_out();
                     let Some(socket) = self.sockets.get(&id) else {

@@ -1,0 +1,106 @@
+//! The connections of a node, by their ids.
+//!
+//! A request takes its connection out and puts it back four times. So each connection keeps its slot, and the slot of the
+//! last one is remembered: the tree is searched once.
+
+use std::collections::BTreeMap;
+
+use super::session::{Conn, ConnId};
+
+/// Connections, of which some may be taken out.
+#[derive(Debug, Default)]
+pub(super) struct Conns {
+    slot_of: BTreeMap<ConnId, usize>,
+    /// `None` if the slot is free, or its connection is taken out.
+    slots: Vec<Option<Box<Conn>>>,
+    free: Vec<usize>,
+    /// The connection that was taken out last, and its slot.
+    last: Option<(ConnId, usize)>,
+}
+
+impl Conns {
+    pub(super) fn insert(&mut self, conn: Conn) {
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        });
+        self.slot_of.insert(conn.id, slot);
+        self.slots[slot] = Some(Box::new(conn));
+    }
+
+    fn slot(&self, id: ConnId) -> Option<usize> {
+        match self.last {
+            Some((last, slot)) if last == id => Some(slot),
+            _ => self.slot_of.get(&id).copied(),
+        }
+    }
+
+    /// Takes a connection out. It has to be put back or removed.
+    pub(super) fn take(&mut self, id: ConnId) -> Option<Box<Conn>> {
+        let slot = self.slot(id)?;
+        self.last = Some((id, slot));
+        let conn = self.slots[slot].take();
+        debug_assert!(conn.is_some(), "connection {id} is continued already");
+        conn
+    }
+
+    pub(super) fn put_back(&mut self, conn: Box<Conn>) {
+        if let Some(slot) = self.slot(conn.id) {
+            self.slots[slot] = Some(conn);
+        }
+    }
+
+    /// Frees the slot of a connection that is taken out.
+    pub(super) fn remove(&mut self, id: ConnId) {
+        self.free.extend(self.slot_of.remove(&id));
+        self.last = None;
+    }
+
+    pub(super) fn get(&self, id: ConnId) -> Option<&Conn> {
+        self.slots[self.slot(id)?].as_deref()
+    }
+
+    pub(super) fn get_mut(&mut self, id: ConnId) -> Option<&mut Conn> {
+        let slot = self.slot(id)?;
+        self.slots[slot].as_deref_mut()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.slot_of.len()
+    }
+
+    /// Returns the connections that are not taken out, in the order of their ids.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Conn> {
+        let slots = self.slot_of.values();
+        slots.filter_map(|slot| self.slots[*slot].as_deref())
+    }
+
+    /// As [`Conns::iter`], in no particular order.
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Conn> {
+        self.slots.iter_mut().filter_map(Option::as_deref_mut)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_never_finds_the_connection_that_has_got_its_slot() {
+        let conn = |id| Conn {
+            id,
+            ..Conn::default()
+        };
+        let mut conns = Conns::default();
+        conns.insert(conn(1));
+        conns.insert(conn(2));
+        let (outer, inner) = (conns.take(2), conns.take(1));
+        assert!(inner.is_some() && conns.get(2).is_none());
+        conns.remove(1);
+        conns.insert(conn(3));
+        conns.put_back(outer.expect("it was there"));
+        assert!(conns.get(1).is_none() && conns.take(1).is_none());
+        let ids: Vec<ConnId> = conns.iter().map(|conn| conn.id).collect();
+        assert_eq!((ids, conns.len(), conns.slots.len()), (vec![2, 3], 2, 2));
+    }
+}
