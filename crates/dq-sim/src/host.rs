@@ -1,4 +1,5 @@
-//! The part of an event loop that works on the disk, without threads, for the simulator and the fuzzers.
+//! A node's directory without threads, for the simulator and the fuzzers. The work is that of the event loop's threads:
+//! [`storage`] and [`receiver`].
 //!
 //! [`Host::carry_out`] takes each output of a node, and returns what is left to its caller: the connections, and the
 //! time at which work is done and reported.
@@ -9,11 +10,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{
-    Compression, DataDir, DiskError, DiskOp, LogReader, LogWriter, Persist, SnapshotError,
-    SnapshotMeta, SnapshotWriter,
+    Compression, DataDir, DiskError, LogReader, LogWriter, SnapshotMeta, SnapshotWriter,
 };
 use dq_server::internals::node::{Input, Output};
-use dq_server::internals::{receiver, snapshot};
+use dq_server::internals::receiver;
+pub use dq_server::internals::storage::DiskWork;
+use dq_server::internals::storage::{self, Log};
 use dq_vfs::{Version, Vfs};
 
 /// What is left of an output.
@@ -23,25 +25,8 @@ pub enum Left {
     /// Inputs for the node, in order: the results of work that is done.
     Report(Vec<Input<'static>>),
     /// The output itself: it is for a connection, a worker or the program. [`Output::Snapshot`] is for
-    /// [`Host::write_snapshot`].
+    /// [`Host::write_snapshot`], [`Output::StoreLease`] for [`storage::store_lease`].
     Output(Output),
-}
-
-/// Work for the log's writer.
-#[derive(Debug)]
-pub enum DiskWork {
-    Persist(Persist),
-    /// Publish a snapshot whose files have their temporary names.
-    Publish(Box<SnapshotMeta>),
-}
-
-impl DiskWork {
-    pub fn ops(&self) -> &[DiskOp] {
-        match self {
-            DiskWork::Persist(persist) => &persist.ops,
-            DiskWork::Publish(_) => &[],
-        }
-    }
 }
 
 /// A snapshot that is being received.
@@ -55,7 +40,7 @@ struct Arriving {
 
 /// The directory of a running node.
 pub struct Host {
-    pub writer: LogWriter<SimDisk>,
+    pub log: Log<SimDisk>,
     reader: LogReader<SimDisk>,
     /// Keeps the directory locked.
     dir: DataDir<SimDisk>,
@@ -73,7 +58,7 @@ impl Host {
         compression: Compression,
     ) -> Host {
         Host {
-            writer,
+            log: Log::new(writer),
             reader: LogReader::new(dir.disk().clone()),
             dir,
             vfs,
@@ -90,9 +75,8 @@ impl Host {
         let mut inputs = Vec::new();
         match output {
             Output::Persist(persist) => return Left::Write(DiskWork::Persist(persist)),
-            Output::ReadLog(range) => {
-                inputs.push(Input::LogRead(range, self.reader.read(range).ok()))
-            }
+            Output::ReadLog(range) => inputs.push(storage::read_log(&mut self.reader, range)),
+            Output::StoreCluster(id) => storage::store_cluster(self.disk(), id),
             Output::ReceiveSnapshot(conn, meta, size) => {
                 let (meta, chunks) = (*meta, Vec::new());
                 self.arriving.insert(conn, Arriving { meta, size, chunks });
@@ -123,32 +107,19 @@ impl Host {
     }
 
     /// Does disk work, all of it in one go. Returns its reports.
-    pub fn write(&mut self, work: &[DiskWork]) -> Result<Vec<Input<'static>>, DiskError> {
-        let (mut batch, mut inputs) = (Vec::new(), Vec::new());
-        for work in work {
-            match work {
-                DiskWork::Persist(persist) => batch.push(persist.clone()),
-                DiskWork::Publish(meta) => {
-                    self.writer.publish_snapshot(meta)?;
-                    inputs.push(Input::SnapshotWritten(meta.clone(), true));
-                }
-            }
-        }
-        if !batch.is_empty() {
-            inputs.push(Input::Durable(self.writer.write(&batch)?));
-        }
+    pub fn write(&mut self, work: Vec<DiskWork>) -> Result<Vec<Input<'static>>, DiskError> {
+        let mut inputs = Vec::new();
+        self.log.write(work, |input| inputs.push(input))?;
         Ok(inputs)
     }
 
-    /// Writes a snapshot under temporary names. Returns the work that publishes it.
+    /// Writes a snapshot under temporary names. Returns the work that publishes it, or the report of its failure.
     pub fn write_snapshot(
         &self,
-        meta: &SnapshotMeta,
-        databases: &[(Bytes, Version)],
-    ) -> Result<DiskWork, SnapshotError> {
-        let written =
-            snapshot::write_snapshot(self.disk(), meta.clone(), databases, self.compression);
-        Ok(DiskWork::Publish(Box::new(written?)))
+        meta: Box<SnapshotMeta>,
+        databases: Vec<(Bytes, Version)>,
+    ) -> Result<DiskWork, Input<'static>> {
+        storage::write_snapshot(self.disk(), meta, databases, self.compression)
     }
 
     /// Stores and checks a snapshot, if all of it has arrived.

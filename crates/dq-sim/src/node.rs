@@ -12,8 +12,8 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::log::writer::WriterOptions;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{
-    Bounds, Compression, DataDir, DiskError, DiskOp, OpenError, Options, Prepared, ReadMode,
-    RecoverError, RecoverOptions, SnapshotError,
+    Bounds, Compression, DataDir, DiskError, DiskOp, OpenError, Options, ReadMode, RecoverError,
+    RecoverOptions, SnapshotError,
 };
 use dq_server::internals::Boot;
 use dq_server::internals::Settings;
@@ -42,8 +42,6 @@ pub(crate) enum Mail {
     Bytes(u64, Bytes),
     Closed(u64),
     DiskFailed(String),
-    /// This bound on leases is durable.
-    LeaseStored(u64),
     /// Another node asks for the read index.
     ReadIndexAsked(Asker),
     /// What the leader answers to this question.
@@ -70,15 +68,11 @@ pub(crate) struct Process {
     pub(crate) in_transit: BTreeSet<SnapshotName>,
     /// The directory has changed since its last check.
     pub(crate) files_changed: bool,
-    /// The disk has no space for further segments, as last reported.
-    pub(crate) is_full: bool,
     /// It is going to look for space.
     pub(crate) watches_space: bool,
     /// The program's reads.
     pub(crate) readers: Readers,
     pub(crate) next_conn: u64,
-    /// A bound on leases is being stored, or cannot be.
-    pub(crate) storing_lease: bool,
     /// Term and vote on disk.
     hard_state: (u64, u64),
     /// The highest entry that was stored in each term. It may have been replaced since.
@@ -240,11 +234,9 @@ impl Process {
             dials_at: None,
             in_transit: BTreeSet::new(),
             files_changed: true,
-            is_full: false,
             watches_space: false,
             readers: Readers::default(),
             next_conn: 2,
-            storing_lease: false,
             hard_state,
             stored,
         })
@@ -252,23 +244,20 @@ impl Process {
 
     /// Sets space aside for later writes, and reports whether there is any.
     pub(crate) fn prepare(&mut self) -> Result<(), DiskError> {
-        let mut prepared = Prepared::Unfinished;
-        while prepared == Prepared::Unfinished {
-            prepared = self.host.writer.prepare()?;
-        }
-        let is_full = prepared == Prepared::NoSpace;
-        if std::mem::replace(&mut self.is_full, is_full) != is_full {
-            self.mail.push_back(Mail::Input(Input::DiskFull(is_full)));
+        let mut report = |input| {
+            self.mail.push_back(Mail::Input(input));
             self.files_changed = true;
-        }
+        };
+        while !self.host.log.prepare(&mut report)? {}
         Ok(())
     }
 
     /// Does disk work, all of it in one go. Returns the reports for the end of its duration.
     pub(crate) fn write(&mut self, work: Vec<DiskWork>) -> Result<Vec<Mail>, DiskError> {
-        let mut last = self.host.writer.last_index();
-        let inputs = self.host.write(&work)?;
-        for op in work.iter().flat_map(DiskWork::ops) {
+        let mut last = self.host.log.writer.last_index();
+        let ops: Vec<DiskOp> = work.iter().flat_map(DiskWork::ops).cloned().collect();
+        let inputs = self.host.write(work)?;
+        for op in &ops {
             match op {
                 DiskOp::HardState { term, vote } => self.hard_state = (*term, *vote),
                 DiskOp::Append { entries } => {
@@ -306,7 +295,7 @@ impl Process {
             _ => &[],
         };
         let ops = ahead.iter().chain(&self.disk_queue).flat_map(DiskWork::ops);
-        dq_raft::kit::untouched(self.host.writer.last_index(), ops)
+        dq_raft::kit::untouched(self.host.log.writer.last_index(), ops)
     }
 }
 

@@ -5,7 +5,7 @@ use dq_raft::{DiskOp, Message, RaftRole, SnapshotReader};
 use dq_server::internals::exec::Job;
 use dq_server::internals::node::messages::{self, Received};
 use dq_server::internals::node::{Input, Output, Polled};
-use dq_server::internals::snapshot;
+use dq_server::internals::{snapshot, storage};
 use dq_sim::host::{DiskWork, Left};
 
 use super::{SAID_MAX, Shell, jobs, works};
@@ -64,8 +64,8 @@ impl Shell {
             Output::Execute(conn, job) => self.execute(conn, job),
             Output::Snapshot(meta, databases) => {
                 self.reached.note("snapshot taken");
-                let work = self.host.write_snapshot(&meta, &databases);
-                let written = works(self.host.write(&[work.expect("the disk works")]));
+                let work = self.host.write_snapshot(meta, databases);
+                let written = works(self.host.write(vec![work.expect("the disk works")]));
                 self.written.extend(written);
                 if !self.defer_disk
                     && let Some(report) = self.written.pop_front()
@@ -96,7 +96,11 @@ impl Shell {
             } else {
                 "leadership not handed over"
             }),
-            Output::Applied(..) => {}
+            Output::StoreLease(bound_ms) => {
+                self.again(storage::store_lease(self.host.disk(), bound_ms));
+            }
+            // There is no search for a cluster here.
+            Output::Applied(..) | Output::Claimed(_) => {}
             _ => unreachable!("no program reads here, and the host has carried out the rest"),
         }
     }
@@ -133,7 +137,7 @@ impl Shell {
                 DiskOp::LostLog { .. } => "disk: a log that was lost",
             });
         }
-        self.durable.extend(works(self.host.write(&[work])));
+        self.durable.extend(works(self.host.write(vec![work])));
         if !self.defer_disk
             && let Some(report) = self.durable.pop_back()
         {

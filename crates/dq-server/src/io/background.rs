@@ -17,8 +17,7 @@ use super::host::Host;
 use super::log_writer::LogQueue;
 use super::mailbox::{Mail, Mailbox};
 use super::peers::Peers;
-use super::threads;
-use crate::io::lease;
+use super::{storage, threads};
 use crate::io::snapshot;
 use crate::node::Input;
 use crate::node::messages;
@@ -43,8 +42,8 @@ pub(crate) struct Background {
     /// The thread that reads the log, started when a follower lags for the first time.
     reads: Option<(Sender<LogRange>, JoinHandle<()>)>,
     host: Arc<Host>,
-    /// The thread that stores a bound on leases, or did.
-    promise: Option<JoinHandle<()>>,
+    /// The threads that store the bound on leases and the cluster's identity, or did.
+    storing: Vec<JoinHandle<()>>,
     /// Snapshots that are being sent, or have been, by peer; true cancels one.
     sending: BTreeMap<u64, Arc<AtomicBool>>,
 }
@@ -65,19 +64,10 @@ impl Background {
         let report = mailbox.clone();
         let thread = threads::spawn("dq-snapshot", &mailbox, move || {
             for (meta, databases) in queue {
-                let index = meta.index;
-                let failed = meta.clone();
-                let written = snapshot::write_snapshot(&target, *meta, &databases, compression);
                 // The versions are dropped before the report, so that their memory is free when it arrives.
-                drop(databases);
-                match written {
-                    Ok(meta) => log.publish(Box::new(meta)),
-                    Err(error) => {
-                        log::error!(
-                            "cannot write snapshot {index}, the log keeps growing: {error}"
-                        );
-                        report.send(Mail::Input(Input::SnapshotWritten(failed, false)));
-                    }
+                match storage::write_snapshot(&target, meta, databases, compression) {
+                    Ok(publish) => log.push(publish),
+                    Err(failed) => report.send(Mail::Input(failed)),
                 }
             }
         })?;
@@ -88,7 +78,7 @@ impl Background {
             thread: Some(thread),
             reads: None,
             host,
-            promise: None,
+            storing: Vec::new(),
             sending: BTreeMap::new(),
         })
     }
@@ -113,15 +103,7 @@ impl Background {
         let mailbox = self.mailbox.clone();
         let read = move || {
             for range in queue {
-                let entries = reader.read(range);
-                if let Err(error) = &entries {
-                    log::warn!(
-                        "cannot read entries {} to {}: {error}; check the disk",
-                        range.first,
-                        range.last
-                    );
-                }
-                mailbox.send(Mail::Input(Input::LogRead(range, entries.ok())));
+                mailbox.send(Mail::Input(storage::read_log(&mut reader, range)));
             }
         };
         match threads::spawn("dq-read", &self.mailbox, read) {
@@ -143,17 +125,30 @@ impl Background {
         }
     }
 
-    /// Makes the cluster's identity durable. The node does not depend on it.
-    pub(crate) fn store_cluster(&self, id: ClusterId) {
+    /// Makes the cluster's identity durable.
+    pub(crate) fn store_cluster(&mut self, id: ClusterId) {
         let disk = self.disk.clone();
-        let store = move || {
-            if let Err(error) = id.write(&disk) {
-                log::warn!("cannot store the cluster's identity: {error}");
-            }
-        };
-        if let Err(error) = threads::spawn("dq-cluster", &self.mailbox, store) {
+        if let Err(error) = self.store(move || storage::store_cluster(&disk, id)) {
             log::warn!("cannot store the cluster's identity: {error}");
         }
+    }
+
+    /// Makes another bound on leases durable; a second one is requested only after the report.
+    pub(crate) fn store_lease(&mut self, bound_ms: u64) {
+        let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
+        let store = move || mailbox.send(Mail::Input(storage::store_lease(&disk, bound_ms)));
+        if let Err(error) = self.store(store) {
+            log::warn!("cannot save the lease duration, no thread: {error}");
+            self.mailbox.send(Mail::Input(Input::LeaseStored(None)));
+        }
+    }
+
+    /// Writes a small file on a thread that ends before the directory is unlocked.
+    fn store(&mut self, write: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        self.storing.retain(|thread| !thread.is_finished());
+        let thread = threads::spawn("dq-store", &self.mailbox, write)?;
+        self.storing.push(thread);
+        Ok(())
     }
 
     /// Looks at the machine and the process, and reports them; again only after the report.
@@ -162,26 +157,6 @@ impl Background {
         let look = move || mailbox.send(Mail::Host(host.report()));
         if let Err(error) = threads::spawn("dq-host", &self.mailbox, look) {
             log::debug!("no thread to look at the machine: {error}");
-        }
-    }
-
-    /// Makes another bound on leases durable; a second one is requested only after the report. Without one there are
-    /// no leases, and a majority confirms reads.
-    pub(crate) fn store_lease(&mut self, bound_ms: u64) {
-        let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
-        let store = move || {
-            let stored = lease::store(&disk, bound_ms);
-            if let Err(error) = &stored {
-                log::warn!("cannot save the lease duration, keeping the old one: {error}");
-            }
-            mailbox.send(Mail::LeaseStored(stored.is_ok().then_some(bound_ms)));
-        };
-        match threads::spawn("dq-promise", &self.mailbox, store) {
-            Ok(thread) => self.promise = Some(thread),
-            Err(error) => {
-                log::warn!("cannot save the lease duration, no thread: {error}");
-                self.mailbox.send(Mail::LeaseStored(None));
-            }
         }
     }
 
@@ -247,7 +222,7 @@ impl Background {
             drop(reads);
             let _ = thread.join();
         }
-        if let Some(thread) = self.promise.take() {
+        for thread in self.storing.drain(..) {
             let _ = thread.join();
         }
         self.work = None;

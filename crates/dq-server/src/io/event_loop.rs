@@ -115,8 +115,6 @@ pub(crate) struct EventLoop {
     refusing: bool,
     /// Replies to callers that wait for a transfer of leadership.
     transferring: Vec<crossbeam_channel::Sender<bool>>,
-    /// The time from which a bound on leases may be stored; `None` while one is being stored.
-    store_lease_at: Option<u64>,
     /// The time of the next look at the machine and the process.
     look_at: u64,
     scratch: Vec<u8>,
@@ -189,7 +187,6 @@ impl EventLoop {
             heap: Heap::default(),
             refusing: false,
             transferring: Vec::new(),
-            store_lease_at: Some(0),
             look_at: 0,
             scratch: vec![0; READ_BYTES],
             stopped: None,
@@ -380,23 +377,10 @@ impl EventLoop {
         }
         let held = self.parts.node.held_bytes();
         self.heap.give_back(self.sockets.len(), held);
-        if self.store_lease_at.is_some_and(|at| at <= now)
-            && let Some(bound_ms) = self.parts.node.lease_bound_to_store()
-        {
-            self.store_lease_at = None;
-            self.parts.background.store_lease(bound_ms);
-        }
         // Heartbeats make turns, so this needs no deadline. On a disk that hangs there is no further look.
         if self.look_at <= now {
             self.look_at = u64::MAX;
             self.parts.background.look_at_host();
-        }
-        if let Some(id) = self.parts.node.cluster_id_to_store() {
-            self.parts.background.store_cluster(id);
-            self.parts.peers.set_cluster(id);
-        }
-        if let Some(address) = self.parts.node.claimant() {
-            self.parts.peers.doubt(address);
         }
     }
 

@@ -3,39 +3,33 @@
 //! While one `fdatasync` runs, the writes of other clients queue up and share the next one. That is the group commit,
 //! and the reason why the event loop never waits for a disk.
 
-use crate::node::Input;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, unbounded};
-use dq_raft::{DiskError, FsDisk, LogWriter, Persist, Prepared, SnapshotMeta};
+use dq_raft::{DiskError, FsDisk, LogWriter, Persist};
 
 use super::clock::now_micros;
 use super::mailbox::{Mail, Mailbox};
+use super::storage::{DiskWork, Log, SPACE_RETRY_MS};
 use super::threads;
-
-/// Time between two checks for space on a full disk.
-const SPACE_RETRY: Duration = Duration::from_secs(1);
+use crate::node::Input;
 
 /// Batches taken at once, so that memory and the time to the first report stay bounded.
 const BATCHES: usize = 1024;
 
-#[derive(Debug)]
-enum Work {
-    Persist(Persist),
-    Publish(Box<SnapshotMeta>),
-    Stop,
-}
+/// Work for the thread; `None` ends it.
+type Work = Option<DiskWork>;
 
 /// A queue to the log writer, for other threads.
 #[derive(Debug, Clone)]
 pub(crate) struct LogQueue(Sender<Work>);
 
 impl LogQueue {
-    /// Publishes a snapshot whose files were written under temporary names.
-    pub(crate) fn publish(&self, meta: Box<SnapshotMeta>) {
+    /// Queues work behind that of the node.
+    pub(crate) fn push(&self, work: DiskWork) {
         // A thread that has ended has reported why.
-        let _ = self.0.send(Work::Publish(meta));
+        let _ = self.0.send(Some(work));
     }
 }
 
@@ -52,17 +46,18 @@ impl LogWriterThread {
     /// Sets space aside, and starts the thread. If the disk is full, that is the first report: a node must not accept
     /// writes that it cannot store.
     pub(crate) fn start(
-        mut writer: LogWriter<FsDisk>,
+        writer: LogWriter<FsDisk>,
         mailbox: Mailbox,
     ) -> std::io::Result<LogWriterThread> {
-        let prepared = writer.prepare().map_err(std::io::Error::other)?;
-        let full = prepared == Prepared::NoSpace;
-        if full {
-            report_space(&mailbox, full);
-        }
+        let mut log = Log::new(writer);
+        let prepared = log.prepare(|input| mailbox.send(Mail::Input(input)));
+        prepared.map_err(std::io::Error::other)?;
         let (work, queue) = unbounded();
         let thread = threads::spawn("dq-log", &mailbox.clone(), move || {
-            write_until_closed(writer, full, &queue, &mailbox)
+            if let Err(error) = write_until_closed(&mut log, &queue, &mailbox) {
+                mailbox.send(Mail::DiskFailed(error.to_string()));
+            }
+            log.writer
         })?;
         Ok(LogWriterThread {
             work,
@@ -81,7 +76,7 @@ impl LogWriterThread {
     pub(crate) fn persist(&mut self, persist: Persist) {
         self.asked = persist.id;
         // A thread that has ended has reported why.
-        let _ = self.work.send(Work::Persist(persist));
+        let _ = self.work.send(Some(DiskWork::Persist(persist)));
     }
 
     /// Notes that everything up to `id` was reported durable.
@@ -101,7 +96,7 @@ impl LogWriterThread {
 
     /// Writes the queued work, then closes the log if it is sound.
     pub(crate) fn stop(&mut self, sound: bool) -> Result<(), String> {
-        let _ = self.work.send(Work::Stop);
+        let _ = self.work.send(None);
         let Some(thread) = self.thread.take() else {
             return Ok(());
         };
@@ -114,85 +109,53 @@ impl LogWriterThread {
 }
 
 fn write_until_closed(
-    mut writer: LogWriter<FsDisk>,
-    full: bool,
-    queue: &Receiver<Work>,
-    mailbox: &Mailbox,
-) -> LogWriter<FsDisk> {
-    // A failed write or sync is final: data in the page cache may be lost, and only a restart that reads the disk can
-    // tell.
-    if let Err(error) = write_all(&mut writer, full, queue, mailbox) {
-        mailbox.send(Mail::DiskFailed(error.to_string()));
-    }
-    writer
-}
-
-/// Reports that the disk is full, or that it has space again.
-fn report_space(mailbox: &Mailbox, full: bool) {
-    if full {
-        log::warn!("the disk is full: reads go on, writes are refused until there is space")
-    } else {
-        log::warn!("the disk has space again")
-    }
-    mailbox.send(Mail::Input(Input::DiskFull(full)));
-}
-
-fn write_all(
-    writer: &mut LogWriter<FsDisk>,
-    mut full: bool,
+    log: &mut Log<FsDisk>,
     queue: &Receiver<Work>,
     mailbox: &Mailbox,
 ) -> Result<(), DiskError> {
-    let mut batch = Vec::new();
     let mut stopping = false;
-    while !stopping {
-        let mut next = match queue.try_recv() {
-            Ok(work) => work,
-            Err(TryRecvError::Disconnected) => return Ok(()),
-            Err(TryRecvError::Empty) => {
-                // There is no work: a good time to set space aside for later writes. If that fails, the node refuses
-                // writes while there is still space for those that it has accepted, and tries again until there is
-                // more.
-                let prepared = writer.prepare()?;
-                if prepared == Prepared::Unfinished {
-                    continue;
-                }
-                let no_space = prepared == Prepared::NoSpace;
-                if no_space != full {
-                    full = no_space;
-                    report_space(mailbox, full);
-                }
-                let wait = if full { SPACE_RETRY } else { Duration::MAX };
-                match queue.recv_timeout(wait) {
-                    Ok(work) => work,
-                    Err(RecvTimeoutError::Timeout) => continue,
-                    Err(RecvTimeoutError::Disconnected) => return Ok(()),
-                }
-            }
-        };
-        loop {
-            match next {
-                Work::Persist(persist) => batch.push(persist),
-                Work::Stop => stopping = true,
-                Work::Publish(meta) => {
-                    writer.publish_snapshot(&meta)?;
-                    mailbox.send(Mail::Input(Input::SnapshotWritten(meta, true)));
-                }
-            }
-            if batch.len() >= BATCHES {
-                break;
-            }
-            next = match queue.try_recv() {
-                Ok(work) => work,
-                Err(_) => break,
-            };
-        }
-        if !batch.is_empty() {
-            let began = now_micros();
-            let id = writer.write(&batch)?;
-            mailbox.send(Mail::Durable(id, now_micros().saturating_sub(began)));
-            batch.clear();
-        }
+    while !stopping && let Some(first) = next_work(log, queue, mailbox)? {
+        let more = queue.try_iter().take(BATCHES - 1).map_while(|work| {
+            stopping = work.is_none();
+            work
+        });
+        let mut began = now_micros();
+        log.write(std::iter::once(first).chain(more), |input| {
+            let took = now_micros().saturating_sub(began);
+            began += took;
+            mailbox.send(match input {
+                Input::Durable(id) => Mail::Durable(id, took),
+                input => Mail::Input(input),
+            });
+        })?;
     }
     Ok(())
+}
+
+/// Waits for work, and sets space aside meanwhile.
+fn next_work(
+    log: &mut Log<FsDisk>,
+    queue: &Receiver<Work>,
+    mailbox: &Mailbox,
+) -> Result<Work, DiskError> {
+    loop {
+        match queue.try_recv() {
+            Ok(work) => return Ok(work),
+            Err(TryRecvError::Disconnected) => return Ok(None),
+            Err(TryRecvError::Empty) => {}
+        }
+        if !log.prepare(|input| mailbox.send(Mail::Input(input)))? {
+            continue;
+        }
+        let wait = if log.is_full() {
+            Duration::from_millis(SPACE_RETRY_MS)
+        } else {
+            Duration::MAX
+        };
+        match queue.recv_timeout(wait) {
+            Ok(work) => return Ok(work),
+            Err(RecvTimeoutError::Disconnected) => return Ok(None),
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+    }
 }

@@ -44,8 +44,6 @@ pub enum Mail {
     Piped(NodeEnd, Mailbox),
     /// A pipe has new requests or room for answers, or it is closed.
     PipeReady(ConnId),
-    /// This bound on leases is durable; `None` if it could not be stored.
-    LeaseStored(Option<u64>),
     /// The snapshot is stored and read, or cannot be used.
     SnapshotReceived(ConnId, Box<Result<(SnapshotMeta, Databases), String>>),
     /// The program opens a reader of this database.

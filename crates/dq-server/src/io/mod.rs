@@ -39,6 +39,7 @@ pub mod receiver;
 pub(crate) mod schedule;
 pub mod snapshot;
 pub(crate) mod socket;
+pub mod storage;
 pub mod threads;
 pub(crate) mod tls;
 pub(crate) mod unproven;

@@ -1,12 +1,12 @@
 //! This node's cluster: its identity, its beginning, and this node's address in it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use dq_raft::log::identity::ClusterId;
 use dq_vfs::Version;
 use dq_wire::Configuration;
 
-use super::{Node, Raft};
+use super::{Node, Output, Raft};
 use crate::config::Settings;
 use crate::node::session::Conn;
 
@@ -37,6 +37,18 @@ pub(super) struct Identity {
     left_out: BTreeSet<u64>,
     /// Those that have tried to, and that the log names.
     refused: BTreeSet<u64>,
+}
+
+impl Identity {
+    /// Tells the host of a new identity, and of the last node that has claimed this one, once.
+    pub(super) fn report(&mut self, out: &mut VecDeque<Output>) {
+        if std::mem::take(&mut self.unstored) {
+            out.extend(self.known.map(Output::StoreCluster));
+        }
+        if let Some(address) = self.claimant.take() {
+            out.push_back(Output::Claimed(address));
+        }
+    }
 }
 
 impl Raft {
@@ -83,21 +95,9 @@ impl Node {
         committed.chain(heads).all(Version::holds_nothing)
     }
 
-    /// Returns the address of a node that takes this one for a member of its cluster, although this one has no other
-    /// member; once.
-    pub fn claimant(&mut self) -> Option<String> {
-        self.raft.members.cluster.claimant.take()
-    }
-
     /// Returns the identity of the cluster, if it has one.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.raft.members.cluster.known
-    }
-
-    /// Returns an identity that is to be made durable, once.
-    pub fn cluster_id_to_store(&mut self) -> Option<ClusterId> {
-        let unstored = std::mem::take(&mut self.raft.members.cluster.unstored);
-        self.raft.members.cluster.known.filter(|_| unstored)
     }
 
     /// Sets the identity of the cluster that this node has joined.

@@ -1,6 +1,7 @@
 //! All that passes between the node and its host.
 
 use bytes::Bytes;
+use dq_raft::log::identity::ClusterId;
 use dq_raft::{LogEntry, LogRange, Persist, SnapshotMeta};
 use dq_vfs::Version;
 
@@ -37,6 +38,8 @@ pub enum Input<'a> {
     LogRead(LogRange, Option<Vec<LogEntry>>),
     /// A snapshot is on disk, or could not be written.
     SnapshotWritten(Box<SnapshotMeta>, bool),
+    /// This bound on leases is durable; `None` if [`Output::StoreLease`] has failed.
+    LeaseStored(Option<u64>),
     /// This many bytes of an arriving snapshot are stored.
     SnapshotStored(ConnId, usize),
     /// A snapshot is stored and read, or cannot be used.
@@ -99,6 +102,13 @@ pub enum Output {
     ReadLog(LogRange),
     /// Write a snapshot of these databases.
     Snapshot(Box<SnapshotMeta>, Vec<(Bytes, Version)>),
+    /// Make this bound on leases durable, in ms, and answer with [`Input::LeaseStored`].
+    StoreLease(u64),
+    /// Make the identity of this node's cluster durable.
+    StoreCluster(ClusterId),
+    /// The node at this address takes this one for a member of its cluster, although this one has no other member: find
+    /// out which cluster is to go on.
+    Claimed(String),
     /// Send a raft message to another node.
     SendPeer {
         /// The node's id.

@@ -190,6 +190,7 @@ impl Node {
                 self.drive();
             }
             Input::SnapshotWritten(meta, written) => self.snapshot_written(*meta, written),
+            Input::LeaseStored(bound_ms) => self.raft.lease_stored(now, bound_ms),
             Input::SnapshotStored(id, size) => {
                 self.with(id, |node, conn| node.snapshot_stored(conn, size));
             }
@@ -251,6 +252,8 @@ impl Node {
         if let Some(leader) = &mut self.leadership.leader {
             leader.forget_empty_queues();
         }
+        self.raft.store_lease(self.now, &mut self.out);
+        self.raft.members.cluster.report(&mut self.out);
     }
 
     /// Ends what takes too much memory, and lets those go on that have waited for it.
@@ -326,21 +329,6 @@ impl Node {
     /// Returns the time until which this node's lease forbids it to vote; the directory stays locked until then.
     pub fn granted_until(&self) -> u64 {
         self.raft.driver.granted_until()
-    }
-
-    /// Returns a bound on leases that has to be made durable: see [`Driver::lease_bound_wanted`]. A lower bound
-    /// takes effect at once.
-    pub fn lease_bound_to_store(&mut self) -> Option<u64> {
-        let bound_ms = self.raft.driver.lease_bound_wanted()?;
-        if bound_ms < self.raft.driver.lease_bound() {
-            self.raft.driver.set_lease_bound(bound_ms);
-        }
-        Some(bound_ms)
-    }
-
-    /// Reports that this bound on leases is durable.
-    pub fn lease_bound_stored(&mut self, bound_ms: u64) {
-        self.raft.driver.set_lease_bound(bound_ms);
     }
 
     /// Returns the node's state.

@@ -11,12 +11,18 @@ use super::{Node, Output};
 use crate::config::Settings;
 use crate::error::FULL;
 
+/// Time between a bound on leases that could not be stored and the next attempt, ms. Heartbeats make turns, so this needs
+/// no deadline.
+const LEASE_RETRY_MS: u64 = 5_000;
+
 /// Raft, and the members of the cluster.
 pub(super) struct Raft {
     pub(super) driver: Driver,
     /// Raft's effects that are still to be carried out.
     pub(super) effects: Effects,
     pub(super) members: Members,
+    /// The time from which a bound on leases may be stored; never while one is being stored.
+    store_lease_at: u64,
 }
 
 /// Raft's effects that are to be carried out.
@@ -36,6 +42,29 @@ impl Raft {
             driver,
             effects: Effects::default(),
             members,
+            store_lease_at: 0,
+        }
+    }
+
+    /// Asks for a bound on leases to be made durable: see [`Driver::lease_bound_wanted`]. A lower bound takes effect at
+    /// once.
+    pub(super) fn store_lease(&mut self, now: u64, out: &mut VecDeque<Output>) {
+        if self.store_lease_at <= now
+            && let Some(bound_ms) = self.driver.lease_bound_wanted()
+        {
+            if bound_ms < self.driver.lease_bound() {
+                self.driver.set_lease_bound(bound_ms);
+            }
+            self.store_lease_at = u64::MAX;
+            out.push_back(Output::StoreLease(bound_ms));
+        }
+    }
+
+    pub(super) fn lease_stored(&mut self, now: u64, bound_ms: Option<u64>) {
+        self.store_lease_at = now;
+        match bound_ms {
+            Some(bound_ms) => self.driver.set_lease_bound(bound_ms),
+            None => self.store_lease_at += LEASE_RETRY_MS,
         }
     }
 

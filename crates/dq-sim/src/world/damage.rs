@@ -158,7 +158,7 @@ impl World {
         let Some(process) = &self.nodes[node].process else {
             return Damage::Unnoticed;
         };
-        let last = process.host.writer.last_index();
+        let last = process.host.log.writer.last_index();
         let term = process.machine.driver().term_at(last);
         let have = |slot: &Slot| {
             slot.process.as_ref().is_some_and(|other| {

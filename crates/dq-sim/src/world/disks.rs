@@ -79,8 +79,8 @@ impl World {
 
     /// Looks again after a second whether a full disk has space, as the real log writer does.
     pub(super) fn watch_space(&mut self, node: usize, process: &mut Process) {
-        if process.is_full && !std::mem::replace(&mut process.watches_space, true) {
-            self.later_after(SECOND, node, Later::Space);
+        if process.host.log.is_full() && !std::mem::replace(&mut process.watches_space, true) {
+            self.later_after(storage::SPACE_RETRY_MS * MS, node, Later::Space);
         }
     }
 
@@ -108,10 +108,11 @@ impl World {
         if self.nodes[node].life != life {
             return;
         }
-        match lease::store(&self.nodes[node].disk, bound_ms) {
-            Ok(()) => self.post(node, Mail::LeaseStored(bound_ms)),
-            Err(_) if !self.nodes[node].disk.has_power() => self.die(node, Death::Power),
-            Err(_) => {}
+        match storage::store_lease(&self.nodes[node].disk, bound_ms) {
+            Input::LeaseStored(None) if !self.nodes[node].disk.has_power() => {
+                self.die(node, Death::Power);
+            }
+            report => self.post(node, Mail::Input(report)),
         }
     }
 
@@ -129,16 +130,14 @@ impl World {
         if let Err(why) = self.checks[cluster].look_at_snapshot(&meta, &databases) {
             self.fail(format!("node {}: {why}", node + 1));
         }
-        let flow = match process.host.write_snapshot(&meta, &databases) {
+        let flow = match process.host.write_snapshot(meta, databases) {
             Ok(work) => {
                 process.disk_queue.push_back(work);
                 self.start_disk(node, &mut process)
             }
             Err(_) if !process.host.disk().has_power() => ControlFlow::Break(Death::Power),
-            Err(_) => {
-                process
-                    .mail
-                    .push_back(Mail::Input(Input::SnapshotWritten(meta, false)));
+            Err(failed) => {
+                process.mail.push_back(Mail::Input(failed));
                 ControlFlow::Continue(())
             }
         };

@@ -46,11 +46,11 @@ use dq_raft::rng::{Rng, mix};
 use dq_raft::sim_disk::{Loss, SimDisk};
 use dq_raft::{Message, SnapshotMeta};
 use dq_server::internals::exec::{self, Job};
-use dq_server::internals::lease;
 use dq_server::internals::node::messages;
 use dq_server::internals::node::session::Origin;
 use dq_server::internals::node::{Input, Output};
 use dq_server::internals::snapshot;
+use dq_server::internals::storage;
 use dq_vfs::{Version, Vfs};
 use dq_wire::{PROTOCOL_V1, Request};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -88,7 +88,7 @@ pub(crate) enum Event {
     /// A node's disk work is done.
     Disk(usize, u64),
     /// A bound on leases is stored.
-    Promise(usize, u64, u64),
+    Lease(usize, u64, u64),
     /// A link delivers on one of its lanes.
     Deliver(LinkId, usize),
     /// A link broke, as this end learns.
@@ -428,7 +428,7 @@ impl World {
                 }
             }
             Event::Disk(node, life) => self.disk_done(node, life),
-            Event::Promise(node, life, bound_ms) => self.lease_due(node, life, bound_ms),
+            Event::Lease(node, life, bound_ms) => self.lease_due(node, life, bound_ms),
             Event::Deliver(link, lane) => self.deliver(link, lane),
             Event::Broken(link, end) => self.broken(link, end),
             Event::Redial(node, life) => {

@@ -253,23 +253,6 @@ impl World {
             self.step(node, process, Input::Deadline)?;
         }
         self.step(node, process, Input::TurnEnd)?;
-        if !process.storing_lease
-            && let Some(bound_ms) = process.machine.lease_bound_to_store()
-        {
-            process.storing_lease = true;
-            let later = self.disk_time(node);
-            self.after(later, Event::Promise(node, self.nodes[node].life, bound_ms));
-        }
-        if let Some(id) = process.machine.cluster_id_to_store()
-            && id.write(process.host.disk()).is_err()
-            && !process.host.disk().has_power()
-        {
-            return ControlFlow::Break(Death::Power);
-        }
-        if let Some(address) = process.machine.claimant() {
-            let later = 2 * self.delay();
-            self.later_after(later, node, Later::LookAgain(address));
-        }
         self.look_at_files(node, process);
         ControlFlow::Continue(())
     }
@@ -319,11 +302,6 @@ impl World {
             Mail::ReadIndexAsked(asker) => return self.read_index_asked(node, process, asker),
             Mail::ReadIndex(question, answer) => {
                 return self.read_index_answered(node, process, question, answer);
-            }
-            Mail::LeaseStored(bound_ms) => {
-                process.storing_lease = false;
-                process.machine.lease_bound_stored(bound_ms);
-                return ControlFlow::Continue(());
             }
         };
         self.step(node, process, input)
@@ -445,6 +423,14 @@ impl World {
             Output::Snapshot(meta, databases) => {
                 let later = self.disk_time(node);
                 self.later_after(later, node, Later::Snapshot(meta, databases));
+            }
+            Output::StoreLease(bound_ms) => {
+                let later = self.disk_time(node);
+                self.after(later, Event::Lease(node, self.nodes[node].life, bound_ms));
+            }
+            Output::Claimed(address) => {
+                let later = 2 * self.delay();
+                self.later_after(later, node, Later::LookAgain(address));
             }
             Output::SendPeer {
                 to,

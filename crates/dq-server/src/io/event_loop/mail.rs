@@ -10,9 +10,6 @@ use crate::io::socket::Socket;
 use crate::metrics::{Metrics, ShellMetrics};
 use crate::node::Input;
 
-/// Time between a bound on leases that could not be stored and the next attempt, ms.
-const LEASE_RETRY_MS: u64 = 5_000;
-
 /// Time between two looks at the machine and the process, ms.
 const LOOK_MS: u64 = 5_000;
 
@@ -45,14 +42,6 @@ impl EventLoop {
             Mail::Piped(pipe, mailbox) => self.adopt_pipe(pipe, mailbox),
             Mail::PipeReady(id) => self.pipe_event(id),
             Mail::Dialled(id, attempt, stream) => self.dialled(id, attempt, stream),
-            Mail::LeaseStored(Some(bound_ms)) => {
-                self.store_lease_at = Some(0);
-                self.parts.node.lease_bound_stored(bound_ms);
-            }
-            // Heartbeats make turns, so this needs no deadline.
-            Mail::LeaseStored(None) => {
-                self.store_lease_at = Some(now_ms() + LEASE_RETRY_MS);
-            }
             Mail::SnapshotReceived(conn, received) => {
                 self.parts.receiver.ended(conn);
                 self.give(Input::SnapshotReceived(conn, received));

@@ -57,6 +57,12 @@ impl EventLoop {
                 Output::Snapshot(meta, databases) => {
                     self.parts.background.snapshot(meta, databases)
                 }
+                Output::StoreLease(bound_ms) => self.parts.background.store_lease(bound_ms),
+                Output::StoreCluster(id) => {
+                    self.parts.background.store_cluster(id);
+                    self.parts.peers.set_cluster(id);
+                }
+                Output::Claimed(address) => self.parts.peers.doubt(address),
                 Output::SendPeer {
                     to,
                     address,

@@ -1,0 +1,138 @@
+//! What each host of a node does on its disk, and reports back: the event loop on a real one, the simulator and the
+//! fuzzers on one in memory. A host only chooses the thread or the time of each call.
+
+use bytes::Bytes;
+use dq_raft::disk::Disk;
+use dq_raft::log::identity::ClusterId;
+use dq_raft::{
+    Compression, DiskError, DiskOp, LogRange, LogReader, LogWriter, Persist, Prepared, SnapshotMeta,
+};
+use dq_vfs::Version;
+
+use super::{lease, snapshot};
+use crate::node::Input;
+
+/// Time between two checks for space on a full disk, ms.
+pub const SPACE_RETRY_MS: u64 = 1000;
+
+/// Work on the log, which is done in order.
+#[derive(Debug)]
+pub enum DiskWork {
+    /// Make this durable.
+    Persist(Persist),
+    /// Publish a snapshot whose files have their temporary names.
+    Publish(Box<SnapshotMeta>),
+}
+
+impl DiskWork {
+    /// Returns its operations on the log.
+    pub fn ops(&self) -> &[DiskOp] {
+        match self {
+            DiskWork::Persist(persist) => &persist.ops,
+            DiskWork::Publish(_) => &[],
+        }
+    }
+}
+
+/// The log of a running node. Each error is final: data in the page cache may be lost, and only a restart that reads the
+/// disk can tell.
+#[derive(Debug)]
+pub struct Log<D: Disk> {
+    /// Writes the files.
+    pub writer: LogWriter<D>,
+    is_full: bool,
+}
+
+impl<D: Disk> Log<D> {
+    /// Returns a log for which no space has been set aside.
+    pub fn new(writer: LogWriter<D>) -> Log<D> {
+        let is_full = false;
+        Log { writer, is_full }
+    }
+
+    /// Returns whether the last report said that the disk is full.
+    pub fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    /// Does all of this work with one sync of the log.
+    pub fn write(
+        &mut self,
+        work: impl IntoIterator<Item = DiskWork>,
+        mut report: impl FnMut(Input<'static>),
+    ) -> Result<(), DiskError> {
+        let mut batch = Vec::new();
+        for work in work {
+            match work {
+                DiskWork::Persist(persist) => batch.push(persist),
+                DiskWork::Publish(meta) => {
+                    self.writer.publish_snapshot(&meta)?;
+                    report(Input::SnapshotWritten(meta, true));
+                }
+            }
+        }
+        if !batch.is_empty() {
+            report(Input::Durable(self.writer.write(&batch)?));
+        }
+        Ok(())
+    }
+
+    /// Sets space aside for later writes, while there is no work. Returns false if it has to be called again. Without
+    /// space, the node refuses writes while there is still room for those that it has accepted.
+    pub fn prepare(&mut self, report: impl FnOnce(Input<'static>)) -> Result<bool, DiskError> {
+        let is_full = match self.writer.prepare()? {
+            Prepared::Unfinished => return Ok(false),
+            prepared => prepared == Prepared::NoSpace,
+        };
+        if std::mem::replace(&mut self.is_full, is_full) != is_full {
+            if is_full {
+                log::warn!("the disk is full: reads go on, writes are refused until there is space")
+            } else {
+                log::warn!("the disk has space again")
+            }
+            report(Input::DiskFull(is_full));
+        }
+        Ok(true)
+    }
+}
+
+/// Reads entries of the log back.
+pub fn read_log<D: Disk>(reader: &mut LogReader<D>, range: LogRange) -> Input<'static> {
+    let entries = reader.read(range).inspect_err(|error| {
+        let LogRange { first, last, .. } = range;
+        log::warn!("cannot read entries {first} to {last}: {error}; check the disk");
+    });
+    Input::LogRead(range, entries.ok())
+}
+
+/// Writes a snapshot under temporary names. Returns the work that publishes it, or the report of its failure.
+pub fn write_snapshot<D: Disk>(
+    disk: &D,
+    meta: Box<SnapshotMeta>,
+    databases: Vec<(Bytes, Version)>,
+    compression: Compression,
+) -> Result<DiskWork, Input<'static>> {
+    match snapshot::write_snapshot(disk, (*meta).clone(), &databases, compression) {
+        Ok(written) => Ok(DiskWork::Publish(Box::new(written))),
+        Err(error) => {
+            let index = meta.index;
+            log::error!("cannot write snapshot {index}, the log keeps growing: {error}");
+            Err(Input::SnapshotWritten(meta, false))
+        }
+    }
+}
+
+/// Makes another bound on leases durable. Without one there are no leases, and a majority confirms reads.
+pub fn store_lease<D: Disk>(disk: &D, bound_ms: u64) -> Input<'static> {
+    let stored = lease::store(disk, bound_ms).inspect_err(|error| {
+        log::warn!("cannot save the lease duration, keeping the old one: {error}");
+    });
+    Input::LeaseStored(stored.ok().map(|()| bound_ms))
+}
+
+/// Makes the cluster's identity durable. The node does not depend on it.
+pub fn store_cluster<D: Disk>(disk: &D, id: ClusterId) {
+    if let Err(error) = id.write(disk) {
+        log::warn!("cannot store the cluster's identity: {error}");
+    }
+}
