@@ -235,7 +235,7 @@ impl EventLoop {
                     interrupt: job.handle.interrupt_handle(),
                 });
                 let began = now_micros();
-                let (event_loop, mut finished, was_leaving) = watchdog.run_job(self, conn, job)?;
+                let (event_loop, mut finished, was_leaving) = watchdog.run_job(self, conn, *job)?;
                 self = event_loop;
                 self.running = None;
                 let micros = now_micros();

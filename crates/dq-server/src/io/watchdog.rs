@@ -132,7 +132,7 @@ impl Watchdog {
         self: &Arc<Watchdog>,
         event_loop: Box<EventLoop>,
         conn: ConnId,
-        job: Box<Job>,
+        job: Job,
     ) -> Option<(Box<EventLoop>, Box<Finished>, bool)> {
         let at_work = event_loop.at_work();
         let mut state = self.state();
@@ -146,7 +146,7 @@ impl Watchdog {
         }
         let watchdog = Arc::clone(self);
         let leave = Arc::new(move || watchdog.leave(number));
-        let mut finished = Box::new(exec::run_on_loop(*job, leave));
+        let mut finished = Box::new(exec::run_on_loop(job, leave));
         let mut state = self.state();
         // The loop here may have been put down by the thread that runs it now.
         if state.begun == number
