@@ -69,6 +69,8 @@ impl World {
             return false;
         };
         self.change_disk(node, SimDisk::new(), until);
+        // A cluster that it had begun by mistake is gone too.
+        self.nodes[node].cluster = 0;
         true
     }
 

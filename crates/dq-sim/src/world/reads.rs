@@ -130,6 +130,10 @@ impl World {
 
     fn note_read(&mut self, node: usize, list: i64, began: u64, read: Result<Vec<i64>, String>) {
         self.trace(|| format!("n{} reads list {list} since {began}: {read:?}", node + 1));
+        // A cluster that a node has begun by mistake has other data, as for clients.
+        if self.nodes[node].cluster != 0 {
+            return;
+        }
         let histories = &mut self.shared.borrow_mut().histories;
         let history = histories.entry(workload::MAIN).or_default();
         match read {
