@@ -226,7 +226,8 @@ fn with_http_and(arguments: &[&str]) -> (Server, String) {
 
 #[track_caller]
 fn metric(http: &str, name: &str) -> u64 {
-    // The node answers with the same values for this long.
+    // The node may be collecting older values at this moment, and answers with them for 10 ms after that has ended.
+    get(http, "/metrics");
     thread::sleep(Duration::from_millis(10));
     let metrics = get(http, "/metrics").body;
     let value = metrics.lines().find_map(|line| line.strip_prefix(name));
