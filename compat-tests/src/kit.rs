@@ -250,10 +250,9 @@ pub fn build_go(go: &Path, name: &str, directory: &Path) -> io::Result<PathBuf> 
         .tempdir_in(directory)?;
     let built = own.path().join(name);
     let (succeeds, text) = Command::new(go)
-        .args(["build", "-buildvcs=false", "-o"])
+        .args(["build", "-buildvcs=false", "-mod=readonly", "-o"])
         .arg(&built)
         .arg(".")
-        .env("GOFLAGS", "-mod=readonly")
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("go").join(name))
         .outcome();
     if !succeeds {
