@@ -5,9 +5,9 @@
 //! locks have an effect.
 //!
 //! *The read lock* (a shared lock on a read slot). Taking it pins the granted version. If the header and
-//! the frames are of another version, the WAL is emptied and the header is rewritten to "no frames, N
-//! pages". SQLite notices the change, drops its cache and tries again, as if another process had
-//! committed. Releasing the lock unpins the version.
+//! the frames are of another version, the frames are retired and the header is rewritten to "all frames are
+//! in the main file, N pages". SQLite notices the change, drops its cache and tries again, as if another
+//! process had committed and made a checkpoint. Releasing the lock unpins the version.
 //!
 //! *The write lock.* The grant says whether it may be taken. When it is released, the header shows whether
 //! SQLite has committed, and the changed pages become a [`WriteSet`]. The node makes a version of it, or
@@ -22,7 +22,8 @@
 //! ```
 //!
 //! Frames of the connection's own commits are kept until another connection writes: header, frames and
-//! cache still match the head, so emptying the WAL would only take time.
+//! cache still match the head, so retiring them would only take time. The WAL begins again only after some
+//! transactions, since SQLite then clears 32 KiB of its index.
 //!
 //! *The schema.* SQLite keeps the schema in memory until it finds another schema cookie in a version. That is not enough
 //! if a version does not continue those that the connection has seen: its own commits were discarded, or the database is
@@ -54,7 +55,7 @@ use libsqlite3_sys as sqlite;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Maximum number of frames kept when another version is pinned. Each holds a page.
+/// Number of frames above which the WAL begins again at the next pin. Each may hold a page.
 const KEPT_FRAMES: usize = 32;
 
 /// Indexes of the locks in a WAL-index.
@@ -110,7 +111,7 @@ pub struct WriteSet {
 /// The content that header, frames and SQLite's cache represent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CacheState {
-    /// None that can be used again: the next pin empties the WAL.
+    /// None that can be used again: the next pin retires the frames.
     Nothing,
     /// The version with this number.
     Version(u64),
@@ -236,7 +237,7 @@ impl Connection {
         for (i, region) in self.regions.iter_mut().enumerate() {
             // Only the first region has a header. Its number matches no version, so the next pin rewrites it.
             let header = if i == 0 {
-                wal_index::empty(unnamed_number(), 0)
+                wal_index::checkpointed(unnamed_number(), 0, 0)
             } else {
                 [0; HEADER_SIZE]
             };
@@ -315,7 +316,7 @@ impl Connection {
                     .main()
                     .map(|version| (version.number(), version.page_count()));
                 let (number, page_count) = main.unwrap_or((unnamed_number(), 0));
-                region.set_header(&wal_index::empty(number, page_count));
+                region.set_header(&wal_index::checkpointed(number, page_count, 0));
                 self.shown = CacheState::Version(number);
             }
             self.regions.push(region);
@@ -325,6 +326,7 @@ impl Connection {
 
     pub(crate) fn unmap_regions(&mut self) {
         self.regions.clear();
+        self.wal.restart();
         self.shown = CacheState::Nothing;
     }
 
@@ -349,6 +351,10 @@ impl Connection {
         let slots = first..first.saturating_add(count);
         if slots.contains(&CHECKPOINT_SLOT) {
             // There are no checkpoints, since there is no file to write to.
+            return Err(Code(sqlite::SQLITE_BUSY));
+        }
+        if first >= FIRST_READ_SLOT && count > 1 {
+            // SQLite would begin the WAL again, which only a pin may do. It appends instead, as beside a reader.
             return Err(Code(sqlite::SQLITE_BUSY));
         }
         if !slots.contains(&WRITE_SLOT) {
@@ -425,7 +431,7 @@ impl Connection {
         if let Some(chain) = &mut self.chain {
             // Later transactions of the job read its own commits.
             if let Some(version) = chain.replaced_by.take() {
-                self.restart(&version);
+                self.show(&version);
                 self.pin = Some(version);
                 self.shown = CacheState::Chain;
             }
@@ -443,18 +449,22 @@ impl Connection {
         if self.shown != CacheState::Version(version.number())
             || self.wal.frame_count() > KEPT_FRAMES
         {
-            self.restart(&version);
+            self.show(&version);
         }
         self.pin = Some(version);
         Ok(())
     }
 
-    /// Empties the WAL, and makes the header match `version`.
-    fn restart(&mut self, version: &Version) {
-        self.wal.restart();
+    /// Makes the header match `version`, with no frame to read.
+    fn show(&mut self, version: &Version) {
+        if self.wal.frame_count() > KEPT_FRAMES {
+            self.wal.restart();
+        }
+        let frames = self.wal.retire();
         self.own_frames = false;
         if let Some(region) = self.regions.first_mut() {
-            region.set_header(&wal_index::empty(version.number(), version.page_count()));
+            let header = wal_index::checkpointed(version.number(), version.page_count(), frames);
+            region.set_header(&header);
         }
         self.shown = CacheState::Version(version.number());
     }

@@ -7,12 +7,13 @@
 //!
 //! ```text
 //! WAL file:  32 bytes | frame 1: 24 bytes, page | frame 2: 24 bytes, page | ..
-//!                        frames 1..=published: earlier commits of this connection
+//!                        frames 1..=retired: without pages; SQLite reads the main file instead
+//!                        up to published: earlier commits of this connection
 //!                        later frames: the transaction that is being written
 //! ```
 //!
 //! Invariants:
-//! - `published <= frames.len()`.
+//! - `retired <= published <= frames.len()`.
 //! - A page in a write set is never changed: a write creates a new page.
 //! - While the write lock is free, `frames.len() == published`.
 
@@ -48,6 +49,7 @@ pub(crate) enum Part {
 pub(crate) struct Wal {
     header: [u8; WAL_HEADER_SIZE],
     frames: Vec<Frame>,
+    retired: usize,
     published: usize,
     /// Number of uncommitted frames at which the distinct pages are counted again.
     recount_at: usize,
@@ -187,7 +189,7 @@ impl Wal {
             None => &frame.header[within..],
             Some(at) => match &frame.page {
                 Some(page) => &page.bytes()[at..],
-                // SQLite writes a frame's page right after its header, and reads only what it has written.
+                // SQLite writes a frame's page right after its header, and reads no retired one.
                 None => &[0; PAGE_SIZE][at..],
             },
         }
@@ -227,15 +229,25 @@ impl Wal {
 
     /// Returns the newest page 1 in the frames.
     pub(crate) fn page_one(&self) -> Option<&Page> {
-        self.frames
+        self.frames[self.retired..]
             .iter()
             .rfind(|frame| frame.page_no() == 1)?
             .page
             .as_ref()
     }
 
+    /// Drops the pages of all frames, between transactions. Returns the number of frames.
+    pub(crate) fn retire(&mut self) -> u32 {
+        for frame in &mut self.frames[self.retired..] {
+            frame.page = None;
+        }
+        self.retired = self.frames.len();
+        self.retired as u32
+    }
+
     /// Removes all frames.
     pub(crate) fn restart(&mut self) {
+        self.retired = 0;
         self.published = 0;
         self.recount_at = 0;
         self.truncate(0);

@@ -2,8 +2,8 @@
 //!
 //! The first 136 bytes of the WAL-index describe the WAL: two copies of a 48-byte header, then the data
 //! that checkpoints and readers share. SQLite writes them only at a commit. They are sufficient to show
-//! SQLite another state of the database: with a header for "no frames, N pages" it reads the main file,
-//! and if the header differs from the last one it has seen, it drops its cache.
+//! SQLite another state of the database: with a header for "all frames are backfilled, N pages" it reads the
+//! main file, and if the header differs from the last one it has seen, it drops its cache.
 //!
 //! ```text
 //!   0 version  4 unused  8 change counter  12 initialised, byte order, page size
@@ -30,19 +30,20 @@ pub(crate) struct Summary {
     pub(crate) page_count: u32,
 }
 
-/// Returns the header of an empty WAL on a main file of `page_count` pages. To SQLite, headers with
-/// different version numbers are different.
+/// Returns the header of a WAL whose `frames` are all in a main file of `page_count` pages. To SQLite, headers
+/// with different version numbers are different.
 #[expect(
     clippy::host_endian_bytes,
     reason = "the WAL-index is in the machine's byte order"
 )]
-pub(crate) fn empty(version_number: u64, page_count: u32) -> [u8; HEADER_SIZE] {
+pub(crate) fn checkpointed(version_number: u64, page_count: u32, frames: u32) -> [u8; HEADER_SIZE] {
     let mut header = [0; 48];
     header[..4].copy_from_slice(&FORMAT.to_ne_bytes());
     header[8..12].copy_from_slice(&(version_number as u32).to_ne_bytes());
     header[12] = 1;
     header[13] = u8::from(cfg!(target_endian = "big"));
     header[14..16].copy_from_slice(&(crate::PAGE_SIZE as u16).to_ne_bytes());
+    header[16..20].copy_from_slice(&frames.to_ne_bytes());
     header[20..24].copy_from_slice(&page_count.to_ne_bytes());
     header[32..40].copy_from_slice(&version_number.to_ne_bytes());
     let [first, second] = checksum(&header[..40]);
@@ -52,6 +53,7 @@ pub(crate) fn empty(version_number: u64, page_count: u32) -> [u8; HEADER_SIZE] {
     let mut all = [0; HEADER_SIZE];
     all[..48].copy_from_slice(&header);
     all[48..96].copy_from_slice(&header);
+    all[96..100].copy_from_slice(&frames.to_ne_bytes());
     for mark in 1..5 {
         let at = 100 + 4 * mark;
         all[at..at + 4].copy_from_slice(&UNUSED_MARK.to_ne_bytes());
@@ -97,7 +99,7 @@ mod tests {
 
     #[test]
     fn a_header_says_no_frames_and_the_number_of_pages() {
-        let header = empty(7, 99);
+        let header = checkpointed(7, 99, 0);
         assert_eq!(
             summary(&header),
             Summary {
@@ -110,15 +112,26 @@ mod tests {
 
     #[test]
     fn headers_of_two_versions_differ_in_the_part_that_sqlite_compares() {
-        let base = empty(1, 1);
+        let base = checkpointed(1, 1, 0);
         for number in [0, 2, 1 << 32 | 1, u64::MAX] {
-            assert_ne!(empty(number, 1)[..48], base[..48], "version {number}");
+            assert_ne!(
+                checkpointed(number, 1, 0)[..48],
+                base[..48],
+                "version {number}"
+            );
         }
     }
 
     #[test]
+    fn frames_that_remain_are_backfilled() {
+        let header = checkpointed(1, 1, 5);
+        assert_eq!(summary(&header).mx_frame, 5);
+        assert_eq!(header[96..100], header[16..20]);
+    }
+
+    #[test]
     fn read_marks_are_unused_and_nothing_is_backfilled() {
-        let header = empty(1, 1);
+        let header = checkpointed(1, 1, 0);
         assert_eq!(header[96..104], [0; 8]);
         assert_eq!(header[104..120], [255; 16]);
         assert_eq!(header[128..136], [0; 8]);
