@@ -33,7 +33,7 @@ use crate::sql::{self, SqlText};
 pub(crate) use handle::Handle;
 use handle::{Length, Prepared, lookup};
 use run::Run;
-pub(crate) use values::{ColumnClass, bindable, column_classes, value};
+pub(crate) use values::{Classes, bindable};
 
 mod handle;
 mod recent;
@@ -211,7 +211,6 @@ struct Rows {
     streaming: bool,
     /// It stands at a row that is in no message yet.
     is_ahead: bool,
-    classes: Vec<ColumnClass>,
 }
 
 /// A job: the work, the connection that it runs on, and the versions and rights that the node grants it.

@@ -125,8 +125,14 @@ pub(crate) fn is_one_select(text: &str) -> bool {
 }
 
 fn begins_with(text: &[u8], words: &[&str]) -> bool {
-    let first = first_word(text.trim_ascii_start());
-    let is_first = |word: &&str| first.eq_ignore_ascii_case(word.as_bytes());
+    let text = text.trim_ascii_start();
+    let is_first = |word: &&str| {
+        text.split_at_checked(word.len())
+            .is_some_and(|(first, rest)| {
+                first.eq_ignore_ascii_case(word.as_bytes())
+                    && !rest.first().is_some_and(u8::is_ascii_alphabetic)
+            })
+    };
     words.iter().any(is_first)
 }
 

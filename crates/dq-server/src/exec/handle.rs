@@ -2,8 +2,8 @@
 
 use dq_vfs::{Db, InterruptHandle, Stmt, TxnState};
 
-use super::INLINE_STEPS;
 use super::recent::Recent;
+use super::{Classes, INLINE_STEPS};
 use crate::sql;
 
 /// A client's open database: the SQLite connection and its prepared statements.
@@ -25,6 +25,7 @@ pub(super) struct Prepared {
     pub(super) wrote: bool,
     /// Its rows are results. Those of `PRAGMA incremental_vacuum` have no columns, and only divide its work.
     pub(super) has_columns: bool,
+    pub(super) classes: Classes,
 }
 
 /// The length of a statement's run, against the budget of the event loop.
@@ -40,6 +41,7 @@ impl Prepared {
             is_heavy: sql::is_heavy(stmt.sql()),
             has_columns: stmt.column_count() > 0,
             last: None,
+            classes: Classes::default(),
             stmt,
             wrote: false,
         }

@@ -4,7 +4,7 @@ use dq_vfs::{Access, Db, Notice, SCHEMA_STEPS, Step, Stmt, Version, Write, Write
 use dq_wire::{RowsEncoder, RowsEnd};
 
 use super::handle::{Handle, Length, Prepared, lookup};
-use super::values::{bind, bind_query, column_classes, push_row, row_size};
+use super::values::{bind, bind_query, row_size};
 use super::{
     Call, HUGE_ROWS_BYTES, INLINE_STEPS, Outcome, RETURNING_BYTES, ROW_BYTES_MAX, ROWS_JOB_BYTES,
     ROWS_MESSAGE_BYTES, Rows, STATEMENTS_PER_JOB, Text, TypedNull,
@@ -312,9 +312,7 @@ impl Run {
         }
         let first = self.step(db, prepared);
         if !matches!(first, Stepped::Stop(_)) {
-            // The columns are those of the rows only now: the first step prepares the statement again if the
-            // schema has changed.
-            rows.classes = column_classes(&prepared.stmt);
+            prepared.classes.refresh(&prepared.stmt);
         }
         first
     }
@@ -342,7 +340,7 @@ impl Run {
                         return stopped(outcome, batch.discard(), rows.streaming);
                     }
                     Stepped::Row => {
-                        push_row(&mut batch, &prepared.stmt, &rows.classes, self.typed_null);
+                        batch.push_values(prepared.classes.values(&prepared.stmt, self.typed_null));
                     }
                     Stepped::Done => {
                         prepared.end();

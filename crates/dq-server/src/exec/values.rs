@@ -1,7 +1,7 @@
 //! Values between the protocol and SQLite.
 
 use dq_vfs::{BindRef, ColumnRef, Stmt};
-use dq_wire::{ParamsBuf, RowsEncoder, ValueRef};
+use dq_wire::{ParamsBuf, ValueRef};
 
 use super::TypedNull;
 use crate::sql;
@@ -44,20 +44,57 @@ pub(super) fn bind_query(stmt: &mut Stmt, params: &mut ParamsBuf) -> Result<(), 
 
 /// The wire type of a column's values, by its declared type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ColumnClass {
+enum ColumnClass {
     Plain,
     Date,
     Boolean,
 }
 
-pub(crate) fn column_classes(stmt: &Stmt) -> Vec<ColumnClass> {
-    (0..stmt.column_count())
-        .map(|i| match stmt.column_decltype(i) {
+/// The classes of a statement's columns.
+#[derive(Debug, Default)]
+pub(crate) struct Classes {
+    /// The number of times that the statement had been prepared again when they were read.
+    read_at: Option<i32>,
+    /// Without the plain ones at the end.
+    classes: Vec<ColumnClass>,
+}
+
+impl Classes {
+    /// Reads the classes if the columns may be new, and returns whether they may. Call this after the first step of a run,
+    /// which prepares the statement again if the schema has changed.
+    pub(crate) fn refresh(&mut self, stmt: &Stmt) -> bool {
+        let now = Some(stmt.reprepared());
+        if std::mem::replace(&mut self.read_at, now) == now {
+            return false;
+        }
+        let class = |column| match stmt.column_decltype(column) {
             Some(t) if is_any(t, &["DATETIME", "DATE", "TIMESTAMP"]) => ColumnClass::Date,
             Some(t) if is_any(t, &["BOOLEAN"]) => ColumnClass::Boolean,
             _ => ColumnClass::Plain,
+        };
+        self.classes = (0..stmt.column_count()).map(class).collect();
+        while self.classes.last() == Some(&ColumnClass::Plain) {
+            self.classes.pop();
+        }
+        true
+    }
+
+    /// Returns the values of the statement's current row, as clients get them.
+    pub(crate) fn values<'s>(
+        &self,
+        stmt: &'s Stmt,
+        typed_null: TypedNull,
+    ) -> impl ExactSizeIterator<Item = ValueRef<'s>> {
+        (0..stmt.column_count()).map(move |column| {
+            let class = self.classes.get(column).copied();
+            value(
+                stmt,
+                column,
+                class.unwrap_or(ColumnClass::Plain),
+                typed_null,
+            )
         })
-        .collect()
+    }
 }
 
 pub(super) fn is_any(decltype: &[u8], names: &[&str]) -> bool {
@@ -73,24 +110,8 @@ pub(super) fn row_size(stmt: &Stmt) -> usize {
         .fold(0, usize::saturating_add)
 }
 
-/// Encodes the statement's current row.
-pub(super) fn push_row(
-    batch: &mut RowsEncoder,
-    stmt: &Stmt,
-    classes: &[ColumnClass],
-    typed_null: TypedNull,
-) {
-    let columns = classes.iter().enumerate();
-    batch.push_values(columns.map(|(i, class)| value(stmt, i, *class, typed_null)));
-}
-
 /// Returns the value of a column as clients get it.
-pub(crate) fn value(
-    stmt: &Stmt,
-    column: usize,
-    class: ColumnClass,
-    typed_null: TypedNull,
-) -> ValueRef<'_> {
+fn value(stmt: &Stmt, column: usize, class: ColumnClass, typed_null: TypedNull) -> ValueRef<'_> {
     match (stmt.column(column), class) {
         (ColumnRef::Integer(v), ColumnClass::Date) => ValueRef::UnixTime(v),
         (ColumnRef::Integer(v), ColumnClass::Boolean) => ValueRef::Boolean(v.cast_unsigned()),

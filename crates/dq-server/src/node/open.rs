@@ -107,12 +107,10 @@ impl Node {
             let empty = Database::new(dq_vfs::Version::empty(number));
             self.databases.by_name.insert(name.clone(), empty);
         }
-        let database = self
-            .databases
-            .by_name
-            .get_mut(&name)
-            .expect("it was just found or made");
-        let committed = database.committed.clone();
+        // All sessions share the bytes of the name, which each request compares several times.
+        let found = self.databases.by_name.get_key_value(&name);
+        let (name, database) = found.expect("it was just found or made");
+        let (name, committed) = (name.clone(), database.committed.clone());
         let opened = Db::open(&self.databases.vfs, &name, committed.clone());
         let mut db = match opened {
             Ok(db) => db,

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use dq_vfs::{InterruptHandle, TxnState};
 use dq_wire::header::{BODY_SIZE_HARD_MAX, Header, PROTOCOL_LEGACY, PROTOCOL_V1};
 
@@ -216,13 +216,18 @@ impl Conn {
         if self.buffer.len() - Header::SIZE < size {
             return Frame::Incomplete;
         }
-        let mut frame = self.buffer.split_to(Header::SIZE + size);
-        let body = frame.split_off(Header::SIZE).freeze();
+        let mut frame = if self.buffer.len() == Header::SIZE + size {
+            // The next request gets memory that another one has just used, and an idle connection keeps none.
+            std::mem::take(&mut self.buffer)
+        } else {
+            self.buffer.split_to(Header::SIZE + size)
+        };
+        frame.advance(Header::SIZE);
         if size > READ_AHEAD_BYTES {
             // The rest shares the memory of the large message, and would keep it for as long as the connection lives.
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
-        Frame::Message(header, body)
+        Frame::Message(header, frame.freeze())
     }
 
     /// Returns what is behind the refused request in bytes that have arrived.

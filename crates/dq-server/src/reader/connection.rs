@@ -12,7 +12,7 @@ use dq_wire::ValueRef;
 
 use super::shared::{Database, Seat, Shared};
 use crate::error::{INTERRUPTED, OUTDATED};
-use crate::exec::{ColumnClass, INLINE_STEPS, TypedNull, bindable, column_classes, value};
+use crate::exec::{Classes, INLINE_STEPS, TypedNull, bindable};
 use crate::io::mailbox::Mail;
 use crate::io::watches::PAGES_MAX;
 use crate::sql;
@@ -71,9 +71,7 @@ struct Prepared {
     stmt: Stmt,
     /// The highest number of a parameter.
     params: usize,
-    /// How many times the statement had been prepared again when its columns were looked at; `None` before that.
-    looked_at: Option<i32>,
-    classes: Vec<ColumnClass>,
+    classes: Classes,
     row: LocalRow,
     /// The last run that was timed took less than [`SHORT`].
     is_short: bool,
@@ -254,8 +252,7 @@ impl Connection {
             sql: sql.into(),
             params: stmt.param_count(),
             stmt,
-            looked_at: None,
-            classes: Vec::new(),
+            classes: Classes::default(),
             row: LocalRow::default(),
             is_short: false,
         })
@@ -319,20 +316,16 @@ fn rows(
         stmt, row, classes, ..
     } = prepared;
     let mut step = stmt.step().map_err(of_sqlite)?;
-    // The columns are those of the rows only now: the first step prepares the statement again if the schema has
-    // changed.
-    let now = Some(stmt.reprepared());
-    if std::mem::replace(&mut prepared.looked_at, now) != now {
+    if classes.refresh(stmt) {
         row.set_columns((0..stmt.column_count()).map(|column| stmt.column_name(column)));
-        *classes = column_classes(stmt);
     }
     loop {
         if step != Step::Row {
             return Ok(row.columns());
         }
         row.clear();
-        for (column, class) in classes.iter().enumerate() {
-            row.push(value(stmt, column, *class, TypedNull::Exact));
+        for value in classes.values(stmt, TypedNull::Exact) {
+            row.push(value);
         }
         take(&row.row())?;
         step = stmt.step().map_err(of_sqlite)?;

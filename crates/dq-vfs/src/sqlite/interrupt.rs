@@ -1,7 +1,7 @@
 //! Interrupting statements from other threads.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use libsqlite3_sys as sqlite;
 
@@ -9,11 +9,11 @@ use libsqlite3_sys as sqlite;
 /// has been closed.
 #[derive(Clone)]
 pub struct InterruptHandle {
-    target: Arc<Mutex<Target>>,
     ended: Ended,
 }
 
-/// The connection, until it is closed.
+/// The connection, while it is open.
+#[derive(Default)]
 struct Target(Option<*mut sqlite::sqlite3>);
 
 // SAFETY: sqlite3_interrupt may be called from any thread while the connection is open, and the
@@ -22,16 +22,20 @@ unsafe impl Send for Target {}
 
 impl InterruptHandle {
     pub(crate) fn new(db: *mut sqlite::sqlite3, ended: Ended) -> InterruptHandle {
-        InterruptHandle {
-            target: Arc::new(Mutex::new(Target(Some(db)))),
-            ended,
-        }
+        let handle = InterruptHandle { ended };
+        handle.target().0 = Some(db);
+        handle
+    }
+
+    fn target(&self) -> MutexGuard<'_, Target> {
+        let target = self.ended.0.target.lock();
+        target.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes the running statement, if any, fail with SQLITE_INTERRUPT (9). Does not affect later
     /// statements.
     pub fn interrupt(&self) {
-        let target = self.target.lock().unwrap_or_else(PoisonError::into_inner);
+        let target = self.target();
         if let Some(db) = target.0 {
             // SAFETY: the connection stays open while the lock is held.
             unsafe { sqlite::sqlite3_interrupt(db) };
@@ -55,7 +59,7 @@ impl InterruptHandle {
 
     /// Called before the connection is closed.
     pub(crate) fn retire(&self) {
-        self.target.lock().unwrap_or_else(PoisonError::into_inner).0 = None;
+        self.target().0 = None;
     }
 }
 
@@ -65,6 +69,7 @@ pub(crate) struct Ended(Arc<Interrupts>);
 
 #[derive(Default)]
 struct Interrupts {
+    target: Mutex<Target>,
     permanent: AtomicBool,
     /// The call into SQLite that is at work was interrupted. Before 3.41, SQLite does not tell.
     call: AtomicBool,
