@@ -3,6 +3,7 @@
 //! The properties are hints about cost and emptiness. A wrong one costs a change of threads, never a wrong result.
 
 use bytes::Bytes;
+use dq_wire::sql::{Lexeme, lexemes};
 
 /// SQL as received, with a zero byte at the end: SQLite then parses it in place. Without that byte it copies the rest
 /// of the text for each of its statements.
@@ -43,24 +44,15 @@ pub(crate) fn until_nul(text: &[u8]) -> &[u8] {
 ///
 /// SQLite is not asked: it carries out `PRAGMA foreign_keys = OFF` and others while it prepares them.
 pub(crate) fn is_blank(text: &[u8]) -> bool {
-    matches!(behind_blank(text), [] | [0, ..])
+    behind_blank(text).is_empty()
 }
 
 /// Returns whether the text is a PRAGMA with another statement behind it. Such a text has to be refused before SQLite
 /// prepares the PRAGMA, and thereby carries it out.
 pub(crate) fn is_pragma_with_tail(text: &[u8]) -> bool {
-    let mut rest = behind_pragma(text).unwrap_or_default();
-    loop {
-        rest = match rest {
-            [] | [0, ..] => return false,
-            [b';', tail @ ..] => return !is_blank(tail),
-            [b'-', b'-', comment @ ..] => behind(comment, b"\n"),
-            [b'/', b'*', comment @ ..] => behind(comment, b"*/"),
-            [quote @ (b'\'' | b'"' | b'`'), quoted @ ..] => behind(quoted, &[*quote]),
-            [b'[', quoted @ ..] => behind(quoted, b"]"),
-            [_, rest @ ..] => rest,
-        };
-    }
+    let rest = behind_pragma(text).unwrap_or_default();
+    let semicolon = lexemes(rest).find(|(lexeme, _)| *lexeme == Lexeme::Other(b';'));
+    semicolon.is_some_and(|(_, place)| !is_blank(&rest[place.end..]))
 }
 
 /// Returns the text behind the word PRAGMA, if that is the statement. SQLite carries some out even behind EXPLAIN.
@@ -75,29 +67,10 @@ fn behind_pragma(text: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns the text behind white space, comments and semicolons.
-fn behind_blank(mut text: &[u8]) -> &[u8] {
-    loop {
-        text = match text {
-            [b' ' | b'\t' | b'\n' | b'\r' | 0x0c | b';', rest @ ..] => rest,
-            // A byte order mark.
-            [0xef, 0xbb, 0xbf, rest @ ..] => rest,
-            [b'-', b'-', comment @ ..] => behind(comment, b"\n"),
-            [b'/', b'*', comment @ ..] if !matches!(comment, [] | [0, ..]) => {
-                behind(comment, b"*/")
-            }
-            _ => return text,
-        };
-    }
-}
-
-/// Returns the text behind the `end` of a comment or quotation; nothing if a zero byte or the end of the text comes
-/// before it.
-fn behind<'t>(comment: &'t [u8], end: &[u8]) -> &'t [u8] {
-    let mut parts = comment.windows(end.len());
-    match parts.position(|part| part == end || part[0] == 0) {
-        Some(at) if comment[at] != 0 => &comment[at + end.len()..],
-        _ => &[],
-    }
+fn behind_blank(text: &[u8]) -> &[u8] {
+    let mut lexemes = lexemes(text);
+    let found = lexemes.find(|(lexeme, _)| !lexeme.is_blank() && *lexeme != Lexeme::Other(b';'));
+    found.map_or(&[], |(_, place)| &text[place.start..])
 }
 
 /// Returns whether a statement usually only reads, by its first word.

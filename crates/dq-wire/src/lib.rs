@@ -72,6 +72,7 @@ pub mod report;
 pub mod request;
 pub mod response;
 pub mod rows;
+pub mod sql;
 pub mod tuple;
 pub mod value;
 

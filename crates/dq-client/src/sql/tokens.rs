@@ -1,7 +1,9 @@
-//! A tokenizer for SQL, simplified from SQLite's rules.
+//! The tokens of an SQL text that matter to a client.
 //!
 //! Comments and white space are skipped. Literals, quoted names and operators are all [`Token::Other`],
 //! since they contain no keywords, parameters, parentheses or semicolons.
+
+use dq_wire::sql::{self, Lexeme, is_name};
 
 /// A token of an SQL text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,29 +48,12 @@ impl<'a> Tokens<'a> {
         &self.last[..self.last.len() - self.rest.len()]
     }
 
-    /// Removes and returns the first `len` bytes, or all if there are fewer.
+    /// Removes and returns the first `len` bytes.
     fn take(&mut self, len: usize) -> &'a str {
         // Tokens end after an ASCII character or at the end of the text, so no character is split.
-        let (token, rest) = self.rest.split_at(len.min(self.rest.len()));
+        let (token, rest) = self.rest.split_at(len);
         self.rest = rest;
         token
-    }
-}
-
-impl Tokens<'_> {
-    /// Skips spaces and comments, and a byte order mark, which some editors on Windows write.
-    fn skip_ignored(&mut self) {
-        loop {
-            let bytes = self.rest.as_bytes();
-            let len = match bytes {
-                [b' ' | b'\t' | b'\n' | b'\x0c' | b'\r', ..] => 1,
-                [0xef, 0xbb, 0xbf, ..] => 3,
-                [b'-', b'-', ..] => end_of(bytes, 2, b"\n"),
-                [b'/', b'*', ..] => end_of(bytes, 2, b"*/"),
-                _ => return,
-            };
-            self.take(len);
-        }
     }
 }
 
@@ -76,71 +61,31 @@ impl<'a> Iterator for Tokens<'a> {
     type Item = Token<'a>;
 
     fn next(&mut self) -> Option<Token<'a>> {
-        self.skip_ignored();
+        let (lexeme, len) = loop {
+            self.last = self.rest;
+            // A text with a zero byte is refused when it is sent.
+            let zero = (!self.rest.is_empty()).then_some((Lexeme::Other(0), 1));
+            match sql::first(self.rest.as_bytes()).or(zero)? {
+                (lexeme, len) if lexeme.is_blank() => self.take(len),
+                found => break found,
+            };
+        };
         let bytes = self.rest.as_bytes();
-        self.last = self.rest;
-        Some(match bytes {
-            [] => return None,
-            [b';', ..] => {
-                self.take(1);
-                Token::Semicolon
-            }
-            [b'(', ..] => {
-                self.take(1);
-                Token::Open
-            }
-            [b')', ..] => {
-                self.take(1);
-                Token::Close
-            }
-            // A doubled quote is an escaped one. Reading two literals instead gives the same end.
-            [quote @ (b'\'' | b'"' | b'`'), ..] => {
-                self.take(end_of(bytes, 1, &[*quote]));
-                Token::Other
-            }
-            [b'[', ..] => {
-                self.take(end_of(bytes, 1, b"]"));
-                Token::Other
-            }
-            [b'?', digits @ ..] => {
-                let digits = digits.iter().take_while(|byte| byte.is_ascii_digit());
-                Token::Parameter(self.take(1 + digits.count()))
-            }
-            [b':' | b'@' | b'#' | b'$', ..] => match parameter_len(bytes) {
-                Some(len) => Token::Parameter(self.take(len)),
-                None => {
-                    self.take(1);
-                    Token::Other
-                }
-            },
-            [first, ..] if is_name(*first) => {
-                let len = bytes.iter().take_while(|byte| is_name(**byte)).count();
-                let word = self.take(len);
-                if first.is_ascii_digit() {
-                    Token::Other
-                } else {
-                    Token::Word(word)
-                }
-            }
-            [..] => {
-                self.take(1);
-                Token::Other
-            }
+        let parameter = match bytes {
+            [b'?', rest @ ..] => Some(1 + rest.iter().take_while(|b| b.is_ascii_digit()).count()),
+            [b':' | b'@' | b'#' | b'$', ..] => parameter_len(bytes),
+            _ => None,
+        };
+        let text = self.take(parameter.unwrap_or(len));
+        Some(match lexeme {
+            _ if parameter.is_some() => Token::Parameter(text),
+            Lexeme::Word if !bytes[0].is_ascii_digit() => Token::Word(text),
+            Lexeme::Other(b';') => Token::Semicolon,
+            Lexeme::Other(b'(') => Token::Open,
+            Lexeme::Other(b')') => Token::Close,
+            _ => Token::Other,
         })
     }
-}
-
-/// Returns the position after the first `end` at or after `from`, or the text's length.
-fn end_of(bytes: &[u8], from: usize, end: &[u8]) -> usize {
-    let found = bytes[from..]
-        .windows(end.len())
-        .position(|part| part == end);
-    found.map_or(bytes.len(), |at| from + at + end.len())
-}
-
-/// Returns whether a byte can be part of a name.
-fn is_name(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$') || byte >= 0x80
 }
 
 /// Returns the length of a named parameter. Tcl syntax is allowed in names: `$a::b(c)`.

@@ -4,6 +4,8 @@
 //! statement ends at a semicolon outside of quotes and comments, CREATE TRIGGER at `; END;`. Nothing else is parsed.
 //! Each byte is scanned once, even if the text arrives in parts.
 
+use dq_wire::sql::{self, Lexeme};
+
 /// The byte order mark.
 pub(crate) const MARK: char = '\u{feff}';
 
@@ -51,17 +53,6 @@ enum Place {
     Other,
 }
 
-enum Token<'t> {
-    Space,
-    Semicolon,
-    Word(&'t str),
-    /// A comment, up to this text.
-    Comment(&'static str),
-    /// A literal or a name, up to this text. A doubled quote within looks like two of them, which does no harm.
-    Quote(&'static str),
-    Other,
-}
-
 impl Splitter {
     /// Adds a line, without its end. The line before it has been scanned.
     pub(crate) fn push(&mut self, number: usize, line: &str) {
@@ -79,29 +70,23 @@ impl Splitter {
     pub(crate) fn next(&mut self) -> Option<Statement> {
         while self.at < self.text.len() {
             let rest = &self.text[self.at..];
-            let (length, token) = match self.until {
-                None => token(rest),
+            let (lexeme, length) = match self.until {
+                None => sql::opening(rest.as_bytes()).unwrap_or((Lexeme::Other(0), 1)),
                 Some(end) => match rest.find(end) {
                     Some(length) => {
                         self.until = None;
-                        (length + end.len(), Token::Space)
+                        (Lexeme::Space, length + end.len())
                     }
-                    None => (rest.len(), Token::Space),
+                    None => (Lexeme::Space, rest.len()),
                 },
             };
-            let place = match token {
-                Token::Space => self.place,
-                Token::Comment(end) => {
-                    self.until = Some(end);
-                    self.place
-                }
-                Token::Quote(end) => {
-                    self.until = Some(end);
-                    self.place.after("")
-                }
-                Token::Semicolon => self.place.after(";"),
-                Token::Word(word) => self.place.after(word),
-                Token::Other => self.place.after(""),
+            if let Lexeme::Comment(end) | Lexeme::Quote(end) = lexeme {
+                self.until = Some(end);
+            }
+            let place = if lexeme.is_blank() {
+                self.place
+            } else {
+                self.place.after(&rest[..length])
             };
             if place != Place::Start && self.begins.is_none() {
                 self.begins = Some((self.at, self.line));
@@ -142,7 +127,7 @@ impl Splitter {
 }
 
 impl Place {
-    /// Returns the place after a word, a semicolon or any other token (an empty text).
+    /// Returns the place after a token.
     fn after(self, word: &str) -> Place {
         let is = |other: &str| word.eq_ignore_ascii_case(other);
         match self {
@@ -182,43 +167,9 @@ pub(crate) fn ended(sql: &str) -> String {
 }
 
 /// Returns the words of a text outside of quotes and comments.
-pub(crate) fn words(mut text: &str) -> impl Iterator<Item = &str> {
-    std::iter::from_fn(move || {
-        while !text.is_empty() {
-            let (length, token) = token(text);
-            text = &text[length..];
-            match token {
-                Token::Comment(end) | Token::Quote(end) => {
-                    text = text.split_once(end).map_or("", |(_, rest)| rest);
-                }
-                Token::Word(word) => return Some(word),
-                Token::Space | Token::Semicolon | Token::Other => {}
-            }
-        }
-        None
-    })
-}
-
-/// Returns the first token of a text that is not empty, and its length.
-fn token(text: &str) -> (usize, Token<'_>) {
-    let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_' || !c.is_ascii();
-    let bytes = text.as_bytes();
-    match bytes[0] {
-        b';' => (1, Token::Semicolon),
-        b'\'' => (1, Token::Quote("'")),
-        b'"' => (1, Token::Quote("\"")),
-        b'`' => (1, Token::Quote("`")),
-        b'[' => (1, Token::Quote("]")),
-        b'-' if bytes.get(1) == Some(&b'-') => (2, Token::Comment("\n")),
-        b'/' if bytes.get(1) == Some(&b'*') => (2, Token::Comment("*/")),
-        byte if byte.is_ascii_whitespace() => (1, Token::Space),
-        // As for SQLite. Files that were joined have several.
-        _ if text.starts_with(MARK) => (MARK.len_utf8(), Token::Space),
-        _ => match text.find(|c| !is_word(c)).unwrap_or(text.len()) {
-            0 => (1, Token::Other),
-            length => (length, Token::Word(&text[..length])),
-        },
-    }
+pub(crate) fn words(text: &str) -> impl Iterator<Item = &str> {
+    let words = sql::lexemes(text.as_bytes()).filter(|(lexeme, _)| *lexeme == Lexeme::Word);
+    words.map(|(_, place)| &text[place])
 }
 
 #[cfg(test)]
