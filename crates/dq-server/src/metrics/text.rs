@@ -1,9 +1,8 @@
 //! Metrics as text, in Prometheus' format, version 0.0.4, which all scrapers read.
 
-use std::fmt;
+use std::fmt::{self, Display};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use dq_tls::Expiry;
 use dq_wire::header::request_type;
 
 use super::{BOUNDS_US, Histogram, MemberMetrics, Metrics};
@@ -32,253 +31,218 @@ const KINDS: [(u8, &str); 18] = [
 
 impl fmt::Display for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut out = Text(f);
-        self.raft(&mut out)?;
-        self.requests(&mut out)?;
-        self.log(&mut out)?;
-        self.connections(&mut out)?;
-        self.queues_and_memory(&mut out)?;
-        self.disk(&mut out)?;
-        self.certificates(&mut out)?;
-        self.backups(&mut out)
+        let mut out = Text::default();
+        self.raft(&mut out);
+        self.members(&mut out);
+        self.requests_and_log(&mut out);
+        self.connections_and_memory(&mut out);
+        self.files(&mut out);
+        f.write_str(&out.lines)
     }
 }
 
 impl Metrics {
-    fn raft(&self, out: &mut Text<'_, '_>) -> fmt::Result {
+    fn raft(&self, out: &mut Text) {
         let Metrics {
-            status, counters, ..
+            id,
+            status,
+            counters,
+            ..
         } = self;
-        let (id, address) = (self.id, Label(&self.address));
-        let version = env!("CARGO_PKG_VERSION");
-        out.family("dq_info", "gauge", "The node.")?;
-        out.labelled(
-            "dq_info",
+        let (address, version) = (Label(&self.address), env!("CARGO_PKG_VERSION"));
+        let leader = status.leader.as_ref().map_or(0, |(id, _)| *id);
+        out.gauge("dq_info", "The node.").labelled(
             &format!("id=\"{id}\",address=\"{address}\",version=\"{version}\""),
             1,
-        )?;
-
-        let leader = status.leader.as_ref().map_or(0, |(id, _)| *id);
-        out.gauge(
-            "dq_leading",
-            "1 if this node leads and serves.",
-            status.leading,
-        )?;
-        out.gauge(
-            "dq_leader_id",
-            "Id of the leader, 0 if none is known.",
-            leader,
-        )?;
-        out.gauge("dq_term", "Current term.", status.term)?;
-        out.counter(
-            "dq_leaderships_total",
-            "Elections won by this node.",
-            counters.leaderships,
-        )?;
-        out.counter(
-            "dq_leader_changes_total",
-            "Changes of the leader.",
-            counters.leader_changes,
-        )?;
-        out.gauge("dq_last_index", "Last entry of the log.", status.last_index)?;
-        out.gauge(
-            "dq_commit_index",
-            "Last entry known to be committed.",
-            status.commit_index,
-        )?;
-        out.gauge(
-            "dq_applied_index",
-            "Last entry applied here.",
-            status.applied_index,
-        )?;
-        self.members(out)
+        );
+        out.gauge("dq_leading", "1 if this node leads and serves.")
+            .is(u8::from(status.leading));
+        out.gauge("dq_leader_id", "Id of the leader, 0 if none is known.")
+            .is(leader);
+        out.gauge("dq_term", "Current term.").is(status.term);
+        out.counter("dq_leaderships_total", "Elections won by this node.")
+            .is(counters.leaderships);
+        out.counter("dq_leader_changes_total", "Changes of the leader.")
+            .is(counters.leader_changes);
+        out.gauge("dq_last_index", "Last entry of the log.")
+            .is(status.last_index);
+        out.gauge("dq_commit_index", "Last entry known to be committed.")
+            .is(status.commit_index);
+        out.gauge("dq_applied_index", "Last entry applied here.")
+            .is(status.applied_index);
     }
 
-    fn requests(&self, out: &mut Text<'_, '_>) -> fmt::Result {
-        let Metrics { counters, .. } = self;
-        out.counter(
-            "dq_transactions_total",
-            "Transactions committed as leader.",
-            counters.transactions,
-        )?;
-        out.family("dq_requests_total", "counter", "Requests of clients.")?;
-        for (kind, name) in KINDS {
-            let count = counters.requests[usize::from(kind)];
-            out.labelled("dq_requests_total", &format!("type=\"{name}\""), count)?;
+    fn members(&self, out: &mut Text) {
+        let members = &self.levels.members;
+        out.gauge("dq_member", "A member of the cluster.");
+        for MemberMetrics {
+            id, address, role, ..
+        } in members
+        {
+            out.labelled(
+                &format!("id=\"{id}\",address=\"{}\",role=\"{role}\"", Label(address)),
+                1,
+            );
         }
-        out.family(
-            "dq_failures_total",
-            "counter",
-            "Failures returned to clients.",
-        )?;
-        for (code, count) in &counters.failures {
-            out.labelled("dq_failures_total", &format!("code=\"{code}\""), count)?;
-        }
-        out.family(
-            "dq_request_seconds",
-            "histogram",
-            "Time from a request to its answer.",
-        )?;
-        for (label, histogram) in [
-            ("type=\"prepare\"", &counters.prepare),
-            ("type=\"exec\"", &counters.exec),
-            ("type=\"query\"", &counters.query),
-        ] {
-            out.histogram("dq_request_seconds", label, histogram)?;
-        }
-        Ok(())
+        let lags = members
+            .iter()
+            .filter_map(|member| Some((member.id, member.lag?)));
+        out.gauge(
+            "dq_member_lag_entries",
+            "Entries that a member lacks; told by the leader.",
+        )
+        .by("id", lags);
+        let silences = members
+            .iter()
+            .filter_map(|member| Some((member.id, Seconds(member.silent_ms? * 1000))));
+        out.gauge(
+            "dq_member_silent_seconds",
+            "Time since the leader has heard from a member.",
+        )
+        .by("id", silences);
     }
 
-    fn log(&self, out: &mut Text<'_, '_>) -> fmt::Result {
+    fn requests_and_log(&self, out: &mut Text) {
         let Metrics {
             counters,
             levels,
             shell,
             ..
         } = self;
-        out.family(
+        let requests = KINDS.map(|(kind, name)| (name, counters.requests[usize::from(kind)]));
+        out.counter("dq_transactions_total", "Transactions committed as leader.")
+            .is(counters.transactions);
+        out.counter("dq_requests_total", "Requests of clients.")
+            .by("type", requests);
+        out.counter("dq_failures_total", "Failures returned to clients.")
+            .by("code", &counters.failures);
+        out.histogram("dq_request_seconds", "Time from a request to its answer.");
+        out.buckets("type=\"prepare\"", &counters.prepare);
+        out.buckets("type=\"exec\"", &counters.exec);
+        out.buckets("type=\"query\"", &counters.query);
+        out.histogram(
             "dq_log_write_seconds",
-            "histogram",
             "Time of a write to the log, with its sync.",
-        )?;
-        out.histogram("dq_log_write_seconds", "", &shell.log_write)?;
+        )
+        .buckets("", &shell.log_write);
         out.counter(
             "dq_log_written_bytes_total",
             "Bytes of entries given to the log.",
-            shell.log_bytes,
-        )?;
-        out.family(
-            "dq_loop_turn_seconds",
-            "histogram",
-            "Turns of the event loop.",
-        )?;
-        out.histogram("dq_loop_turn_seconds", "", &shell.turn)?;
-
-        out.family("dq_snapshots_total", "counter", "Snapshots, by outcome.")?;
-        for (what, count) in [
-            ("written", counters.snapshots_written),
-            ("failed", counters.snapshots_failed),
-            ("installed", counters.snapshots_installed),
-            ("sent", counters.snapshots_sent),
-        ] {
-            out.labelled("dq_snapshots_total", &format!("what=\"{what}\""), count)?;
-        }
-        out.gauge(
-            "dq_snapshot_index",
-            "Last entry in the newest snapshot.",
-            levels.snapshot_index,
         )
+        .is(shell.log_bytes);
+        out.histogram("dq_loop_turn_seconds", "Turns of the event loop.")
+            .buckets("", &shell.turn);
+        out.counter("dq_snapshots_total", "Snapshots, by outcome.")
+            .by(
+                "what",
+                [
+                    ("written", counters.snapshots_written),
+                    ("failed", counters.snapshots_failed),
+                    ("installed", counters.snapshots_installed),
+                    ("sent", counters.snapshots_sent),
+                ],
+            );
+        out.gauge("dq_snapshot_index", "Last entry in the newest snapshot.")
+            .is(levels.snapshot_index);
     }
 
-    fn connections(&self, out: &mut Text<'_, '_>) -> fmt::Result {
+    fn connections_and_memory(&self, out: &mut Text) {
         let Metrics {
             status,
             levels,
             shell,
             ..
         } = self;
-        out.gauge(
-            "dq_connections",
-            "Open connections, of clients and nodes.",
-            status.connections,
-        )?;
-        out.counter(
-            "dq_connections_accepted_total",
-            "Connections accepted.",
-            shell.accepted,
-        )?;
+        out.gauge("dq_connections", "Open connections, of clients and nodes.")
+            .is(status.connections);
+        out.counter("dq_connections_accepted_total", "Connections accepted.")
+            .is(shell.accepted);
         out.counter(
             "dq_connections_refused_total",
             "Connections closed as there were too many.",
-            shell.refused,
-        )?;
-        out.gauge("dq_watches", "Queries that are watched.", shell.watches)?;
-        out.counter(
-            "dq_watch_runs_total",
-            "Runs of watched queries.",
-            shell.watch_runs,
-        )?;
-        out.counter(
-            "dq_watch_results_total",
-            "New results of watched queries.",
-            shell.watch_results,
-        )?;
-        out.gauge(
-            "dq_sessions",
-            "Clients with an open database.",
-            levels.sessions,
-        )?;
-        out.gauge("dq_databases", "Databases.", levels.databases)?;
-        out.gauge(
-            "dq_database_bytes",
-            "Size of all databases.",
-            levels.database_bytes,
         )
+        .is(shell.refused);
+        out.gauge("dq_watches", "Queries that are watched.")
+            .is(shell.watches);
+        out.counter("dq_watch_runs_total", "Runs of watched queries.")
+            .is(shell.watch_runs);
+        out.counter("dq_watch_results_total", "New results of watched queries.")
+            .is(shell.watch_results);
+        out.gauge("dq_sessions", "Clients with an open database.")
+            .is(levels.sessions);
+        out.gauge("dq_databases", "Databases.").is(levels.databases);
+        out.gauge("dq_database_bytes", "Size of all databases.")
+            .is(levels.database_bytes);
+        out.gauge("dq_waiting", "Waiting work, by cause.").by(
+            "for",
+            [
+                ("write", levels.writers_waiting as u64),
+                ("commit", levels.commits_waiting as u64),
+                ("thread", shell.sql_queue as u64),
+                ("disk", shell.log_queue),
+            ],
+        );
+        out.gauge("dq_memory_bytes", "Memory, by purpose.").by(
+            "part",
+            [
+                ("pages", self.page_memory as u64),
+                ("old_pages", status.old_pages),
+                ("log", levels.log_memory),
+                ("requests", levels.request_memory as u64),
+                ("answers", levels.answer_memory as u64),
+                ("peers", levels.peer_memory as u64),
+                ("sqlite", levels.sqlite_memory as u64),
+                ("uncommitted", levels.uncommitted_memory as u64),
+                ("unstored", levels.unstored_memory),
+            ],
+        );
     }
 
-    fn queues_and_memory(&self, out: &mut Text<'_, '_>) -> fmt::Result {
-        let Metrics {
-            status,
-            levels,
-            shell,
-            ..
-        } = self;
-        out.family("dq_waiting", "gauge", "Waiting work, by cause.")?;
-        for (what, count) in [
-            ("write", levels.writers_waiting as u64),
-            ("commit", levels.commits_waiting as u64),
-            ("thread", shell.sql_queue as u64),
-            ("disk", shell.log_queue),
-        ] {
-            out.labelled("dq_waiting", &format!("for=\"{what}\""), count)?;
-        }
-        out.family("dq_memory_bytes", "gauge", "Memory, by purpose.")?;
-        for (what, bytes) in [
-            ("pages", self.page_memory as u64),
-            ("old_pages", status.old_pages),
-            ("log", levels.log_memory),
-            ("requests", levels.request_memory as u64),
-            ("answers", levels.answer_memory as u64),
-            ("peers", levels.peer_memory as u64),
-            ("sqlite", levels.sqlite_memory as u64),
-            ("uncommitted", levels.uncommitted_memory as u64),
-            ("unstored", levels.unstored_memory),
-        ] {
-            out.labelled("dq_memory_bytes", &format!("part=\"{what}\""), bytes)?;
-        }
+    fn files(&self, out: &mut Text) {
         out.gauge(
             "dq_page_file_bytes",
             "Pages of databases that memory has no room for, in a file.",
-            self.page_file as u64,
         )
-    }
-
-    fn disk(&self, out: &mut Text<'_, '_>) -> fmt::Result {
-        let Metrics { levels, .. } = self;
+        .is(self.page_file);
         if let Some(disk) = &self.disk {
-            out.family(
-                "dq_disk_bytes",
-                "gauge",
-                "Size of the data directory, by kind of file.",
-            )?;
-            for (what, bytes) in [
+            let parts = [
                 ("log", disk.log),
                 ("snapshots", disk.snapshots),
                 ("other", disk.other),
-            ] {
-                out.labelled("dq_disk_bytes", &format!("part=\"{what}\""), bytes)?;
-            }
+            ];
             out.gauge(
-                "dq_disk_free_bytes",
-                "Free space of the file system.",
-                disk.free,
-            )?;
+                "dq_disk_bytes",
+                "Size of the data directory, by kind of file.",
+            )
+            .by("part", parts);
+            out.gauge("dq_disk_free_bytes", "Free space of the file system.")
+                .is(disk.free);
         }
+        out.gauge("dq_disk_full", "1 if writes are refused for lack of space.")
+            .is(u8::from(self.levels.disk_full));
+        let expiries = self
+            .certificates
+            .iter()
+            .map(|it| (it.file.display(), unix_seconds(it.at)));
         out.gauge(
-            "dq_disk_full",
-            "1 if writes are refused for lack of space.",
-            levels.disk_full,
+            "dq_certificate_expiry_timestamp_seconds",
+            "When a certificate expires.",
         )
+        .by("file", expiries);
+        out.gauge(
+            "dq_backup_last_success_timestamp_seconds",
+            "The last good backup of the cluster.",
+        );
+        if let Some(time) = self.backups.and_then(|backups| backups.last_good) {
+            out.is(unix_seconds(time));
+        }
+        out.counter(
+            "dq_backup_failures_total",
+            "Backups that failed on this node.",
+        );
+        if let Some(backups) = self.backups {
+            out.is(backups.failures);
+        }
     }
 }
 
@@ -288,141 +252,65 @@ fn unix_seconds(time: SystemTime) -> u64 {
         .map_or(0, |since| since.as_secs())
 }
 
-impl Metrics {
-    fn certificates(&self, out: &mut Text<'_, '_>) -> fmt::Result {
-        let name = "dq_certificate_expiry_timestamp_seconds";
-        out.family(name, "gauge", "When a certificate expires.")?;
-        for Expiry { file, at, .. } in &self.certificates {
-            let file = file.to_string_lossy();
-            out.labelled(
-                name,
-                &format!("file=\"{}\"", Label(&file)),
-                unix_seconds(*at),
-            )?;
-        }
-        Ok(())
-    }
-
-    fn backups(&self, out: &mut Text<'_, '_>) -> fmt::Result {
-        let name = "dq_backup_last_success_timestamp_seconds";
-        out.family(name, "gauge", "The last good backup of the cluster.")?;
-        if let Some(time) = self.backups.and_then(|backups| backups.last_good) {
-            out.single(name, unix_seconds(time))?;
-        }
-        let name = "dq_backup_failures_total";
-        out.family(name, "counter", "Backups that failed on this node.")?;
-        match self.backups {
-            Some(backups) => out.single(name, backups.failures),
-            None => Ok(()),
-        }
-    }
-
-    fn members(&self, out: &mut Text<'_, '_>) -> fmt::Result {
-        let members = &self.levels.members;
-        out.family("dq_member", "gauge", "A member of the cluster.")?;
-        for member in members {
-            let MemberMetrics {
-                id, address, role, ..
-            } = member;
-            let address = Label(address);
-            let labels = format!("id=\"{id}\",address=\"{address}\",role=\"{role}\"");
-            out.labelled("dq_member", &labels, 1)?;
-        }
-        out.family(
-            "dq_member_lag_entries",
-            "gauge",
-            "Entries that a member lacks; told by the leader.",
-        )?;
-        for member in members {
-            if let Some(lag) = member.lag {
-                out.labelled(
-                    "dq_member_lag_entries",
-                    &format!("id=\"{}\"", member.id),
-                    lag,
-                )?;
-            }
-        }
-        let help = "Time since the leader has heard from a member.";
-        out.family("dq_member_silent_seconds", "gauge", help)?;
-        for member in members {
-            if let Some(ms) = member.silent_ms {
-                let labels = format!("id=\"{}\"", member.id);
-                out.labelled("dq_member_silent_seconds", &labels, Seconds(ms * 1000))?;
-            }
-        }
-        Ok(())
-    }
+/// The text so far. A sample belongs to the family that was begun last.
+#[derive(Default)]
+struct Text {
+    lines: String,
+    family: &'static str,
 }
 
-/// Writes metrics as text.
-struct Text<'a, 'b>(&'a mut fmt::Formatter<'b>);
-
-impl Text<'_, '_> {
-    fn family(&mut self, name: &str, kind: &str, help: &str) -> fmt::Result {
-        writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}")
+impl Text {
+    fn begin(&mut self, name: &'static str, kind: &str, help: &str) -> &mut Text {
+        self.lines += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
+        self.family = name;
+        self
     }
 
-    fn labelled(&mut self, name: &str, labels: &str, value: impl fmt::Display) -> fmt::Result {
-        writeln!(self.0, "{name}{{{labels}}} {value}")
+    fn gauge(&mut self, name: &'static str, help: &str) -> &mut Text {
+        self.begin(name, "gauge", help)
     }
 
-    fn single(&mut self, name: &str, value: u64) -> fmt::Result {
-        writeln!(self.0, "{name} {value}")
+    fn counter(&mut self, name: &'static str, help: &str) -> &mut Text {
+        self.begin(name, "counter", help)
     }
 
-    fn gauge<V: Value>(&mut self, name: &str, help: &str, value: V) -> fmt::Result {
-        self.family(name, "gauge", help)?;
-        self.single(name, value.number())
+    fn histogram(&mut self, name: &'static str, help: &str) -> &mut Text {
+        self.begin(name, "histogram", help)
     }
 
-    fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
-        self.family(name, "counter", help)?;
-        self.single(name, value)
+    fn sample(&mut self, suffix: &str, labels: &str, value: impl Display) {
+        self.lines += &match labels {
+            "" => format!("{}{suffix} {value}\n", self.family),
+            _ => format!("{}{suffix}{{{labels}}} {value}\n", self.family),
+        };
     }
 
-    fn histogram(&mut self, name: &str, labels: &str, histogram: &Histogram) -> fmt::Result {
+    fn is(&mut self, value: impl Display) {
+        self.sample("", "", value);
+    }
+
+    fn labelled(&mut self, labels: &str, value: impl Display) {
+        self.sample("", labels, value);
+    }
+
+    /// Adds a sample for each value of one label.
+    fn by(&mut self, label: &str, samples: impl IntoIterator<Item = (impl Display, impl Display)>) {
+        for (key, value) in samples {
+            self.labelled(&format!("{label}=\"{}\"", Label(&key.to_string())), value);
+        }
+    }
+
+    fn buckets(&mut self, labels: &str, histogram: &Histogram) {
         let comma = if labels.is_empty() { "" } else { "," };
+        let up_to = |bound: &dyn Display| format!("{labels}{comma}le=\"{bound}\"");
         let mut sum = 0;
         for (bound, count) in BOUNDS_US.iter().zip(&histogram.counts) {
             sum += count;
-            let bound = Seconds(*bound);
-            writeln!(
-                self.0,
-                "{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {sum}"
-            )?;
+            self.sample("_bucket", &up_to(&Seconds(*bound)), sum);
         }
-        let (all, total) = (histogram.count(), Seconds(histogram.sum_us));
-        writeln!(self.0, "{name}_bucket{{{labels}{comma}le=\"+Inf\"}} {all}")?;
-        match labels {
-            "" => writeln!(self.0, "{name}_sum {total}\n{name}_count {all}"),
-            _ => writeln!(
-                self.0,
-                "{name}_sum{{{labels}}} {total}\n{name}_count{{{labels}}} {all}"
-            ),
-        }
-    }
-}
-
-/// A value that a gauge can show.
-trait Value {
-    fn number(self) -> u64;
-}
-
-impl Value for u64 {
-    fn number(self) -> u64 {
-        self
-    }
-}
-
-impl Value for usize {
-    fn number(self) -> u64 {
-        self as u64
-    }
-}
-
-impl Value for bool {
-    fn number(self) -> u64 {
-        self.into()
+        self.sample("_bucket", &up_to(&"+Inf"), histogram.count());
+        self.sample("_sum", labels, Seconds(histogram.sum_us));
+        self.sample("_count", labels, histogram.count());
     }
 }
 
