@@ -163,7 +163,7 @@ fn readers_over_the_bound_are_ended_even_before_they_run() {
     query(&mut shell, reader, long);
     let (id, mut job) = loop {
         let (id, job) = shell.take_job().expect("it takes more than one piece");
-        if !job.inline {
+        if !job.rights.inline {
             break (id, job);
         }
         shell.job_is_back(id, exec::run(*job));
@@ -176,7 +176,7 @@ fn readers_over_the_bound_are_ended_even_before_they_run() {
     }
     assert_eq!(shell.answers(writer), [response_type::RESULT; 8]);
     // The job was told already, which a statement that has not begun does not notice.
-    job.inline = false;
+    job.rights.inline = false;
     let worker = thread::spawn(move || exec::run(*job));
     while !worker.is_finished() {
         shell.pass(500);

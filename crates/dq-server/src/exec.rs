@@ -222,6 +222,13 @@ pub struct Job {
     pub handle: Box<Handle>,
     /// The work, with the progress made.
     pub work: Work,
+    /// The versions and rights.
+    pub rights: Rights,
+}
+
+/// The versions that a job may read, its right to write, and its bounds.
+#[derive(Debug)]
+pub struct Rights {
     /// The version that a read outside an explicit transaction pins.
     pub read_pin: Version,
     /// The version that a write, or the first read of an explicit transaction, pins.
@@ -379,28 +386,17 @@ fn run_with(job: Job, leave: Option<Notice>) -> Finished {
         session,
         mut handle,
         mut work,
-        read_pin,
-        head,
-        has_write_lock,
-        refuse,
-        inline,
-        typed_null,
-        values_max,
+        rights,
     } = job;
+    let ration = Ration {
+        bytes_max: rights.values_max,
+        is_writer: rights.has_write_lock,
+    };
     let mut run = Run {
-        read_pin,
-        head,
-        has_write_lock,
-        refuse,
-        inline,
+        rights,
         leave,
-        typed_null,
         pinned: 0,
         write_sets: Vec::new(),
-    };
-    let ration = Ration {
-        bytes_max: values_max,
-        is_writer: has_write_lock,
     };
     let (outcome, place) = ration.apply(|| match &mut work {
         Work::Prepare { sql, tail } => run.prepare(&mut handle, sql, *tail),

@@ -17,7 +17,7 @@ type Watched = (InterruptHandle, Arc<Mutex<bool>>);
 pub(super) fn run(mut job: Job) -> exec::Finished {
     let done = Arc::new(Mutex::new(false));
     let watched = (job.handle.db().interrupt_handle(), done.clone());
-    let finished = if job.inline {
+    let finished = if job.rights.inline {
         // Only a statement that goes on beyond its budget can take so long.
         exec::run_on_loop(job, Arc::new(move || watch(watched.clone())))
     } else {

@@ -106,11 +106,11 @@ impl Shell {
     }
 
     fn execute(&mut self, conn: u64, job: Box<Job>) {
-        if job.inline && !self.setup.move_jobs {
+        if job.rights.inline && !self.setup.move_jobs {
             return self.finish(conn, *job);
         }
         self.reached.note("job for a worker");
-        if job.inline {
+        if job.rights.inline {
             self.again(Input::Moved(conn));
         }
         self.jobs.push_back((conn, job));

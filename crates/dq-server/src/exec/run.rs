@@ -1,26 +1,21 @@
 //! Runs the statements of a job, each under a budget, until the job has to return.
 
-use dq_vfs::{Access, Db, Notice, SCHEMA_STEPS, Step, Stmt, Version, Write, WriteSet};
+use dq_vfs::{Access, Db, Notice, SCHEMA_STEPS, Step, Stmt, Write, WriteSet};
 use dq_wire::{RowsEncoder, RowsEnd};
 
 use super::handle::{Handle, Length, Prepared, lookup};
 use super::values::{bind, bind_query, row_size};
 use super::{
     Call, HUGE_ROWS_BYTES, INLINE_STEPS, Outcome, RETURNING_BYTES, ROW_BYTES_MAX, ROWS_JOB_BYTES,
-    ROWS_MESSAGE_BYTES, Rows, STATEMENTS_PER_JOB, Text, TypedNull,
+    ROWS_MESSAGE_BYTES, Rights, Rows, STATEMENTS_PER_JOB, Text,
 };
 use crate::sql::{self, SqlText};
 
 /// The state of a running job: the node's grants, and what the job has committed so far.
 pub(super) struct Run {
-    pub(super) read_pin: Version,
-    pub(super) head: Version,
-    pub(super) has_write_lock: bool,
-    pub(super) refuse: Option<i32>,
-    pub(super) inline: bool,
+    pub(super) rights: Rights,
     /// Makes the event loop leave this thread, if it is here.
     pub(super) leave: Option<Notice>,
-    pub(super) typed_null: TypedNull,
     pub(super) pinned: u64,
     pub(super) write_sets: Vec<WriteSet>,
 }
@@ -38,15 +33,15 @@ impl Run {
     fn grant(&mut self, db: &mut Db, writes: bool) {
         let on_head = writes || !db.autocommit();
         let pin = if on_head {
-            self.head.clone()
+            self.rights.head.clone()
         } else {
-            self.read_pin.clone()
+            self.rights.read_pin.clone()
         };
         self.pinned = self.pinned.max(pin.number());
-        let write = match (self.has_write_lock && on_head, self.refuse) {
+        let write = match (self.rights.has_write_lock && on_head, self.rights.refuse) {
             (true, Some(code)) => Write::Refuse { code },
             (true, None) => Write::Slot {
-                head: self.head.number(),
+                head: self.rights.head.number(),
             },
             (false, _) => Write::None,
         };
@@ -120,7 +115,10 @@ impl Run {
             }
             self.write_sets.append(&mut handle.db.take_captures());
             statements += 1;
-            if !self.write_sets.is_empty() || !self.inline || statements >= STATEMENTS_PER_JOB {
+            if !self.write_sets.is_empty()
+                || !self.rights.inline
+                || statements >= STATEMENTS_PER_JOB
+            {
                 return Outcome::Yield;
             }
         }
@@ -206,20 +204,22 @@ impl Run {
     /// Lets SQLite parse a text. On the event loop it may not take long to read the schema first.
     fn admit_text(&mut self, db: &mut Db) {
         self.grant(db, false);
-        db.set_budget(self.inline.then_some(SCHEMA_STEPS));
+        db.set_budget(self.rights.inline.then_some(SCHEMA_STEPS));
     }
 
     /// Decides whether the statement may begin here and now, and grants it the version and rights that it needs.
     fn admit(&mut self, db: &mut Db, prepared: &Prepared) -> Result<(), Outcome> {
         let writes = prepared.writes();
-        if writes && !self.has_write_lock {
+        if writes && !self.rights.has_write_lock {
             return Err(Outcome::NeedWriteLock);
         }
-        if self.inline && prepared.is_slow() {
+        if self.rights.inline && prepared.is_slow() {
             return Err(Outcome::Elsewhere { writes });
         }
         match &self.leave {
-            _ if self.inline && prepared.is_repeatable(db) => db.set_budget(Some(INLINE_STEPS)),
+            _ if self.rights.inline && prepared.is_repeatable(db) => {
+                db.set_budget(Some(INLINE_STEPS))
+            }
             Some(leave) => db.set_notice(INLINE_STEPS, leave.clone()),
             None => db.set_budget(None),
         }
@@ -340,7 +340,11 @@ impl Run {
                         return stopped(outcome, batch.discard(), rows.streaming);
                     }
                     Stepped::Row => {
-                        batch.push_values(prepared.classes.values(&prepared.stmt, self.typed_null));
+                        batch.push_values(
+                            prepared
+                                .classes
+                                .values(&prepared.stmt, self.rights.typed_null),
+                        );
                     }
                     Stepped::Done => {
                         prepared.end();

@@ -231,7 +231,7 @@ impl EventLoop {
                 self.running = Some(RunningJob {
                     conn,
                     session,
-                    has_lock: job.has_write_lock,
+                    has_lock: job.rights.has_write_lock,
                     interrupt: job.handle.interrupt_handle(),
                 });
                 let began = now_micros();

@@ -208,9 +208,9 @@ impl Workers {
     pub(crate) fn run(&mut self, now: u64, conn: ConnId, client: Client, job: Box<Job>) {
         let session = job.session;
         let has_held_up = self.barred.iter().any(|barred| barred.session == session);
-        let kind = if job.has_write_lock {
+        let kind = if job.rights.has_write_lock {
             Kind::Write
-        } else if job.inline && !has_held_up {
+        } else if job.rights.inline && !has_held_up {
             Kind::ShortRead
         } else {
             Kind::Read

@@ -9,7 +9,7 @@ use dq_raft::{EntryKind, LogEntry, Payload};
 use dq_vfs::Version;
 
 use super::change::{self, Change};
-use super::head::Head;
+use super::head::{Effect, Head};
 use super::snapshots::ENTRY_BYTES;
 use super::{Node, Output};
 
@@ -28,9 +28,7 @@ pub(super) struct Pipeline {
 #[derive(Debug)]
 pub(super) struct Proposed {
     pub(super) database: Bytes,
-    pub(super) version: Version,
-    pub(super) bytes: usize,
-    pub(super) transactions: u64,
+    pub(super) effect: Effect,
 }
 
 impl Pipeline {
@@ -47,21 +45,12 @@ impl Pipeline {
             let Some(head) = heads.get_mut(&name) else {
                 continue;
             };
-            let proposals = head.take_proposals(&name);
-            if proposals.is_empty() && head.has_batches() {
-                self.unproposed.insert(name);
-                continue;
+            for (payload, effect) in head.take_entries(&name) {
+                let database = name.clone();
+                taken.push((payload, Proposed { database, effect }));
             }
-            for proposal in proposals {
-                head.in_flight += 1;
-                head.proposed = proposal.version.number();
-                let proposed = Proposed {
-                    database: name.clone(),
-                    version: proposal.version,
-                    bytes: proposal.published_bytes,
-                    transactions: proposal.transactions,
-                };
-                taken.push((proposal.payload, proposed));
+            if head.has_batches() {
+                self.unproposed.insert(name);
             }
         }
         taken
@@ -79,7 +68,7 @@ impl Pipeline {
         heads: &mut BTreeMap<Bytes, Head>,
     ) -> Option<Proposed> {
         let proposed = self.proposed.remove(&index)?;
-        self.bytes = self.bytes.saturating_sub(proposed.bytes);
+        self.bytes = self.bytes.saturating_sub(proposed.effect.bytes);
         if let Some(head) = heads.get_mut(&proposed.database) {
             head.in_flight = head.in_flight.saturating_sub(1);
         }
@@ -90,7 +79,7 @@ impl Pipeline {
     pub(super) fn newest_in(&self, entries: RangeInclusive<u64>, name: &Bytes) -> Option<&Version> {
         let mut entries = self.proposed.range(entries).rev();
         let newest = entries.find(|(_, proposed)| proposed.database == *name);
-        newest.map(|(_, proposed)| &proposed.version)
+        newest.map(|(_, proposed)| &proposed.effect.version)
     }
 
     /// Returns the bytes of pages that have executed and are not applied.
@@ -170,17 +159,13 @@ impl Node {
         let ours =
             leader.and_then(|leader| leader.pipeline.applied(entry.index, &mut leader.heads));
         let name = match ours {
-            Some(Proposed {
-                database: name,
-                version,
-                transactions,
-                ..
-            }) => {
-                self.sessions.measure.counters.transactions += transactions;
-                if self.databases.commit(&name, &version) {
-                    self.out.push_back(Output::Applied(name.clone(), version));
+            Some(Proposed { database, effect }) => {
+                self.sessions.measure.counters.transactions += effect.transactions;
+                if self.databases.commit(&database, &effect.version) {
+                    let applied = Output::Applied(database.clone(), effect.version);
+                    self.out.push_back(applied);
                 }
-                name
+                database
             }
             None => match self.apply_bytes(entry) {
                 Ok(Some(name)) => name,
@@ -274,11 +259,17 @@ mod tests {
         );
 
         let applied = pipeline.applied(4, &mut heads);
-        assert_eq!(applied.map(|proposed| proposed.version.number()), Some(2));
+        assert_eq!(
+            applied.map(|proposed| proposed.effect.version.number()),
+            Some(2)
+        );
         assert_eq!(pipeline.bytes(), 2 * PAGE_SIZE);
         let [(_, both)] = &pipeline.take_batches(&mut heads)[..] else {
             panic!("they need one entry");
         };
-        assert_eq!((both.version.number(), both.transactions), (4, 2));
+        assert_eq!(
+            (both.effect.version.number(), both.effect.transactions),
+            (4, 2)
+        );
     }
 }

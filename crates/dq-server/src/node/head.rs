@@ -53,23 +53,19 @@ pub(super) struct Head {
 struct Batch {
     base: Version,
     pages: BTreeMap<PageNo, Page>,
-    version: Version,
-    published_bytes: usize,
-    transactions: u64,
+    effect: Effect,
     sealed: bool,
     /// The bytes before the pages, if it is the last piece of a large transaction.
     head: Option<Vec<u8>>,
 }
 
-/// A log entry that is ready to be proposed, and its version.
+/// The effect of a batch's entry.
 #[derive(Debug)]
-pub(super) struct Proposal {
-    /// The FRAMES command.
-    pub(super) payload: Payload,
+pub(super) struct Effect {
     /// The version that the entry makes.
     pub(super) version: Version,
     /// Bytes of pages that its transactions published.
-    pub(super) published_bytes: usize,
+    pub(super) bytes: usize,
     /// Number of transactions.
     pub(super) transactions: u64,
 }
@@ -116,29 +112,13 @@ impl Head {
             if let Some(last) = self.batches.back_mut() {
                 last.sealed = true;
             }
-            let pages = BTreeMap::new();
-            let version = version.clone();
-            let batch = Batch {
-                base,
-                pages,
-                version,
-                published_bytes: 0,
-                transactions: 0,
-                sealed: false,
-                head: None,
-            };
-            self.batches.push_back(batch);
+            self.batches.push_back(Batch::on(base));
         }
         let batch = self
             .batches
             .back_mut()
             .expect("a batch was just found or made");
-        batch
-            .pages
-            .extend(write_set.pages.iter().map(|(no, page)| (*no, page.clone())));
-        batch.version = version.clone();
-        batch.published_bytes += write_set.pages.len() * dq_vfs::PAGE_SIZE;
-        batch.transactions += 1;
+        batch.add(&write_set.pages, &version);
         batch.sealed |= alone;
         self.version = version.clone();
         Ok(version)
@@ -153,28 +133,25 @@ impl Head {
         version: Version,
     ) {
         self.largest = self.largest.max(pages.len() * dq_vfs::PAGE_SIZE);
-        self.batches.push_back(Batch {
-            base: self.version.clone(),
-            pages: pages.iter().cloned().collect(),
-            version: version.clone(),
-            published_bytes: pages.len() * dq_vfs::PAGE_SIZE,
-            transactions: 1,
-            sealed: true,
-            head: Some(head),
-        });
+        let mut batch = Batch::on(self.version.clone());
+        batch.add(pages, &version);
+        (batch.sealed, batch.head) = (true, Some(head));
+        self.batches.push_back(batch);
         self.version = version;
     }
 
-    /// Takes the batches as proposals, if no entry of this database is in flight: while one is, the next transactions
+    /// Takes the batches as entries to propose, if no entry of this database is in flight: while one is, the next transactions
     /// join one batch, which is what makes many writers cheap.
-    pub(super) fn take_proposals(&mut self, name: &[u8]) -> Vec<Proposal> {
+    pub(super) fn take_entries(&mut self, name: &[u8]) -> Vec<(Payload, Effect)> {
         if self.in_flight > 0 {
             return Vec::new();
         }
-        self.batches
-            .drain(..)
-            .map(|batch| batch.into_proposal(name))
-            .collect()
+        self.in_flight = self.batches.len();
+        if let Some(last) = self.batches.back() {
+            self.proposed = last.effect.version.number();
+        }
+        let batches = self.batches.drain(..);
+        batches.map(|batch| batch.into_entry(name)).collect()
     }
 
     /// Returns whether any batch waits to be proposed.
@@ -195,24 +172,36 @@ impl Head {
 }
 
 impl Batch {
-    fn into_proposal(self, name: &[u8]) -> Proposal {
+    /// Returns a batch without transactions.
+    fn on(base: Version) -> Batch {
+        let effect = Effect {
+            version: base.clone(),
+            bytes: 0,
+            transactions: 0,
+        };
+        Batch {
+            base,
+            pages: BTreeMap::new(),
+            effect,
+            sealed: false,
+            head: None,
+        }
+    }
+
+    /// Adds a transaction that has made `version`.
+    fn add(&mut self, pages: &[(PageNo, Page)], version: &Version) {
+        self.pages.extend(pages.iter().cloned());
+        self.effect.version = version.clone();
+        self.effect.bytes += pages.len() * dq_vfs::PAGE_SIZE;
+        self.effect.transactions += 1;
+    }
+
+    fn into_entry(self, name: &[u8]) -> (Payload, Effect) {
         let head = self.head.unwrap_or_else(|| {
             let numbers = self.pages.keys().map(|no| no.0);
             encode_frames_header(name, base_id(&self.base), numbers)
         });
-        let payload = payload(head, self.pages.values());
-        let Batch {
-            version,
-            published_bytes,
-            transactions,
-            ..
-        } = self;
-        Proposal {
-            payload,
-            version,
-            published_bytes,
-            transactions,
-        }
+        (payload(head, self.pages.values()), self.effect)
     }
 }
 

@@ -135,6 +135,7 @@ impl Node {
 mod tests {
     use super::*;
     use crate::node::apply::Proposed;
+    use crate::node::head::Effect;
 
     #[test]
     fn reads_include_what_followers_may_show() {
@@ -143,9 +144,11 @@ mod tests {
         let versions = [(&one, 40), (&one, 50), (&other, 60), (&one, 70)];
         let proposed = versions.map(|(database, number)| Proposed {
             database: database.clone(),
-            version: Version::empty(number),
-            bytes: 0,
-            transactions: 1,
+            effect: Effect {
+                version: Version::empty(number),
+                bytes: 0,
+                transactions: 1,
+            },
         });
         leader.pipeline.proposed(4, proposed);
         let shown = |leader: &Leader, applied, committed| {

@@ -15,7 +15,7 @@ use super::{Leadership, Node, Output, RunTime};
 use crate::error::{
     EXEC_FAILED, FULL, FULL_SQLITE, NOT_LEADER, NOT_LEADER_SQLITE, OUTDATED, Refusal,
 };
-use crate::exec::{Finished, Handle, Job, Outcome, Work};
+use crate::exec::{Finished, Handle, Job, Outcome, Rights, Work};
 
 /// The outcome of a job, and the state in which it has left its client's transaction.
 pub(super) struct Ran {
@@ -143,10 +143,7 @@ impl Node {
             (false, true) => Some(FULL_SQLITE),
             (false, false) => None,
         };
-        let job = Job {
-            session: session.serial,
-            handle,
-            work,
+        let rights = Rights {
             head,
             read_pin,
             has_write_lock,
@@ -154,6 +151,12 @@ impl Node {
             inline,
             typed_null: session.typed_null,
             values_max: usize::MAX,
+        };
+        let job = Job {
+            session: session.serial,
+            handle,
+            work,
+            rights,
         };
         self.out.push_back(Output::Execute(conn.id, Box::new(job)));
     }

@@ -374,11 +374,11 @@ impl World {
     fn execute(&mut self, node: usize, process: &mut Process, conn: u64, mut job: Box<Job>) {
         let local = self.nodes[node].clock.millis(self.now);
         let late = self.nodes[node].jobs_late_until.saturating_sub(self.now);
-        if late == 0 && job.inline && !self.rng.chance(self.plan.deferred) {
+        if late == 0 && job.rights.inline && !self.rng.chance(self.plan.deferred) {
             let finished = Box::new(exec::run(*job));
             return process.machine.step(local, Input::Finished(conn, finished));
         }
-        if std::mem::take(&mut job.inline) {
+        if std::mem::take(&mut job.rights.inline) {
             process.machine.step(local, Input::Moved(conn));
         }
         let later = late + self.rng.below(self.plan.deferred_for.max(MS));

@@ -105,8 +105,8 @@ impl EventLoop {
     }
 
     fn execute(&mut self, conn: ConnId, mut job: Box<Job>) {
-        job.values_max = self.parts.values_max;
-        if job.inline {
+        job.rights.values_max = self.parts.values_max;
+        if job.rights.inline {
             let is_barred = self.parts.workers.is_any_barred() && {
                 let client = self.client(conn);
                 self.parts.workers.is_barred(now_ms(), client, job.session)
