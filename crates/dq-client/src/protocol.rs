@@ -134,8 +134,10 @@ impl Protocol {
                 (self.start, self.end) = (0, self.end - self.start);
             }
             if self.buffer.len() - self.end < READ_SIZE {
-                self.buffer
-                    .resize((self.buffer.len() * 2).max(2 * READ_SIZE), 0);
+                // Unlike `resize`, this is fast in a program that is not optimised.
+                let mut larger = vec![0; (self.buffer.len() * 2).max(2 * READ_SIZE)];
+                larger[..self.end].copy_from_slice(&self.buffer[..self.end]);
+                self.buffer = larger;
             }
         }
         &mut self.buffer[self.end..]

@@ -89,7 +89,7 @@ impl<R: Read> Source<R> {
         // A message may be about a byte that was decoded last.
         let kept = self.raw.len().min(KEPT);
         self.raw.drain(..self.raw.len() - kept);
-        self.raw.resize(kept + CHUNK, 0);
+        self.raw.extend_from_slice(&[0; CHUNK]);
         self.done = kept;
         let count = loop {
             match self.input.read(&mut self.raw[kept..]) {
@@ -110,7 +110,7 @@ impl<R: Read> Source<R> {
 
     fn decode(&mut self) {
         self.taken = 0;
-        self.text.resize(self.raw.len() * GROWTH + 16, 0);
+        self.text = vec![0; self.raw.len() * GROWTH + 16];
         let raw = &self.raw[self.done..];
         let (result, read, written) =
             self.decoder
