@@ -41,6 +41,8 @@ pub fn build(scratch: &Path) -> Result<PathBuf, String> {
         cargo.arg("--release");
     }
     cargo.env("CARGO_TARGET_DIR", scratch.with_file_name(""));
+    // Broken rules need not pass the lints.
+    cargo.env_remove("RUSTC_WORKSPACE_WRAPPER");
     // Cargo tells a test about its package. Build scripts would run again if these variables were theirs.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
