@@ -160,7 +160,7 @@ impl Wal {
     }
 
     /// Passes up to `amount` bytes from `offset` to `sink`, in pieces with their position in the result.
-    /// Returns the number of bytes read.
+    /// Returns the number of bytes read, which end before the page of a retired frame: SQLite then fails.
     pub(crate) fn read(
         &self,
         offset: u64,
@@ -169,8 +169,9 @@ impl Wal {
     ) -> usize {
         let end = self.size().min(offset.saturating_add(amount as u64));
         let mut at = offset;
-        while at < end {
-            let piece = self.piece(at);
+        while at < end
+            && let Some(piece) = self.piece(at)
+        {
             let n = piece.len().min((end - at) as usize);
             sink((at - offset) as usize, &piece[..n]);
             at += n as u64;
@@ -179,20 +180,21 @@ impl Wal {
     }
 
     /// Returns the bytes from `offset`, which is before the end, to the end of the part that contains it.
-    fn piece(&self, offset: u64) -> &[u8] {
+    fn piece(&self, offset: u64) -> Option<&[u8]> {
         let Some(behind) = (offset as usize).checked_sub(WAL_HEADER_SIZE) else {
-            return &self.header[offset as usize..];
+            return Some(&self.header[offset as usize..]);
         };
         let (index, within) = (behind / FRAME_SIZE, behind % FRAME_SIZE);
         let frame = &self.frames[index];
-        match within.checked_sub(FRAME_HEADER_SIZE) {
+        Some(match within.checked_sub(FRAME_HEADER_SIZE) {
             None => &frame.header[within..],
+            Some(_) if index < self.retired => return None,
             Some(at) => match &frame.page {
                 Some(page) => &page.bytes()[at..],
-                // SQLite writes a frame's page right after its header, and reads no retired one.
+                // SQLite writes a frame's page right after its header, and reads only what it has written.
                 None => &[0; PAGE_SIZE][at..],
             },
-        }
+        })
     }
 
     /// Ends the open transaction.
@@ -293,4 +295,23 @@ pub(crate) fn commit_size(header: &[u8; FRAME_HEADER_SIZE]) -> u32 {
 /// Returns the page number in a frame header.
 pub(crate) fn frame_page_no(header: &[u8; FRAME_HEADER_SIZE]) -> u32 {
     u32::from_be_bytes([header[0], header[1], header[2], header[3]])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_retired_frame_has_its_header_and_no_page() {
+        let mut wal = Wal::default();
+        let mut header = [0; FRAME_HEADER_SIZE];
+        header[3] = 1;
+        assert!(wal.set_frame_header(0, header) && wal.set_frame_page(0, Page::copy_from(b"a")));
+        assert!(wal.end_write(1, 1).is_some() && wal.page_one().is_some());
+        let readable = |wal: &Wal| wal.read(WAL_HEADER_SIZE as u64, FRAME_SIZE, |_, _| {});
+        assert_eq!(readable(&wal), FRAME_SIZE);
+        assert_eq!(wal.retire(), 1);
+        assert_eq!(readable(&wal), FRAME_HEADER_SIZE);
+        assert!(wal.page_one().is_none());
+    }
 }

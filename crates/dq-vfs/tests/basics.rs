@@ -289,3 +289,36 @@ fn a_statement_that_depends_on_a_number_is_not_prepared_again_for_the_same_numbe
         2
     );
 }
+
+#[test]
+fn writers_that_take_turns_read_none_of_their_old_frames() {
+    let mut node = Node::new();
+    let mut dbs = [node.open(), node.open()];
+    node.must(
+        &mut dbs[0],
+        "CREATE TABLE t (n, filler); INSERT INTO t VALUES (0, NULL)",
+    );
+    for db in &mut dbs {
+        node.must(db, "PRAGMA cache_size = 2; PRAGMA cache_spill = 2");
+    }
+    // Some transactions write frames before their end, and take them back.
+    let spilled = "BEGIN; UPDATE t SET n = n + 1; SAVEPOINT s; \
+                   UPDATE t SET n = -1, filler = zeroblob(40000); ROLLBACK TO s; COMMIT";
+    for n in 1..=200 {
+        let db = &mut dbs[n as usize % 2];
+        node.must(
+            db,
+            if n % 7 == 0 {
+                spilled
+            } else {
+                "UPDATE t SET n = n + 1"
+            },
+        );
+        assert_eq!(node.must(db, "SELECT n FROM t"), [[Value::Integer(n)]]);
+    }
+    let sound = node.must(
+        &mut dbs[0],
+        "SELECT integrity_check = 'ok' FROM pragma_integrity_check",
+    );
+    assert_eq!(sound, [[Value::Integer(1)]]);
+}
