@@ -2,7 +2,6 @@
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr::NonNull;
-use std::sync::atomic::{Ordering, fence};
 
 use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
@@ -239,11 +238,11 @@ unsafe extern "C" fn x_shm_lock(
     })
 }
 
+/// The WAL-index belongs to one connection, whose lock orders the threads that use it.
+///
 /// # Safety
 /// Called by SQLite only.
-unsafe extern "C" fn x_shm_barrier(_file: *mut sqlite3_file) {
-    fence(Ordering::SeqCst);
-}
+unsafe extern "C" fn x_shm_barrier(_file: *mut sqlite3_file) {}
 
 /// # Safety
 /// Called by SQLite only: it does not use the regions any more.

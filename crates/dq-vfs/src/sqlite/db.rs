@@ -295,13 +295,13 @@ impl Db {
             // SAFETY: as above.
             return Err(unsafe { Error::last(entered.db(), rc) });
         }
-        drop(entered);
         let tail = if tail.is_null() {
             sql.len()
         } else {
             tail.addr() - start.addr()
         };
-        let stmt = (!stmt.is_null()).then(|| Stmt::new(Arc::clone(&self.handle), stmt));
+        // SAFETY: the statement is new, and this thread has entered its connection.
+        let stmt = (!stmt.is_null()).then(|| unsafe { Stmt::new(Arc::clone(&self.handle), stmt) });
         Ok(Prepared { stmt, tail })
     }
 

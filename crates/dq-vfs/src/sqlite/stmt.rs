@@ -4,7 +4,7 @@ use std::ffi::{CStr, c_char, c_int};
 use std::fmt;
 use std::sync::Arc;
 
-use libsqlite3_sys as sqlite;
+use libsqlite3_sys::{self as sqlite, SQLITE_STMTSTATUS_REPREPARE};
 
 use super::bound::Bound;
 use super::handle::{Entered, Handle};
@@ -18,6 +18,34 @@ pub struct Stmt {
     handle: Arc<Handle>,
     stmt: *mut sqlite::sqlite3_stmt,
     bound: Bound,
+    shape: Shape,
+    /// SQLite's copy of the text, which stays in its place until the statement is finalized.
+    sql: *const [u8],
+}
+
+/// The properties of a statement that change only in a step, when SQLite prepares it again.
+#[derive(Clone, Copy)]
+struct Shape {
+    reprepared: i32,
+    readonly: bool,
+    params: usize,
+    columns: usize,
+}
+
+impl Shape {
+    /// # Safety
+    /// The statement is open, and this thread has entered its connection.
+    unsafe fn of(stmt: *mut sqlite::sqlite3_stmt) -> Shape {
+        // SAFETY: guaranteed by the caller.
+        unsafe {
+            Shape {
+                reprepared: sqlite::sqlite3_stmt_status(stmt, SQLITE_STMTSTATUS_REPREPARE, 0),
+                readonly: sqlite::sqlite3_stmt_readonly(stmt) != 0,
+                params: sqlite::sqlite3_bind_parameter_count(stmt) as usize,
+                columns: sqlite::sqlite3_column_count(stmt) as usize,
+            }
+        }
+    }
 }
 
 // SAFETY: the statement is only used with its connection's lock held, and SQLite statements may be
@@ -64,43 +92,42 @@ pub enum ColumnRef<'a> {
 }
 
 impl Stmt {
-    /// Takes ownership of a statement of the handle's connection.
-    pub(super) fn new(handle: Arc<Handle>, stmt: *mut sqlite::sqlite3_stmt) -> Stmt {
+    /// Takes ownership of a statement.
+    ///
+    /// # Safety
+    /// It is an open statement of the handle's connection, which this thread has entered.
+    pub(super) unsafe fn new(handle: Arc<Handle>, stmt: *mut sqlite::sqlite3_stmt) -> Stmt {
+        // SAFETY: guaranteed by the caller.
+        let (shape, sql) = unsafe { (Shape::of(stmt), string(sqlite::sqlite3_sql(stmt))) };
         Stmt {
             handle,
             stmt,
             bound: Bound::default(),
+            shape,
+            sql: sql.unwrap_or_default(),
         }
     }
 
     /// Returns the number of parameters, which is the highest number that can be bound.
     pub fn param_count(&self) -> usize {
-        let _entered = self.handle.enter();
-        // SAFETY: the statement is open, and this thread has entered its connection.
-        unsafe { sqlite::sqlite3_bind_parameter_count(self.stmt) as usize }
+        self.shape.params
     }
 
     /// Returns how many times SQLite has prepared the statement again because the schema had changed: then the columns
     /// may be others.
     pub fn reprepared(&self) -> i32 {
-        let _entered = self.handle.enter();
-        // SAFETY: as above.
-        unsafe { sqlite::sqlite3_stmt_status(self.stmt, sqlite::SQLITE_STMTSTATUS_REPREPARE, 0) }
+        self.shape.reprepared
     }
 
     /// Returns whether SQLite reports that the statement does not write to the database. This is only a
     /// hint: `PRAGMA optimize` is reported as read-only, but may write.
     pub fn readonly(&self) -> bool {
-        let _entered = self.handle.enter();
-        // SAFETY: as above.
-        unsafe { sqlite::sqlite3_stmt_readonly(self.stmt) != 0 }
+        self.shape.readonly
     }
 
     /// Returns the number of columns; 0 if the statement returns no rows.
     pub fn column_count(&self) -> usize {
-        let _entered = self.handle.enter();
-        // SAFETY: as above.
-        unsafe { sqlite::sqlite3_column_count(self.stmt) as usize }
+        self.shape.columns
     }
 
     /// Returns the name of a column, counted from 0; empty if there is no such column.
@@ -109,8 +136,8 @@ impl Stmt {
         let Ok(index) = c_int::try_from(index) else {
             return &[];
         };
-        // SAFETY: as above; the string lives until the statement is stepped or finalized, which
-        // takes a mutable borrow.
+        // SAFETY: the statement is open, and this thread has entered its connection. The string lives until the statement
+        // is stepped or finalized, which takes a mutable borrow.
         unsafe { string(sqlite::sqlite3_column_name(self.stmt, index)) }.unwrap_or_default()
     }
 
@@ -124,9 +151,8 @@ impl Stmt {
 
     /// Returns the text of the statement.
     pub fn sql(&self) -> &[u8] {
-        let _entered = self.handle.enter();
-        // SAFETY: as above; the string lives as long as the statement.
-        unsafe { string(sqlite::sqlite3_sql(self.stmt)) }.unwrap_or_default()
+        // SAFETY: the text lives as long as the statement, and does not change.
+        unsafe { &*self.sql }
     }
 
     /// Binds a value to a parameter, counted from 1. Text and blobs are copied.
@@ -210,7 +236,10 @@ impl Stmt {
         }
         entered.renew_schema()?;
         // SAFETY: the statement is open, and this thread has entered its connection.
-        match unsafe { entered.shared().ending.step(entered.db(), self.stmt) } {
+        let stepped = unsafe { entered.shared().ending.step(entered.db(), self.stmt) };
+        // SAFETY: as above.
+        self.shape = unsafe { Shape::of(self.stmt) };
+        match stepped {
             Some(sqlite::SQLITE_ROW) => Ok(Step::Row),
             Some(sqlite::SQLITE_DONE) => Ok(Step::Done),
             None => Err(Error::from_code(sqlite::SQLITE_INTERRUPT)),
