@@ -377,11 +377,11 @@ pub fn run(job: Job) -> Finished {
 
 /// Runs a job on the event loop's thread. `leave` is called if a statement takes long and has to go on here: the event
 /// loop should continue on another thread.
-pub fn run_on_loop(job: Job, leave: Notice) -> Finished {
+pub fn run_on_loop(job: Job, leave: &Notice) -> Finished {
     run_with(job, Some(leave))
 }
 
-fn run_with(job: Job, leave: Option<Notice>) -> Finished {
+fn run_with(job: Job, leave: Option<&Notice>) -> Finished {
     let Job {
         session,
         mut handle,

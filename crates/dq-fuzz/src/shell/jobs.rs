@@ -19,7 +19,8 @@ pub(super) fn run(mut job: Job) -> exec::Finished {
     let watched = (job.handle.db().interrupt_handle(), done.clone());
     let finished = if job.rights.inline {
         // Only a statement that goes on beyond its budget can take so long.
-        exec::run_on_loop(job, Arc::new(move || watch(watched.clone())))
+        let leave: dq_vfs::Notice = Arc::new(move || watch(watched.clone()));
+        exec::run_on_loop(job, &leave)
     } else {
         watch(watched);
         exec::run(job)

@@ -12,10 +12,10 @@ use super::{
 use crate::sql::{self, SqlText};
 
 /// The state of a running job: the node's grants, and what the job has committed so far.
-pub(super) struct Run {
+pub(super) struct Run<'l> {
     pub(super) rights: Rights,
     /// Makes the event loop leave this thread, if it is here.
-    pub(super) leave: Option<Notice>,
+    pub(super) leave: Option<&'l Notice>,
     pub(super) pinned: u64,
     pub(super) write_sets: Vec<WriteSet>,
 }
@@ -27,7 +27,7 @@ enum Stepped {
     Stop(Outcome),
 }
 
-impl Run {
+impl Run<'_> {
     /// Tells SQLite which version to pin and whether it may write. In a transaction the pin stays; outside it is head
     /// for statements that may write and for the first read of an explicit transaction.
     fn grant(&mut self, db: &mut Db, writes: bool) {
@@ -85,8 +85,7 @@ impl Run {
                 if sql::is_blank(rest) {
                     return executed(&handle.db);
                 }
-                self.admit_text(&mut handle.db);
-                match next_statement(handle, text) {
+                match self.next_statement(handle, text) {
                     Ok(true) => {}
                     Ok(false) => return executed(&handle.db),
                     Err(error) => return unprepared(&handle.db, error),
@@ -155,8 +154,7 @@ impl Run {
             if sql::is_pragma_with_tail(text.sql.rest(text.offset)) {
                 return Outcome::failed(1, "nonempty statement tail");
             }
-            self.admit_text(&mut handle.db);
-            match next_statement(handle, text) {
+            match self.next_statement(handle, text) {
                 Ok(true) => {}
                 Ok(false) => return Outcome::failed(0, "empty statement"),
                 Err(error) => return unprepared(&handle.db, error),
@@ -201,6 +199,34 @@ impl Run {
         outcome
     }
 
+    /// Prepares the next statement of a text, unless it is kept from an earlier call. Returns false if there is none.
+    fn next_statement(
+        &mut self,
+        handle: &mut Handle,
+        text: &mut Text,
+    ) -> Result<bool, dq_vfs::Error> {
+        let rest = text.sql.rest(text.offset);
+        // Looked for only once in each text: it may have a hundred thousand statements.
+        let may_be_kept = text.offset == 0 && !handle.db.has_attached();
+        let all = may_be_kept.then(|| sql::until_nul(rest));
+        if let Some(all) = all
+            && let Some((prepared, bytes)) = handle.recent.take(all)
+        {
+            text.offset = all.len();
+            (text.current, text.kept) = (Some(prepared), Some(bytes));
+            return Ok(true);
+        }
+        self.admit_text(&mut handle.db);
+        let before = handle.db.memory();
+        let prepared = handle.db.prepare(rest)?;
+        let all = all.filter(|all| prepared.tail == all.len());
+        let is_kept = all.is_some_and(|all| handle.recent.is_repeated(all));
+        text.offset += prepared.tail;
+        text.current = prepared.stmt.map(Prepared::new);
+        text.kept = is_kept.then(|| handle.db.memory().saturating_sub(before));
+        Ok(text.current.is_some())
+    }
+
     /// Lets SQLite parse a text. On the event loop it may not take long to read the schema first.
     fn admit_text(&mut self, db: &mut Db) {
         self.grant(db, false);
@@ -216,7 +242,7 @@ impl Run {
         if self.rights.inline && prepared.is_slow() {
             return Err(Outcome::Elsewhere { writes });
         }
-        match &self.leave {
+        match self.leave {
             _ if self.rights.inline && prepared.is_repeatable(db) => {
                 db.set_budget(Some(INLINE_STEPS))
             }
@@ -377,29 +403,6 @@ impl Run {
         let done = false;
         Outcome::Rows { messages, done }
     }
-}
-
-/// Prepares the next statement of a text, unless it is kept from an earlier call. Returns false if there is none.
-fn next_statement(handle: &mut Handle, text: &mut Text) -> Result<bool, dq_vfs::Error> {
-    let rest = text.sql.rest(text.offset);
-    // Looked for only once in each text: it may have a hundred thousand statements.
-    let may_be_kept = text.offset == 0 && !handle.db.has_attached();
-    let all = may_be_kept.then(|| sql::until_nul(rest));
-    if let Some(all) = all
-        && let Some((prepared, bytes)) = handle.recent.take(all)
-    {
-        text.offset = all.len();
-        (text.current, text.kept) = (Some(prepared), Some(bytes));
-        return Ok(true);
-    }
-    let before = handle.db.memory();
-    let prepared = handle.db.prepare(rest)?;
-    let all = all.filter(|all| prepared.tail == all.len());
-    let is_kept = all.is_some_and(|all| handle.recent.is_repeated(all));
-    text.offset += prepared.tail;
-    text.current = prepared.stmt.map(Prepared::new);
-    text.kept = is_kept.then(|| handle.db.memory().saturating_sub(before));
-    Ok(text.current.is_some())
 }
 
 /// Returns the outcome of a text that SQLite has not prepared.

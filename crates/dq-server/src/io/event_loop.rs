@@ -2,7 +2,7 @@
 //!
 //! A turn takes all events and mail that are there, gives them to the node one by one, and then tells it that the
 //! turn has ended: that is when the writes of many clients become one log entry. Jobs for the event loop run as soon
-//! as the node asks for them, while the [`Watchdog`] holds the loop: the state of an unfinished turn is in
+//! as the node asks for them, while the [watchdog](super::watchdog) holds the loop: the state of an unfinished turn is in
 //! [`EventLoop`], not on a thread's stack.
 
 mod mail;
@@ -11,7 +11,6 @@ mod sockets;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use dq_raft::DataDir;
@@ -36,7 +35,7 @@ use super::receiver::Receiver;
 use super::schedule::Client;
 use super::socket::{Socket, Sockets};
 use super::unproven::Unproven;
-use super::watchdog::Watchdog;
+use super::watchdog::Shift;
 use super::workers::{AtWork, Moved, Workers, has_held_up};
 use crate::exec::Job;
 use crate::metrics::ShellMetrics;
@@ -104,7 +103,7 @@ pub(crate) struct EventLoop {
     /// The thread that this runs on.
     thread: Thread,
     /// Sockets with something new to send.
-    to_flush: BTreeSet<ConnId>,
+    to_flush: VecDeque<ConnId>,
     /// Sockets with more to read than one turn takes.
     to_read: BTreeSet<ConnId>,
     /// Sockets of `to_read` that are read in this turn.
@@ -180,7 +179,7 @@ impl EventLoop {
             job: None,
             running: None,
             thread: Thread::current(),
-            to_flush: BTreeSet::new(),
+            to_flush: VecDeque::new(),
             to_read: BTreeSet::new(),
             reading: BTreeSet::new(),
             accept_again_at: None,
@@ -217,11 +216,7 @@ impl EventLoop {
     /// Runs until the node is stopped, and returns the abstract socket that it listened on, or an error with the
     /// reason of a failure. `None` if another thread has taken the loop over, in the middle of a turn. `is_stuck`: the
     /// job that ran when this thread did so is in a single step that takes long.
-    pub(crate) fn run(
-        mut self: Box<Self>,
-        watchdog: &Arc<Watchdog>,
-        is_stuck: bool,
-    ) -> Option<Ended> {
+    pub(crate) fn run(mut self: Box<Self>, shift: Shift<'_>, is_stuck: bool) -> Option<Ended> {
         self.go_on_without_job(is_stuck);
         let mut events = Events::with_capacity(1024);
         let result = loop {
@@ -235,7 +230,7 @@ impl EventLoop {
                     interrupt: job.handle.interrupt_handle(),
                 });
                 let began = now_micros();
-                let (event_loop, mut finished, was_leaving) = watchdog.run_job(self, conn, *job)?;
+                let (event_loop, mut finished, was_leaving) = shift.run_job(self, conn, *job)?;
                 self = event_loop;
                 self.running = None;
                 let micros = now_micros();
@@ -268,6 +263,8 @@ impl EventLoop {
             self.events.extend(events.iter().cloned());
             self.reading.append(&mut self.to_read);
         };
+        // A stop waits for all threads that may run a statement.
+        drop(shift);
         Some(self.close(result))
     }
 

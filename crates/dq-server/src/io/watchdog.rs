@@ -20,10 +20,12 @@ use std::time::Duration;
 use std::{io, mem};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use dq_vfs::Notice;
 
 use super::event_loop::{Ended, EventLoop};
 use super::mailbox::{Mail, Mailbox};
 use super::threads::named_thread;
+use super::workers::AtWork;
 use crate::exec::{self, Finished, Job};
 use crate::node::session::ConnId;
 
@@ -55,6 +57,8 @@ pub(crate) struct Watchdog {
 struct State {
     /// The event loop, while a statement runs on its thread.
     event_loop: Option<Box<EventLoop>>,
+    /// Number of times that the event loop has changed threads.
+    shift: u64,
     /// Number of statements that were begun.
     begun: u64,
     /// The statement has exceeded its budget, and the event loop is to go on at once.
@@ -118,7 +122,14 @@ impl Watchdog {
     /// it leaves behind is in a single step that takes long.
     fn run_loop(self: &Arc<Watchdog>, event_loop: Box<EventLoop>, is_stuck: bool) {
         let panicking = Panicking(self);
-        if let Some(result) = event_loop.run(self, is_stuck) {
+        let (watchdog, number) = (Arc::clone(self), self.state().shift);
+        let shift = Shift {
+            watchdog: self,
+            number,
+            leave: Arc::new(move || watchdog.leave(number)),
+            _at_work: event_loop.at_work(),
+        };
+        if let Some(result) = event_loop.run(shift, is_stuck) {
             self.end();
             // There is room for one result, and no other was sent.
             let _ = self.result.try_send(result);
@@ -126,49 +137,11 @@ impl Watchdog {
         mem::forget(panicking);
     }
 
-    /// Runs a job on the event loop's thread, and returns the loop and the outcome, and whether the loop should have left
-    /// this thread meanwhile. `None` if it has: then the outcome is sent as mail.
-    pub(crate) fn run_job(
-        self: &Arc<Watchdog>,
-        event_loop: Box<EventLoop>,
-        conn: ConnId,
-        job: Job,
-    ) -> Option<(Box<EventLoop>, Box<Finished>, bool)> {
-        let at_work = event_loop.at_work();
+    /// Makes the event loop go on without the thread of this shift, unless it has done so already. The
+    /// statement there waits for that: the processor is the loop's first.
+    fn leave(&self, shift: u64) {
         let mut state = self.state();
-        state.event_loop = Some(event_loop);
-        state.begun += 1;
-        let number = state.begun;
-        let asleep = mem::take(&mut state.asleep);
-        drop(state);
-        if asleep {
-            self.wake.notify_one();
-        }
-        let watchdog = Arc::clone(self);
-        let leave = Arc::new(move || watchdog.leave(number));
-        let mut finished = Box::new(exec::run_on_loop(job, leave));
-        let mut state = self.state();
-        // The loop here may have been put down by the thread that runs it now.
-        if state.begun == number
-            && let Some(event_loop) = state.event_loop.take()
-        {
-            return Some((event_loop, finished, mem::take(&mut state.leaves)));
-        }
-        let mailbox = state.mailbox.clone();
-        drop(state);
-        finished.mark_slow();
-        if let Some(mailbox) = mailbox {
-            mailbox.send(Mail::Finished(conn, finished));
-        }
-        drop(at_work);
-        None
-    }
-
-    /// Makes the event loop go on without the thread that runs this statement, unless it has done so already. The
-    /// statement waits for that: the processor is the loop's first.
-    fn leave(&self, number: u64) {
-        let mut state = self.state();
-        let is_here = |state: &mut State| state.begun == number && state.event_loop.is_some();
+        let is_here = |state: &mut State| state.shift == shift && state.event_loop.is_some();
         if is_here(&mut state) {
             state.leaves = true;
             self.wake.notify_one();
@@ -193,6 +166,7 @@ impl Watchdog {
                         state.thread = Some(thread);
                         let is_stuck = !mem::take(&mut state.leaves);
                         state.was_stuck = is_stuck;
+                        state.shift += 1;
                         let event_loop = state.event_loop.take();
                         drop(state);
                         self.taken.notify_one();
@@ -230,6 +204,49 @@ impl Watchdog {
         if let Some(thread) = thread {
             let _ = thread.join();
         }
+    }
+}
+
+/// The time in which the event loop runs on one thread, and the statement that the loop may leave there.
+pub(crate) struct Shift<'w> {
+    watchdog: &'w Watchdog,
+    number: u64,
+    leave: Notice,
+    _at_work: AtWork,
+}
+
+impl Shift<'_> {
+    /// Runs a job on the event loop's thread, and returns the loop and the outcome, and whether the loop should have left
+    /// this thread meanwhile. `None` if it has: then the outcome is sent as mail.
+    pub(crate) fn run_job(
+        &self,
+        event_loop: Box<EventLoop>,
+        conn: ConnId,
+        job: Job,
+    ) -> Option<(Box<EventLoop>, Box<Finished>, bool)> {
+        let mut state = self.watchdog.state();
+        state.event_loop = Some(event_loop);
+        state.begun += 1;
+        let asleep = mem::take(&mut state.asleep);
+        drop(state);
+        if asleep {
+            self.watchdog.wake.notify_one();
+        }
+        let mut finished = Box::new(exec::run_on_loop(job, &self.leave));
+        let mut state = self.watchdog.state();
+        // The loop here may have been put down by the thread that runs it now.
+        if state.shift == self.number
+            && let Some(event_loop) = state.event_loop.take()
+        {
+            return Some((event_loop, finished, mem::take(&mut state.leaves)));
+        }
+        let mailbox = state.mailbox.clone();
+        drop(state);
+        finished.mark_slow();
+        if let Some(mailbox) = mailbox {
+            mailbox.send(Mail::Finished(conn, finished));
+        }
+        None
     }
 }
 

@@ -25,13 +25,13 @@ impl EventLoop {
                             socket.push(piece);
                         }
                         socket.notify |= notify;
-                        self.to_flush.insert(conn);
+                        self.to_flush.push_back(conn);
                     }
                 }
                 Output::Close(conn) => {
                     if let Some(socket) = self.sockets.get_mut(&conn) {
                         socket.closing = true;
-                        self.to_flush.insert(conn);
+                        self.to_flush.push_back(conn);
                     }
                 }
                 Output::Cut(conn) => self.remove(conn),

@@ -113,7 +113,7 @@ impl EventLoop {
             // side's last handshake message may not have left.
             socket.drained = false;
             self.to_read.insert(id);
-            self.to_flush.insert(id);
+            self.to_flush.push_back(id);
         }
         let origin = Origin {
             address: socket.address(),
@@ -143,7 +143,7 @@ impl EventLoop {
             return self.drop_socket(id);
         }
         if !socket.is_flushed() {
-            self.to_flush.insert(id);
+            self.to_flush.push_back(id);
         }
         socket.drained = false;
         self.read(id);
@@ -154,7 +154,7 @@ impl EventLoop {
             return;
         };
         if event.is_writable() && !socket.is_flushed() {
-            self.to_flush.insert(id);
+            self.to_flush.push_back(id);
         }
         if event.is_error() || (event.is_read_closed() && event.is_write_closed()) {
             // Both directions are closed, so no answer can be delivered; data sent before may still be worth reading,
@@ -216,7 +216,7 @@ impl EventLoop {
                     }
                     if !socket.is_flushed() {
                         // TLS may have an answer to send.
-                        self.to_flush.insert(id);
+                        self.to_flush.push_back(id);
                     }
                     return;
                 }
@@ -237,7 +237,7 @@ impl EventLoop {
     /// Sends queued bytes, and then carries out what the node makes of sockets that have sent everything.
     pub(super) fn flush(&mut self) {
         while self.job.is_none()
-            && let Some(id) = self.to_flush.pop_first()
+            && let Some(id) = self.to_flush.pop_front()
         {
             let Some(socket) = self.sockets.get_mut(&id) else {
                 continue;
