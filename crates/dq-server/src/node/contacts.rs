@@ -87,7 +87,7 @@ impl Contacts {
 }
 
 impl Node {
-    /// Looks for members that are silent, or back, while this node leads; called after each step.
+    /// Looks for members that are silent, or back, while this node leads; called at the end of each turn.
     pub(super) fn watch_members(&mut self) {
         let now = self.now;
         if self.raft.driver.configuration().servers.len() >= self.raft.members.expected {

@@ -218,9 +218,6 @@ impl Node {
         }
         self.serve_runnable();
         self.bound_memory();
-        self.raft.watch_leader(self.now, self.settings.id);
-        self.watch_members();
-        self.ask_for_vote();
     }
 
     fn do_what_is_due(&mut self) {
@@ -254,6 +251,9 @@ impl Node {
         }
         self.raft.store_lease(self.now, &mut self.out);
         self.raft.members.cluster.report(&mut self.out);
+        self.raft.watch_leader(self.now, self.settings.id);
+        self.watch_members();
+        self.ask_for_vote();
     }
 
     /// Ends what takes too much memory, and lets those go on that have waited for it.

@@ -247,7 +247,7 @@ impl Conn {
             session.proven = session
                 .handle
                 .as_ref()
-                .is_some_and(|handle| handle.txn_state() != TxnState::None && !handle.autocommit());
+                .is_some_and(|handle| !handle.autocommit() && handle.txn_state() != TxnState::None);
         }
     }
 

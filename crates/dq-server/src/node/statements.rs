@@ -112,7 +112,6 @@ impl Node {
 
     /// Sends the request's work out as a job, with the SQLite connection and the versions that it needs.
     fn send_job(&mut self, conn: &mut Conn, inline: bool) {
-        let limit = self.raft.transaction_limit(&self.settings);
         let (Some(session), Some(request)) = (&mut conn.session, &mut conn.request) else {
             return;
         };
@@ -125,15 +124,15 @@ impl Node {
         let Some(mut handle) = session.handle.take() else {
             return;
         };
-        if session.transaction_limit != limit {
-            session.transaction_limit = limit;
-            handle.db().set_page_limit(limit);
-        }
         let locked = self.leadership.head(&session.database);
         let locked = locked.filter(|head| head.lock.is_held_by(conn.id));
         let has_write_lock = locked.is_some();
         if let Some(locked) = locked {
             locked.lock.settle_waits(self.now);
+            let limit = self.raft.transaction_limit(&self.settings);
+            if std::mem::replace(&mut session.transaction_limit, limit) != limit {
+                handle.db().set_page_limit(limit);
+            }
         }
         let refuse = match (
             self.raft.driver.transferring(),
