@@ -90,30 +90,27 @@ pub enum Work {
 }
 
 impl Work {
+    /// Returns the next statement, if it is prepared.
+    fn next<'a>(&'a self, handle: &'a Handle) -> Option<&'a Prepared> {
+        match self {
+            Work::Prepare { .. } => None,
+            Work::ExecText(text) | Work::QueryText(text) => text.current.as_ref(),
+            Work::Exec(call) | Work::Query(call) => handle.statement(call.id),
+        }
+    }
+
     /// Returns whether the next statement is known to be too long for the event loop.
     pub fn next_is_slow(&self, handle: &Handle) -> bool {
-        match self {
-            Work::Prepare { .. } => false,
-            Work::ExecText(text) | Work::QueryText(text) => {
-                text.current.as_ref().is_some_and(Prepared::is_slow)
-            }
-            Work::Exec(call) | Work::Query(call) => handle
-                .statement(call.id)
-                .is_some_and(|prepared| prepared.is_slow()),
-        }
+        self.next(handle).is_some_and(Prepared::is_slow)
     }
 
     /// Returns whether the next statement writes, as far as its text shows.
     pub fn next_writes(&self, handle: &Handle) -> bool {
-        match self {
-            Work::Prepare { .. } => false,
-            Work::ExecText(text) | Work::QueryText(text) => match &text.current {
-                Some(prepared) => prepared.writes(),
-                None => !sql::is_query(text.sql.rest(text.offset)),
-            },
-            Work::Exec(call) | Work::Query(call) => {
-                handle.statement(call.id).is_some_and(Prepared::writes)
+        match (self.next(handle), self) {
+            (None, Work::ExecText(text) | Work::QueryText(text)) => {
+                !sql::is_query(text.sql.rest(text.offset))
             }
+            (next, _) => next.is_some_and(Prepared::writes),
         }
     }
 
@@ -257,17 +254,6 @@ pub enum TypedNull {
     Exact,
 }
 
-impl TypedNull {
-    /// Returns the form that the node's setting asks for.
-    pub fn from_setting(null_in_typed_columns: bool) -> TypedNull {
-        if null_in_typed_columns {
-            TypedNull::Null
-        } else {
-            TypedNull::Default
-        }
-    }
-}
-
 /// The outcome of a job.
 #[derive(Debug)]
 pub enum Outcome {
@@ -315,7 +301,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    fn failed(code: u64, message: &str) -> Outcome {
+    pub(crate) fn failed(code: u64, message: &str) -> Outcome {
         Outcome::Failed {
             messages: Vec::new(),
             code,

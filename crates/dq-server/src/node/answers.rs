@@ -103,12 +103,8 @@ impl Node {
     /// time. If too many voters do not support such requests, a new entry takes their place: one at a time, or reads that
     /// arrive faster than slow disks commit would fill the log.
     pub(super) fn confirm_reads(&mut self) {
-        let Some(leader) = self
-            .leadership
-            .leader
-            .as_ref()
-            .filter(|_| !self.raft.driver.transferring())
-        else {
+        let leader = self.leadership.leader.as_ref();
+        let Some(leader) = leader.filter(|_| !self.raft.driver.transferring()) else {
             return;
         };
         let barrier_applied = leader.unconfirmed.barrier <= self.databases.applied;
@@ -122,10 +118,8 @@ impl Node {
         if fresh && barrier_applied {
             let barrier = Payload::from(Bytes::from_static(&BARRIER_PAYLOAD));
             let barrier = vec![(EntryKind::Barrier, barrier)];
-            match (
-                self.raft.driver.propose(self.now, barrier),
-                &mut self.leadership.leader,
-            ) {
+            let proposed = self.raft.driver.propose(self.now, barrier);
+            match (proposed, &mut self.leadership.leader) {
                 (Ok(index), Some(leader)) => leader.unconfirmed.barrier = index,
                 (Ok(_), None) => {}
                 (Err(error), _) => log::debug!("node {}: no barrier: {error}", self.settings.id),
@@ -163,7 +157,7 @@ impl Node {
         if conn.dumped.take().is_some() {
             self.databases.track(conn);
         }
-        match conn.request.as_ref().map(|request| &request.state) {
+        match conn.state() {
             Some(State::Sending(_)) => self.sessions.make_ready(conn, Place::Worker),
             Some(_) => {}
             None => self.sessions.wake(conn),
@@ -230,15 +224,16 @@ impl Node {
         self.send(conn, vec![bytes.into()], false);
     }
 
+    /// Answers a request that has waited.
+    pub(super) fn finish(&mut self, conn: &mut Conn, response: &Response<'_>) {
+        self.answer(conn, response);
+        self.sessions.finish_request(&self.settings, conn);
+    }
+
     pub(super) fn refuse(&mut self, conn: &mut Conn, code: u64, message: &str) {
         self.sessions.measure.counters.failure(code);
-        self.answer(
-            conn,
-            &Response::Failure {
-                code,
-                message: message.as_bytes(),
-            },
-        );
+        let message = message.as_bytes();
+        self.answer(conn, &Response::Failure { code, message });
     }
 
     pub(super) fn refuse_with(&mut self, conn: &mut Conn, why: &Refusal) {
@@ -263,14 +258,10 @@ impl Node {
                 }
                 .encode(&mut bytes);
             }
-            Outcome::Prepared {
-                id: stmt,
-                params,
-                tail,
-            } => {
+            Outcome::Prepared { id, params, tail } => {
                 Response::Stmt {
                     db: 0,
-                    id: stmt,
+                    id,
                     params,
                     tail,
                 }
@@ -302,11 +293,8 @@ impl Node {
                 self.databases
                     .notice_damage(self.settings.id, name, code, &message);
                 self.sessions.measure.counters.failure(code);
-                Response::Failure {
-                    code,
-                    message: &message,
-                }
-                .encode(&mut bytes);
+                let message = &message;
+                Response::Failure { code, message }.encode(&mut bytes);
             }
             Outcome::Yield | Outcome::NeedWriteLock | Outcome::Elsewhere { .. } => return None,
         }

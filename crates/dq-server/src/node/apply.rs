@@ -95,18 +95,12 @@ impl Pipeline {
 impl Node {
     /// Proposes every batch that has room in its database's pipeline, in one go.
     pub(super) fn propose_batches(&mut self) {
-        let serving = self
-            .leadership
-            .leader
-            .as_mut()
-            .filter(|leader| leader.serving);
-        let Some(leader) = serving.filter(|_| !self.raft.driver.transferring()) else {
+        let may_propose = self.is_serving() && !self.raft.driver.transferring();
+        let Some(leader) = self.leadership.leader.as_mut().filter(|_| may_propose) else {
             return;
         };
-        let (payloads, proposed): (Vec<_>, Vec<_>) = {
-            let batches = leader.pipeline.take_batches(&mut leader.heads);
-            batches.into_iter().unzip()
-        };
+        let batches = leader.pipeline.take_batches(&mut leader.heads);
+        let (payloads, proposed): (Vec<_>, Vec<_>) = batches.into_iter().unzip();
         if payloads.is_empty() {
             return;
         }

@@ -69,6 +69,12 @@ impl Databases {
         node
     }
 
+    /// Returns the size of the committed versions, in bytes.
+    pub(super) fn bytes(&self) -> u64 {
+        let sizes = self.by_name.values().map(|db| db.committed.page_count());
+        sizes.map(u64::from).sum::<u64>() * dq_vfs::PAGE_SIZE as u64
+    }
+
     pub(super) fn next_version(&mut self) -> u64 {
         self.versions += 1;
         self.versions

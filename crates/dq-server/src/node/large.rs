@@ -11,13 +11,13 @@
 //! leadership ends first: see [`pieces`](super::pieces).
 
 use bytes::Bytes;
-use dq_raft::{EntryKind, Payload};
+use dq_raft::EntryKind;
 use dq_vfs::{Access, PAGE_SIZE, Version, Write, WriteSet};
 use dq_wire::{encode_piece_header, encode_undo};
 
-use super::Node;
 use super::change::Frames;
 use super::database::base_id;
+use super::{Leadership, Node};
 use crate::error::FULL;
 use crate::exec::{Finished, Outcome};
 use crate::node::head::{Head, payload};
@@ -52,12 +52,17 @@ impl Large {
     }
 }
 
-/// Returns the log entry for a piece of a transaction.
-fn entry(frames: &Frames) -> Payload {
+/// Returns what comes before the pages in the log entry for a piece of a transaction.
+fn header(frames: &Frames) -> Vec<u8> {
     let numbers: Vec<u32> = frames.pages.iter().map(|(no, _)| no.0).collect();
     let piece = frames.piece.unwrap_or_default();
-    let head = encode_piece_header(&frames.database, frames.tx_id, piece, numbers);
-    payload(head, frames.pages.iter().map(|(_, page)| page))
+    encode_piece_header(&frames.database, frames.tx_id, piece, numbers)
+}
+
+impl Leadership {
+    fn pop_large(&mut self) -> Option<Large> {
+        self.leader.as_mut()?.large.pop_front()
+    }
 }
 
 impl Node {
@@ -112,11 +117,7 @@ impl Node {
 
     /// Proposes the next piece of the first large transaction, if the one before it is applied.
     pub(super) fn propose_piece(&mut self) {
-        let serving = self
-            .leadership
-            .leader
-            .as_ref()
-            .filter(|leader| leader.serving);
+        let serving = self.leadership.serving();
         let Some(large) = serving.and_then(|leader| leader.large.front()) else {
             return;
         };
@@ -154,7 +155,8 @@ impl Node {
             return self.publish_large(frames, &base);
         }
         let index = self.raft.driver.last_index() + 1;
-        let proposed = vec![(EntryKind::Command, entry(&frames))];
+        let entry = payload(header(&frames), frames.pages.iter().map(|(_, page)| page));
+        let proposed = vec![(EntryKind::Command, entry)];
         let outcome = self.raft.driver.propose(self.now, proposed);
         if outcome.as_ref().is_ok_and(|last| *last == index) {
             let leader = self.leadership.leader.as_mut();
@@ -180,8 +182,11 @@ impl Node {
     /// Makes the next head of a transaction of which only the last piece is left, and goes on with its job.
     fn publish_large(&mut self, frames: Frames, base: &Version) {
         let number = self.databases.next_version();
-        let (name, tx_id) = (frames.database.clone(), frames.tx_id);
-        let (piece, pages) = (frames.piece, frames.pages.clone());
+        let (name, begin, pages) = (
+            frames.database.clone(),
+            header(&frames),
+            frames.pages.clone(),
+        );
         let version = match self.databases.unfinished.foresee(frames, base, number) {
             Ok(version) => version,
             Err(why) => {
@@ -189,16 +194,10 @@ impl Node {
                 return self.give_up_large();
             }
         };
-        let large = self
-            .leadership
-            .leader
-            .as_mut()
-            .and_then(|leader| leader.large.pop_front());
+        let large = self.leadership.pop_large();
         let (Some(large), Some(head)) = (large, self.leadership.head(&name)) else {
             return;
         };
-        let numbers: Vec<u32> = pages.iter().map(|(no, _)| no.0).collect();
-        let begin = encode_piece_header(&name, tx_id, piece.unwrap_or_default(), numbers);
         head.publish_last_piece(begin, &pages, version.clone());
         let mut finished = large.finished;
         finished.handle.db().published(&version);
@@ -225,48 +224,29 @@ impl Node {
 
     /// Fails the first large transaction. The nodes drop its pieces.
     fn give_up_large(&mut self) {
-        let large = self
-            .leadership
-            .leader
-            .as_mut()
-            .and_then(|leader| leader.large.pop_front());
-        let Some(Large {
-            conn,
-            database,
-            mut finished,
-            write_set,
-            pieces,
-            ..
-        }) = large
-        else {
+        let Some(large) = self.leadership.pop_large() else {
             return;
         };
+        let mut finished = large.finished;
         // The connection still has the pages, and frees them where that may take long.
-        drop(write_set);
-        if let Some(head) = self.leadership.head(&database) {
+        drop(large.write_set);
+        if let Some(head) = self.leadership.head(&large.database) {
             // SQLite believes to have committed: another grant takes that back.
             finished.handle.db().grant(Access {
                 pin: head.version.clone(),
                 write: Write::None,
             });
         }
-        finished.outcome = Outcome::Failed {
-            messages: Vec::new(),
-            code: FULL.code,
-            message: FULL.message.into(),
-        };
-        self.with(conn, |node, conn| {
+        finished.outcome = Outcome::failed(FULL.code, FULL.message);
+        self.with(large.conn, |node, conn| {
             if let Some(session) = &mut conn.session {
                 session.is_void |= session.serial == finished.session;
             }
             node.finished(conn, finished);
         });
-        if pieces > 0 {
-            let undo = Payload::from(Bytes::from(encode_undo(0)));
-            let outcome = self
-                .raft
-                .driver
-                .propose(self.now, vec![(EntryKind::Command, undo)]);
+        if large.pieces > 0 {
+            let undo = (EntryKind::Command, Bytes::from(encode_undo(0)).into());
+            let outcome = self.raft.driver.propose(self.now, vec![undo]);
             if outcome.is_err() {
                 self.proposal_refused(&outcome);
             }

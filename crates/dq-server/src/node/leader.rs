@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use dq_vfs::Version;
 
-use super::Node;
 use super::answers::Unconfirmed;
 use super::apply::Pipeline;
 use super::contacts::Contacts;
@@ -19,7 +18,7 @@ use super::stalls::Stalls;
 use crate::config::Settings;
 
 /// One leadership of this node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Leader {
     /// Index of the first entry of its term. Clients are served once it is applied: entries that this node had
     /// proposed in an earlier term may still commit before that.
@@ -58,19 +57,8 @@ impl Leader {
     pub(super) fn new(first_index: u64) -> Leader {
         Leader {
             first_index,
-            serving: false,
-            heads: BTreeMap::new(),
-            contended: BTreeSet::new(),
-            pipeline: Pipeline::default(),
-            awaiting_start: BTreeSet::new(),
-            awaiting_change: BTreeSet::new(),
             change_due: u64::MAX,
-            unconfirmed: Unconfirmed::default(),
-            large: VecDeque::new(),
-            backpressured: BTreeSet::new(),
-            followers_read: false,
-            contacts: Contacts::default(),
-            stalls: Stalls::default(),
+            ..Leader::default()
         }
     }
 
@@ -118,16 +106,6 @@ impl Leader {
     pub(super) fn forget(&mut self, id: ConnId) {
         self.awaiting_start.remove(&id);
         self.unconfirmed.forget(id);
-    }
-}
-
-impl Node {
-    /// Returns whether this node leads and serves clients.
-    pub fn is_serving(&self) -> bool {
-        self.leadership
-            .leader
-            .as_ref()
-            .is_some_and(|leader| leader.serving)
     }
 }
 

@@ -29,6 +29,11 @@ impl Leadership {
         leader.map_or(0, |leader| leader.pipeline.bytes())
     }
 
+    /// Returns the state of a leader that serves clients.
+    pub(super) fn serving(&self) -> Option<&Leader> {
+        self.leader.as_ref().filter(|leader| leader.serving)
+    }
+
     /// Returns the head of a database that a session may write.
     pub(super) fn head(&mut self, name: &Bytes) -> Option<&mut Head> {
         self.leader.as_mut()?.heads.get_mut(name)
@@ -45,11 +50,12 @@ impl Leadership {
     }
 
     pub(super) fn holds_write_lock(&self, id: ConnId, name: &Bytes) -> bool {
-        let head = self
-            .leader
-            .as_ref()
-            .and_then(|leader| leader.heads.get(name));
-        head.is_some_and(|head| head.lock.is_held_by(id))
+        self.lock_holder(name) == Some(id)
+    }
+
+    /// Returns the connection that holds the write lock of a database.
+    pub(super) fn lock_holder(&self, name: &[u8]) -> Option<ConnId> {
+        self.leader.as_ref()?.heads.get(name)?.lock.holder()
     }
 
     /// Notes that the first writer of a database waits for room.
@@ -62,11 +68,9 @@ impl Leadership {
     /// Returns the next time at which a writer, a read, a transfer or a client that asks for the leader has waited long
     /// enough.
     pub(super) fn deadline(&self, settings: &Settings) -> Option<u64> {
-        let transfer = &self.transfer;
+        let (leader, transfer) = (self.leader.as_ref(), &self.transfer);
         earliest([
-            self.leader
-                .as_ref()
-                .and_then(|leader| leader.deadline(settings)),
+            leader.and_then(|leader| leader.deadline(settings)),
             self.reads.deadline(),
             transfer.successor_by,
             transfer.asking_until,
@@ -88,6 +92,11 @@ impl Leadership {
 }
 
 impl Node {
+    /// Returns whether this node leads and serves clients.
+    pub fn is_serving(&self) -> bool {
+        self.leadership.serving().is_some()
+    }
+
     /// Serves clients once everything up to the first entry of this term is applied. Head is the committed version
     /// already, since the last leadership ended.
     pub(super) fn begin_serving(&mut self) {
@@ -105,24 +114,14 @@ impl Node {
         }
     }
 
-    /// Sends the answers that wait for nothing but their sessions' turn.
-    fn send_ready_answers(&mut self) {
-        let is_ready = |conn: &&Conn| {
-            let request = conn.request.as_ref().filter(|_| conn.runnable);
-            request.is_some_and(|request| matches!(request.state, State::AwaitingCommit { .. }))
-        };
-        let ready = self.sessions.iter().filter(is_ready).map(|conn| conn.id);
-        for id in ready.collect::<Vec<_>>() {
-            self.with(id, Node::serve);
-        }
-    }
-
     /// Ends the leadership in a single step: drops its state and uncommitted versions, and answers open requests.
     pub(super) fn end_leadership(&mut self) {
         if self.leadership.leader.is_none() {
             return;
         }
-        self.send_ready_answers();
+        // These answers wait for nothing but their sessions' turn.
+        let is_held = |conn: &Conn| matches!(conn.state(), Some(State::AwaitingCommit { .. }));
+        self.with_each(|_, conn| conn.runnable && is_held(conn), Node::serve);
         let Some(leader) = self.leadership.leader.take() else {
             return;
         };
@@ -140,7 +139,7 @@ impl Node {
                 .as_ref()
                 .and_then(|session| leader.heads.get(&session.database))
                 .map_or(0, |head| head.proposed);
-            let reads_on = conn.session.as_ref().is_some_and(|s| s.read_only);
+            let reads_on = conn.is_read_only();
             if !reads_on && let Some(session) = conn.session.take() {
                 session.interrupt.end();
                 self.databases.left(conn.id, &session.database);

@@ -5,10 +5,10 @@ use std::cmp::Reverse;
 use dq_wire::response::Response;
 use dq_wire::{RowsEncoder, RowsEnd, ValueRef};
 
+use super::Node;
 use super::open::Opening;
 use super::requests::{State, Task};
 use super::session::{Conn, ConnId, Session};
-use super::{Node, Output};
 use crate::exec::Source;
 use crate::sql::until_nul;
 
@@ -47,17 +47,14 @@ impl Node {
                 ValueRef::Text(one.database),
                 ValueRef::Text(one.state.as_bytes()),
                 ValueRef::Integer(one.ms as i64),
-                match text(one.conn) {
-                    Some(text) => ValueRef::Text(text),
-                    None => ValueRef::Null,
-                },
+                text(one.conn).map_or(ValueRef::Null, ValueRef::Text),
             ]);
         }
         self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);
     }
 
     fn listed<'c>(&self, conn: &'c Conn) -> Option<Listed<'c>> {
-        let database = match (&conn.session, conn.request.as_ref().map(|r| &r.state)) {
+        let database = match (&conn.session, conn.state()) {
             (Some(session), _) => &session.database,
             (None, Some(State::AwaitingLeader(Task::Open(Opening { name, .. })))) => name,
             _ => return None,
@@ -83,10 +80,7 @@ impl Node {
             }
             State::AwaitingIndex { .. } => "waits for newer data",
             State::AwaitingLock(_) => {
-                let leader = self.leadership.leader.as_ref();
-                let head = leader.and_then(|leader| leader.heads.get(database));
-                let holder = head.and_then(|head| head.lock.holder());
-                return match holder {
+                return match self.leadership.lock_holder(database) {
                     Some(holder) => format!("waits to write, after {holder}"),
                     None => "waits to write".to_owned(),
                 };
@@ -106,7 +100,7 @@ impl Node {
             let message = format!("connection {ended} has no statement any more");
             return self.refuse(conn, 12, &message);
         };
-        let state = other.request.as_ref().map(|request| &request.state);
+        let state = other.state();
         if let Some(State::AwaitingCommit { .. }) = state {
             return self.refuse(conn, 5, "the statement is done, and being committed");
         }
@@ -118,8 +112,7 @@ impl Node {
         );
         self.with(ended, |node, other| {
             if waits_for_client {
-                node.out.push_back(Output::Cut(ended));
-                node.closed(other);
+                node.cut_off(other);
             } else if let Some(request) = &mut other.request {
                 request.is_ended = true;
                 node.sessions.look_again(other, node.now);

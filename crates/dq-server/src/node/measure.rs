@@ -107,20 +107,12 @@ impl Node {
                 silent_ms: contact.map(|at| self.now.saturating_sub(at)),
             }
         });
-        let pages: u64 = (self.databases.by_name.values())
-            .map(|database| u64::from(database.committed.page_count()))
-            .sum();
         let count = |of: fn(&Head) -> usize| self.leadership.heads().map(of).sum();
         Levels {
             members: members.collect(),
             databases: self.databases.by_name.len(),
-            database_bytes: pages * dq_vfs::PAGE_SIZE as u64,
-            sessions: self
-                .databases
-                .by_name
-                .values()
-                .map(|database| database.opens)
-                .sum(),
+            database_bytes: self.databases.bytes(),
+            sessions: self.databases.by_name.values().map(|db| db.opens).sum(),
             writers_waiting: count(|head| head.lock.waiting()),
             commits_waiting: count(|head| head.awaiting.len()),
             log_memory: self.raft.driver.log_bytes(),

@@ -15,13 +15,14 @@ use super::roles::{Polled, RoleManager};
 use super::session::Conn;
 use super::waiting::Waiting;
 use super::{Leadership, Node, Output};
+use crate::config::Settings;
 use crate::error::NOT_LEADER;
 
 /// Time that a change may take while others wait for it, ms. C dqlite refuses these at once.
 const CHANGE_WAIT_MS: u64 = 1_000;
 
 /// The members of the cluster, as far as they matter to one node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Members {
     /// Keeps their roles while this node leads.
     pub(super) roles: RoleManager,
@@ -37,13 +38,10 @@ pub(super) struct Members {
 
 impl Members {
     /// Returns the state of a node that knows no members yet.
-    pub(super) fn new(weight: u64, roles: RoleManager) -> Members {
+    pub(super) fn new(settings: &Settings) -> Members {
         Members {
-            roles,
-            weight,
-            waiting: Waiting::default(),
-            cluster: Identity::default(),
-            expected: 0,
+            weight: settings.weight,
+            ..Members::default()
         }
     }
 }
@@ -105,8 +103,7 @@ impl Node {
     pub(super) fn change_if_free(&mut self, conn: &mut Conn) {
         if let Some(leader) = &mut self.leadership.leader
             && !self.raft.driver.is_committing_change()
-            && let Some(State::AwaitingChange(header, body)) =
-                conn.request.as_ref().map(|request| &request.state)
+            && let Some(State::AwaitingChange(header, body)) = conn.state()
         {
             let (header, body) = (*header, body.clone());
             leader.awaiting_change.remove(&conn.id);
@@ -129,10 +126,17 @@ impl Node {
         let late = late.map(|leader| std::mem::take(&mut leader.awaiting_change));
         for id in late.unwrap_or_default() {
             self.with(id, |node, conn| {
-                node.refuse(conn, ChangeError::Busy.code(), ChangeError::Busy.message());
-                node.sessions.finish_request(&node.settings, conn);
+                node.finish_change(conn, Err(ChangeError::Busy))
             });
         }
+    }
+
+    fn finish_change(&mut self, conn: &mut Conn, result: Result<(), ChangeError>) {
+        match result {
+            Ok(()) => self.answer(conn, &Response::Empty),
+            Err(error) => self.refuse(conn, error.code(), error.message()),
+        }
+        self.sessions.finish_request(&self.settings, conn);
     }
 
     /// Handles the requests that change members or transfer leadership.
@@ -143,10 +147,7 @@ impl Node {
         body: &Bytes,
         request: &WireRequest<'_>,
     ) {
-        if self.leadership.leader.is_none()
-            || self.leadership.is_stopping()
-            || self.leadership.transfer.quiesce.is_some()
-        {
+        if self.leadership.leader.is_none() || self.leadership.transfer.quiesce.is_some() {
             return self.refuse_with(conn, &NOT_LEADER);
         }
         if !self.is_serving() {
@@ -206,28 +207,16 @@ impl Node {
         token: Option<ChangeToken>,
         result: Result<(), ChangeError>,
     ) {
-        self.raft.members.roles.change_done(
-            self.settings.id,
+        let (roles, members) = (
+            &mut self.raft.members.roles,
             self.raft.driver.configuration(),
-            token,
-            result,
         );
-        let waits = |conn: &&Conn| match &conn.request {
-            Some(request) => {
-                matches!(&request.state, State::AwaitingRaft(Question::Membership(t)) if *t == token)
-            }
-            None => false,
+        roles.change_done(self.settings.id, members, token, result);
+        let waits = |_: &Node, conn: &Conn| match conn.state() {
+            Some(State::AwaitingRaft(Question::Membership(awaited))) => *awaited == token,
+            _ => false,
         };
-        let waiting = self.sessions.iter().filter(waits).map(|conn| conn.id);
-        for id in waiting.collect::<Vec<_>>() {
-            self.with(id, |node, conn| {
-                match result {
-                    Ok(()) => node.answer(conn, &Response::Empty),
-                    Err(error) => node.refuse(conn, error.code(), error.message()),
-                }
-                node.sessions.finish_request(&node.settings, conn);
-            });
-        }
+        self.with_each(waits, |node, conn| node.finish_change(conn, result));
         self.wake_waiting_changes();
     }
 }

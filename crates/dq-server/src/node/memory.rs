@@ -31,7 +31,7 @@ use super::leader::Leader;
 use super::requests::State;
 use super::session::{Conn, ConnId, SQLITE_BYTES, Stage, UNASKED_BYTES, UNSENT_BYTES};
 use super::streams::SNAPSHOTS_ARRIVING_MAX;
-use super::{Node, Output, Sessions};
+use super::{Node, Sessions};
 use crate::config::Settings;
 use crate::error::CROWDED;
 
@@ -70,7 +70,7 @@ impl Conn {
     /// Returns the memory that the connection keeps.
     pub fn held(&self) -> Held {
         let at_work = self.request.as_ref();
-        let answer = match at_work.map(|request| &request.state) {
+        let answer = match self.state() {
             Some(State::AwaitingCommit { answer, .. }) => answer.iter().map(Bytes::len).sum(),
             _ => 0,
         };
@@ -286,8 +286,7 @@ impl Node {
         if let Some(State::AwaitingCommit { answer, .. }) = state {
             answer.clear();
         }
-        self.out.push_back(Output::Cut(conn.id));
-        self.closed(conn);
+        self.cut_off(conn);
     }
 
     /// Reports the memory that is held, with its bounds; for tests, since it may take steps per connection.

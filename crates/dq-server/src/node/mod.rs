@@ -49,7 +49,6 @@ pub use interface::{Input, Output, Status};
 use leadership::Leadership;
 use members::Members;
 use raft::Raft;
-use roles::RoleManager;
 pub use roles::{Answer, Polled};
 use sessions::Sessions;
 
@@ -130,22 +129,15 @@ pub struct Start {
 impl Node {
     /// Returns a node that has not been started.
     pub fn new(start: Start) -> Node {
-        let Start {
-            settings,
-            vfs,
-            driver,
-            databases,
-            snapshot,
-        } = start;
-        let members = Members::new(settings.weight, RoleManager::new(settings.roles));
+        let members = Members::new(&start.settings);
         Node {
             now: 0,
-            settings,
+            settings: start.settings,
             failed: false,
             out: VecDeque::new(),
             sessions: Sessions::default(),
-            databases: Databases::new(vfs, databases, snapshot),
-            raft: Raft::new(driver.with_inquiry(), members),
+            databases: Databases::new(start.vfs, start.databases, start.snapshot),
+            raft: Raft::new(start.driver.with_inquiry(), members),
             leadership: Leadership::default(),
         }
     }
@@ -182,9 +174,7 @@ impl Node {
                 }
             }
             Input::Moved(id) => self.with(id, Node::runs_beside),
-            Input::Finished(id, finished) => {
-                self.with(id, |node, conn| node.finished(conn, *finished));
-            }
+            Input::Finished(id, job) => self.with(id, |node, conn| node.finished(conn, *job)),
             Input::LogRead(range, entries) => {
                 self.raft.driver.log_read(now, range, entries);
                 self.drive();
@@ -194,9 +184,7 @@ impl Node {
             Input::SnapshotStored(id, size) => {
                 self.with(id, |node, conn| node.snapshot_stored(conn, size));
             }
-            Input::SnapshotReceived(conn, received) => {
-                self.snapshot_received(conn, *received);
-            }
+            Input::SnapshotReceived(conn, received) => self.snapshot_received(conn, *received),
             Input::Polled(answers) => self.polled(&answers),
             Input::Read(id) => self.read_arrived(id),
             Input::ReadEnded(id) => {
@@ -283,6 +271,18 @@ impl Node {
             if self.leadership.reads.is_due {
                 self.settle_other_reads();
             }
+        }
+    }
+
+    /// Continues the connections that meet a condition, in the order in which they were accepted.
+    fn with_each(
+        &mut self,
+        is_meant: impl Fn(&Node, &Conn) -> bool,
+        go_on: impl Fn(&mut Node, &mut Conn),
+    ) {
+        let meant = self.sessions.iter().filter(|conn| is_meant(self, conn));
+        for id in meant.map(|conn| conn.id).collect::<Vec<_>>() {
+            self.with(id, &go_on);
         }
     }
 

@@ -15,7 +15,7 @@ use super::{Node, Output};
 use crate::error::NOT_LEADER;
 use crate::exec::{Handle, TypedNull};
 use crate::node::requests::{Request, State, Task};
-use crate::node::session::{Conn, ConnId, Session};
+use crate::node::session::{Conn, Session};
 
 /// Longest database name that opens, in bytes: SQLite wants name + 8 to fit in 512.
 const NAME_BYTES_MAX: usize = 504;
@@ -59,8 +59,10 @@ impl Opening {
         }
         let typed_null = if vfs == VFS_PLAIN_NULL {
             TypedNull::Exact
+        } else if null_in_typed_columns {
+            TypedNull::Null
         } else {
-            TypedNull::from_setting(null_in_typed_columns)
+            TypedNull::Default
         };
         Ok(Opening {
             // A slice of the request would keep all of it for as long as the database exists.
@@ -97,11 +99,7 @@ impl Node {
 
     /// Opens the database of a connection, whose request has waited for the leader if it needs one.
     pub(super) fn open_database(&mut self, conn: &mut Conn, opening: Opening) {
-        let Opening {
-            name,
-            typed_null,
-            read_only,
-        } = opening;
+        let (name, read_only) = (opening.name, opening.read_only);
         if !self.databases.by_name.contains_key(&name) {
             let number = self.databases.next_version();
             let empty = Database::new(dq_vfs::Version::empty(number));
@@ -136,7 +134,7 @@ impl Node {
         conn.session = Some(Session {
             serial: self.sessions.opened,
             database: name,
-            typed_null,
+            typed_null: opening.typed_null,
             interrupt: db.interrupt_handle(),
             handle: Some(Box::new(Handle::new(db))),
             sqlite: 0,
@@ -148,8 +146,7 @@ impl Node {
             read_only,
             texts: BTreeMap::new(),
         });
-        self.answer(conn, &Response::Db { id: 0 });
-        self.sessions.finish_request(&self.settings, conn);
+        self.finish(conn, &Response::Db { id: 0 });
     }
 
     /// FINALIZE: drops a prepared statement.
@@ -179,15 +176,10 @@ impl Node {
 
     /// Closes the connection's database.
     pub(super) fn leave_database(&mut self, conn: &mut Conn) {
-        if let Some(session) = conn.session.take() {
-            let name = session.database.clone();
-            drop(session);
-            self.left(conn.id, &name);
-        }
-    }
-
-    /// Releases the database of a connection that has closed it.
-    fn left(&mut self, id: ConnId, name: &Bytes) {
+        let Some(name) = conn.session.take().map(|session| session.database) else {
+            return;
+        };
+        let (id, name) = (conn.id, &name);
         self.databases.left(id, name);
         if let Some(head) = self.leadership.head(name) {
             head.forget(id);
@@ -225,6 +217,12 @@ impl Node {
             // A short request goes on for its effect. One that holds others up for longer is undone.
             _ => self.sessions.look_again(conn, self.now + LEAVE_MS),
         }
+    }
+
+    /// Closes a connection at once; queued answers are lost. A request at work goes on for its effect.
+    pub(super) fn cut_off(&mut self, conn: &mut Conn) {
+        self.out.push_back(Output::Cut(conn.id));
+        self.closed(conn);
     }
 
     /// Closes a connection from this side.

@@ -47,6 +47,10 @@ impl Dump {
     }
 }
 
+fn text_or_null(text: Option<&str>) -> ValueRef<'_> {
+    text.map_or(ValueRef::Null, |text| ValueRef::Text(text.as_bytes()))
+}
+
 impl Node {
     /// LEADER: while leadership changes hands, the answer waits until the new leader is known.
     pub(super) fn leader_asked(&mut self, conn: &mut Conn) {
@@ -124,13 +128,8 @@ impl Node {
                 member.is_behind = leader.contacts.is_behind(peer.id);
                 member
             };
-            report.members = self
-                .raft
-                .driver
-                .progress()
-                .into_iter()
-                .map(member)
-                .collect();
+            let peers = self.raft.driver.progress();
+            report.members = peers.into_iter().map(member).collect();
             report.voters_wanted = self.settings.roles.map(|roles| roles.voters as u64);
         }
         report
@@ -139,12 +138,6 @@ impl Node {
     /// STATUS, for operators: version, length of the log, size of the databases, URL, trouble with the disk, silent members,
     /// whether it has a vote, and the node's report.
     pub(super) fn tell_status(&mut self, conn: &mut Conn) {
-        let pages = self
-            .databases
-            .by_name
-            .values()
-            .map(|database| u64::from(database.committed.page_count()));
-        let bytes = pages.sum::<u64>() * dq_vfs::PAGE_SIZE as u64;
         let names = [
             &b"version"[..],
             b"last_index",
@@ -166,21 +159,15 @@ impl Node {
         rows.push_row(&[
             ValueRef::Text(env!("CARGO_PKG_VERSION").as_bytes()),
             ValueRef::Integer(self.raft.driver.last_index() as i64),
-            ValueRef::Integer(bytes as i64),
-            match &self.settings.http_url {
-                Some(url) => ValueRef::Text(url.as_bytes()),
-                None => ValueRef::Null,
-            },
+            ValueRef::Integer(self.databases.bytes() as i64),
+            text_or_null(self.settings.http_url.as_deref()),
             match self.raft.driver.disk_trouble() {
                 Some(DiskTrouble::Full) => ValueRef::Text(b"full"),
                 Some(DiskTrouble::Hangs) => ValueRef::Text(b"does not answer"),
                 None => ValueRef::Null,
             },
             ValueRef::Integer(self.settings.process as i64),
-            match &silent {
-                Some(ids) => ValueRef::Text(ids.as_bytes()),
-                None => ValueRef::Null,
-            },
+            text_or_null(silent.as_deref()),
             ValueRef::Integer(i64::from(!self.raft.driver.has_lost_log())),
             ValueRef::Blob(&report),
         ]);

@@ -70,14 +70,11 @@ impl Node {
         if transfer {
             self.transfer_done(Err(ChangeError::TransferFailed));
         }
-        let conns = self.sessions.iter().filter(|conn| conn.request.is_some());
-        let cut = conns.filter(|conn| !self.is_awaited(conn));
-        for id in cut.map(|conn| conn.id).collect::<Vec<_>>() {
-            self.with(id, |node, conn| {
-                node.close_session(conn);
-                node.refuse_unless_done(conn);
-            });
-        }
+        let is_cut = |node: &Node, conn: &Conn| conn.request.is_some() && !node.is_awaited(conn);
+        self.with_each(is_cut, |node, conn| {
+            node.close_session(conn);
+            node.refuse_unless_done(conn);
+        });
     }
 
     fn begin_quiesce(&mut self, next: Next) {
@@ -96,7 +93,7 @@ impl Node {
 
     /// Returns whether a node that stops waits for this connection's request: it writes, or its answer is made.
     fn is_awaited(&self, conn: &Conn) -> bool {
-        match conn.request.as_ref().map(|request| &request.state) {
+        match conn.state() {
             Some(State::AwaitingCommit { then, .. }) => then.is_none(),
             Some(State::AwaitingRaft(_)) => true,
             Some(State::Ready(..) | State::Running | State::AwaitingLock(_)) => {
@@ -125,12 +122,8 @@ impl Node {
         let Some(Quiesce { next, since, .. }) = self.leadership.transfer.quiesce else {
             return;
         };
-        let until = if self
-            .leadership
-            .leader
-            .as_ref()
-            .is_some_and(Leader::has_uncommitted)
-        {
+        let leader = self.leadership.leader.as_ref();
+        let until = if leader.is_some_and(Leader::has_uncommitted) {
             since + COMMIT_MS
         } else if self.is_at_work(next) {
             since + STATEMENT_MS
@@ -167,10 +160,8 @@ impl Node {
         match next {
             Next::Stop => self.sessions.iter().any(is_busy),
             Next::Transfer(_) => {
-                let mut holders = self
-                    .leadership
-                    .heads()
-                    .filter_map(|head| head.lock.holder());
+                let heads = self.leadership.heads();
+                let mut holders = heads.filter_map(|head| head.lock.holder());
                 holders.any(|id| self.sessions.get(id).is_some_and(is_busy))
             }
         }

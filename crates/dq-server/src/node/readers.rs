@@ -187,8 +187,7 @@ impl Node {
     fn end_reader(&mut self, conn: &mut Conn) {
         if conn.dumped.is_some() {
             // The response to a dump cannot report a failure.
-            self.out.push_back(Output::Cut(conn.id));
-            return self.closed(conn);
+            return self.cut_off(conn);
         }
         let Some(session) = &mut conn.session else {
             return;

@@ -228,10 +228,7 @@ impl Node {
             failure_domain: self.databases.applied,
             weight: self.raft.driver.term(),
         };
-        self.with(id, |node, conn| {
-            node.answer(conn, &index);
-            node.sessions.finish_request(&node.settings, conn);
-        });
+        self.with(id, |node, conn| node.finish(conn, &index));
     }
 
     /// Returns the time, in ms, until which reads that arrive need no request at all: see
@@ -285,8 +282,7 @@ impl Node {
     /// Refuses a statement that has waited for that in vain: another node may do better.
     pub(super) fn read_is_refused(&mut self, conn: &mut Conn) {
         self.leadership.reads.forget(SESSION_READS + conn.id);
-        let state = conn.request.as_ref().map(|request| &request.state);
-        if matches!(state, Some(State::AwaitingIndex { .. })) {
+        if matches!(conn.state(), Some(State::AwaitingIndex { .. })) {
             self.finish_refused(conn, &NOT_LEADER);
         }
     }

@@ -241,7 +241,7 @@ impl Node {
     /// Goes on from the state of a session, which may have been made runnable without a reason. Returns whether its next
     /// state is to be looked at as well.
     fn go_on(&mut self, conn: &mut Conn) -> bool {
-        match conn.request.as_ref().map(|request| &request.state) {
+        match conn.state() {
             None => self.take_request(conn),
             Some(State::AwaitingLeader(_)) => self.begin(conn),
             Some(State::AwaitingChange(..)) => {

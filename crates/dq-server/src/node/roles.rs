@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 
 use dq_raft::{ChangeError, ChangeToken};
-use dq_wire::Configuration;
+use dq_wire::{Configuration, Server};
 
 use super::{Node, Output};
-use crate::roles::{MemberView, RoleChange, RoleTargets, next_change};
+use crate::roles::{MemberView, RoleChange, next_change};
 
 /// Time between two polls, ms.
 const POLL_MS: u64 = 1_000;
@@ -46,9 +46,8 @@ pub struct Answer {
 }
 
 /// The leader's view of the members.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct RoleManager {
-    targets: Option<RoleTargets>,
     next_poll: u64,
     polling: bool,
     quiet_until: u64,
@@ -65,17 +64,6 @@ struct Known {
 }
 
 impl RoleManager {
-    pub(super) fn new(targets: Option<RoleTargets>) -> RoleManager {
-        RoleManager {
-            targets,
-            next_poll: 0,
-            polling: false,
-            quiet_until: 0,
-            members: BTreeMap::new(),
-            changing: None,
-        }
-    }
-
     /// Logs the result of a change that role management has made.
     pub(super) fn change_done(
         &mut self,
@@ -88,12 +76,7 @@ impl RoleManager {
         let Some((_, change)) = self.changing.take_if(ours) else {
             return;
         };
-        let RoleChange {
-            id: member,
-            role,
-            why,
-        } = change;
-        let member = members.name(member);
+        let (member, role, why) = (members.name(change.id), change.role, change.why);
         match result {
             Ok(()) => log::info!("node {id}: {member} is a {role} now: {why}"),
             Err(error) => log::warn!("node {id}: cannot make {member} a {role}: {error}"),
@@ -141,49 +124,41 @@ impl Node {
     /// Returns the time of the leader's next poll: for the roles, and for what members do not say in raft's messages.
     pub(super) fn poll_deadline(&self) -> Option<u64> {
         let roles = &self.raft.members.roles;
-        let is_due = roles.targets.is_some() || self.raft.driver.is_unsure_of_pieces();
+        let is_due = self.settings.roles.is_some() || self.raft.driver.is_unsure_of_pieces();
         (self.leadership.leader.is_some() && is_due && !roles.polling).then_some(roles.next_poll)
     }
 
     /// Makes the next change, if one is due.
     pub(super) fn adjust_roles(&mut self) {
-        let Some(targets) = self.raft.members.roles.targets else {
+        let Some(targets) = self.settings.roles else {
             return;
         };
         let ends = self.leadership.transfer.quiesce.is_some() || self.raft.driver.transferring();
         if !self.is_serving() || self.now < self.raft.members.roles.quiet_until || ends {
             return;
         }
-        let views: Vec<MemberView> = self
-            .raft
-            .driver
-            .configuration()
-            .servers
-            .iter()
-            .filter_map(|server| {
-                let me = server.id == self.settings.id;
-                let known = match self.raft.members.roles.members.get(&server.id) {
-                    Some(known) => *known,
-                    None if me => Known {
-                        domain: self.settings.failure_domain,
-                        weight: self.raft.members.weight,
-                        ..Known::default()
-                    },
-                    // The member has not been polled yet.
-                    None => return None,
-                };
-                Some(MemberView {
-                    id: server.id,
-                    role: server.role,
-                    online: known.misses < MISSES,
-                    domain: known.domain,
-                    weight: known.weight,
-                })
+        let members = self.raft.driver.configuration();
+        let view = |server: &Server| {
+            let known = match self.raft.members.roles.members.get(&server.id) {
+                Some(known) => *known,
+                None if server.id == self.settings.id => Known {
+                    domain: self.settings.failure_domain,
+                    weight: self.raft.members.weight,
+                    misses: 0,
+                },
+                None => return None,
+            };
+            Some(MemberView {
+                id: server.id,
+                role: server.role,
+                online: known.misses < MISSES,
+                domain: known.domain,
+                weight: known.weight,
             })
-            .collect();
-        if views.len() != self.raft.driver.configuration().servers.len() {
-            return;
-        }
+        };
+        let Some(views) = members.servers.iter().map(view).collect::<Option<Vec<_>>>() else {
+            return; // a member has not been polled yet
+        };
         let Some(change) = next_change(&views, self.settings.id, &targets) else {
             return;
         };

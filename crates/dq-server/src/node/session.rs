@@ -18,7 +18,7 @@ use dq_wire::header::{BODY_SIZE_HARD_MAX, Header, PROTOCOL_LEGACY, PROTOCOL_V1};
 
 use super::memory::Held;
 use super::questions::Dump;
-use super::requests::Request;
+use super::requests::{Request, State};
 use super::streams::Receiving;
 use crate::exec::{Handle, TypedNull};
 
@@ -180,6 +180,16 @@ pub enum Frame {
 }
 
 impl Conn {
+    /// Returns the state of the request at work.
+    pub fn state(&self) -> Option<&State> {
+        self.request.as_ref().map(|request| &request.state)
+    }
+
+    /// Returns whether its database was opened to read only.
+    pub fn is_read_only(&self) -> bool {
+        self.session.as_ref().is_some_and(|s| s.read_only)
+    }
+
     /// Takes the protocol word off the buffer, once it has arrived. Returns false if the protocol is unknown.
     pub fn handshake(&mut self) -> bool {
         let Some(word) = self.buffer.first_chunk::<8>() else {

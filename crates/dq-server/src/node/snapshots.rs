@@ -68,15 +68,9 @@ impl Node {
         if self.databases.snapshots.too_early_at == applied {
             return;
         }
-        let size: u64 = self
-            .databases
-            .by_name
-            .values()
-            .map(|db| u64::from(db.committed.page_count()))
-            .sum();
         // Rewriting a large database for a few small entries wears the disk out and gains nothing:
         // wait until the log has grown in proportion, within the bounds that restarts ask for.
-        let worthwhile = (size * dq_vfs::PAGE_SIZE as u64 / 2).min(SNAPSHOT_LOG_BYTES);
+        let worthwhile = (self.databases.bytes() / 2).min(SNAPSHOT_LOG_BYTES);
         if self.databases.snapshots.log_bytes < worthwhile {
             self.databases.snapshots.too_early_at = applied;
             return;
@@ -166,20 +160,15 @@ impl Node {
     /// Installs the databases of a snapshot that raft has accepted, in place of all others.
     pub(super) fn restore(&mut self, meta: SnapshotMeta) {
         let at = |(arrived, _): &(SnapshotMeta, Databases)| *arrived == meta;
-        let Some(position) = self.databases.snapshots.arrived.iter().position(at) else {
+        let arrived = &mut self.databases.snapshots.arrived;
+        let Some(position) = arrived.iter().position(at) else {
             return self.fail(format!("snapshot at {} is not at hand", meta.index));
         };
-        let (_, databases) = self.databases.snapshots.arrived.swap_remove(position);
+        let (_, databases) = arrived.swap_remove(position);
         // Snapshots that raft had begun to install before are obsolete.
-        self.databases
-            .snapshots
-            .arrived
-            .retain(|(arrived, _)| arrived.index > meta.index);
+        arrived.retain(|(arrived, _)| arrived.index > meta.index);
         // Clients read versions that have nothing in common with the new ones: they have to open the databases again.
-        let open = self.sessions.iter().filter(|conn| conn.session.is_some());
-        for id in open.map(|conn| conn.id).collect::<Vec<_>>() {
-            self.with(id, Node::hang_up);
-        }
+        self.with_each(|_, conn| conn.session.is_some(), Node::hang_up);
         let old = std::mem::take(&mut self.databases.by_name);
         let mut gone: BTreeSet<Bytes> = old.into_keys().collect();
         // A leader of C dqlite may have sent databases that were opened and never written.

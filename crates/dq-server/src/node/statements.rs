@@ -56,7 +56,7 @@ impl Leadership {
 impl Node {
     /// Begins a request, unless it needs a leader that does not serve yet. Returns whether its first job is ready.
     pub(super) fn begin(&mut self, conn: &mut Conn) -> bool {
-        let reads_here = conn.session.as_ref().is_some_and(|s| s.read_only);
+        let reads_here = conn.is_read_only();
         let Some(request) = &mut conn.request else {
             return false;
         };
@@ -134,13 +134,10 @@ impl Node {
                 handle.db().set_page_limit(limit);
             }
         }
-        let refuse = match (
-            self.raft.driver.transferring(),
-            self.raft.driver.is_disk_full(),
-        ) {
-            (true, _) => Some(NOT_LEADER_SQLITE),
-            (false, true) => Some(FULL_SQLITE),
-            (false, false) => None,
+        let refuse = if self.raft.driver.transferring() {
+            Some(NOT_LEADER_SQLITE)
+        } else {
+            self.raft.driver.is_disk_full().then_some(FULL_SQLITE)
         };
         let rights = Rights {
             head,
@@ -207,7 +204,9 @@ impl Node {
         let name = session.database.clone();
         if let Err(why) = self.publish(conn, &name, &mut handle, &write_sets) {
             log::error!("node {}: a commit was refused: {why}", self.settings.id);
-            return self.break_session(conn);
+            // Head has not changed, but SQLite believes to have committed.
+            self.close_session(conn);
+            return self.finish_refused(conn, &EXEC_FAILED);
         }
         if let Outcome::Failed { code, message, .. } = &mut outcome
             && *code == FULL.code
@@ -378,12 +377,6 @@ impl Node {
         Ok(())
     }
 
-    /// Ends a session whose commits are invalid; head does not change.
-    fn break_session(&mut self, conn: &mut Conn) {
-        self.close_session(conn);
-        self.finish_refused(conn, &EXEC_FAILED);
-    }
-
     /// Checks an EXEC, QUERY or PREPARE request in any of its forms before it runs.
     pub(super) fn statement(
         &mut self,
@@ -393,7 +386,7 @@ impl Node {
         work: Work,
         size: usize,
     ) {
-        let read_only = conn.session.as_ref().is_some_and(|s| s.read_only);
+        let read_only = conn.is_read_only();
         if self.leadership.leader.is_none() && !read_only || self.leadership.is_stopping() {
             return self.refuse_with(conn, &NOT_LEADER);
         }

@@ -148,8 +148,7 @@ impl Node {
             self.settings.id,
             conn.origin
         );
-        self.out.push_back(Output::Cut(conn.id));
-        self.closed(conn);
+        self.cut_off(conn);
     }
 
     /// Continues reading once enough of a snapshot's data is stored.
@@ -197,23 +196,17 @@ impl Node {
                 self.settings.id,
                 meta.index
             );
-            self.databases
-                .snapshots
-                .arrived
-                .push((meta.clone(), databases));
+            let arrived = &mut self.databases.snapshots.arrived;
+            arrived.push((meta.clone(), databases));
             let message = Message::InstallSnapshot {
                 term,
                 meta: meta.clone(),
             };
-            self.raft
-                .receive(self.now, &from, message)
-                .inspect_err(|_| {
-                    self.databases
-                        .snapshots
-                        .arrived
-                        .retain(|(arrived, _)| *arrived != meta);
-                    self.out.push_back(Output::Discard(Box::new(meta)));
-                })
+            let taken = self.raft.receive(self.now, &from, message);
+            taken.inspect_err(|_| {
+                arrived.retain(|(arrived, _)| *arrived != meta);
+                self.out.push_back(Output::Discard(Box::new(meta)));
+            })
         });
         if let Err(why) = outcome {
             log::warn!(
@@ -255,7 +248,7 @@ impl Node {
         );
         conn.stage = Stage::Peer {
             id: peer,
-            address: address.clone(),
+            address,
             receiving: None,
         };
     }

@@ -68,8 +68,7 @@ impl Node {
         self.leadership.transfer.asking_until = None;
         for id in std::mem::take(&mut self.leadership.transfer.asking) {
             self.with(id, |node, conn| {
-                let state = conn.request.as_ref().map(|request| &request.state);
-                if let Some(State::AwaitingRaft(Question::Leader { legacy })) = state {
+                if let Some(State::AwaitingRaft(Question::Leader { legacy })) = conn.state() {
                     node.tell_leader(conn, *legacy);
                     node.sessions.finish_request(&node.settings, conn);
                 }

@@ -140,13 +140,8 @@ impl Raft {
 impl Node {
     /// Asks the members why there is no leader, if it is time.
     pub(super) fn look_for_leader(&mut self) {
-        if self
-            .raft
-            .members
-            .waiting
-            .deadline()
-            .is_none_or(|at| at > self.now)
-        {
+        let due = self.raft.members.waiting.deadline();
+        if due.is_none_or(|at| at > self.now) {
             return;
         }
         let others = self.raft.other_members(self.settings.id);

@@ -10,9 +10,9 @@ use bytes::Bytes;
 
 use super::head::Head;
 use super::listing::ENDED;
-use super::{Leadership, Node, Output};
+use super::{Leadership, Node};
 use crate::config::Settings;
-use crate::error::{BUSY, FULL, INTERRUPTED, READ_ONLY, Refusal};
+use crate::error::{BUSY, FULL, INTERRUPTED, READ_ONLY};
 use crate::node::requests::{Place, State};
 use crate::node::session::{Conn, ConnId};
 
@@ -21,6 +21,9 @@ const FORGOTTEN_MS: u64 = 1000;
 
 /// Time for which the rows of a statement that writes may wait for their client before the others' timeouts count, ms.
 const UNREAD_MS: u64 = 1000;
+
+/// SQLITE_BUSY_SNAPSHOT.
+const BUSY_SNAPSHOT: u64 = 517;
 
 /// The write lock of a database.
 #[derive(Debug, Default)]
@@ -191,7 +194,7 @@ impl Node {
 
     /// Gets the write lock for a request that needs it, for a job that runs in this place, or queues the request.
     pub(super) fn want_write_lock(&mut self, conn: &mut Conn, place: Place, stale: bool) {
-        if conn.session.as_ref().is_some_and(|s| s.read_only) {
+        if conn.is_read_only() {
             return self.finish_refused(conn, &READ_ONLY);
         }
         let room = self.has_room();
@@ -214,8 +217,9 @@ impl Node {
             return;
         };
         if stale {
-            // Its snapshot is not the newest: SQLite would refuse the write even with the write lock.
-            return self.execute_refused(conn);
+            // Its snapshot is not the newest: SQLite would refuse the write even with the write lock. The transaction
+            // stays open, and the client has to roll back.
+            return self.finish_failed(conn, BUSY_SNAPSHOT, BUSY.message);
         }
         let lock = &mut head.lock;
         if room && lock.take_if_free(conn.id) {
@@ -269,10 +273,7 @@ impl Node {
         };
         let left = head.lock.leave(conn.id);
         if left {
-            let is_ended = conn
-                .request
-                .as_ref()
-                .is_some_and(|request| request.is_ended);
+            let is_ended = conn.request.as_ref().is_some_and(|r| r.is_ended);
             let why = if is_ended { ENDED } else { "interrupted" };
             self.finish_failed(conn, INTERRUPTED, why);
         }
@@ -320,12 +321,6 @@ impl Node {
             State::Ready(work, place)
         });
         true
-    }
-
-    /// Fails with SQLITE_BUSY_SNAPSHOT: the transaction stays open, and the client has to roll back.
-    fn execute_refused(&mut self, conn: &mut Conn) {
-        let (code, message) = (517, BUSY.message);
-        self.finish_refused(conn, &Refusal { code, message });
     }
 
     /// Fails the waiters whose busy timeout has ended. Their error is C dqlite's, and names the client whose transaction is
@@ -385,7 +380,7 @@ impl Node {
             let Some(conn) = self.sessions.get(id) else {
                 continue;
             };
-            let why = match conn.request.as_ref().map(|request| &request.state) {
+            let why = match conn.state() {
                 None => "its transaction was open without a request",
                 Some(State::Sending(_)) => "it did not read the rows of its statement",
                 Some(_) => continue,
@@ -395,8 +390,7 @@ impl Node {
                 self.settings.id,
                 conn.origin
             );
-            self.out.push_back(Output::Cut(id));
-            self.with(id, Node::closed);
+            self.with(id, Node::cut_off);
         }
     }
 }
