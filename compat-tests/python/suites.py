@@ -73,7 +73,6 @@ def run_suite(suite: dict, program: str, sources: Path) -> list[str]:
         "DQLITE_TEST_CLUSTER": NODES[0],
         "DQLITE_TEST_CLUSTER_NODES": ",".join(NODES),
         "PYTHONPATH": str(HERE),
-        "PYTHONDONTWRITEBYTECODE": "1",
     }
     with tempfile.TemporaryDirectory() as directory:
         report = Path(directory, "report.xml")
@@ -111,8 +110,7 @@ def run_suite(suite: dict, program: str, sources: Path) -> list[str]:
     wrong += [f"should fail, or be taken from the list: {name}" for name in sorted(expected - failed)]
     if passed != suite["passed"]:
         wrong.append(f"{suite['passed']} tests should pass, {passed} do")
-    if len(skipped) != suite.get("skipped", 0):
-        wrong.append(f"{suite.get('skipped', 0)} may be skipped, not {sorted(skipped)}")
+    wrong += [f"should not be skipped: {name}" for name in sorted(skipped)]
     verdict = "WRONG" if wrong else "ok"
     print(
         f"{suite['name']:28} {passed:5} passed, {len(failed)} failed, {len(skipped)} skipped: {verdict}",

@@ -33,6 +33,8 @@ rm -rf "$root"/etc/systemd/system/* "$root"/lib/systemd/system/*.wants "$root"/l
 printf '[Unit]\nWants=basic.target systemd-journald.service\n' >"$root/etc/systemd/system/default.target"
 # Images for containers forbid packages to start services.
 rm -f "$root/usr/sbin/policy-rc.d"
+# Each installation would index all manual pages again.
+rm -f "$root/var/lib/man-db/auto-update"
 
 memory /tmp
 chmod 1777 "$root/tmp"
