@@ -43,10 +43,7 @@ impl DecodeError {
     pub(crate) fn shifted(self, by: usize) -> DecodeError {
         match self {
             DecodeError::Incomplete { .. } => self,
-            DecodeError::Malformed { field, offset } => DecodeError::Malformed {
-                field,
-                offset: by + offset,
-            },
+            DecodeError::Malformed { field, offset } => malformed_at(field, by + offset),
         }
     }
 
@@ -54,13 +51,15 @@ impl DecodeError {
     /// the part is malformed, since no further bytes will become a part of it.
     pub(crate) fn inside(self, field: &'static str, start: usize) -> DecodeError {
         match self {
-            DecodeError::Incomplete { .. } => DecodeError::Malformed {
-                field,
-                offset: start,
-            },
+            DecodeError::Incomplete { .. } => malformed_at(field, start),
             DecodeError::Malformed { .. } => self.shifted(start),
         }
     }
+}
+
+/// Returns the error for a field that begins `offset` bytes after the start of the input.
+pub(crate) fn malformed_at(field: &'static str, offset: usize) -> DecodeError {
+    DecodeError::Malformed { field, offset }
 }
 
 impl fmt::Display for DecodeError {
@@ -120,10 +119,7 @@ impl<'a> Reader<'a> {
     /// Returns a [`DecodeError::Malformed`] for a field that begins `back` bytes before the current
     /// position.
     pub fn malformed(&self, field: &'static str, back: usize) -> DecodeError {
-        DecodeError::Malformed {
-            field,
-            offset: self.offset.saturating_sub(back),
-        }
+        malformed_at(field, self.offset.saturating_sub(back))
     }
 
     /// Reads the next `n` bytes.
@@ -141,6 +137,24 @@ impl<'a> Reader<'a> {
                 more: n - rest.len(),
             }),
         }
+    }
+
+    /// Fails with `Incomplete` unless `n` bytes remain. Consumes none.
+    pub(crate) fn require(&self, n: usize) -> Result<(), DecodeError> {
+        self.clone().bytes(n).map(drop)
+    }
+
+    /// Reads a count of items that take `size_min` bytes each at least. One that the remaining bytes have no room for is
+    /// refused, before memory is allocated for it.
+    pub(crate) fn count(&mut self, size_min: usize) -> Result<usize, DecodeError> {
+        let count = self.u64()?;
+        let room = (self.remaining() / size_min) as u64;
+        if count > room {
+            let more = (count - room).saturating_mul(size_min as u64);
+            let more = usize::try_from(more).unwrap_or(usize::MAX);
+            return Err(DecodeError::Incomplete { more });
+        }
+        Ok(count as usize)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
@@ -292,9 +306,22 @@ pub fn put_zeros(out: &mut Vec<u8>, n: usize) {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    pub(crate) fn is_incomplete<T>(result: Result<T, DecodeError>) -> bool {
+        matches!(result, Err(DecodeError::Incomplete { .. }))
+    }
+
+    /// Returns the field of an input that must be malformed.
+    #[track_caller]
+    pub(crate) fn malformed_field(result: Result<impl fmt::Debug, DecodeError>) -> &'static str {
+        match result {
+            Err(DecodeError::Malformed { field, .. }) => field,
+            other => panic!("decoded to {other:?}"),
+        }
+    }
 
     #[test]
     fn a_text_that_fills_its_words_takes_one_more_for_the_nul() {
@@ -340,13 +367,7 @@ mod tests {
             let mut bytes = len.to_le_bytes().to_vec();
             bytes.extend_from_slice(&[0; 16]);
             let mut reader = Reader::new(&bytes);
-            assert_eq!(
-                reader.blob(),
-                Err(DecodeError::Malformed {
-                    field: "blob length",
-                    offset: 0
-                })
-            );
+            assert_eq!(reader.blob(), Err(malformed_at("blob length", 0)));
             assert_eq!(reader.offset(), 0);
         }
     }

@@ -24,7 +24,7 @@
 //! into the entry (with [`bytes::Bytes::slice_ref`] a page becomes a shared buffer of its own).
 
 use crate::codec::{
-    DecodeError, Reader, WORD, put_text, put_u8, put_u16, put_u32, put_u64, put_zeros,
+    DecodeError, Reader, WORD, malformed_at, put_text, put_u8, put_u16, put_u32, put_u64, put_zeros,
 };
 
 /// Size of a database page in bytes. C dqlite never sets another.
@@ -147,12 +147,7 @@ impl<'a> Command<'a> {
             }
             UNDO => Command::Undo { tx_id: r.u64()? },
             CHECKPOINT => Command::Checkpoint { name: r.text()? },
-            _ => {
-                return Err(DecodeError::Malformed {
-                    field: "command type",
-                    offset: 1,
-                });
-            }
+            _ => return Err(malformed_at("command type", 1)),
         })
     }
 }
@@ -175,21 +170,15 @@ fn decode_frames<'a>(r: &mut Reader<'a>, piece: bool) -> Result<(Frames<'a>, boo
     r.bytes(2)?;
     // Both products fit: a count has 32 bits, and a target with 32-bit sizes could not hold the
     // entry in the first place.
-    let numbers_size = count
-        .checked_mul(WORD)
-        .ok_or(r.malformed("page count", WORD))?;
-    let pages_size = count
-        .checked_mul(PAGE_SIZE)
-        .ok_or(r.malformed("page count", WORD))?;
+    let too_many = r.malformed("page count", WORD);
+    let numbers_size = count.checked_mul(WORD).ok_or(too_many)?;
+    let pages_size = count.checked_mul(PAGE_SIZE).ok_or(too_many)?;
     let start = r.offset();
     let numbers = r.bytes(numbers_size)?;
     for (i, word) in numbers.chunks_exact(WORD).enumerate() {
         let number = Reader::new(word).u64()?;
         if number == 0 || number > u64::from(PAGE_NUMBER_MAX) {
-            return Err(DecodeError::Malformed {
-                field: "page number",
-                offset: start + i * WORD,
-            });
+            return Err(malformed_at("page number", start + i * WORD));
         }
     }
     let frames = Frames {
@@ -276,6 +265,7 @@ fn put_head(out: &mut Vec<u8>, kind: u8) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec::tests::malformed_field;
     use proptest::prelude::*;
 
     fn frames(name: &[u8], tx_id: u64, pages: &[(u32, u8)]) -> Vec<u8> {
@@ -306,19 +296,14 @@ mod tests {
 
     #[test]
     fn commands_of_old_logs_are_decoded() {
-        let with = |kind: u8, rest: &[u8]| [head(kind), rest.to_vec()].concat();
-        assert_eq!(
-            Command::decode(&with(1, b"a\0\0\0\0\0\0\0")),
-            Ok(Command::Open { name: b"a" })
-        );
-        assert_eq!(
-            Command::decode(&with(3, &[9, 0, 0, 0, 0, 0, 0, 0])),
-            Ok(Command::Undo { tx_id: 9 })
-        );
-        assert_eq!(
-            Command::decode(&with(4, b"a\0\0\0\0\0\0\0")),
-            Ok(Command::Checkpoint { name: b"a" })
-        );
+        for (kind, rest, want) in [
+            (1, b"a\0\0\0\0\0\0\0", Command::Open { name: b"a" }),
+            (3, &[9, 0, 0, 0, 0, 0, 0, 0], Command::Undo { tx_id: 9 }),
+            (4, b"a\0\0\0\0\0\0\0", Command::Checkpoint { name: b"a" }),
+        ] {
+            let bytes = [head(kind), rest.to_vec()].concat();
+            assert_eq!(Command::decode(&bytes), Ok(want));
+        }
     }
 
     #[test]
@@ -327,10 +312,7 @@ mod tests {
         let malformed = |at: usize, byte: u8| {
             let mut bytes = good.clone();
             bytes[at] = byte;
-            match Command::decode(&bytes) {
-                Err(DecodeError::Malformed { field, .. }) => field,
-                other => panic!("decoded to {other:?}"),
-            }
+            malformed_field(Command::decode(&bytes))
         };
         assert_eq!(malformed(0, 2), "command version");
         assert_eq!(malformed(1, 0), "command type");

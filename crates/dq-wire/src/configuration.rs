@@ -182,11 +182,8 @@ impl Configuration {
 
 /// Reads a text with a NUL but without padding.
 fn unaligned_text<'a>(r: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
-    let len = r
-        .rest()
-        .iter()
-        .position(|&b| b == 0)
-        .ok_or(DecodeError::Incomplete { more: 1 })?;
+    let end = r.rest().iter().position(|&b| b == 0);
+    let len = end.ok_or(DecodeError::Incomplete { more: 1 })?;
     let text = r.bytes(len + 1)?;
     Ok(&text[..len])
 }
@@ -194,6 +191,7 @@ fn unaligned_text<'a>(r: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use crate::codec::tests::{is_incomplete, malformed_field};
     use proptest::prelude::*;
 
     /// Returns configurations with unique ids and addresses.
@@ -203,11 +201,8 @@ pub(crate) mod tests {
         proptest::collection::vec(server, 0..6).prop_map(|servers| {
             let mut configuration = Configuration::default();
             for (id, address, role) in servers {
-                let known = configuration
-                    .servers
-                    .iter()
-                    .any(|s| s.id == id || s.address == address);
-                if !known {
+                let clashes = |s: &Server| s.id == id || s.address == address;
+                if !configuration.servers.iter().any(clashes) {
                     configuration.servers.push(Server { id, address, role });
                 }
             }
@@ -255,10 +250,7 @@ pub(crate) mod tests {
 
     #[test]
     fn duplicates_and_impossible_servers_are_malformed() {
-        let malformed = |bytes: &[u8]| match Configuration::decode(bytes) {
-            Err(DecodeError::Malformed { field, .. }) => field,
-            other => panic!("decoded to {other:?}"),
-        };
+        let malformed = |bytes: &[u8]| malformed_field(Configuration::decode(bytes));
         let twice = encoded(&[(1, "a", Role::Voter), (1, "b", Role::Spare)]);
         assert_eq!(malformed(&twice), "server id");
         let twice = encoded(&[(1, "a", Role::Voter), (2, "a", Role::Spare)]);
@@ -278,10 +270,7 @@ pub(crate) mod tests {
     fn a_count_that_cannot_be_there_is_refused_before_room_is_made() {
         let mut bytes = encoded(&[(1, "a", Role::Voter)]);
         bytes[1..9].fill(0xff);
-        assert!(matches!(
-            Configuration::decode(&bytes),
-            Err(DecodeError::Incomplete { .. })
-        ));
+        assert!(is_incomplete(Configuration::decode(&bytes)));
     }
 
     proptest! {

@@ -94,13 +94,7 @@ pub fn decode_batch_header(
         .ok()
         .filter(|&count| count <= max)
         .ok_or(reader.malformed("entry count", WORD))?;
-    let room = reader.remaining() / EntryHeader::SIZE;
-    if count > room {
-        let begun = reader.remaining() % EntryHeader::SIZE;
-        return Err(DecodeError::Incomplete {
-            more: (count - room) * EntryHeader::SIZE - begun,
-        });
-    }
+    reader.require(count.saturating_mul(EntryHeader::SIZE))?;
     (0..count)
         .map(|_| {
             let term = reader.u64()?;
@@ -122,6 +116,8 @@ pub fn decode_batch_header(
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use crate::codec::malformed_at;
+    use crate::codec::tests::is_incomplete;
     use proptest::prelude::*;
 
     /// Returns batches that can be encoded.
@@ -131,12 +127,13 @@ pub(crate) mod tests {
             Just(EntryKind::Barrier),
             Just(EntryKind::Change)
         ];
-        let entry = (1u64.., kind, 0u32..64).prop_map(|(term, kind, words)| EntryHeader {
-            term,
-            kind,
-            size: words * 8,
-        });
-        proptest::collection::vec(entry, 0..10)
+        let header =
+            (1u64.., kind, 0u32..64).prop_map(|(term, kind, words)| entry(term, kind, words * 8));
+        proptest::collection::vec(header, 0..10)
+    }
+
+    pub(crate) fn entry(term: u64, kind: EntryKind, size: u32) -> EntryHeader {
+        EntryHeader { term, kind, size }
     }
 
     fn batch(term: u64, kind: u8, size: u32) -> Vec<u8> {
@@ -152,14 +149,10 @@ pub(crate) mod tests {
     #[test]
     fn terms_kinds_and_sizes_that_cannot_be_are_malformed() {
         let decode = |bytes: &[u8]| decode_batch_header(&mut Reader::new(bytes), 10);
-        let entry = EntryHeader {
-            term: 1,
-            kind: EntryKind::Command,
-            size: 8,
-        };
+        let want = vec![entry(1, EntryKind::Command, 8)];
         assert_eq!(
             decode(&batch(1, 1, 8)),
-            Ok(vec![entry]),
+            Ok(want),
             "unused bytes are ignored"
         );
         for (bytes, field, offset) in [
@@ -168,10 +161,7 @@ pub(crate) mod tests {
             (batch(1, 4, 8), "entry kind", 16),
             (batch(1, 1, 9), "entry size", 20),
         ] {
-            assert_eq!(
-                decode(&bytes),
-                Err(DecodeError::Malformed { field, offset })
-            );
+            assert_eq!(decode(&bytes), Err(malformed_at(field, offset)));
         }
     }
 
@@ -180,10 +170,7 @@ pub(crate) mod tests {
         let bytes = u64::MAX.to_le_bytes();
         assert_eq!(
             decode_batch_header(&mut Reader::new(&bytes), 10),
-            Err(DecodeError::Malformed {
-                field: "entry count",
-                offset: 0
-            })
+            Err(malformed_at("entry count", 0))
         );
         assert_eq!(
             decode_batch_header(&mut Reader::new(&10u64.to_le_bytes()), 10),
@@ -194,12 +181,7 @@ pub(crate) mod tests {
     #[test]
     #[should_panic(expected = "entries are whole words")]
     fn an_entry_that_would_hurt_a_peer_is_never_encoded() {
-        let entry = EntryHeader {
-            term: 1,
-            kind: EntryKind::Command,
-            size: 7,
-        };
-        encode_batch_header(&mut Vec::new(), &[entry]);
+        encode_batch_header(&mut Vec::new(), &[entry(1, EntryKind::Command, 7)]);
     }
 
     proptest! {
@@ -213,9 +195,7 @@ pub(crate) mod tests {
             prop_assert!(reader.is_empty());
             for len in 0..out.len() {
                 let mut reader = Reader::new(&out[..len]);
-                let cut = decode_batch_header(&mut reader, 100);
-                let incomplete = matches!(cut, Err(DecodeError::Incomplete { .. }));
-                prop_assert!(incomplete);
+                prop_assert!(is_incomplete(decode_batch_header(&mut reader, 100)));
             }
         }
     }

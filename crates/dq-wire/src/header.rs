@@ -11,7 +11,7 @@
 //!
 //! No server reads `extra` in a request, so a value in it is no error.
 
-use crate::codec::{DecodeError, Reader, WORD, put_zeros};
+use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_zeros};
 
 /// First word of a client that speaks the current protocol.
 pub const PROTOCOL_V1: u64 = 1;
@@ -135,17 +135,22 @@ impl Header {
     /// Size of an encoded header in bytes.
     pub const SIZE: usize = 8;
 
+    pub(crate) fn new(words: u32, kind: u8, schema: u8) -> Header {
+        Header {
+            words,
+            kind,
+            schema,
+            extra: 0,
+        }
+    }
+
     /// Reads a header from the first 8 bytes of `bytes`.
     ///
     /// # Errors
     /// `Incomplete` if there are fewer.
     pub fn decode(bytes: &[u8]) -> Result<Header, DecodeError> {
         let mut reader = Reader::new(bytes);
-        if bytes.len() < Header::SIZE {
-            return Err(DecodeError::Incomplete {
-                more: Header::SIZE - bytes.len(),
-            });
-        }
+        reader.require(Header::SIZE)?;
         Ok(Header {
             words: reader.u32()?,
             kind: reader.u8()?,
@@ -179,10 +184,7 @@ impl Header {
         usize::try_from(size)
             .ok()
             .filter(|_| size > 0 && size <= max)
-            .ok_or(DecodeError::Malformed {
-                field: "body size",
-                offset: 0,
-            })
+            .ok_or(malformed_at("body size", 0))
     }
 }
 
@@ -205,12 +207,7 @@ pub(crate) fn finish_message(out: &mut [u8], start: usize, kind: u8, schema: u8)
         "a body is a whole number of words"
     );
     let words = u32::try_from(size / WORD).expect("a body is smaller than 32 GiB");
-    let header = Header {
-        words,
-        kind,
-        schema,
-        extra: 0,
-    };
+    let header = Header::new(words, kind, schema);
     out[start..start + Header::SIZE].copy_from_slice(&header.encode());
 }
 
@@ -229,35 +226,20 @@ mod tests {
 
     #[test]
     fn the_largest_word_count_does_not_overflow() {
-        let header = Header {
-            words: u32::MAX,
-            kind: 0,
-            schema: 0,
-            extra: 0,
-        };
+        let header = Header::new(u32::MAX, 0, 0);
         assert_eq!(header.body_size(), 0x7_ffff_fff8);
         assert!(header.checked_body_size(BODY_SIZE_HARD_MAX).is_err());
     }
 
     #[test]
     fn an_empty_body_is_refused() {
-        let header = Header {
-            words: 0,
-            kind: 0,
-            schema: 0,
-            extra: 0,
-        };
+        let header = Header::new(0, 0, 0);
         assert!(header.checked_body_size(BODY_SIZE_HARD_MAX).is_err());
     }
 
     #[test]
     fn a_body_of_exactly_the_limit_is_accepted() {
-        let header = Header {
-            words: 2,
-            kind: 0,
-            schema: 0,
-            extra: 0,
-        };
+        let header = Header::new(2, 0, 0);
         assert_eq!(header.checked_body_size(16), Ok(16));
         assert!(header.checked_body_size(15).is_err());
     }

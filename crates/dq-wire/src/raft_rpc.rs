@@ -109,12 +109,8 @@ impl Preamble {
     /// `Incomplete` if there are fewer; `Malformed` if the type is unknown, or the header is empty or larger than
     /// [`HEADER_SIZE_MAX`].
     pub fn decode(bytes: &[u8]) -> Result<Preamble, DecodeError> {
-        if bytes.len() < Preamble::SIZE {
-            return Err(DecodeError::Incomplete {
-                more: Preamble::SIZE - bytes.len(),
-            });
-        }
         let mut r = Reader::new(bytes);
+        r.require(Preamble::SIZE)?;
         let kind = MessageKind::from_code(r.u16()?).ok_or(r.malformed("message type", 2))?;
         // Bytes 2 and 3 are free, and ignored by all readers.
         r.u16()?;

@@ -5,7 +5,7 @@
 
 use prost::Message;
 
-use crate::codec::DecodeError;
+use crate::codec::{DecodeError, malformed_at};
 
 /// Largest report that is read, bytes: that of some ten thousand members.
 const BYTES_MAX: usize = 1 << 20;
@@ -98,10 +98,7 @@ impl NodeReport {
     /// # Errors
     /// It is no protobuf message, a field has another type, or it is larger than any node's.
     pub fn read(bytes: &[u8]) -> Result<NodeReport, DecodeError> {
-        let malformed = DecodeError::Malformed {
-            field: "report",
-            offset: 0,
-        };
+        let malformed = malformed_at("report", 0);
         match bytes.len() {
             ..=BYTES_MAX => NodeReport::decode(bytes).map_err(|_| malformed),
             _ => Err(malformed),

@@ -483,16 +483,9 @@ mod tests {
     use proptest::prelude::*;
 
     fn decode(kind: u8, schema: u8, body: &[u8]) -> Result<Request<'_>, RequestError> {
-        let words = (body.len() / 8) as u32;
-        Request::decode(
-            &Header {
-                words,
-                kind,
-                schema,
-                extra: 0xbeef,
-            },
-            body,
-        )
+        let mut header = Header::new((body.len() / 8) as u32, kind, schema);
+        header.extra = 0xbeef;
+        Request::decode(&header, body)
     }
 
     const ALL: [u8; 19] = [

@@ -4,7 +4,7 @@
 //! with the legacy protocol word, and SERVERS has roles only when the request asked for format 1.
 //! [`Response::decode`] expects the layouts for present clients; [`Dialect`] selects others.
 
-use crate::codec::{DecodeError, Reader, WORD, put_text, put_u32, put_u64};
+use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_text, put_u32, put_u64};
 use crate::configuration::{Configuration, Role};
 use crate::header::{Header, begin_message, finish_message, response_type};
 use crate::rows::Rows;
@@ -178,7 +178,6 @@ impl<'a> Response<'a> {
         dialect: Dialect,
     ) -> Result<Response<'a>, DecodeError> {
         let mut r = Reader::new(body);
-        let malformed = |field| DecodeError::Malformed { field, offset: 0 };
         Ok(match header.kind {
             response_type::FAILURE => Response::Failure {
                 code: r.u64()?,
@@ -212,7 +211,7 @@ impl<'a> Response<'a> {
                 tail: match header.schema {
                     0 => None,
                     1 => Some(r.u64()?),
-                    _ => return Err(malformed("schema")),
+                    _ => return Err(malformed_at("schema", 0)),
                 },
             },
             response_type::RESULT => Response::Result {
@@ -231,7 +230,7 @@ impl<'a> Response<'a> {
                 failure_domain: r.u64()?,
                 weight: r.u64()?,
             },
-            _ => return Err(malformed("response type")),
+            _ => return Err(malformed_at("response type", 0)),
         })
     }
 
@@ -333,14 +332,7 @@ fn decode_list<'a, T>(
     reader: &mut Reader<'a>,
     item: impl Fn(&mut Reader<'a>) -> Result<T, DecodeError>,
 ) -> Result<Vec<T>, DecodeError> {
-    let count = reader.u64()?;
-    let room = (reader.remaining() / (2 * WORD)) as u64;
-    if count > room {
-        let more = (count - room).saturating_mul(2 * WORD as u64);
-        return Err(DecodeError::Incomplete {
-            more: usize::try_from(more).unwrap_or(usize::MAX),
-        });
-    }
+    let count = reader.count(2 * WORD)?;
     (0..count).map(|_| item(reader)).collect()
 }
 
@@ -403,12 +395,7 @@ pub fn encode_files(files: &[FileHead<'_>], max: u64) -> Option<Vec<Vec<u8>>> {
     let words = u32::try_from(size / WORD as u64)
         .ok()
         .filter(|_| size <= max)?;
-    let header = Header {
-        words,
-        kind: response_type::FILES,
-        schema: 0,
-        extra: 0,
-    };
+    let header = Header::new(words, response_type::FILES, 0);
     pieces[0].splice(..0, header.encode());
     Some(pieces)
 }
@@ -416,36 +403,23 @@ pub fn encode_files(files: &[FileHead<'_>], max: u64) -> Option<Vec<Vec<u8>>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec::tests::is_incomplete;
     use crate::configuration::tests::any_configuration;
     use crate::value::tests::text;
     use proptest::prelude::*;
 
-    fn header(kind: u8, schema: u8) -> Header {
-        Header {
-            words: 0,
-            kind,
-            schema,
-            extra: 0,
-        }
+    fn decode(kind: u8, schema: u8, body: &[u8]) -> Result<Response<'_>, DecodeError> {
+        Response::decode(&Header::new(0, kind, schema), body)
     }
 
     #[test]
     fn types_and_schemas_without_a_meaning_are_malformed() {
         for kind in 11..=255 {
-            let error = DecodeError::Malformed {
-                field: "response type",
-                offset: 0,
-            };
-            assert_eq!(Response::decode(&header(kind, 0), &[0; 8]), Err(error));
+            let error = malformed_at("response type", 0);
+            assert_eq!(decode(kind, 0, &[0; 8]), Err(error));
         }
-        let error = DecodeError::Malformed {
-            field: "schema",
-            offset: 0,
-        };
-        assert_eq!(
-            Response::decode(&header(response_type::STMT, 2), &[0; 24]),
-            Err(error)
-        );
+        let error = malformed_at("schema", 0);
+        assert_eq!(decode(response_type::STMT, 2, &[0; 24]), Err(error));
     }
 
     #[test]
@@ -455,11 +429,8 @@ mod tests {
         body.extend_from_slice(b"a\0\0\0\0\0\0\0");
         body.extend_from_slice(&[3, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(
-            Response::decode(&header(response_type::SERVERS, 0), &body),
-            Err(DecodeError::Malformed {
-                field: "role",
-                offset: 24
-            })
+            decode(response_type::SERVERS, 0, &body),
+            Err(malformed_at("role", 24))
         );
     }
 
@@ -468,8 +439,7 @@ mod tests {
         for kind in [response_type::SERVERS, response_type::FILES] {
             let mut body = vec![0xff; 8];
             body.extend_from_slice(&[0; 64]);
-            let decoded = Response::decode(&header(kind, 0), &body);
-            assert!(matches!(decoded, Err(DecodeError::Incomplete { .. })));
+            assert!(is_incomplete(decode(kind, 0, &body)));
         }
     }
 

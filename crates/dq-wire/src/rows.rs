@@ -16,7 +16,7 @@
 //! [`RowsEncoder`] copies the values from SQLite directly into the buffer for the socket, without a list of them
 //! in between.
 
-use crate::codec::{DecodeError, Reader, WORD, put_text, put_u64, put_zeros};
+use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_text, put_u64, put_zeros};
 use crate::header::{begin_message, finish_message, response_type};
 use crate::value::{ValueRef, ValueType};
 
@@ -210,17 +210,9 @@ impl<'a> Rows<'a> {
     /// The columns are cut short.
     pub fn decode(body: &'a [u8]) -> Result<Rows<'a>, DecodeError> {
         let mut reader = Reader::new(body);
-        let count = reader.u64()?;
-        // A name takes a word at least: a larger count is refused before memory is allocated for
-        // it.
-        let room = (reader.remaining() / WORD) as u64;
-        if count > room {
-            let more = (count - room).saturating_mul(WORD as u64);
-            return Err(DecodeError::Incomplete {
-                more: usize::try_from(more).unwrap_or(usize::MAX),
-            });
-        }
-        let mut columns = Vec::with_capacity(count as usize);
+        // A name takes a word at least.
+        let count = reader.count(WORD)?;
+        let mut columns = Vec::with_capacity(count);
         for _ in 0..count {
             columns.push(reader.text()?);
         }
@@ -263,10 +255,8 @@ impl<'a> Rows<'a> {
         let codes = reader.bytes(codes_size(self.columns.len()))?;
         for i in 0..self.columns.len() {
             let code = codes[i / 2] >> (i % 2 * 4) & 0xf;
-            let value_type = ValueType::from_code(code).ok_or(DecodeError::Malformed {
-                field: "column type",
-                offset: self.offset + i / 2,
-            })?;
+            let value_type = ValueType::from_code(code)
+                .ok_or(malformed_at("column type", self.offset + i / 2))?;
             row.push(ValueRef::decode(value_type, &mut reader)?);
         }
         self.offset = reader.offset();
@@ -282,6 +272,7 @@ impl<'a> Rows<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec::tests::is_incomplete;
     use crate::header::Header;
     use crate::value::Value;
     use crate::value::tests::any_value;
@@ -360,22 +351,13 @@ mod tests {
         for count in [2, u64::MAX / 8, u64::MAX] {
             let mut body = count.to_le_bytes().to_vec();
             body.extend_from_slice(&[0; 8]);
-            assert!(matches!(
-                Rows::decode(&body),
-                Err(DecodeError::Incomplete { .. })
-            ));
+            assert!(is_incomplete(Rows::decode(&body)));
         }
     }
 
     #[test]
     fn a_batch_without_columns_has_nothing_but_an_end() {
-        assert_eq!(
-            all_rows(&[0; 16]),
-            Err(DecodeError::Malformed {
-                field: "end of rows",
-                offset: 8
-            })
-        );
+        assert_eq!(all_rows(&[0; 16]), Err(malformed_at("end of rows", 8)));
     }
 
     #[test]
@@ -387,10 +369,7 @@ mod tests {
             message[8 + 16] = code;
             assert_eq!(
                 all_rows(&message[8..]),
-                Err(DecodeError::Malformed {
-                    field: "column type",
-                    offset: 16
-                })
+                Err(malformed_at("column type", 16))
             );
         }
     }

@@ -14,7 +14,7 @@
 
 use bytes::Bytes;
 
-use crate::codec::{DecodeError, Reader, WORD, put_u8, put_u32, put_zeros};
+use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_u8, put_u32, put_zeros};
 use crate::value::{ValueRef, ValueType};
 
 /// A position in a tuple. The tuple's bytes are stored beside it, borrowed or owned, and are the
@@ -68,10 +68,7 @@ impl Cursor {
         let value_type =
             ValueType::from_code(bytes[at]).filter(|&code| code != ValueType::UnixTime);
         let Some(value_type) = value_type else {
-            return Some(Err(DecodeError::Malformed {
-                field: "parameter type",
-                offset: at,
-            }));
+            return Some(Err(malformed_at("parameter type", at)));
         };
         let mut reader = Reader::at(bytes, self.offset);
         let value = ValueRef::decode(value_type, &mut reader);
@@ -302,10 +299,7 @@ mod tests {
             bytes.extend_from_slice(&[0; 16]);
             let mut params = Params::decode(&bytes, 0).unwrap();
             assert_eq!(params.next_value(), Some(Ok(ValueRef::Integer(0))));
-            let error = DecodeError::Malformed {
-                field: "parameter type",
-                offset: 2,
-            };
+            let error = malformed_at("parameter type", 2);
             assert_eq!(params.next_value(), Some(Err(error)));
             assert_eq!(params.next_value(), Some(Err(error)), "the error stays");
             assert_eq!(params.remaining(), 1);
@@ -329,10 +323,7 @@ mod tests {
         let mut params = Params::decode(&bytes, 0).unwrap();
         assert_eq!(
             params.next_value(),
-            Some(Err(DecodeError::Malformed {
-                field: "blob length",
-                offset: 8
-            }))
+            Some(Err(malformed_at("blob length", 8)))
         );
     }
 

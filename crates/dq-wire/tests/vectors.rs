@@ -507,39 +507,28 @@ fn every_file_and_entry_is_as_documented() {
     let mut examples = Examples::load(include_str!("../../../proto-spec/disk.md"));
     let one = configuration(&[(1, "1", Role::Voter)]);
 
-    examples.both_ways(
-        "metadata",
-        &Metadata {
-            version: 1,
-            term: 1,
-            voted_for: 0,
-        },
-        Metadata::decode,
-        |metadata| metadata.encode().to_vec(),
-    );
-    examples.both_ways(
-        "snapshot-meta",
-        &SnapshotMetaFile {
-            configuration_index: 1,
-            configuration: one.clone(),
-        },
-        SnapshotMetaFile::decode,
-        SnapshotMetaFile::encode,
-    );
-    examples.both_ways(
-        "configuration",
-        &configuration(&[
-            (1, "a:1", Role::Voter),
-            (2, "b:2", Role::Standby),
-            (3, "c:30", Role::Spare),
-        ]),
-        Configuration::decode,
-        encode_configuration,
-    );
-    assert_eq!(
-        Configuration::decode(&examples.take("configuration-garbage")),
-        Ok(one.clone())
-    );
+    let metadata = Metadata {
+        version: 1,
+        term: 1,
+        voted_for: 0,
+    };
+    let encode = |metadata: &Metadata| metadata.encode().to_vec();
+    examples.both_ways("metadata", &metadata, Metadata::decode, encode);
+    let meta = SnapshotMetaFile {
+        configuration_index: 1,
+        configuration: one.clone(),
+    };
+    let (decode, encode) = (SnapshotMetaFile::decode, SnapshotMetaFile::encode);
+    examples.both_ways("snapshot-meta", &meta, decode, encode);
+    let three = configuration(&[
+        (1, "a:1", Role::Voter),
+        (2, "b:2", Role::Standby),
+        (3, "c:30", Role::Spare),
+    ]);
+    let (decode, encode) = (Configuration::decode, encode_configuration);
+    examples.both_ways("configuration", &three, decode, encode);
+    let garbage = examples.take("configuration-garbage");
+    assert_eq!(Configuration::decode(&garbage), Ok(one.clone()));
 
     segments(&mut examples, &one);
     snapshots_and_commands(&mut examples);
@@ -635,10 +624,7 @@ fn snapshots_and_commands(examples: &mut Examples) {
         ("command-undo", Command::Undo { tx_id: 9 }),
         ("command-checkpoint", Command::Checkpoint { name }),
     ] {
-        assert_eq!(
-            Command::decode(&examples.take(example)),
-            Ok(want),
-            "{example}"
-        );
+        let bytes = examples.take(example);
+        assert_eq!(Command::decode(&bytes), Ok(want), "{example}");
     }
 }

@@ -13,7 +13,7 @@
 //! The WAL is empty in everything written since 1.17. Older versions put changes there that were
 //! not yet checkpointed, in SQLite's format: [`WalFrames`].
 
-use crate::codec::{DecodeError, Reader, WORD, put_text, put_u64};
+use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_text, put_u64};
 use crate::command::{PAGE_NUMBER_MAX, PAGE_SIZE};
 
 const FORMAT: u64 = 1;
@@ -80,25 +80,18 @@ pub fn decode_database_head(stream: &[u8]) -> Result<(DatabaseHead<'_>, usize), 
     let name = match r.text() {
         Ok(name) if name.len() <= NAME_SIZE_MAX => name,
         Err(error) if stream.len() <= NAME_SIZE_MAX => return Err(error),
-        _ => {
-            return Err(DecodeError::Malformed {
-                field: "database name",
-                offset: 0,
-            });
-        }
+        _ => return Err(malformed_at("database name", 0)),
     };
     let main_size = r.u64()?;
     if !main_size.is_multiple_of(PAGE_SIZE as u64) {
         return Err(r.malformed("database size", WORD));
     }
-    Ok((
-        DatabaseHead {
-            name,
-            main_size,
-            wal_size: r.u64()?,
-        },
-        r.offset(),
-    ))
+    let head = DatabaseHead {
+        name,
+        main_size,
+        wal_size: r.u64()?,
+    };
+    Ok((head, r.offset()))
 }
 
 /// Reads a whole snapshot. Bytes after the last database are ignored.
@@ -149,28 +142,19 @@ impl<'a> WalFrames<'a> {
     pub fn decode(wal: &'a [u8]) -> Result<WalFrames<'a>, DecodeError> {
         let frames = wal.get(WAL_HEADER_SIZE..).unwrap_or_default();
         if !frames.len().is_multiple_of(FRAME_SIZE) {
-            return Err(DecodeError::Malformed {
-                field: "WAL size",
-                offset: wal.len(),
-            });
+            return Err(malformed_at("WAL size", wal.len()));
         }
         let mut database_pages = None;
         for (i, frame) in frames.chunks_exact(FRAME_SIZE).enumerate() {
             if !(1..=PAGE_NUMBER_MAX).contains(&big_endian(frame, 0)) {
                 let offset = WAL_HEADER_SIZE + i * FRAME_SIZE;
-                return Err(DecodeError::Malformed {
-                    field: "WAL page number",
-                    offset,
-                });
+                return Err(malformed_at("WAL page number", offset));
             }
             database_pages = Some(big_endian(frame, 4));
         }
         if database_pages == Some(0) {
             let offset = wal.len() - FRAME_SIZE + 4;
-            return Err(DecodeError::Malformed {
-                field: "WAL commit",
-                offset,
-            });
+            return Err(malformed_at("WAL commit", offset));
         }
         Ok(WalFrames {
             frames,
@@ -200,6 +184,7 @@ fn big_endian(bytes: &[u8], at: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec::tests::{is_incomplete, malformed_field};
     use proptest::prelude::*;
 
     fn wal(frames: &[(u32, u32, u8)]) -> Vec<u8> {
@@ -217,16 +202,12 @@ mod tests {
         let mut out = Vec::new();
         encode_snapshot_head(&mut out, databases.len() as u64);
         for (name, pages, wal) in databases {
-            let main_size = (pages * PAGE_SIZE) as u64;
-            let wal_size = wal.len() as u64;
-            encode_database_head(
-                &mut out,
-                &DatabaseHead {
-                    name,
-                    main_size,
-                    wal_size,
-                },
-            );
+            let head = DatabaseHead {
+                name,
+                main_size: (pages * PAGE_SIZE) as u64,
+                wal_size: wal.len() as u64,
+            };
+            encode_database_head(&mut out, &head);
             out.resize(out.len() + pages * PAGE_SIZE, 7);
             out.extend_from_slice(wal);
         }
@@ -254,10 +235,7 @@ mod tests {
 
     #[test]
     fn a_wal_that_cannot_be_laid_over_a_database_is_malformed() {
-        let field = |wal: &[u8]| match WalFrames::decode(wal) {
-            Err(DecodeError::Malformed { field, .. }) => field,
-            other => panic!("decoded to {other:?}"),
-        };
+        let field = |wal: &[u8]| malformed_field(WalFrames::decode(wal));
         assert_eq!(field(&wal(&[(0, 1, 0)])), "WAL page number");
         assert_eq!(field(&wal(&[(1 << 31, 1, 0)])), "WAL page number");
         assert_eq!(field(&wal(&[(1, 0, 0)])), "WAL commit");
@@ -266,16 +244,10 @@ mod tests {
 
     #[test]
     fn a_name_without_end_is_not_read_for_ever() {
-        assert!(matches!(
-            decode_database_head(&[b'a'; NAME_SIZE_MAX]),
-            Err(DecodeError::Incomplete { .. })
-        ));
+        assert!(is_incomplete(decode_database_head(&[b'a'; NAME_SIZE_MAX])));
         assert_eq!(
             decode_database_head(&[b'a'; NAME_SIZE_MAX + 1]),
-            Err(DecodeError::Malformed {
-                field: "database name",
-                offset: 0
-            })
+            Err(malformed_at("database name", 0))
         );
     }
 
@@ -285,10 +257,7 @@ mod tests {
         out[24] = 8;
         assert_eq!(
             decode_snapshot(&out),
-            Err(DecodeError::Malformed {
-                field: "database size",
-                offset: 24
-            })
+            Err(malformed_at("database size", 24))
         );
     }
 
@@ -327,9 +296,7 @@ mod tests {
                 prop_assert_eq!(read.wal, &wal[..]);
             }
             for cut in cuts {
-                let cut = decode_snapshot(&out[..cut.index(out.len())]);
-                let incomplete = matches!(cut, Err(DecodeError::Incomplete { .. }));
-                prop_assert!(incomplete);
+                prop_assert!(is_incomplete(decode_snapshot(&out[..cut.index(out.len())])));
             }
         }
     }

@@ -10,7 +10,7 @@
 
 use std::fmt;
 
-use crate::codec::{DecodeError, Reader, WORD};
+use crate::codec::{DecodeError, Reader, WORD, malformed_at};
 use crate::disk::names::FileName;
 
 /// The content of one of the files.
@@ -49,18 +49,11 @@ impl Metadata {
     /// counts as absent. `Malformed` if it is longer, or has another format or version 0: the
     /// directory must not be used.
     pub fn decode(file: &[u8]) -> Result<Metadata, DecodeError> {
-        if file.len() < Metadata::SIZE {
-            return Err(DecodeError::Incomplete {
-                more: Metadata::SIZE - file.len(),
-            });
-        }
-        if file.len() > Metadata::SIZE {
-            return Err(DecodeError::Malformed {
-                field: "metadata size",
-                offset: Metadata::SIZE,
-            });
-        }
         let mut r = Reader::new(file);
+        r.require(Metadata::SIZE)?;
+        if file.len() > Metadata::SIZE {
+            return Err(malformed_at("metadata size", Metadata::SIZE));
+        }
         if r.u64()? != Metadata::FORMAT {
             return Err(r.malformed("metadata format", WORD));
         }
@@ -133,10 +126,7 @@ mod tests {
         let longer = [&file[..], &[0]].concat();
         assert_eq!(
             Metadata::decode(&longer),
-            Err(DecodeError::Malformed {
-                field: "metadata size",
-                offset: 32
-            })
+            Err(malformed_at("metadata size", 32))
         );
     }
 
@@ -145,18 +135,12 @@ mod tests {
         let mut file = version(0).encode();
         assert_eq!(
             Metadata::decode(&file),
-            Err(DecodeError::Malformed {
-                field: "metadata version",
-                offset: 8
-            })
+            Err(malformed_at("metadata version", 8))
         );
         file[0] = 2;
         assert_eq!(
             Metadata::decode(&file),
-            Err(DecodeError::Malformed {
-                field: "metadata format",
-                offset: 0
-            })
+            Err(malformed_at("metadata format", 0))
         );
     }
 

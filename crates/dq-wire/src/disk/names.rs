@@ -117,16 +117,7 @@ impl fmt::Display for FileName {
             }) => {
                 write!(f, "{SNAPSHOT_PREFIX}{term}-{index}-{timestamp}")
             }
-            FileName::SnapshotMeta(SnapshotName {
-                term,
-                index,
-                timestamp,
-            }) => {
-                write!(
-                    f,
-                    "{SNAPSHOT_PREFIX}{term}-{index}-{timestamp}{META_SUFFIX}"
-                )
-            }
+            FileName::SnapshotMeta(name) => write!(f, "{}{META_SUFFIX}", FileName::Snapshot(*name)),
         }
     }
 }

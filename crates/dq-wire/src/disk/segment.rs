@@ -17,7 +17,7 @@
 
 use std::ops::Range;
 
-use crate::codec::{DecodeError, Reader, WORD, put_u32};
+use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_u32};
 use crate::disk::checksum::{Checksum, checksum};
 use crate::entry::{EntryHeader, batch_header_size, decode_batch_header, encode_batch_header};
 
@@ -173,17 +173,11 @@ fn decode_batch(segment: &[u8], start: usize) -> Result<Batch, DecodeError> {
     let header_start = reader.offset();
     let headers = decode_batch_header(&mut reader, BATCH_ENTRIES_MAX)?;
     if headers.is_empty() {
-        return Err(DecodeError::Malformed {
-            field: "entry count",
-            offset: header_start,
-        });
+        return Err(malformed_at("entry count", header_start));
     }
     let data_start = reader.offset();
     if checksum(&segment[header_start..data_start]) != header_checksum {
-        return Err(DecodeError::Malformed {
-            field: "header checksum",
-            offset: start,
-        });
+        return Err(malformed_at("header checksum", start));
     }
     let mut entries = Vec::with_capacity(headers.len());
     for header in headers {
@@ -196,10 +190,7 @@ fn decode_batch(segment: &[u8], start: usize) -> Result<Batch, DecodeError> {
     }
     let end = reader.offset();
     if checksum(&segment[data_start..end]) != data_checksum {
-        return Err(DecodeError::Malformed {
-            field: "data checksum",
-            offset: start + 4,
-        });
+        return Err(malformed_at("data checksum", start + 4));
     }
     Ok(Batch {
         range: start..end,
@@ -226,11 +217,7 @@ mod tests {
     }
 
     fn entry(size: u32) -> EntryHeader {
-        EntryHeader {
-            term: 3,
-            kind: EntryKind::Command,
-            size,
-        }
+        crate::entry::tests::entry(3, EntryKind::Command, size)
     }
 
     fn two_batches() -> Vec<u8> {
@@ -261,10 +248,7 @@ mod tests {
         segment.resize(used + 4096, 0);
         let mut batches = Batches::new(&segment).unwrap();
         assert_eq!(batches.by_ref().take(2).filter(Result::is_ok).count(), 2);
-        let error = DecodeError::Malformed {
-            field: "entry count",
-            offset: used + 8,
-        };
+        let error = malformed_at("entry count", used + 8);
         assert_eq!(batches.next(), Some(Err(error)));
         assert_eq!(batches.next(), None, "nothing can follow an error");
         assert_eq!(batches.offset(), used);
@@ -309,10 +293,7 @@ mod tests {
         for format in [0, 2] {
             let mut segment = two_batches();
             segment[0] = format;
-            let error = DecodeError::Malformed {
-                field: "segment format",
-                offset: 0,
-            };
+            let error = malformed_at("segment format", 0);
             assert_eq!(Batches::new(&segment).err(), Some(error));
         }
     }

@@ -11,7 +11,7 @@
 //! Term and index of the snapshot are in the file's name ([`crate::disk::names`]). The checksum does
 //! not cover the snapshot's data.
 
-use crate::codec::{DecodeError, Reader, WORD, put_u64};
+use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_u64};
 use crate::configuration::Configuration;
 use crate::disk::checksum::checksum;
 
@@ -59,10 +59,7 @@ impl SnapshotMetaFile {
         let start = r.offset();
         let configuration = r.bytes(size)?;
         if u64::from(checksum(&file[COVERED..r.offset()])) != expected {
-            return Err(DecodeError::Malformed {
-                field: "snapshot checksum",
-                offset: WORD,
-            });
+            return Err(malformed_at("snapshot checksum", WORD));
         }
         let configuration = Configuration::decode(configuration)
             .map_err(|error| error.inside("configuration", start))?;
@@ -98,6 +95,7 @@ impl SnapshotMetaFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec::tests::is_incomplete;
     use crate::configuration::tests::any_configuration;
     use crate::configuration::{Role, Server};
     use proptest::prelude::*;
@@ -138,10 +136,7 @@ mod tests {
             file[24..32].copy_from_slice(&size.to_le_bytes());
             assert_eq!(
                 SnapshotMetaFile::decode(&file),
-                Err(DecodeError::Malformed {
-                    field: "configuration size",
-                    offset: 24
-                })
+                Err(malformed_at("configuration size", 24))
             );
         }
     }
@@ -156,9 +151,7 @@ mod tests {
             let file = meta.encode();
             prop_assert_eq!(SnapshotMetaFile::decode(&file), Ok(meta));
             for len in 0..file.len() {
-                let cut = SnapshotMetaFile::decode(&file[..len]);
-                let incomplete = matches!(cut, Err(DecodeError::Incomplete { .. }));
-                prop_assert!(incomplete);
+                prop_assert!(is_incomplete(SnapshotMetaFile::decode(&file[..len])));
             }
         }
     }

@@ -1,9 +1,10 @@
 //! Messages between nodes: limits, and both directions of each.
 
 use super::*;
+use crate::codec::tests::malformed_field;
 use crate::configuration::tests::any_configuration;
 use crate::entry::EntryKind;
-use crate::entry::tests::any_entries;
+use crate::entry::tests::{any_entries, entry};
 use proptest::prelude::*;
 
 const KINDS: [MessageKind; 6] = [
@@ -74,11 +75,7 @@ fn term_zero_is_malformed_in_every_message() {
 
 #[test]
 fn entries_of_invalid_sizes_are_malformed() {
-    let entry = EntryHeader {
-        term: 3,
-        kind: EntryKind::Command,
-        size: 8,
-    };
+    let entry = entry(3, EntryKind::Command, 8);
     let mut out = Vec::new();
     append(vec![entry]).encode(0, &mut out).unwrap();
     let mut header = out[Preamble::SIZE..].to_vec();
@@ -91,10 +88,7 @@ fn entries_of_invalid_sizes_are_malformed() {
     ] {
         let before = std::mem::replace(&mut header[at], byte);
         let decoded = Message::decode(MessageKind::AppendEntries, &header);
-        assert!(
-            matches!(decoded, Err(DecodeError::Malformed { field: f, .. }) if f == field),
-            "{field}: {decoded:?}"
-        );
+        assert_eq!(malformed_field(decoded), field);
         header[at] = before;
     }
     assert!(Message::decode(MessageKind::AppendEntries, &header).is_ok());
@@ -103,10 +97,8 @@ fn entries_of_invalid_sizes_are_malformed() {
 #[test]
 fn payloads_over_the_limit_are_neither_sent_nor_accepted() {
     let mut out = b"before".to_vec();
-    assert_eq!(
-        snapshot(SNAPSHOT_SIZE_MAX + 1).encode(0, &mut out),
-        Err(TooLarge)
-    );
+    let too_large = snapshot(SNAPSHOT_SIZE_MAX + 1);
+    assert_eq!(too_large.encode(0, &mut out), Err(TooLarge));
     assert_eq!(out, b"before");
     assert_eq!(snapshot(SNAPSHOT_SIZE_MAX).encode(0, &mut out), Ok(()));
     let mut header = out[6 + Preamble::SIZE..].to_vec();
@@ -116,28 +108,18 @@ fn payloads_over_the_limit_are_neither_sent_nor_accepted() {
     let decoded = Message::decode(MessageKind::InstallSnapshot, &header);
     assert_eq!(decoded, malformed("payload size", header.len()));
 
-    let huge = EntryHeader {
-        term: 1,
-        kind: EntryKind::Command,
-        size: u32::MAX - 7,
-    };
+    let huge = entry(1, EntryKind::Command, u32::MAX - 7);
     assert_eq!(append(vec![huge]).encode(0, &mut out), Err(TooLarge));
 }
 
 #[test]
 fn more_entries_than_a_header_may_hold_are_not_sent() {
-    let entry = EntryHeader {
-        term: 1,
-        kind: EntryKind::Barrier,
-        size: 8,
-    };
+    let entry = entry(1, EntryKind::Barrier, 8);
     let fit = (HEADER_SIZE_MAX as usize - 48) / EntryHeader::SIZE;
     let mut out = Vec::new();
     assert_eq!(append(vec![entry; fit]).encode(0, &mut out), Ok(()));
-    assert_eq!(
-        append(vec![entry; fit + 1]).encode(0, &mut out),
-        Err(TooLarge)
-    );
+    let too_many = append(vec![entry; fit + 1]);
+    assert_eq!(too_many.encode(0, &mut out), Err(TooLarge));
 }
 
 #[test]
