@@ -267,7 +267,7 @@ fn mapping_size(file: &File) -> io::Result<usize> {
 }
 
 /// Maps a file from its beginning, or anonymous memory that is allocated when it is written to.
-fn map(file: Option<&File>, size: usize) -> io::Result<usize> {
+pub(crate) fn map(file: Option<&File>, size: usize) -> io::Result<usize> {
     let (flags, descriptor) = match file {
         Some(file) => (libc::MAP_SHARED, file.as_raw_fd()),
         None => {

@@ -15,6 +15,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::page_file;
+
 /// Size and alignment of a slab in bytes.
 pub(crate) const SLAB_SIZE: usize = 1 << 20;
 
@@ -99,28 +101,14 @@ impl Space {
     fn map(&mut self, slabs: usize) -> Option<()> {
         let size = slabs * SLAB_SIZE;
         // One slab more leaves room for an aligned range inside; the rest is unmapped.
-        // SAFETY: an anonymous mapping at an address of the kernel's choice.
-        let raw = unsafe {
-            libc::mmap(
-                std::ptr::null_mut(),
-                size + SLAB_SIZE,
-                libc::PROT_READ | libc::PROT_WRITE,
-                libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE,
-                -1,
-                0,
-            )
-        };
-        if raw == libc::MAP_FAILED {
-            return None;
-        }
-        let start = raw as usize;
+        let start = page_file::map(None, size + SLAB_SIZE).ok()?;
         let base = start.next_multiple_of(SLAB_SIZE);
         let (before, after) = (base - start, start + SLAB_SIZE - base);
         // SAFETY: both ranges lie in the mapping just made and outside of the slabs. The advice keeps the kernel from
         // putting huge pages under a slab of which only a few pages are in use.
         unsafe {
             if before > 0 {
-                libc::munmap(raw, before);
+                libc::munmap(start as *mut libc::c_void, before);
             }
             if after > 0 {
                 libc::munmap((base + size) as *mut libc::c_void, after);

@@ -14,6 +14,11 @@
 //!
 //! All numbers are in the machine's byte order. For the layout, see SQLite's `wal.c`.
 
+#![expect(
+    clippy::host_endian_bytes,
+    reason = "the WAL-index is in the machine's byte order"
+)]
+
 /// Size of the header in bytes, including the shared data after it.
 pub(crate) const HEADER_SIZE: usize = 136;
 /// The only version of the format.
@@ -32,10 +37,6 @@ pub(crate) struct Summary {
 
 /// Returns the header of a WAL whose `frames` are all in a main file of `page_count` pages. To SQLite, headers
 /// with different version numbers are different.
-#[expect(
-    clippy::host_endian_bytes,
-    reason = "the WAL-index is in the machine's byte order"
-)]
 pub(crate) fn checkpointed(version_number: u64, page_count: u32, frames: u32) -> [u8; HEADER_SIZE] {
     let mut header = [0; 48];
     header[..4].copy_from_slice(&FORMAT.to_ne_bytes());
@@ -62,10 +63,6 @@ pub(crate) fn checkpointed(version_number: u64, page_count: u32, frames: u32) ->
 }
 
 /// Returns the state according to the first copy of the header.
-#[expect(
-    clippy::host_endian_bytes,
-    reason = "the WAL-index is in the machine's byte order"
-)]
 pub(crate) fn summary(header: &[u8; HEADER_SIZE]) -> Summary {
     let word = |at: usize| {
         u32::from_ne_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
@@ -78,10 +75,6 @@ pub(crate) fn summary(header: &[u8; HEADER_SIZE]) -> Summary {
 
 /// Computes SQLite's WAL checksum in the machine's byte order. See
 /// <https://sqlite.org/fileformat2.html#checksum_algorithm>.
-#[expect(
-    clippy::host_endian_bytes,
-    reason = "the WAL-index is in the machine's byte order"
-)]
 fn checksum(bytes: &[u8]) -> [u32; 2] {
     let mut sums = [0u32; 2];
     for pair in bytes.chunks_exact(8) {
@@ -100,13 +93,8 @@ mod tests {
     #[test]
     fn a_header_says_no_frames_and_the_number_of_pages() {
         let header = checkpointed(7, 99, 0);
-        assert_eq!(
-            summary(&header),
-            Summary {
-                mx_frame: 0,
-                page_count: 99
-            }
-        );
+        let found = summary(&header);
+        assert_eq!((found.mx_frame, found.page_count), (0, 99));
         assert_eq!(header[..48], header[48..96], "both copies are the same");
     }
 
@@ -114,11 +102,8 @@ mod tests {
     fn headers_of_two_versions_differ_in_the_part_that_sqlite_compares() {
         let base = checkpointed(1, 1, 0);
         for number in [0, 2, 1 << 32 | 1, u64::MAX] {
-            assert_ne!(
-                checkpointed(number, 1, 0)[..48],
-                base[..48],
-                "version {number}"
-            );
+            let other = checkpointed(number, 1, 0);
+            assert_ne!(other[..48], base[..48], "version {number}");
         }
     }
 

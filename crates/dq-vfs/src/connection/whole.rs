@@ -23,42 +23,34 @@ impl Connection {
 
     /// Creates the write set that deletes the database.
     pub(super) fn delete_database(&mut self, base: u64) {
-        let old = self
-            .wal
-            .page_one()
-            .or_else(|| self.pin.as_ref()?.page(PageNo(1)));
-        let Some(old) = old else { return };
-        let page = deleted_page_one(old);
-        let version = Version::from_pages(unnamed_number(), [page.clone()]);
-        self.write_sets.push(WriteSet {
-            base,
-            pages: vec![(PageNo(1), page)],
-            page_count: 1,
-            delete_database: true,
-        });
-        // A running statement can continue to read the pinned version, but cannot write.
-        self.chain = Some(Chain {
-            base,
-            replaced_by: Some(version),
-        });
-        self.shown = CacheState::Nothing;
+        let Some(old) = self.page_one() else { return };
+        let version = Version::from_pages(unnamed_number(), [deleted_page_one(old)]);
+        self.continue_with(base, version, true);
     }
 
     /// Creates the write set that replaces all pages.
     pub(super) fn replace_database(&mut self, base: u64, replacement: Replacement) {
+        let version = replacement.into_version(unnamed_number(), self.page_one());
+        self.continue_with(base, version, false);
+    }
+
+    /// Returns the newest page 1: that of the frames, or of the pinned version.
+    fn page_one(&self) -> Option<&Page> {
         let pinned = || self.pin.as_ref()?.page(PageNo(1));
-        let old = self.wal.page_one().or_else(pinned);
-        let version = replacement.into_version(unnamed_number(), old);
+        self.wal.page_one().or_else(pinned)
+    }
+
+    /// Creates a write set of all pages of `version`, which the next transaction reads.
+    fn continue_with(&mut self, base: u64, version: Version, delete_database: bool) {
         self.write_sets.push(WriteSet {
             base,
             pages: all_pages(&version),
             page_count: version.page_count(),
-            delete_database: false,
+            delete_database,
         });
-        self.chain = Some(Chain {
-            base,
-            replaced_by: Some(version),
-        });
+        // A running statement can continue to read the pinned version, but cannot write.
+        let replaced_by = Some(version);
+        self.chain = Some(Chain { base, replaced_by });
         self.shown = CacheState::Nothing;
     }
 

@@ -6,34 +6,26 @@ use std::ptr::NonNull;
 use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
 
-use super::{
-    code, deliver, delivered, shared, x_check_reserved_lock, x_close_nothing,
-    x_device_characteristics, x_sector_size, x_sync, x_unlock,
-};
+use super::{COMMON_METHODS, code, deliver, delivered, shared};
 use crate::page_file;
 use crate::region::REGION_SIZE;
 use crate::{PAGE_SIZE, PageNo};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
     iVersion: 3,
-    xClose: Some(x_close_nothing),
     xRead: Some(x_read),
     xWrite: Some(x_write),
     xTruncate: Some(x_truncate),
-    xSync: Some(x_sync),
     xFileSize: Some(x_file_size),
     xLock: Some(x_lock),
-    xUnlock: Some(x_unlock),
-    xCheckReservedLock: Some(x_check_reserved_lock),
     xFileControl: Some(x_file_control),
-    xSectorSize: Some(x_sector_size),
-    xDeviceCharacteristics: Some(x_device_characteristics),
     xShmMap: Some(x_shm_map),
     xShmLock: Some(x_shm_lock),
     xShmBarrier: Some(x_shm_barrier),
     xShmUnmap: Some(x_shm_unmap),
     xFetch: Some(x_fetch),
     xUnfetch: Some(x_unfetch),
+    ..COMMON_METHODS
 };
 
 /// # Safety

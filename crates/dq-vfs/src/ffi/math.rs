@@ -232,15 +232,7 @@ mod tests {
     #[test]
     fn results_are_those_of_sqlite_itself() {
         let vfs = Vfs::register().unwrap();
-        let open = || {
-            let version = Version::empty(1);
-            let mut db = Db::open(&vfs, b"math", version.clone()).unwrap();
-            db.grant(crate::Access {
-                pin: version,
-                write: crate::Write::None,
-            });
-            db
-        };
+        let open = || Version::empty(1).open_to_read(&vfs, b"math").unwrap();
         // SAFETY: the text ends with a zero.
         let has = unsafe { sqlite::sqlite3_compileoption_used(c"ENABLE_MATH_FUNCTIONS".as_ptr()) };
         assert_eq!(has, 1, "the options in .cargo/config.toml are in effect");

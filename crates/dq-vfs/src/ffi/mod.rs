@@ -53,6 +53,29 @@ pub(crate) struct File {
 
 const _: () = assert!(align_of::<File>() <= 8);
 
+/// The methods that the kinds of files share. Each kind adds those for its content.
+const COMMON_METHODS: sqlite::sqlite3_io_methods = sqlite::sqlite3_io_methods {
+    iVersion: 1,
+    xClose: Some(x_close_nothing),
+    xRead: None,
+    xWrite: None,
+    xTruncate: None,
+    xSync: Some(x_sync),
+    xFileSize: None,
+    xLock: Some(x_unlock),
+    xUnlock: Some(x_unlock),
+    xCheckReservedLock: Some(x_check_reserved_lock),
+    xFileControl: Some(x_file_control_none),
+    xSectorSize: Some(x_sector_size),
+    xDeviceCharacteristics: Some(x_device_characteristics),
+    xShmMap: None,
+    xShmLock: None,
+    xShmBarrier: None,
+    xShmUnmap: None,
+    xFetch: None,
+    xUnfetch: None,
+};
+
 thread_local! {
     /// The connection whose database this thread is opening.
     static OPENING: Cell<*const Shared> = const { Cell::new(std::ptr::null()) };

@@ -8,6 +8,7 @@ use std::ffi::{c_int, c_void};
 use libsqlite3_sys as sqlite;
 
 use super::function;
+use super::text::blob_of;
 use crate::PAGE_SIZE;
 use crate::replacement::Refusal;
 use crate::shared::Shared;
@@ -31,17 +32,10 @@ unsafe extern "C" fn put_pages(
     _count: c_int,
     values: *mut *mut sqlite::sqlite3_value,
 ) {
-    // SAFETY: `add` has passed this pointer, and there are two values, which are valid during this call. A blob's size is
-    // asked for after its address, as its conversion may change both.
+    // SAFETY: `add` has passed this pointer, and there are two values, which are valid during this call.
     let (shared, first, bytes) = unsafe {
         let shared = &*sqlite::sqlite3_user_data(context).cast::<Shared>();
-        let data = sqlite::sqlite3_value_blob(*values.add(1)).cast::<u8>();
-        let size = sqlite::sqlite3_value_bytes(*values.add(1));
-        let bytes = if data.is_null() {
-            &[]
-        } else {
-            std::slice::from_raw_parts(data, size.unsigned_abs() as usize)
-        };
+        let bytes = blob_of(*values.add(1));
         (shared, sqlite::sqlite3_value_int64(*values), bytes)
     };
     let mut connection = shared.connection.borrow_mut();

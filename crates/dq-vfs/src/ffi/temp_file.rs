@@ -7,32 +7,16 @@ use std::sync::Arc;
 use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
 
-use super::{
-    File, deliver, delivered, inside, x_check_reserved_lock, x_device_characteristics,
-    x_file_control_none, x_sector_size, x_sync, x_unlock,
-};
+use super::{COMMON_METHODS, File, deliver, delivered, inside};
 use crate::temp::{TempFile, TempStore};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
-    iVersion: 1,
     xClose: Some(x_close),
     xRead: Some(x_read),
     xWrite: Some(x_write),
     xTruncate: Some(x_truncate),
-    xSync: Some(x_sync),
     xFileSize: Some(x_file_size),
-    xLock: Some(x_unlock),
-    xUnlock: Some(x_unlock),
-    xCheckReservedLock: Some(x_check_reserved_lock),
-    xFileControl: Some(x_file_control_none),
-    xSectorSize: Some(x_sector_size),
-    xDeviceCharacteristics: Some(x_device_characteristics),
-    xShmMap: None,
-    xShmLock: None,
-    xShmBarrier: None,
-    xShmUnmap: None,
-    xFetch: None,
-    xUnfetch: None,
+    ..COMMON_METHODS
 };
 
 /// Maximum size of a temporary file. Prevents overflows, and is far above any real size.

@@ -1,10 +1,10 @@
 //! Tests of the VFS functions, called in the way that SQLite calls them. Each test covers one requirement.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ptr::{null, null_mut};
 use std::sync::Arc;
 
-use libsqlite3_sys as sqlite;
-use sqlite::{sqlite3_file, sqlite3_io_methods, sqlite3_vfs};
+use libsqlite3_sys::*;
 
 use super::{File, main_file, opening, wal_file};
 use crate::region::REGION_SIZE;
@@ -21,20 +21,29 @@ struct Open {
 }
 
 impl Open {
-    fn main(version: Version, write: Write) -> Open {
+    fn main(pin: Version, write: Write) -> Open {
         let vfs = Vfs::register().unwrap();
         let shared = Box::new(Shared::new(true, Arc::new(TempStore::unbounded())));
-        shared.connection.borrow_mut().grant(Access {
-            pin: version,
-            write,
-        });
+        shared.connection.borrow_mut().grant(Access { pin, write });
         let mut open = Open::blank();
         let rc = opening(&shared, || {
-            open.x_open(&vfs, Some(c"name"), sqlite::SQLITE_OPEN_MAIN_DB)
+            open.x_open(&vfs, Some(c"name"), SQLITE_OPEN_MAIN_DB)
         });
-        assert_eq!(rc, sqlite::SQLITE_OK);
+        assert_eq!(rc, SQLITE_OK);
         open.shared = Some(shared);
         open
+    }
+
+    /// Returns a main file that holds a read lock.
+    fn reading(pin: Version, write: Write) -> Open {
+        let mut open = Open::main(pin, write);
+        open.shm_map(0, false);
+        assert_eq!(open.shm_lock(READ_0, SHARED_LOCK), SQLITE_OK);
+        open
+    }
+
+    fn grant(&self, pin: Version, write: Write) {
+        self.connection().grant(Access { pin, write });
     }
 
     /// Returns the WAL of the same connection.
@@ -48,8 +57,8 @@ impl Open {
     fn temporary() -> Open {
         let vfs = Vfs::register().unwrap();
         let mut open = Open::blank();
-        let flags = sqlite::SQLITE_OPEN_TEMP_DB | sqlite::SQLITE_OPEN_DELETEONCLOSE;
-        assert_eq!(open.x_open(&vfs, None, flags), sqlite::SQLITE_OK);
+        let flags = SQLITE_OPEN_TEMP_DB | SQLITE_OPEN_DELETEONCLOSE;
+        assert_eq!(open.x_open(&vfs, None, flags), SQLITE_OK);
         open
     }
 
@@ -60,7 +69,7 @@ impl Open {
         Open {
             file: Box::new(File {
                 base,
-                state: std::ptr::null_mut(),
+                state: null_mut(),
             }),
             shared: None,
         }
@@ -68,7 +77,7 @@ impl Open {
 
     fn x_open(&mut self, vfs: &Arc<Vfs>, name: Option<&CStr>, flags: c_int) -> c_int {
         let vfs = table(vfs);
-        let name = name.map_or(std::ptr::null(), CStr::as_ptr);
+        let name = name.map_or(null(), CStr::as_ptr);
         let mut out = 0;
         // SAFETY: all pointers are valid, and the file is as large as the VFS asks for.
         unsafe { (*vfs).xOpen.unwrap()(vfs, name, self.as_ptr(), flags, &mut out) }
@@ -109,7 +118,7 @@ impl Open {
         let mut size = -1;
         // SAFETY: the size is valid for a write.
         let rc = unsafe { self.methods().xFileSize.unwrap()(self.as_ptr(), &mut size) };
-        assert_eq!(rc, sqlite::SQLITE_OK);
+        assert_eq!(rc, SQLITE_OK);
         size
     }
 
@@ -117,13 +126,8 @@ impl Open {
         let mut address = std::ptr::dangling_mut::<c_void>();
         // SAFETY: the address is valid for a write.
         let rc = unsafe {
-            self.methods().xShmMap.unwrap()(
-                self.as_ptr(),
-                region,
-                REGION_SIZE as c_int,
-                c_int::from(extend),
-                &mut address,
-            )
+            let (size, extend) = (REGION_SIZE as c_int, c_int::from(extend));
+            self.methods().xShmMap.unwrap()(self.as_ptr(), region, size, extend, &mut address)
         };
         (rc, address.cast())
     }
@@ -135,31 +139,27 @@ impl Open {
 
     fn fetch(&mut self, page_no: u32) -> *mut u8 {
         let mut address = std::ptr::dangling_mut::<c_void>();
-        let offset = i64::from(page_no - 1) * PAGE_SIZE as i64;
+        let offset = i64::from(page_no - 1) * PAGE;
         // SAFETY: the address is valid for a write.
         let rc = unsafe {
             let amount = PAGE_SIZE as c_int;
             self.methods().xFetch.unwrap()(self.as_ptr(), offset, amount, &mut address)
         };
-        assert_eq!(rc, sqlite::SQLITE_OK);
+        assert_eq!(rc, SQLITE_OK);
         address.cast()
     }
 
     fn pragma(&mut self, name: &CStr, argument: Option<&CStr>) -> (c_int, Option<CString>) {
-        let argument = argument.map_or(std::ptr::null(), CStr::as_ptr).cast_mut();
-        let mut args: [*mut c_char; 4] = [
-            std::ptr::null_mut(),
-            name.as_ptr().cast_mut(),
-            argument,
-            std::ptr::null_mut(),
-        ];
+        let argument = argument.map_or(null(), CStr::as_ptr).cast_mut();
+        let mut args: [*mut c_char; 4] =
+            [null_mut(), name.as_ptr().cast_mut(), argument, null_mut()];
         // SAFETY: the arguments are those of the operation; the result is SQLite's to free.
         unsafe {
-            let op = sqlite::SQLITE_FCNTL_PRAGMA;
+            let op = SQLITE_FCNTL_PRAGMA;
             let rc =
                 self.methods().xFileControl.unwrap()(self.as_ptr(), op, args.as_mut_ptr().cast());
             let message = (!args[0].is_null()).then(|| CStr::from_ptr(args[0]).to_owned());
-            sqlite::sqlite3_free(args[0].cast());
+            sqlite3_free(args[0].cast());
             (rc, message)
         }
     }
@@ -176,23 +176,34 @@ impl Drop for Open {
 
 fn table(vfs: &Vfs) -> *mut sqlite3_vfs {
     // SAFETY: the name is a string.
-    let table = unsafe { sqlite::sqlite3_vfs_find(vfs.name().as_ptr()) };
+    let table = unsafe { sqlite3_vfs_find(vfs.name().as_ptr()) };
     assert!(!table.is_null());
     table
 }
 
 /// Returns a database of `count` pages, each filled with its number.
 fn version(number: u64, count: u8) -> Version {
-    Version::from_pages(
-        number,
-        (1..=count).map(|i| Page::copy_from(&[i; PAGE_SIZE])),
-    )
+    let pages = (1..=count).map(|i| Page::copy_from(&[i; PAGE_SIZE]));
+    Version::from_pages(number, pages)
 }
 
-const SHARED_LOCK: c_int = sqlite::SQLITE_SHM_LOCK | sqlite::SQLITE_SHM_SHARED;
-const SHARED_UNLOCK: c_int = sqlite::SQLITE_SHM_UNLOCK | sqlite::SQLITE_SHM_SHARED;
-const EXCLUSIVE_LOCK: c_int = sqlite::SQLITE_SHM_LOCK | sqlite::SQLITE_SHM_EXCLUSIVE;
-const EXCLUSIVE_UNLOCK: c_int = sqlite::SQLITE_SHM_UNLOCK | sqlite::SQLITE_SHM_EXCLUSIVE;
+/// Returns the offset of a frame in the WAL.
+fn at(index: i64) -> i64 {
+    32 + index * (24 + PAGE)
+}
+
+/// Returns the header of a frame. Only that of a commit has a size.
+fn header(page_no: u8, size: u8) -> Vec<u8> {
+    [vec![0, 0, 0, page_no, 0, 0, 0, size], vec![9; 16]].concat()
+}
+
+/// The size of a page, as an offset.
+const PAGE: i64 = PAGE_SIZE as i64;
+
+const SHARED_LOCK: c_int = SQLITE_SHM_LOCK | SQLITE_SHM_SHARED;
+const SHARED_UNLOCK: c_int = SQLITE_SHM_UNLOCK | SQLITE_SHM_SHARED;
+const EXCLUSIVE_LOCK: c_int = SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE;
+const EXCLUSIVE_UNLOCK: c_int = SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE;
 /// Lock slots of a WAL-index.
 const WRITE: c_int = 0;
 const CHECKPOINT: c_int = 1;
@@ -202,15 +213,12 @@ const READ_0: c_int = 3;
 fn a_file_that_fails_to_open_has_no_methods() {
     let vfs = Vfs::register().unwrap();
     for flags in [
-        sqlite::SQLITE_OPEN_MAIN_DB,
-        sqlite::SQLITE_OPEN_MAIN_JOURNAL,
-        sqlite::SQLITE_OPEN_SUPER_JOURNAL,
+        SQLITE_OPEN_MAIN_DB,
+        SQLITE_OPEN_MAIN_JOURNAL,
+        SQLITE_OPEN_SUPER_JOURNAL,
     ] {
         let mut open = Open::blank();
-        assert_eq!(
-            open.x_open(&vfs, Some(c"other"), flags),
-            sqlite::SQLITE_CANTOPEN
-        );
+        assert_eq!(open.x_open(&vfs, Some(c"other"), flags), SQLITE_CANTOPEN);
         assert!(
             open.file.base.pMethods.is_null(),
             "SQLite closes what has methods"
@@ -221,35 +229,32 @@ fn a_file_that_fails_to_open_has_no_methods() {
 #[test]
 fn a_read_is_the_pinned_page_and_ends_with_zeros() {
     let mut open = Open::main(version(1, 3), Write::None);
-    assert_eq!(open.size(), 3 * PAGE_SIZE as i64);
-    assert_eq!(
-        open.read(PAGE_SIZE, PAGE_SIZE as i64),
-        (0, vec![2; PAGE_SIZE])
-    );
-    let within = PAGE_SIZE as i64 + 24;
+    assert_eq!(open.size(), 3 * PAGE);
+    assert_eq!(open.read(PAGE_SIZE, PAGE), (0, vec![2; PAGE_SIZE]));
+    let within = PAGE + 24;
     assert_eq!(open.read(16, within), (0, vec![2; 16]));
-    let (rc, bytes) = open.read(10, 3 * PAGE_SIZE as i64 - 4);
-    assert_eq!(rc, sqlite::SQLITE_IOERR_SHORT_READ);
+    let (rc, bytes) = open.read(10, 3 * PAGE - 4);
+    assert_eq!(rc, SQLITE_IOERR_SHORT_READ);
     assert_eq!(bytes, [3, 3, 3, 3, 0, 0, 0, 0, 0, 0]);
     let (rc, bytes) = open.read(8, 1 << 40);
-    assert_eq!((rc, bytes), (sqlite::SQLITE_IOERR_SHORT_READ, vec![0; 8]));
+    assert_eq!((rc, bytes), (SQLITE_IOERR_SHORT_READ, vec![0; 8]));
 }
 
 #[test]
 fn offsets_and_amounts_out_of_range_are_errors() {
     let mut open = Open::main(version(1, 1), Write::None);
-    assert_eq!(open.read(1, -1).0, sqlite::SQLITE_IOERR_READ);
-    assert_eq!(open.read(1, i64::MAX).0, sqlite::SQLITE_IOERR_SHORT_READ);
-    assert_eq!(open.write(&[0], 0), sqlite::SQLITE_IOERR_WRITE);
+    assert_eq!(open.read(1, -1).0, SQLITE_IOERR_READ);
+    assert_eq!(open.read(1, i64::MAX).0, SQLITE_IOERR_SHORT_READ);
+    assert_eq!(open.write(&[0], 0), SQLITE_IOERR_WRITE);
     let mut wal = open.wal();
-    assert_eq!(wal.read(1, -1).0, sqlite::SQLITE_IOERR_READ);
-    assert_eq!(wal.write(&[0; 24], -1), sqlite::SQLITE_IOERR_WRITE);
-    assert_eq!(wal.write(&[0; 24], i64::MAX), sqlite::SQLITE_IOERR_WRITE);
-    assert_eq!(wal.write(&[0; 5], 32), sqlite::SQLITE_IOERR_WRITE);
+    assert_eq!(wal.read(1, -1).0, SQLITE_IOERR_READ);
+    assert_eq!(wal.write(&[0; 24], -1), SQLITE_IOERR_WRITE);
+    assert_eq!(wal.write(&[0; 24], i64::MAX), SQLITE_IOERR_WRITE);
+    assert_eq!(wal.write(&[0; 5], 32), SQLITE_IOERR_WRITE);
     let mut temporary = Open::temporary();
-    assert_eq!(temporary.read(1, -1).0, sqlite::SQLITE_IOERR_READ);
-    assert_eq!(temporary.write(&[0], -1), sqlite::SQLITE_IOERR_WRITE);
-    assert_eq!(temporary.write(&[0], i64::MAX), sqlite::SQLITE_FULL);
+    assert_eq!(temporary.read(1, -1).0, SQLITE_IOERR_READ);
+    assert_eq!(temporary.write(&[0], -1), SQLITE_IOERR_WRITE);
+    assert_eq!(temporary.write(&[0], i64::MAX), SQLITE_FULL);
 }
 
 #[test]
@@ -257,9 +262,9 @@ fn no_lock_above_shared_is_given() {
     let mut open = Open::main(version(1, 1), Write::None);
     let x_lock = open.methods().xLock.unwrap();
     for (level, rc) in [
-        (sqlite::SQLITE_LOCK_SHARED, sqlite::SQLITE_OK),
-        (sqlite::SQLITE_LOCK_RESERVED, sqlite::SQLITE_BUSY),
-        (sqlite::SQLITE_LOCK_EXCLUSIVE, sqlite::SQLITE_BUSY),
+        (SQLITE_LOCK_SHARED, SQLITE_OK),
+        (SQLITE_LOCK_RESERVED, SQLITE_BUSY),
+        (SQLITE_LOCK_EXCLUSIVE, SQLITE_BUSY),
     ] {
         // SAFETY: the file is open.
         assert_eq!(unsafe { x_lock(open.as_ptr(), level) }, rc, "level {level}");
@@ -270,23 +275,13 @@ fn no_lock_above_shared_is_given() {
 fn the_first_region_comes_with_its_header_even_for_a_reader() {
     let mut open = Open::main(version(7, 5), Write::None);
     let (rc, region) = open.shm_map(0, false);
-    assert_eq!(rc, sqlite::SQLITE_OK);
+    assert_eq!(rc, SQLITE_OK);
     assert_eq!(region as usize % 8, 0);
-    let mut header = [0; HEADER_SIZE];
     // SAFETY: the region is longer.
-    unsafe {
-        header
-            .as_mut_ptr()
-            .copy_from_nonoverlapping(region, HEADER_SIZE)
-    };
-    assert_eq!(
-        (summary(&header).mx_frame, summary(&header).page_count),
-        (0, 5)
-    );
-    assert_eq!(
-        open.shm_map(1, false),
-        (sqlite::SQLITE_OK, std::ptr::null_mut())
-    );
+    let header = unsafe { region.cast::<[u8; HEADER_SIZE]>().read() };
+    let found = summary(&header);
+    assert_eq!((found.mx_frame, found.page_count), (0, 5));
+    assert_eq!(open.shm_map(1, false), (SQLITE_OK, null_mut()));
     let (_, second) = open.shm_map(1, true);
     assert!(!second.is_null());
     assert_eq!(
@@ -299,31 +294,22 @@ fn the_first_region_comes_with_its_header_even_for_a_reader() {
 
 #[test]
 fn the_pin_moves_only_with_the_first_read_lock() {
-    let mut open = Open::main(version(1, 1), Write::None);
-    open.shm_map(0, false);
-    assert_eq!(open.shm_lock(READ_0, SHARED_LOCK), sqlite::SQLITE_OK);
+    let mut open = Open::reading(version(1, 1), Write::None);
     assert_eq!(open.connection().pinned(), Some(1));
-    open.connection().grant(Access {
-        pin: version(2, 2),
-        write: Write::None,
-    });
-    assert_eq!(
-        open.size(),
-        PAGE_SIZE as i64,
-        "the transaction keeps what it reads"
-    );
-    assert_eq!(open.shm_lock(READ_0 + 1, SHARED_LOCK), sqlite::SQLITE_OK);
-    assert_eq!(open.shm_lock(READ_0, SHARED_UNLOCK), sqlite::SQLITE_OK);
+    open.grant(version(2, 2), Write::None);
+    assert_eq!(open.size(), PAGE, "the transaction keeps what it reads");
+    assert_eq!(open.shm_lock(READ_0 + 1, SHARED_LOCK), SQLITE_OK);
+    assert_eq!(open.shm_lock(READ_0, SHARED_UNLOCK), SQLITE_OK);
     assert_eq!(open.connection().pinned(), Some(1), "one read lock is left");
     open.shm_lock(READ_0 + 1, SHARED_UNLOCK);
     assert_eq!(open.connection().pinned(), None);
     open.shm_lock(READ_0, SHARED_LOCK);
-    assert_eq!(open.size(), 2 * PAGE_SIZE as i64);
+    assert_eq!(open.size(), 2 * PAGE);
     open.shm_lock(READ_0, SHARED_UNLOCK);
     open.connection().release();
     assert_eq!(
         open.shm_lock(READ_0, SHARED_LOCK),
-        sqlite::SQLITE_IOERR_SHMLOCK,
+        SQLITE_IOERR_SHMLOCK,
         "no grant"
     );
 }
@@ -331,21 +317,16 @@ fn the_pin_moves_only_with_the_first_read_lock() {
 #[test]
 fn the_write_lock_follows_the_grant() {
     let one = version(1, 1);
-    let mut open = Open::main(one.clone(), Write::None);
-    open.shm_map(0, false);
-    open.shm_lock(READ_0, SHARED_LOCK);
+    let mut open = Open::reading(one.clone(), Write::None);
     for (write, rc) in [
-        (Write::None, sqlite::SQLITE_BUSY),
-        (Write::Slot { head: 9 }, sqlite::SQLITE_BUSY_SNAPSHOT),
-        (Write::Slot { head: 1 }, sqlite::SQLITE_OK),
-        (Write::Refuse { code: 10250 }, sqlite::SQLITE_OK),
+        (Write::None, SQLITE_BUSY),
+        (Write::Slot { head: 9 }, SQLITE_BUSY_SNAPSHOT),
+        (Write::Slot { head: 1 }, SQLITE_OK),
+        (Write::Refuse { code: 10250 }, SQLITE_OK),
     ] {
-        open.connection().grant(Access {
-            pin: one.clone(),
-            write,
-        });
+        open.grant(one.clone(), write);
         assert_eq!(open.shm_lock(WRITE, EXCLUSIVE_LOCK), rc, "{write:?}");
-        if rc == sqlite::SQLITE_OK {
+        if rc == SQLITE_OK {
             open.shm_lock(WRITE, EXCLUSIVE_UNLOCK);
         }
         assert_eq!(open.connection().take_wanted_write(), write == Write::None);
@@ -356,14 +337,11 @@ fn the_write_lock_follows_the_grant() {
 #[test]
 fn checkpoints_never_get_their_lock() {
     let mut open = Open::main(version(1, 1), Write::Slot { head: 1 });
-    assert_eq!(
-        open.shm_lock(CHECKPOINT, EXCLUSIVE_LOCK),
-        sqlite::SQLITE_BUSY
-    );
+    assert_eq!(open.shm_lock(CHECKPOINT, EXCLUSIVE_LOCK), SQLITE_BUSY);
     let x_shm_lock = open.methods().xShmLock.unwrap();
     // SAFETY: the file is open.
     let rc = unsafe { x_shm_lock(open.as_ptr(), WRITE, 2, EXCLUSIVE_LOCK) };
-    assert_eq!(rc, sqlite::SQLITE_BUSY, "also together with others");
+    assert_eq!(rc, SQLITE_BUSY, "also together with others");
 }
 
 #[test]
@@ -382,14 +360,8 @@ fn fetched_pages_stay_while_the_read_lock_is_held() {
     let x_unfetch = open.methods().xUnfetch.unwrap();
     // SAFETY: the page was fetched; null is a hint.
     unsafe {
-        assert_eq!(
-            x_unfetch(open.as_ptr(), PAGE_SIZE as i64, page.cast()),
-            sqlite::SQLITE_OK
-        );
-        assert_eq!(
-            x_unfetch(open.as_ptr(), 0, std::ptr::null_mut()),
-            sqlite::SQLITE_OK
-        );
+        assert_eq!(x_unfetch(open.as_ptr(), PAGE, page.cast()), SQLITE_OK);
+        assert_eq!(x_unfetch(open.as_ptr(), 0, null_mut()), SQLITE_OK);
     }
     open.shm_lock(READ_0, SHARED_UNLOCK);
     assert!(open.fetch(2).is_null(), "the pin is gone");
@@ -397,9 +369,7 @@ fn fetched_pages_stay_while_the_read_lock_is_held() {
 
 #[test]
 fn a_page_that_was_not_returned_outlives_the_pin() {
-    let mut open = Open::main(version(1, 2), Write::None);
-    open.shm_map(0, false);
-    open.shm_lock(READ_0, SHARED_LOCK);
+    let mut open = Open::reading(version(1, 2), Write::None);
     let page = open.fetch(2);
     open.shm_lock(READ_0, SHARED_UNLOCK);
     open.connection().release();
@@ -409,14 +379,9 @@ fn a_page_that_was_not_returned_outlives_the_pin() {
 
 #[test]
 fn frames_are_read_back_and_cut_at_the_end() {
-    let mut open = Open::main(version(1, 3), Write::Slot { head: 1 });
-    open.shm_map(0, false);
-    open.shm_lock(READ_0, SHARED_LOCK);
+    let mut open = Open::reading(version(1, 3), Write::Slot { head: 1 });
     let mut wal = open.wal();
     assert_eq!(wal.size(), 0);
-    let frame = |page_no: u8, size: u8| [[0, 0, 0, page_no], [0, 0, 0, size]].concat();
-    let header = |page_no, size| [frame(page_no, size), vec![9; 16]].concat();
-    let at = |index: i64| 32 + index * (24 + PAGE_SIZE as i64);
     assert_ne!(wal.write(&header(1, 0), at(0)), 0, "without the write lock");
     open.shm_lock(WRITE, EXCLUSIVE_LOCK);
     assert_eq!(wal.write(&[7; 32], 0), 0);
@@ -437,10 +402,7 @@ fn frames_are_read_back_and_cut_at_the_end() {
         (0, &header(2, 0)[..], &[5; PAGE_SIZE][..])
     );
     let (rc, bytes) = wal.read(4, at(1) - 2);
-    assert_eq!(
-        (rc, bytes),
-        (sqlite::SQLITE_IOERR_SHORT_READ, vec![5, 5, 0, 0])
-    );
+    assert_eq!((rc, bytes), (SQLITE_IOERR_SHORT_READ, vec![5, 5, 0, 0]));
     open.shm_lock(WRITE, EXCLUSIVE_UNLOCK);
     assert_eq!(wal.size(), 0, "the header never said that it was committed");
     assert!(open.connection().take_captures().is_empty());
@@ -454,14 +416,9 @@ fn a_commit_is_what_the_header_says_when_the_write_lock_goes() {
     open.shm_lock(WRITE, EXCLUSIVE_LOCK);
     let mut wal = open.wal();
     // Page 2 twice, page 5 beyond the size of the commit, page 1 with the commit mark.
-    for (index, (page_no, size, fill)) in [(2, 0, 5), (5, 0, 6), (2, 0, 7), (1, 3, 8)]
-        .into_iter()
-        .enumerate()
-    {
-        let at = 32 + index as i64 * (24 + PAGE_SIZE as i64);
-        let header = [[0, 0, 0, page_no], [0, 0, 0, size]].concat();
-        assert_eq!(wal.write(&[header, vec![0; 16]].concat(), at), 0);
-        assert_eq!(wal.write(&[fill; PAGE_SIZE], at + 24), 0);
+    for (index, (page_no, size, fill)) in (0..).zip([(2, 0, 5), (5, 0, 6), (2, 0, 7), (1, 3, 8)]) {
+        assert_eq!(wal.write(&header(page_no, size), at(index)), 0);
+        assert_eq!(wal.write(&[fill; PAGE_SIZE], at(index) + 24), 0);
     }
     // SAFETY: the region is longer; the fields are mx_frame and the page count.
     unsafe {
@@ -472,49 +429,27 @@ fn a_commit_is_what_the_header_says_when_the_write_lock_goes() {
     let write_sets = open.connection().take_captures();
     assert_eq!(write_sets.len(), 1);
     let write_set = &write_sets[0];
-    assert_eq!(
-        (
-            write_set.base,
-            write_set.page_count,
-            write_set.delete_database
-        ),
-        (1, 3, false)
-    );
-    let pages: Vec<_> = write_set
-        .pages
-        .iter()
-        .map(|(n, page)| (*n, page.bytes()[0]))
-        .collect();
+    assert_eq!((write_set.base, write_set.page_count), (1, 3));
+    assert!(!write_set.delete_database);
+    let pages = write_set.pages.iter();
+    let pages: Vec<_> = pages.map(|(n, page)| (*n, page.bytes()[0])).collect();
     assert_eq!(pages, [(PageNo(1), 8), (PageNo(2), 7)]);
-    assert_eq!(
-        wal.size(),
-        32 + 4 * (24 + PAGE_SIZE as i64),
-        "still there for the reader"
-    );
+    assert_eq!(wal.size(), at(4), "still there for the reader");
 }
 
 #[test]
 fn a_transaction_beyond_its_limit_is_refused_as_full() {
-    let mut open = Open::main(version(1, 3), Write::Slot { head: 1 });
-    open.shm_map(0, false);
+    let mut open = Open::reading(version(1, 3), Write::Slot { head: 1 });
     open.connection().set_page_limit(2);
-    open.shm_lock(READ_0, SHARED_LOCK);
     open.shm_lock(WRITE, EXCLUSIVE_LOCK);
     let mut wal = open.wal();
-    let mut write = |index: i64, page_no: u8| {
-        let header = [vec![0, 0, 0, page_no], vec![0; 20]].concat();
-        wal.write(&header, 32 + index * (24 + PAGE_SIZE as i64))
-    };
+    let mut write = |index, page_no| wal.write(&header(page_no, 0), at(index));
     assert_eq!(write(0, 2), 0);
     assert_eq!(write(1, 3), 0);
     assert_eq!(write(2, 3), 0, "the same page again does not count");
     assert_eq!(write(3, 2), 0);
-    assert_eq!(write(4, 4), sqlite::SQLITE_FULL);
-    assert_eq!(
-        write(2, 5),
-        sqlite::SQLITE_FULL,
-        "a frame that is used again"
-    );
+    assert_eq!(write(4, 4), SQLITE_FULL);
+    assert_eq!(write(2, 5), SQLITE_FULL, "a frame that is used again");
     assert_eq!(write(1, 5), 0, "replaces the second page");
 }
 
@@ -523,7 +458,7 @@ fn mmap_size_is_remembered_and_answered() {
     let mut open = Open::main(version(1, 1), Write::None);
     let mut ask = |mut value: i64| {
         let x_file_control = open.methods().xFileControl.unwrap();
-        let op = sqlite::SQLITE_FCNTL_MMAP_SIZE;
+        let op = SQLITE_FCNTL_MMAP_SIZE;
         // SAFETY: the argument is a number.
         let rc =
             unsafe { x_file_control(open.as_ptr(), op, std::ptr::from_mut(&mut value).cast()) };
@@ -531,32 +466,24 @@ fn mmap_size_is_remembered_and_answered() {
     };
     assert!(ask(-1).1 > 0);
     ask(4096);
-    assert_eq!(ask(-1), (sqlite::SQLITE_OK, 4096));
+    assert_eq!(ask(-1), (SQLITE_OK, 4096));
 }
 
 #[test]
 fn pragmas_that_are_not_ours_are_left_to_sqlite() {
     let mut open = Open::main(version(1, 1), Write::None);
-    assert_eq!(
-        open.pragma(c"user_version", None),
-        (sqlite::SQLITE_NOTFOUND, None)
-    );
+    assert_eq!(open.pragma(c"user_version", None), (SQLITE_NOTFOUND, None));
     assert_eq!(
         open.pragma(c"delete_database", Some(c"1")),
-        (sqlite::SQLITE_NOTFOUND, None)
+        (SQLITE_NOTFOUND, None)
     );
     let (rc, message) = open.pragma(c"Locking_Mode", Some(c"exclusive"));
-    assert_eq!(rc, sqlite::SQLITE_ERROR);
+    assert_eq!(rc, SQLITE_ERROR);
     assert!(message.is_some());
     let (rc, message) = open.pragma(c"delete_database", None);
-    assert_eq!(rc, sqlite::SQLITE_ERROR);
-    assert!(
-        message
-            .unwrap()
-            .to_str()
-            .unwrap()
-            .contains("BEGIN IMMEDIATE")
-    );
+    assert_eq!(rc, SQLITE_ERROR);
+    let message = message.unwrap().into_string().unwrap();
+    assert!(message.contains("BEGIN IMMEDIATE"));
 }
 
 #[test]
@@ -571,7 +498,7 @@ fn temporary_files_hold_what_is_written_and_zeros_between() {
     let (rc, bytes) = file.read(6, 200_001);
     assert_eq!(
         (rc, bytes),
-        (sqlite::SQLITE_IOERR_SHORT_READ, b"nd\0\0\0\0".to_vec())
+        (SQLITE_IOERR_SHORT_READ, b"nd\0\0\0\0".to_vec())
     );
     let across: Vec<u8> = (0..=255).collect();
     assert_eq!(file.write(&across, 65_536 - 100), 0);
@@ -585,8 +512,8 @@ fn a_temporary_file_that_was_cut_reads_as_zeros_when_it_grows_again() {
     let x_truncate = file.methods().xTruncate.unwrap();
     // SAFETY: the file is open.
     unsafe {
-        assert_eq!(x_truncate(file.as_ptr(), 40), sqlite::SQLITE_OK);
-        assert_eq!(x_truncate(file.as_ptr(), 80), sqlite::SQLITE_OK);
+        assert_eq!(x_truncate(file.as_ptr(), 40), SQLITE_OK);
+        assert_eq!(x_truncate(file.as_ptr(), 80), SQLITE_OK);
     }
     let (rc, bytes) = file.read(80, 0);
     assert_eq!(
@@ -599,18 +526,13 @@ fn a_temporary_file_that_was_cut_reads_as_zeros_when_it_grows_again() {
 fn a_write_ahead_log_exists_and_a_journal_does_not() {
     let vfs = Vfs::register().unwrap();
     let table = table(&vfs);
+    // SAFETY: the table lives as long as the process.
+    let x_access = unsafe { (*table).xAccess.unwrap() };
     for (name, exists) in [(c"name-wal", 1), (c"name-journal", 0), (c"name", 0)] {
         let mut result = -1;
         // SAFETY: all pointers are valid.
-        let rc = unsafe {
-            (*table).xAccess.unwrap()(
-                table,
-                name.as_ptr(),
-                sqlite::SQLITE_ACCESS_EXISTS,
-                &mut result,
-            )
-        };
-        assert_eq!((rc, result), (sqlite::SQLITE_OK, exists), "{name:?}");
+        let rc = unsafe { x_access(table, name.as_ptr(), SQLITE_ACCESS_EXISTS, &mut result) };
+        assert_eq!((rc, result), (SQLITE_OK, exists), "{name:?}");
     }
 }
 
@@ -623,14 +545,10 @@ fn names_stay_as_they_are_and_too_long_ones_do_not_fit() {
     // SAFETY: all pointers are valid.
     unsafe {
         let x_full_pathname = (*table).xFullPathname.unwrap();
-        assert_eq!(
-            x_full_pathname(table, name.as_ptr(), 6, out.as_mut_ptr()),
-            sqlite::SQLITE_CANTOPEN
-        );
-        assert_eq!(
-            x_full_pathname(table, name.as_ptr(), 7, out.as_mut_ptr()),
-            sqlite::SQLITE_OK
-        );
+        for (size, rc) in [(6, SQLITE_CANTOPEN), (7, SQLITE_OK)] {
+            let found = x_full_pathname(table, name.as_ptr(), size, out.as_mut_ptr());
+            assert_eq!(found, rc);
+        }
         assert_eq!(CStr::from_ptr(out.as_ptr()), name);
     }
     assert_eq!(out[7], 1);
@@ -647,7 +565,7 @@ fn sleeping_takes_no_time_and_libraries_cannot_be_loaded() {
         assert!((*table).xDlOpen.unwrap()(table, c"libc.so.6".as_ptr()).is_null());
         assert_eq!(
             (*table).xDelete.unwrap()(table, c"x".as_ptr(), 0),
-            sqlite::SQLITE_IOERR_DELETE_NOENT
+            SQLITE_IOERR_DELETE_NOENT
         );
     }
     assert!(start.elapsed().as_secs() < 5);
@@ -684,10 +602,10 @@ fn time_and_randomness_come_from_the_world() {
 
 #[test]
 fn the_main_file_promises_what_spares_padding_and_syncs() {
-    let flags = sqlite::SQLITE_IOCAP_POWERSAFE_OVERWRITE | sqlite::SQLITE_IOCAP_SEQUENTIAL;
+    let flags = SQLITE_IOCAP_POWERSAFE_OVERWRITE | SQLITE_IOCAP_SEQUENTIAL;
     for methods in [&main_file::METHODS, &wal_file::METHODS] {
         // SAFETY: the function does not look at the file.
-        let got = unsafe { methods.xDeviceCharacteristics.unwrap()(std::ptr::null_mut()) };
+        let got = unsafe { methods.xDeviceCharacteristics.unwrap()(null_mut()) };
         assert_eq!(got, flags);
     }
 }

@@ -268,7 +268,7 @@ pub(super) unsafe fn text_of<'a>(value: *mut sqlite::sqlite3_value) -> Option<&'
 /// # Safety
 /// As for [`text_of`].
 pub(super) unsafe fn blob_of<'a>(value: *mut sqlite::sqlite3_value) -> &'a [u8] {
-    // SAFETY: guaranteed by the caller.
+    // SAFETY: guaranteed by the caller. The size is asked for after the address, as a conversion may change both.
     unsafe {
         let start = sqlite::sqlite3_value_blob(value).cast::<u8>();
         let len = sqlite::sqlite3_value_bytes(value).unsigned_abs() as usize;

@@ -9,6 +9,7 @@ use std::ffi::{CStr, c_char, c_int};
 use libsqlite3_sys as sqlite;
 
 use super::function;
+use super::text::text_of;
 
 /// First words of the statements that are prepared. SQLite carries out others, such as some PRAGMAs, in doing so.
 const PREPARED: [&[u8]; 7] = [
@@ -33,16 +34,9 @@ unsafe extern "C" fn declared_types(
     _count: c_int,
     values: *mut *mut sqlite::sqlite3_value,
 ) {
-    // SAFETY: there is one value, which is valid during this call, and the text's size is asked for after its address.
-    // The connection is the one that runs this function.
+    // SAFETY: there is one value, which is valid during this call. The connection is the one that runs this function.
     let types = unsafe {
-        let text = sqlite::sqlite3_value_text(*values);
-        let size = sqlite::sqlite3_value_bytes(*values);
-        let text = if text.is_null() {
-            &[]
-        } else {
-            std::slice::from_raw_parts(text, size.unsigned_abs() as usize)
-        };
+        let text = text_of(*values).unwrap_or_default();
         types_of(sqlite::sqlite3_context_db_handle(context), text)
     };
     // SAFETY: the context is valid during this call, and SQLite copies the bytes.

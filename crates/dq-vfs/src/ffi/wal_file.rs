@@ -5,33 +5,16 @@ use std::ffi::{c_int, c_void};
 use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
 
-use super::{
-    code, deliver, delivered, shared, x_check_reserved_lock, x_close_nothing,
-    x_device_characteristics, x_file_control_none, x_sector_size, x_sync, x_unlock,
-};
+use super::{COMMON_METHODS, code, deliver, delivered, shared};
 use crate::Page;
 use crate::wal::{FRAME_HEADER_SIZE, Part, WAL_HEADER_SIZE, Wal};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
-    iVersion: 1,
-    xClose: Some(x_close_nothing),
     xRead: Some(x_read),
     xWrite: Some(x_write),
     xTruncate: Some(x_truncate),
-    xSync: Some(x_sync),
     xFileSize: Some(x_file_size),
-    xLock: Some(x_unlock),
-    xUnlock: Some(x_unlock),
-    xCheckReservedLock: Some(x_check_reserved_lock),
-    xFileControl: Some(x_file_control_none),
-    xSectorSize: Some(x_sector_size),
-    xDeviceCharacteristics: Some(x_device_characteristics),
-    xShmMap: None,
-    xShmLock: None,
-    xShmBarrier: None,
-    xShmUnmap: None,
-    xFetch: None,
-    xUnfetch: None,
+    ..COMMON_METHODS
 };
 
 /// # Safety

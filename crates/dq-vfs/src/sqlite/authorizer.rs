@@ -1,10 +1,11 @@
 //! Restrictions on statements, checked while SQLite prepares them. Refused statements fail with
 //! SQLITE_AUTH (23), as in dqlite 1.18.6 (`src/vfs.c`).
 
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{c_char, c_int, c_void};
 
 use libsqlite3_sys as sqlite;
 
+use super::stmt::string;
 use crate::PAGE_SIZE;
 use crate::ffi::process;
 use crate::shared::Shared;
@@ -52,21 +53,20 @@ pub(super) unsafe extern "C" fn authorize(
     _trigger: *const c_char,
 ) -> c_int {
     // SAFETY: guaranteed by the caller.
-    let (first, argument) = unsafe { (name_of(first), name_of(second)) };
+    let (first, argument) = unsafe { (string(first), string(second)) };
+    // SAFETY: `Shared` outlives the connection.
+    let shared = unsafe { &*shared.cast::<Shared>() };
     if action == sqlite::SQLITE_PRAGMA && is_ignored(first.unwrap_or_default(), argument) {
         return sqlite::SQLITE_IGNORE;
     }
     let is_like = |name: &[u8]| name.eq_ignore_ascii_case(b"case_sensitive_like");
     if action == sqlite::SQLITE_PRAGMA && argument.is_some() && first.is_some_and(is_like) {
-        // SAFETY: `Shared` outlives the connection.
-        let shared = unsafe { &*shared.cast::<Shared>() };
         shared.like.are_replaced.set(true);
     }
     let allowed = match action {
-        // SAFETY: `Shared` outlives the connection.
-        sqlite::SQLITE_ATTACH => may_attach(unsafe { &*shared.cast::<Shared>() }, first),
-        // SAFETY: as above. Clients' statements are prepared only afterwards.
-        sqlite::SQLITE_PRAGMA if unsafe { &*shared.cast::<Shared>() }.has_syncs.get() => true,
+        sqlite::SQLITE_ATTACH => may_attach(shared, first),
+        // Clients' statements are prepared only afterwards.
+        sqlite::SQLITE_PRAGMA if shared.has_syncs.get() => true,
         sqlite::SQLITE_PRAGMA => may_run_pragma(first.unwrap_or_default(), argument),
         sqlite::SQLITE_FUNCTION => may_call(argument),
         _ => true,
@@ -76,13 +76,6 @@ pub(super) unsafe extern "C" fn authorize(
     } else {
         sqlite::SQLITE_DENY
     }
-}
-
-/// # Safety
-/// `name` is null or a string that outlives the use of what is returned.
-unsafe fn name_of<'a>(name: *const c_char) -> Option<&'a [u8]> {
-    // SAFETY: guaranteed by the caller.
-    (!name.is_null()).then(|| unsafe { CStr::from_ptr(name) }.to_bytes())
 }
 
 /// `fts3_tokenizer` calls functions at an address in its argument: any client could make the server

@@ -7,17 +7,21 @@ use libsqlite3_sys as sqlite;
 use crate::{Access, ColumnRef, Db, Error, PageNo, Step, Version, Vfs, Write};
 
 impl Version {
+    /// Opens a connection with a grant to read this version.
+    pub(crate) fn open_to_read(&self, vfs: &Arc<Vfs>, name: &[u8]) -> Result<Db, Error> {
+        let mut db = Db::open(vfs, name, self.clone())?;
+        let (pin, write) = (self.clone(), Write::None);
+        db.grant(Access { pin, write });
+        Ok(db)
+    }
+
     /// Checks that SQLite can read the schema. Takes time in proportion to the schema's size, and executes
     /// nothing in it.
     ///
     /// # Errors
     /// SQLite's error for the damage.
     pub fn check_schema(&self, vfs: &Arc<Vfs>) -> Result<(), Error> {
-        let mut db = Db::open(vfs, b"check_schema", self.clone())?;
-        db.grant(Access {
-            pin: self.clone(),
-            write: Write::None,
-        });
+        let mut db = self.open_to_read(vfs, b"check_schema")?;
         db.prepare(b"SELECT 1 FROM sqlite_schema").map(|_| ())
     }
 
@@ -31,11 +35,7 @@ impl Version {
         if header != Some(&[0x10, 0x00, 2, 2]) {
             return Err(Error::from_code(sqlite::SQLITE_NOTADB));
         }
-        let mut db = Db::open(vfs, b"quick_check", self.clone())?;
-        db.grant(Access {
-            pin: self.clone(),
-            write: Write::None,
-        });
+        let mut db = self.open_to_read(vfs, b"quick_check")?;
         let prepared = db.prepare(b"PRAGMA quick_check(1)")?;
         let mut stmt = prepared.stmt.expect("the text holds a statement");
         match stmt.step()? {

@@ -113,7 +113,7 @@ impl Db {
         db.set_budget(Some(SCHEMA_STEPS));
         db.set_up()?;
         db.set_budget(None);
-        db.handle.enter().shared().connection.borrow_mut().release();
+        db.handle.enter().connection().release();
         Ok(db)
     }
 
@@ -127,11 +127,7 @@ impl Db {
     /// Executes a statement that returns no rows.
     pub(super) fn execute(&self, sql: &CStr) -> Result<(), Error> {
         let entered = self.handle.enter();
-        match entered.execute(sql) {
-            sqlite::SQLITE_OK => Ok(()),
-            // SAFETY: the connection is open, and this thread has entered it.
-            rc => Err(unsafe { Error::last(entered.db(), rc) }),
-        }
+        entered.check(entered.execute(sql))
     }
 
     fn set_up(&self) -> Result<(), Error> {
@@ -141,11 +137,7 @@ impl Db {
             .cast_mut()
             .cast::<c_void>();
         let none = std::ptr::null_mut::<c_int>();
-        let check = |rc| match rc {
-            sqlite::SQLITE_OK => Ok(()),
-            // SAFETY: the connection is open, and this thread has entered it.
-            rc => Err(unsafe { Error::last(db, rc) }),
-        };
+        let check = |rc| entered.check(rc);
         // This reads the schema. If that fails, statements that need the schema will fail too, but others work: the
         // database can be deleted.
         if entered.switch_syncs_off() == sqlite::SQLITE_NOMEM {
@@ -176,26 +168,16 @@ impl Db {
             }
             check(replace::add(db, shared))?;
             check(types::add(db))?;
-            check(sqlite::sqlite3_db_config(
-                db,
+            for option in [
                 sqlite::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE,
-                1 as c_int,
-                none,
-            ))?;
-            check(sqlite::sqlite3_db_config(
-                db,
                 sqlite::SQLITE_DBCONFIG_ENABLE_FKEY,
-                1 as c_int,
-                none,
-            ))?;
+            ] {
+                check(sqlite::sqlite3_db_config(db, option, 1 as c_int, none))?;
+            }
             check(sqlite::sqlite3_set_authorizer(db, Some(authorize), shared))?;
             sqlite::sqlite3_commit_hook(db, Some(on_commit), shared);
-            check(sqlite::sqlite3_autovacuum_pages(
-                db,
-                Some(on_autovacuum),
-                shared,
-                None,
-            ))?;
+            let rc = sqlite::sqlite3_autovacuum_pages(db, Some(on_autovacuum), shared, None);
+            check(rc)?;
         }
         Ok(())
     }
@@ -206,12 +188,7 @@ impl Db {
     /// [published](Db::published). Within an open transaction the pinned version does not change, but
     /// `grant.write` takes effect at once.
     pub fn grant(&mut self, grant: Access) {
-        self.handle
-            .enter()
-            .shared()
-            .connection
-            .borrow_mut()
-            .grant(grant);
+        self.handle.enter().connection().grant(grant);
     }
 
     /// Lets the next statements read this version, and notes which of its pages they read, up to `most`.
@@ -240,7 +217,7 @@ impl Db {
     /// transaction, it also frees SQLite's cache.
     pub fn release(&mut self) {
         let entered = self.handle.enter();
-        let drops_cache = entered.shared().connection.borrow_mut().release();
+        let drops_cache = entered.connection().release();
         if drops_cache {
             // SAFETY: the connection is open, and this thread has entered it.
             unsafe { sqlite::sqlite3_db_release_memory(entered.db()) };
@@ -251,7 +228,7 @@ impl Db {
     /// this on connections that have been idle for a while. Does nothing within a transaction.
     pub fn shrink(&mut self) {
         let entered = self.handle.enter();
-        let may = entered.shared().connection.borrow_mut().shrink();
+        let may = entered.connection().shrink();
         if may {
             // SAFETY: the connection is open, and this thread has entered it.
             unsafe { sqlite::sqlite3_db_release_memory(entered.db()) };
@@ -291,10 +268,7 @@ impl Db {
             })
         };
         let rc = rc.ok_or_else(|| Error::from_code(sqlite::SQLITE_INTERRUPT))?;
-        if rc != sqlite::SQLITE_OK {
-            // SAFETY: as above.
-            return Err(unsafe { Error::last(entered.db(), rc) });
-        }
+        entered.check(rc)?;
         let tail = if tail.is_null() {
             sql.len()
         } else {
@@ -336,12 +310,7 @@ impl Db {
 
     /// Returns the write sets of the transactions committed since the last call, in order.
     pub fn take_captures(&mut self) -> Vec<WriteSet> {
-        self.handle
-            .enter()
-            .shared()
-            .connection
-            .borrow_mut()
-            .take_captures()
+        self.handle.enter().connection().take_captures()
     }
 
     /// Tells the connection that all write sets taken so far have become versions, the last of them
@@ -349,23 +318,13 @@ impl Db {
     ///
     /// Call this before the next grant.
     pub fn published(&mut self, version: &Version) {
-        self.handle
-            .enter()
-            .shared()
-            .connection
-            .borrow_mut()
-            .published(version);
+        self.handle.enter().connection().published(version);
     }
 
     /// Returns whether, since the last call, a statement could not write because the grant was
     /// [`Write::None`].
     pub fn wanted_write(&mut self) -> bool {
-        self.handle
-            .enter()
-            .shared()
-            .connection
-            .borrow_mut()
-            .take_wanted_write()
+        self.handle.enter().connection().take_wanted_write()
     }
 
     /// Returns the rowid of the last insert of this connection.
@@ -432,43 +391,27 @@ impl Db {
     /// that exceeds the limit fails with SQLITE_FULL (13) and is rolled back.
     pub fn set_page_limit(&mut self, bytes: usize) {
         let pages = (bytes / PAGE_SIZE).max(1);
-        self.handle
-            .enter()
-            .shared()
-            .connection
-            .borrow_mut()
-            .set_page_limit(pages);
+        self.handle.enter().connection().set_page_limit(pages);
     }
 
     /// Returns whether a transaction has exceeded the page limit since the last call.
     pub fn take_over_page_limit(&mut self) -> bool {
-        let entered = self.handle.enter();
-        let mut connection = entered.shared().connection.borrow_mut();
-        connection.take_over_page_limit()
+        self.handle.enter().connection().take_over_page_limit()
     }
 
     /// Rolls back the open explicit transaction, if any.
     pub fn rollback(&mut self) {
-        let entered = self.handle.enter();
-        // SAFETY: the connection is open, and this thread has entered it. ROLLBACK fails only if there is no
-        // transaction.
-        unsafe {
-            if sqlite::sqlite3_get_autocommit(entered.db()) == 0 {
-                entered.execute(c"ROLLBACK");
-            }
-        }
+        self.handle.enter().roll_back();
     }
 
     /// Returns the number of the version that an open transaction or running statement has pinned.
     pub fn pinned(&self) -> Option<u64> {
-        self.handle.enter().shared().connection.borrow().pinned()
+        self.handle.enter().connection().pinned()
     }
 
     /// Returns the pinned version. The clone keeps its pages in memory.
     pub fn pinned_version(&self) -> Option<Version> {
-        let entered = self.handle.enter();
-        let connection = entered.shared().connection.borrow();
-        connection.pinned_version().cloned()
+        self.handle.enter().connection().pinned_version().cloned()
     }
 }
 

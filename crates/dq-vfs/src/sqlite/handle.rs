@@ -5,7 +5,9 @@
 //! - Statements hold a reference. So when the last reference is dropped, all statements are finalized,
 //!   and `sqlite3_close` cannot fail.
 
-use std::ffi::{c_char, c_int, c_uint, c_void};
+use std::cell::RefMut;
+use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
+use std::ptr::null_mut;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
 
@@ -13,6 +15,7 @@ use libsqlite3_sys as sqlite;
 use log::error;
 
 use super::interrupt::InterruptHandle;
+use crate::connection::Connection;
 use crate::ffi::memory::Mark;
 use crate::ffi::{self, process};
 use crate::shared::Shared;
@@ -75,7 +78,7 @@ impl Handle {
         self.closed.store(true, Ordering::Relaxed);
         // An SQLite without mutexes belongs to the program as soon as it has dropped its last connection.
         let may_wait = process::serial().is_none();
-        let is_large = self.enter().shared().connection.borrow().wal().is_large();
+        let is_large = self.enter().connection().wal().is_large();
         if is_large && may_wait {
             self.is_left_behind.store(true, Ordering::Relaxed);
             reclaim::free(Closing(Arc::clone(self)));
@@ -86,13 +89,8 @@ impl Handle {
 
     fn roll_back(&self) {
         let entered = self.enter();
-        // SAFETY: the connection is open, and this thread has entered it.
-        unsafe {
-            if sqlite::sqlite3_get_autocommit(entered.db()) == 0 {
-                entered.execute(c"ROLLBACK");
-            }
-        }
-        entered.shared().connection.borrow_mut().release();
+        entered.roll_back();
+        entered.connection().release();
     }
 
     /// Finalizes a statement of this connection.
@@ -172,6 +170,29 @@ impl Entered<'_> {
         &self.handle.shared
     }
 
+    /// Borrows the state of the connection. The borrow has to end before the next call into SQLite.
+    pub(super) fn connection(&self) -> RefMut<'_, Connection> {
+        self.shared().connection.borrow_mut()
+    }
+
+    /// Returns the error for the code that the last call on the connection has returned, unless it is SQLITE_OK.
+    pub(super) fn check(&self, rc: c_int) -> Result<(), Error> {
+        match rc {
+            sqlite::SQLITE_OK => Ok(()),
+            // SAFETY: the connection is open, and this thread has entered it.
+            rc => Err(unsafe { Error::last(self.db(), rc) }),
+        }
+    }
+
+    /// Rolls back the open explicit transaction, if any.
+    pub(super) fn roll_back(&self) {
+        // SAFETY: the connection is open, and this thread has entered it.
+        if unsafe { sqlite::sqlite3_get_autocommit(self.db()) } == 0 {
+            // ROLLBACK fails only if there is no transaction.
+            self.execute(c"ROLLBACK");
+        }
+    }
+
     /// Makes SQLite forget the schema if the next statement may find another one with the same schema cookie. Call this
     /// before each statement.
     pub(super) fn renew_schema(&self) -> Result<(), Error> {
@@ -180,20 +201,13 @@ impl Entered<'_> {
             return Ok(());
         }
         let sql = c"PRAGMA writable_schema = RESET";
-        let mut stmt = std::ptr::null_mut();
+        let mut stmt = null_mut();
         // SQLite forgets it while it prepares this statement. A step would also end statements that read temporary tables.
         // SAFETY: the connection is open, and this thread has entered it; the text ends with a zero byte.
         unsafe {
-            match sqlite::sqlite3_prepare_v2(
-                self.db(),
-                sql.as_ptr(),
-                -1,
-                &mut stmt,
-                std::ptr::null_mut(),
-            ) {
-                sqlite::SQLITE_OK => sqlite::sqlite3_finalize(stmt),
-                rc => return Err(Error::last(self.db(), rc)),
-            };
+            let rc = sqlite::sqlite3_prepare_v2(self.db(), sql.as_ptr(), -1, &mut stmt, null_mut());
+            self.check(rc)?;
+            sqlite::sqlite3_finalize(stmt);
         }
         connection.borrow_mut().schema_forgotten();
         Ok(())
@@ -209,17 +223,9 @@ impl Entered<'_> {
     }
 
     /// Executes a statement that returns no rows. Returns the result code.
-    pub(super) fn execute(&self, sql: &std::ffi::CStr) -> c_int {
+    pub(super) fn execute(&self, sql: &CStr) -> c_int {
         // SAFETY: the connection is open, and this thread has entered it; no callback is given.
-        unsafe {
-            sqlite::sqlite3_exec(
-                self.db(),
-                sql.as_ptr(),
-                None,
-                std::ptr::null_mut(),
-                std::ptr::null_mut(),
-            )
-        }
+        unsafe { sqlite::sqlite3_exec(self.db(), sql.as_ptr(), None, null_mut(), null_mut()) }
     }
 }
 

@@ -187,14 +187,9 @@ impl Stmt {
                 ),
             }
         };
-        match rc {
-            sqlite::SQLITE_OK => {
-                self.bound.note(index, &value);
-                Ok(())
-            }
-            // SAFETY: the connection is open, and this thread has entered it.
-            rc => Err(unsafe { Error::last(entered.db(), rc) }),
-        }
+        entered.check(rc)?;
+        self.bound.note(index, &value);
+        Ok(())
     }
 
     /// Sets all parameters to NULL.
@@ -337,7 +332,7 @@ impl fmt::Debug for Stmt {
 
 /// # Safety
 /// `string` is null or a string that lives as long as the result.
-unsafe fn string<'a>(string: *const c_char) -> Option<&'a [u8]> {
+pub(super) unsafe fn string<'a>(string: *const c_char) -> Option<&'a [u8]> {
     // SAFETY: guaranteed by the caller.
     (!string.is_null()).then(|| unsafe { CStr::from_ptr(string) }.to_bytes())
 }
