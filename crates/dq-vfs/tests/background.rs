@@ -6,7 +6,7 @@ mod common;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use common::{Node, execute, next_number};
+use common::{Node, execute, next_number, prepare};
 use dq_vfs::{Db, Page, Version, free_in_background, live_pages, pages_freed_here};
 
 /// Number of pages in what is dropped, and how many of them may be freed by the thread that drops it.
@@ -43,13 +43,9 @@ fn ends_large(end: impl FnOnce()) {
 
 /// Returns a database with an empty table, and a connection with an open transaction of more than `LARGE` pages.
 fn in_large_transaction() -> (Node, Db) {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x)");
-    let insert = format!(
-        "INSERT INTO t VALUES (zeroblob({}))",
-        (LARGE + CACHED) * 4096
-    );
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
+    let bytes = (LARGE + CACHED) * 4096;
+    let insert = format!("INSERT INTO t VALUES (zeroblob({bytes}))");
     node.must(&mut db, &format!("BEGIN; {insert}"));
     (node, db)
 }
@@ -89,8 +85,7 @@ fn a_transaction_whose_client_is_gone() {
     let _turn = turn();
     let (node, mut db) = in_large_transaction();
     db.grant(node.read_grant());
-    let cursor = db.prepare(b"SELECT rowid FROM t").unwrap().stmt;
-    let mut cursor = cursor.expect("a statement");
+    let mut cursor = prepare(&mut db, "SELECT rowid FROM t");
     cursor.step().unwrap();
     ends_large(|| {
         drop(db);
@@ -103,7 +98,7 @@ fn a_commit_that_is_given_up() {
     let _turn = turn();
     let (mut node, mut db) = in_large_transaction();
     db.grant(node.grant());
-    execute(&mut db, "COMMIT", &[]).unwrap();
+    execute(&mut db, "COMMIT").unwrap();
     drop(db.take_captures());
     ends_large(|| {
         db.grant(node.read_grant());

@@ -2,41 +2,28 @@
 
 mod common;
 
-use common::{Node, Value, execute};
-use dq_vfs::{Access, BindRef, ColumnRef, Db, SCHEMA_STEPS, Step, Version, Write};
+use common::{Node, Value, code, execute, failure, prepare};
+use dq_vfs::{BindRef, ColumnRef, Db, SCHEMA_STEPS, Step, Version, Write};
 
 #[test]
 fn what_one_connection_commits_another_reads_after_publication() {
     let mut node = Node::new();
     let (mut a, mut b) = (node.open(), node.open());
     node.must(&mut a, "CREATE TABLE t (x); INSERT INTO t VALUES (1), (2)");
-    assert_eq!(
-        node.must(&mut b, "SELECT sum(x) FROM t"),
-        [[Value::Integer(3)]]
-    );
+    assert_eq!(node.integer(&mut b, "SELECT sum(x) FROM t"), 3);
     node.must(&mut b, "INSERT INTO t VALUES (4)");
-    assert_eq!(
-        node.must(&mut a, "SELECT sum(x) FROM t"),
-        [[Value::Integer(7)]]
-    );
+    assert_eq!(node.integer(&mut a, "SELECT sum(x) FROM t"), 7);
     assert_eq!(node.log.len(), 3);
 }
 
 #[test]
 fn without_a_slot_a_write_is_busy_and_asks_for_it() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x)");
+    let (node, mut db) = Node::with("CREATE TABLE t (x)");
     db.grant(node.read_grant());
-    assert_eq!(
-        execute(&mut db, "INSERT INTO t VALUES (1)", &[])
-            .unwrap_err()
-            .code,
-        5
-    );
+    assert_eq!(code(&mut db, "INSERT INTO t VALUES (1)"), 5);
     assert!(db.wanted_write());
     assert!(!db.wanted_write(), "told once");
-    assert_eq!(execute(&mut db, "SELECT * FROM t", &[]).unwrap().len(), 0);
+    assert_eq!(execute(&mut db, "SELECT * FROM t").unwrap().len(), 0);
     assert!(!db.wanted_write());
 }
 
@@ -48,150 +35,93 @@ fn a_read_transaction_that_fell_behind_cannot_write() {
     node.must(&mut a, "BEGIN; SELECT * FROM t");
     node.must(&mut b, "INSERT INTO t VALUES (1)");
     let error = node.run(&mut a, "INSERT INTO t VALUES (2)").unwrap_err();
-    assert_eq!(
-        (error.code, error.message.as_slice()),
-        (517, b"database is locked".as_slice())
-    );
+    assert_eq!(error, failure(517, "database is locked"));
     assert!(!a.autocommit(), "the read transaction stays open");
-    assert_eq!(
-        node.must(&mut a, "SELECT * FROM t").len(),
-        0,
-        "and keeps its snapshot"
-    );
+    let rows = node.must(&mut a, "SELECT * FROM t");
+    assert!(rows.is_empty(), "and keeps its snapshot");
     node.must(&mut a, "ROLLBACK");
     node.must(&mut a, "INSERT INTO t VALUES (2)");
-    assert_eq!(
-        node.must(&mut b, "SELECT sum(x) FROM t"),
-        [[Value::Integer(3)]]
-    );
+    assert_eq!(node.integer(&mut b, "SELECT sum(x) FROM t"), 3);
 }
 
 #[test]
 fn a_refused_commit_rolls_back_and_keeps_its_code() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x)");
-    let refuse = |node: &Node| Access {
-        pin: node.head.clone(),
-        write: Write::Refuse { code: 10250 },
-    };
-    db.grant(refuse(&node));
-    assert_eq!(
-        execute(&mut db, "INSERT INTO t VALUES (1)", &[])
-            .unwrap_err()
-            .code,
-        10250
-    );
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
+    let refuse = Write::Refuse { code: 10250 };
+    db.grant(node.grant_with(refuse));
+    assert_eq!(code(&mut db, "INSERT INTO t VALUES (1)"), 10250);
     assert!(db.autocommit());
     assert!(db.take_captures().is_empty());
     node.must(&mut db, "BEGIN; INSERT INTO t VALUES (2)");
-    db.grant(refuse(&node));
-    assert_eq!(execute(&mut db, "COMMIT", &[]).unwrap_err().code, 10250);
+    db.grant(node.grant_with(refuse));
+    assert_eq!(code(&mut db, "COMMIT"), 10250);
     assert!(db.autocommit());
     assert!(db.take_captures().is_empty());
     assert_eq!(node.must(&mut db, "SELECT * FROM t").len(), 0);
     node.must(&mut db, "INSERT INTO t VALUES (3)");
-    assert_eq!(node.must(&mut db, "SELECT x FROM t"), [[Value::Integer(3)]]);
+    assert_eq!(node.integer(&mut db, "SELECT x FROM t"), 3);
 }
 
 #[test]
 fn a_transaction_begun_while_commits_are_refused_commits_when_they_are_not() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x)");
-    let mut refuse = node.grant();
-    refuse.write = Write::Refuse { code: 10250 };
-    db.grant(refuse);
-    execute(&mut db, "BEGIN; INSERT INTO t VALUES (1)", &[]).unwrap();
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
+    db.grant(node.grant_with(Write::Refuse { code: 10250 }));
+    execute(&mut db, "BEGIN; INSERT INTO t VALUES (1)").unwrap();
     db.release();
     node.must(&mut db, "INSERT INTO t VALUES (2); COMMIT");
-    assert_eq!(
-        node.must(&mut db, "SELECT sum(x) FROM t"),
-        [[Value::Integer(3)]]
-    );
+    assert_eq!(node.integer(&mut db, "SELECT sum(x) FROM t"), 3);
 }
 
 #[test]
 fn a_commit_without_a_slot_stays_open_for_another_try() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(
-        &mut db,
-        "CREATE TABLE t (x); BEGIN; INSERT INTO t VALUES (1)",
-    );
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x); BEGIN; INSERT INTO t VALUES (1)");
     db.grant(node.read_grant());
-    assert_eq!(execute(&mut db, "COMMIT", &[]).unwrap_err().code, 5);
+    assert_eq!(code(&mut db, "COMMIT"), 5);
     assert!(db.wanted_write() && !db.autocommit());
     node.must(&mut db, "COMMIT");
-    assert_eq!(node.must(&mut db, "SELECT x FROM t"), [[Value::Integer(1)]]);
+    assert_eq!(node.integer(&mut db, "SELECT x FROM t"), 1);
 }
 
 #[test]
 fn two_commits_of_one_job_build_on_each_other() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     db.grant(node.grant());
     let sql = "INSERT INTO t VALUES (1); INSERT INTO t SELECT x + 1 FROM t; SELECT sum(x) FROM t";
-    assert_eq!(execute(&mut db, sql, &[]).unwrap(), [[Value::Integer(3)]]);
+    assert_eq!(execute(&mut db, sql).unwrap(), [[Value::Integer(3)]]);
     assert_eq!(node.publish(&mut db), 2);
     db.release();
-    assert_eq!(
-        node.must(&mut node.open(), "SELECT count(*) FROM t"),
-        [[Value::Integer(2)]]
-    );
+    assert_eq!(node.integer(&mut node.open(), "SELECT count(*) FROM t"), 2);
 }
 
 #[test]
 fn commits_that_were_not_published_never_happened() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     db.grant(node.grant());
-    execute(
-        &mut db,
-        "INSERT INTO t VALUES (1); INSERT INTO t VALUES (2)",
-        &[],
-    )
-    .unwrap();
+    let sql = "INSERT INTO t VALUES (1); INSERT INTO t VALUES (2)";
+    execute(&mut db, sql).unwrap();
     assert_eq!(db.take_captures().len(), 2);
     assert_eq!(node.must(&mut db, "SELECT * FROM t").len(), 0);
     assert_eq!(db.pinned(), None);
     node.must(&mut db, "INSERT INTO t VALUES (3)");
-    assert_eq!(node.must(&mut db, "SELECT x FROM t"), [[Value::Integer(3)]]);
+    assert_eq!(node.integer(&mut db, "SELECT x FROM t"), 3);
 }
 
 #[test]
 fn names_that_sqlite_would_not_open_here_are_refused() {
     let node = Node::new();
-    for name in [
-        b"".as_slice(),
-        b":memory:",
-        b"a\0b",
-        b"x-wal",
-        b"x-journal",
-        &[b'x'; 505],
-    ] {
-        let error = Db::open(&node.vfs, name, node.head.clone()).unwrap_err();
+    let (longest, too_long) = ("x".repeat(504), "x".repeat(505));
+    for name in ["", ":memory:", "a\0b", "x-wal", "x-journal", &too_long] {
+        let error = Db::open(&node.vfs, name.as_bytes(), node.head.clone()).unwrap_err();
         assert_eq!(error.code, 14, "{name:?}");
         assert_eq!(error.message, b"unable to open database file");
     }
-    for name in [
-        b"/etc/passwd".as_slice(),
-        b"../x",
-        b"file:x?mode=memory",
-        "é ".as_bytes(),
-        &[b'x'; 504],
-    ] {
+    for name in ["/etc/passwd", "../x", "file:x?mode=memory", "é ", &longest] {
         let mut node = Node::new();
-        let mut db = Db::open(&node.vfs, name, node.head.clone()).unwrap();
+        let mut db = Db::open(&node.vfs, name.as_bytes(), node.head.clone()).unwrap();
         node.must(&mut db, "CREATE TABLE t (x)");
         assert_eq!(node.log.len(), 1);
         let listed = node.must(&mut db, "PRAGMA database_list");
-        assert_eq!(
-            listed[0][2],
-            Value::from(std::str::from_utf8(name).unwrap())
-        );
+        assert_eq!(listed[0][2], Value::from(name));
     }
 }
 
@@ -204,8 +134,7 @@ fn a_version_without_pages_cannot_be_opened() {
 
 #[test]
 fn settings_are_those_of_dqlite() {
-    let mut node = Node::new();
-    let mut db = node.open();
+    let (mut node, mut db) = Node::opened();
     for (pragma, value) in [
         ("journal_mode", Value::from("wal")),
         ("page_size", Value::from(4096)),
@@ -215,23 +144,18 @@ fn settings_are_those_of_dqlite() {
         ("foreign_keys", Value::from(1)),
         ("cache_size", Value::from(-2000)),
     ] {
-        assert_eq!(
-            node.must(&mut db, &format!("PRAGMA {pragma}")),
-            [[value]],
-            "{pragma}"
-        );
+        let rows = node.must(&mut db, &format!("PRAGMA {pragma}"));
+        assert_eq!(rows, [[value]], "{pragma}");
     }
     assert_eq!(node.must(&mut db, "PRAGMA mmap_size").len(), 1);
 }
 
 #[test]
 fn a_large_schema_is_left_to_the_first_statement_without_a_budget() {
-    let mut node = Node::new();
     let tables: String = (0..1000)
         .map(|n| format!("CREATE TABLE t{n} (a);"))
         .collect();
-    let mut writer = node.open();
-    node.must(&mut writer, &format!("BEGIN; {tables} COMMIT"));
+    let (mut node, _writer) = Node::with(&format!("BEGIN; {tables} COMMIT"));
     let mut db = node.open();
     db.grant(node.read_grant());
     for _ in 0..2 {
@@ -240,20 +164,17 @@ fn a_large_schema_is_left_to_the_first_statement_without_a_budget() {
         assert!(db.over_budget());
     }
     db.set_budget(None);
-    assert_eq!(node.must(&mut db, "PRAGMA synchronous"), [[Value::from(0)]]);
-    let refused = node.run(&mut db, "PRAGMA synchronous = FULL");
-    assert_eq!(refused.unwrap_err().code, 23);
+    assert_eq!(node.integer(&mut db, "PRAGMA synchronous"), 0);
+    assert_eq!(node.code(&mut db, "PRAGMA synchronous = FULL"), 23);
 }
 
 #[test]
 fn a_statement_that_depends_on_a_number_is_not_prepared_again_for_the_same_number() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (a INTEGER PRIMARY KEY, b)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (a INTEGER PRIMARY KEY, b)");
     node.must(&mut db, "INSERT INTO t VALUES (1, 'x'), (2, 'y'), (3, 'z')");
     db.grant(node.read_grant());
-    let sql = b"SELECT b, ?4 FROM t WHERE a >= ?1 AND b <> ?3 LIMIT ?2";
-    let mut stmt = db.prepare(sql).unwrap().stmt.unwrap();
+    let sql = "SELECT b, ?4 FROM t WHERE a >= ?1 AND b <> ?3 LIMIT ?2";
+    let mut stmt = prepare(&mut db, sql);
     let mut run = |values: [BindRef<'_>; 4]| {
         for (value, index) in values.into_iter().zip(1..) {
             // What is not bound is NULL.
@@ -275,7 +196,7 @@ fn a_statement_that_depends_on_a_number_is_not_prepared_again_for_the_same_numbe
         (rows, stmt.reprepared())
     };
     let text = BindRef::Text(b"none");
-    let [one, two] = [1, 2].map(BindRef::Integer);
+    let [one, two, three] = [1, 2, 3].map(BindRef::Integer);
     let (rows, before) = run([one, two, text, one]);
     assert_eq!(rows, 2);
     for _ in 0..3 {
@@ -284,10 +205,7 @@ fn a_statement_that_depends_on_a_number_is_not_prepared_again_for_the_same_numbe
     assert_eq!(run([two, two, text, BindRef::Null]).0, 2);
     assert_eq!(run([one, one, text, two]).0, 1);
     assert_eq!(run([BindRef::Null, one, text, two]).0, 0);
-    assert_eq!(
-        run([one, BindRef::Integer(3), BindRef::Text(b"x"), one]).0,
-        2
-    );
+    assert_eq!(run([one, three, BindRef::Text(b"x"), one]).0, 2);
 }
 
 #[test]
@@ -301,24 +219,15 @@ fn writers_that_take_turns_read_none_of_their_old_frames() {
     for db in &mut dbs {
         node.must(db, "PRAGMA cache_size = 2; PRAGMA cache_spill = 2");
     }
+    let plain = "UPDATE t SET n = n + 1";
     // Some transactions write frames before their end, and take them back.
     let spilled = "BEGIN; UPDATE t SET n = n + 1; SAVEPOINT s; \
                    UPDATE t SET n = -1, filler = zeroblob(40000); ROLLBACK TO s; COMMIT";
     for n in 1..=200 {
         let db = &mut dbs[n as usize % 2];
-        node.must(
-            db,
-            if n % 7 == 0 {
-                spilled
-            } else {
-                "UPDATE t SET n = n + 1"
-            },
-        );
-        assert_eq!(node.must(db, "SELECT n FROM t"), [[Value::Integer(n)]]);
+        node.must(db, if n % 7 == 0 { spilled } else { plain });
+        assert_eq!(node.integer(db, "SELECT n FROM t"), n);
     }
-    let sound = node.must(
-        &mut dbs[0],
-        "SELECT integrity_check = 'ok' FROM pragma_integrity_check",
-    );
-    assert_eq!(sound, [[Value::Integer(1)]]);
+    let is_sound = "SELECT integrity_check = 'ok' FROM pragma_integrity_check";
+    assert_eq!(node.integer(&mut dbs[0], is_sound), 1);
 }

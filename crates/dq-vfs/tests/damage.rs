@@ -10,10 +10,7 @@ use dq_vfs::{Db, Page, PageNo, Version};
 
 /// Returns a valid database with tables, an index, overflow pages and free pages.
 fn sound() -> Node {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(
-        &mut db,
+    let (node, _) = Node::with(
         "PRAGMA auto_vacuum = 1; VACUUM; CREATE TABLE t (k INTEGER PRIMARY KEY, v); \
          CREATE INDEX i ON t (v); CREATE TABLE u (x PRIMARY KEY) WITHOUT ROWID; \
          WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100) \
@@ -74,7 +71,7 @@ fn damaged_databases_give_errors_and_no_transaction_of_theirs_has_an_unclear_siz
             "VACUUM",
         ] {
             db.grant(node.grant());
-            let _ = execute(&mut db, sql, &[]);
+            let _ = execute(&mut db, sql);
             let mut head = node.head.clone();
             for write_set in db.take_captures() {
                 // The node refuses write sets that fail this check; all others must apply.
@@ -106,7 +103,7 @@ fn random_bytes_are_no_database() {
         node.head = version;
         let mut db = node.open();
         for sql in ["SELECT * FROM sqlite_schema", "CREATE TABLE t (a)"] {
-            assert_eq!(node.run(&mut db, sql).unwrap_err().code & 0xff, 11, "{sql}");
+            assert_eq!(node.code(&mut db, sql) & 0xff, 11, "{sql}");
         }
         assert_can_be_deleted(&mut node);
     }
@@ -115,14 +112,10 @@ fn random_bytes_are_no_database() {
 #[test]
 fn a_schema_that_cannot_be_read_is_told_without_reading_the_rest() {
     let mut node = sound();
-    let bytes = |version: &Version, number| *version.page(number).unwrap().bytes();
     assert_eq!(node.head.check_schema(&node.vfs), Ok(()));
-    let mut page = bytes(&node.head, PageNo(1));
+    let mut page = *node.head.page(PageNo(1)).unwrap().bytes();
     let create = b"CREATE TABLE t";
-    let at = page
-        .windows(create.len())
-        .position(|w| w == create)
-        .unwrap();
+    let at = memchr::memmem::find(&page, create).unwrap();
     page[at..at + 6].copy_from_slice(b"BREAKS");
     let pages = [(PageNo(1), Page::copy_from(&page))];
     node.head = (node.head).successor(next_number(), &pages, node.head.page_count());

@@ -2,22 +2,16 @@
 
 mod common;
 
-use common::{Node, Value, execute};
+use common::{Node, code, execute, failure, prepare};
 use dq_vfs::{PageNo, Write};
 
 const DELETE: &str = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
 
 fn filled() -> (Node, dq_vfs::Db) {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(
-        &mut db,
-        "CREATE TABLE t (x); INSERT INTO t VALUES (zeroblob(50000))",
-    );
-    node.must(
-        &mut db,
-        "PRAGMA user_version = 7; PRAGMA application_id = 8",
-    );
+    let (mut node, mut db) =
+        Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (zeroblob(50000))");
+    let fields = "PRAGMA user_version = 7; PRAGMA application_id = 8";
+    node.must(&mut db, fields);
     (node, db)
 }
 
@@ -35,13 +29,10 @@ fn in_a_transaction_of_its_own_it_leaves_an_empty_database_for_all() {
     assert_eq!(page[28..32], [0; 4], "the size field marks the deletion");
     assert_eq!(page[100..108], [0x0d, 0, 0, 0, 0, 0x10, 0, 0]);
     for db in [&mut db, &mut other] {
-        assert_eq!(
-            node.must(db, "SELECT count(*) FROM sqlite_schema"),
-            [[Value::Integer(0)]]
-        );
-        assert_eq!(node.run(db, "SELECT * FROM t").unwrap_err().code, 1);
-        assert_eq!(node.must(db, "PRAGMA user_version"), [[Value::Integer(0)]]);
-        assert_eq!(node.must(db, "PRAGMA integrity_check"), [["ok".into()]]);
+        assert_eq!(node.integer(db, "SELECT count(*) FROM sqlite_schema"), 0);
+        assert_eq!(node.code(db, "SELECT * FROM t"), 1);
+        assert_eq!(node.integer(db, "PRAGMA user_version"), 0);
+        node.check_integrity(db);
     }
 }
 
@@ -52,12 +43,9 @@ fn the_next_write_makes_it_a_database_again() {
     node.must(&mut db, DELETE);
     node.must(&mut other, "CREATE TABLE u (y); INSERT INTO u VALUES (5)");
     assert!(!node.head.is_empty_database());
-    assert_eq!(node.must(&mut db, "SELECT y FROM u"), [[Value::Integer(5)]]);
+    assert_eq!(node.integer(&mut db, "SELECT y FROM u"), 5);
     node.must(&mut db, "INSERT INTO u VALUES (6)");
-    assert_eq!(
-        node.must(&mut other, "SELECT sum(y) FROM u"),
-        [[Value::Integer(11)]]
-    );
+    assert_eq!(node.integer(&mut other, "SELECT sum(y) FROM u"), 11);
     node.head.quick_check(&node.vfs).unwrap();
 }
 
@@ -65,54 +53,37 @@ fn the_next_write_makes_it_a_database_again() {
 fn statements_of_the_same_job_find_the_empty_database() {
     let (mut node, mut db) = filled();
     let sql = format!("{DELETE}; CREATE TABLE u (y); INSERT INTO u VALUES (1); SELECT * FROM u");
-    assert_eq!(node.must(&mut db, &sql), [[Value::Integer(1)]]);
-    assert_eq!(
-        node.must(&mut node.open(), "SELECT name FROM sqlite_schema"),
-        [["u".into()]]
-    );
+    assert_eq!(node.integer(&mut db, &sql), 1);
+    let tables = node.must(&mut node.open(), "SELECT name FROM sqlite_schema");
+    assert_eq!(tables, [["u".into()]]);
     node.must(&mut db, "INSERT INTO u VALUES (2)");
-    assert_eq!(
-        node.must(&mut db, "SELECT count(*) FROM u"),
-        [[Value::Integer(2)]]
-    );
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM u"), 2);
 }
 
 #[test]
 fn outside_of_a_write_transaction_it_is_an_error() {
     let (mut node, mut db) = filled();
-    let text = b"PRAGMA delete_database must be run in a write transaction. \
+    let text = "PRAGMA delete_database must be run in a write transaction. \
                  Use BEGIN IMMEDIATE to start one.";
     for sql in ["PRAGMA delete_database", "BEGIN; PRAGMA delete_database"] {
         let error = node.run(&mut db, sql).unwrap_err();
-        assert_eq!(
-            (error.code, error.message.as_slice()),
-            (1, text.as_slice()),
-            "{sql}"
-        );
+        assert_eq!(error, failure(1, text), "{sql}");
     }
     node.must(&mut db, "ROLLBACK; PRAGMA delete_database = 1");
-    assert_eq!(
-        node.must(&mut db, "SELECT count(*) FROM t"),
-        [[Value::Integer(1)]]
-    );
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), 1);
 }
 
 #[test]
 fn with_other_changes_it_is_ignored_and_they_are_kept() {
     let (mut node, mut db) = filled();
-    node.must(
-        &mut db,
+    for sql in [
         "BEGIN IMMEDIATE; PRAGMA delete_database; INSERT INTO t VALUES (2); COMMIT",
-    );
-    node.must(
-        &mut db,
         "BEGIN; INSERT INTO t VALUES (3); PRAGMA delete_database; COMMIT",
-    );
+    ] {
+        node.must(&mut db, sql);
+    }
     assert!(node.log.iter().all(|write_set| !write_set.delete_database));
-    assert_eq!(
-        node.must(&mut db, "SELECT count(*) FROM t"),
-        [[Value::Integer(3)]]
-    );
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), 3);
 }
 
 #[test]
@@ -121,13 +92,10 @@ fn with_changes_that_were_spilled_it_is_an_error() {
     let sql = "PRAGMA cache_size = 5; BEGIN; INSERT INTO t VALUES (zeroblob(500000)); \
                PRAGMA delete_database";
     let error = node.run(&mut db, sql).unwrap_err();
-    let text = b"PRAGMA delete_database must be the only statement run in the transaction.";
-    assert_eq!((error.code, error.message.as_slice()), (1, text.as_slice()));
+    let text = "PRAGMA delete_database must be the only statement run in the transaction.";
+    assert_eq!(error, failure(1, text));
     node.must(&mut db, "COMMIT");
-    assert_eq!(
-        node.must(&mut db, "SELECT count(*) FROM t"),
-        [[Value::Integer(2)]]
-    );
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), 2);
 }
 
 #[test]
@@ -136,14 +104,11 @@ fn a_rollback_takes_it_back() {
     let commits = node.log.len();
     node.must(&mut db, "BEGIN IMMEDIATE; PRAGMA delete_database; ROLLBACK");
     db.grant(node.grant());
-    execute(&mut db, "BEGIN IMMEDIATE; PRAGMA delete_database", &[]).unwrap();
+    execute(&mut db, "BEGIN IMMEDIATE; PRAGMA delete_database").unwrap();
     db.rollback();
     assert_eq!(node.publish(&mut db), 0);
     assert_eq!(node.log.len(), commits);
-    assert_eq!(
-        node.must(&mut db, "SELECT count(*) FROM t"),
-        [[Value::Integer(1)]]
-    );
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), 1);
 }
 
 #[test]
@@ -151,17 +116,12 @@ fn a_refused_commit_deletes_nothing() {
     let (mut node, mut db) = filled();
     for write in [Write::Refuse { code: 10250 }, Write::None] {
         node.must(&mut db, "BEGIN IMMEDIATE; PRAGMA delete_database");
-        let mut grant = node.grant();
-        grant.write = write;
-        db.grant(grant);
-        assert!(execute(&mut db, "COMMIT", &[]).is_err(), "{write:?}");
+        db.grant(node.grant_with(write));
+        assert!(execute(&mut db, "COMMIT").is_err(), "{write:?}");
         assert!(db.take_captures().is_empty());
         assert!(db.autocommit());
     }
-    assert_eq!(
-        node.must(&mut db, "SELECT count(*) FROM t"),
-        [[Value::Integer(1)]]
-    );
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), 1);
 }
 
 #[test]
@@ -170,10 +130,7 @@ fn a_reader_in_a_transaction_keeps_what_was_there() {
     let mut reader = node.open();
     node.must(&mut reader, "BEGIN; SELECT * FROM t");
     node.must(&mut db, DELETE);
-    assert_eq!(
-        node.must(&mut reader, "SELECT length(x) FROM t"),
-        [[Value::Integer(50000)]]
-    );
+    assert_eq!(node.integer(&mut reader, "SELECT length(x) FROM t"), 50000);
     node.must(&mut reader, "COMMIT");
     assert!(node.run(&mut reader, "SELECT * FROM t").is_err());
 }
@@ -183,20 +140,12 @@ fn a_cursor_of_the_same_connection_reads_on_but_cannot_write() {
     let (mut node, mut db) = filled();
     node.must(&mut db, "INSERT INTO t VALUES (1), (2)");
     db.grant(node.grant());
-    let mut cursor = db
-        .prepare(b"SELECT length(x) FROM t")
-        .unwrap()
-        .stmt
-        .unwrap();
+    let mut cursor = prepare(&mut db, "SELECT length(x) FROM t");
     assert_eq!(cursor.step().unwrap(), dq_vfs::Step::Row);
-    execute(&mut db, DELETE, &[]).unwrap();
+    execute(&mut db, DELETE).unwrap();
     assert_eq!(node.publish(&mut db), 1);
     assert_eq!(cursor.step().unwrap(), dq_vfs::Step::Row);
-    let error = execute(&mut db, "INSERT INTO t VALUES (3)", &[]).unwrap_err();
-    assert_eq!(error.code & 0xff, 5);
+    assert_eq!(code(&mut db, "INSERT INTO t VALUES (3)") & 0xff, 5);
     drop(cursor);
-    assert_eq!(
-        node.must(&mut db, "PRAGMA page_count"),
-        [[Value::Integer(1)]]
-    );
+    assert_eq!(node.integer(&mut db, "PRAGMA page_count"), 1);
 }

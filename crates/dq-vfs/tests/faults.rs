@@ -8,8 +8,8 @@
 
 mod common;
 
-use common::{Node, Random, Rows, Value, check_capture, execute, next_number, seed_and_steps};
-use dq_vfs::{Access, Db, Error, Step, Stmt, TxnState, Version, Write};
+use common::{Node, Random, Value, execute, seed_and_steps};
+use dq_vfs::{Access, Db, Step, Stmt, TxnState, Version, Write};
 
 const CONNECTIONS: usize = 3;
 
@@ -30,10 +30,7 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> World {
-        let mut node = Node::new();
-        let mut db = node.open();
-        node.must(
-            &mut db,
+        let (node, _) = Node::with(
             "CREATE TABLE account (k INTEGER PRIMARY KEY, value); \
              WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 500) \
              INSERT INTO account SELECT i, 0 FROM n; \
@@ -74,10 +71,8 @@ impl World {
         }
         for _ in 0..1 + self.random.below(2) {
             if self.random.one_in(6) {
-                *cursor = db
-                    .prepare(b"SELECT * FROM account, counter")
-                    .ok()
-                    .and_then(|p| p.stmt);
+                let prepared = db.prepare(b"SELECT * FROM account, counter");
+                *cursor = prepared.ok().and_then(|p| p.stmt);
             }
             if let Some(stmt) = cursor
                 && !matches!(stmt.step(), Ok(Step::Row))
@@ -87,7 +82,7 @@ impl World {
             // Errors are expected, but half an entry must not stay: an interrupt between its statements does
             // not roll back.
             let sql = transaction(&mut self.random);
-            if execute(db, &sql, &[]).is_err() && sql.contains("entry") {
+            if execute(db, &sql).is_err() && sql.contains("entry") {
                 db.rollback();
             }
         }
@@ -100,15 +95,10 @@ impl World {
         if self.random.one_in(20) {
             db.shrink();
         }
-        if db.txn_state() == TxnState::Write {
-            self.node.holder = Some(who);
-        } else if self.node.holder == Some(who) {
-            self.node.holder = None;
-        }
+        self.node.update_holder(who, db);
     }
 
     fn grant(&mut self, who: usize) -> Access {
-        let holds = self.node.holder.is_none_or(|holder| holder == who);
         let mut grant = self.node.grant();
         match self.random.below(10) {
             0 => grant.write = Write::Refuse { code: 10250 },
@@ -119,7 +109,7 @@ impl World {
             }
             _ => {}
         }
-        if !holds {
+        if !self.node.may_write(who) {
             grant.write = Write::None;
         }
         grant
@@ -137,11 +127,7 @@ impl World {
                 self.voided += 1;
                 return;
             }
-            check_capture(&self.node.head, &write_set);
-            self.node.head =
-                self.node
-                    .head
-                    .successor(next_number(), &write_set.pages, write_set.page_count);
+            self.node.advance(&write_set);
             self.published += 1;
         }
         if self.node.head.number() != base {
@@ -170,13 +156,13 @@ impl World {
     /// Checks that every connection without a transaction reads the head.
     fn check(&mut self) {
         let mut fresh = self.node.open();
-        let want = read(&self.node, &mut fresh).unwrap();
+        let want = self.node.read(&mut fresh, INVARIANT).unwrap();
         assert_eq!(want[0][..3], [1.into(), 0.into(), Value::Integer(500)]);
         for (cursor, db) in &mut self.connections {
             db.set_budget(None);
             db.set_page_limit(usize::MAX);
             let idle = cursor.is_none() && db.txn_state() == TxnState::None;
-            let rows = read(&self.node, db);
+            let rows = self.node.read(db, INVARIANT);
             if idle {
                 assert_eq!(rows.unwrap(), want);
             } else if let Ok(rows) = rows {
@@ -185,13 +171,6 @@ impl World {
             }
         }
     }
-}
-
-fn read(node: &Node, db: &mut Db) -> Result<Rows, Error> {
-    db.grant(node.read_grant());
-    let rows = execute(db, INVARIANT, &[]);
-    db.release();
-    rows
 }
 
 /// Returns statements that preserve the invariant if they commit. Some begin or end a transaction.

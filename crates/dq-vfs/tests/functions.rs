@@ -6,7 +6,7 @@ mod common;
 mod stock;
 
 use common::{Node, Random, Value, seed_and_steps};
-use stock::{Folder, Stock};
+use stock::Both;
 
 /// Returns an SQL literal: mostly short texts and blobs of few different bytes, also such that are not UTF-8.
 fn literal(random: &mut Random, blobs: bool) -> String {
@@ -46,12 +46,8 @@ fn call(random: &mut Random, blobs: bool) -> String {
     let mut arguments: Vec<String> = (0..count).map(|_| literal(random, blobs)).collect();
     if count > 1 && random.one_in(2) {
         // Something to find.
-        arguments[0] = format!(
-            "({} || {} || {})",
-            arguments[0],
-            arguments[1],
-            literal(random, blobs)
-        );
+        let end = literal(random, blobs);
+        arguments[0] = format!("({} || {} || {end})", arguments[0], arguments[1]);
     }
     format!("{name}({})", arguments.join(", "))
 }
@@ -59,18 +55,11 @@ fn call(random: &mut Random, blobs: bool) -> String {
 #[test]
 fn random_arguments_have_the_results_of_stock_sqlite() {
     let (seed, steps) = seed_and_steps(40_000);
+    println!("DQ_VFS_SEED={seed} DQ_VFS_STEPS={steps}");
     for encoding in ["UTF-8", "UTF-16le"] {
-        let folder = Folder::new(&format!("functions-{encoding}"));
-        let stock = Stock::open(&folder.path().join("stock.db"));
-        let mut node = Node::new();
-        let mut ours = node.open();
-        for sql in [
-            format!("PRAGMA encoding = '{encoding}'"),
-            "CREATE TABLE t (x)".to_owned(),
-        ] {
-            node.must(&mut ours, &sql);
-            stock.execute(&sql).unwrap();
-        }
+        let mut both = Both::new(&format!("functions-{encoding}"));
+        let setup = format!("PRAGMA encoding = '{encoding}'; CREATE TABLE t (x)");
+        both.run(&setup).unwrap();
         let mut random = Random::new(seed);
         // In UTF-16 a blob of one byte is an empty text, which SQLite's `instr` finds at the end.
         let blobs = encoding == "UTF-8";
@@ -81,16 +70,10 @@ fn random_arguments_have_the_results_of_stock_sqlite() {
                 .iter()
                 .map(|call| format!("typeof({call}), {call}, CAST({call} AS BLOB)"));
             let sql = format!("SELECT {}", columns.collect::<Vec<_>>().join(", "));
-            let ours = node.run(&mut ours, &sql).unwrap();
-            let stock = stock.execute(&sql).unwrap();
-            for (number, call) in calls.iter().enumerate() {
-                let [ours, stock] =
-                    [&ours, &stock].map(|rows| &rows[0][3 * number..3 * number + 3]);
-                assert_eq!(ours, stock, "{call} in {encoding}, seed {seed}");
-                found += usize::from(
-                    call.starts_with("instr")
-                        && !matches!(stock[1], Value::Null | Value::Integer(0 | 1)),
-                );
+            let row = both.run(&sql).unwrap().remove(0);
+            for (call, results) in calls.iter().zip(row.chunks(3)) {
+                let is_found = !matches!(results[1], Value::Null | Value::Integer(0 | 1));
+                found += usize::from(call.starts_with("instr") && is_found);
             }
         }
         assert!(found > 20, "{found} times something was found");
@@ -99,68 +82,45 @@ fn random_arguments_have_the_results_of_stock_sqlite() {
 
 #[test]
 fn large_arguments_take_no_hours() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    let mut value = |sql: &str| {
-        let rows = node.must(&mut db, &format!("SELECT {sql}"));
-        rows[0][0].clone()
-    };
+    let (mut node, mut db) = Node::opened();
+    let mut value = |sql: &str| node.integer(&mut db, &format!("SELECT {sql}"));
     let part = "zeroblob(5000000) || x'01'";
-    assert_eq!(
-        value(&format!("instr(zeroblob(20000000) || x'00', {part})")),
-        Value::Integer(0)
-    );
+    let call = format!("instr(zeroblob(20000000) || x'00', {part})");
+    assert_eq!(value(&call), 0);
     let text = |count: u32, last: &str| format!("printf('%.*c', {count}, 'a') || '{last}'");
-    let call = format!(
-        "length(replace({}, {}, 'x'))",
-        text(20_000_000, ""),
-        text(5_000_000, "b")
-    );
-    assert_eq!(value(&call), Value::Integer(20_000_000));
-    let many = "(SELECT group_concat(char(0x4E00 + value), '') FROM generate_series)";
-    let many = many.replace(
-        "generate_series",
-        "(WITH RECURSIVE n (value) AS (SELECT 0 UNION ALL SELECT value + 1 FROM n WHERE value < 20000) SELECT value FROM n)",
-    );
+    let (whole, part) = (text(20_000_000, ""), text(5_000_000, "b"));
+    let call = format!("length(replace({whole}, {part}, 'x'))");
+    assert_eq!(value(&call), 20_000_000);
+    let series = "WITH RECURSIVE n (value) AS (SELECT 0 UNION ALL SELECT value + 1 FROM n WHERE value < 20000) SELECT value FROM n";
+    let many = format!("(SELECT group_concat(char(0x4E00 + value), '') FROM ({series}))");
     let call = format!("length(trim({}, {many} || 'a'))", text(5_000_000, ""));
-    assert_eq!(value(&call), Value::Integer(0));
-    let call = format!(
-        "length(unhex(replace({}, 'a', char(0x4E00 + 20000)), {many}))",
-        text(2_000_000, "")
-    );
-    assert_eq!(value(&call), Value::Integer(0));
+    assert_eq!(value(&call), 0);
+    let whole = text(2_000_000, "");
+    let call = format!("length(unhex(replace({whole}, 'a', char(0x4E00 + 20000)), {many}))");
+    assert_eq!(value(&call), 0);
 }
 
 #[test]
 fn small_random_values_do_not_repeat() {
-    let mut node = Node::new();
-    let mut db = node.open();
+    let (mut node, mut db) = Node::opened();
     let sql = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 1000) \
         SELECT count(DISTINCT random()), count(DISTINCT randomblob(11)), count(DISTINCT random() < 0) FROM c";
-    assert_eq!(
-        node.must(&mut db, sql),
-        [[1000, 1000, 2].map(Value::Integer)]
-    );
+    let row = [1000, 1000, 2].map(Value::Integer);
+    assert_eq!(node.must(&mut db, sql), [row]);
 }
 
 #[test]
 fn random_blobs_have_their_length_and_differ() {
-    let mut node = Node::new();
-    let mut db = node.open();
+    let (mut node, mut db) = Node::opened();
     let sql = "SELECT length(randomblob(0)), length(randomblob(100000)), randomblob(40000) = randomblob(40000)";
     let row = [1, 100_000, 0].map(Value::Integer).to_vec();
     assert_eq!(node.must(&mut db, sql), [row]);
-    let error = node
-        .run(&mut db, "SELECT randomblob(1000000001)")
-        .unwrap_err();
-    assert_eq!(error.code, 18);
+    assert_eq!(node.code(&mut db, "SELECT randomblob(1000000001)"), 18);
 }
 
 #[test]
 fn they_may_be_used_in_a_schema() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "PRAGMA trusted_schema = off");
+    let (mut node, mut db) = Node::with("PRAGMA trusted_schema = off");
     node.must(
         &mut db,
         "CREATE TABLE t (x, y AS (replace(x, 'a', 'b')), CHECK (instr(x, '@') = 0))",

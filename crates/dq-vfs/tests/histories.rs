@@ -26,22 +26,15 @@ fn a_statement_after_a_transaction_finds_another_schema_in_the_same_job() {
     let (mut writer, mut reader) = (node.open(), node.open());
     node.must(&mut writer, "CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     reader.grant(node.read_grant());
-    execute(&mut reader, "BEGIN; SELECT * FROM t", &[]).unwrap();
-    let other = Version::empty(next_number());
-    let mut node = Node {
-        head: other,
-        ..node
-    };
+    execute(&mut reader, "BEGIN; SELECT * FROM t").unwrap();
+    node.head = Version::empty(next_number());
     node.must(&mut writer, "CREATE TABLE u (y); INSERT INTO u VALUES (2)");
     // The transaction goes on with its version, and only the statement after it gets this one.
     reader.grant(node.read_grant());
+    assert_eq!(execute(&mut reader, "SELECT * FROM t; COMMIT"), Ok(vec![]));
+    assert!(execute(&mut reader, "SELECT * FROM t").is_err());
     assert_eq!(
-        execute(&mut reader, "SELECT * FROM t; COMMIT", &[]),
-        Ok(vec![])
-    );
-    assert!(execute(&mut reader, "SELECT * FROM t", &[]).is_err());
-    assert_eq!(
-        execute(&mut reader, "SELECT * FROM u", &[]),
+        execute(&mut reader, "SELECT * FROM u"),
         Ok(vec![vec![2.into()]])
     );
 }

@@ -6,9 +6,9 @@ mod stock;
 
 use std::sync::Arc;
 
-use common::{Node, Rows, Value};
+use common::{Node, Rows, Value, failure};
 use dq_vfs::{Db, Error};
-use stock::{Folder, Stock};
+use stock::Both;
 
 /// Returns an expression for a text that has a piece so many times.
 fn repeated(piece: &str, count: usize) -> String {
@@ -20,18 +20,13 @@ fn repeated(piece: &str, count: usize) -> String {
 fn check_interrupted(node: &mut Node, db: &mut Db, sql: &str) {
     let handle = db.interrupt_handle();
     db.set_notice(10_000, Arc::new(move || handle.interrupt()));
-    assert_eq!(node.run(db, sql).unwrap_err().code, 9, "{sql}");
+    assert_eq!(node.code(db, sql), 9, "{sql}");
     db.set_budget(None);
 }
 
 #[test]
 fn patterns_with_many_wildcards_are_interrupted_and_keep_the_transaction() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(
-        &mut db,
-        "CREATE TABLE t (a); BEGIN; INSERT INTO t VALUES (1)",
-    );
+    let (mut node, mut db) = Node::with("CREATE TABLE t (a); BEGIN; INSERT INTO t VALUES (1)");
     let text = repeated("a", 1_000_000);
     for setting in ["SELECT 1", "PRAGMA case_sensitive_like = ON"] {
         node.must(&mut db, setting);
@@ -44,7 +39,7 @@ fn patterns_with_many_wildcards_are_interrupted_and_keep_the_transaction() {
         }
     }
     node.must(&mut db, "COMMIT");
-    assert_eq!(node.must(&mut db, "SELECT a FROM t"), [[Value::Integer(1)]]);
+    assert_eq!(node.integer(&mut db, "SELECT a FROM t"), 1);
 }
 
 /// Runs a statement, and calls `interrupt` again and again until it has failed because of that.
@@ -58,14 +53,12 @@ fn check_ended(node: &mut Node, db: &mut Db, sql: &str, interrupt: impl Fn()) {
         }
         running.join().unwrap()
     });
-    assert_eq!((error.code, &error.message[..]), (9, &b"interrupted"[..]));
+    assert_eq!(error, failure(9, "interrupted"));
 }
 
 #[test]
 fn a_row_of_many_large_values_is_interrupted() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (a)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (a)");
     // Twenty minutes without a jump.
     let sum = vec!["length(hex(zeroblob(n)))"; 900].join(" + ");
     let query = format!("SELECT {sum} FROM (SELECT 400000000 + random() % 2 AS n)");
@@ -95,9 +88,7 @@ fn a_row_of_many_large_values_is_interrupted() {
 
 #[test]
 fn preparing_many_ctes_or_named_parameters_is_interrupted_and_keeps_the_transaction() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "BEGIN; CREATE TABLE t AS SELECT 7");
+    let (mut node, mut db) = Node::with("BEGIN; CREATE TABLE t AS SELECT 7");
     // Minutes each. SQLite looks for interrupts at spaces and at the end, and reports the error before that.
     let ctes: String = (0..250_000)
         .map(|n| format!("[{n}]AS(VALUES(1)),"))
@@ -108,7 +99,7 @@ fn preparing_many_ctes_or_named_parameters_is_interrupted_and_keeps_the_transact
         check_ended(&mut node, &mut db, &sql, || handle.interrupt());
     }
     node.must(&mut db, "COMMIT");
-    assert_eq!(node.must(&mut db, "SELECT * FROM t"), [[Value::Integer(7)]]);
+    assert_eq!(node.integer(&mut db, "SELECT * FROM t"), 7);
 }
 
 #[track_caller]
@@ -120,8 +111,7 @@ fn check_refused(result: Result<Rows, Error>, reason: &str) {
 
 #[test]
 fn the_steps_of_json_paths_times_the_bytes_have_a_bound() {
-    let mut node = Node::new();
-    let mut db = node.open();
+    let (mut node, mut db) = Node::opened();
     // 10,000 steps and escapes in 20,002 bytes. Dots in values do not count.
     let path = format!(r#"'$."{}"'"#, r"\n".repeat(9999));
     let mut calls = [
@@ -156,16 +146,11 @@ fn the_steps_of_json_paths_times_the_bytes_have_a_bound() {
 
 #[test]
 fn full_text_queries_and_their_nears_have_bounds() {
-    let mut node = Node::new();
-    let mut db = node.open();
+    let (mut node, mut db) = Node::opened();
     for (module, options) in [("fts3", ""), ("fts4", ""), ("fts5", ", locale = 1")] {
-        node.must(
-            &mut db,
-            &format!(
-                "DROP TABLE IF EXISTS f; CREATE VIRTUAL TABLE f USING {module}(a{options}); \
-                 INSERT INTO f VALUES ('one')"
-            ),
-        );
+        let create =
+            format!("DROP TABLE IF EXISTS f; CREATE VIRTUAL TABLE f USING {module}(a{options})");
+        node.must(&mut db, &format!("{create}; INSERT INTO f VALUES ('one')"));
         let mut search = |bytes: usize| {
             let sql = format!("SELECT a FROM f WHERE f MATCH printf('%{bytes}s', 'one')");
             node.run(&mut db, &sql)
@@ -185,15 +170,7 @@ fn full_text_queries_and_their_nears_have_bounds() {
 
 #[test]
 fn json_patches_and_full_text_functions_have_the_results_of_stock_sqlite() {
-    let folder = Folder::new("long-steps");
-    let stock = Stock::open(&folder.path().join("stock.db"));
-    let mut node = Node::new();
-    let mut ours = node.open();
-    let mut both = |sql: &str| {
-        let result = node.run(&mut ours, sql);
-        assert_eq!(result, stock.execute(sql), "{sql}");
-        result
-    };
+    let mut both = Both::new("long-steps");
     let values = [
         r#"'{"a":1,"b":{"c":[1,{"d":null}],"e":"é"}}'"#,
         r#"'{b:{e:null,f:0x10},"\u0061":{}}'"#,
@@ -206,16 +183,15 @@ fn json_patches_and_full_text_functions_have_the_results_of_stock_sqlite() {
         "NULL",
     ];
     for name in ["json_patch", "jsonb_patch"] {
-        for (target, patch) in values
-            .iter()
-            .flat_map(|one| values.map(|other| (one, other)))
-        {
-            let call = format!("{name}({target}, {patch})");
-            // An array tells JSON from a text.
-            let _ = both(&format!("SELECT {call}, json_array({call})"));
+        for target in values {
+            for patch in values {
+                let call = format!("{name}({target}, {patch})");
+                // An array tells JSON from a text.
+                let _ = both.run(&format!("SELECT {call}, json_array({call})"));
+            }
         }
     }
-    both(
+    both.run(
         "PRAGMA trusted_schema = OFF; \
          CREATE TABLE t (a, b AS (json_patch(a, '{\"b\":2}'))); CREATE INDEX i ON t (json_patch(a, '{}')); \
          INSERT INTO t VALUES ('{\"a\":1}'); SELECT b, json_array(json_patch(a, '{}')) FROM t",
@@ -226,50 +202,40 @@ fn json_patches_and_full_text_functions_have_the_results_of_stock_sqlite() {
         ("g", ", detail = column"),
         ("h", ", detail = none"),
     ] {
-        let rows = both(&format!(
+        let rows = both.run(&format!(
             "CREATE VIRTUAL TABLE {table} USING fts5(a, b{options}); \
              INSERT INTO {table} VALUES ('one two. three two', 'two'), ('four', 'one two'), ('five', 'six'); \
              SELECT snippet({table}, -1, '[', ']', '…', 2), highlight({table}, 0, '<', '>'), bm25({table}, 2), rank \
              FROM {table}('two OR thr* OR seven') ORDER BY rank"
         ));
         assert_eq!(rows.unwrap().len(), 2);
-        both(&format!("SELECT snippet({table}) FROM {table}('two')")).unwrap_err();
+        both.run(&format!("SELECT snippet({table}) FROM {table}('two')"))
+            .unwrap_err();
     }
 }
 
 #[test]
 fn a_json_patch_has_a_bound_to_which_arrays_do_not_count() {
-    let mut node = Node::new();
-    let mut db = node.open();
+    let (mut node, mut db) = Node::opened();
     // 10,000 members, in 900,000 bytes.
     let (members, elements) = (r#""a":0,"#.repeat(9997), r#"{"d":0},"#.repeat(100_000));
     let patch = format!(r#"{{{members}"b":{{"c":[{elements}0]}},"e":0}}"#);
     for name in ["json_patch", "jsonb_patch"] {
         let mut call = |bytes: usize| {
             let target = format!("{{}}{}", " ".repeat(bytes - patch.len() - 2));
-            node.run(
-                &mut db,
-                &format!("SELECT {name}('{target}', '{patch}') ->> '$.b.c[#-2].d'"),
-            )
+            let sql = format!("SELECT {name}('{target}', '{patch}') ->> '$.b.c[#-2].d'");
+            node.run(&mut db, &sql)
         };
         assert_eq!(call(1_000_000).unwrap(), [[Value::Integer(0)]]);
-        let error = call(1_000_001).unwrap_err();
-        assert!(
-            error.to_string().contains("JSON patch too complex"),
-            "{error}"
-        );
+        check_refused(call(1_000_001), "JSON patch too complex");
     }
 }
 
 #[test]
 fn snippets_and_highlights_of_many_hits_are_interrupted() {
-    let mut node = Node::new();
-    let mut db = node.open();
     let text = repeated("a ", 500_000);
-    node.must(
-        &mut db,
-        &format!("CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ({text})"),
-    );
+    let sql = format!("CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ({text})");
+    let (mut node, mut db) = Node::with(&sql);
     // Within a transaction, no allocation is refused.
     node.must(&mut db, "BEGIN");
     for call in [
@@ -282,21 +248,14 @@ fn snippets_and_highlights_of_many_hits_are_interrupted() {
 
 #[test]
 fn the_phrases_of_a_query_times_their_hits_have_a_bound() {
-    let mut node = Node::new();
-    let mut db = node.open();
+    let (mut node, mut db) = Node::with("CREATE VIRTUAL TABLE f USING fts5(a)");
     let text = repeated("a ", 200_000);
-    node.must(
-        &mut db,
-        &format!(
-            "CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ({text}), ({text} || 'a')"
-        ),
-    );
+    let insert = format!("INSERT INTO f VALUES ({text}), ({text} || 'a')");
+    node.must(&mut db, &insert);
     let phrases = format!("'a' || {}", repeated(" OR b", 4999));
     let mut ask = |column: &str, row: u8| {
-        node.run(
-            &mut db,
-            &format!("SELECT {column} FROM f({phrases}) WHERE rowid = {row}"),
-        )
+        let sql = format!("SELECT {column} FROM f({phrases}) WHERE rowid = {row}");
+        node.run(&mut db, &sql)
     };
     assert_eq!(ask("rank", 1).unwrap().len(), 1);
     assert_eq!(ask("rowid", 2).unwrap().len(), 1);
@@ -306,10 +265,6 @@ fn the_phrases_of_a_query_times_their_hits_have_a_bound() {
         "highlight(f, 0, '', '')",
         "snippet(f, 0, '', '', '', 1)",
     ] {
-        let error = ask(column, 2).unwrap_err();
-        assert!(
-            error.to_string().contains("full-text query too complex"),
-            "{error}"
-        );
+        check_refused(ask(column, 2), "full-text query too complex");
     }
 }

@@ -5,7 +5,7 @@ mod common;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use common::{Node, Random, execute, next_number};
+use common::{Node, Random, next_number, prepare};
 use dq_vfs::{Page, PageNo, Step, Version, live_pages, resident_bytes};
 
 static TURN: Mutex<()> = Mutex::new(());
@@ -15,8 +15,12 @@ fn turn() -> MutexGuard<'static, ()> {
 }
 
 /// Allowance for the pages of empty databases created elsewhere, and the page of zeros.
-fn slack() -> usize {
-    8
+const SLACK: usize = 8;
+
+#[track_caller]
+fn check_live_below(end: usize) {
+    let live = live_pages();
+    assert!(live < end, "{live} pages are live, not fewer than {end}");
 }
 
 #[test]
@@ -24,9 +28,7 @@ fn all_pages_are_freed_with_the_last_holder() {
     let _turn = turn();
     let before = live_pages();
     {
-        let mut node = Node::new();
-        let mut db = node.open();
-        node.must(&mut db, "CREATE TABLE t (x)");
+        let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
         for _ in 0..50 {
             node.must(&mut db, "INSERT INTO t VALUES (zeroblob(100000))");
         }
@@ -34,22 +36,14 @@ fn all_pages_are_freed_with_the_last_holder() {
         assert!(live_pages() >= before + node.head.page_count() as usize);
         drop(versions);
     }
-    assert!(
-        live_pages() <= before + slack(),
-        "{before} before, {} after",
-        live_pages()
-    );
+    check_live_below(before + SLACK + 1);
 }
 
 #[test]
 fn an_idle_connection_pins_nothing() {
     let _turn = turn();
-    let mut node = Node::new();
-    let mut writer = node.open();
-    node.must(
-        &mut writer,
-        "CREATE TABLE t (x); INSERT INTO t VALUES (zeroblob(4000000))",
-    );
+    let (mut node, mut writer) =
+        Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (zeroblob(4000000))");
     let mut idle: Vec<_> = (0..10).map(|_| node.open()).collect();
     for db in &mut idle {
         node.must(db, "SELECT length(x) FROM t");
@@ -60,28 +54,17 @@ fn an_idle_connection_pins_nothing() {
     assert!(full > 900);
     node.must(&mut writer, "DELETE FROM t; VACUUM");
     node.log.clear();
-    assert!(
-        live_pages() < full - 900,
-        "{full} before, {} after",
-        live_pages()
-    );
+    check_live_below(full - 900);
 }
 
 #[test]
 fn a_reader_holds_its_version_until_its_statement_ends() {
     let _turn = turn();
-    let mut node = Node::new();
-    let (mut writer, mut reader) = (node.open(), node.open());
-    node.must(
-        &mut writer,
-        "CREATE TABLE t (x); INSERT INTO t VALUES (1), (zeroblob(4000000))",
-    );
+    let (mut node, mut writer) =
+        Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1), (zeroblob(4000000))");
+    let mut reader = node.open();
     reader.grant(node.read_grant());
-    let mut stmt = reader
-        .prepare(b"SELECT length(x) FROM t")
-        .unwrap()
-        .stmt
-        .unwrap();
+    let mut stmt = prepare(&mut reader, "SELECT length(x) FROM t");
     assert_eq!(stmt.step().unwrap(), Step::Row);
     reader.release();
     let pinned = node.head.number();
@@ -93,60 +76,39 @@ fn a_reader_holds_its_version_until_its_statement_ends() {
     assert_eq!(stmt.column(0), dq_vfs::ColumnRef::Integer(4_000_000));
     stmt.reset();
     assert_eq!(reader.pinned(), None);
-    assert!(
-        live_pages() < held - 900,
-        "{held} before, {} after",
-        live_pages()
-    );
+    check_live_below(held - 900);
 }
 
 #[test]
 fn a_large_transaction_leaves_nothing_behind_in_its_connection() {
     let _turn = turn();
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     node.must(&mut db, "INSERT INTO t VALUES (zeroblob(4000000))");
     let mut other = node.open();
     node.must(&mut other, "DELETE FROM t; VACUUM");
     node.log.clear();
-    assert!(
-        live_pages() < 200,
-        "{} pages of a database of {}",
-        live_pages(),
-        node.head.page_count()
-    );
+    check_live_below(200);
     drop(db);
 }
 
 #[test]
 fn shrinking_an_idle_connection_drops_its_frames_and_harms_nothing() {
     let _turn = turn();
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     for i in 0..100 {
         node.must(&mut db, "INSERT INTO t VALUES (1)");
         if i % 3 == 0 {
             db.shrink();
         }
-        db.grant(node.read_grant());
-        assert_eq!(
-            execute(&mut db, "SELECT x FROM t", &[]).unwrap().len(),
-            i + 1
-        );
-        db.release();
+        assert_eq!(node.read(&mut db, "SELECT x FROM t").unwrap().len(), i + 1);
     }
     node.log.clear();
     db.shrink();
-    assert!(live_pages() <= node.head.page_count() as usize + slack());
+    assert!(live_pages() <= node.head.page_count() as usize + SLACK);
     node.must(&mut db, "BEGIN IMMEDIATE; INSERT INTO t VALUES (2)");
     db.shrink();
     node.must(&mut db, "INSERT INTO t VALUES (3); COMMIT");
-    assert_eq!(
-        node.must(&mut db, "PRAGMA integrity_check"),
-        [["ok".into()]]
-    );
+    node.check_integrity(&mut db);
 }
 
 #[test]
@@ -188,11 +150,9 @@ fn memory_goes_back_to_the_operating_system() {
     }
     let contents: Vec<_> = kept.iter().map(|page| page.bytes()[..4].to_vec()).collect();
     drop(Version::from_pages(next_number(), kept.iter().cloned()));
-    assert!(
-        kept.iter()
-            .zip(contents)
-            .all(|(page, bytes)| page.bytes()[..4] == bytes)
-    );
+    for (page, bytes) in kept.iter().zip(contents) {
+        assert_eq!(page.bytes()[..4], bytes);
+    }
 }
 
 /// A process may have 65,530 mappings, and not only for pages.

@@ -7,8 +7,8 @@ mod common;
 #[path = "common/stock.rs"]
 mod stock;
 
-use common::{Node, Random, Rows, Value, execute, next_number, seed_and_steps};
-use dq_vfs::{Access, Db, Error, PageNo, Step, Stmt, TxnState, Version, Write};
+use common::{Node, Random, Rows, execute, next_number, next_row, seed_and_steps};
+use dq_vfs::{Db, Error, PageNo, Stmt, TxnState, Version};
 use std::collections::BTreeMap;
 use stock::{Folder, Stock, StockStmt};
 
@@ -58,7 +58,7 @@ impl Model {
     fn statement(&mut self, who: usize, sql: &str) {
         self.note(who, sql);
         self.grant(who);
-        let ours = execute(&mut self.pairs[who].ours, sql, &[]);
+        let ours = execute(&mut self.pairs[who].ours, sql);
         self.end_job(who);
         let stock = self.pairs[who].stock.execute(sql);
         self.compare(who, ours, stock);
@@ -74,10 +74,8 @@ impl Model {
         self.pairs[who].cursor = None;
         self.grant(who);
         let pair = &mut self.pairs[who];
-        match (
-            pair.ours.prepare(sql.as_bytes()),
-            pair.stock.prepare(sql.as_bytes()),
-        ) {
+        let sql = sql.as_bytes();
+        match (pair.ours.prepare(sql), pair.stock.prepare(sql)) {
             (Ok(ours), Ok((Some(stock), _))) => {
                 pair.cursor = Some((ours.stmt.unwrap(), stock));
                 self.end_job(who);
@@ -101,18 +99,7 @@ impl Model {
             let Some((ours, stock)) = &mut self.pairs[who].cursor else {
                 break;
             };
-            let ours = match ours.step() {
-                Ok(Step::Row) => {
-                    let n = ours.column_count();
-                    Ok(Some(
-                        (0..n)
-                            .map(|i| Value::from(ours.column(i)))
-                            .collect::<Vec<_>>(),
-                    ))
-                }
-                Ok(Step::Done) => Ok(None),
-                Err(error) => Err(error),
-            };
+            let ours = next_row(ours);
             let stock = stock.step();
             assert_eq!(ours, stock, "{}", self.story());
             if !matches!(ours, Ok(Some(_))) {
@@ -127,19 +114,12 @@ impl Model {
     }
 
     fn grant(&mut self, who: usize) {
-        let node = &self.node;
-        let free = node.holder.is_none_or(|holder| holder == who);
-        let write = if free {
-            Write::Slot {
-                head: node.head.number(),
-            }
+        let grant = if self.node.may_write(who) {
+            self.node.grant()
         } else {
-            Write::None
+            self.node.read_grant()
         };
-        self.pairs[who].ours.grant(Access {
-            pin: node.head.clone(),
-            write,
-        });
+        self.pairs[who].ours.grant(grant);
     }
 
     fn end_job(&mut self, who: usize) {
@@ -149,11 +129,7 @@ impl Model {
         if self.random.one_in(50) {
             db.shrink();
         }
-        if db.txn_state() == TxnState::Write {
-            self.node.holder = Some(who);
-        } else if self.node.holder == Some(who) {
-            self.node.holder = None;
-        }
+        self.node.update_holder(who, db);
         if db.txn_state() == TxnState::None {
             assert_eq!(db.pinned(), None, "an idle connection pins nothing");
         }
@@ -164,24 +140,14 @@ impl Model {
             self.refused += 1;
         }
         assert_eq!(ours, stock, "{}", self.story());
-        let pair = &self.pairs[who];
-        assert_eq!(
-            pair.ours.autocommit(),
-            pair.stock.autocommit(),
-            "{}",
-            self.story()
+        let Pair { ours, stock, .. } = &self.pairs[who];
+        let ours = (ours.autocommit(), ours.changes(), ours.last_insert_rowid());
+        let stock = (
+            stock.autocommit(),
+            stock.changes(),
+            stock.last_insert_rowid(),
         );
-        assert_eq!(
-            pair.ours.changes(),
-            pair.stock.changes(),
-            "{}",
-            self.story()
-        );
-        let rowids = (
-            pair.ours.last_insert_rowid(),
-            pair.stock.last_insert_rowid(),
-        );
-        assert_eq!(rowids.0, rowids.1, "{}", self.story());
+        assert_eq!(ours, stock, "{}", self.story());
     }
 
     /// Checks that an old version has not changed, and that its fingerprint matches its content.

@@ -103,14 +103,10 @@ fn page_out(version: &Version) {
 
 /// Checks that a statement with a budget does not wait for pages that are only on the disk.
 fn wait_for_no_disk() {
-    let mut node = Node::new();
-    let mut db = node.open();
+    let (mut node, mut db) = Node::with("CREATE TABLE t (i INTEGER PRIMARY KEY, x)");
     let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 8000)";
-    node.must(&mut db, "CREATE TABLE t (i INTEGER PRIMARY KEY, x)");
-    node.must(
-        &mut db,
-        &format!("INSERT INTO t {rows} SELECT i, zeroblob(3900) FROM n"),
-    );
+    let insert = format!("INSERT INTO t {rows} SELECT i, zeroblob(3900) FROM n");
+    node.must(&mut db, &insert);
     node.log.clear();
     assert!(page_file_bytes() > MIB);
     let file = File::open(page_file().unwrap()).unwrap();

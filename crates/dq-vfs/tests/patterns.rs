@@ -5,7 +5,7 @@ mod common;
 mod stock;
 
 use common::{Node, Random, Value, seed_and_steps};
-use stock::{Folder, Stock};
+use stock::Both;
 
 /// Pieces of texts and patterns, also such that are not UTF-8.
 const PIECES: [&[u8]; 24] = [
@@ -44,11 +44,8 @@ fn pieces(random: &mut Random, most: u64) -> Vec<&'static [u8]> {
 }
 
 fn literal(pieces: &[&[u8]]) -> String {
-    let hex: String = pieces
-        .concat()
-        .iter()
-        .map(|byte| format!("{byte:02X}"))
-        .collect();
+    let bytes = pieces.concat();
+    let hex: String = bytes.iter().map(|byte| format!("{byte:02X}")).collect();
     format!("CAST(x'{hex}' AS TEXT)")
 }
 
@@ -96,10 +93,8 @@ const SETTINGS: [&str; 3] = [
 #[test]
 fn random_patterns_have_the_results_of_stock_sqlite() {
     let (seed, steps) = seed_and_steps(10_000);
-    let folder = Folder::new("patterns");
-    let stock = Stock::open(&folder.path().join("stock.db"));
-    let mut node = Node::new();
-    let mut ours = node.open();
+    println!("DQ_VFS_SEED={seed} DQ_VFS_STEPS={steps}");
+    let mut both = Both::new("patterns");
     let mut random = Random::new(seed);
     let odd = [
         "NULL LIKE 'a'",
@@ -115,19 +110,13 @@ fn random_patterns_have_the_results_of_stock_sqlite() {
         "'a' GLOB '[^]'",
     ];
     for setting in SETTINGS {
-        node.must(&mut ours, setting);
-        stock.execute(setting).unwrap();
+        println!("{setting}");
+        both.run(setting).unwrap();
         let calls = (0..steps).map(|_| call(&mut random));
         let mut matches = 0;
         for call in calls.chain(odd.map(String::from)) {
-            let sql = format!("SELECT {call}");
-            let wanted = stock.execute(&sql);
-            assert_eq!(
-                node.run(&mut ours, &sql),
-                wanted,
-                "{call} after {setting}, seed {seed}"
-            );
-            matches += u64::from(wanted == Ok(vec![vec![Value::Integer(1)]]));
+            let result = both.run(&format!("SELECT {call}"));
+            matches += u64::from(result == Ok(vec![vec![Value::Integer(1)]]));
         }
         assert!(
             (steps / 5..steps * 4 / 5).contains(&matches),
@@ -138,15 +127,8 @@ fn random_patterns_have_the_results_of_stock_sqlite() {
 
 #[test]
 fn indexes_are_used_as_by_stock_sqlite() {
-    let folder = Folder::new("patterns-plans");
-    let stock = Stock::open(&folder.path().join("stock.db"));
-    let mut node = Node::new();
-    let mut ours = node.open();
-    let mut both = |sql: &str| {
-        let rows = node.must(&mut ours, sql);
-        assert_eq!(rows, stock.execute(sql).unwrap(), "{sql}");
-        rows
-    };
+    let mut databases = Both::new("patterns-plans");
+    let mut both = |sql: &str| databases.run(sql).unwrap();
     both(
         "PRAGMA trusted_schema = OFF; \
          CREATE TABLE t (a TEXT UNIQUE, b TEXT COLLATE NOCASE UNIQUE, CHECK (a NOT LIKE '%@%')); \
@@ -178,8 +160,7 @@ fn indexes_are_used_as_by_stock_sqlite() {
 
 #[test]
 fn long_texts_and_patterns_take_no_hours() {
-    let mut node = Node::new();
-    let mut db = node.open();
+    let (mut node, mut db) = Node::opened();
     let (text, part) = ("hex(zeroblob(2000000))", "hex(zeroblob(24000))");
     for setting in SETTINGS {
         node.must(&mut db, setting);

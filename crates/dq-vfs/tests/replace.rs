@@ -2,14 +2,12 @@
 
 mod common;
 
-use common::{Node, Value};
+use common::Node;
 use dq_vfs::{Db, PAGE_SIZE, Version};
 
 /// Returns the pages of a database that these statements make.
 fn pages(sql: &str) -> Vec<u8> {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, sql);
+    let (node, _) = Node::with(sql);
     content(&node.head)
 }
 
@@ -50,15 +48,15 @@ fn the_pages_become_the_database_for_all_connections() {
         node.must(&mut other, "SELECT count(*) FROM sqlite_schema");
         replace(&mut node, &mut db, &bytes);
         for db in [&mut db, &mut other] {
-            assert_eq!(node.run(db, "SELECT * FROM t").unwrap_err().code, 1);
+            assert_eq!(node.code(db, "SELECT * FROM t"), 1);
             let five = "SELECT count(*) FROM u WHERE y = 5";
-            assert_eq!(node.must(db, five), [[Value::Integer(1)]]);
-            assert_eq!(node.must(db, "PRAGMA user_version"), [[Value::Integer(7)]]);
-            assert_eq!(node.must(db, "PRAGMA integrity_check"), [["ok".into()]]);
+            assert_eq!(node.integer(db, five), 1);
+            assert_eq!(node.integer(db, "PRAGMA user_version"), 7);
+            node.check_integrity(db);
         }
         node.must(&mut other, "INSERT INTO u VALUES (5); CREATE TABLE t (x)");
         let both = "SELECT count(*) FROM u WHERE y = 5";
-        assert_eq!(node.must(&mut db, both), [[Value::Integer(2)]]);
+        assert_eq!(node.integer(&mut db, both), 2);
         node.head.quick_check(&node.vfs).unwrap();
     }
 }
@@ -66,13 +64,13 @@ fn the_pages_become_the_database_for_all_connections() {
 #[test]
 fn a_rollback_and_a_refused_commit_change_nothing() {
     let bytes = pages(OTHER);
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x); INSERT INTO t VALUES (1)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     let before = content(&node.head);
     let all = put(1, &bytes);
     let mut text = bytes.clone();
     text[..6].copy_from_slice(b"no one");
+    let (part, other_file) = (put(1, &bytes[..PAGE_SIZE]), put(1, &text));
+    let insert = "INSERT INTO t VALUES (2)";
     for (sql, fails) in [
         (format!("BEGIN IMMEDIATE; {all}; ROLLBACK"), false),
         (all.clone(), true),
@@ -80,40 +78,27 @@ fn a_rollback_and_a_refused_commit_change_nothing() {
         (format!("BEGIN IMMEDIATE; {}", put(2, &bytes)), true),
         (format!("BEGIN IMMEDIATE; {}", put(1, &bytes[1..])), true),
         // A part of the database, another file, and other changes in the transaction.
-        (
-            format!("BEGIN IMMEDIATE; {}; COMMIT", put(1, &bytes[..PAGE_SIZE])),
-            true,
-        ),
-        (format!("BEGIN IMMEDIATE; {}; COMMIT", put(1, &text)), true),
-        (
-            format!("BEGIN IMMEDIATE; INSERT INTO t VALUES (2); {all}; COMMIT"),
-            true,
-        ),
-        (
-            format!("BEGIN IMMEDIATE; {all}; INSERT INTO t VALUES (2); COMMIT"),
-            true,
-        ),
+        (format!("BEGIN IMMEDIATE; {part}; COMMIT"), true),
+        (format!("BEGIN IMMEDIATE; {other_file}; COMMIT"), true),
+        (format!("BEGIN IMMEDIATE; {insert}; {all}; COMMIT"), true),
+        (format!("BEGIN IMMEDIATE; {all}; {insert}; COMMIT"), true),
     ] {
         let result = node.run(&mut db, &sql);
         assert_eq!(result.is_err(), fails, "{}: {result:?}", &sql[..40]);
         let _ = node.run(&mut db, "ROLLBACK");
         assert!(content(&node.head) == before, "{}", &sql[..40]);
     }
-    assert_eq!(node.must(&mut db, "SELECT x FROM t"), [[Value::Integer(1)]]);
+    assert_eq!(node.integer(&mut db, "SELECT x FROM t"), 1);
     replace(&mut node, &mut db, &bytes);
-    assert_eq!(
-        node.must(&mut db, "SELECT count(*) FROM u"),
-        [[Value::Integer(2)]]
-    );
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM u"), 2);
 }
 
 #[test]
 fn a_replacement_above_the_limit_of_a_transaction_is_refused() {
     let bytes = pages(OTHER);
-    let mut node = Node::new();
-    let mut db = node.open();
+    let (mut node, mut db) = Node::opened();
     db.set_page_limit(4);
     let sql = format!("BEGIN IMMEDIATE; {}", put(1, &bytes));
-    assert_eq!(node.run(&mut db, &sql).unwrap_err().code, 13);
+    assert_eq!(node.code(&mut db, &sql), 13);
     assert!(db.take_over_page_limit());
 }

@@ -2,36 +2,16 @@
 
 mod common;
 
-use common::{Node, Value, execute, next_number};
+use common::{Node, Value, code, execute, failure, next_number, prepare, reading};
 use dq_vfs::{
     Access, ColumnRef, Db, PENDING_BYTE_PAGE, Page, PageNo, Step, Stmt, TxnState, Version, Vfs,
-    World, Write,
+    World,
 };
-
-/// Prepares a statement that must be valid.
-#[track_caller]
-fn prepare(db: &mut Db, sql: &str) -> Stmt {
-    db.prepare(sql.as_bytes()).unwrap().stmt.unwrap()
-}
-
-fn integer(rows: &[Vec<Value>]) -> i64 {
-    match rows {
-        [row] => match row[..] {
-            [Value::Integer(value)] => value,
-            _ => panic!("{rows:?}"),
-        },
-        _ => panic!("{rows:?}"),
-    }
-}
 
 #[test]
 fn pages_spilled_twice_and_savepoints_rolled_back_are_captured_in_their_last_state() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(
-        &mut db,
-        "PRAGMA cache_size = 5; CREATE TABLE t (k INTEGER PRIMARY KEY, v)",
-    );
+    let (mut node, mut db) =
+        Node::with("PRAGMA cache_size = 5; CREATE TABLE t (k INTEGER PRIMARY KEY, v)");
     let rows = |tag: &str| {
         format!(
             "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300) \
@@ -51,33 +31,19 @@ fn pages_spilled_twice_and_savepoints_rolled_back_are_captured_in_their_last_sta
     .concat();
     node.must(&mut db, &sql);
     let mut other = node.open();
-    let rows = node.must(
-        &mut other,
-        "SELECT substr(v, 1, 1), count(*) FROM t GROUP BY 1",
-    );
-    assert_eq!(
-        rows,
-        [["b".into(), 290.into()], ["e".into(), Value::from(10)]]
-    );
-    assert_eq!(
-        node.must(&mut other, "PRAGMA integrity_check"),
-        [["ok".into()]]
-    );
+    let sql = "SELECT substr(v, 1, 1), count(*) FROM t GROUP BY 1";
+    let want = [["b".into(), 290.into()], ["e".into(), Value::from(10)]];
+    assert_eq!(node.must(&mut other, sql), want);
+    node.check_integrity(&mut other);
 }
 
 #[test]
 fn an_open_cursor_reads_on_while_its_connection_commits() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(
-        &mut db,
-        "CREATE TABLE t (k INTEGER PRIMARY KEY, v); CREATE TABLE log (x)",
-    );
+    let (mut node, mut db) =
+        Node::with("CREATE TABLE t (k INTEGER PRIMARY KEY, v); CREATE TABLE log (x)");
     for k in 0..200 {
-        node.must(
-            &mut db,
-            &format!("INSERT INTO t VALUES ({k}, printf('%.200c', 'x'))"),
-        );
+        let sql = format!("INSERT INTO t VALUES ({k}, printf('%.200c', 'x'))");
+        node.must(&mut db, &sql);
     }
     db.grant(node.grant());
     let mut cursor = prepare(&mut db, "SELECT k, v FROM t");
@@ -87,17 +53,14 @@ fn an_open_cursor_reads_on_while_its_connection_commits() {
         // One job per commit, and more frames than are kept when another version is pinned.
         db.grant(node.grant());
         let sql = format!("INSERT INTO log VALUES (1); UPDATE t SET v = {k} WHERE k = 0");
-        execute(&mut db, &sql, &[]).unwrap();
+        execute(&mut db, &sql).unwrap();
         assert_eq!(node.publish(&mut db), 2, "round {k}");
     }
     assert_eq!(cursor.step().unwrap(), Step::Done);
     drop(cursor);
     db.release();
     assert_eq!(db.pinned(), None);
-    assert_eq!(
-        node.must(&mut db, "SELECT count(*) FROM log"),
-        [[Value::Integer(200)]]
-    );
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM log"), 200);
 }
 
 #[test]
@@ -116,12 +79,10 @@ fn the_data_version_stays_for_own_commits_and_moves_for_others() {
 
 #[test]
 fn more_own_commits_than_frames_are_kept_change_nothing() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     for i in 1..=200 {
         node.must(&mut db, "INSERT INTO t VALUES (1)");
-        assert_eq!(integer(&node.must(&mut db, "SELECT count(*) FROM t")), i);
+        assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), i);
     }
 }
 
@@ -143,19 +104,13 @@ fn the_page_at_the_pending_byte_is_never_captured_and_reads_as_zeros() {
         "CREATE TABLE t (x); INSERT INTO t VALUES (zeroblob(40000))",
     );
     assert!(node.head.page_count() > PENDING_BYTE_PAGE.0);
-    assert!(node.log.iter().all(|write_set| {
-        write_set
-            .pages
-            .iter()
-            .all(|(page_no, _)| *page_no != PENDING_BYTE_PAGE)
-    }));
+    let mut captured = node.log.iter().flat_map(|write_set| &write_set.pages);
+    assert!(captured.all(|(page_no, _)| *page_no != PENDING_BYTE_PAGE));
+    let page = node.head.page(PENDING_BYTE_PAGE).unwrap();
+    assert_eq!(page.bytes(), &[0; 4096]);
     assert_eq!(
-        node.head.page(PENDING_BYTE_PAGE).unwrap().bytes(),
-        &[0; 4096]
-    );
-    assert_eq!(
-        node.must(&mut node.open(), "SELECT length(x) FROM t"),
-        [[Value::from(40000)]]
+        node.integer(&mut node.open(), "SELECT length(x) FROM t"),
+        40000
     );
 }
 
@@ -166,27 +121,16 @@ fn a_schema_that_another_connection_changed_is_seen_when_preparing() {
     node.must(&mut a, "CREATE TABLE t (x)");
     node.must(&mut b, "SELECT * FROM t");
     node.must(&mut a, "ALTER TABLE t ADD COLUMN y; CREATE TABLE u (z)");
-    assert_eq!(
-        node.must(&mut b, "SELECT y FROM t, u"),
-        Vec::<Vec<Value>>::new()
-    );
+    assert!(node.must(&mut b, "SELECT y FROM t, u").is_empty());
 }
 
 #[test]
 fn opening_and_reading_beside_a_writer_needs_no_recovery() {
-    let mut node = Node::new();
-    let mut writer = node.open();
-    node.must(
-        &mut writer,
-        "CREATE TABLE t (x); BEGIN IMMEDIATE; INSERT INTO t VALUES (1)",
-    );
+    let (node, _writer) =
+        Node::with("CREATE TABLE t (x); BEGIN IMMEDIATE; INSERT INTO t VALUES (1)");
     let mut reader = node.open();
     reader.grant(node.read_grant());
-    assert!(
-        execute(&mut reader, "SELECT * FROM t", &[])
-            .unwrap()
-            .is_empty()
-    );
+    assert!(execute(&mut reader, "SELECT * FROM t").unwrap().is_empty());
     assert!(!reader.wanted_write());
 }
 
@@ -199,26 +143,17 @@ fn an_autocommit_write_on_an_old_pin_is_busy_and_works_on_the_head() {
     node.must(&mut a, "INSERT INTO t VALUES (1)");
     b.grant(Access {
         pin: old,
-        write: Write::Slot {
-            head: node.head.number(),
-        },
+        ..node.grant()
     });
-    assert_eq!(
-        execute(&mut b, "INSERT INTO t VALUES (2)", &[])
-            .unwrap_err()
-            .code,
-        5
-    );
+    assert_eq!(code(&mut b, "INSERT INTO t VALUES (2)"), 5);
     assert!(!b.wanted_write(), "it had the turn");
     node.must(&mut b, "INSERT INTO t VALUES (2)");
-    assert_eq!(integer(&node.must(&mut a, "SELECT count(*) FROM t")), 2);
+    assert_eq!(node.integer(&mut a, "SELECT count(*) FROM t"), 2);
 }
 
 #[test]
 fn what_would_leave_the_replicated_mode_is_not_authorized() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x); INSERT INTO t VALUES (1)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     for sql in [
         "PRAGMA journal_mode = DELETE",
         "PRAGMA main.journal_mode = wal",
@@ -237,47 +172,27 @@ fn what_would_leave_the_replicated_mode_is_not_authorized() {
         "ATTACH 'file:/tmp/dq-vfs-attach?vfs=unix' AS o",
     ] {
         let error = node.run(&mut db, sql).unwrap_err();
-        assert_eq!(
-            (error.code, &error.message[..]),
-            (23, &b"not authorized"[..]),
-            "{sql}"
-        );
+        assert_eq!(error, failure(23, "not authorized"), "{sql}");
     }
-    for sql in [
-        "PRAGMA journal_mode",
-        "PRAGMA page_size",
-        "PRAGMA synchronous",
-        "PRAGMA mmap_size",
-    ] {
-        assert_eq!(node.must(&mut db, sql).len(), 1, "{sql}");
+    for name in ["journal_mode", "page_size", "synchronous", "mmap_size"] {
+        let sql = format!("PRAGMA {name}");
+        assert_eq!(node.must(&mut db, &sql).len(), 1, "{sql}");
     }
     let error = node.run(&mut db, "SELECT load_extension('x')").unwrap_err();
-    assert_eq!(
-        (error.code, &error.message[..]),
-        (1, &b"not authorized"[..])
-    );
+    assert_eq!(error, failure(1, "not authorized"));
     node.must(&mut db, "INSERT INTO t VALUES (2)");
     assert_eq!(node.log.len(), 3);
 }
 
 #[test]
 fn no_statement_creates_a_file_on_the_server() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x); INSERT INTO t VALUES (1)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     let path = std::env::temp_dir().join(format!("dq-vfs-never-{}", std::process::id()));
     let path = path.to_str().unwrap();
-    let error = node
-        .run(&mut db, &format!("VACUUM INTO '{path}'"))
-        .unwrap_err();
-    assert_eq!(
-        (error.code, &error.message[..]),
-        (23, &b"authorization denied"[..])
-    );
-    let error = node
-        .run(&mut db, &format!("VACUUM INTO 'file:{path}?vfs=unix'"))
-        .unwrap_err();
-    assert_eq!(error.code, 23);
+    let result = node.run(&mut db, &format!("VACUUM INTO '{path}'"));
+    assert_eq!(result, Err(failure(23, "authorization denied")));
+    let by_uri = format!("VACUUM INTO 'file:{path}?vfs=unix'");
+    assert_eq!(node.code(&mut db, &by_uri), 23);
     // A computed name passes the authorizer, but cannot be opened.
     for name in [
         format!("'{path}' || ''"),
@@ -305,24 +220,16 @@ fn temporary_tables_and_sorting_stay_in_memory_and_in_the_connection() {
          {fill} INSERT INTO big SELECT i * 7919 % 20011, printf('%.500c', 'x') FROM n"
     );
     node.must(&mut a, &sql);
-    let rows = node.must(
-        &mut a,
-        "SELECT x, length(y) FROM big ORDER BY x DESC LIMIT 1",
-    );
-    assert_eq!(rows[0][1], Value::Integer(500));
-    assert_eq!(node.run(&mut b, "SELECT * FROM big").unwrap_err().code, 1);
+    let sorted = "SELECT x, length(y) FROM big ORDER BY x DESC LIMIT 1";
+    assert_eq!(node.must(&mut a, sorted)[0][1], Value::Integer(500));
+    assert_eq!(node.code(&mut b, "SELECT * FROM big"), 1);
     assert_eq!(node.log.len(), 1);
     assert_eq!(a.txn_state(), TxnState::None, "of the main database");
 }
 
 #[test]
 fn vacuum_and_auto_vacuum_shrink_every_copy() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(
-        &mut db,
-        "PRAGMA auto_vacuum = FULL; VACUUM; CREATE TABLE t (x)",
-    );
+    let (mut node, mut db) = Node::with("PRAGMA auto_vacuum = FULL; VACUUM; CREATE TABLE t (x)");
     node.must(
         &mut db,
         "INSERT INTO t VALUES (zeroblob(400000)), (zeroblob(100000))",
@@ -346,12 +253,8 @@ fn vacuum_and_auto_vacuum_shrink_every_copy() {
 
 #[test]
 fn a_transaction_over_its_limit_is_full_and_rolled_back() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(
-        &mut db,
-        "PRAGMA cache_size = 10; CREATE TABLE t (x); INSERT INTO t VALUES (1)",
-    );
+    let (mut node, mut db) =
+        Node::with("PRAGMA cache_size = 10; CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     db.set_page_limit(100 * 4096);
     for sql in [
         "INSERT INTO t VALUES (zeroblob(500000))",
@@ -359,28 +262,21 @@ fn a_transaction_over_its_limit_is_full_and_rolled_back() {
         "BEGIN; INSERT INTO t VALUES (zeroblob(390000)); INSERT INTO t VALUES (zeroblob(30000)); COMMIT",
     ] {
         let error = node.run(&mut db, sql).unwrap_err();
-        assert_eq!(
-            (error.code, &error.message[..]),
-            (13, &b"database or disk is full"[..])
-        );
+        assert_eq!(error, failure(13, "database or disk is full"));
         assert!(db.autocommit(), "rolled back: {sql}");
         assert_eq!(db.txn_state(), TxnState::None);
     }
     assert_eq!(node.log.len(), 2);
     node.must(&mut db, "INSERT INTO t VALUES (zeroblob(390000))");
-    assert_eq!(integer(&node.must(&mut db, "SELECT count(*) FROM t")), 2);
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), 2);
 }
 
 #[test]
 fn statements_that_outlive_their_connection_can_only_be_dropped() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(
-        &mut db,
-        "CREATE TABLE t (x); INSERT INTO t VALUES ('text'), ('more')",
-    );
+    let (mut node, mut db) =
+        Node::with("CREATE TABLE t (x); INSERT INTO t VALUES ('text'), ('more')");
     db.grant(node.grant());
-    execute(&mut db, "BEGIN IMMEDIATE; INSERT INTO t VALUES (3)", &[]).unwrap();
+    execute(&mut db, "BEGIN IMMEDIATE; INSERT INTO t VALUES (3)").unwrap();
     let mut stmt = prepare(&mut db, "SELECT x FROM t");
     assert_eq!(stmt.step().unwrap(), Step::Row);
     let interrupt = db.interrupt_handle();
@@ -391,24 +287,19 @@ fn statements_that_outlive_their_connection_can_only_be_dropped() {
     interrupt.interrupt();
     drop(stmt);
     interrupt.interrupt();
-    assert_eq!(
-        integer(&node.must(&mut node.open(), "SELECT count(*) FROM t")),
-        2
-    );
+    assert_eq!(node.integer(&mut node.open(), "SELECT count(*) FROM t"), 2);
 }
 
 #[test]
 fn readers_keep_versions_that_were_voided_under_them() {
-    let mut node = Node::new();
-    let mut writer = node.open();
-    node.must(&mut writer, "CREATE TABLE t (x); INSERT INTO t VALUES (1)");
+    let (mut node, mut writer) = Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     let committed = node.head.clone();
     node.must(&mut writer, "INSERT INTO t VALUES (2), (3)");
     let (mut reader, mut idle) = (node.open(), node.open());
     reader.grant(node.read_grant());
     let mut cursor = prepare(&mut reader, "SELECT x FROM t");
     assert_eq!(cursor.step().unwrap(), Step::Row);
-    assert_eq!(integer(&node.must(&mut idle, "SELECT count(*) FROM t")), 3);
+    assert_eq!(node.integer(&mut idle, "SELECT count(*) FROM t"), 3);
 
     node.head = committed.clone();
     let voided = reader.pinned().unwrap();
@@ -426,46 +317,35 @@ fn readers_keep_versions_that_were_voided_under_them() {
     // Every connection continues from the committed version, including the one whose commit was
     // discarded and those whose caches contain it.
     for db in [&mut writer, &mut reader, &mut idle] {
-        assert_eq!(integer(&node.must(db, "SELECT count(*) FROM t")), 1);
+        assert_eq!(node.integer(db, "SELECT count(*) FROM t"), 1);
     }
     node.must(&mut idle, "INSERT INTO t VALUES (9)");
     assert!(node.head.number() > voided, "numbers are not used again");
     for db in [&mut writer, &mut reader, &mut idle] {
-        assert_eq!(integer(&node.must(db, "SELECT sum(x) FROM t")), 10);
+        assert_eq!(node.integer(db, "SELECT sum(x) FROM t"), 10);
     }
 }
 
 #[test]
 fn reads_of_the_committed_version_do_not_see_own_commits_above_it() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     let committed = node.head.clone();
     node.must(&mut db, "INSERT INTO t VALUES (1)");
-    db.grant(Access {
-        pin: committed,
-        write: Write::None,
-    });
-    assert!(execute(&mut db, "SELECT * FROM t", &[]).unwrap().is_empty());
+    db.grant(reading(committed));
+    assert!(execute(&mut db, "SELECT * FROM t").unwrap().is_empty());
     db.release();
     assert_eq!(node.must(&mut db, "SELECT * FROM t").len(), 1);
 }
 
 #[test]
 fn a_transaction_on_top_of_voided_commits_cannot_pass_for_one_on_the_head() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (x)");
+    let (node, mut db) = Node::with("CREATE TABLE t (x)");
     db.grant(node.grant());
-    execute(
-        &mut db,
-        "INSERT INTO t VALUES (1); BEGIN; INSERT INTO t VALUES (2)",
-        &[],
-    )
-    .unwrap();
+    let sql = "INSERT INTO t VALUES (1); BEGIN; INSERT INTO t VALUES (2)";
+    execute(&mut db, sql).unwrap();
     assert_eq!(db.take_captures().len(), 1, "and no version is made of it");
     db.grant(node.grant());
-    execute(&mut db, "COMMIT", &[]).unwrap();
+    execute(&mut db, "COMMIT").unwrap();
     let write_sets = db.take_captures();
     assert_eq!(write_sets.len(), 1);
     assert_ne!(write_sets[0].base, node.head.number());
@@ -473,9 +353,7 @@ fn a_transaction_on_top_of_voided_commits_cannot_pass_for_one_on_the_head() {
 
 #[test]
 fn pragma_optimize_asks_for_the_turn_to_write() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (a, b); CREATE INDEX i ON t (a)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (a, b); CREATE INDEX i ON t (a)");
     node.must(&mut db, "INSERT INTO t VALUES (1, 1), (1, 2), (2, 3)");
     db.grant(node.read_grant());
     let mut stmt = prepare(&mut db, "PRAGMA optimize(0x10002)");
@@ -488,14 +366,10 @@ fn pragma_optimize_asks_for_the_turn_to_write() {
 
 #[test]
 fn returning_yields_all_rows_and_commits_at_the_end() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(&mut db, "CREATE TABLE t (k INTEGER PRIMARY KEY, v)");
+    let (mut node, mut db) = Node::with("CREATE TABLE t (k INTEGER PRIMARY KEY, v)");
     db.grant(node.grant());
-    let mut stmt = prepare(
-        &mut db,
-        "INSERT INTO t (v) VALUES ('a'), ('b') RETURNING k, v",
-    );
+    let sql = "INSERT INTO t (v) VALUES ('a'), ('b') RETURNING k, v";
+    let mut stmt = prepare(&mut db, sql);
     assert!(!stmt.readonly());
     assert_eq!(stmt.step().unwrap(), Step::Row);
     assert_eq!(stmt.column(0), ColumnRef::Integer(1));
@@ -543,23 +417,17 @@ fn pages_can_be_owned_by_others_and_sent_anywhere() {
 
 #[test]
 fn a_damaged_database_fails_its_check() {
-    let mut node = Node::new();
-    let mut db = node.open();
-    node.must(
-        &mut db,
-        "CREATE TABLE t (x UNIQUE); INSERT INTO t VALUES (zeroblob(100000)), (2)",
-    );
+    let (node, _db) =
+        Node::with("CREATE TABLE t (x UNIQUE); INSERT INTO t VALUES (zeroblob(100000)), (2)");
     node.head.quick_check(&node.vfs).unwrap();
-    let number = next_number();
+    let (number, size) = (next_number(), node.head.page_count());
     let zero = [(PageNo(3), Page::copy_from(&[]))];
-    let damaged = node.head.successor(number, &zero, node.head.page_count());
+    let damaged = node.head.successor(number, &zero, size);
     assert_eq!(damaged.quick_check(&node.vfs).unwrap_err().code & 0xff, 11);
     let mut page_one = *node.head.page(PageNo(1)).unwrap().bytes();
     page_one[18] = 1;
     let journal = [(PageNo(1), Page::copy_from(&page_one))];
-    let other_mode = node
-        .head
-        .successor(number, &journal, node.head.page_count());
+    let other_mode = node.head.successor(number, &journal, size);
     assert_eq!(other_mode.quick_check(&node.vfs).unwrap_err().code, 26);
     let nothing = Version::from_pages(number, []);
     assert_eq!(nothing.quick_check(&node.vfs).unwrap_err().code, 26);

@@ -10,10 +10,7 @@ fn types(node: &mut Node, db: &mut Db, sql: &str) -> Option<String> {
     let sql = sql.replace('\'', "''");
     let asked = format!("SELECT dq_declared_types('{sql}'), (SELECT 1 FROM sqlite_schema)");
     match &node.must(db, &asked)[0][0] {
-        Value::Blob(types) => {
-            let types = String::from_utf8_lossy(types).replace('\0', ",");
-            Some(types)
-        }
+        Value::Blob(types) => Some(String::from_utf8_lossy(types).replace('\0', ",")),
         other => {
             assert_eq!(other, &Value::Null, "{sql}");
             None
@@ -48,11 +45,8 @@ fn the_types_are_those_of_the_newest_schema() {
         ("SELECT", None),
         ("", None),
     ] {
-        assert_eq!(
-            types(&mut node, &mut other, sql).as_deref(),
-            wanted,
-            "{sql}"
-        );
+        let found = types(&mut node, &mut other, sql);
+        assert_eq!(found.as_deref(), wanted, "{sql}");
     }
     let count = node.must(&mut db, "SELECT count(*) FROM t");
     assert_eq!(count, [[Value::Integer(0)]], "nothing is run");
@@ -60,8 +54,7 @@ fn the_types_are_those_of_the_newest_schema() {
 
 #[test]
 fn settings_are_not_changed_by_a_question() {
-    let mut node = Node::new();
-    let mut db = node.open();
+    let (mut node, mut db) = Node::opened();
     let before = node.must(&mut db, "PRAGMA foreign_keys");
     for sql in [
         "PRAGMA foreign_keys = OFF",

@@ -4,8 +4,6 @@ mod common;
 #[path = "common/stock.rs"]
 mod stock;
 
-use std::collections::BTreeMap;
-
 use common::next_number;
 use dq_vfs::{ApplyError, PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo, Version};
 use proptest::prelude::*;
@@ -43,11 +41,8 @@ fn check(version: &Version, want: &[u8]) {
         .map(|page| page.bytes()[PAGE_SIZE - 1])
         .collect();
     assert_eq!(fills, want);
-    for (i, fill) in want.iter().enumerate() {
-        assert_eq!(
-            version.page(PageNo(i as u32 + 1)).unwrap().bytes()[0],
-            *fill
-        );
+    for (number, fill) in (1..).zip(want) {
+        assert_eq!(version.page(PageNo(number)).unwrap().bytes()[0], *fill);
     }
     assert!(version.page(PageNo(0)).is_none());
     assert!(version.page(PageNo(want.len() as u32 + 1)).is_none());
@@ -215,12 +210,12 @@ fn numbers_up_to_the_largest_fit() {
 fn a_successor_shares_the_pages_that_did_not_change() {
     let base = Version::from_pages(next_number(), (0..200).map(|i| page(i as u8)));
     let next = base.successor(next_number(), &[(PageNo(7), page(1))], 200);
-    let mut shared = BTreeMap::new();
-    for (i, (a, b)) in base.pages().zip(next.pages()).enumerate() {
-        *shared.entry(a.is_same(b)).or_insert(0) += 1;
-        assert_eq!(a.is_same(b), i != 6);
-    }
-    assert_eq!(shared, BTreeMap::from([(false, 1), (true, 199)]));
+    let shared: Vec<bool> = base
+        .pages()
+        .zip(next.pages())
+        .map(|(a, b)| a.is_same(b))
+        .collect();
+    assert_eq!(shared, (0..200).map(|i| i != 6).collect::<Vec<_>>());
 }
 
 #[test]

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use super::common::{Node, Random, Rows, Value, execute, next_number};
+use super::common::{Node, Random, Rows, all_rows, execute, next_number, reading};
 use super::stock::{Folder, Stock};
-use dq_vfs::{Access, Db, Error, PartialVersion, Step, Stmt, Version, Write};
+use dq_vfs::{Access, Db, Error, PartialVersion, Stmt, Version};
 
 /// A connection with prepared statements. These are dropped before it.
 struct Client {
@@ -28,23 +28,13 @@ impl Client {
     fn run(&mut self, access: Access, sql: &str) -> Result<Rows, Error> {
         self.db.grant(access);
         // SQLite refuses some statements, such as the creation of a table that exists, without a look at the schema cookie.
-        execute(&mut self.db, "SELECT count(*) FROM sqlite_schema", &[])?;
+        execute(&mut self.db, "SELECT count(*) FROM sqlite_schema")?;
         if !self.prepared.contains_key(sql) {
             let stmt = self.db.prepare(sql.as_bytes())?.stmt.expect("a statement");
             self.prepared.insert(sql.to_owned(), stmt);
         }
         let stmt = self.prepared.get_mut(sql).expect("just prepared");
-        let mut rows = Vec::new();
-        let outcome = loop {
-            match stmt.step() {
-                Ok(Step::Row) => {
-                    let columns = 0..stmt.column_count();
-                    rows.push(columns.map(|i| Value::from(stmt.column(i))).collect());
-                }
-                Ok(Step::Done) => break Ok(rows),
-                Err(error) => break Err(error),
-            }
-        };
+        let outcome = all_rows(stmt);
         stmt.reset();
         outcome
     }
@@ -167,12 +157,8 @@ impl Histories {
             // The others find several versions later what has changed.
             if self.random.one_in(2) {
                 self.note(&format!("reader {who}: {sql}"));
-                let access = Access {
-                    pin: self.follower.clone(),
-                    write: Write::None,
-                };
                 let reader = &mut self.readers[who];
-                let ours = reader.run(access, &sql);
+                let ours = reader.run(reading(self.follower.clone()), &sql);
                 reader.db.release();
                 self.compare(ours, &sql);
             }

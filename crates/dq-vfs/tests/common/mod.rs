@@ -6,9 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dq_vfs::{
-    Access, BindRef, ColumnRef, Db, Error, Step, TxnState, Version, Vfs, Write, WriteSet,
-};
+use dq_vfs::{Access, ColumnRef, Db, Error, Step, Stmt, TxnState, Version, Vfs, Write, WriteSet};
 
 /// Returns a new version number. Numbers are never used twice in a process.
 pub fn next_number() -> u64 {
@@ -48,26 +46,71 @@ impl Node {
         }
     }
 
+    /// Returns a new node, and a connection to its empty database.
+    pub fn opened() -> (Node, Db) {
+        let node = Node::new();
+        let db = node.open();
+        (node, db)
+    }
+
+    /// Returns a new node, and a connection that has run `sql`.
+    #[track_caller]
+    pub fn with(sql: &str) -> (Node, Db) {
+        let (mut node, mut db) = Node::opened();
+        node.must(&mut db, sql);
+        (node, db)
+    }
+
     pub fn open(&self) -> Db {
         Db::open(&self.vfs, b"test", self.head.clone()).unwrap()
     }
 
     /// Returns a grant to read and write the head.
     pub fn grant(&self) -> Access {
-        Access {
-            pin: self.head.clone(),
-            write: Write::Slot {
-                head: self.head.number(),
-            },
-        }
+        let head = self.head.number();
+        self.grant_with(Write::Slot { head })
     }
 
     /// Returns a grant to read the head.
     pub fn read_grant(&self) -> Access {
-        Access {
-            pin: self.head.clone(),
-            write: Write::None,
+        self.grant_with(Write::None)
+    }
+
+    pub fn grant_with(&self, write: Write) -> Access {
+        let pin = self.head.clone();
+        Access { pin, write }
+    }
+
+    /// Returns whether no other connection than `who` holds the write lock.
+    pub fn may_write(&self, who: usize) -> bool {
+        self.holder.is_none_or(|holder| holder == who)
+    }
+
+    /// Lets connection `who` keep the write lock after a job, as long as its transaction writes.
+    pub fn update_holder(&mut self, who: usize, db: &Db) {
+        if db.txn_state() == TxnState::Write {
+            self.holder = Some(who);
+        } else if self.holder == Some(who) {
+            self.holder = None;
         }
+    }
+
+    /// Checks a write set, and makes the next head of it: every node must get the same size from it.
+    #[track_caller]
+    pub fn advance(&mut self, write_set: &WriteSet) {
+        let (pages, size) = (&write_set.pages, write_set.page_count);
+        let numbers: Vec<u32> = pages.iter().map(|(page_no, _)| page_no.0).collect();
+        let ascends = numbers.is_sorted_by(|one, next| one < next);
+        assert!(ascends, "ascending, each once: {numbers:?}");
+        let is_within = numbers.iter().all(|n| (1..=size).contains(n));
+        assert!(is_within, "within the size");
+        assert!(!numbers.is_empty());
+        let is_clear = self.head.check_size(pages, size);
+        assert!(is_clear, "every applier gets the same size");
+        let applied = self.head.apply(2, pages).unwrap();
+        self.head = self.head.successor(next_number(), pages, size);
+        assert_eq!(self.head.page_count(), applied.page_count());
+        assert_eq!(self.head.fingerprint(), applied.fingerprint());
     }
 
     /// Makes versions of the commits of `db`.
@@ -77,10 +120,7 @@ impl Node {
         let base = self.head.number();
         for write_set in write_sets {
             assert_eq!(write_set.base, base, "made on the head");
-            check_capture(&self.head, &write_set);
-            self.head = self
-                .head
-                .successor(next_number(), &write_set.pages, write_set.page_count);
+            self.advance(&write_set);
             self.log.push(write_set);
         }
         if count > 0 {
@@ -92,7 +132,7 @@ impl Node {
     /// Runs all statements of `sql` as one job that may write. Returns the rows of the last one.
     pub fn run(&mut self, db: &mut Db, sql: &str) -> Result<Rows, Error> {
         db.grant(self.grant());
-        let rows = execute(db, sql, &[]);
+        let rows = execute(db, sql);
         self.publish(db);
         db.release();
         rows
@@ -105,77 +145,82 @@ impl Node {
             .unwrap_or_else(|error| panic!("{sql}: {error}"))
     }
 
-    /// Runs `sql` as connection `who`. It takes and keeps the write lock as in the server.
-    pub fn run_as(&mut self, who: usize, db: &mut Db, sql: &str) -> Result<Rows, Error> {
-        let mut grant = self.grant();
-        if self.holder.is_some_and(|holder| holder != who) {
-            grant.write = Write::None;
+    /// Runs a query whose result must be one integer.
+    #[track_caller]
+    pub fn integer(&mut self, db: &mut Db, sql: &str) -> i64 {
+        let rows = self.must(db, sql);
+        match rows.concat()[..] {
+            [Value::Integer(value)] => value,
+            _ => panic!("{sql}: {rows:?}"),
         }
-        db.grant(grant);
-        let rows = execute(db, sql, &[]);
-        self.publish(db);
+    }
+
+    /// Like `run`, for statements that must fail. Returns the error's code.
+    #[track_caller]
+    pub fn code(&mut self, db: &mut Db, sql: &str) -> i32 {
+        self.run(db, sql).expect_err(sql).code
+    }
+
+    #[track_caller]
+    pub fn check_integrity(&mut self, db: &mut Db) {
+        assert_eq!(self.must(db, "PRAGMA integrity_check"), [["ok".into()]]);
+    }
+
+    /// Runs all statements of `sql` as one job that only reads.
+    pub fn read(&self, db: &mut Db, sql: &str) -> Result<Rows, Error> {
+        db.grant(self.read_grant());
+        let rows = execute(db, sql);
         db.release();
-        if db.txn_state() == TxnState::Write {
-            self.holder = Some(who);
-        } else if self.holder == Some(who) {
-            self.holder = None;
-        }
         rows
     }
 }
 
-/// Checks a write set: every node must get the same size from it.
-#[track_caller]
-pub fn check_capture(base: &Version, write_set: &WriteSet) {
-    let numbers: Vec<u32> = write_set
-        .pages
-        .iter()
-        .map(|(page_no, _)| page_no.0)
-        .collect();
-    assert!(
-        numbers.windows(2).all(|pair| pair[0] < pair[1]),
-        "ascending, each once: {numbers:?}"
-    );
-    assert!(
-        numbers
-            .iter()
-            .all(|n| *n >= 1 && *n <= write_set.page_count),
-        "within the size"
-    );
-    assert!(!numbers.is_empty());
-    assert!(
-        base.check_size(&write_set.pages, write_set.page_count),
-        "every applier gets the same size"
-    );
-    let ours = base.successor(1, &write_set.pages, write_set.page_count);
-    let applied = base.apply(2, &write_set.pages).unwrap();
-    assert_eq!(ours.page_count(), applied.page_count());
-    assert_eq!(ours.fingerprint(), applied.fingerprint());
+/// Returns a grant to read a version.
+pub fn reading(pin: Version) -> Access {
+    let write = Write::None;
+    Access { pin, write }
 }
 
-/// Runs all statements of `sql` with the same parameters. Returns the rows of the last one.
-pub fn execute(db: &mut Db, sql: &str, params: &[BindRef<'_>]) -> Result<Rows, Error> {
+pub fn failure(code: i32, message: &str) -> Error {
+    let message = message.into();
+    Error { code, message }
+}
+
+/// Prepares a statement that must be valid.
+#[track_caller]
+pub fn prepare(db: &mut Db, sql: &str) -> Stmt {
+    db.prepare(sql.as_bytes()).unwrap().stmt.unwrap()
+}
+
+/// Runs all statements of `sql` under the present grant. Returns the rows of the last one.
+pub fn execute(db: &mut Db, sql: &str) -> Result<Rows, Error> {
     let mut rest = sql.as_bytes();
     let mut rows = Vec::new();
     while !rest.is_empty() {
         let prepared = db.prepare(rest)?;
         rest = &rest[prepared.tail..];
-        let Some(mut stmt) = prepared.stmt else {
-            continue;
-        };
-        for (i, param) in params.iter().enumerate() {
-            stmt.bind(i + 1, *param)?;
-        }
-        rows.clear();
-        while stmt.step()? == Step::Row {
-            rows.push(
-                (0..stmt.column_count())
-                    .map(|i| Value::from(stmt.column(i)))
-                    .collect(),
-            );
+        if let Some(mut stmt) = prepared.stmt {
+            rows = all_rows(&mut stmt)?;
         }
     }
     Ok(rows)
+}
+
+/// Like `execute`, for statements that must fail. Returns the error's code.
+#[track_caller]
+pub fn code(db: &mut Db, sql: &str) -> i32 {
+    execute(db, sql).expect_err(sql).code
+}
+
+pub fn next_row(stmt: &mut Stmt) -> Result<Option<Vec<Value>>, Error> {
+    let has_row = stmt.step()? == Step::Row;
+    let columns = 0..stmt.column_count();
+    Ok(has_row.then(|| columns.map(|i| stmt.column(i).into()).collect()))
+}
+
+/// Runs a statement to its end, and does not reset it.
+pub fn all_rows(stmt: &mut Stmt) -> Result<Rows, Error> {
+    std::iter::from_fn(|| next_row(stmt).transpose()).collect()
 }
 
 impl From<ColumnRef<'_>> for Value {
@@ -230,13 +275,7 @@ impl Random {
 
 /// Returns the seed and the number of steps of a random test, from the environment or the defaults.
 pub fn seed_and_steps(steps: u64) -> (u64, u64) {
-    let read = |name| {
-        std::env::var(name)
-            .ok()
-            .and_then(|value: String| value.parse().ok())
-    };
-    (
-        read("DQ_VFS_SEED").unwrap_or(1),
-        read("DQ_VFS_STEPS").unwrap_or(steps),
-    )
+    let read = |name| std::env::var(name).ok()?.parse().ok();
+    let seed = read("DQ_VFS_SEED").unwrap_or(1);
+    (seed, read("DQ_VFS_STEPS").unwrap_or(steps))
 }

@@ -5,9 +5,9 @@
 
 #![allow(unreachable_pub, reason = "a module of tests")]
 
-use dq_vfs::{Db, Error, PageNo, Step, Stmt, Version};
+use dq_vfs::{Db, Error, PageNo, Stmt, Version};
 
-use super::common::{Node, Random, Rows, execute};
+use super::common::{Node, Random, Rows, all_rows};
 
 const SCHEMA: &str = "
     CREATE TABLE note (id INTEGER PRIMARY KEY, parent INT, tag TEXT, text TEXT, size REAL,
@@ -117,11 +117,7 @@ impl Watch {
             Some(stmt) => stmt,
             None => db.prepare(self.sql.as_bytes())?.stmt.expect("a statement"),
         };
-        let mut rows = Vec::new();
-        while stmt.step()? == Step::Row {
-            let columns = 0..stmt.column_count();
-            rows.push(columns.map(|i| stmt.column(i).into()).collect());
-        }
+        let rows = all_rows(&mut stmt)?;
         stmt.reset();
         self.stmt = Some(stmt);
         Ok(rows)
@@ -149,15 +145,11 @@ pub fn run(seed: u64, steps: u64) -> Vec<Watch> {
         writer.rollback();
         let changed = before.changes_to(&node.head);
         for watch in &mut watches {
-            if changed
-                .iter()
-                .any(|page| watch.pages.binary_search(page).is_ok())
-            {
+            let was_read = |page| watch.pages.binary_search(page).is_ok();
+            if changed.iter().any(was_read) {
                 watch.run(&mut watcher, &node.head);
             }
-            judge.grant(node.read_grant());
-            let rows = execute(&mut judge, watch.sql, &[]);
-            judge.release();
+            let rows = node.read(&mut judge, watch.sql);
             let name = watch.name;
             assert_eq!(
                 watch.rows, rows,
@@ -165,15 +157,10 @@ pub fn run(seed: u64, steps: u64) -> Vec<Watch> {
             );
         }
     }
-    for Watch {
-        name,
-        runs,
-        changes,
-        ..
-    } in &watches
-    {
+    for watch in &watches {
+        let (name, runs, changes) = (watch.name, watch.runs, watch.changes);
         println!("{name}: {runs} runs, {changes} changes");
-        assert!(*runs < steps, "{name} is run again after every transaction");
+        assert!(runs < steps, "{name} is run again after every transaction");
     }
     watches
 }

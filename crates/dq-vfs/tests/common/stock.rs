@@ -6,10 +6,10 @@
 use std::ffi::{CStr, CString, c_int};
 use std::path::{Path, PathBuf};
 
-use dq_vfs::Error;
+use dq_vfs::{Db, Error};
 use libsqlite3_sys as sqlite;
 
-use super::common::{Rows, Value};
+use super::common::{Node, Rows, Value};
 
 /// A connection to a file in WAL mode, through SQLite's own VFS.
 pub struct Stock(*mut sqlite::sqlite3);
@@ -39,6 +39,35 @@ impl Drop for Folder {
     }
 }
 
+/// A new database of this VFS, and one of SQLite's own, on which the same statements run.
+pub struct Both {
+    node: Node,
+    ours: Db,
+    stock: Stock,
+    _folder: Folder,
+}
+
+impl Both {
+    pub fn new(name: &str) -> Both {
+        let folder = Folder::new(name);
+        let (node, ours) = Node::opened();
+        Both {
+            node,
+            ours,
+            stock: Stock::open(&folder.path().join("stock.db")),
+            _folder: folder,
+        }
+    }
+
+    /// Runs `sql` on both databases, whose results must be equal.
+    #[track_caller]
+    pub fn run(&mut self, sql: &str) -> Result<Rows, Error> {
+        let result = self.node.run(&mut self.ours, sql);
+        assert_eq!(result, self.stock.execute(sql), "{sql}");
+        result
+    }
+}
+
 impl Stock {
     pub fn open(path: &Path) -> Stock {
         let name = CString::new(path.to_str().unwrap()).unwrap();
@@ -51,9 +80,8 @@ impl Stock {
             unsafe { sqlite::sqlite3_open_v2(name.as_ptr(), &mut db, flags, c"unix".as_ptr()) };
         assert_eq!(rc, sqlite::SQLITE_OK);
         let stock = Stock(db);
-        stock
-            .execute("PRAGMA journal_mode=WAL; PRAGMA synchronous=OFF; PRAGMA foreign_keys=ON")
-            .unwrap();
+        let settings = "PRAGMA journal_mode=WAL; PRAGMA synchronous=OFF; PRAGMA foreign_keys=ON";
+        stock.execute(settings).unwrap();
         stock
     }
 
