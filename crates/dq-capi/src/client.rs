@@ -8,10 +8,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use dq_client::Member;
 use dq_client::protocol::Protocol;
 use dq_client::signals::Uninterrupted;
 use dq_server::Dial;
-use dq_wire::{Request, Response, Role, Server};
+use dq_wire::{Request, Response, Role};
 
 /// Time limit for a connection, and for each request.
 pub(crate) const STEP: Duration = Duration::from_secs(5);
@@ -54,11 +55,11 @@ impl Client {
     }
 
     /// Returns the members, as this server knows them.
-    pub(crate) fn members(&mut self) -> Result<Vec<Server>, Error> {
+    pub(crate) fn members(&mut self) -> Result<Vec<Member>, Error> {
         self.call(&Request::Cluster { format: 1 }, |response| match response {
             Response::Servers { list } => Some(
                 list.iter()
-                    .map(|entry| Server {
+                    .map(|entry| Member {
                         id: entry.id,
                         address: lossy(entry.address),
                         role: entry.role,

@@ -35,18 +35,16 @@ fn value<T>(name: &str, parse: impl Fn(&str) -> Option<T>, default: T) -> T {
     })
 }
 
+fn millis(name: &str, default: u64) -> Duration {
+    Duration::from_millis(value(name, |text| text.parse().ok(), default))
+}
+
 pub(crate) fn busy_timeout() -> Duration {
-    let ms = value(BUSY_TIMEOUT, |text| text.parse().ok(), BUSY_TIMEOUT_MS);
-    Duration::from_millis(ms)
+    millis(BUSY_TIMEOUT, BUSY_TIMEOUT_MS)
 }
 
 pub(crate) fn idle_transaction_timeout() -> Duration {
-    let ms = value(
-        IDLE_TRANSACTION_TIMEOUT,
-        |text| text.parse().ok(),
-        IDLE_TRANSACTION_TIMEOUT_MS,
-    );
-    Duration::from_millis(ms)
+    millis(IDLE_TRANSACTION_TIMEOUT, IDLE_TRANSACTION_TIMEOUT_MS)
 }
 
 pub(crate) fn read_mode() -> ReadMode {

@@ -5,7 +5,6 @@
 //! stopped no new call begins.
 
 use std::ffi::{CString, c_char, c_int, c_void};
-use std::fmt;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -21,6 +20,7 @@ pub(crate) type ConnectFn =
     unsafe extern "C" fn(arg: *mut c_void, address: *const c_char, fd: *mut c_int) -> c_int;
 
 /// A connect function and its argument.
+#[derive(Debug)]
 pub(crate) struct Dialer {
     function: ConnectFn,
     arg: *mut c_void,
@@ -40,12 +40,6 @@ struct Gate {
 unsafe impl Send for Dialer {}
 // SAFETY: as above; everything else in it is synchronised.
 unsafe impl Sync for Dialer {}
-
-impl fmt::Debug for Dialer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Dialer").finish_non_exhaustive()
-    }
-}
 
 impl Dialer {
     pub(crate) fn new(function: ConnectFn, arg: *mut c_void) -> Dialer {

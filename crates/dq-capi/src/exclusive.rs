@@ -32,7 +32,8 @@ impl<T> Exclusive<T> {
         }
         // A thread that panicked has left a usable value: see the callers.
         let mut value = self.value.lock().unwrap_or_else(PoisonError::into_inner);
-        let _held = Held::new(&self.holder, me);
+        self.holder.store(me, Ordering::Relaxed);
+        let _held = Held(&self.holder);
         Some(use_it(&mut value))
     }
 
@@ -44,13 +45,6 @@ impl<T> Exclusive<T> {
 
 /// Clears the holder, after a panic too.
 struct Held<'a>(&'a AtomicUsize);
-
-impl<'a> Held<'a> {
-    fn new(holder: &'a AtomicUsize, me: usize) -> Held<'a> {
-        holder.store(me, Ordering::Relaxed);
-        Held(holder)
-    }
-}
 
 impl Drop for Held<'_> {
     fn drop(&mut self) {

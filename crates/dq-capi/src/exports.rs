@@ -115,30 +115,39 @@ pub unsafe extern "C" fn dqlite_node_destroy(node: *mut DqliteNode) {
     }));
 }
 
-/// Defines functions that call a method of a node under its lock, and return a code.
-macro_rules! node_functions {
-    ($($(#[$doc:meta])* fn $name:ident($($arg:ident: $type:ty),*) = $method:expr;)*) => {$(
+/// Defines functions that call a method of a node or a server under its lock, and return a code. They use the `call` that
+/// is in scope.
+macro_rules! functions {
+    ($handle:ty => $object:ty;
+     $($(#[$doc:meta])* fn $name:ident($($arg:ident: $type:ty),*) = $method:expr;)*) => {$(
         $(#[$doc])*
         #[unsafe(no_mangle)]
-        pub unsafe extern "C" fn $name(node: *mut DqliteNode $(, $arg: $type)*) -> c_int {
-            let method = method($method);
-            // SAFETY: a node.
-            unsafe { call(node, method) }
+        pub unsafe extern "C" fn $name(handle: *mut $handle $(, $arg: $type)*) -> c_int {
+            let method = $crate::exports::method::<$object, _>($method);
+            // SAFETY: NULL, or a node or a server as the type says.
+            unsafe { call(handle, method) }
         }
     )*};
 }
+pub(crate) use functions;
 
-/// Gives a closure the type that [`call`] expects.
-fn method<F: FnOnce(&mut NodeObject) -> Result<()>>(method: F) -> F {
+/// Gives a closure the type that `call` expects.
+pub(crate) fn method<T, F: FnOnce(&mut T) -> Result<()>>(method: F) -> F {
     method
 }
 
-node_functions! {
+functions! {
+    DqliteNode => NodeObject;
+
     /// Binds an address at once; the node listens on it from its start on.
     fn dqlite_node_set_bind_address(address: *const c_char) = |object| {
         // SAFETY: a C string.
         object.bind(&unsafe { text(address) }?)
     };
+
+    /// Sets the function that connects to other nodes; NULL for plain sockets.
+    fn dqlite_node_set_connect_func(function: Option<ConnectFn>, arg: *mut c_void) =
+        |object| object.set_dialer(function.map(|function| Dialer::new(function, arg)));
 
     /// Sets the one-way network latency, ns.
     fn dqlite_node_set_network_latency(ns: c_ulonglong) = |object| object.set_latency_ns(ns);
@@ -221,18 +230,6 @@ pub unsafe extern "C" fn dqlite_node_get_bind_address(node: *mut DqliteNode) -> 
         text.map_or(ptr::null(), |text| text.as_ptr())
     });
     bound.unwrap_or(ptr::null())
-}
-
-/// Sets the function that connects to other nodes; NULL for plain sockets.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn dqlite_node_set_connect_func(
-    node: *mut DqliteNode,
-    function: Option<ConnectFn>,
-    arg: *mut c_void,
-) -> c_int {
-    let dialer = function.map(|function| Dialer::new(function, arg));
-    // SAFETY: a node.
-    unsafe { call(node, |object| object.set_dialer(dialer)) }
 }
 
 /// Transfers leadership and vote to other nodes.

@@ -11,8 +11,9 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use dq_client::Member;
 use dq_server::Dial;
-use dq_wire::{Role, Server};
+use dq_wire::Role;
 
 use crate::client::{Client, Error, find_leader};
 use crate::code::{self, error};
@@ -20,7 +21,7 @@ use crate::code::{self, error};
 /// Longest time for a new leader to appear.
 const ELECTION: Duration = Duration::from_secs(10);
 
-/// Pause between two questions for the new leader.
+/// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The transfer of the duties of a running node.
@@ -42,14 +43,15 @@ impl Handover {
 /// Transfers the duties of the node with this id and address.
 fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
     let mut own = Client::connect(dialer, address)?;
-    let mut leads = own.leader()?.is_some_and(|(leader, _)| leader == id);
+    let leads = own.leader()?.is_some_and(|(leader, _)| leader == id);
     let mut members = own.members()?;
-    if role_of(&members, id) != Some(Role::Voter) {
+    let this = members.iter().find(|server| server.id == id);
+    if this.is_none_or(|server| server.role != Role::Voter) {
         return Ok(());
     }
     let mut promoted = false;
     if leads {
-        let voter = |server: &&Server| server.role == Role::Voter;
+        let voter = |server: &&Member| server.role == Role::Voter;
         let next = match answering(dialer, members.iter().filter(voter), id) {
             Some(next) => next,
             None => {
@@ -60,20 +62,16 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
             }
         };
         own.transfer(next.id)?;
-        leads = false;
     }
     let deadline = Instant::now() + ELECTION;
-    let (mut leader, found) = loop {
+    let (found, mut leader) = retry(deadline, || {
         let others = members.iter().map(|server| server.address.as_str());
-        match find_leader(dialer, others) {
+        match find_leader(dialer, others)? {
             // The answer may be older than the transfer.
-            Ok((leader, client)) if leader != id || leads => break (client, leader),
-            Ok(_) if Instant::now() < deadline => thread::sleep(PAUSE),
-            Err(_) if Instant::now() < deadline => thread::sleep(PAUSE),
-            Ok(_) => return Err("no other server has become leader".to_owned()),
-            Err(error) => return Err(error),
+            (leader, _) if leader == id => Err("no other server has become leader".to_owned()),
+            found => Ok(found),
         }
-    };
+    })?;
     log::info!("node {id}: {found} leads now");
     if !promoted {
         members = leader.members()?;
@@ -83,8 +81,8 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
     retry(deadline, || leader.assign(id, Role::Spare))
 }
 
-/// Repeats a change, since a leader accepts none before it has committed an entry of its term.
-fn retry(deadline: Instant, mut step: impl FnMut() -> Result<(), Error>) -> Result<(), Error> {
+/// Repeats a step: an election takes time, and a leader accepts no change before it has committed an entry of its term.
+fn retry<T>(deadline: Instant, mut step: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
     loop {
         match step() {
             Err(_) if Instant::now() < deadline => thread::sleep(PAUSE),
@@ -95,7 +93,7 @@ fn retry(deadline: Instant, mut step: impl FnMut() -> Result<(), Error>) -> Resu
 
 /// Returns a member that can become voter in place of this node; standbys first, since they have
 /// the data.
-fn candidate(dialer: &dyn Dial, members: &[Server], id: u64) -> Result<Server, Error> {
+fn candidate(dialer: &dyn Dial, members: &[Member], id: u64) -> Result<Member, Error> {
     let with = |role: Role| members.iter().filter(move |server| server.role == role);
     answering(dialer, with(Role::Standby).chain(with(Role::Spare)), id)
         .ok_or_else(|| "no other server can become a voter".to_owned())
@@ -104,9 +102,9 @@ fn candidate(dialer: &dyn Dial, members: &[Server], id: u64) -> Result<Server, E
 /// Returns the first of these servers, other than this node, that answers.
 fn answering<'a>(
     dialer: &dyn Dial,
-    mut servers: impl Iterator<Item = &'a Server>,
+    mut servers: impl Iterator<Item = &'a Member>,
     id: u64,
-) -> Option<Server> {
+) -> Option<Member> {
     servers
         .find(|server| {
             server.id != id
@@ -115,9 +113,4 @@ fn answering<'a>(
                     .is_ok()
         })
         .cloned()
-}
-
-fn role_of(members: &[Server], id: u64) -> Option<Role> {
-    let own = members.iter().find(|server| server.id == id);
-    own.map(|server| server.role)
 }

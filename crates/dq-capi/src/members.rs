@@ -60,12 +60,8 @@ pub(crate) unsafe fn read_extended(infos: *const u64, count: c_int) -> Result<Co
         if words[WORDS..].iter().any(|word| *word != 0) {
             return Err(misuse("dqlite_node_info_ext has unknown fields"));
         }
-        let role = match words[3] {
-            0 => Role::Voter,
-            1 => Role::Standby,
-            2 => Role::Spare,
-            other => return Err(misuse(format!("{other} is no role"))),
-        };
+        let role = words[3];
+        let role = Role::from_wire(role).ok_or_else(|| misuse(format!("{role} is no role")))?;
         let address = usize::try_from(words[2]).unwrap_or(0) as *const c_char;
         servers.push(Server {
             id: words[1],

@@ -16,9 +16,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dq_raft::disk::Disk;
 use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
-use dq_server::RoleTargets;
 use dq_server::{
-    BindAddr, BoundSocket, Dial, Node, NodeBuilder, PlainDialer, StartError, UnixPeers,
+    BindAddr, BoundSocket, Dial, Node, NodeBuilder, PlainDialer, RoleTargets, StartError, UnixPeers,
 };
 use dq_vfs::Extension;
 use dq_wire::Configuration;
@@ -112,8 +111,7 @@ impl NodeObject {
     /// Checks that a node can use the directory. Changes nothing, and works beside a node that runs
     /// on it.
     pub(crate) fn probe(&self) -> Result<()> {
-        dq_vfs::check_sqlite()
-            .map_err(|why| error(String::from_utf8_lossy(&why.message).into_owned()))?;
+        dq_vfs::check_sqlite().map_err(|why| error(String::from_utf8_lossy(&why.message)))?;
         let disk = DataDir::look(&self.dir).map_err(|why| match why {
             OpenError::PathTooLong => error(format!("raft_uv_init(): {why}")),
             why => error(format!("raft_init(): io: {why}")),

@@ -259,19 +259,12 @@ fn fetch(
     add: bool,
 ) -> std::result::Result<Vec<Member>, client::Error> {
     let (_, mut leader) = find_leader(dialer, contacts.iter().map(String::as_str))?;
-    let mut servers = leader.members()?;
-    if add && !servers.iter().any(|server| server.id == info.id) {
+    let members = leader.members()?;
+    if add && !members.iter().any(|member| member.id == info.id) {
         leader.add(info.id, &info.address)?;
-        servers = leader.members()?;
+        return leader.members();
     }
-    Ok(servers
-        .into_iter()
-        .map(|server| Member {
-            id: server.id,
-            address: server.address,
-            role: server.role,
-        })
-        .collect())
+    Ok(members)
 }
 
 /// Renews the list of members, on a thread of its own.
@@ -315,10 +308,8 @@ impl Refresher {
     fn stop(&self) {
         // Fails only if the thread could not be started.
         let _ = self.stop.send(());
-        *self
-            .may_write
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = false;
+        let may_write = self.may_write.lock();
+        *may_write.unwrap_or_else(PoisonError::into_inner) = false;
     }
 }
 
@@ -348,10 +339,8 @@ fn read_info(dir: &Path) -> Result<Option<Info>> {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(why) => return Err(error(format!("cannot read {INFO}: {why}"))),
     };
-    match parse_info(&text) {
-        Some(info) => Ok(Some(info)),
-        None => Err(error(format!("{INFO} is damaged"))),
-    }
+    let info = parse_info(&text).ok_or_else(|| error(format!("{INFO} is damaged")))?;
+    Ok(Some(info))
 }
 
 fn parse_info(text: &str) -> Option<Info> {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::code::{ERROR, MISUSE, OK, Result, misuse};
 use crate::dial::ConnectFn;
 use crate::exclusive::Exclusive;
-use crate::exports::{path, text};
+use crate::exports::{functions, path, text};
 use crate::home::Home;
 use crate::server::ServerObject;
 
@@ -64,24 +64,35 @@ pub unsafe extern "C" fn dqlite_server_destroy(server: *mut DqliteServer) {
     }));
 }
 
-/// Sets the address that other nodes use.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn dqlite_server_set_address(
-    server: *mut DqliteServer,
-    address: *const c_char,
-) -> c_int {
-    // SAFETY: a server and a C string.
-    unsafe { call(server, |object| object.set_address(text(address)?)) }
-}
+functions! {
+    DqliteServer => ServerObject;
 
-/// Sets whether this server begins the cluster.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn dqlite_server_set_auto_bootstrap(
-    server: *mut DqliteServer,
-    on: bool,
-) -> c_int {
-    // SAFETY: a server.
-    unsafe { call(server, |object| object.set_bootstrap(on)) }
+    /// Sets the address that other nodes use.
+    fn dqlite_server_set_address(address: *const c_char) = |object| {
+        // SAFETY: a C string.
+        object.set_address(unsafe { text(address) }?)
+    };
+
+    /// Sets whether this server begins the cluster.
+    fn dqlite_server_set_auto_bootstrap(on: bool) = |object| object.set_bootstrap(on);
+
+    /// Sets the address to listen on.
+    fn dqlite_server_set_bind_address(address: *const c_char) = |object| {
+        // SAFETY: a C string.
+        object.set_bind(unsafe { text(address) }?)
+    };
+
+    /// Sets the function that connects to other servers.
+    fn dqlite_server_set_connect_func(function: Option<ConnectFn>, arg: *mut c_void) = |object| {
+        let function = function.ok_or_else(|| misuse("the connect function is NULL"))?;
+        object.set_connect(function, arg)
+    };
+
+    /// Starts a server.
+    fn dqlite_server_start() = ServerObject::start;
+
+    /// Stops a server.
+    fn dqlite_server_stop() = ServerObject::stop;
 }
 
 /// Adds addresses of servers through which this one joins.
@@ -111,39 +122,6 @@ pub unsafe extern "C" fn dqlite_server_set_auto_join(
     unsafe { call(server, |object| object.add_to_join(read()?)) }
 }
 
-/// Sets the address to listen on.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn dqlite_server_set_bind_address(
-    server: *mut DqliteServer,
-    address: *const c_char,
-) -> c_int {
-    // SAFETY: a server and a C string.
-    unsafe { call(server, |object| object.set_bind(text(address)?)) }
-}
-
-/// Sets the function that connects to other servers.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn dqlite_server_set_connect_func(
-    server: *mut DqliteServer,
-    function: Option<ConnectFn>,
-    arg: *mut c_void,
-) -> c_int {
-    // SAFETY: a server.
-    unsafe {
-        call(server, |object| match function {
-            Some(function) => object.set_connect(function, arg),
-            None => Err(misuse("the connect function is NULL")),
-        })
-    }
-}
-
-/// Starts a server.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn dqlite_server_start(server: *mut DqliteServer) -> c_int {
-    // SAFETY: a server.
-    unsafe { call(server, ServerObject::start) }
-}
-
 /// Returns its id, or 0 before the first start.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_get_id(server: *mut DqliteServer) -> c_ulonglong {
@@ -169,13 +147,6 @@ pub unsafe extern "C" fn dqlite_server_handover(server: *mut DqliteServer) -> c_
         Some(handover) => answer(|| handover.run()),
         None => code,
     }
-}
-
-/// Stops a server.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn dqlite_server_stop(server: *mut DqliteServer) -> c_int {
-    // SAFETY: a server.
-    unsafe { call(server, ServerObject::stop) }
 }
 
 /// Runs a method of a server under its lock: its failure becomes a code, and so does a panic.

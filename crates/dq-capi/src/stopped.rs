@@ -8,7 +8,7 @@
 //! go-dqlite binds to a name that the kernel has chosen for an earlier socket, and always sets a connect function.
 //! A program may choose the same form of a name for a node of its own, `@19001`: the next node gets it.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::Shutdown;
 use std::os::unix::net::UnixListener;
@@ -27,7 +27,7 @@ const ADDRESSES_MAX: usize = 64;
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The addresses that are open, by name.
-static OPEN: Mutex<Option<HashMap<Vec<u8>, Open>>> = Mutex::new(None);
+static OPEN: Mutex<BTreeMap<Vec<u8>, Open>> = Mutex::new(BTreeMap::new());
 
 /// An address of a stopped node.
 struct Open {
@@ -47,7 +47,6 @@ pub(crate) fn turn_away(address: &BindAddr, listener: UnixListener) {
         return;
     };
     let mut open = open();
-    let open = open.get_or_insert_default();
     if open.len() >= ADDRESSES_MAX {
         log::warn!(
             "{ADDRESSES_MAX} nodes of this process have stopped: the last one's address is closed"
@@ -82,7 +81,7 @@ pub(crate) fn release(address: &BindAddr) {
     let BindAddr::Abstract(name) = address else {
         return;
     };
-    let found = open().as_mut().and_then(|open| open.remove(name));
+    let found = open().remove(name);
     // Accepting fails with EINVAL from then on.
     if let Some(Open { listener, thread }) = found
         && SockRef::from(&listener).shutdown(Shutdown::Both).is_ok()
@@ -91,7 +90,7 @@ pub(crate) fn release(address: &BindAddr) {
     }
 }
 
-fn open() -> MutexGuard<'static, Option<HashMap<Vec<u8>, Open>>> {
+fn open() -> MutexGuard<'static, BTreeMap<Vec<u8>, Open>> {
     // Each change is one call.
     OPEN.lock().unwrap_or_else(PoisonError::into_inner)
 }

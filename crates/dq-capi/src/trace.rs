@@ -6,7 +6,7 @@
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
@@ -80,7 +80,11 @@ pub(crate) fn set_function(call: Option<LogFn>, arg: *mut c_void, level: c_int) 
         (_, 4) => LevelFilter::Error,
         _ => return false,
     };
-    *SINK.lock_to_change() = call.map(|call| Function { call, arg, level });
+    let function = call.map(|call| Function { call, arg, level });
+    *SINK
+        .function
+        .write()
+        .unwrap_or_else(PoisonError::into_inner) = function;
     install();
     true
 }
@@ -93,15 +97,7 @@ fn install() {
     let function = SINK.function().map_or(LevelFilter::Off, |f| f.level);
     let wanted = [&SINK.raft, &SINK.rest].map(|level| level.load(Ordering::Relaxed));
     let most = wanted.into_iter().max().unwrap_or(0).max(function as usize);
-    let levels = [
-        LevelFilter::Off,
-        LevelFilter::Error,
-        LevelFilter::Warn,
-        LevelFilter::Info,
-        LevelFilter::Debug,
-        LevelFilter::Trace,
-    ];
-    log::set_max_level(levels[most.min(levels.len() - 1)]);
+    log::set_max_level(LevelFilter::iter().nth(most).unwrap_or(LevelFilter::Trace));
 }
 
 /// Returns the level for a variable's value. Invalid values mean everything, as in C dqlite.
@@ -119,11 +115,6 @@ impl Sink {
     fn function(&self) -> RwLockReadGuard<'_, Option<Function>> {
         // A plain value, consistent at any time.
         self.function.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_to_change(&self) -> RwLockWriteGuard<'_, Option<Function>> {
-        let locked = self.function.write();
-        locked.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns whether stderr gets this record.
