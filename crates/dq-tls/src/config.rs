@@ -187,7 +187,10 @@ impl TlsConfig {
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.looked.elapsed() >= LOOK {
-            state.look(&self.0.files);
+            let stamp = self.0.files.stamp();
+            if stamp != state.stamp {
+                state.read(&self.0.files, stamp);
+            }
             for warning in state.expiry.warnings(SystemTime::now()) {
                 log::warn!("{warning}");
             }
@@ -198,13 +201,6 @@ impl TlsConfig {
 }
 
 impl State {
-    fn look(&mut self, files: &Files) {
-        let stamp = files.stamp();
-        if stamp != self.stamp {
-            self.read(files, stamp);
-        }
-    }
-
     fn read(&mut self, files: &Files, stamp: Stamp) {
         let usable = files.load().and_then(|new| match &new.unvouched {
             Some(why) if self.loaded.unvouched.is_none() => Err(files.unvouched(why)),
@@ -323,35 +319,26 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let bytes = read(path)?;
+    let label = b"BEGIN ENCRYPTED PRIVATE KEY";
+    let is_encrypted = || bytes.windows(label.len()).any(|part| part == label);
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| match error {
-        pem::Error::NoItemsFound => {
-            let encrypted = b"BEGIN ENCRYPTED PRIVATE KEY";
-            if bytes.windows(encrypted.len()).any(|part| part == encrypted) {
-                at(
-                    path,
-                    &"the key is encrypted: it has to be stored without a passphrase",
-                )
-            } else {
-                at(path, &"holds no private key (in PEM)")
-            }
+        pem::Error::NoItemsFound if is_encrypted() => {
+            let why = "the key is encrypted: it has to be stored without a passphrase";
+            at(path, &why)
         }
+        pem::Error::NoItemsFound => at(path, &"holds no private key (in PEM)"),
         error => at(path, &error),
     })
 }
 
 impl fmt::Debug for TlsConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Files {
-            certificate,
-            key,
-            authorities,
-            node_name,
-        } = &self.0.files;
+        let files = &self.0.files;
         f.debug_struct("TlsConfig")
-            .field("certificate", certificate)
-            .field("key", key)
-            .field("authorities", authorities)
-            .field("node_name", node_name)
+            .field("certificate", &files.certificate)
+            .field("key", &files.key)
+            .field("authorities", &files.authorities)
+            .field("node_name", &files.node_name)
             .finish()
     }
 }
@@ -365,7 +352,7 @@ impl fmt::Display for TlsError {
 impl std::error::Error for TlsError {}
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::fs::{self, File};
     use std::thread;
 
@@ -374,7 +361,7 @@ mod tests {
     use super::*;
 
     /// Replaces the certificate and the key by others of the same size, which are valid from a time on.
-    fn renew(dir: &Path, valid_from: SystemTime, changed: SystemTime) {
+    pub(crate) fn renew(dir: &Path, valid_from: SystemTime, changed: SystemTime) {
         let mut params = CertificateParams::new(vec!["a.example".to_owned()]).expect("a name");
         let since_1970 = valid_from.duration_since(SystemTime::UNIX_EPOCH);
         params.not_before = date_time_ymd(1970, 1, 1) + since_1970.expect("after 1970");
@@ -389,7 +376,7 @@ mod tests {
         }
     }
 
-    fn load(dir: &Path) -> TlsConfig {
+    pub(crate) fn load(dir: &Path) -> TlsConfig {
         let [cert, key] = ["cert", "key"].map(|name| dir.join(name));
         let tls = TlsConfig::from_pem(&cert, key, &cert).expect("they are good");
         tls.check_node().expect("a node's");

@@ -213,11 +213,12 @@ fn host(address: &str) -> &str {
 mod tests {
     use std::os::unix::net::UnixStream;
     use std::thread;
+    use std::time::UNIX_EPOCH;
 
-    use rcgen::{CertificateParams, KeyPair};
     use rustls::{ServerConnection, StreamOwned};
 
     use super::*;
+    use crate::config::tests::{load, renew};
 
     /// A socket whose buffer is full.
     struct Full;
@@ -235,13 +236,8 @@ mod tests {
     #[test]
     fn what_could_not_be_written_does_not_arrive_with_the_end() {
         let dir = tempfile::tempdir().expect("a directory");
-        let [cert, key] = ["cert", "key"].map(|name| dir.path().join(name));
-        let pair = KeyPair::generate().expect("a key can be made");
-        let params = CertificateParams::new(vec!["a.example".to_owned()]).expect("a name");
-        let signed = params.self_signed(&pair).expect("it signs");
-        std::fs::write(&cert, signed.pem()).expect("written");
-        std::fs::write(&key, pair.serialize_pem()).expect("written");
-        let tls = TlsConfig::from_pem(&cert, key, &cert).expect("they are good");
+        renew(dir.path(), UNIX_EPOCH, UNIX_EPOCH);
+        let tls = load(dir.path());
 
         let (near, far) = UnixStream::pair().expect("a pair");
         let accepted = ServerConnection::new(tls.server()).expect("a connection");

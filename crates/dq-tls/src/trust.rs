@@ -87,9 +87,7 @@ impl Trust {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let Some((own, between)) = chain.split_first() else {
-            return Err(Error::NoCertificatesPresented);
-        };
+        let (own, between) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
         self.verify_client_cert(own, between, now)?;
         self.check_node(chain, now)
     }
@@ -100,9 +98,7 @@ impl Trust {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let Some((own, between)) = chain.split_first() else {
-            return Err(Error::NoCertificatesPresented);
-        };
+        let (own, between) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
         let algorithms = self.provider.signature_verification_algorithms.all;
         let parsed = ParsedCertificate::try_from(own)?;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, between, now, algorithms)
@@ -137,16 +133,12 @@ impl Trust {
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), Error> {
-        match self
-            .servers
-            .verify_server_cert(cert, between, name, &[], now)
-        {
-            Ok(_) => Ok(()),
-            Err(error) => {
-                self.unless_trusted(cert, error)?;
-                verify_server_name(&ParsedCertificate::try_from(cert)?, name)
-            }
+        let servers = &self.servers;
+        if let Err(error) = servers.verify_server_cert(cert, between, name, &[], now) {
+            self.unless_trusted(cert, error)?;
+            verify_server_name(&ParsedCertificate::try_from(cert)?, name)?;
         }
+        Ok(())
     }
 }
 
