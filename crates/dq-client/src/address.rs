@@ -260,26 +260,27 @@ fn connect_abstract(name: &str) -> io::Result<Network> {
 mod tests {
     use super::*;
     use std::mem::MaybeUninit;
-    use std::net::TcpListener;
+    use std::net::{TcpListener, TcpStream};
 
     const TIMEOUT: Duration = Duration::from_secs(5);
+
+    /// Returns both ends of a new connection.
+    fn pair() -> (Network, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+        let address = listener.local_addr().expect("bound").to_string();
+        let stream = Network::connect(&address, TIMEOUT, None).expect("connects");
+        (stream, listener.accept().expect("accepted").0)
+    }
 
     #[test]
     fn host_names_are_resolved_and_the_default_port_is_8080() {
         let resolved = resolve("localhost:9000").expect("resolves");
-        assert!(
-            resolved
-                .iter()
-                .all(|a| a.ip().is_loopback() && a.port() == 9000)
-        );
-        assert_eq!(
-            resolve("127.0.0.1").expect("resolves"),
-            ["127.0.0.1:8080".parse().expect("an address")]
-        );
-        assert_eq!(
-            resolve("::1").expect("resolves"),
-            ["[::1]:8080".parse().expect("an address")]
-        );
+        let is_local = |a: &SocketAddr| a.ip().is_loopback() && a.port() == 9000;
+        assert!(resolved.iter().all(is_local));
+        for (host, want) in [("127.0.0.1", "127.0.0.1:8080"), ("::1", "[::1]:8080")] {
+            let want = want.parse().expect("an address");
+            assert_eq!(resolve(host).expect("resolves"), [want]);
+        }
         assert!(resolve("127.0.0.1:99999").is_err());
     }
 
@@ -326,31 +327,23 @@ mod tests {
 
     #[test]
     fn a_stream_is_stale_when_the_peer_has_closed_or_spoken() {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
-        let address = listener.local_addr().expect("bound").to_string();
-        let mut stream = Network::connect(&address, TIMEOUT, None).expect("connects");
-        let (accepted, _) = listener.accept().expect("accepted");
+        let (mut stream, accepted) = pair();
         assert!(!stream.is_stale());
         drop(accepted);
         // The blocking read returns when the close has arrived.
         assert_eq!(stream.read(&mut [0]).expect("end of stream"), 0);
         assert!(stream.is_stale());
 
-        let stream = Network::connect(&address, TIMEOUT, None).expect("connects");
-        let (mut accepted, _) = listener.accept().expect("accepted");
+        let (stream, mut accepted) = pair();
         accepted.write_all(b"unasked").expect("written");
-        stream
-            .socket
-            .peek(&mut [MaybeUninit::uninit()])
-            .expect("has arrived");
+        let peeked = stream.socket.peek(&mut [MaybeUninit::uninit()]);
+        peeked.expect("has arrived");
         assert!(stream.is_stale());
     }
 
     #[test]
     fn reads_time_out() {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
-        let address = listener.local_addr().expect("bound").to_string();
-        let mut stream = Network::connect(&address, TIMEOUT, None).expect("connects");
+        let (mut stream, _accepted) = pair();
         stream.set_timeout(Some(Duration::ZERO)).expect("set");
         let error = stream.read(&mut [0]).expect_err("nothing comes");
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);

@@ -1,6 +1,6 @@
 //! The members of a cluster, and requests that change them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dq_wire::header::is_identity;
 use dq_wire::{NodeReport, Request, Response, Role, ValueRef};
@@ -80,21 +80,11 @@ impl<'c> Cluster<'c> {
     /// catch up with the log.
     pub fn add(&self, id: u64, address: &str, role: Role) -> Result<()> {
         let mut conn = self.connect()?;
-        empty(
-            &mut conn,
-            &Request::Add {
-                id,
-                address: without_nul(address)?,
-            },
-        )?;
+        let address = without_nul(address)?;
+        empty(&mut conn, &Request::Add { id, address })?;
         if role != Role::Spare {
-            empty(
-                &mut conn,
-                &Request::Assign {
-                    id,
-                    role: role.to_wire(),
-                },
-            )?;
+            let role = role.to_wire();
+            empty(&mut conn, &Request::Assign { id, role })?;
         }
         Ok(())
     }
@@ -115,13 +105,8 @@ impl<'c> Cluster<'c> {
     /// There is no such member, it has this role already, another configuration change is in progress (BUSY),
     /// or the node cannot catch up with the log.
     pub fn assign(&self, id: u64, role: Role) -> Result<()> {
-        empty(
-            &mut self.connect()?,
-            &Request::Assign {
-                id,
-                role: role.to_wire(),
-            },
-        )
+        let role = role.to_wire();
+        empty(&mut self.connect()?, &Request::Assign { id, role })
     }
 
     /// Removes a member.
@@ -138,12 +123,8 @@ impl<'c> Cluster<'c> {
     /// There is no such voter, it leads already, or it did not take over in time.
     pub fn transfer(&self, id: Option<u64>) -> Result<()> {
         // 0 is no valid node id: the leader chooses the voter.
-        let result = empty(
-            &mut self.connect()?,
-            &Request::Transfer {
-                id: id.unwrap_or(0),
-            },
-        );
+        let id = id.unwrap_or(0);
+        let result = empty(&mut self.connect()?, &Request::Transfer { id });
         self.connector().forget_leader();
         result
     }
@@ -217,7 +198,7 @@ impl<'c> Cluster<'c> {
     /// [`ErrorKind::Protocol`]: the leader is a node of C dqlite, which cannot list them.
     pub fn databases(&self) -> Result<Vec<Database>> {
         self.list_databases(|name, bytes| Database {
-            name: String::from_utf8_lossy(name).into_owned(),
+            name: lossy(name),
             bytes,
         })
     }
@@ -256,46 +237,31 @@ impl<'c> Cluster<'c> {
     /// The node cannot be reached.
     pub fn status_at(&self, address: &str) -> Result<Option<NodeStatus>> {
         let mut status = NodeStatus::default();
-        let answered = rows(
-            &mut self.connect_to(address)?,
-            &Request::Status,
-            |names, row| {
-                for (name, value) in names.iter().zip(row) {
-                    match (*name, value) {
-                        (b"version", ValueRef::Text(text)) => {
-                            status.version = lossy(text);
-                        }
-                        (b"last_index", ValueRef::Integer(n)) => status.last_index = *n as u64,
-                        (b"database_bytes", ValueRef::Integer(n)) => {
-                            status.database_bytes = *n as u64
-                        }
-                        (b"http_url", ValueRef::Text(text)) => {
-                            status.http_url = Some(lossy(text));
-                        }
-                        (b"disk", ValueRef::Text(text)) => {
-                            status.disk = Some(lossy(text));
-                        }
-                        (b"process", ValueRef::Integer(n)) => status.process = Some(*n as u64),
-                        (b"silent", ValueRef::Text(ids)) => {
-                            let ids = lossy(ids);
-                            status.silent = ids.split(' ').flat_map(str::parse).collect();
-                        }
-                        (b"votes", ValueRef::Integer(n)) => status.has_no_vote = *n == 0,
-                        (b"report", ValueRef::Blob(bytes)) => {
-                            // What else the node says is of use without it.
-                            status.report = NodeReport::read(bytes).unwrap_or_default();
-                        }
-                        _ => {}
+        let mut conn = self.connect_to(address)?;
+        let answered = rows(&mut conn, &Request::Status, |names, row| {
+            for (name, value) in names.iter().zip(row) {
+                match (*name, value) {
+                    (b"version", ValueRef::Text(text)) => status.version = lossy(text),
+                    (b"last_index", ValueRef::Integer(n)) => status.last_index = *n as u64,
+                    (b"database_bytes", ValueRef::Integer(n)) => status.database_bytes = *n as u64,
+                    (b"http_url", ValueRef::Text(text)) => status.http_url = Some(lossy(text)),
+                    (b"disk", ValueRef::Text(text)) => status.disk = Some(lossy(text)),
+                    (b"process", ValueRef::Integer(n)) => status.process = Some(*n as u64),
+                    (b"silent", ValueRef::Text(ids)) => {
+                        let ids = lossy(ids);
+                        status.silent = ids.split(' ').flat_map(str::parse).collect();
                     }
+                    (b"votes", ValueRef::Integer(n)) => status.has_no_vote = *n == 0,
+                    (b"report", ValueRef::Blob(bytes)) => {
+                        // What else the node says is of use without it.
+                        status.report = NodeReport::read(bytes).unwrap_or_default();
+                    }
+                    _ => {}
                 }
-                Ok(())
-            },
-        );
-        match answered {
-            Ok(()) => Ok(Some(status)),
-            Err(error) if error.kind() == ErrorKind::Protocol => Ok(None),
-            Err(error) => Err(error),
-        }
+            }
+            Ok(())
+        });
+        if_supported(answered.map(|()| status))
     }
 
     /// Returns the statements and open transactions of the clients of the node at `address`, the longest first. `None` if it
@@ -324,11 +290,7 @@ impl<'c> Cluster<'c> {
             statements.push(one);
             Ok(())
         });
-        match answered {
-            Ok(()) => Ok(Some(statements)),
-            Err(error) if error.kind() == ErrorKind::Protocol => Ok(None),
-            Err(error) => Err(error),
-        }
+        if_supported(answered.map(|()| statements))
     }
 
     /// Ends the statement of a connection to the node at `address`: its client gets an error with code 9, or is disconnected
@@ -337,10 +299,8 @@ impl<'c> Cluster<'c> {
     /// # Errors
     /// The connection has no statement any more, or the statement is being committed.
     pub fn end_statement_at(&self, address: &str, id: u64) -> Result<()> {
-        empty(
-            &mut self.connect_to(address)?,
-            &Request::EndStatement { id },
-        )
+        let mut conn = self.connect_to(address)?;
+        empty(&mut conn, &Request::EndStatement { id })
     }
 
     /// Returns the committed state of a database on the leader.
@@ -375,7 +335,7 @@ impl<'c> Cluster<'c> {
     }
 
     fn connect(&self) -> Result<Conn> {
-        let deadline: Instant = leader::deadline(self.connector().config.acquire_timeout);
+        let deadline = leader::deadline(self.connector().config.acquire_timeout);
         let mut conn = self.connector().connect(deadline)?;
         conn.set_timeout(self.timeout)?;
         Ok(conn)
@@ -421,13 +381,21 @@ fn rows(
     Ok(())
 }
 
+/// Returns `None` if the node does not know the request.
+fn if_supported<T>(answer: Result<T>) -> Result<Option<T>> {
+    match answer {
+        Err(error) if error.kind() == ErrorKind::Protocol => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
 fn dump(conn: &mut Conn, database: &[u8]) -> Result<Vec<DatabaseFile>> {
     let name = without_nul(database)?;
     let Response::Files { list } = conn.call(&Request::Dump { name })?.response else {
         return Err(protocol_error());
     };
     let file = |file: &dq_wire::response::File<'_>| DatabaseFile {
-        name: String::from_utf8_lossy(file.name).into_owned(),
+        name: lossy(file.name),
         data: file.data.to_vec(),
     };
     Ok(list.iter().map(file).collect())

@@ -75,121 +75,93 @@ impl Config {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn read_only(self) -> Config {
-        Config {
-            read_only: true,
-            ..self
-        }
+    pub fn read_only(mut self) -> Config {
+        self.read_only = true;
+        self
     }
 
     /// Limits the time to connect to one address. Default: 5 s.
-    pub fn dial_timeout(self, timeout: Duration) -> Config {
-        Config {
-            dial_timeout: timeout,
-            ..self
-        }
+    pub fn dial_timeout(mut self, timeout: Duration) -> Config {
+        self.dial_timeout = timeout;
+        self
     }
 
     /// Limits the time of one search for the leader over all members. Default: 15 s.
-    pub fn attempt_timeout(self, timeout: Duration) -> Config {
-        Config {
-            attempt_timeout: timeout,
-            ..self
-        }
+    pub fn attempt_timeout(mut self, timeout: Duration) -> Config {
+        self.attempt_timeout = timeout;
+        self
     }
 
     /// Limits the time that a request may wait without a byte sent or received. Default: 60 s. `None`:
     /// no limit.
-    pub fn request_timeout(self, timeout: Option<Duration>) -> Config {
-        Config {
-            request_timeout: timeout,
-            ..self
-        }
+    pub fn request_timeout(mut self, timeout: Option<Duration>) -> Config {
+        self.request_timeout = timeout;
+        self
     }
 
     /// Limits the time to get a connection, including the wait for a free one and repeated searches for
     /// the leader. Default: 30 s.
-    pub fn acquire_timeout(self, timeout: Duration) -> Config {
-        Config {
-            acquire_timeout: timeout,
-            ..self
-        }
+    pub fn acquire_timeout(mut self, timeout: Duration) -> Config {
+        self.acquire_timeout = timeout;
+        self
     }
 
     /// Sets the pause between searches for the leader, which doubles from `first` up to `last`. Default:
     /// 10 ms to 1 s.
-    pub fn backoff(self, first: Duration, last: Duration) -> Config {
-        Config {
-            backoff_min: first,
-            backoff_max: last.max(first),
-            ..self
-        }
+    pub fn backoff(mut self, first: Duration, last: Duration) -> Config {
+        self.backoff_min = first;
+        self.backoff_max = last.max(first);
+        self
     }
 
     /// Sets the number of members that a search asks at the same time, at least 1. Default: 10.
-    pub fn probes(self, probes: usize) -> Config {
-        Config {
-            probes: probes.max(1),
-            ..self
-        }
+    pub fn probes(mut self, probes: usize) -> Config {
+        self.probes = probes.max(1);
+        self
     }
 
     /// Sets the maximum number of connections of a pool, at least 1. Default: 8.
-    pub fn pool_size(self, size: usize) -> Config {
-        Config {
-            pool_size: size.max(1),
-            ..self
-        }
+    pub fn pool_size(mut self, size: usize) -> Config {
+        self.pool_size = size.max(1);
+        self
     }
 
     /// Sets the time after which an idle connection is not used again. Default: 60 s.
-    pub fn idle_timeout(self, timeout: Duration) -> Config {
-        Config {
-            idle_timeout: timeout,
-            ..self
-        }
+    pub fn idle_timeout(mut self, timeout: Duration) -> Config {
+        self.idle_timeout = timeout;
+        self
     }
 
     /// Sets the interval at which the node store is updated from the leader. Default: 30 s.
-    pub fn refresh_interval(self, interval: Duration) -> Config {
-        Config {
-            refresh_interval: interval,
-            ..self
-        }
+    pub fn refresh_interval(mut self, interval: Duration) -> Config {
+        self.refresh_interval = interval;
+        self
     }
 
     /// Sets the retry policy of [`Pool::execute`] and the pool's queries. Default: ten attempts.
-    pub fn retry(self, policy: RetryPolicy) -> Config {
-        Config {
-            retry: policy,
-            ..self
-        }
+    pub fn retry(mut self, policy: RetryPolicy) -> Config {
+        self.retry = policy;
+        self
     }
 
     /// Enables TLS on TCP connections, with the client's certificate and the CAs that must have signed the
     /// servers' certificates. Off by default. Connections over abstract Unix sockets are not encrypted.
-    pub fn tls(self, tls: TlsConfig) -> Config {
-        Config {
-            tls: Some(tls),
-            ..self
-        }
+    pub fn tls(mut self, tls: TlsConfig) -> Config {
+        self.tls = Some(tls);
+        self
     }
 
     /// Sets SQL that runs on each new connection of a pool, such as `PRAGMA foreign_keys = ON`. Off by default.
-    pub fn setup(self, sql: &str) -> Config {
-        Config {
-            setup: Some(sql.into()),
-            ..self
-        }
+    pub fn setup(mut self, sql: &str) -> Config {
+        self.setup = Some(sql.into());
+        self
     }
 
     /// Connects to a node in this process without a socket.
     #[doc(hidden)]
-    pub fn entrance(self, entrance: Arc<dyn Entrance>) -> Config {
-        Config {
-            entrance: Some(entrance),
-            ..self
-        }
+    pub fn entrance(mut self, entrance: Arc<dyn Entrance>) -> Config {
+        self.entrance = Some(entrance);
+        self
     }
 
     /// Returns the time limit for asking one server whether it leads.

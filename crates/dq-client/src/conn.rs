@@ -13,7 +13,7 @@
 //! is noticed.
 
 use std::io::{self, Read, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use dq_wire::{Request, Response};
@@ -52,9 +52,7 @@ pub(crate) enum Arrived {
 /// The state that a connection shares with its interrupt handles: the right to write to the socket, and
 /// whether an INTERRUPT has been sent.
 #[derive(Debug)]
-pub(crate) struct Interrupt {
-    state: Mutex<InterruptState>,
-}
+pub(crate) struct Interrupt(Mutex<InterruptState>);
 
 #[derive(Debug)]
 struct InterruptState {
@@ -69,8 +67,7 @@ struct InterruptState {
 
 impl Interrupt {
     fn lock(&self) -> MutexGuard<'_, InterruptState> {
-        // Each change is a single step, so a panic leaves the state consistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        crate::lock(&self.0)
     }
 
     /// Returns the number of the connection's present user.
@@ -146,9 +143,7 @@ impl Conn {
             out,
             broken: false,
             lost: None,
-            interrupt: Arc::new(Interrupt {
-                state: Mutex::new(state),
-            }),
+            interrupt: Arc::new(Interrupt(Mutex::new(state))),
         })
     }
 
@@ -240,19 +235,14 @@ impl Conn {
         if self.broken {
             return Err(Error::new(ErrorKind::Closed, "the connection is broken"));
         }
-        let (address, protocol) = (&self.address, &mut self.protocol);
-        let ready = match self.lost.take() {
-            Some(error) => Err(FillError::Io(error)),
-            None => fill(&mut self.stream, protocol),
-        };
-        let ready = ready.map_err(|error| error.into_error(address).with_outcome(Outcome::Unknown));
-        if let Err(error) = ready {
+        if let Err(error) = self.fill() {
             self.broken = true;
             if dq_tls::is_tls(self.protocol.unread()) {
+                let address = &self.address;
                 let message = format!("{address}: the server talks TLS, and this client does not");
                 return Err(Error::new(ErrorKind::Protocol, message));
             }
-            return Err(error);
+            return Err(error.with_outcome(Outcome::Unknown));
         }
         let mut state = self.interrupt.lock();
         if state.busy && state.sent {
@@ -283,6 +273,18 @@ impl Conn {
         Ok(reply)
     }
 
+    /// Reads until a complete response has been received.
+    fn fill(&mut self) -> Result<()> {
+        let context = |error| Error::io(&self.address, error);
+        if let Some(error) = self.lost.take() {
+            return Err(context(error));
+        }
+        while !self.protocol.is_ready()? {
+            fill_once(|into| self.stream.read(into), &mut self.protocol).map_err(context)?;
+        }
+        Ok(())
+    }
+
     /// Takes what has arrived of the next response. Does not block.
     #[cfg(feature = "tokio")]
     pub(crate) fn arrived(&mut self) -> Arrived {
@@ -292,18 +294,14 @@ impl Conn {
                 Ok(Some(true)) => return Arrived::Whole,
                 Ok(Some(false)) | Err(_) => return Arrived::First,
             }
-            let error = match self.stream.read_now(self.protocol.spare()) {
-                Ok(0) => io::ErrorKind::UnexpectedEof.into(),
-                Ok(n) => {
-                    self.protocol.filled(n);
-                    continue;
-                }
+            match fill_once(|into| self.stream.read_now(into), &mut self.protocol) {
+                Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Arrived::Part,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => error,
-            };
-            self.lose(error);
-            return Arrived::First;
+                Err(error) => {
+                    self.lose(error);
+                    return Arrived::First;
+                }
+            }
         }
     }
 
@@ -353,7 +351,7 @@ impl Conn {
                 self.broken = false;
                 return;
             }
-            match fill_once(&mut self.stream, &mut self.protocol) {
+            match fill_once(|into| self.stream.read(into), &mut self.protocol) {
                 Ok(n) => skipped += n,
                 Err(_) => return,
             }
@@ -367,33 +365,13 @@ impl Drop for Conn {
     }
 }
 
-/// The reason for a failure to receive.
-enum FillError {
-    Io(io::Error),
-    Decode(dq_wire::DecodeError),
-}
-
-impl FillError {
-    fn into_error(self, address: &str) -> Error {
-        match self {
-            FillError::Io(error) => Error::io(address, error),
-            FillError::Decode(error) => error.into(),
-        }
-    }
-}
-
-/// Reads until a complete response has been received.
-fn fill(stream: &mut Stream, protocol: &mut Protocol) -> Result<(), FillError> {
-    while !protocol.is_ready().map_err(FillError::Decode)? {
-        fill_once(stream, protocol).map_err(FillError::Io)?;
-    }
-    Ok(())
-}
-
-/// Reads available data, or waits for some.
-fn fill_once(stream: &mut Stream, protocol: &mut Protocol) -> io::Result<usize> {
+/// Gives the protocol the data of one read. The end of the stream is an error.
+fn fill_once(
+    mut read: impl FnMut(&mut [u8]) -> io::Result<usize>,
+    protocol: &mut Protocol,
+) -> io::Result<usize> {
     loop {
-        match stream.read(protocol.spare()) {
+        match read(protocol.spare()) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(n) => {
                 protocol.filled(n);

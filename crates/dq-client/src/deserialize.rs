@@ -395,10 +395,8 @@ mod tests {
             notes: Vec::new(),
         };
         let batch = batch(&TASK);
-        assert_eq!(
-            Row::new(&batch, 0).deserialize::<Task>().expect("a task"),
-            task
-        );
+        let got = Row::new(&batch, 0).deserialize::<Task>();
+        assert_eq!(got.expect("a task"), task);
     }
 
     #[test]
@@ -410,45 +408,22 @@ mod tests {
 
     #[test]
     fn what_does_not_fit_is_an_error_that_names_the_column() {
-        for (column, value, message) in [
-            (
-                "state",
-                ValueRef::Text(b"lost"),
-                "column 2 (state): unknown variant `lost`",
-            ),
-            (
-                "id",
-                ValueRef::Integer(-1),
-                "column 1 (id): invalid value: integer `-1`",
-            ),
-            (
-                "created",
-                ValueRef::Text(b"now"),
-                "column 0 (created): \"now\" is not of the form",
-            ),
-            ("data", ValueRef::Null, "column 7 (data): invalid type"),
-            (
-                "weight",
-                ValueRef::Integer((1 << 24) + 1),
-                "column 4 (weight): 16777217 is no 32-bit",
-            ),
-        ] {
+        use ValueRef::{Integer, Null, Text};
+        let check = |index: usize, value, message: &str| {
             let mut columns = TASK;
-            for (name, old) in &mut columns {
-                if *name == column {
-                    *old = value;
-                }
-            }
-            let batch = batch(&columns);
-            let error = Row::new(&batch, 0)
-                .deserialize::<Task>()
-                .expect_err("it does not fit");
-            assert!(error.message().starts_with(message), "{error}");
-            assert_eq!(
-                (error.kind(), error.outcome()),
-                (ErrorKind::Type, Outcome::Done)
-            );
-        }
+            columns[index].1 = value;
+            let error = Row::new(&batch(&columns), 0).deserialize::<Task>();
+            let error = error.expect_err("it does not fit");
+            let want = format!("column {index} {message}");
+            assert!(error.message().starts_with(&want), "{error}");
+            assert_eq!(error.kind(), ErrorKind::Type);
+            assert_eq!(error.outcome(), Outcome::Done);
+        };
+        check(2, Text(b"lost"), "(state): unknown variant `lost`");
+        check(1, Integer(-1), "(id): invalid value: integer `-1`");
+        check(0, Text(b"now"), "(created): \"now\" is not of the form");
+        check(7, Null, "(data): invalid type");
+        check(4, Integer((1 << 24) + 1), "(weight): 16777217 is no 32-bit");
         let batch = batch(&TASK[..8]);
         let missing = Row::new(&batch, 0).deserialize::<std::collections::BTreeMap<String, i64>>();
         assert!(missing.is_err());

@@ -116,24 +116,15 @@ impl Error {
     /// Creates an error for a network failure or a timeout, which `std` reports as an I/O error.
     pub(crate) fn io(context: &str, error: io::Error) -> Error {
         // A socket's read timeout is WouldBlock on Unix and TimedOut elsewhere.
-        let timeout = matches!(
-            error.kind(),
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
-        );
+        let (kind, message) = match error.kind() {
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+                (ErrorKind::Timeout, format!("{context}: timeout"))
+            }
+            _ => (ErrorKind::Io, format!("{context}: {error}")),
+        };
         Error {
-            kind: if timeout {
-                ErrorKind::Timeout
-            } else {
-                ErrorKind::Io
-            },
-            code: None,
-            outcome: Outcome::NotDone,
-            message: if timeout {
-                format!("{context}: timeout")
-            } else {
-                format!("{context}: {error}")
-            },
             source: Some(error),
+            ..Error::new(kind, message)
         }
     }
 
@@ -143,11 +134,9 @@ impl Error {
         let message = String::from_utf8_lossy(message).into_owned();
         let (kind, outcome) = classify(code, &message);
         Error {
-            kind,
             code: i32::try_from(code).ok(),
             outcome,
-            message,
-            source: None,
+            ..Error::new(kind, message)
         }
     }
 
@@ -265,53 +254,27 @@ mod tests {
     #[track_caller]
     fn check(code: u64, message: &str, kind: ErrorKind, outcome: Outcome) {
         let error = Error::failure(code, message.as_bytes());
-        assert_eq!(
-            (error.kind(), error.outcome()),
-            (kind, outcome),
-            "{code} {message}"
-        );
+        let got = (error.kind(), error.outcome());
+        assert_eq!(got, (kind, outcome), "{code} {message}");
         assert_eq!(error.sqlite_code(), Some(code as i32));
         assert_eq!(error.message(), message);
     }
 
     #[test]
     fn codes_of_the_server_are_sorted_by_what_to_do_next() {
-        check(10250, "not leader", ErrorKind::NotLeader, Outcome::NotDone);
-        check(
-            10506,
-            "leadership lost",
-            ErrorKind::LeadershipLost,
-            Outcome::Unknown,
-        );
-        check(5, "database is locked", ErrorKind::Busy, Outcome::NotDone);
-        check(517, "database is locked", ErrorKind::Busy, Outcome::NotDone);
-        check(
-            2067,
-            "UNIQUE constraint failed: t.a",
-            ErrorKind::Constraint,
-            Outcome::NotDone,
-        );
-        check(
-            12,
-            "no database opened",
-            ErrorKind::Closed,
-            Outcome::NotDone,
-        );
-        check(
-            1,
-            "near \"selct\": syntax error",
-            ErrorKind::Sql,
-            Outcome::NotDone,
-        );
-        check(10, "leader exec failed", ErrorKind::Sql, Outcome::Unknown);
-        check(0, "empty statement", ErrorKind::Sql, Outcome::NotDone);
-        check(0, "\u{13}\u{6}", ErrorKind::Sql, Outcome::Unknown);
-        check(
-            1005,
-            "unrecognized request type",
-            ErrorKind::Protocol,
-            Outcome::NotDone,
-        );
+        use ErrorKind::{Busy, Closed, Constraint, LeadershipLost, NotLeader, Protocol, Sql};
+        use Outcome::{NotDone, Unknown};
+        check(10250, "not leader", NotLeader, NotDone);
+        check(10506, "leadership lost", LeadershipLost, Unknown);
+        check(5, "database is locked", Busy, NotDone);
+        check(517, "database is locked", Busy, NotDone);
+        check(2067, "UNIQUE constraint failed: t.a", Constraint, NotDone);
+        check(12, "no database opened", Closed, NotDone);
+        check(1, "near \"selct\": syntax error", Sql, NotDone);
+        check(10, "leader exec failed", Sql, Unknown);
+        check(0, "empty statement", Sql, NotDone);
+        check(0, "\u{13}\u{6}", Sql, Unknown);
+        check(1005, "unrecognized request type", Protocol, NotDone);
     }
 
     #[test]

@@ -26,15 +26,16 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_wire::{Request, Response, Role};
+use dq_wire::{Request, Response};
 
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
+use crate::lock;
 use crate::store::{Member, NodeStore};
 
 /// The leader, as reported by a server.
@@ -105,9 +106,8 @@ impl Connector {
     fn attempt(&self, deadline: Instant) -> Result<Conn> {
         let last_leader = || lock(&self.last_leader).clone();
         let before = last_leader();
-        if let Some(conn) = before
-            .as_deref()
-            .and_then(|address| self.try_leader(address))
+        if let Some(address) = &before
+            && let Some(conn) = self.try_leader(address)
         {
             return Ok(conn);
         }
@@ -125,16 +125,13 @@ impl Connector {
         if seeds.is_empty() {
             seeds.clone_from(&members);
         }
-        let known: Vec<String> = members
+        let is_known = |seed: &Member| members.iter().any(|member| member.address == seed.address);
+        let gone: Vec<Member> = seeds
             .iter()
-            .map(|member| member.address.clone())
+            .filter(|seed| !is_known(seed))
+            .cloned()
             .collect();
-        members.extend(
-            seeds
-                .iter()
-                .filter(|seed| !known.contains(&seed.address))
-                .cloned(),
-        );
+        members.extend(gone);
         drop(seeds);
         let end = deadline.min(self::deadline(self.config.attempt_timeout));
         search(&self.config, members, end)
@@ -142,19 +139,11 @@ impl Connector {
 
     fn try_leader(&self, address: &str) -> Option<Conn> {
         let asked = ask(&self.config, address);
-        match asked.and_then(|(conn, leader)| introduce(&self.config, conn, leader.as_ref())) {
-            Ok(conn) => Some(conn),
-            Err(error) => {
-                log::debug!("last leader {address}: {error}");
-                None
-            }
-        }
+        asked
+            .and_then(|(conn, leader)| introduce(&self.config, conn, leader.as_ref()))
+            .inspect_err(|error| log::debug!("last leader {address}: {error}"))
+            .ok()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    // Each change is a single step, so a panic leaves the data consistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Asks all members in parallel, and returns the first connection to a leader.
@@ -162,11 +151,8 @@ fn search(config: &Config, mut members: Vec<Member>, deadline: Instant) -> Resul
     if members.is_empty() {
         return Err(Error::new(ErrorKind::NoLeader, "the node store is empty"));
     }
-    members.sort_by_key(|member| match member.role {
-        Role::Voter => 0,
-        Role::Standby => 1,
-        Role::Spare => 2,
-    });
+    // Voters, standbys, spares.
+    members.sort_by_key(|member| member.role.to_wire());
     let threads = members.len().min(config.probes);
     let queue: VecDeque<String> = members.into_iter().map(|member| member.address).collect();
     let queue = Arc::new(Mutex::new(queue));
@@ -209,10 +195,8 @@ fn search(config: &Config, mut members: Vec<Member>, deadline: Instant) -> Resul
         }
     }
     decided.store(true, Ordering::Relaxed);
-    Err(Error::new(
-        ErrorKind::NoLeader,
-        format!("no leader: {}", reasons.join("; ")),
-    ))
+    let message = format!("no leader: {}", reasons.join("; "));
+    Err(Error::new(ErrorKind::NoLeader, message))
 }
 
 /// Asks one member, and then the leader that it reports.
@@ -238,23 +222,14 @@ fn ask(config: &Config, address: &str) -> Result<(Conn, Option<Leader>)> {
 
 /// Requests the leader from a server. Only voters report one.
 pub(crate) fn leader(conn: &mut Conn) -> Result<Option<Leader>> {
-    let leader = match conn.call(&Request::Leader)?.response {
-        Response::Server { id, address } => {
-            Some((id, str::from_utf8(address).map(ToOwned::to_owned)))
-        }
-        _ => None,
-    };
-    match leader {
-        Some((_, Ok(address))) if address.is_empty() => Ok(None),
-        Some((id, Ok(address))) => Ok(Some(Leader { id, address })),
-        Some((_, Err(_))) | None => {
-            conn.mark_broken();
-            Err(Error::new(
-                ErrorKind::Protocol,
-                "the leader's address is no text",
-            ))
-        }
+    if let Response::Server { id, address } = conn.call(&Request::Leader)?.response
+        && let Ok(address) = String::from_utf8(address.to_vec())
+    {
+        return Ok((!address.is_empty()).then_some(Leader { id, address }));
     }
+    conn.mark_broken();
+    let message = "the leader's address is no text";
+    Err(Error::new(ErrorKind::Protocol, message))
 }
 
 /// Registers the client with the server, if it is the leader, or any node that knows one will do.

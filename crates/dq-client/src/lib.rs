@@ -154,6 +154,8 @@ mod stream;
 mod transaction;
 mod value;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 #[doc(hidden)]
 pub use address::connect_tcp;
 #[cfg(feature = "tokio")]
@@ -182,6 +184,11 @@ pub use transaction::{Transaction, TxMode};
 #[expect(deprecated, reason = "for programs written for earlier releases")]
 pub use value::FromValueError;
 pub use value::{ConversionError, FromValue, Parameter, ToValue, Value, ValueRef};
+
+/// Locks a mutex of this crate. Each change under one is a single step, so a panic leaves the data consistent.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// The program in the crate's README.
 #[cfg(doctest)]

@@ -9,7 +9,7 @@ mod plan;
 
 use std::borrow::Cow;
 use std::cell::Cell;
-use std::fmt::{self, Write};
+use std::fmt;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -70,11 +70,8 @@ impl Migration {
     fn checksum(&self) -> String {
         let text = self.sql.replace("\r\n", "\n");
         let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-        let mut digits = String::new();
-        for byte in digest.as_ref() {
-            write!(digits, "{byte:02x}").expect("a string takes everything");
-        }
-        digits
+        let bytes = digest.as_ref().iter();
+        bytes.map(|byte| format!("{byte:02x}")).collect()
     }
 }
 

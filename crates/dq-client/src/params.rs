@@ -60,8 +60,11 @@ pub(crate) fn unfit(name: &str, error: &ConversionError) -> Error {
     Error::new(ErrorKind::Type, format!("parameter {name}: {error}"))
 }
 
-/// Returns owned values for the parameters of a text, in order.
-pub(crate) fn owned(sql: &str, params: &impl Params) -> Result<Vec<crate::Value>> {
+/// Returns owned values for the parameters of a text, in order. They may go to another thread.
+///
+/// # Errors
+/// The number of values is wrong, or a name is missing.
+pub fn owned(sql: &str, params: &impl Params) -> Result<Vec<crate::Value>> {
     let bindings = params.bindings()?;
     let values = crate::sql::Script::new(sql).bind(&bindings)?;
     let owned = |value| Ok(crate::FromValue::from_value(value)?);

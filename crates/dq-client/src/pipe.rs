@@ -54,8 +54,7 @@ type Locked<'a> = MutexGuard<'a, State>;
 
 impl Pipe {
     fn lock(&self) -> Locked<'_> {
-        // Each change is a single step, so a panic leaves the state consistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        crate::lock(&self.state)
     }
 
     /// Blocks until the state is ready or the connection is closed.

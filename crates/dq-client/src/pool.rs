@@ -55,7 +55,7 @@ struct Inner {
     returned: Condvar,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     /// Unused sessions, the most recently used one last.
     idle: Vec<Idle>,
@@ -87,11 +87,7 @@ impl Pool {
         let inner = Inner {
             connector: Connector::new(config, Box::new(store)),
             database: database.to_owned(),
-            state: Mutex::new(State {
-                idle: Vec::new(),
-                open: 0,
-                refreshed: None,
-            }),
+            state: Mutex::default(),
             returned: Condvar::new(),
         };
         Pool {
@@ -129,7 +125,7 @@ impl Pool {
     }
 
     fn find(&self) -> Result<Connection> {
-        let deadline = leader::deadline(self.inner.connector.config.acquire_timeout);
+        let deadline = leader::deadline(self.config().acquire_timeout);
         loop {
             let mut connection = match self.take(deadline)? {
                 Some(idle) => match self.confirm(idle) {
@@ -141,7 +137,7 @@ impl Pool {
                     // The server has lost its leadership since the search.
                     Err(error) if error.ends_connection() && Instant::now() < deadline => {
                         log::debug!("open: {error}");
-                        thread::sleep(self.inner.connector.config.backoff_min);
+                        thread::sleep(self.config().backoff_min);
                         continue;
                     }
                     Err(error) => return Err(error),
@@ -281,7 +277,6 @@ impl Pool {
     }
 
     /// Returns the settings of this pool.
-    #[cfg(feature = "tokio")]
     pub(crate) fn config(&self) -> &Config {
         &self.inner.connector.config
     }
@@ -335,11 +330,7 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Each change of the state is a single step, so a panic leaves it consistent.
-        self.inner
-            .state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        crate::lock(&self.inner.state)
     }
 
     /// Returns a connection that can be used at once, if there is one.
@@ -358,17 +349,13 @@ impl Pool {
 
     /// Returns an idle session, or `None` if the caller may open a new one, which is already counted.
     fn take(&self, deadline: Instant) -> Result<Option<Idle>> {
-        let config = &self.inner.connector.config;
+        let config = self.config();
         let mut state = self.lock();
         loop {
             // The sessions that have been idle for longest are at the front.
             let now = Instant::now();
-            let idle_too_long = |idle: &Idle| now - idle.since >= config.idle_timeout;
-            let expired = state
-                .idle
-                .iter()
-                .take_while(|idle| idle_too_long(idle))
-                .count();
+            let idle_too_long = |idle: &&Idle| now - idle.since >= config.idle_timeout;
+            let expired = state.idle.iter().take_while(idle_too_long).count();
             state.idle.drain(..expired);
             state.open -= expired;
             if let Some(idle) = state.idle.pop() {
@@ -388,7 +375,7 @@ impl Pool {
 
     /// Checks an idle session, and closes it if it is no longer usable.
     fn confirm(&self, idle: Idle) -> Option<Connection> {
-        let config = &self.inner.connector.config;
+        let config = self.config();
         let mut connection = Connection {
             pool: self.clone(),
             session: Some(idle.session),
@@ -428,7 +415,7 @@ impl Pool {
 
     /// Opens the database on a connection to the leader.
     fn begin(&self, conn: Conn) -> Result<Session> {
-        let config = &self.inner.connector.config;
+        let config = self.config();
         let mut session = Session::open(conn, &self.inner.database, config.read_only)?;
         if let Some(sql) = &config.setup {
             session.execute_batch(sql)?;
@@ -437,10 +424,8 @@ impl Pool {
     }
 
     fn is_refresh_due(&self, state: &State) -> bool {
-        let interval = self.inner.connector.config.refresh_interval;
-        state
-            .refreshed
-            .is_none_or(|last| last.elapsed() >= interval)
+        let is_old = |last: Instant| last.elapsed() >= self.config().refresh_interval;
+        state.refreshed.is_none_or(is_old)
     }
 
     /// Updates the node store from the leader once per refresh interval.

@@ -20,6 +20,7 @@
 //! size limit is refused as soon as its header has been received.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use dq_wire::header::response_type;
 use dq_wire::{DecodeError, Header, PROTOCOL_V1, Request, Response, WORD};
@@ -187,16 +188,11 @@ impl Protocol {
     /// message has.
     #[cfg(feature = "tokio")]
     pub(crate) fn is_whole(&mut self) -> Result<Option<bool>, DecodeError> {
-        if !self.is_ready()? {
-            return Ok(None);
-        }
-        let (Some((header, size)), Some(expected)) = (self.message()?, self.expected.front())
-        else {
+        let Some((header, range, expected)) = self.next()? else {
             return Ok(None);
         };
-        let body_start = self.start + Header::SIZE;
-        let body = &self.buffer[body_start..body_start + size];
-        Ok(Some(match *expected {
+        let body = &self.buffer[range];
+        Ok(Some(match expected {
             Expected::One(kind) => header.kind == kind,
             Expected::Rows => header.kind == response_type::ROWS && !ends_in_part(body),
             Expected::Ignored | Expected::Interrupted => false,
@@ -208,16 +204,11 @@ impl Protocol {
     /// # Errors
     /// As [`Protocol::is_ready`]. Also if the response does not match the request, or cannot be decoded.
     pub fn reply(&mut self) -> Result<Option<Reply<'_>>, DecodeError> {
-        if !self.is_ready()? {
-            return Ok(None);
-        }
-        let (Some((header, size)), Some(expected)) = (self.message()?, self.expected.front())
-        else {
+        let Some((header, range, expected)) = self.next()? else {
             return Ok(None);
         };
-        let body_start = self.start + Header::SIZE;
-        let body = &self.buffer[body_start..body_start + size];
-        let is_last = match *expected {
+        let body = &self.buffer[range.clone()];
+        let is_last = match expected {
             _ if header.kind == response_type::FAILURE => true,
             Expected::Rows if self.interrupted && header.kind == response_type::EMPTY => {
                 self.interrupted = false;
@@ -234,8 +225,19 @@ impl Protocol {
                 self.expected.push_front(Expected::Interrupted);
             }
         }
-        self.start = body_start + size;
+        self.start = range.end;
         Ok(Some(Reply { response, is_last }))
+    }
+
+    /// Returns the header of the next response, the place of its body, and what is expected of it; `None` if it is not
+    /// complete.
+    fn next(&mut self) -> Result<Option<(Header, Range<usize>, Expected)>, DecodeError> {
+        if !self.is_ready()? {
+            return Ok(None);
+        }
+        let start = self.start + Header::SIZE;
+        let next = self.message()?.zip(self.expected.front());
+        Ok(next.map(|((header, size), expected)| (header, start..start + size, *expected)))
     }
 
     /// Returns the header and body size of the first message, if it is complete.
@@ -315,6 +317,25 @@ mod tests {
         out
     }
 
+    fn server(id: u64, address: &[u8]) -> Response<'_> {
+        Response::Server { id, address }
+    }
+
+    fn failure(code: u64, message: &[u8]) -> Vec<u8> {
+        encoded(&Response::Failure { code, message })
+    }
+
+    fn header(words: u32, kind: u8) -> [u8; Header::SIZE] {
+        let (schema, extra) = (0, 0);
+        Header {
+            words,
+            kind,
+            schema,
+            extra,
+        }
+        .encode()
+    }
+
     fn rows(end: RowsEnd) -> Vec<u8> {
         let mut rows = RowsEncoder::begin(Vec::new(), [&b"n"[..]]);
         rows.push_row(&[ValueRef::Integer(7)]);
@@ -329,6 +350,20 @@ mod tests {
             protocol.filled(n);
             bytes = &bytes[n..];
         }
+    }
+
+    /// Receives a message, which has to be a reply. Returns whether it is the last one of its response.
+    #[track_caller]
+    fn is_last(protocol: &mut Protocol, message: &[u8]) -> bool {
+        receive(protocol, message);
+        protocol.reply().expect("valid").expect("whole").is_last
+    }
+
+    /// Receives bytes, after which there has to be no reply.
+    #[track_caller]
+    fn no_reply(protocol: &mut Protocol, bytes: &[u8]) {
+        receive(protocol, bytes);
+        assert_eq!(protocol.reply(), Ok(None));
     }
 
     fn protocol_with(requests: &[Request<'_>]) -> Protocol {
@@ -354,23 +389,13 @@ mod tests {
     #[test]
     fn a_response_may_arrive_byte_by_byte() {
         let mut protocol = protocol_with(&[Request::Leader]);
-        let bytes = encoded(&Response::Server {
-            id: 1,
-            address: b"127.0.0.1:9001",
-        });
+        let bytes = encoded(&server(1, b"127.0.0.1:9001"));
         for byte in &bytes[..bytes.len() - 1] {
-            receive(&mut protocol, &[*byte]);
-            assert_eq!(protocol.reply(), Ok(None));
+            no_reply(&mut protocol, &[*byte]);
         }
         receive(&mut protocol, &bytes[bytes.len() - 1..]);
         let reply = protocol.reply().expect("valid").expect("whole");
-        assert_eq!(
-            reply.response,
-            Response::Server {
-                id: 1,
-                address: b"127.0.0.1:9001"
-            }
-        );
+        assert_eq!(reply.response, server(1, b"127.0.0.1:9001"));
         assert!(reply.is_last);
         assert!(protocol.is_idle());
     }
@@ -383,18 +408,14 @@ mod tests {
             vfs: b"",
         };
         let mut protocol = protocol_with(&[Request::Client { id: 0 }, open]);
-        let mut bytes = encoded(&Response::Welcome {
+        let welcome = Response::Welcome {
             heartbeat_ms: 15_000,
-        });
+        };
+        let mut bytes = encoded(&welcome);
         bytes.extend(encoded(&Response::Db { id: 0 }));
         receive(&mut protocol, &bytes);
         let first = protocol.reply().expect("valid").expect("whole").response;
-        assert_eq!(
-            first,
-            Response::Welcome {
-                heartbeat_ms: 15_000
-            }
-        );
+        assert_eq!(first, welcome);
         let second = protocol.reply().expect("valid").expect("whole").response;
         assert_eq!(second, Response::Db { id: 0 });
     }
@@ -402,10 +423,8 @@ mod tests {
     #[test]
     fn rows_go_on_until_the_last_batch() {
         let mut protocol = protocol_with(&[query(), Request::Leader]);
-        receive(&mut protocol, &rows(RowsEnd::Part));
-        assert!(!protocol.reply().expect("valid").expect("whole").is_last);
-        receive(&mut protocol, &rows(RowsEnd::Done));
-        assert!(protocol.reply().expect("valid").expect("whole").is_last);
+        assert!(!is_last(&mut protocol, &rows(RowsEnd::Part)));
+        assert!(is_last(&mut protocol, &rows(RowsEnd::Done)));
         receive(&mut protocol, &rows(RowsEnd::Done));
         assert!(
             protocol.reply().is_err(),
@@ -416,16 +435,8 @@ mod tests {
     #[test]
     fn a_failure_ends_any_answer() {
         let mut protocol = protocol_with(&[query()]);
-        receive(&mut protocol, &rows(RowsEnd::Part));
-        assert!(!protocol.reply().expect("valid").expect("whole").is_last);
-        receive(
-            &mut protocol,
-            &encoded(&Response::Failure {
-                code: 1,
-                message: b"overflow",
-            }),
-        );
-        assert!(protocol.reply().expect("valid").expect("whole").is_last);
+        assert!(!is_last(&mut protocol, &rows(RowsEnd::Part)));
+        assert!(is_last(&mut protocol, &failure(1, b"overflow")));
         assert!(protocol.is_idle());
     }
 
@@ -434,12 +445,10 @@ mod tests {
         let mut protocol = protocol_with(&[query()]);
         protocol.drain();
         for end in [RowsEnd::Part, RowsEnd::Done] {
-            receive(&mut protocol, &rows(end));
-            assert_eq!(protocol.reply(), Ok(None));
+            no_reply(&mut protocol, &rows(end));
             assert!(!protocol.is_idle());
         }
-        receive(&mut protocol, &encoded(&Response::Empty));
-        assert_eq!(protocol.reply(), Ok(None));
+        no_reply(&mut protocol, &encoded(&Response::Empty));
         assert!(protocol.is_idle());
     }
 
@@ -447,13 +456,10 @@ mod tests {
     fn an_interrupted_answer_ends_as_usual_and_an_empty_is_skipped() {
         let mut protocol = protocol_with(&[query()]);
         protocol.interrupted();
-        receive(&mut protocol, &rows(RowsEnd::Part));
-        assert!(!protocol.reply().expect("valid").expect("whole").is_last);
-        receive(&mut protocol, &rows(RowsEnd::Done));
-        assert!(protocol.reply().expect("valid").expect("whole").is_last);
+        assert!(!is_last(&mut protocol, &rows(RowsEnd::Part)));
+        assert!(is_last(&mut protocol, &rows(RowsEnd::Done)));
         assert!(!protocol.is_idle());
-        receive(&mut protocol, &encoded(&Response::Empty));
-        assert_eq!(protocol.reply(), Ok(None));
+        no_reply(&mut protocol, &encoded(&Response::Empty));
         assert!(protocol.is_idle());
     }
 
@@ -461,17 +467,10 @@ mod tests {
     fn an_interrupted_answer_may_end_with_the_empty() {
         let mut protocol = protocol_with(&[query()]);
         protocol.interrupted();
-        receive(&mut protocol, &rows(RowsEnd::Part));
-        assert!(!protocol.reply().expect("valid").expect("whole").is_last);
+        assert!(!is_last(&mut protocol, &rows(RowsEnd::Part)));
         receive(&mut protocol, &encoded(&Response::Empty));
         let reply = protocol.reply().expect("valid").expect("whole");
-        assert_eq!(
-            reply,
-            Reply {
-                response: Response::Empty,
-                is_last: true
-            }
-        );
+        assert_eq!((reply.response, reply.is_last), (Response::Empty, true));
         assert!(protocol.is_idle());
     }
 
@@ -481,21 +480,8 @@ mod tests {
         let mut protocol = Protocol::new(&mut out);
         protocol.send_ignored(&Request::Finalize { db: 0, stmt: 0 }, &mut out);
         protocol.send(&Request::Leader, &mut out);
-        receive(
-            &mut protocol,
-            &encoded(&Response::Failure {
-                code: 12,
-                message: b"no",
-            }),
-        );
-        assert_eq!(protocol.reply(), Ok(None));
-        receive(
-            &mut protocol,
-            &encoded(&Response::Server {
-                id: 0,
-                address: b"",
-            }),
-        );
+        no_reply(&mut protocol, &failure(12, b"no"));
+        receive(&mut protocol, &encoded(&server(0, b"")));
         assert!(protocol.reply().expect("valid").is_some());
     }
 
@@ -514,13 +500,7 @@ mod tests {
     fn sizes_beyond_the_limit_are_refused_at_the_header() {
         for words in [0, u32::MAX, (RESPONSE_SIZE_MAX / 8) as u32 + 1] {
             let mut protocol = protocol_with(&[Request::Leader]);
-            let header = Header {
-                words,
-                kind: response_type::SERVER,
-                schema: 0,
-                extra: 0,
-            };
-            receive(&mut protocol, &header.encode());
+            receive(&mut protocol, &header(words, response_type::SERVER));
             assert!(protocol.reply().is_err(), "{words} words");
         }
     }
@@ -528,34 +508,21 @@ mod tests {
     #[test]
     fn an_announced_size_takes_no_memory_before_the_bytes_arrive() {
         let mut protocol = protocol_with(&[query()]);
-        let header = Header {
-            words: 1 << 27,
-            kind: response_type::ROWS,
-            schema: 0,
-            extra: 0,
-        };
-        receive(&mut protocol, &header.encode());
-        assert_eq!(protocol.reply(), Ok(None));
+        no_reply(&mut protocol, &header(1 << 27, response_type::ROWS));
         assert!(protocol.spare().len() < 1 << 20);
     }
 
     #[test]
     fn the_buffer_is_used_again() {
         let mut protocol = protocol_with(&[]);
-        let answer = encoded(&Response::Server {
-            id: 1,
-            address: &[b'a'; 1000],
-        });
+        let answer = encoded(&server(1, &[b'a'; 1000]));
         for _ in 0..1000 {
             protocol.send(&Request::Leader, &mut Vec::new());
             receive(&mut protocol, &answer);
             assert!(protocol.reply().expect("valid").is_some());
         }
-        assert!(
-            protocol.buffer.len() <= 4 * READ_SIZE,
-            "{}",
-            protocol.buffer.len()
-        );
+        let size = protocol.buffer.len();
+        assert!(size <= 4 * READ_SIZE, "{size}");
     }
 
     proptest! {
@@ -570,7 +537,7 @@ mod tests {
                 // With valid headers, so that the bodies are decoded too.
                 chunk.resize(chunk.len().next_multiple_of(8).max(8), 0);
                 let words = chunk.len() as u32 / 8;
-                receive(&mut protocol, &Header { words, kind, schema: 0, extra: 0 }.encode());
+                receive(&mut protocol, &header(words, kind));
                 receive(&mut protocol, &chunk);
                 if protocol.reply().is_err() {
                     break;

@@ -51,18 +51,14 @@ impl RetryPolicy {
     }
 
     /// Also retries calls whose outcome is unknown.
-    pub fn idempotent(self) -> RetryPolicy {
-        RetryPolicy {
-            idempotent: true,
-            ..self
-        }
+    pub fn idempotent(mut self) -> RetryPolicy {
+        self.idempotent = true;
+        self
     }
 
     /// Returns the pause after the `failed`th failed attempt, counted from 1.
     fn pause(&self, failed: u32) -> Duration {
-        let factor = 1u32
-            .checked_shl(failed.saturating_sub(1))
-            .unwrap_or(u32::MAX);
+        let factor = 2u32.saturating_pow(failed.saturating_sub(1));
         self.pause_min.saturating_mul(factor).min(self.pause_max)
     }
 }

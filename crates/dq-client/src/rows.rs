@@ -239,39 +239,46 @@ impl Span {
     }
 }
 
+impl Cell {
+    /// Returns the cell of a value. `place` returns the position of its bytes.
+    fn of(value: ValueRef<'_>, place: impl FnOnce(&[u8]) -> Span) -> Cell {
+        match value {
+            ValueRef::Text(text) => Cell::Text(place(text)),
+            ValueRef::Blob(blob) => Cell::Blob(place(blob)),
+            ValueRef::Iso8601(text) => Cell::Iso8601(place(text)),
+            ValueRef::Integer(n) => Cell::Plain(ValueRef::Integer(n)),
+            ValueRef::Float(x) => Cell::Plain(ValueRef::Float(x)),
+            ValueRef::Null => Cell::Plain(ValueRef::Null),
+            ValueRef::UnixTime(n) => Cell::Plain(ValueRef::UnixTime(n)),
+            ValueRef::Boolean(word) => Cell::Plain(ValueRef::Boolean(word)),
+        }
+    }
+}
+
 impl Batch {
+    fn set_columns<'n>(&mut self, names: impl ExactSizeIterator<Item = &'n [u8]> + Clone) {
+        let known = &self.columns;
+        let same = names.len() == known.len()
+            && (names.clone().zip(&**known)).all(|(name, column)| name == column.name.as_bytes());
+        if !same {
+            let column = |name| Column {
+                name: String::from_utf8_lossy(name).into_owned(),
+            };
+            self.columns = names.map(column).collect();
+        }
+    }
+
     /// Replaces this batch with the one in a message.
     pub(crate) fn decode(&mut self, mut rows: dq_wire::Rows<'_>) -> Result<RowsEnd> {
         let body = rows.as_bytes();
-        let names = rows.columns();
-        let same = names.len() == self.columns.len()
-            && names
-                .iter()
-                .zip(&*self.columns)
-                .all(|(name, column)| *name == column.name.as_bytes());
-        if !same {
-            self.columns = names
-                .iter()
-                .map(|name| Column {
-                    name: String::from_utf8_lossy(name).into_owned(),
-                })
-                .collect();
-        }
+        self.set_columns(rows.columns().iter().copied());
         self.cells.clear();
         self.rows = 0;
         let mut row = Vec::with_capacity(self.columns.len());
         while rows.next_row(&mut row)? {
             self.rows += 1;
-            self.cells.extend(row.iter().map(|&value| match value {
-                ValueRef::Text(text) => Cell::Text(Span::of(text, body)),
-                ValueRef::Blob(blob) => Cell::Blob(Span::of(blob, body)),
-                ValueRef::Iso8601(text) => Cell::Iso8601(Span::of(text, body)),
-                ValueRef::Integer(n) => Cell::Plain(ValueRef::Integer(n)),
-                ValueRef::Float(x) => Cell::Plain(ValueRef::Float(x)),
-                ValueRef::Null => Cell::Plain(ValueRef::Null),
-                ValueRef::UnixTime(n) => Cell::Plain(ValueRef::UnixTime(n)),
-                ValueRef::Boolean(word) => Cell::Plain(ValueRef::Boolean(word)),
-            }));
+            let cell = |&value| Cell::of(value, |bytes| Span::of(bytes, body));
+            self.cells.extend(row.iter().map(cell));
         }
         self.body.clear();
         self.body.extend_from_slice(body);
@@ -311,43 +318,30 @@ mod tests {
 
     #[test]
     fn values_are_found_by_index_and_by_name() {
-        let (batch, end) = batch(
-            &[
-                [ValueRef::Integer(1), ValueRef::Text(b"one"), ValueRef::Null],
-                [
-                    ValueRef::Boolean(1),
-                    ValueRef::Blob(b"\x00"),
-                    ValueRef::Iso8601(b"2020"),
-                ],
-            ],
-            RowsEnd::Done,
-        );
+        use ValueRef::{Blob, Boolean, Integer, Iso8601, Null, Text};
+        let rows = [
+            [Integer(1), Text(b"one"), Null],
+            [Boolean(1), Blob(b"\x00"), Iso8601(b"2020")],
+        ];
+        let (batch, end) = batch(&rows, RowsEnd::Done);
         assert_eq!(end, RowsEnd::Done);
         assert_eq!(batch.rows, 2);
         let first = Row::new(&batch, 0);
         assert_eq!(first.get::<i64>(0).unwrap(), 1);
-        assert_eq!(
-            first.get::<i64>("a").unwrap(),
-            1,
-            "the first of two columns with that name"
-        );
+        let a: i64 = first.get("a").unwrap();
+        assert_eq!(a, 1, "the first of two columns with that name");
         assert_eq!(first.get::<String>("b").unwrap(), "one");
         assert_eq!(first.get_ref(2).unwrap(), ValueRef::Null);
         let second = Row::new(&batch, 1);
         assert!(second.get::<bool>(0).unwrap());
         assert_eq!(second.get::<Vec<u8>>(1).unwrap(), [0]);
-        assert_eq!(
-            second.get::<Value>(2).unwrap(),
-            Value::Iso8601("2020".to_owned())
-        );
+        let date = Value::Iso8601("2020".to_owned());
+        assert_eq!(second.get::<Value>(2).unwrap(), date);
     }
 
     #[test]
     fn a_missing_column_and_a_wrong_type_are_type_errors() {
-        let (batch, _) = batch(
-            &[[ValueRef::Null, ValueRef::Null, ValueRef::Null]],
-            RowsEnd::Part,
-        );
+        let (batch, _) = batch(&[[ValueRef::Null; 3]], RowsEnd::Part);
         let row = Row::new(&batch, 0);
         for error in [
             row.get::<i64>("c").unwrap_err(),

@@ -244,7 +244,8 @@ impl Session {
     /// # Errors
     /// A transaction is open already, or the server reports an error.
     pub fn begin(&mut self, mode: TxMode) -> Result<Transaction<'_>> {
-        self.open_transaction(mode)?;
+        self.send_begin(mode)?;
+        self.finish_begin()?;
         Ok(Transaction::new(self))
     }
 
@@ -267,11 +268,6 @@ impl Session {
             && !self.conn.is_busy()
             && self.transaction.is_none()
             && !self.is_private
-    }
-
-    /// Prepares the session for its next user.
-    pub(crate) fn change_user(&mut self) {
-        self.conn.change_user();
     }
 
     /// Keeps the session from going back to the pool, since its settings will differ.
@@ -340,13 +336,9 @@ impl Session {
 
     /// Waits for the end of a statement of the program that returns no rows.
     pub(crate) fn receive_done(&mut self) -> Result<Done> {
-        match self.receive_result() {
-            Ok(done) => {
-                self.succeed();
-                Ok(done)
-            }
-            Err(error) => Err(self.fail(error)),
-        }
+        let done = self.receive_result().map_err(|error| self.fail(error))?;
+        self.succeed();
+        Ok(done)
     }
 
     /// Waits for the response to an EXEC or EXEC_SQL.
@@ -389,7 +381,8 @@ impl Session {
     }
 }
 
-pub(crate) fn no_row() -> Error {
+/// Returns the error of a query that returned no row instead of one.
+pub fn no_row() -> Error {
     Error::new(ErrorKind::RowCount, "the query returned no row").with_outcome(Outcome::Done)
 }
 

@@ -38,28 +38,12 @@ pub(crate) struct CachedStatements {
     list: Vec<Prepared>,
 }
 
-impl<'s> Statement<'s> {
-    pub(crate) fn prepare(
-        session: &'s mut Session,
-        sql: &str,
-        keep: bool,
-    ) -> Result<Statement<'s>> {
-        let text = without_nul(sql)?;
-        if keep {
-            let list = &mut session.cached.list;
-            if let Some(index) = list.iter().position(|statement| statement.sql == sql) {
-                let inner = list.remove(index);
-                return Ok(Statement {
-                    session,
-                    inner,
-                    keep,
-                });
-            }
-        }
+impl Prepared {
+    fn request(session: &mut Session, sql: &str) -> Result<Prepared> {
         let response = session.conn().call(&Request::Prepare {
             schema: 0,
             db: 0,
-            sql: text,
+            sql: without_nul(sql)?,
         });
         // Preparing a statement changes nothing.
         let response = response.map_err(|error| error.with_outcome(Outcome::NotDone))?;
@@ -67,11 +51,24 @@ impl<'s> Statement<'s> {
             session.conn().mark_broken();
             return Err(Error::new(ErrorKind::Protocol, "no STMT"));
         };
-        let inner = Prepared {
-            sql: sql.to_owned(),
-            id,
-            params,
-        };
+        let sql = sql.to_owned();
+        Ok(Prepared { sql, id, params })
+    }
+}
+
+impl<'s> Statement<'s> {
+    pub(crate) fn prepare(
+        session: &'s mut Session,
+        sql: &str,
+        keep: bool,
+    ) -> Result<Statement<'s>> {
+        let list = &mut session.cached.list;
+        let inner =
+            if keep && let Some(index) = list.iter().position(|statement| statement.sql == sql) {
+                list.remove(index)
+            } else {
+                Prepared::request(session, sql)?
+            };
         Ok(Statement {
             session,
             inner,

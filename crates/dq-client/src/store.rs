@@ -8,11 +8,12 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use dq_wire::Role;
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::lock;
 
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,15 +66,11 @@ impl MemStore {
 
 impl NodeStore for MemStore {
     fn get(&self) -> Result<Vec<Member>> {
-        Ok(self
-            .members
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone())
+        Ok(lock(&self.members).clone())
     }
 
     fn set(&self, members: &[Member]) -> Result<()> {
-        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members.to_vec();
+        *lock(&self.members) = members.to_vec();
         Ok(())
     }
 }
@@ -153,10 +150,8 @@ impl NodeStore for FileStore {
         let mut text = String::from("v1\n");
         for member in members {
             if member.address.contains('\n') {
-                return Err(Error::new(
-                    ErrorKind::Type,
-                    "an address contains a line break",
-                ));
+                let message = "an address contains a line break";
+                return Err(Error::new(ErrorKind::Type, message));
             }
             let Member { id, address, role } = member;
             text.push_str(&format!("{address}\n{id}\n{role}\n"));
@@ -223,11 +218,8 @@ fn parse_yaml(text: &str) -> Result<Vec<Member>, String> {
             "Address" => member.address = value,
             "ID" => member.id = value.parse().map_err(|_| error("bad id"))?,
             "Role" => {
-                member.role = value
-                    .parse()
-                    .ok()
-                    .and_then(Role::from_wire)
-                    .ok_or_else(|| error("bad role"))?;
+                let role = value.parse().ok().and_then(Role::from_wire);
+                member.role = role.ok_or_else(|| error("bad role"))?;
             }
             // Keys of later versions are ignored.
             _ => {}
@@ -291,7 +283,7 @@ fn read(
 /// do so at the same time.
 fn replace(path: &Path, text: &str) -> Result<()> {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = lock(&ONE_AT_A_TIME);
     let context = |error| Error::io(&path.display().to_string(), error);
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(format!("-tmp-{}", std::process::id()));

@@ -114,13 +114,10 @@ impl AsyncConnection {
     {
         let mut slot = self.shared.held.lock().await;
         let held = slot.take().ok_or_else(gone)?;
-        let result = match f(held).await {
-            Ok((held, result)) => {
-                *slot = Some(held);
-                result
-            }
-            Err(error) => Err(error),
-        };
+        let result = f(held).await.and_then(|(held, result)| {
+            *slot = Some(held);
+            result
+        });
         if result.as_ref().is_err_and(Error::is_transient) {
             self.shared
                 .has_transient_failure
@@ -146,8 +143,6 @@ impl AsyncConnection {
 }
 
 fn gone() -> Error {
-    Error::new(
-        ErrorKind::Closed,
-        "the connection or its transaction has ended",
-    )
+    let message = "the connection or its transaction has ended";
+    Error::new(ErrorKind::Closed, message)
 }

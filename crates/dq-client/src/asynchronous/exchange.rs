@@ -12,12 +12,12 @@ use std::panic;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{future, io, thread};
+use std::{future, io};
 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::work::{self, GRACE, Held};
+use super::work::{self, Held};
 use crate::conn::Arrived;
 use crate::error::{Outcome, Result};
 use crate::params::{self, Params};
@@ -212,18 +212,15 @@ pub(super) async fn exchange<X: Exchange>(
 struct Waiting(Option<Held>);
 
 impl Waiting {
-    fn held(&mut self) -> &mut Held {
-        self.0.as_mut().expect("it is there until the end")
-    }
-
     fn end(&mut self) -> Held {
         self.0.take().expect("it is there until the end")
     }
 
     /// Waits for the answer. Returns whether taking it cannot block.
     async fn answer(&mut self) -> bool {
-        let limit = self.held().request_timeout();
-        let conn = self.held().session().conn();
+        let held = self.0.as_mut().expect("it is there until the end");
+        let limit = held.request_timeout();
+        let conn = held.session().conn();
         match conn.arrived() {
             Arrived::Part => {}
             arrived => return arrived == Arrived::Whole,
@@ -252,11 +249,8 @@ impl Waiting {
 impl Drop for Waiting {
     fn drop(&mut self) {
         let Some(held) = self.0.take() else { return };
-        let thread = thread::Builder::new().name("dq-client-cancel".to_owned());
         // If there is no thread, the connection is closed, since its request is not answered.
-        if let Err(error) = thread.spawn(move || held.cancel(GRACE)) {
-            log::warn!("a cancelled statement is not interrupted: {error}");
-        }
+        work::spawn_cancel(move || held.cancel());
     }
 }
 

@@ -225,7 +225,9 @@ impl AsyncPool {
         &self,
         f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (_, result) = self.run(f).await?;
+        let (pool, permit) = (self.pool.clone(), self.permit().await?);
+        let get = move || Ok(Held::new(pool.get()?, permit));
+        let (_, result) = work::run(get, f).await?;
         result
     }
 
@@ -254,19 +256,6 @@ impl AsyncPool {
         let get = move || Ok(Held::new(pool.get()?, permit));
         let (held, _) = work::run(get, |_| Ok(())).await?;
         Ok(held)
-    }
-
-    /// Runs a function with a connection of the pool. The outer error means that none was available.
-    async fn run<T: Send + 'static>(
-        &self,
-        f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
-    ) -> Result<(Held, Result<T>)> {
-        let (pool, permit) = (self.pool.clone(), self.permit().await?);
-        let get = move || {
-            let connection = pool.get()?;
-            Ok(Held::new(connection, permit))
-        };
-        work::run(get, f).await
     }
 
     /// Runs a function with `sql` and its values, and retries it as the blocking pool does.

@@ -10,7 +10,7 @@
 //! exists. So it is in a known state before its next use: the transaction of cancelled work is rolled
 //! back, and the connection goes back to the pool.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -18,12 +18,13 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinError;
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::lock;
 use crate::pool::Connection;
 use crate::session::{InterruptHandle, Session};
 
 /// Time that interrupted work may take before its connection is closed. Some statements cannot be
 /// interrupted, but the server stops a read when its connection is closed.
-pub(super) const GRACE: Duration = Duration::from_secs(1);
+const GRACE: Duration = Duration::from_secs(1);
 
 /// Interval between INTERRUPTs. One that arrives before the request has no effect.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
@@ -53,10 +54,10 @@ impl Held {
         self.connection.request_timeout()
     }
 
-    /// Interrupts the request that is not answered. If it has not ended after `grace`, the connection is closed.
-    pub(super) fn cancel(mut self, grace: Duration) {
+    /// Interrupts the request that is not answered. If it has not ended after [`GRACE`], the connection is closed.
+    pub(super) fn cancel(mut self) {
         let limit = self.request_timeout();
-        self.connection.cancel(grace, limit);
+        self.connection.cancel(GRACE, limit);
         self.end();
     }
 
@@ -64,7 +65,8 @@ impl Held {
     fn end(mut self) {
         self.connection.abandon_transaction();
         if self.connection.is_closed() {
-            self.connection.discard();
+            // It was ended on purpose, so the pool's other sessions stay.
+            self.connection.close();
         }
     }
 }
@@ -84,7 +86,7 @@ pub(super) async fn run<T: Send + 'static>(
         if let Some(running) = progress.begin(held.connection.interrupt_handle()) {
             let result = work(&mut held.connection);
             drop(running);
-            if !progress.lock().is_cancelled {
+            if !lock(&progress.state).is_cancelled {
                 return Ok((held, result));
             }
         }
@@ -127,14 +129,9 @@ struct State {
 }
 
 impl Progress {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Each change of the state is a single step, so a panic leaves it consistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers the work as running. Returns `None` if it has been cancelled.
     fn begin(&self, handle: InterruptHandle) -> Option<Running<'_>> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.is_cancelled {
             return None;
         }
@@ -145,7 +142,7 @@ impl Progress {
     /// Interrupts the work until it has ended, and closes its connection if that takes too long.
     fn interrupt(&self) {
         let deadline = Instant::now() + GRACE;
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         // While this lock is held, the connection cannot go to another task.
         while let Some(handle) = &state.running {
             if let Err(error) = handle.interrupt() {
@@ -165,7 +162,7 @@ struct Running<'p>(&'p Progress);
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        self.0.lock().running = None;
+        lock(&self.0.state).running = None;
         self.0.ended.notify_one();
     }
 }
@@ -178,16 +175,20 @@ impl Drop for CancelOnDrop {
         let Some(progress) = self.0.take() else {
             return;
         };
-        let mut state = progress.lock();
+        let mut state = lock(&progress.state);
         state.is_cancelled = true;
         let is_running = state.running.is_some();
         drop(state);
         if is_running {
-            // Sending may block, and all threads of the runtime may be busy with such work.
-            let thread = thread::Builder::new().name("dq-client-cancel".to_owned());
-            if let Err(error) = thread.spawn(move || progress.interrupt()) {
-                log::warn!("a cancelled statement is not interrupted: {error}");
-            }
+            spawn_cancel(move || progress.interrupt());
         }
+    }
+}
+
+/// Cancels on a new thread: sending may block, and all threads of the runtime may be busy with such work.
+pub(super) fn spawn_cancel(cancel: impl FnOnce() + Send + 'static) {
+    let thread = thread::Builder::new().name("dq-client-cancel".to_owned());
+    if let Err(error) = thread.spawn(cancel) {
+        log::warn!("a cancelled statement is not interrupted: {error}");
     }
 }

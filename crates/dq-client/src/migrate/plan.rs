@@ -167,25 +167,20 @@ mod tests {
 
     #[test]
     fn a_table_is_rebuilt_if_its_name_returns() {
-        for (sql, want) in [
-            ("DROP TABLE main.\"T\"; ALTER TABLE n RENAME TO [t]", true),
-            ("ALTER TABLE t RENAME TO old; CREATE TABLE t(a)", true),
-            (
-                "drop table if exists t; create table if not exists t (a)",
-                true,
-            ),
-            (
-                "CREATE TABLE t (a); DROP TABLE t; CREATE TABLE u (a)",
-                false,
-            ),
-            (
-                "ALTER TABLE t RENAME a TO b; CREATE TABLE IF NOT EXISTS t (b)",
-                false,
-            ),
-            ("DROP INDEX t; CREATE TABLE t (a)", false),
+        let rebuilds = |sql| rebuilds_table(Script::new(sql).statements());
+        for sql in [
+            "DROP TABLE main.\"T\"; ALTER TABLE n RENAME TO [t]",
+            "ALTER TABLE t RENAME TO old; CREATE TABLE t(a)",
+            "drop table if exists t; create table if not exists t (a)",
         ] {
-            let script = Script::new(sql);
-            assert_eq!(rebuilds_table(script.statements()), want, "{sql}");
+            assert!(rebuilds(sql), "{sql}");
+        }
+        for sql in [
+            "CREATE TABLE t (a); DROP TABLE t; CREATE TABLE u (a)",
+            "ALTER TABLE t RENAME a TO b; CREATE TABLE IF NOT EXISTS t (b)",
+            "DROP INDEX t; CREATE TABLE t (a)",
+        ] {
+            assert!(!rebuilds(sql), "{sql}");
         }
     }
 

@@ -14,20 +14,13 @@ pub struct Connection {
     pub(super) session: Option<Session>,
 }
 
-#[cfg(feature = "tokio")]
 impl Connection {
     /// Returns the time without progress after which a request fails.
+    #[cfg(feature = "tokio")]
     pub(crate) fn request_timeout(&self) -> Option<std::time::Duration> {
         self.pool.config().request_timeout
     }
 
-    /// Closes a session that was ended on purpose. The pool's other sessions stay.
-    pub(crate) fn discard(mut self) {
-        self.session = None;
-    }
-}
-
-impl Connection {
     /// Closes the connection, which does not go back to the pool: for a session whose settings or temporary tables the
     /// next user must not see.
     pub fn close(mut self) {
@@ -40,7 +33,7 @@ impl Drop for Connection {
         let mut state = self.pool.lock();
         match self.session.take() {
             Some(mut session) if session.is_reusable() => {
-                session.change_user();
+                session.conn().change_user();
                 state.idle.push(Idle {
                     session,
                     since: Instant::now(),

@@ -9,11 +9,12 @@ use super::{Batch, Cell, Column, Span};
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::params::{self, Bindings};
 use crate::row::Row;
-use crate::session;
 use crate::sql::Script;
 
 #[cfg(feature = "tokio")]
 pub use crate::asynchronous::work::blocking;
+pub use crate::params::owned;
+pub use crate::session::no_row;
 
 /// Returns the values for the parameters of a statement, in the order of their numbers. `count` is the highest of
 /// these. The text is only looked at for names, and for errors.
@@ -25,19 +26,6 @@ pub fn bind<'v>(sql: &str, count: usize, given: &'v Bindings<'_>) -> Result<Vec<
         Bindings::Ordered(values) if values.len() == count => params::to_wire(values),
         _ => Script::new(sql).bind(given),
     }
-}
-
-/// As [`bind`], with values that may go to another thread.
-///
-/// # Errors
-/// As [`bind`].
-pub fn owned(sql: &str, params: &impl crate::Params) -> Result<Vec<crate::Value>> {
-    crate::params::owned(sql, params)
-}
-
-/// Returns the error of a query that returned no row instead of one.
-pub fn no_row() -> Error {
-    session::no_row()
 }
 
 /// Returns the error of a query that returned several rows instead of one.
@@ -53,15 +41,7 @@ pub struct LocalRow(Batch);
 impl LocalRow {
     /// Sets the names of the columns.
     pub fn set_columns<'n>(&mut self, names: impl ExactSizeIterator<Item = &'n [u8]> + Clone) {
-        let known = &self.0.columns;
-        let same = names.len() == known.len()
-            && (names.clone().zip(&**known)).all(|(name, column)| name == column.name.as_bytes());
-        if !same {
-            let column = |name| Column {
-                name: String::from_utf8_lossy(name).into_owned(),
-            };
-            self.0.columns = names.map(column).collect();
-        }
+        self.0.set_columns(names);
     }
 
     /// Returns the columns that were set last.
@@ -78,7 +58,7 @@ impl LocalRow {
     /// Appends the value of the next column.
     pub fn push(&mut self, value: ValueRef<'_>) {
         let body = &mut self.0.body;
-        let mut copy = |bytes: &[u8]| {
+        let copy = |bytes: &[u8]| {
             let start = body.len();
             body.extend_from_slice(bytes);
             Span {
@@ -86,16 +66,7 @@ impl LocalRow {
                 len: bytes.len(),
             }
         };
-        self.0.cells.push(match value {
-            ValueRef::Text(text) => Cell::Text(copy(text)),
-            ValueRef::Blob(blob) => Cell::Blob(copy(blob)),
-            ValueRef::Iso8601(text) => Cell::Iso8601(copy(text)),
-            ValueRef::Integer(n) => Cell::Plain(ValueRef::Integer(n)),
-            ValueRef::Float(x) => Cell::Plain(ValueRef::Float(x)),
-            ValueRef::Null => Cell::Plain(ValueRef::Null),
-            ValueRef::UnixTime(n) => Cell::Plain(ValueRef::UnixTime(n)),
-            ValueRef::Boolean(word) => Cell::Plain(ValueRef::Boolean(word)),
-        });
+        self.0.cells.push(Cell::of(value, copy));
     }
 
     /// Returns the row. It must have a value for each column.

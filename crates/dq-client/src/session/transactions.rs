@@ -35,23 +35,16 @@ impl Session {
     /// Finds out whether a transaction is open: only then does SQLite refuse to begin one.
     pub(super) fn ask(&mut self) -> Result<()> {
         let is_open = match self.exchange("BEGIN") {
-            Ok(_) => match self.exchange("ROLLBACK") {
-                Ok(_) => Ok(false),
-                Err(error) => Err(error),
-            },
+            Ok(_) => self.exchange("ROLLBACK").map(|_| false),
             Err(error) if error.sqlite_code() == Some(SQLITE_ERROR) => Ok(true),
             Err(error) => Err(error),
         };
-        match is_open {
-            Ok(is_open) => {
-                self.transaction.found(is_open);
-                Ok(())
-            }
-            Err(error) => {
-                self.conn.mark_broken();
-                Err(error.with_outcome(Outcome::NotDone))
-            }
-        }
+        let is_open = is_open.map_err(|error| {
+            self.conn.mark_broken();
+            error.with_outcome(Outcome::NotDone)
+        })?;
+        self.transaction.found(is_open);
+        Ok(())
     }
 
     /// Notes that the running text of the program has failed. Returns the error with the outcome that it has in the
@@ -82,13 +75,7 @@ impl Session {
         }
     }
 
-    /// Begins a transaction that the caller ends, by [`Session::commit`] or [`Session::roll_back`].
-    pub(crate) fn open_transaction(&mut self, mode: TxMode) -> Result<()> {
-        self.send_begin(mode)?;
-        self.finish_begin()
-    }
-
-    /// Sends the BEGIN of [`Session::open_transaction`].
+    /// Sends the BEGIN of a transaction that the caller ends, by [`Session::commit`] or [`Session::roll_back`].
     pub(crate) fn send_begin(&mut self, mode: TxMode) -> Result<()> {
         if self.transaction.is_guarded() {
             return Err(Error::new(ErrorKind::Sql, "transactions cannot be nested"));
@@ -100,7 +87,7 @@ impl Session {
         Ok(())
     }
 
-    /// Waits for the end of [`Session::open_transaction`].
+    /// Waits for the answer to [`Session::send_begin`].
     pub(crate) fn finish_begin(&mut self) -> Result<()> {
         self.unseen = None;
         self.receive_result().map(drop).map_err(|error| {

@@ -91,10 +91,7 @@ impl<'a> Script<'a> {
     /// Returns the number of the line, from 1, in which a statement of this text begins.
     pub(crate) fn line_of(&self, statement: &Statement<'_>) -> usize {
         let before = statement.text.as_ptr().addr() - self.sql.as_ptr().addr();
-        1 + self.sql.as_bytes()[..before]
-            .iter()
-            .filter(|byte| **byte == b'\n')
-            .count()
+        1 + self.sql[..before].matches('\n').count()
     }
 
     /// Returns the values to send, one for each parameter of each statement.
@@ -322,37 +319,22 @@ mod tests {
 
     #[test]
     fn transactions_are_told_by_the_first_keyword_of_each_statement() {
+        let quoted = "INSERT INTO \"begin\" (begin_at) VALUES ('begin')";
+        let whole = "BEGIN; INSERT INTO t VALUES (1); COMMIT";
+        let trigger = "CREATE TRIGGER t AFTER INSERT ON u BEGIN SELECT 1; END";
         for (sql, begins, ends, leaves_open) in [
-            (
-                "INSERT INTO \"begin\" (begin_at) VALUES ('begin')",
-                false,
-                false,
-                None,
-            ),
+            (quoted, false, false, None),
             ("/* x */ Begin immediate", true, false, Some(true)),
             ("SAVEPOINT a", true, false, Some(true)),
             (" rollback;", false, true, Some(false)),
             ("ROLLBACK TRANSACTION TO a", false, false, None),
-            (
-                "BEGIN; INSERT INTO t VALUES (1); COMMIT",
-                true,
-                true,
-                Some(false),
-            ),
+            (whole, true, true, Some(false)),
             ("END; BEGIN", true, true, Some(true)),
-            (
-                "CREATE TRIGGER t AFTER INSERT ON u BEGIN SELECT 1; END",
-                false,
-                false,
-                None,
-            ),
+            (trigger, false, false, None),
         ] {
             let effect = Script::new(sql).effect();
-            assert_eq!(
-                (effect.begins, effect.ends, effect.leaves_open),
-                (begins, ends, leaves_open),
-                "{sql}"
-            );
+            let got = (effect.begins, effect.ends, effect.leaves_open);
+            assert_eq!(got, (begins, ends, leaves_open), "{sql}");
         }
     }
 

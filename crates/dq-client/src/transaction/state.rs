@@ -80,25 +80,16 @@ impl State {
 
     /// Notes that the running text has succeeded.
     pub(crate) fn succeeded(&mut self) {
-        let Effect {
-            leaves_open,
-            commits,
-            releases,
-            ..
-        } = self.running;
-        match leaves_open {
+        match self.running.leaves_open {
             Some(true) => self.stage = Stage::Open,
-            Some(false) if self.is_guarded => {
-                self.stage = Stage::Ended(if commits {
-                    Outcome::Done
-                } else {
-                    Outcome::NotDone
-                });
+            Some(false) if self.is_guarded && self.running.commits => {
+                self.stage = Stage::Ended(Outcome::Done)
             }
+            Some(false) if self.is_guarded => self.stage = Stage::Ended(Outcome::NotDone),
             Some(false) => self.stage = Stage::None,
             None => {}
         }
-        if releases && self.stage == Stage::Open && !self.is_guarded {
+        if self.running.releases && self.stage == Stage::Open && !self.is_guarded {
             // It has ended if the savepoint had begun it.
             self.stage = Stage::Doubtful {
                 expected: false,

@@ -73,12 +73,8 @@ pub(super) fn format_time(nanos: u64) -> String {
     let (seconds, nanos) = (nanos / NANOS as u64, nanos % NANOS as u64);
     let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
     let mut text = format!("{hour:02}:{minute:02}:{second:02}.{nanos:09}");
-    text.truncate(
-        text.trim_end_matches('0')
-            .trim_end_matches('.')
-            .len()
-            .max(8),
-    );
+    let kept = text.trim_end_matches('0').trim_end_matches('.').len();
+    text.truncate(kept.max(8));
     text
 }
 

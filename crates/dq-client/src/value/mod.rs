@@ -94,13 +94,7 @@ impl Parameter<'_> {
     pub(crate) fn to_wire(&self) -> Result<ValueRef<'_>, ConversionError> {
         let value = match self {
             Parameter::Borrowed(value) => *value,
-            Parameter::Owned(Value::Null) => ValueRef::Null,
-            Parameter::Owned(Value::Integer(n) | Value::UnixTime(n)) => ValueRef::Integer(*n),
-            Parameter::Owned(Value::Real(x)) => ValueRef::Float(*x),
-            Parameter::Owned(Value::Text(text)) => ValueRef::Text(text.as_bytes()),
-            Parameter::Owned(Value::Blob(blob)) => ValueRef::Blob(blob),
-            Parameter::Owned(Value::Bool(b)) => ValueRef::Boolean(u64::from(*b)),
-            Parameter::Owned(Value::Iso8601(text)) => ValueRef::Iso8601(text.as_bytes()),
+            Parameter::Owned(value) => value.to_wire(),
         };
         match value {
             ValueRef::Text(text) | ValueRef::Iso8601(text) if text.contains(&0) => {
@@ -162,9 +156,9 @@ impl From<ConversionError> for Error {
     }
 }
 
-impl ToValue for Value {
-    fn to_value(&self) -> Result<Parameter<'_>, ConversionError> {
-        Ok(Parameter::Borrowed(match self {
+impl Value {
+    fn to_wire(&self) -> ValueRef<'_> {
+        match self {
             Value::Null => ValueRef::Null,
             Value::Integer(n) | Value::UnixTime(n) => ValueRef::Integer(*n),
             Value::Real(x) => ValueRef::Float(*x),
@@ -172,7 +166,13 @@ impl ToValue for Value {
             Value::Blob(blob) => ValueRef::Blob(blob),
             Value::Bool(b) => ValueRef::Boolean(u64::from(*b)),
             Value::Iso8601(text) => ValueRef::Iso8601(text.as_bytes()),
-        }))
+        }
+    }
+}
+
+impl ToValue for Value {
+    fn to_value(&self) -> Result<Parameter<'_>, ConversionError> {
+        Ok(Parameter::Borrowed(self.to_wire()))
     }
 }
 

@@ -198,17 +198,12 @@ impl FromValue for SystemTime {
         let distance = nanos.unsigned_abs();
         let distance = u64::try_from(distance / 1_000_000_000)
             .map(|seconds| Duration::new(seconds, (distance % 1_000_000_000) as u32));
-        let epoch = SystemTime::UNIX_EPOCH;
-        distance
-            .ok()
-            .and_then(|distance| {
-                if nanos < 0 {
-                    epoch.checked_sub(distance)
-                } else {
-                    epoch.checked_add(distance)
-                }
-            })
-            .ok_or_else(|| ConversionError::new("out of range for a time"))
+        let time = match distance {
+            Ok(distance) if nanos < 0 => SystemTime::UNIX_EPOCH.checked_sub(distance),
+            Ok(distance) => SystemTime::UNIX_EPOCH.checked_add(distance),
+            Err(_) => None,
+        };
+        time.ok_or_else(|| ConversionError::new("out of range for a time"))
     }
 }
 
@@ -311,32 +306,27 @@ mod tests {
         assert!(late.to_value().is_err());
     }
 
+    #[track_caller]
+    fn read<T: FromValue + PartialEq + std::fmt::Debug>(value: ValueRef<'_>, want: T) {
+        assert_eq!(T::from_value(value), Ok(want));
+    }
+
     #[test]
     fn columns_turn_into_types_that_fit() {
-        assert_eq!(i64::from_value(ValueRef::UnixTime(-7)), Ok(-7));
-        assert_eq!(i64::from_value(ValueRef::Boolean(u64::MAX)), Ok(-1));
-        assert_eq!(bool::from_value(ValueRef::Integer(5)), Ok(true));
-        assert_eq!(f64::from_value(ValueRef::Integer(2)), Ok(2.0));
-        assert_eq!(
-            f64::from_value(ValueRef::Integer(i64::MIN)),
-            Ok(-9_223_372_036_854_775_808.0)
-        );
-        assert_eq!(f32::from_value(ValueRef::Float(0.1)), Ok(0.1));
+        read(ValueRef::UnixTime(-7), -7i64);
+        read(ValueRef::Boolean(u64::MAX), -1i64);
+        read(ValueRef::Integer(5), true);
+        read(ValueRef::Integer(2), 2.0f64);
+        read(ValueRef::Integer(i64::MIN), -9_223_372_036_854_775_808.0f64);
+        read(ValueRef::Float(0.1), 0.1f32);
         let date = ValueRef::Iso8601(b"2020");
-        assert_eq!(String::from_value(date), Ok("2020".to_owned()));
-        assert_eq!(Arc::from_value(date), Ok(Arc::<str>::from("2020")));
-        assert_eq!(Cow::from_value(date), Ok(Cow::Borrowed("2020")));
-        let text = ValueRef::Text(b"\xff");
-        assert_eq!(Vec::<u8>::from_value(text), Ok(vec![0xff]));
-        assert_eq!(
-            Option::<String>::from_value(ValueRef::Iso8601(b"")),
-            Ok(None)
-        );
-        assert_eq!(Option::<i64>::from_value(ValueRef::Null), Ok(None));
-        assert_eq!(
-            Value::from_value(ValueRef::Boolean(2)),
-            Ok(Value::Bool(true))
-        );
+        read(date, "2020".to_owned());
+        read(date, Arc::<str>::from("2020"));
+        read(date, Cow::Borrowed("2020"));
+        read(ValueRef::Text(b"\xff"), vec![0xffu8]);
+        read(ValueRef::Iso8601(b""), None::<String>);
+        read(ValueRef::Null, None::<i64>);
+        read(ValueRef::Boolean(2), Value::Bool(true));
     }
 
     #[test]
