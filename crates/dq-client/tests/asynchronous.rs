@@ -11,20 +11,14 @@ use dq_client::{AsyncPool, Config, Error, ErrorKind, Outcome, RetryPolicy};
 use dq_wire::Request;
 use tokio::time::timeout;
 
-use fake::{Action, FakeServer, Fixed, failure};
+use fake::{Action, FakeServer, LEADERSHIP_LOST, NOT_LEADER, config, refuse, sort};
 
 const SOON: Duration = Duration::from_millis(50);
-const NOT_LEADER: u64 = 10250;
-const LEADERSHIP_LOST: u64 = 10506;
 
 /// A pool of one connection, so that a test fails if the connection is lost.
 async fn pool(server: &FakeServer) -> AsyncPool {
-    let store = Fixed(vec![server.address.clone()]);
-    let config = Config::new()
-        .pool_size(1)
-        .backoff(Duration::from_millis(1), Duration::from_millis(5))
-        .acquire_timeout(Duration::from_secs(5));
-    config.connect_async(store, "db").await.expect("connects")
+    let pool = config().pool_size(1).connect_async(server.store(), "db");
+    pool.await.expect("connects")
 }
 
 /// A server that does not answer the statement `slow`, only the INTERRUPT after it, if at all.
@@ -81,10 +75,7 @@ async fn a_cancelled_transaction_is_undone_whatever_it_was_doing() {
         pool.execute("INSERT", ()).await.expect("executed");
         let kept = kept.into_inner().expect("not poisoned").expect("a handle");
         let late = kept.execute("late", ()).await.expect_err("it has ended");
-        assert_eq!(
-            (late.kind(), late.outcome()),
-            (ErrorKind::Closed, Outcome::NotDone)
-        );
+        assert_eq!(sort(&late), (ErrorKind::Closed, Outcome::NotDone));
         let want = ["BEGIN IMMEDIATE", sql, "ROLLBACK", "INSERT"];
         assert_eq!(server.statements(), want);
         assert_eq!(server.opened(), 1);
@@ -113,7 +104,7 @@ async fn a_transaction_is_tried_again_only_if_it_was_certainly_not_done() {
         ("COMMIT", NOT_LEADER, 2),
         ("COMMIT", LEADERSHIP_LOST, 1),
     ] {
-        let server = FakeServer::once_at(at, Action::Send(failure(code, "failed once")));
+        let server = FakeServer::once_at(at, refuse(code, "failed once"));
         let pool = pool(&server).await;
         // Spawned, since the futures in a server's tasks have to be `Send`.
         let transaction = tokio::spawn(async move {
@@ -126,9 +117,7 @@ async fn a_transaction_is_tried_again_only_if_it_was_certainly_not_done() {
         });
         let result = transaction.await.expect("no panic");
         assert_eq!(result.is_ok(), tries == 2, "{at} {code}: {result:?}");
-        let begun = server.statements();
-        let begun = begun.iter().filter(|sql| *sql == "BEGIN IMMEDIATE");
-        assert_eq!(begun.count(), tries, "{at} {code}");
+        assert_eq!(server.count("BEGIN IMMEDIATE"), tries, "{at} {code}");
         if let Err(AppError::Database(error)) = result {
             let want = if at == "COMMIT" {
                 Outcome::Unknown
@@ -231,10 +220,9 @@ async fn a_transaction_as_a_value_is_committed_or_undone() {
 #[tokio::test]
 async fn a_call_that_would_wait_for_its_own_transaction_fails_at_once() {
     let server = FakeServer::start(|_| None);
-    let config = Config::new().pool_size(2);
-    let store = Fixed(vec![server.address.clone()]);
-    let pool = config.connect_async(store, "db").await.expect("connects");
-    let other = another(&server).await;
+    let pool = AsyncPool::from(server.connect(Config::new().pool_size(2)));
+    let other = AsyncPool::connect(server.store(), "other").await;
+    let other = other.expect("connects");
     let done = pool.transaction(async |tx| {
         let refused = [
             pool.execute("INSERT", ()).await.expect_err("it waits"),
@@ -270,20 +258,13 @@ async fn a_call_that_would_wait_for_its_own_transaction_fails_at_once() {
     done.await.expect("no panic").expect("committed");
 }
 
-/// A pool of the same server for another database.
-async fn another(server: &FakeServer) -> AsyncPool {
-    let store = Fixed(vec![server.address.clone()]);
-    let pool = Config::new().connect_async(store, "other").await;
-    pool.expect("connects")
-}
-
 #[tokio::test]
 async fn a_call_that_may_be_done_twice_is_repeated() {
     let mut failed = 0;
     let server = FakeServer::start(move |request| match request {
         Request::ExecSql { sql: b"INSERT", .. } if failed < 2 => {
             failed += 1;
-            Some(Action::Send(failure(LEADERSHIP_LOST, "failed")))
+            Some(refuse(LEADERSHIP_LOST, "failed"))
         }
         _ => None,
     });

@@ -6,75 +6,62 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use dq_client::{Cluster, Config, ErrorKind, MemStore, NodeReport, Outcome, Pool, RetryPolicy};
+use dq_client::{
+    Cluster, Config, ErrorKind, MemStore, NodeReport, Outcome, Pool, RetryPolicy, TxMode,
+};
 use dq_wire::{Request, Response, RowsEncoder, RowsEnd, ValueRef};
 
-use fake::{Action, FakeServer, Fixed, failure, response, rows, sort};
-
-const NOT_LEADER: u64 = 10250;
-const LEADERSHIP_LOST: u64 = 10506;
-
-/// Settings with short pauses.
-fn config() -> Config {
-    Config::new()
-        .backoff(Duration::from_millis(1), Duration::from_millis(5))
-        .acquire_timeout(Duration::from_secs(5))
-}
+use fake::{
+    Action, FakeServer, Fixed, LEADERSHIP_LOST, NOT_LEADER, config, failure, refuse, response,
+    rows, sort, sql,
+};
 
 fn pool(server: &FakeServer) -> Pool {
-    config()
-        .connect(Fixed(vec![server.address.clone()]), "db")
-        .expect("connects")
+    server.connect(config())
 }
 
 /// A server that responds to the first statement with `special`, and to all others with success.
-fn once(special: impl Fn() -> Action + Send + 'static) -> FakeServer {
-    let mut done = false;
-    FakeServer::start(move |request| {
-        let statement = matches!(request, Request::ExecSql { .. } | Request::QuerySql { .. });
-        let first = statement && !done;
-        done |= statement;
-        first.then(&special)
-    })
+fn once(special: Action) -> FakeServer {
+    let mut special = Some(special);
+    FakeServer::start(move |request| sql(request).and_then(|_| special.take()))
+}
+
+/// A server that reports this leader.
+fn follower(id: u64, address: &str) -> FakeServer {
+    let address = address.as_bytes();
+    let answer = Action::Send(response(&Response::Server { id, address }));
+    FakeServer::start(move |request| matches!(request, Request::Leader).then(|| answer.clone()))
 }
 
 #[test]
 fn a_write_that_is_lost_after_it_was_sent_is_not_sent_again() {
-    for special in [|| Action::Close, || Action::SendAndClose(vec![1, 2, 3])] {
+    let deposed = refuse(LEADERSHIP_LOST, "leadership lost");
+    for (special, kind) in [
+        (Action::Close, ErrorKind::Io),
+        (Action::SendAndClose(vec![1, 2, 3]), ErrorKind::Io),
+        (deposed, ErrorKind::LeadershipLost),
+    ] {
         let server = once(special);
-        let error = pool(&server)
-            .execute("INSERT", ())
-            .expect_err("the connection is lost");
-        assert_eq!(sort(&error), (ErrorKind::Io, Outcome::Unknown));
+        let error = pool(&server).execute("INSERT", ()).expect_err("lost");
+        assert_eq!(sort(&error), (kind, Outcome::Unknown));
         assert_eq!(server.statements(), ["INSERT"]);
     }
-    let server = once(|| Action::Send(failure(LEADERSHIP_LOST, "leadership lost")));
-    let error = pool(&server)
-        .execute("INSERT", ())
-        .expect_err("leadership is lost");
-    assert_eq!(sort(&error), (ErrorKind::LeadershipLost, Outcome::Unknown));
-    assert_eq!(server.statements(), ["INSERT"]);
 }
 
 #[test]
 fn an_idempotent_write_is_sent_again() {
-    let server = once(|| Action::Close);
-    let store = Fixed(vec![server.address.clone()]);
-    let pool = config()
-        .retry(RetryPolicy::default().idempotent())
-        .connect(store, "db");
-    pool.expect("connects")
-        .execute("INSERT", ())
-        .expect("the second time");
+    let server = once(Action::Close);
+    let pool = server.connect(config().retry(RetryPolicy::default().idempotent()));
+    pool.execute("INSERT", ()).expect("the second time");
     assert_eq!(server.statements(), ["INSERT", "INSERT"]);
 }
 
 #[test]
 fn a_lost_select_is_sent_again_and_a_lost_returning_is_not() {
-    let server = once(|| Action::Close);
+    let server = once(Action::Close);
     let got = pool(&server).query("SELECT n", (), |row| row.get::<i64>(0));
     assert_eq!(got.expect("the second time"), [1]);
-    let server = once(|| Action::Close);
+    let server = once(Action::Close);
     let got = pool(&server).query("INSERT RETURNING n", (), |row| row.get::<i64>(0));
     assert_eq!(got.expect_err("lost").outcome(), Outcome::Unknown);
     assert_eq!(server.statements().len(), 1);
@@ -87,7 +74,7 @@ fn what_was_refused_is_tried_again() {
         (5, "locked"),
         (12, "no database opened"),
     ] {
-        let server = once(move || Action::Send(failure(code, message)));
+        let server = once(refuse(code, message));
         pool(&server)
             .execute("INSERT", ())
             .expect("the second time");
@@ -98,7 +85,7 @@ fn what_was_refused_is_tried_again() {
 #[test]
 fn a_refused_script_is_not_tried_again() {
     // The first statement may have been carried out before the second one failed.
-    let server = once(|| Action::Send(failure(5, "database is locked")));
+    let server = once(refuse(5, "database is locked"));
     let error = pool(&server)
         .execute("INSERT; INSERT", ())
         .expect_err("refused");
@@ -114,42 +101,22 @@ fn a_transaction_is_tried_again_before_its_commit_and_not_after() {
         ("INSERT", 10506, 2),
         ("COMMIT", 10506, 1),
     ] {
-        let server = FakeServer::once_at(at, Action::Send(failure(code, "failed once")));
-        let mut runs = 0;
-        let result = pool(&server).transaction(RetryPolicy::default(), |tx| {
-            runs += 1;
-            tx.execute("INSERT", ())
-        });
+        let server = FakeServer::once_at(at, refuse(code, "failed once"));
+        let result =
+            pool(&server).transaction(RetryPolicy::default(), |tx| tx.execute("INSERT", ()));
         assert_eq!(result.is_ok(), tries == 2, "{at} {code}: {result:?}");
-        let begun = server
-            .statements()
-            .iter()
-            .filter(|sql| *sql == "BEGIN IMMEDIATE")
-            .count();
-        assert_eq!(begun, tries, "{at} {code}");
-        let committed = server
-            .statements()
-            .iter()
-            .filter(|sql| *sql == "COMMIT")
-            .count();
-        assert_eq!(committed, 1, "{at} {code}");
+        assert_eq!(server.count("BEGIN IMMEDIATE"), tries, "{at} {code}");
+        assert_eq!(server.count("COMMIT"), 1, "{at} {code}");
     }
 }
 
 #[test]
 fn after_an_automatic_rollback_nothing_runs_outside_of_the_transaction() {
     const FULL: u64 = 13;
-    let server = FakeServer::start(|request| match request {
-        Request::ExecSql { sql: b"fill", .. } => {
-            Some(Action::Send(failure(FULL, "database or disk is full")))
-        }
-        _ => None,
-    });
+    let server = FakeServer::at("fill", refuse(FULL, "database or disk is full"));
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
-    let mut transaction = connection
-        .begin(dq_client::TxMode::Deferred)
-        .expect("begun");
+    let mut transaction = connection.begin(TxMode::Deferred).expect("begun");
     transaction.execute("fill", ()).expect_err("full");
     let error = transaction
         .execute("more", ())
@@ -171,21 +138,7 @@ fn a_leader_under_another_name_is_dialled_by_the_name_that_it_reports() {
 #[test]
 fn the_leader_is_found_behind_dead_and_ignorant_members() {
     let leader = FakeServer::start(|_| None);
-    let address = leader.address.clone();
-    let follower = FakeServer::start(move |request| {
-        let answer = Response::Server {
-            id: 1,
-            address: address.as_bytes(),
-        };
-        matches!(request, Request::Leader).then(|| Action::Send(response(&answer)))
-    });
-    let ignorant = FakeServer::start(|request| {
-        let answer = Response::Server {
-            id: 0,
-            address: b"",
-        };
-        matches!(request, Request::Leader).then(|| Action::Send(response(&answer)))
-    });
+    let (ignorant, follower) = (follower(0, ""), follower(1, &leader.address));
     let dead = FakeServer::start(|_| Some(Action::Close));
     let addresses = vec![dead.address, ignorant.address, follower.address];
     for probes in [1, 10] {
@@ -200,13 +153,7 @@ fn the_leader_is_found_behind_dead_and_ignorant_members() {
 
 #[test]
 fn without_a_leader_the_error_says_what_each_member_said() {
-    let ignorant = FakeServer::start(|request| {
-        let answer = Response::Server {
-            id: 0,
-            address: b"",
-        };
-        matches!(request, Request::Leader).then(|| Action::Send(response(&answer)))
-    });
+    let ignorant = follower(0, "");
     let dead = FakeServer::start(|_| Some(Action::Close));
     let store = Fixed(vec![ignorant.address.clone(), dead.address.clone()]);
     let error = config()
@@ -214,12 +161,8 @@ fn without_a_leader_the_error_says_what_each_member_said() {
         .connect(store, "db")
         .expect_err("nobody leads");
     assert_eq!(sort(&error), (ErrorKind::NoLeader, Outcome::NotDone));
-    assert!(
-        error
-            .message()
-            .contains(&format!("{}: knows no leader", ignorant.address)),
-        "{error}"
-    );
+    let said = format!("{}: knows no leader", ignorant.address);
+    assert!(error.message().contains(&said), "{error}");
     assert!(error.message().contains(&dead.address), "{error}");
 
     let error = config()
@@ -231,12 +174,9 @@ fn without_a_leader_the_error_says_what_each_member_said() {
 #[test]
 fn a_full_pool_is_a_timeout_and_a_returned_connection_ends_the_wait() {
     let server = FakeServer::start(|_| None);
-    let store = Fixed(vec![server.address.clone()]);
     // Connecting has to fit into it, too.
-    let pool = config()
-        .pool_size(1)
-        .acquire_timeout(Duration::from_secs(1));
-    let pool = pool.connect(store, "db").expect("connects");
+    let config = config().acquire_timeout(Duration::from_secs(1));
+    let pool = server.connect(config.pool_size(1));
     let held = pool.get().expect("the only one");
     let error = pool.get().expect_err("none is left");
     assert_eq!(sort(&error), (ErrorKind::Timeout, Outcome::NotDone));
@@ -254,7 +194,7 @@ fn a_connection_is_given_up_only_after_texts_that_leave_a_transaction_open() {
     ] {
         let server = FakeServer::start(move |request| match request {
             Request::ExecSql { sql, .. } if fails && *sql != b"SELECT" => {
-                Some(Action::Send(failure(19, "NOT NULL constraint failed")))
+                Some(refuse(19, "NOT NULL constraint failed"))
             }
             _ => None,
         });
@@ -267,12 +207,7 @@ fn a_connection_is_given_up_only_after_texts_that_leave_a_transaction_open() {
 
 #[test]
 fn a_commit_that_is_refused_leaves_the_transaction_open() {
-    let server = FakeServer::start(|request| match request {
-        Request::ExecSql { sql: b"COMMIT", .. } => {
-            Some(Action::Send(failure(5, "database is locked")))
-        }
-        _ => None,
-    });
+    let server = FakeServer::at("COMMIT", refuse(5, "database is locked"));
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
     connection.execute("BEGIN", ()).expect("begun");
@@ -284,12 +219,8 @@ fn a_commit_that_is_refused_leaves_the_transaction_open() {
 
 #[test]
 fn a_server_that_hangs_is_a_timeout_with_an_unknown_outcome() {
-    let server = once(|| Action::Hang);
-    let store = Fixed(vec![server.address.clone()]);
-    let pool = config()
-        .request_timeout(Some(Duration::from_millis(50)))
-        .connect(store, "db");
-    let pool = pool.expect("connects");
+    let server = once(Action::Hang);
+    let pool = server.connect(config().request_timeout(Some(Duration::from_millis(50))));
     let start = Instant::now();
     let error = pool.execute("INSERT", ()).expect_err("no answer");
     assert_eq!(sort(&error), (ErrorKind::Timeout, Outcome::Unknown));
@@ -306,7 +237,7 @@ fn nonsense_ends_the_connection_and_nothing_else() {
         rows(&[1], RowsEnd::Done),
         [&[2, 0, 0, 0, 6, 0, 0, 0][..], &[0; 8]].concat(),
     ] {
-        let server = once(move || Action::SendAndClose(nonsense.clone()));
+        let server = once(Action::SendAndClose(nonsense));
         let pool = pool(&server);
         let error = pool
             .execute("INSERT", ())
@@ -322,10 +253,8 @@ fn nonsense_ends_the_connection_and_nothing_else() {
 
 #[test]
 fn a_query_may_fail_after_its_first_rows() {
-    let server = once(|| {
-        let bytes = [rows(&[1, 2], RowsEnd::Part), failure(1, "integer overflow")].concat();
-        Action::Send(bytes)
-    });
+    let bytes = [rows(&[1, 2], RowsEnd::Part), failure(1, "integer overflow")].concat();
+    let server = once(Action::Send(bytes));
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
     let mut got = connection.query("SELECT n", ()).expect("rows");
@@ -346,34 +275,20 @@ fn a_query_may_fail_after_its_first_rows() {
 
 #[test]
 fn an_interrupted_query_ends_with_an_error_and_the_connection_goes_on() {
-    let interrupted = Arc::new(AtomicBool::new(false));
-    let seen = Arc::clone(&interrupted);
-    let server = FakeServer::start(move |request| match request {
-        Request::QuerySql {
-            sql: b"endless", ..
-        } => Some(Action::Send(rows(&[1], RowsEnd::Part))),
-        Request::Interrupt { .. } => {
-            seen.store(true, Ordering::SeqCst);
-            None
-        }
-        _ => None,
-    });
+    let server = FakeServer::at("endless", Action::Send(rows(&[1], RowsEnd::Part)));
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
     let handle = connection.interrupt_handle();
     handle.interrupt().expect("nothing to do");
     let mut got = connection.query("endless", ()).expect("rows");
     assert!(got.next().expect("a row").is_some());
-    assert!(
-        !interrupted.load(Ordering::SeqCst),
-        "an idle session is not interrupted"
-    );
+    assert_eq!(server.interrupts(), 0, "an idle session is not interrupted");
     handle.interrupt().expect("sent");
     handle.interrupt().expect("once is enough");
     let error = got.next().expect_err("interrupted");
     assert_eq!(error.sqlite_code(), Some(9));
     drop(got);
-    assert!(interrupted.load(Ordering::SeqCst));
+    assert!(server.interrupts() > 0);
     let one = connection
         .query_row("SELECT n", (), |row| row.get::<i64>(0))
         .expect("works");
@@ -382,14 +297,9 @@ fn an_interrupted_query_ends_with_an_error_and_the_connection_goes_on() {
 
 #[test]
 fn an_abandoned_result_without_end_costs_the_connection_only() {
-    let server = FakeServer::start(|request| match request {
-        // C dqlite sends all rows before the response to the INTERRUPT.
-        Request::QuerySql {
-            sql: b"SELECT huge",
-            ..
-        } => Some(Action::Send(rows(&[7; 4096], RowsEnd::Part).repeat(1000))),
-        _ => None,
-    });
+    // C dqlite sends all rows before the response to the INTERRUPT.
+    let all = rows(&[7; 4096], RowsEnd::Part).repeat(1000);
+    let server = FakeServer::at("SELECT huge", Action::Send(all));
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
     let mut got = connection.query("SELECT huge", ()).expect("rows");
@@ -402,24 +312,17 @@ fn an_abandoned_result_without_end_costs_the_connection_only() {
 
 #[test]
 fn a_connection_that_the_server_closed_while_idle_is_not_used() {
-    let server = FakeServer::start(|request| match request {
-        Request::ExecSql {
-            sql: b"last words", ..
-        } => Some(Action::SendAndClose(response(&Response::Result {
-            last_insert_id: 1,
-            rows_affected: 1,
-        }))),
-        _ => None,
+    let done = response(&Response::Result {
+        last_insert_id: 1,
+        rows_affected: 1,
     });
+    let server = FakeServer::at("last words", Action::SendAndClose(done));
     let pool = pool(&server);
     pool.execute("last words", ()).expect("answered");
     // Until the close has arrived, the connection looks usable.
     let deadline = Instant::now() + Duration::from_secs(5);
-    loop {
-        match pool.execute("INSERT", ()) {
-            Ok(_) => break,
-            Err(error) => assert!(Instant::now() < deadline, "{error}"),
-        }
+    while let Err(error) = pool.execute("INSERT", ()) {
+        assert!(Instant::now() < deadline, "{error}");
     }
 }
 
@@ -431,11 +334,8 @@ fn an_idle_connection_whose_server_hangs_leaves_time_for_a_new_one() {
         let hangs = hangs_once.swap(false, Ordering::SeqCst);
         hangs.then_some(Action::Hang)
     });
-    let pool = config()
-        .dial_timeout(Duration::from_secs(1))
-        .request_timeout(Some(Duration::from_secs(20)))
-        .connect(Fixed(vec![server.address.clone()]), "db")
-        .expect("connects");
+    let config = config().dial_timeout(Duration::from_secs(1));
+    let pool = server.connect(config.request_timeout(Some(Duration::from_secs(20))));
     // From then on, the server has to confirm that it leads.
     std::thread::sleep(Duration::from_millis(1100));
     hangs.store(true, Ordering::SeqCst);
@@ -447,13 +347,12 @@ fn an_idle_connection_whose_server_hangs_leaves_time_for_a_new_one() {
 #[test]
 fn a_time_limit_may_be_endless() {
     let server = FakeServer::start(|_| None);
-    let pool = Config::new()
+    let config = Config::new()
         .dial_timeout(Duration::MAX)
         .attempt_timeout(Duration::MAX)
         .acquire_timeout(Duration::MAX)
-        .request_timeout(Some(Duration::MAX))
-        .connect(Fixed(vec![server.address.clone()]), "db");
-    let pool = pool.expect("connects");
+        .request_timeout(Some(Duration::MAX));
+    let pool = server.connect(config);
     pool.execute("INSERT", ()).expect("carried out");
     let described = pool.cluster().describe(&server.address);
     described.expect("it answers");
@@ -481,7 +380,7 @@ fn a_status_is_read_from_earlier_and_later_releases() {
         let server = FakeServer::start(move |request| {
             matches!(request, Request::Status).then(|| Action::Send(answer.clone()))
         });
-        let cluster = Cluster::new(config(), Fixed(vec![server.address.clone()]));
+        let cluster = Cluster::new(config(), server.store());
         let status = cluster.status_at(&server.address).expect("an answer");
         let status = status.expect("it is no node of C dqlite");
         assert_eq!((&*status.version, status.report), ("0.1.0", want));

@@ -3,26 +3,18 @@
 #[allow(dead_code, reason = "other tests use the rest")]
 mod fake;
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
-
 use dq_client::{
-    Config, ConversionError, ErrorKind, FromRow, Outcome, Pool, Result, RetryPolicy, Row, TxMode,
+    ConversionError, ErrorKind, FromRow, Outcome, Pool, Result, RetryPolicy, Row, TxMode,
 };
 use dq_wire::{Request, RowsEnd};
 
-use fake::{Action, FakeServer, Fixed, failure, rows, sort};
+use fake::{Action, FakeServer, config, failure, refuse, rows, sort};
 
 const SQLITE_ERROR: u64 = 1;
 const CONSTRAINT: u64 = 19;
 
 fn pool(server: &FakeServer) -> Pool {
-    Config::new()
-        .pool_size(1)
-        .backoff(Duration::from_millis(1), Duration::from_millis(5))
-        .connect(Fixed(vec![server.address.clone()]), "db")
-        .expect("connects")
+    server.connect(config().pool_size(1))
 }
 
 #[test]
@@ -79,24 +71,18 @@ fn a_statement_whose_row_the_program_refuses_is_done() {
     let pool = pool(&server);
     for sql in ["SELECT n", "INSERT RETURNING n"] {
         let mut connection = pool.get().expect("a connection");
-        let errors = [
-            connection.query_one::<Refused>(sql, ()).expect_err(sql),
-            connection
-                .query_row(sql, (), Refused::from_row)
-                .expect_err(sql),
-            connection
-                .query(sql, ())
-                .expect(sql)
-                .collect::<Refused>()
-                .expect_err(sql),
+        let mut errors = vec![
+            connection.query_one::<Refused>(sql, ()).err(),
+            connection.query_row(sql, (), Refused::from_row).err(),
         ];
+        let rows = connection.query(sql, ()).expect(sql);
+        errors.push(rows.collect::<Refused>().err());
         drop(connection);
-        let of_pool = [
-            pool.query_optional::<Refused>(sql, ()).expect_err(sql),
-            pool.query(sql, (), Refused::from_row).expect_err(sql),
-        ];
-        for error in errors.iter().chain(&of_pool) {
-            assert_eq!(sort(error), (ErrorKind::Type, Outcome::Done), "{sql}");
+        errors.push(pool.query_optional::<Refused>(sql, ()).err());
+        errors.push(pool.query(sql, (), Refused::from_row).err());
+        for error in errors {
+            let error = error.expect(sql);
+            assert_eq!(sort(&error), (ErrorKind::Type, Outcome::Done), "{sql}");
         }
     }
 }
@@ -105,13 +91,9 @@ fn a_statement_whose_row_the_program_refuses_is_done() {
 const FAILS_LATE: &str = "INSERT RETURNING n";
 
 fn fails_late() -> FakeServer {
-    FakeServer::start(|request| match request {
-        Request::QuerySql { sql, .. } if *sql == FAILS_LATE.as_bytes() => {
-            let error = failure(CONSTRAINT, "FOREIGN KEY constraint failed");
-            Some(Action::Send([rows(&[1, 2], RowsEnd::Part), error].concat()))
-        }
-        _ => None,
-    })
+    let error = failure(CONSTRAINT, "FOREIGN KEY constraint failed");
+    let bytes = [rows(&[1, 2], RowsEnd::Part), error].concat();
+    FakeServer::at(FAILS_LATE, Action::Send(bytes))
 }
 
 #[test]
@@ -120,28 +102,19 @@ fn a_write_that_fails_after_its_first_rows_is_an_error_everywhere() {
     let pool = pool(&server);
     let first = |row: &Row<'_>| row.get::<i64>(0);
     let mut connection = pool.get().expect("a connection");
-    let errors = [
-        connection
-            .query_row(FAILS_LATE, (), first)
-            .expect_err("it fails"),
-        connection
-            .query_row(FAILS_LATE, (), Refused::from_row)
-            .expect_err("it fails"),
-        connection
-            .query_one::<i64>(FAILS_LATE, ())
-            .expect_err("it fails"),
-        connection
-            .query(FAILS_LATE, ())
-            .expect("rows")
-            .collect::<Refused>()
-            .expect_err("it fails"),
+    let sql = FAILS_LATE;
+    let mut errors = vec![
+        connection.query_row(sql, (), first).err(),
+        connection.query_row(sql, (), Refused::from_row).err(),
+        connection.query_one::<i64>(sql, ()).err(),
     ];
+    let rows = connection.query(sql, ()).expect("rows");
+    errors.push(rows.collect::<Refused>().err());
     drop(connection);
-    let of_pool = pool
-        .query(FAILS_LATE, (), Refused::from_row)
-        .expect_err("it fails");
-    for error in errors.iter().chain([&of_pool]) {
-        assert_eq!(sort(error), (ErrorKind::Constraint, Outcome::NotDone));
+    errors.push(pool.query(sql, (), Refused::from_row).err());
+    for error in errors {
+        let error = error.expect("it fails");
+        assert_eq!(sort(&error), (ErrorKind::Constraint, Outcome::NotDone));
     }
     assert_eq!(server.opened(), 1);
 }
@@ -170,20 +143,17 @@ fn failing(rolls_back: bool) -> FakeServer {
         let Request::ExecSql { sql, .. } = request else {
             return None;
         };
-        let refuse = |code, message| Some(Action::Send(failure(code, message)));
         match *sql {
             b"fail" | b"BEGIN; fail" => {
                 is_open &= !rolls_back;
-                return refuse(CONSTRAINT, "UNIQUE constraint failed: t.a");
+                return Some(refuse(CONSTRAINT, "UNIQUE constraint failed: t.a"));
             }
             b"BEGIN" | b"BEGIN IMMEDIATE" if is_open => {
-                return refuse(
-                    SQLITE_ERROR,
-                    "cannot start a transaction within a transaction",
-                );
+                let message = "cannot start a transaction within a transaction";
+                return Some(refuse(SQLITE_ERROR, message));
             }
             b"COMMIT" | b"ROLLBACK" if !is_open => {
-                return refuse(SQLITE_ERROR, "no transaction is active");
+                return Some(refuse(SQLITE_ERROR, "no transaction is active"));
             }
             b"BEGIN" | b"BEGIN IMMEDIATE" => is_open = true,
             b"COMMIT" | b"ROLLBACK" => is_open = false,
@@ -222,7 +192,7 @@ fn a_transaction_goes_on_after_an_error_only_if_it_is_still_open() {
     transaction.execute("fail", ()).expect_err("it fails");
     let error = transaction.commit().expect_err("nothing is left to commit");
     assert_eq!(sort(&error), (ErrorKind::RolledBack, Outcome::NotDone));
-    assert!(!server.statements().iter().any(|sql| sql == "more"));
+    assert_eq!(server.count("more"), 0);
     assert_eq!(server.opened(), 1);
 }
 
@@ -253,7 +223,7 @@ fn a_transaction_of_statements_goes_on_after_an_error_only_if_it_is_still_open()
     connection.execute("BEGIN", ()).expect("begun again");
     connection.execute("inside", ()).expect("executed");
     connection.execute("COMMIT", ()).expect("committed");
-    assert!(!server.statements().iter().any(|sql| sql == "more"));
+    assert_eq!(server.count("more"), 0);
 }
 
 #[test]
@@ -271,18 +241,7 @@ fn a_transaction_that_the_program_has_committed_by_a_statement_is_done() {
 
 #[test]
 fn a_handle_does_not_interrupt_the_next_user_of_a_connection() {
-    let interrupts = Arc::new(AtomicUsize::new(0));
-    let seen = Arc::clone(&interrupts);
-    let server = FakeServer::start(move |request| match request {
-        Request::QuerySql {
-            sql: b"SELECT all", ..
-        } => Some(Action::Send(rows(&[1], RowsEnd::Part))),
-        Request::Interrupt { .. } => {
-            seen.fetch_add(1, Ordering::SeqCst);
-            None
-        }
-        _ => None,
-    });
+    let server = FakeServer::at("SELECT all", Action::Send(rows(&[1], RowsEnd::Part)));
     let pool = pool(&server);
     let old = pool.get().expect("a connection").interrupt_handle();
     let mut connection = pool.get().expect("the same connection");
@@ -292,11 +251,11 @@ fn a_handle_does_not_interrupt_the_next_user_of_a_connection() {
     old.interrupt().expect("nothing to do");
     old.give_up();
     old.close();
-    assert_eq!(interrupts.load(Ordering::SeqCst), 0);
+    assert_eq!(server.interrupts(), 0);
     new.interrupt().expect("sent");
     let error = rows.next().expect_err("interrupted");
     assert_eq!(error.sqlite_code(), Some(9));
-    assert_eq!(interrupts.load(Ordering::SeqCst), 1);
+    assert_eq!(server.interrupts(), 1);
     drop(rows);
     // Between two statements, too.
     new.close();

@@ -1,22 +1,23 @@
 //! A node inside a program: started, used and stopped through the library.
 
+mod common;
+
 use std::fs::OpenOptions;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::time::Duration;
 
-use dq_client::{Cluster, Config, MemStore, Pool, Role, TxMode};
+use common::{address, alone, alone_with, builder, connect, execute};
+use dq_client::{Cluster, Config, MemStore, Role, TxMode};
 use dq_server::{BindAddr, Node, StartError};
 use dq_wire::header::request_type;
 
 fn use_it(node: &Node) {
-    let store = MemStore::new([node.address()]);
-    let pool = Pool::connect(store, "embedded").expect("the settings are fine");
-    pool.execute("CREATE TABLE IF NOT EXISTS t (x)", ())
-        .expect("created");
-    pool.execute("INSERT INTO t VALUES (1)", ())
-        .expect("inserted");
+    let pool = connect(node);
+    execute(&pool, "CREATE TABLE IF NOT EXISTS t (x)");
+    execute(&pool, "INSERT INTO t VALUES (1)");
     let count: Vec<i64> = pool
         .query("SELECT count(*) FROM t", (), |row| row.get(0))
         .expect("read");
@@ -37,11 +38,8 @@ fn a_node_listens_on_ipv4_ipv6_host_names_and_abstract_sockets() {
             }
             _ => address.to_owned(),
         };
-        let node = Node::builder(dir.path())
-            .id(1)
-            .address(&address)
-            .start()
-            .expect("it starts");
+        let start = || Node::builder(dir.path()).id(1).address(&address).start();
+        let node = start().expect("it starts");
         assert_eq!(node.address(), address);
         assert!(
             node.status().expect("it answers").leading,
@@ -50,28 +48,14 @@ fn a_node_listens_on_ipv4_ipv6_host_names_and_abstract_sockets() {
         use_it(&node);
         node.stop().expect("it stops");
         // All resources are free again, and the written data are there.
-        let node = Node::builder(dir.path())
-            .id(1)
-            .address(&address)
-            .start()
-            .expect("it starts again");
+        let node = start().expect("it starts again");
         use_it(&node);
     }
 }
 
-/// Returns a free address.
-fn address() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = listener.local_addr().expect("it is bound");
-    address.to_string()
-}
-
 #[test]
 fn free_pages_are_removed_in_steps() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let node = Node::builder(dir.path()).id(1).address(address()).start();
-    let node = node.expect("it starts");
-    let pool = Pool::connect(MemStore::new([node.address()]), "embedded").expect("connected");
+    let (node, _dir, pool) = alone();
     let mut connection = pool.get().expect("a connection");
     let sql = "PRAGMA auto_vacuum = INCREMENTAL; CREATE TABLE t (x); VACUUM; \
                INSERT INTO t VALUES (zeroblob(100000)); DELETE FROM t";
@@ -83,22 +67,15 @@ fn free_pages_are_removed_in_steps() {
     let after: i64 = connection.query_one(free, ()).expect("a number");
     assert_eq!(after, before - 3);
     let rows = connection.query("PRAGMA incremental_vacuum", ());
-    assert!(
-        rows.expect("done")
-            .collect::<i64>()
-            .expect("no row")
-            .is_empty()
-    );
+    let rows: Vec<i64> = rows.expect("done").collect().expect("no row");
+    assert!(rows.is_empty());
     assert_eq!(connection.query_one::<i64>(free, ()).expect("a number"), 0);
     node.stop().expect("it stops");
 }
 
 #[test]
 fn a_text_that_is_refused_for_its_second_statement_changes_nothing() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let node = Node::builder(dir.path()).id(1).address(address()).start();
-    let node = node.expect("it starts");
-    let pool = Pool::connect(MemStore::new([node.address()]), "embedded").expect("connected");
+    let (node, _dir, pool) = alone();
     let mut connection = pool.get().expect("a connection");
     for sql in [
         "SELECT 1; PRAGMA foreign_keys = OFF",
@@ -116,10 +93,7 @@ fn a_text_that_is_refused_for_its_second_statement_changes_nothing() {
 
 #[test]
 fn a_name_is_that_of_the_main_database_as_soon_as_it_has_such_a_table() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let node = Node::builder(dir.path()).id(1).address(address()).start();
-    let node = node.expect("it starts");
-    let pool = Pool::connect(MemStore::new([node.address()]), "embedded").expect("connected");
+    let (node, _dir, pool) = alone();
     let mut connection = pool.get().expect("a connection");
     for sql in [
         "ATTACH '' AS other",
@@ -143,12 +117,8 @@ fn a_name_is_that_of_the_main_database_as_soon_as_it_has_such_a_table() {
 
 #[test]
 fn no_other_transaction_comes_between_the_writes_of_a_text() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let node = Node::builder(dir.path()).id(1).address(address());
-    let node = node.busy_timeout(Duration::from_millis(100)).start();
-    let node = node.expect("it starts");
-    let pool = Pool::connect(MemStore::new([node.address()]), "embedded").expect("connected");
-    pool.execute("CREATE TABLE t (n)", ()).expect("created");
+    let (node, _dir, pool) = alone_with(|node| node.busy_timeout(Duration::from_millis(100)));
+    execute(&pool, "CREATE TABLE t (n)");
     let requests = || {
         let requests = node.metrics().expect("it runs").counters.requests;
         requests[usize::from(request_type::EXEC_SQL)]
@@ -181,8 +151,7 @@ fn a_node_stops_while_an_sql_function_computes() {
     let dir = tempfile::tempdir().expect("a directory");
     let start = || Node::builder(dir.path()).id(1).address(address()).start();
     let node = start().expect("it starts");
-    let store = MemStore::new([node.address()]);
-    let pool = Pool::connect(store, "embedded").expect("the settings are fine");
+    let pool = connect(&node);
     let client = std::thread::spawn(move || {
         // Half a minute, in one call that cannot be interrupted.
         let array = "'[' || replace(hex(zeroblob(5000000)), '00', '0,') || '0]'";
@@ -206,18 +175,10 @@ fn a_node_stops_while_an_sql_function_computes() {
 
 #[test]
 fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
-    let dirs = [1, 2].map(|_| tempfile::tempdir().expect("a directory"));
-    let leader = Node::builder(dirs[0].path())
-        .id(1)
-        .address(address())
-        .snapshots(20, 20)
-        .start()
-        .expect("it starts");
-    let pool =
-        Pool::connect(MemStore::new([leader.address()]), "d").expect("the settings are fine");
-    pool.execute("CREATE TABLE t (x)", ()).expect("created");
+    let (leader, dir, pool) = alone_with(|node| node.snapshots(20, 20));
+    execute(&pool, "CREATE TABLE t (x)");
     let snapshots = || {
-        let files = std::fs::read_dir(dirs[0].path()).expect("it is there");
+        let files = std::fs::read_dir(dir.path()).expect("it is there");
         let names = files.map(|file| file.expect("readable").path());
         let is_snapshot = |name: &String| name.contains("/snapshot-") && !name.ends_with(".meta");
         let names = names.map(|path| path.to_string_lossy().into_owned());
@@ -226,8 +187,7 @@ fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
     let metrics = || leader.metrics().expect("it runs");
     let written = || metrics().counters.snapshots_written;
     while written() < 3 {
-        pool.execute("INSERT INTO t VALUES (randomblob(1000))", ())
-            .expect("inserted");
+        execute(&pool, "INSERT INTO t VALUES (randomblob(1000))");
     }
     // The newest snapshot gets its name only now, and the oldest is removed.
     let newest = format!("-{}-", metrics().levels.snapshot_index);
@@ -242,12 +202,8 @@ fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
         let middle = file.metadata().expect("readable").len() / 2;
         file.write_all_at(&[0; 512], middle).expect("written");
     }
-    let follower = Node::builder(dirs[1].path())
-        .id(2)
-        .address(address())
-        .bootstrap(false)
-        .start()
-        .expect("it starts");
+    let (follower, _dir) = builder(2);
+    let follower = follower.bootstrap(false).start().expect("it starts");
     let cluster = Cluster::new(Config::default(), MemStore::new([leader.address()]));
     // Done when the node has caught up, for which it needs a snapshot: the log does not reach that far back.
     cluster
@@ -264,39 +220,20 @@ fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
 #[test]
 fn a_directory_in_use_or_missing_and_bad_settings_are_refused_with_the_reason() {
     let dir = tempfile::tempdir().expect("a directory");
-    let node = Node::builder(dir.path())
-        .id(1)
-        .address("127.0.0.1:0")
-        .start()
-        .expect("it starts");
-    let error = Node::builder(dir.path())
-        .id(1)
-        .address("127.0.0.1:0")
-        .start()
-        .expect_err("it is in use");
+    let builder = |dir: &Path| Node::builder(dir).id(1).address("127.0.0.1:0");
+    let node = builder(dir.path()).start().expect("it starts");
+    let error = builder(dir.path()).start().expect_err("it is in use");
     assert!(matches!(error, StartError::Directory(_)), "{error}");
     assert!(error.to_string().contains("lock"), "{error}");
     drop(node);
 
     let missing = dir.path().join("missing").join("node");
-    let error = Node::builder(&missing)
-        .id(1)
-        .address("127.0.0.1:0")
-        .start()
-        .expect_err("it is missing");
+    let error = builder(&missing).start().expect_err("it is missing");
     assert!(error.to_string().contains("does not exist"), "{error}");
 
-    let error = Node::builder(dir.path())
-        .id(0)
-        .address("127.0.0.1:0")
-        .start()
-        .expect_err("id 0");
+    let error = builder(dir.path()).id(0).start().expect_err("id 0");
     assert!(matches!(error, StartError::Config(_)), "{error}");
-    let error = Node::builder(dir.path())
-        .id(1)
-        .address("127.0.0.1:0")
-        .snapshots(10, 5)
-        .start();
+    let error = builder(dir.path()).snapshots(10, 5).start();
     assert!(matches!(error, Err(StartError::Config(_))));
     let error = Node::builder(dir.path()).start().expect_err("no address");
     assert!(
@@ -317,21 +254,14 @@ fn a_directory_in_use_or_missing_and_bad_settings_are_refused_with_the_reason() 
 
 #[test]
 fn metrics_are_had_as_values_and_as_text() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("bound");
-    let address = free.local_addr().expect("it is bound").to_string();
-    drop(free);
-    let node = Node::builder(dir.path())
-        .id(1)
-        .address(&address)
-        .start()
-        .expect("it starts");
+    let (builder, _dir) = builder(1);
+    let node = builder.start().expect("it starts");
     use_it(&node);
     let metrics = node.metrics().expect("it answers");
     assert_eq!(metrics.counters.transactions, 2);
     assert_eq!(metrics.counters.exec.count(), 2);
     assert_eq!(metrics.counters.leaderships, 1);
-    assert_eq!(metrics.levels.members[0].address, address);
+    assert_eq!(metrics.levels.members[0].address, node.address());
     assert!(metrics.disk.is_some_and(|disk| disk.log > 0));
     let line = "\ndq_transactions_total 2\n";
     assert!(metrics.to_string().contains(line));
@@ -340,8 +270,7 @@ fn metrics_are_had_as_values_and_as_text() {
 
 #[test]
 fn connections_are_as_many_as_the_option_allows_and_the_program_is_never_refused() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let builder = Node::builder(dir.path()).id(1).address(address());
+    let (builder, _dir) = builder(1);
     let node = builder.connections_max(20).start().expect("it starts");
     let connect = || {
         let mut stream = TcpStream::connect(node.address())?;

@@ -58,22 +58,11 @@ fn a_function_is_called_once_for_each_row_of_a_statement_of_any_length() {
             "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows})"
         );
         CALLS.store(0, Ordering::Relaxed);
-        let sum: Vec<i64> = pool
-            .query(
-                &format!("{numbers} SELECT sum(counted()) FROM n"),
-                (),
-                |row| row.get(0),
-            )
-            .expect("read");
-        assert_eq!(
-            (sum[0], CALLS.swap(0, Ordering::Relaxed)),
-            (rows, rows as u64)
-        );
-        pool.execute(
-            &format!("{numbers} INSERT INTO t SELECT counted() FROM n"),
-            (),
-        )
-        .expect("inserted");
+        let sql = format!("{numbers} SELECT sum(counted()) FROM n");
+        let sum: i64 = pool.query_one(&sql, ()).expect("read");
+        assert_eq!((sum, CALLS.swap(0, Ordering::Relaxed)), (rows, rows as u64));
+        let sql = format!("{numbers} INSERT INTO t SELECT counted() FROM n");
+        pool.execute(&sql, ()).expect("inserted");
         assert_eq!(CALLS.load(Ordering::Relaxed), rows as u64);
     }
     let sql = "SELECT ('a' GLOB 'b') + 2 * ('a' LIKE 'A') + 4 * ('a' LIKE 'b')";

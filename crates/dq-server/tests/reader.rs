@@ -5,25 +5,18 @@ mod common;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{PATIENCE, alone, builder, three};
-use dq_client::{Error, ErrorKind, MemStore, Pool};
-use dq_server::{Interrupter, Node, ReadMode};
+use common::{PATIENCE, alone, alone_with, execute, leader, three};
+use dq_client::{Error, ErrorKind};
+use dq_server::{Interrupter, ReadMode};
 
 const READ: &str = "SELECT n FROM counter";
-
-fn leader(nodes: &[Node]) -> Option<usize> {
-    let leads = |node: &Node| node.status().is_some_and(|status| status.leading);
-    nodes.iter().position(leads)
-}
 
 /// Checks that each node's reader sees each number as soon as its write is acknowledged, while leaders transfer
 /// leadership and stop.
 fn acknowledged_writes_are_seen_everywhere(mode: ReadMode) {
     let (mut nodes, _dirs, pool) = three(mode);
-    pool.execute("CREATE TABLE counter (n INTEGER)", ())
-        .expect("created");
-    pool.execute("INSERT INTO counter VALUES (0)", ())
-        .expect("inserted");
+    execute(&pool, "CREATE TABLE counter (n INTEGER)");
+    execute(&pool, "INSERT INTO counter VALUES (0)");
     let mut acknowledged = 0;
     for step in 0..40 {
         if step == 15
@@ -67,10 +60,8 @@ fn acknowledged_writes_are_seen_on_every_node_with_leases() {
 #[test]
 fn without_a_majority_only_older_data_are_read() {
     let (mut nodes, _dirs, pool) = three(ReadMode::Quorum);
-    pool.execute("CREATE TABLE counter (n INTEGER)", ())
-        .expect("created");
-    pool.execute("INSERT INTO counter VALUES (7)", ())
-        .expect("inserted");
+    execute(&pool, "CREATE TABLE counter (n INTEGER)");
+    execute(&pool, "INSERT INTO counter VALUES (7)");
     let last = nodes.pop().expect("there are three");
     let reader = last.reader("d").expect("it runs");
     let read = |reader: &dq_server::Reader| reader.query(READ, (), |row| row.get::<i64>(0));
@@ -97,10 +88,8 @@ fn a_reader_neither_writes_nor_reaches_outside_nor_leaves_traces() {
     let run = |sql: &str| reader.query(sql, (), |row| row.get::<i64>(0));
     // A database that does not exist yet is empty.
     assert_eq!(run("SELECT count(*) FROM sqlite_schema").unwrap(), [0]);
-    pool.execute("CREATE TABLE counter (n INTEGER)", ())
-        .expect("created");
-    pool.execute("INSERT INTO counter VALUES (1)", ())
-        .expect("inserted");
+    execute(&pool, "CREATE TABLE counter (n INTEGER)");
+    execute(&pool, "INSERT INTO counter VALUES (1)");
     let writes = [
         "INSERT INTO counter VALUES (2)",
         "DELETE FROM counter RETURNING n",
@@ -135,9 +124,7 @@ fn a_reader_neither_writes_nor_reaches_outside_nor_leaves_traces() {
     assert_eq!(run("PRAGMA foreign_keys").unwrap(), [1]);
     run("EXPLAIN PRAGMA foreign_keys = OFF").expect("explained");
     assert_eq!(run("PRAGMA foreign_keys").unwrap(), [1]);
-    let wrong = reader.query("SELECT n FROM counter WHERE n = ?", (), |row| {
-        row.get::<i64>(0)
-    });
+    let wrong = run("SELECT n FROM counter WHERE n = ?");
     assert_eq!(wrong.expect_err("one is missing").kind(), ErrorKind::Type);
     assert_eq!(run(READ).unwrap(), [1]);
     node.stop().expect("it stops");
@@ -146,17 +133,11 @@ fn a_reader_neither_writes_nor_reaches_outside_nor_leaves_traces() {
 
 #[test]
 fn a_long_read_holds_up_no_writer_and_ends_when_it_keeps_too_much() {
-    let (builder, _dir) = builder(1);
-    let node = builder
-        .old_pages_memory(1 << 20)
-        .start()
-        .expect("it starts");
-    let pool = Pool::connect(MemStore::new([node.address()]), "d").expect("the settings are fine");
-    pool.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, x)", ())
-        .expect("created");
+    let (node, _dir, pool) = alone_with(|node| node.old_pages_memory(1 << 20));
+    execute(&pool, "CREATE TABLE t (id INTEGER PRIMARY KEY, x)");
     let fill = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 1000) \
                 INSERT INTO t SELECT i, zeroblob(3000) FROM c";
-    pool.execute(fill, ()).expect("filled");
+    execute(&pool, fill);
     let reader = node.reader("d").expect("it runs");
     let renew = |ids: &str| {
         let sql = format!("UPDATE t SET x = randomblob(3000) WHERE {ids}");
@@ -199,7 +180,7 @@ fn changes_wake_a_thread_and_the_end_of_the_node_does() {
         let changed = changes.wait(PATIENCE).expect("it runs");
         (changed, changes)
     });
-    pool.execute("CREATE TABLE t (x)", ()).expect("created");
+    execute(&pool, "CREATE TABLE t (x)");
     let (changed, mut changes) = waiting.join().expect("no panic");
     assert!(changed);
     let began = Instant::now();

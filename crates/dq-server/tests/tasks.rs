@@ -1,8 +1,10 @@
 //! Reads in the program's own process, from tasks on tokio.
 #![cfg(feature = "tokio")]
 
+mod common;
+
 use std::thread::{self, ThreadId};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dq_client::{Cluster, Config, FromRow, MemStore, Outcome, Result, Role, Row};
 use dq_server::{AsyncReader, Node};
@@ -21,13 +23,7 @@ impl FromRow for ReadOn {
 
 /// Starts a node with the numbers up to 100,000.
 async fn numbers() -> (Node, TempDir, AsyncReader) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = free.local_addr().expect("it is bound").to_string();
-    drop(free);
-    let builder = Node::builder(dir.path()).address(address);
-    let node = builder.start_async().await.expect("it starts");
-    node.ready().await.expect("it leads");
+    let (node, dir) = common::alone_async().await;
     let db = node.database("numbers").expect("it opens");
     let fill = "CREATE TABLE number (n INTEGER PRIMARY KEY);
                 WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 100000)
@@ -75,10 +71,10 @@ async fn a_read_ends_with_its_future() {
     let sql =
         "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
     let read = reader.query_one::<i64>(sql, ());
-    let read = tokio::time::timeout(std::time::Duration::from_millis(100), read);
+    let read = tokio::time::timeout(Duration::from_millis(100), read);
     assert!(read.await.is_err(), "it has no end");
     let mut watch = reader.watch(sql, ()).expect("it is valid");
-    let next = tokio::time::timeout(std::time::Duration::from_millis(100), watch.next::<i64>());
+    let next = tokio::time::timeout(Duration::from_millis(100), watch.next::<i64>());
     assert!(next.await.is_err(), "nor has this");
     drop(watch);
     node.stop_async().await.expect("stopped");
@@ -91,7 +87,7 @@ async fn a_slow_watch_has_results_beside_a_quick_timer() {
     let db = node.database("numbers").expect("it opens");
     let sql = "SELECT count(*) FROM number, (VALUES (1), (2), (3), (4)) WHERE n + column1 > 0";
     let mut watch = reader.watch(sql, ()).expect("it is valid");
-    let began = std::time::Instant::now();
+    let began = Instant::now();
     for left in [100_000, 99_999] {
         let rows = loop {
             assert!(began.elapsed().as_secs() < 60, "no result with {left} rows");
@@ -101,7 +97,7 @@ async fn a_slow_watch_has_results_beside_a_quick_timer() {
                 rows = watch.next::<i64>() => break rows.expect("a result"),
                 () = std::future::ready(()) => {}
             }
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         };
         assert_eq!(rows, [4 * left]);
         let delete = "DELETE FROM number WHERE n = ?";
@@ -119,11 +115,11 @@ async fn a_node_is_shared_by_its_handles_and_writes_fail_once_it_has_stopped() {
     db.execute(insert, ()).await.expect("it runs");
     state.clone().stop_async().await.expect("stopped");
     assert!(state.is_finished());
-    let began = std::time::Instant::now();
+    let began = Instant::now();
     let error = db.execute(insert, ()).await.expect_err("it has stopped");
     assert_eq!(error.outcome(), Outcome::NotDone, "{error}");
     // Otherwise the search for a leader takes half a minute.
-    assert!(began.elapsed() < std::time::Duration::from_secs(10));
+    assert!(began.elapsed() < Duration::from_secs(10));
     state.stop_async().await.expect("stopped already");
 }
 
@@ -164,7 +160,7 @@ async fn the_founder_of_a_cluster_is_ready_when_a_majority_votes() {
         let builder = Node::builder(dir.path())
             .address(address)
             .peers(&addresses)
-            .network_latency(std::time::Duration::from_millis(20));
+            .network_latency(Duration::from_millis(20));
         nodes.push(builder.start_async().await.expect("it starts"));
     }
     let founder = addresses.iter().min().expect("three");

@@ -5,7 +5,7 @@ mod common;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{PATIENCE, alone, three};
+use common::{PATIENCE, alone, execute, leader, three};
 use dq_client::ErrorKind;
 use dq_server::{Node, ReadMode, Watch};
 
@@ -31,10 +31,8 @@ fn runs(node: &Node) -> u64 {
 #[test]
 fn every_node_reports_each_state_across_changes_of_leaders() {
     let (mut nodes, _dirs, pool) = three(ReadMode::Quorum);
-    pool.execute("CREATE TABLE counter (n INTEGER)", ())
-        .expect("created");
-    pool.execute("INSERT INTO counter VALUES (0)", ())
-        .expect("inserted");
+    execute(&pool, "CREATE TABLE counter (n INTEGER)");
+    execute(&pool, "INSERT INTO counter VALUES (0)");
     let sql = "SELECT n FROM counter WHERE n >= ?";
     let watch = |node: &Node| node.reader("d")?.watch(sql, (0,));
     let mut watches: Vec<Watch> = nodes
@@ -50,8 +48,7 @@ fn every_node_reports_each_state_across_changes_of_leaders() {
         if round == 1 {
             return;
         }
-        let leads = |node: &Node| node.status().is_some_and(|status| status.leading);
-        let leader = nodes.iter().position(leads).expect("one leads");
+        let leader = leader(&nodes).expect("one leads");
         nodes.remove(leader).stop().expect("it stops");
         let ended = watches.remove(leader).wait::<i64>(PATIENCE);
         assert_eq!(ended.expect_err("it has").kind(), ErrorKind::Closed);
@@ -71,18 +68,16 @@ fn a_table_may_come_and_go() {
     };
     for n in 1..4 {
         is_missing(&mut watch);
-        pool.execute("CREATE TABLE counter (n INTEGER)", ())
-            .expect("created");
+        execute(&pool, "CREATE TABLE counter (n INTEGER)");
         assert_eq!(next(&mut watch), [0i64; 0]);
         pool.execute("INSERT INTO counter VALUES (?)", (n,))
             .expect("inserted");
         assert_eq!(next(&mut watch), [n]);
-        pool.execute("DROP TABLE counter", ()).expect("dropped");
+        execute(&pool, "DROP TABLE counter");
     }
     is_missing(&mut watch);
     // So may the whole database.
-    pool.execute("CREATE TABLE counter (n INTEGER)", ())
-        .expect("created");
+    execute(&pool, "CREATE TABLE counter (n INTEGER)");
     assert_eq!(next(&mut watch), [0i64; 0]);
     let mut connection = pool.get().expect("a connection");
     for sql in ["BEGIN IMMEDIATE", "PRAGMA delete_database", "COMMIT"] {
@@ -98,7 +93,7 @@ fn changes_of_other_pages_run_nothing() {
                 CREATE TABLE other (n INTEGER);
                 WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 20000)
                 INSERT INTO counter SELECT n, printf('%0200d', n) FROM c";
-    pool.execute(fill, ()).expect("filled");
+    execute(&pool, fill);
     let reader = node.reader("d").expect("it runs");
     let mut one = reader
         .watch("SELECT n FROM counter WHERE n = ?", (7,))
@@ -117,11 +112,9 @@ fn changes_of_other_pages_run_nothing() {
     // A query that reads more than 1,000 pages runs again all the same, and its rows are equal.
     assert!(all.wait::<i64>(MOMENT * 10).expect("no news").is_none());
     assert!(runs(&node) > before);
-    pool.execute("UPDATE counter SET text = '' WHERE n = 20000", ())
-        .expect("updated");
+    execute(&pool, "UPDATE counter SET text = '' WHERE n = 20000");
     assert_eq!(next(&mut all), [3_999_800]);
-    pool.execute("DELETE FROM counter WHERE n = 7", ())
-        .expect("deleted");
+    execute(&pool, "DELETE FROM counter WHERE n = 7");
     assert_eq!(next(&mut one), [0i64; 0]);
     drop((one, all));
     assert_eq!(node.metrics().expect("it runs").shell.watches, 0);
@@ -130,10 +123,8 @@ fn changes_of_other_pages_run_nothing() {
 #[test]
 fn without_a_majority_a_watch_says_so() {
     let (mut nodes, dirs, pool) = three(ReadMode::Quorum);
-    pool.execute("CREATE TABLE counter (n INTEGER)", ())
-        .expect("created");
-    pool.execute("INSERT INTO counter VALUES (7)", ())
-        .expect("inserted");
+    execute(&pool, "CREATE TABLE counter (n INTEGER)");
+    execute(&pool, "INSERT INTO counter VALUES (7)");
     let last = nodes.pop().expect("there are three");
     let reader = last.reader("d").expect("it runs");
     let age = Duration::from_secs(2);
@@ -196,8 +187,7 @@ fn limits_refuse_with_a_reason() {
 #[test]
 fn a_watch_rests_after_a_long_run() {
     let (node, _dir, pool) = alone();
-    pool.execute("CREATE TABLE counter (n INTEGER)", ())
-        .expect("created");
+    execute(&pool, "CREATE TABLE counter (n INTEGER)");
     let slow = "SELECT count(*) + (SELECT count(*) FROM counter) FROM
                 (WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 100000) SELECT n FROM c)";
     let reader = node.reader("d").expect("it runs");
@@ -210,8 +200,7 @@ fn a_watch_rests_after_a_long_run() {
     let (mut n, mut shown) = (0, vec![100_000]);
     while began.elapsed() < Duration::from_secs(1) {
         n += 1;
-        pool.execute("INSERT INTO counter VALUES (1)", ())
-            .expect("inserted");
+        execute(&pool, "INSERT INTO counter VALUES (1)");
         shown = slow.wait(Duration::ZERO).expect("it runs").unwrap_or(shown);
         assert!(rare.wait::<i64>(Duration::ZERO).expect("it runs").is_none());
     }
@@ -244,13 +233,7 @@ fn the_end_of_the_node_ends_a_waiting_watch() {
 #[cfg(feature = "tokio")]
 #[tokio::test]
 async fn tasks_watch_too_and_lose_nothing_with_a_future() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = free.local_addr().expect("it is bound").to_string();
-    drop(free);
-    let node = Node::builder(dir.path()).address(address);
-    let node = node.start_async().await.expect("it starts");
-    node.ready().await.expect("it leads");
+    let (node, _dir) = common::alone_async().await;
     let db = node.database("d").expect("it opens");
     db.execute("CREATE TABLE counter (n INTEGER)", ())
         .await

@@ -2,12 +2,22 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
+use std::time::Duration;
 
-use dq_client::{Error, ErrorKind, Member, NodeStore, Outcome, Result, Role};
+use dq_client::{Config, Error, ErrorKind, Member, NodeStore, Outcome, Pool, Result, Role};
 use dq_wire::{Header, Request, Response, RowsEncoder, RowsEnd, ValueRef};
+
+pub(crate) const NOT_LEADER: u64 = 10250;
+pub(crate) const LEADERSHIP_LOST: u64 = 10506;
+
+/// Returns settings with short pauses.
+pub(crate) fn config() -> Config {
+    Config::new()
+        .backoff(Duration::from_millis(1), Duration::from_millis(5))
+        .acquire_timeout(Duration::from_secs(5))
+}
 
 /// A node store that never changes.
 pub(crate) struct Fixed(pub(crate) Vec<String>);
@@ -28,6 +38,7 @@ impl NodeStore for Fixed {
 }
 
 /// The server's reaction to a request.
+#[derive(Clone)]
 pub(crate) enum Action {
     /// Sends these bytes.
     Send(Vec<u8>),
@@ -45,13 +56,23 @@ type Handler = dyn FnMut(&Request<'_>) -> Option<Action> + Send;
 pub(crate) struct FakeServer {
     /// The address that it listens on.
     pub(crate) address: String,
-    /// The statements received, in order.
-    pub(crate) statements: Arc<Mutex<Vec<String>>>,
-    /// Number of databases opened.
-    opened: Arc<AtomicUsize>,
+    received: Arc<Mutex<Received>>,
+}
+
+/// The requests of all connections.
+#[derive(Default)]
+struct Received {
+    statements: Vec<String>,
+    opens: usize,
+    interrupts: usize,
 }
 
 impl FakeServer {
+    /// Starts a server that reacts with `action` to each EXEC_SQL and QUERY_SQL of this text.
+    pub(crate) fn at(text: &'static str, action: Action) -> FakeServer {
+        FakeServer::start(move |request| (sql(request)? == text.as_bytes()).then(|| action.clone()))
+    }
+
     /// Starts a server that reacts with `action` to the first EXEC_SQL of this text.
     pub(crate) fn once_at(text: &'static str, action: Action) -> FakeServer {
         let mut action = Some(action);
@@ -64,50 +85,69 @@ impl FakeServer {
     /// Starts a server that reports itself as the leader and answers all requests with success, except
     /// those for which `handler` returns an action.
     pub(crate) fn start(
-        mut handler: impl FnMut(&Request<'_>) -> Option<Action> + Send + 'static,
+        handler: impl FnMut(&Request<'_>) -> Option<Action> + Send + 'static,
     ) -> FakeServer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
-        let statements = Arc::new(Mutex::new(Vec::new()));
-        let opened = Arc::new(AtomicUsize::new(0));
-        let count = Arc::clone(&opened);
-        let handler = move |request: &Request<'_>| {
-            if let Request::Open { .. } = request {
-                count.fetch_add(1, Ordering::SeqCst);
-            }
-            handler(request)
-        };
+        let received = Arc::default();
         let handler: Arc<Mutex<Handler>> = Arc::new(Mutex::new(handler));
         let server = FakeServer {
             address: address.clone(),
-            statements: Arc::clone(&statements),
-            opened,
+            received: Arc::clone(&received),
         };
         thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                let (address, statements) = (address.clone(), Arc::clone(&statements));
+                let (address, received) = (address.clone(), Arc::clone(&received));
                 let handler = Arc::clone(&handler);
-                thread::spawn(move || serve(stream, &address, &statements, &handler));
+                thread::spawn(move || serve(stream, &address, &received, &handler));
             }
         });
         server
     }
 
+    /// Returns a store with this server's address.
+    pub(crate) fn store(&self) -> Fixed {
+        Fixed(vec![self.address.clone()])
+    }
+
+    pub(crate) fn connect(&self, config: Config) -> Pool {
+        config.connect(self.store(), "db").expect("connects")
+    }
+
     /// Returns the number of databases opened.
     pub(crate) fn opened(&self) -> usize {
-        self.opened.load(Ordering::SeqCst)
+        self.received.lock().expect("not poisoned").opens
+    }
+
+    /// Returns the number of INTERRUPTs received.
+    pub(crate) fn interrupts(&self) -> usize {
+        self.received.lock().expect("not poisoned").interrupts
     }
 
     /// Returns the statements received, in order.
     pub(crate) fn statements(&self) -> Vec<String> {
-        self.statements.lock().expect("not poisoned").clone()
+        let received = self.received.lock().expect("not poisoned");
+        received.statements.clone()
+    }
+
+    /// Returns how often this statement was received.
+    pub(crate) fn count(&self, text: &str) -> usize {
+        self.statements().iter().filter(|sql| *sql == text).count()
+    }
+}
+
+/// Returns the text of an EXEC_SQL or QUERY_SQL.
+pub(crate) fn sql<'a>(request: &Request<'a>) -> Option<&'a [u8]> {
+    match request {
+        Request::ExecSql { sql, .. } | Request::QuerySql { sql, .. } => Some(sql),
+        _ => None,
     }
 }
 
 fn serve(
     mut stream: TcpStream,
     address: &str,
-    statements: &Mutex<Vec<String>>,
+    received: &Mutex<Received>,
     handler: &Mutex<Handler>,
 ) -> Option<()> {
     let mut word = [0; 8];
@@ -119,10 +159,12 @@ fn serve(
         let mut body = vec![0; usize::try_from(header.body_size()).ok()?];
         stream.read_exact(&mut body).ok()?;
         let request = Request::decode(&header, &body).expect("our client sends whole requests");
-        if let Request::ExecSql { sql, .. } | Request::QuerySql { sql, .. } = &request {
-            let sql = String::from_utf8_lossy(sql).into_owned();
-            statements.lock().expect("not poisoned").push(sql);
-        }
+        let mut received = received.lock().expect("not poisoned");
+        let text = sql(&request).map(|sql| String::from_utf8_lossy(sql).into_owned());
+        received.statements.extend(text);
+        received.opens += usize::from(matches!(request, Request::Open { .. }));
+        received.interrupts += usize::from(matches!(request, Request::Interrupt { .. }));
+        drop(received);
         let action = (handler.lock().expect("not poisoned"))(&request)
             .unwrap_or_else(|| Action::Send(agree(&request, address)));
         match action {
@@ -189,6 +231,11 @@ pub(crate) fn failure(code: u64, message: &str) -> Vec<u8> {
         code,
         message: message.as_bytes(),
     })
+}
+
+/// Returns the reaction of a server that answers with a FAILURE.
+pub(crate) fn refuse(code: u64, message: &str) -> Action {
+    Action::Send(failure(code, message))
 }
 
 /// Returns an encoded batch of one integer column.

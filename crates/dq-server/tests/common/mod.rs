@@ -13,19 +13,53 @@ use tempfile::TempDir;
 /// Longest wait for an event that takes milliseconds on an idle machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
+/// Returns an address with a free port.
+pub fn address() -> String {
+    let free = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    free.local_addr().expect("it is bound").to_string()
+}
+
 /// Returns the builder of a node with its own directory and port.
 pub fn builder(id: u64) -> (NodeBuilder, TempDir) {
     let dir = tempfile::tempdir().expect("a directory");
-    let free = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = free.local_addr().expect("it is bound").to_string();
-    (Node::builder(dir.path()).id(id).address(address), dir)
+    (Node::builder(dir.path()).id(id).address(address()), dir)
+}
+
+/// Returns a pool of connections to the database `d`.
+pub fn connect(node: &Node) -> Pool {
+    Pool::connect(MemStore::new([node.address()]), "d").expect("the settings are fine")
+}
+
+#[track_caller]
+pub fn execute(pool: &Pool, sql: &str) {
+    pool.execute(sql, ()).expect(sql);
 }
 
 pub fn alone() -> (Node, TempDir, Pool) {
+    alone_with(|builder| builder)
+}
+
+pub fn alone_with(settings: impl FnOnce(NodeBuilder) -> NodeBuilder) -> (Node, TempDir, Pool) {
     let (builder, dir) = builder(1);
-    let node = builder.start().expect("it starts");
-    let pool = Pool::connect(MemStore::new([node.address()]), "d").expect("the settings are fine");
+    let node = settings(builder).start().expect("it starts");
+    let pool = connect(&node);
     (node, dir, pool)
+}
+
+/// Starts a node from a task, and waits until it leads.
+#[cfg(feature = "tokio")]
+pub async fn alone_async() -> (Node, TempDir) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let builder = Node::builder(dir.path()).address(address());
+    let node = builder.start_async().await.expect("it starts");
+    node.ready().await.expect("it leads");
+    (node, dir)
+}
+
+/// Returns the index of the node that leads.
+pub fn leader(nodes: &[Node]) -> Option<usize> {
+    let leads = |node: &Node| node.status().is_some_and(|status| status.leading);
+    nodes.iter().position(leads)
 }
 
 /// Starts three voters, and returns them with a pool of connections to their leader.
