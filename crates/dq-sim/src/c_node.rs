@@ -263,24 +263,25 @@ impl CProcess {
             .map(|(number, page)| (PageNo(number), Page::copy_from(page)))
             .collect();
         let name = Bytes::copy_from_slice(frames.name);
-        let base = self.databases.get(&name).cloned();
-        let base = base.unwrap_or_else(|| Version::empty(0));
+        let base = self.version(&name);
         let first = pages.iter().rfind(|(number, _)| number.0 == 1);
         let size = first.and_then(|(_, page)| page.bytes()[28..32].try_into().ok());
         let size = size.map_or(base.page_count(), |size| u32::from_be_bytes(size).max(1));
         self.databases.insert(name, base.successor(0, &pages, size));
         Ok(())
     }
-}
 
-impl CProcess {
+    fn version(&self, name: &Bytes) -> Version {
+        let found = self.databases.get(name).cloned();
+        found.unwrap_or_else(|| Version::empty(0))
+    }
+
     fn apply_piece(&mut self, entry: &LogEntry) -> Result<(), String> {
         let Change::Frames(frames) = change::change(&entry.payload)? else {
             return Err("a piece without pages".to_owned());
         };
         let name = frames.database.clone();
-        let base = self.databases.get(&name).cloned();
-        let base = base.unwrap_or_else(|| Version::empty(0));
+        let base = self.version(&name);
         if let Some(version) = self.unfinished.apply(entry.term, frames, &base, 0)? {
             self.databases.insert(name, version);
         }
@@ -300,38 +301,28 @@ pub(crate) fn encode_snapshot(databases: &Databases, rng: &mut Rng) -> Vec<u8> {
     encode_snapshot_head(&mut bytes, databases.len() as u64);
     for (name, version) in databases {
         let count = version.page_count();
-        let in_wal = |number: u32, first: u32| number >= first;
-        let first = count + 1 - rng.below(4).min(u64::from(count)) as u32;
-        let mut wal = Vec::new();
-        if first <= count {
-            wal.resize(32, 0);
-            for (number, page) in (1..)
-                .zip(version.pages())
-                .filter(|(n, _)| in_wal(*n, first))
-            {
-                let commit = if number == count { count } else { 0 };
-                wal.extend_from_slice(&number.to_be_bytes());
-                wal.extend_from_slice(&commit.to_be_bytes());
-                wal.extend_from_slice(&[0; 16]);
-                wal.extend_from_slice(page.bytes());
-            }
-        }
-        encode_database_head(
-            &mut bytes,
-            &DatabaseHead {
-                name,
-                main_size: u64::from(count) * PAGE_SIZE as u64,
-                wal_size: wal.len() as u64,
-            },
-        );
+        let in_wal = rng.below(4).min(count);
+        let mut wal = vec![0; if in_wal > 0 { 32 } else { 0 }];
+        let mut main = Vec::new();
         for (number, page) in (1..).zip(version.pages()) {
-            if in_wal(number, first) {
-                bytes.extend_from_slice(&[0xee; PAGE_SIZE])
-            } else {
-                bytes.extend_from_slice(page.bytes())
+            if number + in_wal <= count {
+                main.extend_from_slice(page.bytes());
+                continue;
             }
+            main.extend_from_slice(&[0xee; PAGE_SIZE]);
+            let commit = if number == count { count } else { 0 };
+            wal.extend_from_slice(&number.to_be_bytes());
+            wal.extend_from_slice(&commit.to_be_bytes());
+            wal.extend_from_slice(&[0; 16]);
+            wal.extend_from_slice(page.bytes());
         }
-        bytes.extend_from_slice(&wal);
+        let head = DatabaseHead {
+            name,
+            main_size: main.len() as u64,
+            wal_size: wal.len() as u64,
+        };
+        encode_database_head(&mut bytes, &head);
+        bytes.extend([main, wal].concat());
     }
     bytes
 }

@@ -37,8 +37,8 @@ impl World {
         }
         let next = self.rng.below(2 * self.plan.fault_interval) + MS;
         self.after(next, Event::Fault);
-        let fault = self.plan.faults[self.rng.below(self.plan.faults.len() as u64) as usize];
-        let node = self.rng.below(self.plan.nodes as u64) as usize;
+        let fault = *self.rng.pick(&self.plan.faults);
+        let node = self.rng.below(self.plan.nodes);
         let spares = self.plan.spares_majority;
         let node = match self.leader() {
             Some(leader) if self.plan.leaders_disks && !self.has_unfit_disk() => leader,
@@ -237,7 +237,7 @@ impl World {
         if self.inject_into_disk(fault, node) {
             return true;
         }
-        let runs = self.nodes[node].runs();
+        let (runs, count) = (self.nodes[node].runs(), self.plan.nodes);
         let leader = self.leader();
         match fault {
             Fault::Kill if runs => self.die(node, Death::Kill),
@@ -264,24 +264,18 @@ impl World {
                 let sides: Vec<bool> = (0..self.sites()).map(|_| self.rng.chance(500)).collect();
                 self.cut(|from, to| sides[from] != sides[to]);
             }
-            Fault::OneWay if self.plan.nodes > 1 => {
-                let other = self.rng.below(self.plan.nodes as u64) as usize;
+            Fault::OneWay if count > 1 => {
+                let other = self.rng.below(count);
                 self.cut(|from, to| (from, to) == (node, other));
             }
-            Fault::Isolate if self.plan.nodes > 1 => {
-                let count = self.plan.nodes;
+            Fault::Isolate if count > 1 => {
                 let node = leader.filter(|_| node.is_multiple_of(2)).unwrap_or(node);
                 self.cut(|from, to| from.max(to) < count && (from == node || to == node));
             }
-            Fault::Shatter if self.plan.nodes > 1 => {
-                let count = self.plan.nodes;
-                self.cut(|from, to| from.max(to) < count);
-            }
+            Fault::Shatter if count > 1 => self.cut(|from, to| from.max(to) < count),
             Fault::Reset => return self.reset(false),
             Fault::HalfOpen => return self.reset(true),
-            Fault::Pause if runs => {
-                self.nodes[node].paused_until = self.now + self.a_while();
-            }
+            Fault::Pause if runs => self.nodes[node].paused_until = self.now + self.a_while(),
             Fault::ClockJump => {
                 let by = self.a_while();
                 self.nodes[node].clock.jump(self.now, by);
@@ -289,12 +283,13 @@ impl World {
             }
             Fault::Transfer => return self.ask_for_transfer(leader),
             Fault::Stop if self.nodes[node].process.is_some() => {
-                let mail = if self.rng.chance(700) {
-                    Mail::Input(Input::Transfer)
+                let transfers = self.rng.chance(700);
+                let input = if transfers {
+                    Input::Transfer
                 } else {
-                    Mail::Input(Input::Stop)
+                    Input::Stop
                 };
-                self.post(node, mail);
+                self.post(node, Mail::Input(input));
             }
             Fault::BitRot => return self.rot(node),
             Fault::Misdirected => return self.misdirect(node),
@@ -338,7 +333,7 @@ impl World {
         if ids.is_empty() {
             return false;
         }
-        let id = ids[self.rng.below(ids.len() as u64) as usize];
+        let id = *self.rng.pick(&ids);
         let first = self.rng.below(2) as usize;
         self.broken(id, first);
         if half {
@@ -354,17 +349,13 @@ impl World {
     fn ask_for_transfer(&mut self, leader: Option<usize>) -> bool {
         let Some(leader) = leader else { return false };
         let address = self.nodes[leader].us.address.clone();
-        let target = self.rng.below(self.plan.nodes as u64 + 1);
-        self.spawn("", SECOND, |client| {
-            Box::pin(async move {
-                if client.ask_node(&address).await {
-                    // Its answer does not matter.
-                    let _ = client
-                        .call(&dq_wire::Request::Transfer { id: target })
-                        .await;
-                }
-                client.progress();
-            })
+        let id = self.rng.below(self.plan.nodes as u64 + 1);
+        self.spawn("", SECOND, |client| async move {
+            if client.connect(&address).await {
+                // Its answer does not matter.
+                let _ = client.call(&dq_wire::Request::Transfer { id }).await;
+            }
+            client.progress();
         });
         true
     }

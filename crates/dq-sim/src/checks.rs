@@ -7,7 +7,6 @@
 //! - A snapshot holds the databases of its index, and so does a disk at each start, with its log.
 //! - A node's memory is within its bounds.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -64,9 +63,9 @@ struct Chatter {
 
 impl Checks {
     /// Begins a new life of a node, whose state is checked afresh.
-    pub(crate) fn started(&mut self, node: usize, driver: &Driver) {
+    pub(crate) fn started(&mut self, node: usize, term: u64) {
         self.looked.remove(&node);
-        self.stood.insert(driver.term());
+        self.stood.insert(term);
     }
 
     /// Takes note of a message: a candidate stands for its term.
@@ -187,12 +186,6 @@ impl Checks {
         self.look_at_databases(node, applied, || machine.databases())
     }
 
-    /// Begins a new life of a C dqlite node.
-    pub(crate) fn c_started(&mut self, node: usize, term: u64) {
-        self.looked.remove(&node);
-        self.stood.insert(term);
-    }
-
     /// Checks a C dqlite node after a step.
     pub(crate) fn c_look(&mut self, node: usize, process: &CProcess) -> Result<(), String> {
         let c = &process.node;
@@ -210,9 +203,7 @@ impl Checks {
 
     /// Returns the last index that any node knew to be committed.
     pub(crate) fn committed(&self) -> u64 {
-        self.committed
-            .last_key_value()
-            .map_or(0, |(index, _)| *index)
+        self.committed.keys().next_back().copied().unwrap_or(0)
     }
 
     /// Returns the leader of a term, if one has been seen.
@@ -279,12 +270,7 @@ impl Checks {
         if now > before {
             let found = summary(databases());
             self.compare(now, &found)?;
-            match self.applied.entry(now) {
-                Entry::Occupied(_) => self.compared += 1,
-                Entry::Vacant(place) => {
-                    place.insert(found);
-                }
-            }
+            self.compared += u64::from(self.applied.insert(now, found).is_some());
         }
         Ok(())
     }
@@ -309,10 +295,8 @@ impl Checks {
         let Some((&index, _)) = self.applied.range(begin..=applied.max(begin)).next_back() else {
             return Ok(());
         };
-        let databases = machine.databases();
-        let mut databases = databases
-            .map(|(n, v)| (n.clone(), v.clone()))
-            .collect::<Vec<_>>();
+        let databases = machine.databases().map(|(n, v)| (n.clone(), v.clone()));
+        let mut databases: Vec<_> = databases.collect();
         let entries = (begin + 1..=index).map_while(|index| driver.entry(index));
         replay::replay(entries, &mut databases)
             .map_err(|why| format!("cannot apply the entries on its disk: {why}"))?;

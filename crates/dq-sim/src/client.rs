@@ -13,10 +13,11 @@ use bytes::{Bytes, BytesMut};
 use dq_raft::rng::Rng;
 use dq_wire::{PROTOCOL_V1, ParamsBuf, Request, Value, ValueRef};
 
-use crate::history::History;
+use crate::history::{Fate, History};
 use crate::plan::MS;
 pub(crate) use answers::{Answer, Failure};
 use answers::{Piece, take_message, take_piece};
+pub(crate) use sql::params;
 
 mod answers;
 mod sql;
@@ -42,9 +43,10 @@ pub(crate) enum Incoming {
 }
 
 /// The phase of a run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     /// The cluster is being formed.
+    #[default]
     Setup,
     /// Faults happen.
     Chaos,
@@ -58,7 +60,7 @@ pub(crate) enum Phase {
 }
 
 /// State that all clients of a run share.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Shared {
     pub(crate) phase: Phase,
     /// The nodes' addresses, node 1 first.
@@ -174,6 +176,11 @@ impl Client {
         self.phase() < Phase::Stopping
     }
 
+    /// Returns the time, microseconds.
+    pub(crate) fn now(&self) -> u64 {
+        self.port.borrow().now
+    }
+
     /// Returns a random number below `end`.
     pub(crate) fn below(&self, end: u64) -> u64 {
         self.port.borrow_mut().rng.below(end)
@@ -183,6 +190,28 @@ impl Client {
     pub(crate) fn history<T>(&self, act: impl FnOnce(&mut History) -> T) -> T {
         let histories = &mut self.shared.borrow_mut().histories;
         act(histories.entry(self.database).or_default())
+    }
+
+    /// Returns a new moment of the history.
+    pub(crate) fn tick(&self) -> u64 {
+        self.history(History::tick)
+    }
+
+    /// Reports a contradiction.
+    pub(crate) fn wrong(&self, what: impl Into<String>) {
+        self.history(|h| h.wrong(what.into()));
+    }
+
+    /// Returns a new token, whose INSERT begins now.
+    pub(crate) fn begin_token(&self) -> i64 {
+        let token = self.history(History::unique);
+        self.history(|h| h.token_began(token));
+        token
+    }
+
+    /// Records the outcome of the INSERTs of these tokens.
+    pub(crate) fn end_tokens(&self, tokens: &[i64], fate: Fate) {
+        self.history(|h| tokens.iter().for_each(|token| h.token_ended(*token, fate)));
     }
 
     /// Returns the same client and link, for another database.
@@ -199,7 +228,7 @@ impl Client {
     }
 
     pub(crate) async fn sleep(&self, micros: u64) {
-        let until = self.port.borrow().now + micros;
+        let until = self.now() + micros;
         self.wait(until, |_| None::<()>).await;
     }
 
@@ -208,7 +237,7 @@ impl Client {
         let micros = self.below(2 * mean) + 1;
         self.sleep(micros).await;
         let (period, busy) = self.shared.borrow().bursts;
-        let past = self.port.borrow().now % period;
+        let past = self.now() % period;
         if past >= busy {
             let micros = period - past + self.below(busy);
             self.sleep(micros).await;
@@ -251,28 +280,20 @@ impl Client {
         port.buffer.clear();
     }
 
-    async fn connect(&self, address: &str) -> bool {
+    /// Opens a link to this node, in one attempt.
+    pub(crate) async fn connect(&self, address: &str) -> bool {
         self.close();
-        let until = {
+        {
             let port = &mut *self.port.borrow_mut();
             port.state = State::Connecting;
             port.commands.push(Command::Connect(address.to_owned()));
-            port.now + self.patience
-        };
-        let up = self
-            .wait(until, |port| match port.state {
-                State::Connecting => None,
-                State::Up => Some(true),
-                State::Closed => Some(false),
-            })
-            .await;
-        if up != Some(true) {
+        }
+        let ended = |port: &mut Port| (port.state != State::Connecting).then_some(port.state);
+        if self.wait(self.now() + self.patience, ended).await != Some(State::Up) {
             self.close();
             return false;
         }
-        let word = Bytes::copy_from_slice(&PROTOCOL_V1.to_le_bytes());
-        self.port.borrow_mut().commands.push(Command::Send(word));
-        true
+        self.send(PROTOCOL_V1.to_le_bytes().to_vec()).is_ok()
     }
 
     /// Sends a request and waits for its answer. The link is closed if none comes.
@@ -284,30 +305,23 @@ impl Client {
                 }
                 other => format!("{other:?}"),
             };
-            format!("asks {}", text.chars().take(150).collect::<String>())
+            format!("asks {text:.150}")
         });
         let answer = self.ask(request).await;
-        self.trace(|| {
-            format!(
-                "is told {}",
-                format!("{answer:?}").chars().take(150).collect::<String>()
-            )
-        });
+        self.trace(|| format!("is told {:.150}", format!("{answer:?}")));
         answer
     }
 
     /// Writes a line of the trace, if it is printed.
     pub(crate) fn trace(&self, line: impl FnOnce() -> String) {
         if self.shared.borrow().verbose {
-            let now = self.port.borrow().now as f64 / 1e6;
+            let now = self.now() as f64 / 1e6;
             println!("{now:>12.6} c{} {}", self.index, line());
         }
     }
 
     async fn ask(&self, request: &Request<'_>) -> Result<Answer, Failure> {
-        let mut bytes = Vec::new();
-        request.encode(&mut bytes);
-        self.send(bytes)?;
+        self.send(encoded(request))?;
         let answer = self.next_answer().await;
         if let Err(failure) = &answer
             && failure.ends_session()
@@ -331,17 +345,13 @@ impl Client {
     /// Waits for the next answer on the link: answers come in the order of the requests. If none comes, the link is
     /// closed.
     pub(crate) async fn next_answer(&self) -> Result<Answer, Failure> {
-        let until = self.port.borrow().now + self.patience;
+        let until = self.now() + self.patience;
         let mut rows = Vec::new();
-        let answer = self
-            .wait(until, |port| {
-                match take_message(&mut port.buffer, &mut rows) {
-                    None if port.state == State::Up => None,
-                    answer => Some(answer),
-                }
-            })
-            .await;
-        match answer.flatten() {
+        let look = |port: &mut Port| match take_message(&mut port.buffer, &mut rows) {
+            None if port.state == State::Up => None,
+            answer => Some(answer),
+        };
+        match self.wait(until, look).await.flatten() {
             Some(Err(Failure::Unknown)) | None => {
                 self.close();
                 Err(Failure::Unknown)
@@ -358,25 +368,14 @@ impl Client {
         after: usize,
     ) -> Result<Exchange, Failure> {
         self.trace(|| format!("asks {request:?} and interrupts after {after}"));
-        let encoded = |request: &Request<'_>| {
-            let mut bytes = Vec::new();
-            request.encode(&mut bytes);
-            Command::Send(bytes.into())
-        };
-        let until = {
-            let port = &mut *self.port.borrow_mut();
-            if port.state != State::Up {
-                return Err(Failure::Unknown);
-            }
-            port.commands.push(encoded(request));
-            port.now + self.patience
-        };
+        self.send(encoded(request))?;
+        let until = self.now() + self.patience;
         let (mut exchange, mut messages, mut interrupted) = (Exchange::default(), 0, false);
         let ended = loop {
             if !interrupted && (messages >= after || exchange.end.is_some()) {
                 interrupted = true;
-                let interrupt = encoded(&Request::Interrupt { db: 0 });
-                self.port.borrow_mut().commands.push(interrupt);
+                // On a broken link, the wait ends with the bytes that have come.
+                let _ = self.send(encoded(&Request::Interrupt { db: 0 }));
             }
             let piece = self.wait(until, |port| match take_piece(&mut port.buffer) {
                 None if port.state == State::Up => None,
@@ -393,8 +392,7 @@ impl Client {
                     exchange.end = Some(answer);
                 }
                 Some(piece) => {
-                    let text = format!("{piece:?} after the end of a request");
-                    self.history(|h| h.wrong(text));
+                    self.wrong(format!("{piece:?} after the end of a request"));
                     break false;
                 }
                 None => break false,
@@ -414,9 +412,10 @@ impl Client {
             Err(Failure::Unknown)
         }
     }
+}
 
-    /// Opens a link to this node, in one attempt.
-    pub(crate) async fn ask_node(&self, address: &str) -> bool {
-        self.connect(address).await
-    }
+fn encoded(request: &Request<'_>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    request.encode(&mut bytes);
+    bytes
 }

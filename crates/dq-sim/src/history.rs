@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::client::Failure;
 use crate::registers::{self, RegisterOp};
 
 /// The outcome of a write.
@@ -15,6 +16,17 @@ pub(crate) enum Fate {
     Done,
     /// Certainly not done.
     Never,
+}
+
+impl Fate {
+    /// Returns the outcome of a write with this answer.
+    pub(crate) fn of<T>(answer: &Result<T, Failure>) -> Fate {
+        match answer {
+            Ok(_) => Fate::Done,
+            Err(failure) if failure.is_harmless() => Fate::Never,
+            Err(_) => Fate::Unknown,
+        }
+    }
 }
 
 /// A token, which should be written once.
@@ -38,8 +50,6 @@ pub(crate) struct History {
     moment: u64,
     /// Tokens inserted into tables without a unique key.
     tokens: BTreeMap<i64, Token>,
-    /// The tokens in the table at the end.
-    tokens_found: Option<Vec<i64>>,
     /// Keys whose INSERT was refused as duplicate.
     keys_told: BTreeSet<i64>,
     /// Keys whose INSERT succeeded.
@@ -77,27 +87,29 @@ impl History {
         self.wrong.push(what);
     }
 
+    /// Returns a write that begins now.
+    fn begin_write(&mut self) -> Token {
+        let (began, ended, fate) = (self.tick(), u64::MAX, Fate::Unknown);
+        Token { began, ended, fate }
+    }
+
     /// Takes note of the beginning of a token's INSERT.
     pub(crate) fn token_began(&mut self, token: i64) {
-        let began = self.tick();
-        let fate = Fate::Unknown;
-        let ended = u64::MAX;
-        self.tokens.insert(token, Token { began, ended, fate });
+        let write = self.begin_write();
+        self.tokens.insert(token, write);
     }
 
     /// Takes note of its outcome.
     pub(crate) fn token_ended(&mut self, token: i64, fate: Fate) {
         let ended = self.tick();
-        if let Some(token) = self.tokens.get_mut(&token) {
-            token.fate = fate;
-            token.ended = ended;
-        }
+        let write = self.tokens.get_mut(&token).expect("it has begun");
+        (write.fate, write.ended) = (fate, ended);
     }
 
     /// Takes note of a read of all tokens that began at `began` and ends now.
-    pub(crate) fn tokens_read(&mut self, began: u64, found: &[i64], last: bool) {
+    pub(crate) fn tokens_read(&mut self, began: u64, found: &[i64]) {
         let mut set = BTreeSet::new();
-        let mut wrong = Vec::new();
+        let wrong = &mut self.wrong;
         for id in found {
             if !set.insert(*id) {
                 wrong.push(format!("token {id} was inserted twice"));
@@ -120,10 +132,6 @@ impl History {
                 wrong.push(format!("token {id} was never inserted"));
             }
         }
-        self.wrong.append(&mut wrong);
-        if last {
-            self.tokens_found = Some(found.to_vec());
-        }
     }
 
     /// Takes note of the answer to an INSERT into a table of unique keys: the key was there, or it
@@ -141,26 +149,19 @@ impl History {
         self.keys_found = Some(found);
     }
 
-    /// Takes note of the beginning of an append to a list.
-    pub(crate) fn append_began(&mut self, list: i64, token: i64) {
-        let began = self.tick();
-        let fate = Fate::Unknown;
-        let ended = u64::MAX;
-        let appends = self.appends.entry(list).or_default();
-        appends.insert(token, Token { began, ended, fate });
+    /// Takes note of the beginning of an append to a list. Returns its token.
+    pub(crate) fn append_began(&mut self, list: i64) -> i64 {
+        let (token, write) = (self.unique(), self.begin_write());
+        self.appends.entry(list).or_default().insert(token, write);
+        token
     }
 
     /// Takes note of its outcome.
     pub(crate) fn append_ended(&mut self, list: i64, token: i64, fate: Fate) {
         let ended = self.tick();
-        let token = self
-            .appends
-            .get_mut(&list)
-            .and_then(|list| list.get_mut(&token));
-        if let Some(token) = token {
-            token.fate = fate;
-            token.ended = ended;
-        }
+        let appends = self.appends.entry(list).or_default();
+        let write = appends.get_mut(&token).expect("it has begun");
+        (write.fate, write.ended) = (fate, ended);
     }
 
     /// Takes note of a read of a list that began at `began` and ends now.
@@ -183,13 +184,7 @@ impl History {
 
     /// Takes note of its end, or that its outcome will stay unknown.
     pub(crate) fn register_ended(&mut self, key: i64, place: usize, op: RegisterOp) {
-        if let Some(known) = self
-            .registers
-            .get_mut(&key)
-            .and_then(|ops| ops.get_mut(place))
-        {
-            *known = op;
-        }
+        self.registers.entry(key).or_default()[place] = op;
     }
 
     /// Returns all contradictions.
@@ -204,7 +199,9 @@ impl History {
             }
         }
         for (list, reads) in &self.reads {
-            self.check_list(*list, reads, &mut wrong);
+            if let Err(why) = self.check_list(*list, reads) {
+                wrong.push(format!("list {list}: {why}"));
+            }
         }
         for (key, ops) in &self.registers {
             if let Some(why) = registers::check(ops) {
@@ -216,13 +213,12 @@ impl History {
 
     /// Checks the reads of an append-only list. Each shows the list's whole history, so they have
     /// to be prefixes of each other, in the order of time.
-    fn check_list(&self, list: i64, reads: &[ListRead], wrong: &mut Vec<String>) {
+    fn check_list(&self, list: i64, reads: &[ListRead]) -> Result<(), String> {
         let mut by_length: Vec<&ListRead> = reads.iter().collect();
         by_length.sort_by_key(|read| read.values.len());
         for pair in by_length.windows(2) {
             if !pair[1].values.starts_with(&pair[0].values) {
-                wrong.push(format!("list {list}: two reads contradict each other"));
-                return;
+                return Err("two reads contradict each other".to_owned());
             }
         }
         let mut by_end: Vec<&ListRead> = reads.iter().collect();
@@ -236,60 +232,44 @@ impl History {
                 longest = longest.max(before.values.len());
             }
             if read.values.len() < longest {
-                wrong.push(format!("list {list}: a read went back in time"));
-                return;
+                return Err("a read went back in time".to_owned());
             }
         }
         let Some(appends) = self.appends.get(&list) else {
-            return;
+            return Ok(());
         };
         for read in reads {
             let there: BTreeSet<i64> = read.values.iter().copied().collect();
             if there.len() != read.values.len() {
-                wrong.push(format!("list {list}: a token was appended twice"));
-                return;
+                return Err("a token was appended twice".to_owned());
             }
             for (token, append) in appends {
                 let done = append.fate == Fate::Done && append.ended < read.began;
                 if done && !there.contains(token) {
-                    wrong.push(format!(
-                        "list {list}: {token} was acknowledged before a read that lacks it"
+                    return Err(format!(
+                        "{token} was acknowledged before a read that lacks it"
                     ));
-                    return;
                 }
                 if append.fate == Fate::Never && there.contains(token) {
-                    wrong.push(format!("list {list}: {token} was refused and is there"));
-                    return;
+                    return Err(format!("{token} was refused and is there"));
                 }
             }
             // Every token that is read was begun before the read, and tokens stand in the order of
             // non-overlapping appends.
             let mut latest_begin = 0;
             for token in &read.values {
-                match appends.get(token) {
-                    Some(append) if append.began > read.ended => {
-                        wrong.push(format!(
-                            "list {list}: {token} was read before it was written"
-                        ));
-                        return;
-                    }
-                    Some(append) => {
-                        let ended = match append.fate {
-                            Fate::Done => append.ended,
-                            _ => u64::MAX,
-                        };
-                        if ended < latest_begin {
-                            wrong.push(format!("list {list}: {token} stands behind a later one"));
-                            return;
-                        }
-                        latest_begin = latest_begin.max(append.began);
-                    }
-                    None => {
-                        wrong.push(format!("list {list}: {token} was never appended"));
-                        return;
-                    }
+                let Some(append) = appends.get(token) else {
+                    return Err(format!("{token} was never appended"));
+                };
+                if append.began > read.ended {
+                    return Err(format!("{token} was read before it was written"));
                 }
+                if append.fate == Fate::Done && append.ended < latest_begin {
+                    return Err(format!("{token} stands behind a later one"));
+                }
+                latest_begin = latest_begin.max(append.began);
             }
         }
+        Ok(())
     }
 }

@@ -8,15 +8,28 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dq_raft::log::writer::WriterOptions;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{
-    Compression, DataDir, DiskError, LogReader, LogWriter, SnapshotMeta, SnapshotWriter,
+    Compression, DataDir, DiskError, LogReader, LogWriter, RecoverOptions, SnapshotMeta,
+    SnapshotWriter,
 };
 use dq_server::internals::node::{Input, Output};
 use dq_server::internals::receiver;
 pub use dq_server::internals::storage::DiskWork;
 use dq_server::internals::storage::{self, Log};
 use dq_vfs::{Version, Vfs};
+
+/// Returns the options of a start with segments of this size.
+pub fn recover_options(segment_size: u64) -> RecoverOptions {
+    RecoverOptions {
+        writer: WriterOptions {
+            segment_size,
+            prepared_count: 2,
+        },
+        ..RecoverOptions::default()
+    }
+}
 
 /// What is left of an output.
 pub enum Left {

@@ -4,11 +4,11 @@
 //! and a request that writes has its own answer before that. Later reads on the connection are not
 //! older than rows that were cut short, and show all writes of a text or a transaction.
 
-use dq_wire::{ParamsBuf, Request, ValueRef};
+use dq_wire::Request;
 
-use crate::client::{Answer, Client, Exchange, Failure};
+use crate::client::{Answer, Client, Exchange, Failure, params};
 use crate::history::Fate;
-use crate::workload::{integers, judge, read_list};
+use crate::workload::{INSERT_TOKEN, integers, judge, query_list, read_list};
 
 /// The same rows many times, large enough to be sent in several messages.
 const LONG: &str = "WITH RECURSIVE times(n) AS (VALUES(1) UNION ALL SELECT n + 1 FROM times \
@@ -48,8 +48,7 @@ async fn ask(
     values: &[i64],
     after: u64,
 ) -> Result<Exchange, Failure> {
-    let values: Vec<ValueRef<'_>> = values.iter().map(|v| ValueRef::Integer(*v)).collect();
-    let params = ParamsBuf::from_values(&values);
+    let params = params(values);
     let (db, sql, params) = (0, sql.as_bytes(), params.as_params());
     let request = match kind {
         Kind::Exec => Request::ExecSql { db, sql, params },
@@ -61,22 +60,21 @@ async fn ask(
 /// Returns the end of a request that writes, which has to have an answer of its own.
 fn end_of(client: &Client, exchange: &Exchange) -> Result<Answer, Failure> {
     exchange.end.clone().unwrap_or_else(|| {
-        client.history(|h| h.wrong("an INTERRUPT took the place of a write's answer".to_owned()));
+        client.wrong("an INTERRUPT took the place of a write's answer");
         Err(Failure::Unknown)
     })
 }
 
 /// Runs a text of several statements.
 async fn text(client: &Client) -> Result<(), Failure> {
-    let tokens = client.history(|h| [h.unique(), h.unique()]);
-    client.history(|h| tokens.map(|token| h.token_began(token)));
+    let tokens = [(); 2].map(|()| client.begin_token());
     let sql = "INSERT INTO tokens(t) VALUES(?); INSERT INTO tokens(t) VALUES(?); \
                SELECT 1 WHERE (SELECT count(*) FROM tokens WHERE t >= ?) < 2";
     let values = [tokens[0], tokens[1], tokens[0]];
     let exchange = ask(client, Kind::Exec, sql, &values, 0).await;
     let end = exchange.and_then(|exchange| end_of(client, &exchange));
     if let Err(Failure::Refused(1, _)) = &end {
-        client.history(|h| h.wrong("an interrupted text does not see its own writes".to_owned()));
+        client.wrong("an interrupted text does not see its own writes");
     }
     // The first of several statements may have been done when a later one is refused as busy.
     let fate = match &end {
@@ -84,7 +82,7 @@ async fn text(client: &Client) -> Result<(), Failure> {
         Err(Failure::Refused(10250 | 12, _)) => Fate::Never,
         Err(_) => Fate::Unknown,
     };
-    client.history(|h| tokens.map(|token| h.token_ended(token, fate)));
+    client.end_tokens(&tokens, fate);
     end?;
     sees(client, &tokens).await
 }
@@ -96,7 +94,7 @@ async fn sees(client: &Client, tokens: &[i64]) -> Result<(), Failure> {
         let found = integers(&client.query(sql, &[*token]).await?);
         if found != [1] {
             let text = format!("after an INTERRUPT token {token} is there {found:?} times");
-            client.history(|h| h.wrong(text));
+            client.wrong(text);
         }
     }
     Ok(())
@@ -106,11 +104,11 @@ async fn sees(client: &Client, tokens: &[i64]) -> Result<(), Failure> {
 async fn rows(client: &Client) -> Result<(), Failure> {
     let list = client.below(3) as i64;
     long_read(client, list).await?;
-    short_read(client, list).await
+    query_list(client, list).await
 }
 
 async fn long_read(client: &Client, list: i64) -> Result<(), Failure> {
-    let began = client.history(|h| h.tick());
+    let began = client.tick();
     let exchange = ask(client, Kind::Query, LONG, &[list], client.below(40)).await?;
     let mut rows = exchange.rows;
     if !rows.is_empty() {
@@ -118,7 +116,7 @@ async fn long_read(client: &Client, list: i64) -> Result<(), Failure> {
     }
     rows.dedup();
     if rows.len() > 1 {
-        client.history(|h| h.wrong("one read finds different values".to_owned()));
+        client.wrong("one read finds different values");
     }
     match exchange.end {
         None | Some(Ok(_)) => Ok(()),
@@ -128,74 +126,44 @@ async fn long_read(client: &Client, list: i64) -> Result<(), Failure> {
     }
 }
 
-async fn short_read(client: &Client, list: i64) -> Result<(), Failure> {
-    let began = client.history(|h| h.tick());
-    let rows = client
-        .query("SELECT v FROM lists WHERE k = ?", &[list])
-        .await?;
-    read_list(client, list, began, &rows);
-    Ok(())
-}
-
 /// Runs a write that returns rows.
 async fn returning(client: &Client) -> Result<(), Failure> {
-    let tokens = client.history(|h| [(); 4].map(|()| h.unique()));
-    client.history(|h| tokens.map(|token| h.token_began(token)));
+    let tokens = [(); 4].map(|()| client.begin_token());
     let exchange = ask(client, Kind::Query, RETURNING, &tokens, client.below(4)).await;
     let told = exchange.as_ref().map_or(0, |exchange| exchange.rows.len());
     let end = exchange.and_then(|exchange| end_of(client, &exchange));
     let fate = match &end {
-        Ok(_) if told == tokens.len() => Fate::Done,
-        Ok(_) => {
-            client.history(|h| h.wrong(format!("of four rows {told} were returned")));
+        Ok(_) if told != tokens.len() => {
+            client.wrong(format!("of four rows {told} were returned"));
             Fate::Unknown
         }
-        Err(failure) if failure.is_harmless() => Fate::Never,
-        Err(_) => Fate::Unknown,
+        end => Fate::of(end),
     };
-    client.history(|h| tokens.map(|token| h.token_ended(token, fate)));
+    client.end_tokens(&tokens, fate);
     end?;
     sees(client, &tokens).await
 }
 
 /// Cuts rows short in a transaction, whose writes stay, as does the transaction.
 async fn in_transaction(client: &Client) -> Result<(), Failure> {
-    let token = client.history(|h| h.unique());
-    client.history(|h| h.token_began(token));
-    let written = within(client, token).await;
-    let committed = match written {
-        Ok(()) => client.exec("COMMIT", &[]).await.map(|_| ()),
+    let token = client.begin_token();
+    if let Err(failure) = within(client, token).await {
         // A failure ends the transaction too.
-        Err(_) => {
-            client.close();
-            client.history(|h| h.token_ended(token, Fate::Never));
-            return written;
-        }
-    };
-    let fate = match &committed {
-        Ok(()) => Fate::Done,
-        Err(failure) => {
-            client.close();
-            if failure.is_harmless() {
-                Fate::Never
-            } else {
-                Fate::Unknown
-            }
-        }
-    };
-    client.history(|h| h.token_ended(token, fate));
+        client.close();
+        client.end_tokens(&[token], Fate::Never);
+        return Err(failure);
+    }
+    let committed = client.finish("COMMIT", &[]).await;
+    client.end_tokens(&[token], Fate::of(&committed));
     committed?;
     sees(client, &[token]).await
 }
 
 async fn within(client: &Client, token: i64) -> Result<(), Failure> {
     client.exec("BEGIN", &[]).await?;
-    let insert = "INSERT INTO tokens(t) VALUES(?)";
-    client.exec(insert, &[token]).await?;
+    client.exec(INSERT_TOKEN, &[token]).await?;
     let exchange = ask(client, Kind::Query, LONG, &[0], client.below(40)).await?;
-    if let Some(Err(failure)) = exchange.end {
-        return Err(failure);
-    }
+    exchange.end.transpose()?;
     sees(client, &[token]).await
 }
 
@@ -206,20 +174,16 @@ async fn in_reading(client: &Client) -> Result<(), Failure> {
     client.exec("BEGIN", &[]).await?;
     let read = long_read(client, list).await;
     let end = ["COMMIT", "ROLLBACK"][client.below(2) as usize];
-    if client.exec(end, &[]).await.is_err() {
-        client.close();
-    }
+    let _ = client.finish(end, &[]).await;
     read?;
     if client.is_open() && client.below(2) == 0 {
         client.exec("BEGIN", &[]).await?;
-        let read = short_read(client, list).await;
-        if client.exec(end, &[]).await.is_err() {
-            client.close();
-        }
+        let read = query_list(client, list).await;
+        let _ = client.finish(end, &[]).await;
         return read;
     }
     if client.is_open() {
-        short_read(client, list).await?;
+        query_list(client, list).await?;
     }
     Ok(())
 }

@@ -132,15 +132,14 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
     static ALONE: Mutex<()> = Mutex::new(());
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     dq_vfs::seed_randomness(seed as u32 ^ (seed >> 32) as u32 | 1);
+    let failed = |why| Report {
+        seed,
+        failures: vec![why],
+        ..Report::default()
+    };
     let vfs = match vfs() {
         Ok(vfs) => vfs,
-        Err(why) => {
-            return Report {
-                seed,
-                failures: vec![why],
-                ..Report::default()
-            };
-        }
+        Err(why) => return failed(why),
     };
     if verbose {
         println!("{plan:#?}");
@@ -151,15 +150,13 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
         world.count_hits();
         let moments = world.moments();
         let [begun, ended] = world.checks[0].in_pieces;
+        let unfinished = begun.saturating_sub(ended);
         for (what, count) in [
-            ("transaction in pieces", ended),
-            (
-                "transaction without its last piece",
-                begun.saturating_sub(ended),
-            ),
+            ("transaction-in-pieces", ended),
+            ("transaction-without-its-last-piece", unfinished),
         ] {
             if count > 0 {
-                world.sites.insert(what.replace(' ', "-"), count);
+                world.sites.insert(what.to_owned(), count);
             }
         }
         Report {
@@ -178,11 +175,7 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
             reached: world.checks[0].reached.iter().copied().collect(),
         }
     }));
-    outcome.unwrap_or_else(|panic| Report {
-        seed,
-        failures: vec![format!("panic: {}", panic_text(&*panic))],
-        ..Report::default()
-    })
+    outcome.unwrap_or_else(|panic| failed(format!("panic: {}", panic_text(&*panic))))
 }
 
 fn panic_text(panic: &(dyn Any + Send)) -> &str {

@@ -1,5 +1,6 @@
 //! Runs seeds, prints the failed ones and a summary, and exits with 1 if any failed.
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -54,7 +55,27 @@ struct Arguments {
     proofs: bool,
 }
 
+impl Arguments {
+    fn seeds(&self) -> Range<u64> {
+        self.first..self.first.saturating_add(self.seeds)
+    }
+
+    /// Returns whether another seed may begin.
+    fn has_time(&self, began: Instant) -> bool {
+        (self.seconds).is_none_or(|most| began.elapsed().as_secs() < most)
+    }
+}
+
 fn main() -> ExitCode {
+    if passes() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
+}
+
+/// Runs what the arguments ask for. Returns false if anything has failed.
+fn passes() -> bool {
     let mut arguments = Arguments::parse();
     if arguments.verbose {
         dq_sim::print_log();
@@ -77,26 +98,21 @@ fn main() -> ExitCode {
     };
     if arguments.part {
         print!("{}", total.to_lines());
-        return ExitCode::SUCCESS;
+        return true;
     }
     if let Some(path) = &arguments.hashes
         && let Err(error) = std::fs::write(path, total.hashes())
     {
         println!("cannot write {}: {error}", path.display());
-        return ExitCode::FAILURE;
+        return false;
     }
     total.print(began.elapsed());
-    if total.get("failures") == 0 && total.get("seeds") > 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    total.get("failures") == 0 && total.get("seeds") > 0
 }
 
 /// Runs seeds that test only the confirmation of leaders.
-fn prove(arguments: &Arguments, began: Instant) -> ExitCode {
-    let seeds = arguments.first..arguments.first.saturating_add(arguments.seeds);
-    for seed in seeds.clone().take_while(|_| arguments.verbose) {
+fn prove(arguments: &Arguments, began: Instant) -> bool {
+    for seed in arguments.seeds().take_while(|_| arguments.verbose) {
         let outcome = proofs::run(seed, |rng| {
             let mut plan = cluster::Plan::new(rng);
             println!("seed {seed}: {plan:#?}");
@@ -108,21 +124,17 @@ fn prove(arguments: &Arguments, began: Instant) -> ExitCode {
     let end = arguments
         .seconds
         .and_then(|most| began.checked_add(Duration::from_secs(most)));
-    let (reached, failed) = proofs::many(seeds, arguments.jobs as usize, end);
+    let (reached, failed) = proofs::many(arguments.seeds(), arguments.jobs as usize, end);
     for (seed, why) in &failed {
         print_failure("--proofs ", *seed, std::slice::from_ref(why));
     }
     let seconds = began.elapsed().as_secs();
     println!("{reached}proofs: {seconds} s; failures {}", failed.len());
-    if failed.is_empty() && reached.get("reads") > 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    failed.is_empty() && reached.get("reads") > 0
 }
 
 /// Runs the seeds with an operator's mistake, and names those that fail.
-fn make_mistakes(name: &str, arguments: &Arguments) -> ExitCode {
+fn make_mistakes(name: &str, arguments: &Arguments) -> bool {
     let mut failed = 0;
     for mistake in dq_sim::PEOPLE {
         if name != "all" && format!("{mistake:?}") != name {
@@ -131,10 +143,7 @@ fn make_mistakes(name: &str, arguments: &Arguments) -> ExitCode {
         let began = Instant::now();
         let (mut list, mut faults) = (Vec::new(), 0);
         let mut seeds = 0;
-        for seed in arguments.first..arguments.first.saturating_add(arguments.seeds) {
-            if (arguments.seconds).is_some_and(|most| began.elapsed().as_secs() >= most) {
-                break;
-            }
+        for seed in arguments.seeds().take_while(|_| arguments.has_time(began)) {
             let report = dq_sim::run_with_people(seed, mistake, arguments.verbose);
             seeds += 1;
             faults += report.faults.get(&mistake).copied().unwrap_or(0);
@@ -150,23 +159,14 @@ fn make_mistakes(name: &str, arguments: &Arguments) -> ExitCode {
             list.len()
         );
     }
-    match failed {
-        0 => ExitCode::SUCCESS,
-        _ => ExitCode::FAILURE,
-    }
+    failed == 0
 }
 
 /// Runs the seeds one after the other, in this process.
 fn run_seeds(arguments: &Arguments, began: Instant) -> Total {
     let mut total = Total::default();
-    let last = arguments.first.saturating_add(arguments.seeds);
-    for seed in (arguments.first..last).step_by(arguments.stride.max(1)) {
-        if arguments
-            .seconds
-            .is_some_and(|most| began.elapsed().as_secs() >= most)
-        {
-            break;
-        }
+    let seeds = arguments.seeds().step_by(arguments.stride.max(1));
+    for seed in seeds.take_while(|_| arguments.has_time(began)) {
         let before = processor_micros();
         let mut report = dq_sim::run(seed, arguments.verbose);
         let micros = processor_micros() - before;

@@ -46,7 +46,7 @@ pub(crate) async fn admin(client: Client, shape: Shape, think: u64) {
     }
     for client in [&client, &second] {
         client.close();
-        while client.ready().await && !read_all(client).await {
+        while client.ready().await && read_all(client).await.is_err() {
             client.close();
             client.sleep(10 * MS).await;
         }
@@ -87,11 +87,8 @@ async fn disturb(client: &Client) {
         _ => Request::Assign { id: node, role: 0 },
     };
     // Any result is fine here: the invariants are checked elsewhere.
-    if client
-        .call(&request)
-        .await
-        .is_err_and(|failure| failure.is_unknown())
-    {
+    let answer = client.call(&request).await;
+    if answer.is_err_and(|failure| failure.is_unknown()) {
         client.close();
     }
 }
@@ -114,11 +111,8 @@ async fn shrink(client: &Client) {
                 .iter()
                 .find(|(id, role)| votes(*role) == keeps && !(keeps && *id == kept));
             let Some((id, _)) = other else { break };
-            if client
-                .call(&Request::Assign { id: *id, role })
-                .await
-                .is_err()
-            {
+            let assign = Request::Assign { id: *id, role };
+            if client.call(&assign).await.is_err() {
                 client.close();
                 client.sleep(5 * MS).await;
             }
@@ -146,35 +140,26 @@ async fn restore(client: &Client, shape: Shape) {
             client.close();
             continue;
         };
-        let (addresses, ids, outside, left_out) = {
+        let (addresses, ids) = {
             let shared = client.shared.borrow();
-            let (outside, left_out) = (shared.outside.clone(), shared.left_out.clone());
-            (
-                shared.addresses.clone(),
-                shared.ids.clone(),
-                outside,
-                left_out,
-            )
+            (shared.addresses.clone(), shared.ids.clone())
         };
-        let role = |id: u64| {
-            members
-                .iter()
-                .find(|(member, _)| *member == id)
-                .map(|m| m.1)
-        };
+        let is_outside = |id: &u64| client.shared.borrow().outside.contains(id);
+        let is_left_out = |id: &u64| client.shared.borrow().left_out.contains(id);
+        let role = |id: u64| members.iter().find(|m| m.0 == id).map(|m| m.1);
         let voters = members.iter().filter(|member| member.1 == Role::Voter);
         let voters = voters.count();
         // Only a member that was added explicitly may start with an empty directory: then its
         // predecessor is certainly removed.
         let former = members.iter().map(|member| member.0);
-        let mut former = former.filter(|id| !ids.contains(id) || outside.contains(id));
+        let mut former = former.filter(|id| !ids.contains(id) || is_outside(id));
         let mut places = ids.iter().enumerate();
         let request = if let Some(id) = former.next() {
             Request::Remove { id }
         } else if let Some((place, id)) =
             places.find(|(place, id)| match (role(**id), wanted(*place)) {
                 (Some(role), Some(wanted)) => role != wanted,
-                (role, _) => role.is_none() && !left_out.contains(id),
+                (role, _) => role.is_none() && !is_left_out(id),
             })
         {
             match role(*id) {

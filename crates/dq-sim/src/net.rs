@@ -77,7 +77,7 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    fn add(&mut self, ends: [End; 2], sites: [Site; 2]) -> LinkId {
+    pub(crate) fn open(&mut self, ends: [End; 2], sites: [Site; 2]) -> LinkId {
         let link = match self.spare.pop() {
             Some(mut link) => {
                 (link.ends, link.sites) = (ends, sites);
@@ -125,10 +125,6 @@ pub(crate) struct Net {
 }
 
 impl Net {
-    pub(crate) fn open(&mut self, ends: [End; 2], sites: [Site; 2]) -> LinkId {
-        self.links.add(ends, sites)
-    }
-
     /// Returns whether bytes get from one site to another.
     pub(crate) fn reaches(&self, from: Site, to: Site) -> bool {
         !self.cuts.values().any(|cut| cut.contains(&(from, to)))

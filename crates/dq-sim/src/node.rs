@@ -9,25 +9,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dq_raft::log::identity::ClusterId;
-use dq_raft::log::writer::WriterOptions;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{
     Bounds, Compression, DataDir, DiskError, DiskOp, OpenError, Options, ReadMode, RecoverError,
     RecoverOptions, SnapshotError,
 };
-use dq_server::internals::Boot;
-use dq_server::internals::Settings;
-use dq_server::internals::node::Input;
 use dq_server::internals::node::reads::NoReadIndex;
-use dq_server::internals::node::{self};
+use dq_server::internals::node::{self, Input};
 use dq_server::internals::outbound::Outbound;
 use dq_server::internals::plan::Us;
+use dq_server::internals::{Boot, Settings};
 use dq_server::{RoleTargets, StartError};
 use dq_vfs::Vfs;
 use dq_wire::Configuration;
 use dq_wire::disk::names::SnapshotName;
 
-use crate::host::{DiskWork, Host};
+use crate::host::{DiskWork, Host, recover_options};
 use crate::message_checks::OnDisk;
 use crate::net::LinkId;
 use crate::plan::Plan;
@@ -111,7 +108,7 @@ pub(crate) struct Search {
 }
 
 /// Options that may differ between two starts.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CommandLine {
     /// The plan's timeouts are divided by this.
     pub(crate) divisor: u64,
@@ -176,7 +173,7 @@ impl Command<'_> {
     }
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Identity {
     pub(crate) id: u64,
     pub(crate) address: String,
@@ -205,11 +202,7 @@ impl Process {
             bootstrap: plan.c_library && us.id == 1,
             recover: RecoverOptions {
                 auto_recovery: plan.c_library,
-                writer: WriterOptions {
-                    segment_size: plan.segment_size,
-                    prepared_count: 2,
-                },
-                ..RecoverOptions::default()
+                ..recover_options(plan.segment_size)
             },
         };
         let mut loaded = boot.load(&dir)?;
@@ -313,7 +306,7 @@ impl From<StartError> for BootError {
 }
 
 /// A node's clock: a little fast or slow, and it may jump forward.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Clock {
     base: u64,
     local: u64,
@@ -345,10 +338,7 @@ impl Clock {
     pub(crate) fn time_of(&self, millis: u64) -> u64 {
         let left = millis.saturating_mul(1000).saturating_sub(self.local);
         let world = u128::from(left) * 1_000_000 / u128::from(self.rate) + 1;
-        self.base
-            + u64::try_from(world)
-                .unwrap_or(u64::MAX / 4)
-                .min(u64::MAX / 4)
+        self.base + world.min(u128::from(u64::MAX / 4)) as u64
     }
 
     pub(crate) fn jump(&mut self, now: u64, by: u64) {

@@ -7,21 +7,18 @@
 //!
 //! Answers are matched with requests by their order. A read sees the writes before it in its batch.
 
-use dq_wire::{ParamsBuf, Request, ValueRef};
+use dq_wire::Request;
 
-use crate::client::{Answer, Client, Failure};
+use crate::client::{Answer, Client, Failure, params};
 use crate::history::Fate;
-use crate::plan::MS;
 use crate::registers::{Ask, RegisterOp};
-use crate::workload::{integers, judge, list_tokens, read_list};
+use crate::workload::{self, INSERT_TOKEN, integers, judge, list_tokens, read_list};
 
 /// Most requests of a batch, not counting those that belong together.
 const BATCH_MAX: u64 = 6;
 
 /// The id of a node that does not exist.
 const UNKNOWN_NODE: u64 = 999;
-
-const INSERT: &str = "INSERT INTO tokens(t) VALUES(?)";
 
 /// The purpose of a request.
 #[derive(Debug)]
@@ -93,25 +90,15 @@ impl Batch<'_> {
     }
 
     fn exec(&mut self, sql: &str, values: &[i64], op: Op) {
-        let values: Vec<ValueRef<'_>> = values.iter().map(|v| ValueRef::Integer(*v)).collect();
-        let (sql, params) = (sql.as_bytes(), ParamsBuf::from_values(&values));
-        let (db, params) = (0, params.as_params());
+        let params = params(values);
+        let (db, sql, params) = (0, sql.as_bytes(), params.as_params());
         self.push(&Request::ExecSql { db, sql, params }, op);
     }
 
     fn query(&mut self, sql: &str, values: &[i64], op: Op) {
-        let values: Vec<ValueRef<'_>> = values.iter().map(|v| ValueRef::Integer(*v)).collect();
-        let (sql, params) = (sql.as_bytes(), ParamsBuf::from_values(&values));
-        let (db, params) = (0, params.as_params());
+        let params = params(values);
+        let (db, sql, params) = (0, sql.as_bytes(), params.as_params());
         self.push(&Request::QuerySql { db, sql, params }, op);
-    }
-
-    fn token(&self) -> i64 {
-        self.client.history(|h| {
-            let token = h.unique();
-            h.token_began(token);
-            token
-        })
     }
 
     /// Adds a request, or several that belong together.
@@ -120,21 +107,19 @@ impl Batch<'_> {
         let list = client.below(3) as i64;
         match client.below(12) {
             0..3 => {
-                let token = self.token();
-                self.exec(INSERT, &[token], Op::Token(token));
+                let token = client.begin_token();
+                self.exec(INSERT_TOKEN, &[token], Op::Token(token));
             }
             3 => self.prepared(),
             4 => {
-                let token = client.history(|h| h.unique());
-                client.history(|h| h.append_began(list, token));
-                let sql = "UPDATE lists SET v = v || ',' || ? WHERE k = ?";
-                self.exec(sql, &[token, list], Op::Append(list, token));
+                let token = client.history(|h| h.append_began(list));
+                self.exec(workload::APPEND, &[token, list], Op::Append(list, token));
             }
-            5 => {
-                let began = client.history(|h| h.tick());
-                let sql = "SELECT v FROM lists WHERE k = ?";
-                self.query(sql, &[list], Op::ReadList(list, began));
-            }
+            5 => self.query(
+                workload::READ_LIST,
+                &[list],
+                Op::ReadList(list, client.tick()),
+            ),
             6 => self.register(),
             _ => self.other(),
         }
@@ -142,55 +127,34 @@ impl Batch<'_> {
 
     /// Adds an INSERT by a prepared statement.
     fn prepared(&mut self) {
-        let token = self.token();
-        let params = ParamsBuf::from_values(&[ValueRef::Integer(token)]);
-        let prepare = Request::Prepare {
-            schema: 0,
-            db: 0,
-            sql: INSERT.as_bytes(),
-        };
-        let exec = Request::Exec {
-            db: 0,
-            stmt: 0,
-            params: params.as_params(),
-        };
-        self.push(&prepare, Op::Prepare);
-        self.push(&exec, Op::Token(token));
-        self.push(&Request::Finalize { db: 0, stmt: 0 }, Op::Other);
+        let token = self.client.begin_token();
+        let params = params(&[token]);
+        let (schema, db, sql) = (0, 0, INSERT_TOKEN.as_bytes());
+        self.push(&Request::Prepare { schema, db, sql }, Op::Prepare);
+        let (db, stmt, params) = (0, 0, params.as_params());
+        self.push(&Request::Exec { db, stmt, params }, Op::Token(token));
+        self.push(&Request::Finalize { db, stmt }, Op::Other);
     }
 
     fn register(&mut self) {
         let client = self.client;
-        let now = client.port.borrow().now;
-        let key = (now / (400 * MS)) as i64 * 2 + client.below(2) as i64;
+        let key = workload::some_register(client);
         let value = client.history(|h| h.unique());
-        let writes = client.below(2) == 0;
-        let op = RegisterOp {
-            began: client.history(|h| h.tick()),
-            ended: u64::MAX,
-            ask: if writes {
-                Ask::Write(value)
-            } else {
-                Ask::Read(None)
-            },
-        };
-        let place = client.history(|h| h.register_began(key, op));
+        let ask = [Ask::Write(value), Ask::Read(None)][client.below(2) as usize];
+        let (place, op) = workload::begin_register(client, key, ask);
         let op = Op::Register(key, place, op);
-        if writes {
-            let sql = "INSERT INTO registers VALUES(?1, ?2) \
-                       ON CONFLICT(k) DO UPDATE SET v = excluded.v";
-            self.exec(sql, &[key, value], op);
-        } else {
-            self.query("SELECT v FROM registers WHERE k = ?", &[key], op);
+        match ask {
+            Ask::Write(_) => self.exec(workload::WRITE_REGISTER, &[key, value], op),
+            _ => self.query(workload::READ_REGISTER, &[key], op),
         }
     }
 
     /// Adds a transaction, one request for each statement. Requests behind it in the batch must not write: they would
     /// be part of a transaction that could not be committed.
     fn transaction(&mut self) {
-        let token = self.token();
+        let token = self.client.begin_token();
         self.exec("BEGIN", &[], Op::Begin);
-        self.exec(INSERT, &[token], Op::Within(token));
+        self.exec(INSERT_TOKEN, &[token], Op::Within(token));
         self.exec("COMMIT", &[], Op::Commit);
     }
 
@@ -251,13 +215,12 @@ fn fate(client: &Client, what: &str, answer: &Result<Answer, Failure>) -> Fate {
             Fate::Done
         }
         Ok(other) => {
-            client.history(|h| h.wrong(format!("{what} is answered with {other:?}")));
+            client.wrong(format!("{what} is answered with {other:?}"));
             Fate::Unknown
         }
-        Err(failure) if failure.is_harmless() => Fate::Never,
         Err(failure) => {
             judge(client, what, failure);
-            Fate::Unknown
+            Fate::of(answer)
         }
     }
 }
@@ -266,8 +229,7 @@ impl Told {
     fn take(&mut self, client: &Client, op: Op, answer: Result<Answer, Failure>) {
         match op {
             Op::Token(token) => {
-                let fate = fate(client, "a token's insert", &answer);
-                client.history(|h| h.token_ended(token, fate));
+                client.end_tokens(&[token], fate(client, "a token's insert", &answer));
             }
             Op::Append(list, token) => {
                 let fate = fate(client, "a list's append", &answer);
@@ -282,22 +244,27 @@ impl Told {
                     let lacks = |(at, token): &&(i64, i64)| *at == list && !found.contains(token);
                     if let Some((_, token)) = self.appended.iter().find(lacks) {
                         let text = format!("list {list}: a client does not see its own {token}");
-                        client.history(|h| h.wrong(text));
+                        client.wrong(text);
                     }
                     read_list(client, list, began, &rows);
                 }
-                Ok(other) => {
-                    client
-                        .history(|h| h.wrong(format!("a list's read is answered with {other:?}")));
-                }
+                Ok(other) => client.wrong(format!("a list's read is answered with {other:?}")),
                 Err(failure) => judge(client, "a list's read", &failure),
             },
-            Op::Register(key, place, op) => register_ended(client, key, place, op, answer),
+            Op::Register(key, place, op) => {
+                let answer = answer.map(|answer| match (op.ask, answer) {
+                    (Ask::Read(_), Answer::Rows(rows)) => {
+                        Ask::Read(integers(&rows).first().copied())
+                    }
+                    (ask, _) => ask,
+                });
+                workload::end_register(client, key, place, op, answer);
+            }
             Op::Prepare => {
                 if let Ok(other) = answer
                     && other != Answer::Statement(0)
                 {
-                    client.history(|h| h.wrong(format!("PREPARE is answered with {other:?}")));
+                    client.wrong(format!("PREPARE is answered with {other:?}"));
                 }
             }
             Op::Begin => self.began = answer.is_ok(),
@@ -324,28 +291,6 @@ impl Told {
                 Fate::Unknown
             }
         };
-        client.history(|h| h.token_ended(token, fate));
+        client.end_tokens(&[token], fate);
     }
-}
-
-fn register_ended(
-    client: &Client,
-    key: i64,
-    place: usize,
-    mut op: RegisterOp,
-    answer: Result<Answer, Failure>,
-) {
-    match answer {
-        Ok(answer) => {
-            client.progress();
-            if let (Ask::Read(_), Answer::Rows(rows)) = (op.ask, &answer) {
-                op.ask = Ask::Read(integers(rows).first().copied());
-            }
-            op.ended = client.history(|h| h.tick());
-        }
-        // The same as a read without an answer.
-        Err(failure) if failure.is_harmless() => op.ask = Ask::Read(None),
-        Err(failure) => judge(client, "a register", &failure),
-    }
-    client.history(|h| h.register_ended(key, place, op));
 }

@@ -6,9 +6,9 @@
 
 use dq_wire::{Request, Value};
 
-use crate::client::{Client, Failure, Phase};
+use crate::client::{Answer, Client, Failure, Phase, params};
 use crate::history::Fate;
-use crate::workload::judge;
+use crate::workload::{INSERT_TOKEN, judge};
 
 /// The expected state of a session.
 #[derive(Debug, Default)]
@@ -31,19 +31,17 @@ pub(crate) async fn loyal(mut client: Client, think: u64) {
     while client.goes_on() && client.ready().await {
         let mut memory = Memory::default();
         // A node that does not lead is given the time to lead again, while faults may cause that.
-        let mut served = client.port.borrow().now;
+        let mut served = client.now();
         let mut refused = false;
         while client.goes_on() && client.is_open() {
-            let over = client.port.borrow().now > served + client.patience;
+            let over = client.now() > served + client.patience;
             if over || refused && client.phase() > Phase::Chaos {
                 break;
             }
             match one(&client, &mut memory).await {
-                Ok(()) if memory.dead => {
-                    client.history(|h| h.wrong("a session outlived its leadership".to_owned()));
-                }
+                Ok(()) if memory.dead => client.wrong("a session outlived its leadership"),
                 Ok(()) => {
-                    served = client.port.borrow().now;
+                    served = client.now();
                     refused = false;
                     client.progress();
                 }
@@ -64,38 +62,35 @@ pub(crate) async fn loyal(mut client: Client, think: u64) {
 async fn one(client: &Client, memory: &mut Memory) -> Result<(), Failure> {
     match client.below(7) {
         0 | 1 => {
-            let token = client.history(|h| h.unique());
-            client.history(|h| h.token_began(token));
-            let insert = "INSERT INTO tokens(t) VALUES(?)";
-            let result = client.insert(insert, &[token]).await;
-            end(client, token, result.as_ref().err());
+            let token = client.begin_token();
+            let result = client.insert(INSERT_TOKEN, &[token]).await;
+            client.end_tokens(&[token], Fate::of(&result));
             changed(memory, result)
         }
         2 | 3 => {
-            let token = client.history(|h| h.unique());
-            client.history(|h| h.token_began(token));
+            let token = client.begin_token();
             // It returns a row, which is an error here, if it does not see the row just inserted.
             let text = "INSERT INTO tokens(t) VALUES(?); \
                         SELECT 1 WHERE NOT EXISTS(SELECT 1 FROM tokens WHERE t = ?)";
             let result = client.insert(text, &[token, token]).await;
             if let Err(Failure::Refused(1, _)) = &result {
-                client.history(|h| h.wrong("a client does not see its own write".to_owned()));
+                client.wrong("a client does not see its own write");
             }
             // The first statement may have been done when the second one is refused.
             let partly = matches!(&result, Err(Failure::Refused(code, _)) if *code != 10250);
             memory.unsure |= partly;
-            if partly {
-                client.history(|h| h.token_ended(token, Fate::Unknown))
+            let fate = if partly {
+                Fate::Unknown
             } else {
-                end(client, token, result.as_ref().err())
-            }
+                Fate::of(&result)
+            };
+            client.end_tokens(&[token], fate);
             changed(memory, result)
         }
         4 => match memory.mine {
             None => {
-                client
-                    .insert("CREATE TEMP TABLE IF NOT EXISTS mine(a)", &[])
-                    .await?;
+                let create = "CREATE TEMP TABLE IF NOT EXISTS mine(a)";
+                client.insert(create, &[]).await?;
                 memory.mine = Some(0);
                 Ok(())
             }
@@ -117,16 +112,6 @@ fn changed(memory: &mut Memory, result: Result<i64, Failure>) -> Result<(), Fail
     Ok(())
 }
 
-/// Records the outcome of a token's INSERT.
-fn end(client: &Client, token: i64, failure: Option<&Failure>) {
-    let fate = match failure {
-        None => Fate::Done,
-        Some(failure) if failure.is_harmless() => Fate::Never,
-        Some(_) => Fate::Unknown,
-    };
-    client.history(|h| h.token_ended(token, fate));
-}
-
 /// Compares the state of the connection with the expected one.
 async fn look(client: &Client, memory: &Memory) -> Result<(), Failure> {
     let (sql, mine) = match memory.mine {
@@ -136,22 +121,17 @@ async fn look(client: &Client, memory: &Memory) -> Result<(), Failure> {
         ),
         None => ("SELECT total_changes(), last_insert_rowid(), 0", 0),
     };
-    let params = dq_wire::ParamsBuf::from_values(&[]);
-    let request = Request::QuerySql {
-        db: 0,
-        sql: sql.as_bytes(),
-        params: params.as_params(),
-    };
-    let rows = match client.call(&request).await? {
-        crate::client::Answer::Rows(rows) => rows,
-        _ => return Err(Failure::Unknown),
+    let params = params(&[]);
+    let (db, sql, params) = (0, sql.as_bytes(), params.as_params());
+    let Answer::Rows(rows) = client.call(&Request::QuerySql { db, sql, params }).await? else {
+        return Err(Failure::Unknown);
     };
     let found: Vec<Option<i64>> = rows.concat().iter().map(integer).collect();
     let as_expected = matches!(found[..], [Some(total), Some(last), Some(rows)]
         if total == memory.total && memory.last.is_none_or(|known| known == last) && rows == mine);
     if !memory.unsure && !as_expected {
         let text = format!("a connection remembers {found:?}, it should {memory:?}");
-        client.history(|h| h.wrong(text));
+        client.wrong(text);
     }
     Ok(())
 }

@@ -1,7 +1,5 @@
 //! The workloads: each function is one client from its beginning to its end.
 
-use std::collections::BTreeSet;
-
 use dq_wire::Value;
 
 use crate::client::{Client, Failure};
@@ -25,18 +23,20 @@ CREATE TABLE IF NOT EXISTS accounts(k INTEGER PRIMARY KEY, balance INTEGER);
 INSERT OR IGNORE INTO lists VALUES(0,''),(1,''),(2,'');
 INSERT OR IGNORE INTO accounts VALUES(0,100),(1,100),(2,100),(3,100)";
 
+pub(crate) const INSERT_TOKEN: &str = "INSERT INTO tokens(t) VALUES(?)";
+pub(crate) const APPEND: &str = "UPDATE lists SET v = v || ',' || ? WHERE k = ?";
+pub(crate) const READ_LIST: &str = "SELECT v FROM lists WHERE k = ?";
+pub(crate) const WRITE_REGISTER: &str =
+    "INSERT INTO registers VALUES(?1, ?2) ON CONFLICT(k) DO UPDATE SET v = excluded.v";
+pub(crate) const READ_REGISTER: &str = "SELECT v FROM registers WHERE k = ?";
+
 /// Sum of all accounts.
 const MONEY: i64 = 400;
 
-/// Returns true for codes with which a request may be refused at any time.
-fn expected(failure: &Failure) -> bool {
-    failure.is_harmless() || failure.is_unknown()
-}
-
-/// Reports an unexpected answer.
+/// Reports a failure, unless a request may be refused with it at any time.
 pub(crate) fn judge(client: &Client, what: &str, failure: &Failure) {
-    if !expected(failure) {
-        client.history(|history| history.wrong(format!("{what}: {failure:?}")));
+    if !failure.is_harmless() && !failure.is_unknown() {
+        client.wrong(format!("{what}: {failure:?}"));
     }
 }
 
@@ -48,62 +48,46 @@ pub(crate) async fn tokens(client: Client, think: u64) {
         let used: &[i64] = if kind == 0 { &[one] } else { &[one, other] };
         client.history(|h| used.iter().for_each(|token| h.token_began(*token)));
         client.trace(|| format!("begins with tokens {used:?}"));
-        loop {
-            if !client.ready().await {
-                break;
-            }
-            let insert = "INSERT INTO tokens(t) VALUES(?)";
+        while client.ready().await {
             let two = "INSERT INTO tokens(t) VALUES(?); INSERT INTO tokens(t) VALUES(?)";
             let result = match kind {
-                0 => client.exec(insert, &[one]).await,
+                0 => client.exec(INSERT_TOKEN, &[one]).await,
                 1 => client.exec(two, &[one, other]).await,
                 2 => {
                     let two = "BEGIN; INSERT INTO tokens(t) VALUES(?); \
                                INSERT INTO tokens(t) VALUES(?); COMMIT";
-                    let result = client.exec(two, &[one, other]).await;
-                    if result.is_err() {
-                        client.close();
-                    }
-                    result
+                    client.finish(two, &[one, other]).await
                 }
-                _ => transaction(&client, &[(insert, one), (insert, other)]).await,
+                _ => transaction(&client, used).await,
             };
             let fate = match &result {
-                Ok(_) => Some(Fate::Done),
+                Ok(_) => {
+                    client.progress();
+                    Fate::Done
+                }
                 // The first of two statements may have been done when the second is refused, as busy for instance.
-                Err(Failure::Refused(5 | 10 | 13 | 517, _)) if kind == 1 => Some(Fate::Unknown),
-                Err(failure) if failure.is_harmless() => None,
+                Err(Failure::Refused(5 | 10 | 13 | 517, _)) if kind == 1 => Fate::Unknown,
                 Err(failure) => {
                     judge(&client, "a token's insert", failure);
-                    Some(Fate::Unknown)
+                    Fate::of(&result)
                 }
             };
-            if let Some(fate) = fate {
-                client.history(|h| used.iter().for_each(|token| h.token_ended(*token, fate)));
-                if fate == Fate::Done {
-                    client.progress();
-                }
-                break;
-            }
-            if !client.goes_on() {
-                client.history(|h| {
-                    used.iter()
-                        .for_each(|token| h.token_ended(*token, Fate::Never));
-                });
+            if fate != Fate::Never || !client.goes_on() {
+                client.end_tokens(used, fate);
                 break;
             }
             client.wait_for_turn(think).await;
         }
         if client.below(10) == 0 && client.ready().await {
-            read_tokens(&client, false).await;
+            let _ = read_tokens(&client).await;
         }
         client.think(think).await;
     }
 }
 
-/// Runs statements in a transaction of their own, one request each. A failure before COMMIT means
+/// Inserts tokens in a transaction of their own, one request each. A failure before COMMIT means
 /// that nothing was done.
-async fn transaction(client: &Client, statements: &[(&str, i64)]) -> Result<u64, Failure> {
+async fn transaction(client: &Client, tokens: &[i64]) -> Result<u64, Failure> {
     let aborted = |failure: Failure| {
         client.close();
         match failure {
@@ -112,51 +96,37 @@ async fn transaction(client: &Client, statements: &[(&str, i64)]) -> Result<u64,
         }
     };
     client.exec("BEGIN", &[]).await.map_err(aborted)?;
-    for (sql, value) in statements {
-        client.exec(sql, &[*value]).await.map_err(aborted)?;
+    for token in tokens {
+        client
+            .exec(INSERT_TOKEN, &[*token])
+            .await
+            .map_err(aborted)?;
     }
-    let result = client.exec("COMMIT", &[]).await;
-    if result.is_err() {
-        client.close();
-    }
-    result
+    client.finish("COMMIT", &[]).await
 }
 
-async fn read_tokens(client: &Client, last: bool) -> bool {
-    let began = client.history(|h| h.tick());
-    match client.query("SELECT t FROM tokens ORDER BY id", &[]).await {
-        Ok(rows) => {
-            client.history(|h| h.tokens_read(began, &integers(&rows), last));
-            true
-        }
-        Err(failure) => {
-            judge(client, "a read of tokens", &failure);
-            false
-        }
-    }
+async fn read_tokens(client: &Client) -> Result<(), Failure> {
+    let began = client.tick();
+    let rows = client.query("SELECT t FROM tokens ORDER BY id", &[]).await;
+    let rows = rows.inspect_err(|failure| judge(client, "a read of tokens", failure))?;
+    client.history(|h| h.tokens_read(began, &integers(&rows)));
+    Ok(())
 }
 
 /// Inserts keys that other clients insert as well: the second INSERT of a key is refused, and then
 /// the first one's row has to be there.
 pub(crate) async fn keys(client: Client, think: u64) {
     while client.goes_on() {
-        let now = client.port.borrow().now;
         // All clients insert a key at about the same time.
-        let key = (now / (20 * MS)) as i64 * 4 + client.below(4) as i64;
+        let key = (client.now() / (20 * MS)) as i64 * 4 + client.below(4) as i64;
         if !client.ready().await {
             break;
         }
         let owner = client.index as i64;
-        let result = client
-            .exec("INSERT INTO keys(k, owner) VALUES(?, ?)", &[key, owner])
-            .await;
-        match result {
-            Ok(_) => {
-                client.history(|h| h.key_answered(key, false));
-                client.progress();
-            }
-            Err(Failure::Refused(1555 | 2067, _)) => {
-                client.history(|h| h.key_answered(key, true));
+        let sql = "INSERT INTO keys(k, owner) VALUES(?, ?)";
+        match client.exec(sql, &[key, owner]).await {
+            answer @ (Ok(_) | Err(Failure::Refused(1555 | 2067, _))) => {
+                client.history(|h| h.key_answered(key, answer.is_err()));
                 client.progress();
             }
             Err(failure) => judge(&client, "a key's insert", &failure),
@@ -171,19 +141,7 @@ pub(crate) async fn lists(client: Client, think: u64) {
         let list = client.below(3) as i64;
         match client.below(6) {
             0..3 => append(&client, list).await,
-            kind => {
-                let began = client.history(|h| h.tick());
-                let sql = "SELECT v FROM lists WHERE k = ?";
-                let result = if kind == 5 {
-                    read_in_transaction(&client, sql, list).await
-                } else {
-                    client.query(sql, &[list]).await
-                };
-                match result {
-                    Ok(rows) => read_list(&client, list, began, &rows),
-                    Err(failure) => judge(&client, "a list's read", &failure),
-                }
-            }
+            kind => look_at_list(&client, "a list's read", list, kind == 5).await,
         }
         client.think(think).await;
     }
@@ -191,23 +149,30 @@ pub(crate) async fn lists(client: Client, think: u64) {
 
 /// Reads lists on any node, in databases that are open to read only. Their transactions read one moment.
 pub(crate) async fn nearby(client: Client, think: u64) {
-    let sql = "SELECT v FROM lists WHERE k = ?";
     while client.goes_on() && client.ready_to_read().await {
         let list = client.below(3) as i64;
-        let began = client.history(|h| h.tick());
-        let result = match client.below(4) {
-            0 => read_in_transaction(&client, sql, list).await,
-            _ => client.query(sql, &[list]).await,
-        };
-        match result {
-            Ok(rows) => read_list(&client, list, began, &rows),
-            Err(failure) => judge(&client, "a list's read nearby", &failure),
-        }
+        look_at_list(&client, "a list's read nearby", list, client.below(4) == 0).await;
         client.think(think).await;
         if client.below(8) == 0 {
             client.close();
         }
     }
+}
+
+async fn look_at_list(client: &Client, what: &str, list: i64, in_transaction: bool) {
+    let began = client.tick();
+    match read(client, READ_LIST, list, in_transaction).await {
+        Ok(rows) => read_list(client, list, began, &rows),
+        Err(failure) => judge(client, what, &failure),
+    }
+}
+
+/// Reads a list with one statement, and records the read.
+pub(crate) async fn query_list(client: &Client, list: i64) -> Result<(), Failure> {
+    let began = client.tick();
+    let rows = client.query(READ_LIST, &[list]).await?;
+    read_list(client, list, began, &rows);
+    Ok(())
 }
 
 pub(crate) fn list_tokens(rows: &[Vec<Value>]) -> Vec<i64> {
@@ -231,26 +196,22 @@ pub(crate) fn read_list(client: &Client, list: i64, began: u64, rows: &[Vec<Valu
             client.history(|h| h.list_read(list, began, list_tokens(rows)));
             client.progress();
         }
-        other => client.history(|h| h.wrong(format!("list {list} is {other:?}"))),
+        other => client.wrong(format!("list {list} is {other:?}")),
     }
 }
 
 async fn append(client: &Client, list: i64) {
-    let token = client.history(|h| h.unique());
-    client.history(|h| h.append_began(list, token));
-    let sql = "UPDATE lists SET v = v || ',' || ? WHERE k = ?";
+    let token = client.history(|h| h.append_began(list));
     let result = if client.below(4) == 0 {
-        let began = client.history(|h| h.tick());
-        let returning = format!("{sql} RETURNING v");
-        match client.query(&returning, &[token, list]).await {
-            Ok(rows) => {
-                read_list(client, list, began, &rows);
-                Ok(1)
-            }
-            Err(failure) => Err(failure),
-        }
+        let began = client.tick();
+        let returning = format!("{APPEND} RETURNING v");
+        let rows = client.query(&returning, &[token, list]).await;
+        rows.map(|rows| {
+            read_list(client, list, began, &rows);
+            1
+        })
     } else {
-        client.exec(sql, &[token, list]).await
+        client.exec(APPEND, &[token, list]).await
     };
     let fate = match &result {
         Ok(1) => {
@@ -258,29 +219,30 @@ async fn append(client: &Client, list: i64) {
             Fate::Done
         }
         Ok(rows) => {
-            let text = format!("list {list}: an append changed {rows} rows");
-            client.history(|h| h.wrong(text));
+            client.wrong(format!("list {list}: an append changed {rows} rows"));
             Fate::Unknown
         }
-        Err(failure) if failure.is_harmless() => Fate::Never,
         Err(failure) => {
             judge(client, "a list's append", failure);
-            Fate::Unknown
+            Fate::of(&result)
         }
     };
     client.history(|h| h.append_ended(list, token, fate));
 }
 
-async fn read_in_transaction(
+/// Reads the rows with this key, perhaps in a transaction of their own.
+async fn read(
     client: &Client,
     sql: &str,
     key: i64,
+    in_transaction: bool,
 ) -> Result<Vec<Vec<Value>>, Failure> {
+    if !in_transaction {
+        return client.query(sql, &[key]).await;
+    }
     client.exec("BEGIN", &[]).await?;
     let rows = client.query(sql, &[key]).await;
-    if client.exec("COMMIT", &[]).await.is_err() {
-        client.close();
-    }
+    let _ = client.finish("COMMIT", &[]).await;
     rows
 }
 
@@ -288,77 +250,78 @@ async fn read_in_transaction(
 pub(crate) async fn registers(client: Client, think: u64) {
     let mut last = 0;
     while client.goes_on() && client.ready().await {
-        // Registers go out of use, so that no history becomes too long to check.
-        let now = client.port.borrow().now;
-        let key = (now / (400 * MS)) as i64 * 2 + client.below(2) as i64;
-        let began = client.history(|h| h.tick());
+        let key = some_register(&client);
         let value = client.history(|h| h.unique());
         let kind = client.below(8);
-        // The run may end during this operation, and other clients may have seen its effect.
-        let asked = match kind {
+        let ask = match kind {
             0 | 1 => Ask::Write(value),
             2..5 => Ask::Swap(last, value, true),
             _ => Ask::Read(None),
         };
-        let mut op = RegisterOp {
-            began,
-            ended: u64::MAX,
-            ask: asked,
-        };
-        let place = client.history(|h| h.register_began(key, op));
-        let (ask, result) = match kind {
-            0 | 1 => {
-                let sql = "INSERT INTO registers VALUES(?1, ?2) \
-                           ON CONFLICT(k) DO UPDATE SET v = excluded.v";
-                let result = client.exec(sql, &[key, value]).await;
-                (Ask::Write(value), result.map(|_| ()))
-            }
-            2..5 => {
+        let (place, op) = begin_register(&client, key, ask);
+        let answer = match ask {
+            Ask::Write(_) => client
+                .exec(WRITE_REGISTER, &[key, value])
+                .await
+                .and(Ok(ask)),
+            Ask::Swap(..) => {
                 let sql = "UPDATE registers SET v = ? WHERE k = ? AND v = ?";
-                let result = client.exec(sql, &[value, key, last]).await;
-                let done = !matches!(result, Ok(0));
-                (Ask::Swap(last, value, done), result.map(|_| ()))
+                let changed = client.exec(sql, &[value, key, last]).await;
+                changed.map(|rows| Ask::Swap(last, value, rows > 0))
             }
-            _ => {
-                let sql = "SELECT v FROM registers WHERE k = ?";
-                let result = if kind == 7 {
-                    read_in_transaction(&client, sql, key).await
-                } else {
-                    client.query(sql, &[key]).await
-                };
-                let found = result
-                    .as_deref()
-                    .map_or(None, |rows| integers(rows).first().copied());
-                (Ask::Read(found), result.map(|_| ()))
+            Ask::Read(_) => {
+                let rows = read(&client, READ_REGISTER, key, kind == 7).await;
+                rows.map(|rows| Ask::Read(integers(&rows).first().copied()))
             }
         };
-        match &result {
-            Ok(()) => {
-                client.progress();
-                op.ask = ask;
-                last = match ask {
-                    Ask::Read(found) => found.unwrap_or(0),
-                    Ask::Write(value) | Ask::Swap(_, value, true) => value,
-                    Ask::Swap(..) => last,
-                };
-                op.ended = client.history(|h| h.tick());
-            }
-            // The same as a read without an answer.
-            Err(failure) if failure.is_harmless() => op.ask = Ask::Read(None),
-            Err(failure) => judge(&client, "a register", failure),
-        }
-        client.history(|h| h.register_ended(key, place, op));
+        last = match answer {
+            Ok(Ask::Read(found)) => found.unwrap_or(0),
+            Ok(Ask::Write(value) | Ask::Swap(_, value, true)) => value,
+            _ => last,
+        };
+        end_register(&client, key, place, op, answer);
         client.think(think).await;
     }
+}
+
+/// Returns the key of a register. Registers go out of use, so that no history becomes too long to check.
+pub(crate) fn some_register(client: &Client) -> i64 {
+    (client.now() / (400 * MS)) as i64 * 2 + client.below(2) as i64
+}
+
+/// Records an operation at its beginning: the run may end during it, and other clients may have seen its effect. Returns
+/// its position in the history too.
+pub(crate) fn begin_register(client: &Client, key: i64, ask: Ask) -> (usize, RegisterOp) {
+    let (began, ended) = (client.tick(), u64::MAX);
+    let op = RegisterOp { began, ended, ask };
+    (client.history(|h| h.register_began(key, op)), op)
+}
+
+/// Records the answer to an operation.
+pub(crate) fn end_register(
+    client: &Client,
+    key: i64,
+    place: usize,
+    mut op: RegisterOp,
+    answer: Result<Ask, Failure>,
+) {
+    match answer {
+        Ok(ask) => {
+            client.progress();
+            (op.ask, op.ended) = (ask, client.tick());
+        }
+        // The same as a read without an answer.
+        Err(failure) if failure.is_harmless() => op.ask = Ask::Read(None),
+        Err(failure) => judge(client, "a register", &failure),
+    }
+    client.history(|h| h.register_ended(key, place, op));
 }
 
 /// Moves money between accounts in interactive transactions; the sum never changes.
 pub(crate) async fn bank(client: Client, think: u64) {
     while client.goes_on() && client.ready().await {
         if client.below(3) == 0 {
-            if let Ok(rows) = client.query("SELECT sum(balance) FROM accounts", &[]).await {
-                check_sum(&client, &rows);
-            }
+            let _ = check_sum(&client).await;
         } else if transfer(&client).await.is_err() {
             client.close();
             client.wait_for_turn(think).await;
@@ -388,7 +351,7 @@ pub(crate) async fn readers(client: Client, think: u64) {
                 if sums == [MONEY; TIMES] {
                     client.progress();
                 } else {
-                    client.history(|h| h.wrong(format!("one read finds the sums {sums:?}")));
+                    client.wrong(format!("one read finds the sums {sums:?}"));
                 }
             }
             Err(failure) => judge(&client, "a long read", &failure),
@@ -397,13 +360,15 @@ pub(crate) async fn readers(client: Client, think: u64) {
     }
 }
 
-fn check_sum(client: &Client, rows: &[Vec<Value>]) {
-    let sum = integers(rows);
+async fn check_sum(client: &Client) -> Result<(), Failure> {
+    let sql = "SELECT sum(balance) FROM accounts";
+    let sum = integers(&client.query(sql, &[]).await?);
     if sum == [MONEY] {
         client.progress();
     } else {
-        client.history(|h| h.wrong(format!("the accounts hold {sum:?}")));
+        client.wrong(format!("the accounts hold {sum:?}"));
     }
+    Ok(())
 }
 
 async fn transfer(client: &Client) -> Result<(), Failure> {
@@ -413,7 +378,7 @@ async fn transfer(client: &Client) -> Result<(), Failure> {
     let sql = "SELECT balance FROM accounts WHERE k = ?";
     let before = integers(&client.query(sql, &[from]).await?);
     let Some(before) = before.first() else {
-        client.history(|h| h.wrong("an account is gone".to_owned()));
+        client.wrong("an account is gone");
         return Err(Failure::Unknown);
     };
     // Values computed by the client show a lost update as a wrong sum.
@@ -421,10 +386,7 @@ async fn transfer(client: &Client) -> Result<(), Failure> {
     client.exec(sql, &[before - amount, from]).await?;
     let sql = "UPDATE accounts SET balance = balance + ? WHERE k = ?";
     client.exec(sql, &[amount, to]).await?;
-    let sum = client
-        .query("SELECT sum(balance) FROM accounts", &[])
-        .await?;
-    check_sum(client, &sum);
+    check_sum(client).await?;
     client.exec("COMMIT", &[]).await?;
     client.progress();
     Ok(())
@@ -473,29 +435,15 @@ pub(crate) async fn scratch(client: Client, think: u64) {
     }
 }
 
-/// Reads everything that the workloads have written. Returns false if that has failed.
-pub(crate) async fn read_all(client: &Client) -> bool {
-    if !read_tokens(client, true).await {
-        return false;
-    }
-    let Ok(rows) = client.query("SELECT k FROM keys", &[]).await else {
-        return false;
-    };
-    let keys: BTreeSet<i64> = integers(&rows).into_iter().collect();
-    client.history(|h| h.keys_read(keys));
+/// Reads everything that the workloads have written.
+pub(crate) async fn read_all(client: &Client) -> Result<(), Failure> {
+    read_tokens(client).await?;
+    let keys = integers(&client.query("SELECT k FROM keys", &[]).await?);
+    client.history(|h| h.keys_read(keys.into_iter().collect()));
     for list in 0..3 {
-        let began = client.history(|h| h.tick());
-        let sql = "SELECT v FROM lists WHERE k = ?";
-        let Ok(rows) = client.query(sql, &[list]).await else {
-            return false;
-        };
-        read_list(client, list, began, &rows);
+        query_list(client, list).await?;
     }
-    let Ok(rows) = client.query("SELECT sum(balance) FROM accounts", &[]).await else {
-        return false;
-    };
-    check_sum(client, &rows);
-    true
+    check_sum(client).await
 }
 
 pub(crate) fn integers(rows: &[Vec<Value>]) -> Vec<i64> {

@@ -3,14 +3,15 @@
 use super::*;
 
 impl Client {
+    fn any_address(&self) -> String {
+        let shared = self.shared.borrow();
+        self.port.borrow_mut().rng.pick(&shared.addresses).clone()
+    }
+
     /// Opens a link to the leader, in one attempt.
     pub(crate) async fn find_leader(&self) -> bool {
-        let address = {
-            let hint = self.port.borrow_mut().hint.take();
-            let shared = self.shared.borrow();
-            let count = shared.addresses.len() as u64;
-            hint.unwrap_or_else(|| shared.addresses[self.below(count) as usize].clone())
-        };
+        let hint = self.port.borrow_mut().hint.take();
+        let address = hint.unwrap_or_else(|| self.any_address());
         if !self.connect(&address).await {
             return false;
         }
@@ -29,37 +30,26 @@ impl Client {
 
     /// Opens the database on a leader, in as many attempts as it takes while the workload may continue.
     pub(crate) async fn ready(&self) -> bool {
-        loop {
-            if self.is_open() {
-                return true;
-            }
-            if self.phase() == Phase::Stopping || self.phase() == Phase::Done {
-                return false;
-            }
-            if self.find_leader().await && self.open().await.is_ok() {
-                return true;
-            }
-            let pause = self.below(30 * MS) + MS;
-            self.sleep(pause).await;
-        }
+        let attempt = async || self.find_leader().await && self.open().await.is_ok();
+        self.until_open(attempt).await
     }
 
     /// Opens the database to read only, on any node, in as many attempts as it takes while the workload may continue.
     pub(crate) async fn ready_to_read(&self) -> bool {
+        let attempt =
+            async || self.connect(&self.any_address()).await && self.open_with(1).await.is_ok();
+        self.until_open(attempt).await
+    }
+
+    async fn until_open(&self, attempt: impl AsyncFn() -> bool) -> bool {
         while !self.is_open() {
-            if self.phase() == Phase::Stopping || self.phase() == Phase::Done {
+            if matches!(self.phase(), Phase::Stopping | Phase::Done) {
                 return false;
             }
-            let address = {
-                let shared = self.shared.borrow();
-                let count = shared.addresses.len() as u64;
-                shared.addresses[self.below(count) as usize].clone()
-            };
-            if self.connect(&address).await && self.open_with(1).await.is_ok() {
+            if attempt().await {
                 break;
             }
-            let pause = self.below(30 * MS) + MS;
-            self.sleep(pause).await;
+            self.sleep(self.below(30 * MS) + MS).await;
         }
         true
     }
@@ -89,12 +79,8 @@ impl Client {
     /// Runs statements without rows. Returns the last row's id.
     pub(crate) async fn insert(&self, sql: &str, values: &[i64]) -> Result<i64, Failure> {
         let params = params(values);
-        let request = Request::ExecSql {
-            db: 0,
-            sql: sql.as_bytes(),
-            params: params.as_params(),
-        };
-        match self.call(&request).await? {
+        let (db, sql, params) = (0, sql.as_bytes(), params.as_params());
+        match self.call(&Request::ExecSql { db, sql, params }).await? {
             Answer::Done(_, id) => Ok(id.cast_signed()),
             _ => Err(Failure::Unknown),
         }
@@ -103,26 +89,24 @@ impl Client {
     /// Runs statements without rows. Returns the count of changed rows.
     pub(crate) async fn exec(&self, sql: &str, values: &[i64]) -> Result<u64, Failure> {
         let params = params(values);
+        let params = params.as_params();
         // Every fourth statement is prepared first.
-        if !sql.contains(';') && self.below(4) == 0 {
-            let statement = self.prepare(sql).await?;
-            let done = self
-                .call(&Request::Exec {
-                    db: 0,
-                    stmt: statement,
-                    params: params.as_params(),
-                })
-                .await?;
-            return rows_changed(done);
+        let request = if !sql.contains(';') && self.below(4) == 0 {
+            let (db, stmt) = (0, self.prepare(sql).await?);
+            Request::Exec { db, stmt, params }
+        } else {
+            let (db, sql) = (0, sql.as_bytes());
+            Request::ExecSql { db, sql, params }
+        };
+        match self.call(&request).await? {
+            Answer::Done(rows, _) => Ok(rows),
+            _ => Err(Failure::Unknown),
         }
-        let done = self
-            .call(&Request::ExecSql {
-                db: 0,
-                sql: sql.as_bytes(),
-                params: params.as_params(),
-            })
-            .await?;
-        rows_changed(done)
+    }
+
+    /// As [`Client::exec`], for a text that ends a transaction. A failure closes the link, and so ends it too.
+    pub(crate) async fn finish(&self, sql: &str, values: &[i64]) -> Result<u64, Failure> {
+        self.exec(sql, values).await.inspect_err(|_| self.close())
     }
 
     /// Runs a statement and returns its rows.
@@ -132,23 +116,15 @@ impl Client {
         values: &[i64],
     ) -> Result<Vec<Vec<Value>>, Failure> {
         let params = params(values);
-        let answer = if self.below(4) == 0 {
-            let statement = self.prepare(sql).await?;
-            self.call(&Request::Query {
-                db: 0,
-                stmt: statement,
-                params: params.as_params(),
-            })
-            .await?
+        let params = params.as_params();
+        let request = if self.below(4) == 0 {
+            let (db, stmt) = (0, self.prepare(sql).await?);
+            Request::Query { db, stmt, params }
         } else {
-            self.call(&Request::QuerySql {
-                db: 0,
-                sql: sql.as_bytes(),
-                params: params.as_params(),
-            })
-            .await?
+            let (db, sql) = (0, sql.as_bytes());
+            Request::QuerySql { db, sql, params }
         };
-        match answer {
+        match self.call(&request).await? {
             Answer::Rows(rows) => Ok(rows),
             _ => Err(Failure::Unknown),
         }
@@ -156,12 +132,8 @@ impl Client {
 
     /// Prepares a statement. One that was not prepared has not been executed, whatever the answer to the request.
     async fn prepare(&self, sql: &str) -> Result<u32, Failure> {
-        let request = Request::Prepare {
-            schema: 0,
-            db: 0,
-            sql: sql.as_bytes(),
-        };
-        match self.call(&request).await {
+        let (schema, db, sql) = (0, 0, sql.as_bytes());
+        match self.call(&Request::Prepare { schema, db, sql }).await {
             Ok(Answer::Statement(id)) => Ok(id),
             Err(failure) if failure.is_unknown() => {
                 Err(Failure::Refused(10250, "not prepared".to_owned()))
@@ -172,14 +144,7 @@ impl Client {
     }
 }
 
-fn params(values: &[i64]) -> ParamsBuf {
+pub(crate) fn params(values: &[i64]) -> ParamsBuf {
     let values: Vec<ValueRef<'_>> = values.iter().map(|v| ValueRef::Integer(*v)).collect();
     ParamsBuf::from_values(&values)
-}
-
-fn rows_changed(answer: Answer) -> Result<u64, Failure> {
-    match answer {
-        Answer::Done(rows, _) => Ok(rows),
-        _ => Err(Failure::Unknown),
-    }
 }

@@ -1,6 +1,6 @@
 //! C dqlite nodes in the world: lives, turns, disk work, and messages on their connections.
 
-use dq_raft::{DiskOp, Effect, LogEntry, PeerId};
+use dq_raft::{DiskOp, Effect, PeerId};
 use dq_wire::command::encode_undo;
 use dq_wire::{Header, PROTOCOL_LEGACY, Response, Role};
 
@@ -49,17 +49,11 @@ impl World {
         let seed = self.rng.word();
         let slot = &self.nodes[node];
         let local = slot.clock.millis(self.now);
-        let process = CProcess::boot(
-            (slot.us.id, slot.program),
-            &self.plan,
-            seed,
-            &slot.c_disk,
-            local,
-        );
-        let mut process = Box::new(process);
+        let us = (slot.us.id, slot.program);
+        let mut process = Box::new(CProcess::boot(us, &self.plan, seed, &slot.c_disk, local));
         let life = slot.life;
         self.trace(|| format!("n{} starts as C dqlite, life {life}", node + 1));
-        self.checks[0].c_started(node, process.node.term);
+        self.checks[0].started(node, process.node.term);
         let flow = self.c_carry_out(node, &mut process);
         self.c_put_back(node, process, flow);
     }
@@ -92,9 +86,7 @@ impl World {
         for mail in std::mem::take(&mut process.mail) {
             match mail {
                 CMail::Bytes(conn, bytes) => self.c_bytes(node, process, conn, &bytes)?,
-                CMail::Closed(conn) => {
-                    process.conns.remove(&conn);
-                }
+                CMail::Closed(conn) => _ = process.conns.remove(&conn),
                 CMail::Durable(persist) => process.node.durable(local, persist),
                 CMail::Failed(persist, installs) => {
                     // Requests since then are behind the failure as well.
@@ -150,30 +142,17 @@ impl World {
             return;
         }
         process.leads_until = Some(local + election / 2);
-        let ours: Vec<PeerId> = self
-            .nodes
-            .iter()
-            .filter(|slot| !slot.is_c)
-            .map(|slot| PeerId {
-                id: slot.us.id,
-                address: slot.us.address.clone(),
-            })
-            .collect();
-        let servers = &process.node.configuration().servers;
-        let votes = |peer: &&PeerId| {
-            let votes =
-                |server: &dq_wire::Server| server.id == peer.id && server.role == Role::Voter;
-            servers.iter().any(votes)
-        };
-        let voters: Vec<u64> = ours.iter().filter(votes).map(|peer| peer.id).collect();
-        let any = self.rng.below(ours.len() as u64) as usize;
-        match voters.get(any % voters.len().max(1)) {
-            Some(to) => {
-                process.node.transfer(local, *to);
-            }
-            None => {
-                process.node.give_vote(local, &ours[any]);
-            }
+        let ours = self.nodes.iter().filter(|slot| !slot.is_c);
+        let ours: Vec<&Identity> = ours.map(|slot| &slot.us).collect();
+        let members = process.node.configuration();
+        let votes = |id: &u64| members.server(*id).is_some_and(|s| s.role == Role::Voter);
+        let voters: Vec<u64> = ours.iter().map(|us| us.id).filter(votes).collect();
+        let any = self.rng.below(ours.len());
+        if let Some(to) = voters.get(any % voters.len().max(1)) {
+            process.node.transfer(local, *to);
+        } else {
+            let Identity { id, address } = ours[any].clone();
+            process.node.give_vote(local, &PeerId { id, address });
         }
     }
 
@@ -220,7 +199,12 @@ impl World {
                 disk.queue.push_back(persist);
                 self.c_start_disk(node, process);
             }
-            Effect::Apply(entry) => self.c_apply(node, process, &entry),
+            Effect::Apply(entry) => {
+                if let Err(why) = process.apply(&entry) {
+                    let (node, index) = (node + 1, entry.index);
+                    self.fail(format!("node {node} of C dqlite: entry {index}: {why}"));
+                }
+            }
             Effect::Restore(_) => process.databases = self.nodes[node].c_disk.databases.clone(),
             Effect::LeadershipBegan(leadership) => {
                 self.trace(|| format!("n{} leads term {} as C dqlite", node + 1, leadership.term));
@@ -230,16 +214,6 @@ impl World {
             }
             Effect::LeadershipEnded(_) => process.leads_until = None,
             _ => self.fail(format!("node {} of C dqlite: an effect of ours", node + 1)),
-        }
-    }
-
-    fn c_apply(&mut self, node: usize, process: &mut CProcess, entry: &LogEntry) {
-        if let Err(why) = process.apply(entry) {
-            let index = entry.index;
-            self.fail(format!(
-                "node {} of C dqlite: entry {index}: {why}",
-                node + 1
-            ));
         }
     }
 
@@ -304,16 +278,14 @@ impl World {
                 };
                 let conn = process.next_conn;
                 process.next_conn += 1;
-                process.conns.insert(
-                    conn,
-                    Conn {
-                        link: id,
-                        buffer: BytesMut::new(),
-                        greeted: false,
-                        peer: None,
-                        arriving: None,
-                    },
-                );
+                let accepted = Conn {
+                    link: id,
+                    buffer: BytesMut::new(),
+                    greeted: false,
+                    peer: None,
+                    arriving: None,
+                };
+                process.conns.insert(conn, accepted);
                 if let Some(link) = self.net.links.get_mut(id) {
                     link.ends[end] = End::Accepted { node, life, conn };
                 }

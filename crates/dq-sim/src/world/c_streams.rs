@@ -3,7 +3,7 @@
 
 use dq_raft::AppendEntriesResult;
 
-use super::streams::{brief, introduction};
+use super::streams::{brief, chunks};
 use super::*;
 use crate::c_node::{CPeer, CProcess, KEPT, Stream, encode_snapshot};
 
@@ -46,7 +46,7 @@ impl World {
             }
             message => match messages::encode(&message, 0) {
                 Some(pieces) => self.c_write(node, process, to, address, message, pieces),
-                None => self.fail(format!("node {}: a message is too large", node + 1)),
+                None => self.fail_at(node, "a message is too large"),
             },
         }
     }
@@ -61,10 +61,7 @@ impl World {
             let data = Bytes::from(encode_snapshot(&disk.databases, &mut self.rng));
             let message = Message::InstallSnapshot { term, meta };
             if let Some(mut pieces) = messages::encode(&message, data.len() as u64) {
-                for start in (0..data.len()).step_by(SNAPSHOT_CHUNK) {
-                    let end = data.len().min(start + SNAPSHOT_CHUNK);
-                    pieces.push(data.slice(start..end));
-                }
+                pieces.extend(chunks(&data));
                 self.c_write(node, &mut process, to, address, message, pieces);
             }
         }
@@ -80,10 +77,8 @@ impl World {
         message: Message,
         pieces: Vec<Bytes>,
     ) {
-        if process
-            .peers
-            .get(&to)
-            .is_some_and(|peer| peer.address != address)
+        let has_moved = |peer: &CPeer| peer.address != address;
+        if process.peers.get(&to).is_some_and(has_moved)
             && let Some(peer) = process.peers.remove(&to)
         {
             for (message, _) in peer.waiting {
@@ -123,9 +118,9 @@ impl World {
             return;
         };
         peer.stream = Stream::Dialling(attempt);
-        let later = match self.node_at(&peer.address) {
-            Some(there) if self.is_reachable(node, there) => 2 * self.delay(),
-            _ => self.rng.between(1, 3000) * MS,
+        let later = match self.reachable_at(node, &peer.address) {
+            Some(_) => 2 * self.delay(),
+            None => self.rng.between(1, 3000) * MS,
         };
         self.later_after(later, node, Later::Dialled(to, attempt));
     }
@@ -134,20 +129,13 @@ impl World {
         let Some(mut process) = self.nodes[node].c.take() else {
             return;
         };
-        let (life, us) = (self.nodes[node].life, self.nodes[node].us.clone());
+        let life = self.nodes[node].life;
         let local = self.nodes[node].clock.millis(self.now);
         if let Some(peer) = process.peers.get_mut(&to)
             && peer.stream == Stream::Dialling(attempt)
         {
-            let there = self.node_at(&peer.address);
-            if let Some(there) = there.filter(|there| self.is_reachable(node, *there)) {
-                let ours = End::Outbound {
-                    node,
-                    life,
-                    peer: to,
-                };
-                let link = self.open_link(ours, node, there);
-                self.send(link, 0, Item::Bytes(introduction(&us)));
+            if let Some(there) = self.reachable_at(node, &peer.address) {
+                let link = self.open_stream(node, Some(to), there);
                 for piece in peer.waiting.drain(..).flat_map(|(_, pieces)| pieces) {
                     self.send(link, 0, Item::Bytes(piece));
                 }
@@ -173,12 +161,8 @@ impl World {
         };
         let local = self.nodes[node].clock.millis(self.now);
         let due = |peer: &CPeer| matches!(peer.stream, Stream::Waiting(at) if at <= local);
-        let ids: Vec<u64> = process
-            .peers
-            .iter()
-            .filter(|(_, peer)| due(peer))
-            .map(|(id, _)| *id)
-            .collect();
+        let peers = process.peers.iter().filter(|(_, peer)| due(peer));
+        let ids: Vec<u64> = peers.map(|(id, _)| *id).collect();
         for id in ids {
             self.c_dial(node, &mut process, id);
         }

@@ -1,17 +1,16 @@
 //! Clients: their requests to the world, and its events for them.
 
 use super::*;
-use crate::interrupts;
 use crate::members::{self, Shape};
-use crate::pipeline;
-use crate::sticky_client;
+use crate::workload::{MAIN, SCRATCH};
+use crate::{interrupts, pipeline, sticky_client};
 
 impl World {
-    pub(crate) fn spawn(
+    pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
         &mut self,
         database: &'static str,
         patience: u64,
-        make: impl FnOnce(Client) -> Pin<Box<dyn Future<Output = ()>>>,
+        make: impl FnOnce(Client) -> F,
     ) {
         let index = self.tasks.len();
         self.shared.borrow_mut().answered.push(0);
@@ -23,10 +22,9 @@ impl World {
             patience,
             loyal: false,
         };
-        let future = Some(make(client.clone()));
         self.tasks.push(Task {
+            future: Some(Box::pin(make(client.clone()))),
             client,
-            future,
             link: None,
             alarm: Alarm::default(),
         });
@@ -36,86 +34,52 @@ impl World {
     }
 
     pub(super) fn spawn_admin(&mut self) {
-        let Plan {
-            churn,
-            alone,
-            standbys,
-            think,
-            roles,
-            ..
-        } = self.plan;
-        let shape = if roles {
+        let think = self.plan.think;
+        let shape = if self.plan.roles {
             Shape::Managed
-        } else if alone {
+        } else if self.plan.alone {
             Shape::Alone
-        } else if churn {
+        } else if self.plan.churn {
             Shape::Churning
-        } else if standbys {
+        } else if self.plan.standbys {
             Shape::OneVoter
         } else {
             Shape::Voters
         };
-        self.spawn(workload::MAIN, 10 * SECOND, |client| {
-            Box::pin(members::admin(client, shape, think))
+        self.spawn(MAIN, 10 * SECOND, |client| {
+            members::admin(client, shape, think)
         });
     }
 
     pub(super) fn spawn_workloads(&mut self) {
-        let Plan {
-            clients,
-            loyal,
-            think,
-            ..
-        } = self.plan;
+        let (clients, think) = (self.plan.clients, self.plan.think);
         let patience = self.plan.election_ms * 10 * MS;
         let roles = self.plan.roles;
         for _ in 0..clients {
-            self.spawn(workload::MAIN, patience, |c| {
-                Box::pin(workload::tokens(c, think))
-            });
-            self.spawn(workload::MAIN, patience, |c| {
-                Box::pin(workload::keys(c, think))
-            });
-            self.spawn(workload::MAIN, patience, |c| {
-                Box::pin(workload::lists(c, think))
-            });
-            self.spawn(workload::MAIN, patience, |c| {
-                Box::pin(workload::registers(c, think))
-            });
+            self.spawn(MAIN, patience, |c| workload::tokens(c, think));
+            self.spawn(MAIN, patience, |c| workload::keys(c, think));
+            self.spawn(MAIN, patience, |c| workload::lists(c, think));
+            self.spawn(MAIN, patience, |c| workload::registers(c, think));
         }
         for _ in 0..clients.min(2) {
-            self.spawn(workload::MAIN, patience, |c| {
-                Box::pin(workload::nearby(c, think))
-            });
+            self.spawn(MAIN, patience, |c| workload::nearby(c, think));
         }
-        for _ in 0..loyal {
-            self.spawn(workload::MAIN, patience, |c| {
-                Box::pin(sticky_client::loyal(c, think))
-            });
+        for _ in 0..self.plan.loyal {
+            self.spawn(MAIN, patience, |c| sticky_client::loyal(c, think));
         }
         if self.plan.slow_reading > 0 {
-            self.spawn(workload::MAIN, patience, |c| {
-                Box::pin(workload::readers(c, think))
-            });
+            self.spawn(MAIN, patience, |c| workload::readers(c, think));
         }
         for _ in 0..self.plan.interrupts {
-            self.spawn(workload::MAIN, patience, |c| {
-                Box::pin(interrupts::interrupts(c, think))
-            });
+            self.spawn(MAIN, patience, |c| interrupts::interrupts(c, think));
         }
         for number in 0..self.plan.pipelines {
-            let database = [workload::SECOND, workload::MAIN][number % 2];
-            self.spawn(database, patience, |c| {
-                Box::pin(pipeline::pipeline(c, think, roles))
-            });
+            let database = [workload::SECOND, MAIN][number % 2];
+            self.spawn(database, patience, |c| pipeline::pipeline(c, think, roles));
         }
         for _ in 0..clients.min(2) {
-            self.spawn(workload::MAIN, patience, |c| {
-                Box::pin(workload::bank(c, think))
-            });
-            self.spawn(workload::SCRATCH, patience, |c| {
-                Box::pin(workload::scratch(c, think))
-            });
+            self.spawn(MAIN, patience, |c| workload::bank(c, think));
+            self.spawn(SCRATCH, patience, |c| workload::scratch(c, think));
         }
     }
 

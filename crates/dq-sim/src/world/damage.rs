@@ -90,7 +90,7 @@ impl World {
         if names.is_empty() {
             return false;
         }
-        let name = &names[self.rng.below(names.len() as u64) as usize];
+        let name = self.rng.pick(&names);
         let content = disk.durable(name);
         // Open segments consist mostly of zeros.
         let used = content.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1;
@@ -99,13 +99,10 @@ impl World {
         } else {
             content.len()
         };
-        let at = self.rng.below(end as u64) as usize;
+        let at = self.rng.below(end);
         // One bit, one in each of four bytes, or one in each sector.
         let step = *self.rng.pick(&[content.len(), content.len(), 1, 512]);
-        let count = match step {
-            512 => usize::MAX,
-            _ => 4,
-        };
+        let count = if step == 512 { usize::MAX } else { 4 };
         let damage = self.consequence(node, name, at);
         // The acknowledged entries of a sole node cannot be replaced.
         if self.plan.nodes == 1 && (damage != Damage::Noticed(None) || self.plan.c_library) {
@@ -214,18 +211,14 @@ impl World {
         self.trace(|| format!("n{} is refused: {why}", node + 1));
         let slot = &self.nodes[node];
         if slot.disk.files() != *before {
-            return self.fail(format!(
-                "node {}: a start is refused and has changed files: {why}",
-                node + 1
-            ));
+            let why = format!("a start is refused and has changed files: {why}");
+            return self.fail_at(node, &why);
         }
         let damaged = slot.disk.damaged();
         let is_named = damaged.iter().any(|name| why.contains(name.as_str()));
         if matches!(slot.damage, Some(Damage::Noticed(_))) && !is_named {
-            return self.fail(format!(
-                "node {}: {damaged:?} damaged, a start is refused for another reason: {why}",
-                node + 1
-            ));
+            let why = format!("{damaged:?} damaged, a start is refused for another reason: {why}");
+            return self.fail_at(node, &why);
         }
         match self.plan.nodes {
             1 => {

@@ -4,6 +4,17 @@
 use super::*;
 use crate::files;
 
+impl Process {
+    /// Reports that disk work has failed, unless a power cut was the cause.
+    fn failed(&mut self, report: Mail) -> ControlFlow<Death> {
+        if !self.host.disk().has_power() {
+            return ControlFlow::Break(Death::Power);
+        }
+        self.mail.push_back(report);
+        ControlFlow::Continue(())
+    }
+}
+
 impl World {
     pub(super) fn disk_time(&mut self, node: usize) -> u64 {
         let (shortest, longest) = self.plan.disk;
@@ -36,12 +47,9 @@ impl World {
         ControlFlow::Continue(())
     }
 
-    pub(super) fn disk_done(&mut self, node: usize, life: u64) {
-        if self.nodes[node].life != life {
-            return;
-        }
+    pub(super) fn disk_done(&mut self, node: usize) {
         if self.is_frozen(node) {
-            return self.after(MS, Event::Disk(node, life));
+            return self.after(MS, Event::Disk(node, self.nodes[node].life));
         }
         if self.nodes[node].is_c {
             return self.c_disk_done(node);
@@ -67,14 +75,9 @@ impl World {
                 self.watch_space(node, &mut process);
                 self.start_disk(node, &mut process)
             }
-            Err(_) if !process.host.disk().has_power() => ControlFlow::Break(Death::Power),
-            Err(error) => {
-                process.mail.push_back(Mail::DiskFailed(error.to_string()));
-                ControlFlow::Continue(())
-            }
+            Err(error) => process.failed(Mail::DiskFailed(error.to_string())),
         };
         self.put_back(node, process, flow);
-        self.schedule_turn(node);
     }
 
     /// Looks again after a second whether a full disk has space, as the real log writer does.
@@ -92,22 +95,14 @@ impl World {
         let is_idle = process.disk_running.is_none() && !self.is_frozen(node);
         let flow = match is_idle.then(|| process.prepare()) {
             None | Some(Ok(())) => ControlFlow::Continue(()),
-            Some(Err(_)) if !process.host.disk().has_power() => ControlFlow::Break(Death::Power),
-            Some(Err(error)) => {
-                process.mail.push_back(Mail::DiskFailed(error.to_string()));
-                ControlFlow::Continue(())
-            }
+            Some(Err(error)) => process.failed(Mail::DiskFailed(error.to_string())),
         };
         self.watch_space(node, &mut process);
         self.put_back(node, process, flow);
-        self.schedule_turn(node);
     }
 
     /// Makes a bound on leases durable, or finds that it cannot be stored.
-    pub(super) fn lease_due(&mut self, node: usize, life: u64, bound_ms: u64) {
-        if self.nodes[node].life != life {
-            return;
-        }
+    pub(super) fn lease_due(&mut self, node: usize, bound_ms: u64) {
         match storage::store_lease(&self.nodes[node].disk, bound_ms) {
             Input::LeaseStored(None) if !self.nodes[node].disk.has_power() => {
                 self.die(node, Death::Power);
@@ -126,23 +121,16 @@ impl World {
             return;
         };
         self.trace(|| format!("n{} writes a snapshot at {}", node + 1, meta.index));
-        let cluster = self.nodes[node].cluster;
-        if let Err(why) = self.checks[cluster].look_at_snapshot(&meta, &databases) {
-            self.fail(format!("node {}: {why}", node + 1));
-        }
+        let checks = &self.checks[self.nodes[node].cluster];
+        self.require(node, checks.look_at_snapshot(&meta, &databases));
         let flow = match process.host.write_snapshot(meta, databases) {
             Ok(work) => {
                 process.disk_queue.push_back(work);
                 self.start_disk(node, &mut process)
             }
-            Err(_) if !process.host.disk().has_power() => ControlFlow::Break(Death::Power),
-            Err(failed) => {
-                process.mail.push_back(Mail::Input(failed));
-                ControlFlow::Continue(())
-            }
+            Err(report) => process.failed(Mail::Input(report)),
         };
         self.put_back(node, process, flow);
-        self.schedule_turn(node);
     }
 
     /// Reports work that is done, when its time is over.

@@ -14,6 +14,12 @@ impl World {
         self.nodes[to].runs() && self.net.reaches(from, to) && self.net.reaches(to, from)
     }
 
+    /// Returns the node at an address, if it can be reached from this one.
+    pub(super) fn reachable_at(&self, from: usize, address: &str) -> Option<usize> {
+        let there = self.node_at(address)?;
+        self.is_reachable(from, there).then_some(there)
+    }
+
     pub(super) fn delay(&mut self) -> u64 {
         let (shortest, longest) = self.plan.delay;
         // Some messages are much later than the others.
@@ -27,7 +33,7 @@ impl World {
             life: self.nodes[there].life,
             conn: 0,
         };
-        let link = self.net.open([ours, theirs], [site, there]);
+        let link = self.net.links.open([ours, theirs], [site, there]);
         self.send(link, 0, Item::Open);
         link
     }
@@ -72,37 +78,25 @@ impl World {
             return;
         };
         let (from, to) = (link.sites[lane], link.sites[1 - lane]);
-        let state = &mut link.lanes[lane];
-        state.scheduled = false;
-        if state.paused {
+        let is_cut = !self.net.reaches(from, to);
+        let state = &mut self.net.links.get_mut(id).expect("it is open").lanes[lane];
+        state.scheduled = !state.paused && !state.items.is_empty();
+        if !state.scheduled {
             return;
         }
-        let Some(&(ready, _)) = state.items.front() else {
-            return;
-        };
-        if !self.net.reaches(from, to) {
+        if is_cut {
             // TCP repeats them.
             let later = self.rng.between(20, 300) * MS;
-            if let Some(link) = self.net.links.get_mut(id) {
-                link.lanes[lane].scheduled = true;
-            }
             return self.after(later, Event::Deliver(id, lane));
         }
-        let Some(link) = self.net.links.get_mut(id) else {
-            return;
-        };
-        let state = &mut link.lanes[lane];
+        let ready = state.items[0].0;
         if ready > self.now {
-            state.scheduled = true;
             return self.at(ready, Event::Deliver(id, lane));
         }
-        let Some((_, item)) = state.items.pop_front() else {
-            return;
-        };
-        if let Some((next, _)) = state.items.front() {
-            let next = *next;
-            state.scheduled = true;
-            self.at(next, Event::Deliver(id, lane));
+        let (_, item) = state.items.pop_front().expect("there is one");
+        match state.items.front() {
+            Some(&(next, _)) => self.at(next, Event::Deliver(id, lane)),
+            None => state.scheduled = false,
         }
         self.arrive(id, 1 - lane, item);
     }

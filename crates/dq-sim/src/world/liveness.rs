@@ -82,13 +82,10 @@ impl World {
         time <= most
     }
 
-    /// Returns whether some node leads and serves.
-    fn is_led(&self) -> bool {
-        let mut processes = self
-            .members()
-            .iter()
-            .filter_map(|slot| slot.process.as_ref());
-        processes.any(|process| process.machine.is_serving())
+    /// Returns a process that leads and serves.
+    pub(super) fn serving(&self) -> Option<&Process> {
+        let mut processes = self.processes();
+        processes.find(|process| process.machine.is_serving())
     }
 
     /// Looks for a leader that serves, after the faults.
@@ -96,7 +93,7 @@ impl World {
         if self.led {
             return;
         }
-        self.led = self.is_led();
+        self.led = self.serving().is_some();
         let age = self.now - self.phase_since;
         if !self.takes("a leader", age, self.until_led()) {
             self.fail("no leader serves although all faults have ended".to_owned());
@@ -113,10 +110,7 @@ impl World {
             self.majority_since = self.now;
         }
         let answers = self.shared.borrow().answered.iter().sum();
-        let processes = self
-            .members()
-            .iter()
-            .filter_map(|slot| slot.process.as_ref());
+        let processes = self.processes();
         let committed = processes.map(|process| process.machine.driver().commit_index());
         let committed = committed.max().unwrap_or(0).max(self.progress[1].0);
         for (at, value) in [answers, committed].into_iter().enumerate() {
@@ -126,11 +120,8 @@ impl World {
         }
         let since = self.progress.iter().map(|(_, at)| *at).min().unwrap_or(0);
         let age = self.now - since.max(self.phase_since).max(self.majority_since);
-        if !self.takes(
-            "progress of a majority",
-            age,
-            self.until_led() + self.elections(12),
-        ) {
+        let most = self.until_led() + self.elections(12);
+        if !self.takes("progress of a majority", age, most) {
             self.fail(format!(
                 "a majority runs, but no progress: answers, commits {:?}",
                 self.progress

@@ -49,8 +49,7 @@ use dq_server::internals::exec::{self, Job};
 use dq_server::internals::node::messages;
 use dq_server::internals::node::session::Origin;
 use dq_server::internals::node::{Input, Output};
-use dq_server::internals::snapshot;
-use dq_server::internals::storage;
+use dq_server::internals::{snapshot, storage};
 use dq_vfs::{Version, Vfs};
 use dq_wire::{PROTOCOL_V1, Request};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -59,7 +58,7 @@ use crate::c_node::{CDisk, CProcess, Databases};
 use crate::checks::Checks;
 use crate::client::{Client, Command, Incoming, Phase, Port, Shared};
 use crate::history::History;
-use crate::host::{DiskWork, Left};
+use crate::host::{DiskWork, Left, recover_options};
 use crate::message_checks::Said;
 use crate::net::{End, Item, LinkId, Net, Site};
 use crate::node::{
@@ -87,8 +86,6 @@ pub(crate) enum Event {
     Later(usize, u64, Box<Later>),
     /// A node's disk work is done.
     Disk(usize, u64),
-    /// A bound on leases is stored.
-    Lease(usize, u64, u64),
     /// A link delivers on one of its lanes.
     Deliver(LinkId, usize),
     /// A link broke, as this end learns.
@@ -117,6 +114,8 @@ pub(crate) enum Later {
     CSendSnapshot(u64, String, u64),
     SendSnapshot(u64, String, u64, SnapshotMeta),
     Dialled(u64, u64),
+    /// A bound on leases is stored.
+    Lease(u64),
     /// It asks other nodes for its cluster.
     Search,
     /// It looks whether its disk has space again.
@@ -147,6 +146,7 @@ pub(crate) enum Death {
 }
 
 /// A node's place: its disk, clock and address, and its process if one runs.
+#[derive(Default)]
 pub(crate) struct Slot {
     pub(crate) us: Identity,
     pub(crate) disk: SimDisk,
@@ -194,36 +194,15 @@ impl Slot {
     fn new(us: Identity, clock: Clock, plan: &Plan) -> Slot {
         Slot {
             us,
-            disk: SimDisk::new(),
-            process: None,
-            is_c: false,
-            program: Program::C,
-            c_disk: CDisk::default(),
-            c: None,
-            life: 0,
             clock,
-            turn_at: None,
-            alarm: Alarm::default(),
-            paused_until: 0,
-            slow_until: 0,
-            hangs_until: 0,
-            unfit_until: 0,
-            jobs_late_until: 0,
-            dies_in: None,
-            hurries: false,
-            booting: false,
-            damage: None,
-            said: Said::default(),
             command: CommandLine {
                 divisor: 1,
                 mode: plan.mode,
                 busy_timeout_ms: plan.busy_timeout_ms,
             },
-            away_until: 0,
             answers: true,
             searches: true,
-            copy: None,
-            cluster: 0,
+            ..Slot::default()
         }
     }
 }
@@ -306,21 +285,11 @@ impl World {
             nodes.push(slot);
         }
         let shared = Rc::new(RefCell::new(Shared {
-            phase: Phase::Setup,
             ids: (1..).take(addresses.len()).collect(),
             addresses,
-            outside: BTreeSet::new(),
-            left_out: BTreeSet::new(),
-            disordered: false,
-            histories: BTreeMap::new(),
-            formed: false,
-            restored: false,
-            verified: false,
-            answered: Vec::new(),
-            ended: 0,
-            deleted: 0,
             bursts: plan.bursts,
             verbose,
+            ..Shared::default()
         }));
         let mut world = World {
             plan,
@@ -364,6 +333,12 @@ impl World {
         &self.nodes[..self.plan.nodes]
     }
 
+    /// Returns the processes of those members that run dq.
+    fn processes(&self) -> impl Iterator<Item = &Process> {
+        let members = self.members().iter();
+        members.filter_map(|slot| slot.process.as_deref())
+    }
+
     pub(crate) fn at(&mut self, time: u64, event: Event) {
         self.events.push(time.max(self.now), event);
     }
@@ -402,6 +377,17 @@ impl World {
         }
     }
 
+    fn fail_at(&mut self, node: usize, why: &str) {
+        self.fail(format!("node {}: {why}", node + 1));
+    }
+
+    /// Takes the result of a node's check.
+    fn require(&mut self, node: usize, checked: Result<(), String>) {
+        if let Err(why) = checked {
+            self.fail_at(node, &why);
+        }
+    }
+
     /// Runs to the end, or to the first failure.
     pub(crate) fn run(&mut self) {
         while let Some((time, event)) = self.events.pop() {
@@ -416,26 +402,19 @@ impl World {
 
     fn handle(&mut self, event: Event) {
         match event {
+            // The life that these belong to has ended.
+            Event::Mail(node, life, _)
+            | Event::Later(node, life, _)
+            | Event::Disk(node, life)
+            | Event::Redial(node, life)
+                if self.nodes[node].life != life => {}
+            Event::Mail(node, _, mail) => self.post(node, *mail),
+            Event::Later(node, _, later) => self.later(node, *later),
+            Event::Disk(node, _) => self.disk_done(node),
+            Event::Redial(node, _) => self.redial(node),
             Event::Turn(node) => self.turn(node),
-            Event::Mail(node, life, mail) => {
-                if self.nodes[node].life == life {
-                    self.post(node, *mail);
-                }
-            }
-            Event::Later(node, life, later) => {
-                if self.nodes[node].life == life {
-                    self.later(node, *later);
-                }
-            }
-            Event::Disk(node, life) => self.disk_done(node, life),
-            Event::Lease(node, life, bound_ms) => self.lease_due(node, life, bound_ms),
             Event::Deliver(link, lane) => self.deliver(link, lane),
             Event::Broken(link, end) => self.broken(link, end),
-            Event::Redial(node, life) => {
-                if self.nodes[node].life == life {
-                    self.redial(node);
-                }
-            }
             Event::ClientDialled(client, link, up) => self.client_dialled(client, link, up),
             Event::Wake(client) => self.wake(client),
             Event::Boot(node) => self.boot(node),
@@ -476,6 +455,7 @@ impl World {
                 self.send_snapshot(node, to, &address, term, meta);
             }
             Later::Dialled(to, attempt) => self.dialled(node, to, attempt),
+            Later::Lease(bound_ms) => self.lease_due(node, bound_ms),
             Later::Search => self.search(node),
             Later::Space => self.look_for_space(node),
             Later::LookAgain(address) => self.look_again(node, &address),

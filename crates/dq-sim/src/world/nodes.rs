@@ -8,7 +8,7 @@ use super::*;
 use crate::files;
 
 impl Slot {
-    fn begin_life(&mut self) {
+    fn next_life(&mut self) {
         self.life += 1;
         self.dies_in = None;
         self.turn_at = None;
@@ -27,7 +27,7 @@ impl World {
             return self.at(away_until, Event::Boot(node));
         }
         if self.nodes[node].is_c {
-            self.nodes[node].begin_life();
+            self.nodes[node].next_life();
             return self.c_boot(node);
         }
         self.look_for_damage(node);
@@ -36,7 +36,7 @@ impl World {
         }
         let slot = &mut self.nodes[node];
         let before = slot.is_damaged().then(|| slot.disk.files());
-        slot.begin_life();
+        slot.next_life();
         let is_first = slot.us.id == 1;
         let asked = if is_first && !self.plan.peers {
             0
@@ -87,7 +87,7 @@ impl World {
         }
         let driver = process.machine.driver();
         let cluster = self.nodes[node].cluster;
-        self.checks[cluster].started(node, driver);
+        self.checks[cluster].started(node, driver.term());
         let kept = files::check(&self.nodes[node].disk, driver, &BTreeSet::new())
             .and_then(|()| self.nodes[node].said.started(driver, process.on_disk()))
             .and_then(|()| {
@@ -95,7 +95,7 @@ impl World {
                 self.checks[cluster].look_at_disk(&process.machine, applied)
             });
         if let Err(why) = kept {
-            return self.fail(format!("node {}: {why}", node + 1));
+            return self.fail_at(node, &why);
         }
         process.readers = Readers::new(process.machine.databases());
         let local = self.nodes[node].clock.millis(self.now);
@@ -106,7 +106,6 @@ impl World {
         }
         let flow = self.carry_out(node, &mut process);
         self.put_back(node, process, flow);
-        self.schedule_turn(node);
     }
 
     pub(crate) fn boot_in(&mut self, node: usize, micros: u64) {
@@ -120,18 +119,14 @@ impl World {
     pub(crate) fn die(&mut self, node: usize, death: Death) {
         self.trace(|| format!("n{} dies: {death:?}", node + 1));
         let slot = &mut self.nodes[node];
-        if let Some(process) = slot.process.take() {
-            // Remaining actions of a dead process write nothing any more.
-            drop(process);
-        }
+        // Remaining actions of a dead process write nothing any more.
+        slot.process = None;
         if slot.c.take().is_some() {
             slot.c_disk.crash(&mut self.rng);
         }
         slot.answers = death == Death::Kill;
-        let life = slot.life;
-        slot.life += 1;
-        slot.turn_at = None;
-        slot.dies_in = None;
+        let ended = (node, slot.life);
+        slot.next_life();
         if death != Death::Kill {
             let loss = match self.rng.below(4) {
                 _ if death == Death::Blackout => Loss::Everything,
@@ -146,16 +141,10 @@ impl World {
                 continue;
             };
             for end in 0..2 {
-                let ours = match link.ends[end] {
-                    End::Accepted {
-                        node: n, life: l, ..
-                    }
-                    | End::Outbound {
-                        node: n, life: l, ..
-                    } => (n, l) == (node, life),
-                    End::Client(_) | End::Gone => false,
-                };
-                if ours {
+                if let End::Accepted { node, life, .. } | End::Outbound { node, life, .. } =
+                    link.ends[end]
+                    && (node, life) == ended
+                {
                     link.ends[end] = End::Gone;
                     // The kernel closes the connections of a dead process; a machine without power
                     // does not.
@@ -176,6 +165,7 @@ impl World {
         self.boot_in(node, down);
     }
 
+    /// Returns a process to its slot, where it dies or waits for its next turn.
     pub(super) fn put_back(
         &mut self,
         node: usize,
@@ -186,6 +176,7 @@ impl World {
         if let ControlFlow::Break(death) = flow {
             self.die(node, death);
         }
+        self.schedule_turn(node);
     }
 
     /// Adds an input for a node.
@@ -209,10 +200,7 @@ impl World {
             (None, None) => return,
             _ => None,
         };
-        let due = match deadline {
-            Some(deadline) => slot.clock.time_of(deadline),
-            None => self.now + TURN,
-        };
+        let due = deadline.map_or(self.now + TURN, |deadline| slot.clock.time_of(deadline));
         let due = due.max(self.now).max(slot.paused_until);
         if slot.turn_at.is_none_or(|at| at > due) {
             slot.turn_at = Some(due);
@@ -239,7 +227,6 @@ impl World {
         };
         let flow = self.whole_turn(node, &mut process);
         self.put_back(node, process, flow);
-        self.schedule_turn(node);
     }
 
     pub(super) fn whole_turn(&mut self, node: usize, process: &mut Process) -> ControlFlow<Death> {
@@ -266,9 +253,8 @@ impl World {
         let arrived = process.machine.arrived().map(files::name_of);
         let temporary = arrived.chain(process.in_transit.iter().copied()).collect();
         let driver = process.machine.driver();
-        if let Err(why) = files::check(&self.nodes[node].disk, driver, &temporary) {
-            self.fail(format!("node {}: {why}", node + 1));
-        }
+        let checked = files::check(&self.nodes[node].disk, driver, &temporary);
+        self.require(node, checked);
     }
 
     pub(super) fn take_mail(
@@ -352,10 +338,8 @@ impl World {
         let applied = process.machine.driver().applied_index();
         let certain = process.on_disk().certain;
         if applied > certain {
-            self.fail(format!(
-                "node {}: has applied {applied}, its disk is certain of {certain}",
-                node + 1
-            ));
+            let why = format!("has applied {applied}, its disk is certain of {certain}");
+            self.fail_at(node, &why);
         }
         let cluster = self.nodes[node].cluster;
         if cluster != 0 {
@@ -364,9 +348,7 @@ impl World {
         }
         let checked = self.checks[cluster].look(node, &process.machine);
         self.note(1, &[node as u64, process.machine.driver().applied_index()]);
-        if let Err(why) = checked {
-            self.fail(format!("node {}: {why}", node + 1));
-        }
+        self.require(node, checked);
         ControlFlow::Continue(())
     }
 
@@ -426,7 +408,7 @@ impl World {
             }
             Output::StoreLease(bound_ms) => {
                 let later = self.disk_time(node);
-                self.after(later, Event::Lease(node, self.nodes[node].life, bound_ms));
+                self.later_after(later, node, Later::Lease(bound_ms));
             }
             Output::Claimed(address) => {
                 let later = 2 * self.delay();

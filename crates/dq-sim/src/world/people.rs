@@ -10,14 +10,12 @@
 //! members in [`World::nodes`].
 
 use dq_raft::log::identity::ClusterId;
-use dq_raft::log::writer::WriterOptions;
-use dq_raft::{DataDir, DiskOp, Persist, RaftRole, ReadMode, RecoverError, RecoverOptions};
+use dq_raft::{DataDir, DiskOp, Persist, RaftRole, ReadMode, RecoverError};
 use dq_server::StartError;
 use dq_server::internals::node::{self, Polled};
 use dq_wire::Role;
 
 use super::*;
-use crate::checks::Checks;
 use crate::client::Answer;
 
 const GUEST_ADDRESS: &str = "10.0.0.99:9000";
@@ -100,17 +98,14 @@ impl World {
         };
         let driver = process.machine.driver();
         let (term, last_term) = (driver.term(), driver.term_at(last));
+        let has_all = |other: &Process| {
+            let driver = other.machine.driver();
+            let stands = matches!(driver.role(), RaftRole::Candidate | RaftRole::PreCandidate);
+            let same = driver.term_at(last) == last_term || last_term.is_none();
+            driver.term() == term && !stands && other.on_disk().certain >= last && same
+        };
         self.members().iter().enumerate().all(|(place, slot)| {
-            place == node
-                || slot.damage.is_none()
-                    && slot.process.as_ref().is_some_and(|other| {
-                        let driver = other.machine.driver();
-                        let stands =
-                            matches!(driver.role(), RaftRole::Candidate | RaftRole::PreCandidate);
-                        let same = driver.term_at(last) == last_term || last_term.is_none();
-                        let has = other.on_disk().certain >= last && same;
-                        driver.term() == term && !stands && has
-                    })
+            place == node || slot.damage.is_none() && slot.process.as_deref().is_some_and(has_all)
         })
     }
 
@@ -180,11 +175,8 @@ impl World {
         searches: bool,
     ) -> bool {
         let place = self.plan.nodes;
-        if self
-            .nodes
-            .get(place)
-            .is_some_and(|guest| guest.runs() || guest.booting)
-        {
+        let is_there = |guest: &Slot| guest.runs() || guest.booting;
+        if self.nodes.get(place).is_some_and(is_there) {
             return false;
         }
         let us = Identity {
@@ -262,19 +254,17 @@ impl World {
             return true;
         }
         // A client adds it.
-        self.spawn(workload::MAIN, SECOND, |client| {
-            Box::pin(async move {
-                let (id, address) = (FOREIGN_ID, GUEST_ADDRESS.as_bytes());
-                while client.phase() <= Phase::Chaos {
-                    if client.find_leader().await
-                        && let Ok(Answer::Fine) = client.call(&Request::Add { id, address }).await
-                    {
-                        break;
-                    }
-                    client.sleep(50 * MS).await;
+        self.spawn(workload::MAIN, SECOND, |client| async move {
+            let (id, address) = (FOREIGN_ID, GUEST_ADDRESS.as_bytes());
+            while client.phase() <= Phase::Chaos {
+                if client.find_leader().await
+                    && let Ok(Answer::Fine) = client.call(&Request::Add { id, address }).await
+                {
+                    break;
                 }
-                client.progress();
-            })
+                client.sleep(50 * MS).await;
+            }
+            client.progress();
         });
         true
     }
@@ -298,14 +288,9 @@ impl World {
             let there = self.node_at(address);
             there.is_some_and(|there| self.nodes[there].runs())
         };
-        let mut processes = self
-            .members()
-            .iter()
-            .filter_map(|slot| slot.process.as_ref());
-        let leader = processes.find(|process| process.machine.is_serving());
         // Between the promotion of the new voter and the end of the old one's vote, there are four of them, and two more
         // may not be away.
-        let all_vote = leader.is_some_and(|leader| {
+        let all_vote = self.serving().is_some_and(|leader| {
             let servers = leader.machine.driver().configuration().servers.iter();
             let mut voters = servers.filter(|server| server.role == Role::Voter);
             voters.clone().count() >= 3 && voters.all(|voter| runs(&voter.address))
@@ -346,10 +331,8 @@ impl World {
     pub(super) fn ask_members(&mut self, node: usize, members: &[(u64, String)]) {
         let mut answers = Vec::new();
         for (id, address) in members {
-            let there = self.node_at(address);
-            let answer = there.filter(|there| {
-                self.is_reachable(node, *there) && self.nodes[*there].paused_until <= self.now
-            });
+            let there = self.reachable_at(node, address);
+            let answer = there.filter(|there| self.nodes[*there].paused_until <= self.now);
             answers.push(Polled {
                 id: *id,
                 answer: answer.map(|there| self.describe(there)),
@@ -368,13 +351,7 @@ impl World {
 fn directory_of_another_cluster(term: u64) -> Result<SimDisk, StartError> {
     let disk = SimDisk::new();
     let dir = DataDir::with_disk(disk.clone()).map_err(StartError::Directory)?;
-    let options = RecoverOptions {
-        writer: WriterOptions {
-            segment_size: 32 << 10,
-            prepared_count: 2,
-        },
-        ..RecoverOptions::default()
-    };
+    let options = recover_options(32 << 10);
     dir.bootstrap(FOREIGN_ID, GUEST_ADDRESS, &options)?;
     let (_, mut writer) = dir.recover(&options)?;
     let ops = vec![DiskOp::HardState {

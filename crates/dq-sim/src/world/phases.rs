@@ -40,14 +40,10 @@ impl World {
             Phase::Healing => {
                 self.look_for_leader();
                 let timely = self.takes("answers for all", age, self.until_answered());
-                let (restored, idle) = {
-                    let shared = self.shared.borrow();
-                    // The first client is the administrator.
-                    let idle = shared.answered[1..self.workers]
-                        .iter()
-                        .position(|count| *count == 0);
-                    (shared.restored, idle)
-                };
+                let restored = self.shared.borrow().restored;
+                // The first client is the administrator.
+                let idle = (self.shared.borrow().answered[1..self.workers].iter())
+                    .position(|count| *count == 0);
                 if restored && idle.is_none() && self.led && self.is_undamaged() {
                     self.enter(Phase::Stopping);
                 } else if !timely {

@@ -150,12 +150,9 @@ impl World {
         process.readers.question = Some(question);
         let silence = Mail::ReadIndex(question, Err(NoReadIndex::Later));
         self.mail_after(self.plan.election_ms * MS, node, silence);
-        let Some(there) = self.node_at(address) else {
+        let Some(there) = self.reachable_at(node, address) else {
             return;
         };
-        if !self.is_reachable(node, there) {
-            return;
-        }
         let later = self.delay();
         if self.nodes[there].is_c {
             let answer = Mail::ReadIndex(question, Err(NoReadIndex::Unsupported));

@@ -66,27 +66,19 @@ impl World {
                 }
                 // The first term of a cluster has no election.
                 let cluster = self.nodes[node].cluster;
-                self.checks[cluster].started(node, process.machine.driver());
+                self.checks[cluster].started(node, process.machine.driver().term());
                 let flow = self.carry_out(node, &mut process);
                 self.put_back(node, process, flow);
-                self.schedule_turn(node);
             }
             Decision::Wait => self.later_after(ROUND, node, Later::Search),
             Decision::Refuse(why) => self.turned_away(node, &why),
             Decision::Replace(former) => {
-                let mut others = self
-                    .nodes
-                    .iter()
-                    .enumerate()
-                    .filter(|(place, _)| *place != node);
                 let runs = |(place, slot): (usize, &Slot)| {
-                    slot.us.id == former && self.is_reachable(node, place)
+                    place != node && slot.us.id == former && self.is_reachable(node, place)
                 };
-                if others.any(runs) {
-                    self.fail(format!(
-                        "node {} removes node {former}, which runs",
-                        node + 1
-                    ));
+                if self.nodes.iter().enumerate().any(runs) {
+                    let node = node + 1;
+                    self.fail(format!("node {node} removes node {former}, which runs"));
                 }
                 self.later_after(ROUND, node, Later::Search);
             }
@@ -96,11 +88,7 @@ impl World {
 
     /// Returns what a node at this address tells, if it answers.
     fn hear(&self, node: usize, address: &str) -> Option<Heard> {
-        let there = self.node_at(address)?;
-        if !self.is_reachable(node, there) {
-            return None;
-        }
-        let slot = &self.nodes[there];
+        let slot = &self.nodes[self.reachable_at(node, address)?];
         let (configuration, cluster, leader) = match (&slot.process, &slot.c) {
             (Some(process), _) => {
                 let driver = process.machine.driver();
@@ -134,13 +122,12 @@ impl World {
     /// Returns the cluster with these members, as the leader describes it that a node finds.
     fn find(&self, node: usize, members: &[Member]) -> Option<Found> {
         members.iter().find_map(|member| {
-            let there = self.node_at(&member.address)?;
+            let there = self.reachable_at(node, &member.address)?;
             let leader = &self.nodes[there].process.as_ref()?.machine;
-            (self.is_reachable(node, there) && leader.is_serving()).then(|| Found {
-                members: self
-                    .hear(node, &member.address)
-                    .map_or(Vec::new(), |heard| heard.members),
-                cluster: leader.cluster_id(),
+            let heard = self.hear(node, &member.address)?;
+            leader.is_serving().then_some(Found {
+                members: heard.members,
+                cluster: heard.cluster,
             })
         })
     }
@@ -237,11 +224,8 @@ impl World {
             };
         }
         let all_answer = answers.iter().all(Option::is_some);
-        if !all_answer || !search.may_begin || !begins(&us.address, &search.targets) {
-            return Decision::Wait;
-        }
         let is_quiet = !search.targets.is_empty() || self.now >= search.began + QUIET;
-        if is_quiet {
+        if all_answer && search.may_begin && is_quiet && begins(&us.address, &search.targets) {
             Decision::Begin
         } else {
             Decision::Wait

@@ -30,14 +30,11 @@ impl World {
             process.on_disk(),
             |term| process.stored_in(term),
         );
-        if let Err(why) = said {
-            self.fail(format!("node {}: {why}", node + 1));
-        }
+        self.require(node, said);
         let checks = &mut self.checks[self.nodes[node].cluster];
         checks.sent(&message);
-        if let Err(why) = checks.repeats(node, to, self.now, &message) {
-            self.fail(format!("node {}: {why}", node + 1));
-        }
+        let repeats = checks.repeats(node, to, self.now, &message);
+        self.require(node, repeats);
         if let Message::InstallSnapshot { term, meta } = message {
             let later = self.delay();
             let send = Later::SendSnapshot(to, address.to_owned(), term, meta);
@@ -45,7 +42,7 @@ impl World {
         }
         let numbered = message.is_numbered();
         let Some(pieces) = messages::encode(&message, 0) else {
-            return self.fail(format!("node {}: a message is too large", node + 1));
+            return self.fail_at(node, "a message is too large");
         };
         if let Some(link) = process.outbound.moved(to, address) {
             self.hang_up(link, 0);
@@ -125,8 +122,16 @@ impl World {
         self.nodes[node].process = Some(process);
     }
 
-    pub(super) fn dialled(&mut self, node: usize, to: u64, attempt: u64) {
+    /// Opens a link on which a node introduces itself: its stream to a peer, or else one whose end it does not notice.
+    pub(super) fn open_stream(&mut self, node: usize, peer: Option<u64>, there: usize) -> LinkId {
         let life = self.nodes[node].life;
+        let ours = peer.map_or(End::Gone, |peer| End::Outbound { node, life, peer });
+        let link = self.open_link(ours, node, there);
+        self.send(link, 0, Item::Bytes(introduction(&self.nodes[node].us)));
+        link
+    }
+
+    pub(super) fn dialled(&mut self, node: usize, to: u64, attempt: u64) {
         if self.nodes[node].is_c {
             return self.c_dialled(node, to, attempt);
         }
@@ -134,11 +139,9 @@ impl World {
             return;
         };
         let local = self.nodes[node].clock.millis(self.now);
-        let us = self.nodes[node].us.clone();
         if process.outbound.is_dialling(to, attempt) {
             let address = process.outbound.address(to).to_owned();
-            let there = self.node_at(&address);
-            let there = there.filter(|there| self.is_reachable(node, *there));
+            let there = self.reachable_at(node, &address);
             let theirs = there.and_then(|there| self.nodes[there].process.as_ref());
             let theirs = theirs.and_then(|process| process.machine.cluster_id());
             let meeting = meet(process.machine.cluster_id(), theirs);
@@ -146,24 +149,13 @@ impl World {
                 let later = 2 * self.delay();
                 self.later_after(later, node, Later::LookAgain(address));
             }
-            let link = there.map(|there| {
-                let ours = End::Outbound {
-                    node,
-                    life,
-                    peer: to,
-                };
-                let link = self.open_link(ours, node, there);
-                self.send(link, 0, Item::Bytes(introduction(&us)));
-                link
-            });
-            match link {
+            match there.map(|there| self.open_stream(node, Some(to), there)) {
                 Some(link) if meeting != Meeting::Foreign => {
                     for pieces in process.outbound.connected(local, to, link) {
                         self.send(link, 0, Item::Bytes(joined(&pieces)));
                     }
-                    process
-                        .mail
-                        .push_back(Mail::Input(Input::PeerConnected(to)));
+                    let connected = Mail::Input(Input::PeerConnected(to));
+                    process.mail.push_back(connected);
                 }
                 link => {
                     if let Some(link) = link {
@@ -186,10 +178,7 @@ impl World {
         term: u64,
         meta: SnapshotMeta,
     ) {
-        let there = self
-            .node_at(address)
-            .filter(|there| self.is_reachable(node, *there));
-        let us = self.nodes[node].us.clone();
+        let there = self.reachable_at(node, address);
         let index = meta.index;
         let reader = snapshot::open_to_send(&self.nodes[node].disk, &meta).ok();
         if reader.is_none() {
@@ -206,13 +195,10 @@ impl World {
             data.extend_from_slice(piece);
             Ok(())
         });
-        let link = self.open_link(End::Gone, node, there);
-        self.send(link, 0, Item::Bytes(introduction(&us)));
+        let link = self.open_stream(node, None, there);
         self.send(link, 0, Item::Bytes(head.concat().into()));
-        let data = Bytes::from(data);
-        for start in (0..data.len()).step_by(SNAPSHOT_CHUNK) {
-            let end = data.len().min(start + SNAPSHOT_CHUNK);
-            self.send(link, 0, Item::Bytes(data.slice(start..end)));
+        for chunk in chunks(&data.into()) {
+            self.send(link, 0, Item::Bytes(chunk));
         }
         self.hang_up(link, 0);
         if let Err(why) = whole {
@@ -228,14 +214,17 @@ impl World {
     }
 }
 
+/// Returns the pieces in which a snapshot is sent.
+pub(super) fn chunks(data: &Bytes) -> impl Iterator<Item = Bytes> {
+    let chunks = data.chunks(SNAPSHOT_CHUNK);
+    chunks.map(|chunk| data.slice_ref(chunk))
+}
+
 /// Returns the first bytes of a node on a stream that it opens.
 pub(super) fn introduction(us: &Identity) -> Bytes {
     let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
-    Request::Connect {
-        id: us.id,
-        address: us.address.as_bytes(),
-    }
-    .encode(&mut bytes);
+    let (id, address) = (us.id, us.address.as_bytes());
+    Request::Connect { id, address }.encode(&mut bytes);
     bytes.into()
 }
 
@@ -250,10 +239,6 @@ pub(super) fn brief(message: &Message) -> String {
             m.entries.len(),
             m.stamp.seq
         ),
-        other => {
-            let mut text = format!("{other:?}");
-            text.truncate(160);
-            text
-        }
+        other => format!("{:.160}", format!("{other:?}")),
     }
 }

@@ -5,14 +5,12 @@
 //! with everything that was acknowledged before, and each of the other nodes has ended with the reason. The operator does
 //! what it says.
 
+use dq_raft::DataDir;
 use dq_raft::log::data_dir::last_entry;
 use dq_raft::log::succession;
-use dq_raft::log::writer::WriterOptions;
-use dq_raft::{DataDir, RecoverOptions};
 use dq_wire::{Configuration, Role, Server};
 
 use super::*;
-use crate::checks::Checks;
 
 /// The cluster that the first node begins by mistake, in [`World::checks`].
 const ACCIDENTAL: usize = 1;
@@ -42,18 +40,16 @@ impl World {
     /// Has a client create a table on the first node alone.
     fn write_to_first(&mut self) {
         let address = self.nodes[0].us.address.clone();
-        self.spawn(OWN, SECOND, |client| {
-            Box::pin(async move {
-                while client.phase() <= Phase::Chaos {
-                    // Refused until the node leads; the others may be back by then.
-                    if client.ask_node(&address).await && client.open().await.is_ok() {
-                        let _ = client.exec("CREATE TABLE own (a)", &[]).await;
-                        break;
-                    }
-                    client.sleep(50 * MS).await;
+        self.spawn(OWN, SECOND, |client| async move {
+            while client.phase() <= Phase::Chaos {
+                // Refused until the node leads; the others may be back by then.
+                if client.connect(&address).await && client.open().await.is_ok() {
+                    let _ = client.exec("CREATE TABLE own (a)", &[]).await;
+                    break;
                 }
-                client.progress();
-            })
+                client.sleep(50 * MS).await;
+            }
+            client.progress();
         });
     }
 
@@ -97,13 +93,7 @@ impl World {
         for node in 0..self.plan.nodes {
             self.die(node, Death::Kill);
         }
-        let options = RecoverOptions {
-            writer: WriterOptions {
-                segment_size: self.plan.segment_size,
-                prepared_count: 2,
-            },
-            ..RecoverOptions::default()
-        };
+        let options = recover_options(self.plan.segment_size);
         let last =
             |slot: &Slot| last_entry(&slot.disk, &options).map(|(index, term)| (term, index));
         let best = (0..self.plan.nodes).max_by_key(|node| last(&self.nodes[*node]).ok());
