@@ -219,11 +219,8 @@ fn check_segment(segment: &[u8]) {
         end = batch.range.end;
         assert_eq!(batches.offset(), end);
         let headers: Vec<EntryHeader> = batch.entries.iter().map(|entry| entry.header).collect();
-        let data: Vec<&[u8]> = batch
-            .entries
-            .iter()
-            .map(|entry| &segment[entry.data.clone()])
-            .collect();
+        let entries = batch.entries.iter();
+        let data: Vec<&[u8]> = entries.map(|entry| &segment[entry.data.clone()]).collect();
         let mut out = Vec::new();
         encode_batch_head(&mut out, &headers, data.iter().copied());
         out.extend(data.concat());
@@ -275,11 +272,7 @@ pub fn snapshot_meta(input: &[u8]) {
 /// Checks that a decoded configuration encodes to one that decodes to the same.
 pub fn configuration(input: &[u8]) {
     if let Ok(configuration) = Configuration::decode(input) {
-        let ids: BTreeSet<u64> = configuration
-            .servers
-            .iter()
-            .map(|server| server.id)
-            .collect();
+        let ids = BTreeSet::from_iter(configuration.servers.iter().map(|server| server.id));
         assert_eq!(ids.len(), configuration.servers.len());
         assert!(!ids.contains(&0));
         let mut out = Vec::new();

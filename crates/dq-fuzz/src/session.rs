@@ -7,7 +7,7 @@ use dq_wire::request::Request;
 use dq_wire::{ParamsBuf, ValueRef};
 
 use crate::reached::Reached;
-use crate::shell::{Answer, Setup, Shell, described, exec, opening, query};
+use crate::shell::{Answer, Setup, Shell, described, exec, open, opening, query};
 use crate::{sql, stops};
 
 /// Most events per input.
@@ -129,11 +129,8 @@ fn database(id: u64) -> &'static [u8] {
 fn begin(shell: &mut Shell) {
     for _ in 0..2 {
         let id = shell.connect();
-        let mut bytes = opening(database(id));
-        for sql in sql::TABLES {
-            exec(&mut bytes, sql.as_bytes());
-        }
-        shell.send(id, &bytes);
+        let tables = sql::TABLES.map(exec).concat();
+        shell.send(id, &[opening(database(id)), tables].concat());
         shell.settle();
         assert_eq!(shell.answers(id), [4, 6, 6]);
     }
@@ -142,9 +139,7 @@ fn begin(shell: &mut Shell) {
 fn begin_greedy(shell: &mut Shell, sql: &str, leaves: bool) {
     shell.defer_jobs = true;
     let id = shell.connect();
-    let mut bytes = opening(database(id));
-    query(&mut bytes, sql.as_bytes());
-    shell.send(id, &bytes);
+    shell.send(id, &[opening(database(id)), query(sql)].concat());
     if leaves {
         shell.close(id);
     }
@@ -170,16 +165,13 @@ impl Bystander {
         let mut want = Vec::new();
         let id = self.conn.unwrap_or_else(|| {
             bytes = opening(b"bystander");
-            exec(&mut bytes, b"CREATE TABLE IF NOT EXISTS seen (n)");
+            bytes.extend(exec("CREATE TABLE IF NOT EXISTS seen (n)"));
             want.extend([4, 6]);
             shell.connect()
         });
         self.conn = Some(id);
-        exec(&mut bytes, b"INSERT INTO seen VALUES (1)");
-        query(
-            &mut bytes,
-            b"SELECT * FROM seen ORDER BY rowid DESC LIMIT 1",
-        );
+        bytes.extend(exec("INSERT INTO seen VALUES (1)"));
+        bytes.extend(query("SELECT * FROM seen ORDER BY rowid DESC LIMIT 1"));
         want.extend([6, 7]);
         shell.send(id, &bytes);
         for _ in 0..BYSTANDER_TURNS {
@@ -201,16 +193,12 @@ impl Bystander {
 
 /// Checks that a new client can write and read.
 fn serves(shell: &mut Shell) {
-    let id = shell.connect();
-    let mut bytes = opening(b"afterwards");
-    for sql in [
-        &b"CREATE TABLE alive (n)"[..],
-        b"INSERT INTO alive VALUES (1)",
-    ] {
-        exec(&mut bytes, sql);
-    }
-    query(&mut bytes, b"SELECT * FROM alive");
-    shell.send(id, &bytes);
+    let requests = [
+        exec("CREATE TABLE alive (n)"),
+        exec("INSERT INTO alive VALUES (1)"),
+        query("SELECT * FROM alive"),
+    ];
+    let id = shell.connect_to(b"afterwards", &requests);
     shell.settle();
     assert_eq!(shell.answers(id), [4, 6, 6, 7]);
     shell.close(id);
@@ -258,12 +246,8 @@ fn event(
         14 => shell.read(id, u.arbitrary()?),
         15 => shell.pass(u.int_in_range(0..=3000)?),
         16 => shell.turn(),
-        17 => {
-            shell.run_job();
-        }
-        18 => {
-            shell.finish_disk();
-        }
+        17 => _ = shell.run_job(),
+        18 => _ = shell.finish_disk(),
         19 => {
             shell.defer_jobs = u.arbitrary()?;
             shell.defer_disk = u.arbitrary()?;
@@ -309,20 +293,15 @@ fn members_answer(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
 /// Opens a connection, which mostly begins with a valid greeting.
 fn connect(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
     let id = shell.connect();
-    let mut bytes = Vec::new();
-    if u.ratio(15, 16)? {
-        bytes.extend(PROTOCOL_V1.to_le_bytes());
+    let is_valid = u.ratio(15, 16)?;
+    let word = if is_valid {
+        PROTOCOL_V1
     } else {
-        let word: u64 = u.arbitrary()?;
-        bytes.extend(word.to_le_bytes());
-    }
+        u.arbitrary()?
+    };
+    let mut bytes = word.to_le_bytes().to_vec();
     if u.ratio(7, 8)? {
-        Request::Open {
-            name: database(id),
-            flags: 0,
-            vfs: b"",
-        }
-        .encode(&mut bytes);
+        bytes.extend(open(database(id)));
     }
     send(u, shell, id, &bytes)
 }

@@ -4,7 +4,7 @@
 use arbitrary::{Result, Unstructured};
 use dq_wire::header::response_type::{FAILURE, RESULT};
 
-use crate::shell::{Shell, exec, opening};
+use crate::shell::{Shell, exec};
 
 /// Clients that write while the node is stopped.
 const CLIENTS: usize = 3;
@@ -22,10 +22,7 @@ struct Write {
 
 /// Creates the table.
 pub(crate) fn prepare(shell: &mut Shell) {
-    let id = shell.connect();
-    let mut bytes = opening(DATABASE);
-    exec(&mut bytes, b"CREATE TABLE t (n)");
-    shell.send(id, &bytes);
+    let id = shell.connect_to(DATABASE, &[exec("CREATE TABLE t (n)")]);
     shell.settle();
     assert_eq!(shell.answers(id).last(), Some(&RESULT));
     shell.close(id);
@@ -33,11 +30,7 @@ pub(crate) fn prepare(shell: &mut Shell) {
 
 /// Stops the node in its present state, between writes.
 pub(crate) fn run(u: &mut Unstructured<'_>, shell: &mut Shell) {
-    let clients = [(); CLIENTS].map(|()| {
-        let id = shell.connect();
-        shell.send(id, &opening(DATABASE));
-        id
-    });
+    let clients = [(); CLIENTS].map(|()| shell.connect_to(DATABASE, &[]));
     let mut writes = Vec::new();
     // When the input ends, so do the events.
     let _ = events(u, shell, &clients, &mut writes);
@@ -66,17 +59,11 @@ fn events(
                 let number = writes.len();
                 let (rows, sql) = text(u.int_in_range(0..=5)?, number);
                 let client = *u.choose(clients)?;
-                let mut bytes = Vec::new();
-                exec(&mut bytes, sql.as_bytes());
-                shell.send(client, &bytes);
+                shell.send(client, &exec(&sql));
                 writes.push(Write { client, rows });
             }
-            6 => {
-                shell.run_job();
-            }
-            7 => {
-                shell.finish_disk();
-            }
+            6 => _ = shell.run_job(),
+            7 => _ = shell.finish_disk(),
             8 => {
                 shell.defer_jobs = u.arbitrary()?;
                 shell.defer_disk = u.arbitrary()?;
@@ -110,8 +97,7 @@ fn check(shell: &mut Shell, clients: &[u64], writes: &[Write]) {
     let mut again = shell.reopened();
     // The node may have granted a lease.
     again.pass(10_000);
-    let reader = again.connect();
-    again.send(reader, &opening(DATABASE));
+    let reader = again.connect_to(DATABASE, &[]);
     again.settle();
     again.answers(reader);
     for &client in clients {
@@ -122,10 +108,7 @@ fn check(shell: &mut Shell, clients: &[u64], writes: &[Write]) {
             if write.client != client {
                 continue;
             }
-            let mut bytes = Vec::new();
-            let delete = format!("DELETE FROM t WHERE n = {number}");
-            exec(&mut bytes, delete.as_bytes());
-            again.send(reader, &bytes);
+            again.send(reader, &exec(&format!("DELETE FROM t WHERE n = {number}")));
             again.settle();
             let (kind, found) = again.results(reader)[0];
             assert_eq!(kind, RESULT, "the table is there");

@@ -1,6 +1,6 @@
 //! Clients that leave or lose interest while their statements are at work. Time passes for the node only.
 
-use dq_fuzz::shell::{self, Setup, Shell};
+use dq_fuzz::shell::{Setup, Shell, query, request};
 use dq_server::internals::exec::Outcome;
 use dq_wire::header::response_type;
 use dq_wire::request::Request;
@@ -9,6 +9,11 @@ use dq_wire::request::Request;
 const ENDLESS: &str = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) \
     SELECT n, hex(zeroblob(4000)) FROM c WHERE n % 50000 = 0";
 
+/// Returns a query without end, and an INTERRUPT.
+fn interrupted_query() -> Vec<u8> {
+    [query(ENDLESS), request(&Request::Interrupt { db: 0 })].concat()
+}
+
 /// Returns a node with a table, and two clients.
 fn node(move_jobs: bool) -> (Shell, u64, u64) {
     let mut setup = Setup::of(0, true);
@@ -16,9 +21,7 @@ fn node(move_jobs: bool) -> (Shell, u64, u64) {
     let mut shell = Shell::start(setup);
     shell.machine.set_busy_timeout(60_000);
     let (first, second) = (shell.client("d"), shell.client("d"));
-    shell.exec(first, "CREATE TABLE t (a, b)");
-    shell.settle();
-    assert_eq!(shell.answers(first), [response_type::RESULT]);
+    shell.write(first, "CREATE TABLE t (a, b)");
     (shell, first, second)
 }
 
@@ -34,18 +37,14 @@ fn a_long_write_is_undone_once_its_client_has_left() {
         } else {
             shell.end_sending(leaver);
         }
-        let (id, finished) = shell
-            .run_while_time_passes()
-            .expect("it is beside the loop");
+        let (id, finished) = shell.run_while_time_passes().expect("a worker's");
         let outcome = &finished.outcome;
         let is_interrupted = matches!(outcome, Outcome::Failed { code: 9, .. });
         assert!(is_interrupted, "{outcome:?}");
         shell.job_is_back(id, finished);
         shell.settle();
         assert!(shell.contents() == before, "nothing of it is there");
-        shell.exec(other, "INSERT INTO t VALUES (1, 2)");
-        shell.settle();
-        assert_eq!(shell.answers(other), [response_type::RESULT]);
+        shell.write(other, "INSERT INTO t VALUES (1, 2)");
     }
 }
 
@@ -69,10 +68,7 @@ fn an_interrupt_before_the_first_row_ends_a_query() {
     for move_jobs in [false, true] {
         let (mut shell, reader, _) = node(move_jobs);
         shell.defer_jobs = true;
-        let mut bytes = Vec::new();
-        shell::query(&mut bytes, ENDLESS.as_bytes());
-        Request::Interrupt { db: 0 }.encode(&mut bytes);
-        shell.send(reader, &bytes);
+        shell.send(reader, &interrupted_query());
         shell.turn();
         // The first job finds out that the query is long.
         for _ in 0..2 {
@@ -90,21 +86,14 @@ fn an_interrupt_before_the_first_row_ends_a_query() {
 #[test]
 fn rows_can_be_cut_in_a_transaction_that_has_written() {
     let (mut shell, reader, _) = node(false);
-    shell.exec(reader, "BEGIN; INSERT INTO t VALUES (1, 2)");
-    shell.settle();
-    assert_eq!(shell.answers(reader), [response_type::RESULT]);
+    shell.write(reader, "BEGIN; INSERT INTO t VALUES (1, 2)");
     shell.read(reader, false);
-    let mut bytes = Vec::new();
-    shell::query(&mut bytes, ENDLESS.as_bytes());
-    Request::Interrupt { db: 0 }.encode(&mut bytes);
-    shell.send(reader, &bytes);
+    shell.send(reader, &interrupted_query());
     shell.settle();
     shell.read(reader, true);
     shell.settle();
     assert_eq!(shell.answers(reader).last(), Some(&response_type::EMPTY));
     let before = shell.contents();
-    shell.exec(reader, "COMMIT");
-    shell.settle();
-    assert_eq!(shell.answers(reader), [response_type::RESULT]);
+    shell.write(reader, "COMMIT");
     assert!(shell.contents() != before, "the transaction was still open");
 }

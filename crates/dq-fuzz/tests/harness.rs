@@ -3,11 +3,11 @@
 //! The random inputs are the same in each run, unless `DQ_FUZZ_SEED` sets another first seed, or `DQ_FUZZ_SECONDS` a time
 //! instead of their number. `DQ_FUZZ_TARGET` chooses a single target. A failure names the seed of its input.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
-use dq_fuzz::random;
 use dq_fuzz::reached::Reached;
-use dq_fuzz::{corpus, data_dir, decoders, peer, session};
+use dq_fuzz::{corpus, data_dir, decoders, peer, random, session};
 
 /// Harnesses of whole nodes, with the events that their corpora have to reach.
 type Node = (&'static str, fn(&[u8]) -> Reached, &'static [&'static str]);
@@ -24,15 +24,12 @@ const CHANGED: u64 = 5000;
 /// Random inputs that each node is given: about a minute's.
 const INPUTS: u64 = 8000;
 
-/// Names the input that a panic belongs to.
-struct Running(String);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("the input was {}", self.0);
-        }
-    }
+/// Runs an input, and names it if that panics.
+fn named<T>(name: &str, run: impl FnOnce() -> T) -> T {
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
+        eprintln!("the input was {name}");
+        resume_unwind(panic)
+    })
 }
 
 fn kept(target: &str) -> Vec<(String, Vec<u8>)> {
@@ -46,15 +43,11 @@ fn inputs(target: &str) -> Vec<Vec<u8>> {
 }
 
 fn replay(target: &str) {
-    let (_, run, wanted) = NODES
-        .iter()
-        .find(|node| node.0 == target)
-        .expect("it is one");
+    let node = NODES.iter().find(|node| node.0 == target);
+    let (_, run, wanted) = node.expect("it is one");
     let mut reached = Reached::default();
     for (name, input) in kept(target) {
-        let running = Running(name);
-        reached.add(&run(&input));
-        drop(running);
+        reached.add(&named(&name, || run(&input)));
     }
     println!("{target} has reached\n{reached}");
     let missing = reached.missing(wanted);
@@ -81,15 +74,12 @@ fn decoders_take_the_corpus_and_small_changes_of_it() {
     let seed = number("DQ_FUZZ_SEED").unwrap_or(1);
     for (target, check) in decoders::ALL {
         for (name, input) in kept(target) {
-            let running = Running(name);
-            check(&input);
-            drop(running);
+            named(&name, || check(&input));
         }
         let corpus = inputs(target);
         for seed in seed..seed + CHANGED {
-            let running = Running(format!("DQ_FUZZ_SEED={seed} of {target}"));
-            check(&random::input(seed, &corpus));
-            drop(running);
+            let name = format!("DQ_FUZZ_SEED={seed} of {target}");
+            named(&name, || check(&random::input(seed, &corpus)));
         }
     }
 }
@@ -121,9 +111,9 @@ fn a_bystander_is_served_in_sessions_that_begin_with_greedy_clients() {
     let corpus = inputs("session");
     for (seed, sql) in (1..=16).zip(statements.iter().cycle()) {
         for count in [1, 40] {
-            let running = Running(format!("seed {seed} after {count} times {sql}"));
-            dq_fuzz::session::run_after(&vec![*sql; count], &random::input(seed, &corpus));
-            drop(running);
+            let name = format!("seed {seed} after {count} times {sql}");
+            let input = random::input(seed, &corpus);
+            named(&name, || session::run_after(&vec![*sql; count], &input));
         }
     }
 }
@@ -138,9 +128,8 @@ fn chance(target: &str, run: fn(&[u8]) -> Reached, first: u64, time: Option<Dura
     let begun = Instant::now();
     let mut seed = first;
     while time.map_or(seed - first < INPUTS, |time| begun.elapsed() < time) {
-        let running = Running(format!("DQ_FUZZ_SEED={seed} DQ_FUZZ_TARGET={target}"));
-        run(&random::input(seed, &corpus));
-        drop(running);
+        let name = format!("DQ_FUZZ_SEED={seed} DQ_FUZZ_TARGET={target}");
+        named(&name, || run(&random::input(seed, &corpus)));
         seed += 1;
     }
     println!("{target}: seeds {first} to {seed}");

@@ -1,28 +1,15 @@
 //! The limits in docs/REFERENCE.md that have an option, each just below and just above. Time passes for the node only.
 
-use dq_fuzz::shell::{self, MEMORY_MAX, Setup, Shell};
+use dq_fuzz::shell::{MEMORY_MAX, Setup, Shell, query};
 use dq_server::internals::exec;
-use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
+use dq_wire::header::response_type::{FAILURE, ROWS};
 
 /// Returns a node with a table, and two clients.
 fn node(setup: Setup) -> (Shell, u64, u64) {
     let mut shell = Shell::start(setup);
     let (first, second) = (shell.client("d"), shell.client("d"));
-    write(&mut shell, first, "CREATE TABLE t (a)");
+    shell.write(first, "CREATE TABLE t (a)");
     (shell, first, second)
-}
-
-#[track_caller]
-fn write(shell: &mut Shell, id: u64, sql: &str) {
-    shell.exec(id, sql);
-    shell.settle();
-    assert_eq!(shell.answers(id), [RESULT], "{sql}");
-}
-
-fn request(sql: &str) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    shell::query(&mut bytes, sql.as_bytes());
-    bytes
 }
 
 /// Returns the code of the only answer since the last call; `None` if it is no failure.
@@ -44,7 +31,7 @@ fn duration_of_a_statement() {
         shell.defer_jobs = true;
         // An interrupt stays in force while a statement has more rows: so the time passes between two jobs.
         let rows = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 10000) SELECT n FROM c";
-        shell.send(id, &request(rows));
+        shell.send(id, &query(rows));
         shell.turn();
         while shell.answers(id).is_empty() {
             assert!(shell.run_job());
@@ -63,10 +50,10 @@ fn wait_for_an_open_transaction() {
     for (ms, wanted) in [(4999, None), (5000, Some(5))] {
         let (mut shell, holder, waiter) = node(Setup::of(0, true));
         shell.machine.set_busy_timeout(5000);
-        write(&mut shell, holder, "BEGIN IMMEDIATE");
+        shell.write(holder, "BEGIN IMMEDIATE");
         shell.exec(waiter, "INSERT INTO t VALUES (1)");
         shell.pass(ms);
-        write(&mut shell, holder, "COMMIT");
+        shell.write(holder, "COMMIT");
         assert_eq!(code(&mut shell, waiter), wanted, "after {ms} ms");
     }
 }
@@ -76,14 +63,11 @@ fn open_transaction_without_a_request() {
     for (ms, stays) in [(59_999, true), (60_000, false)] {
         let (mut shell, holder, waiter) = node(Setup::of(0, true));
         shell.machine.set_busy_timeout(600_000);
-        write(&mut shell, holder, "BEGIN IMMEDIATE");
+        shell.write(holder, "BEGIN IMMEDIATE");
         shell.exec(waiter, "INSERT INTO t VALUES (1)");
         shell.pass(ms);
-        assert_eq!(
-            shell.connections().contains(&holder),
-            stays,
-            "after {ms} ms"
-        );
+        let is_connected = shell.connections().contains(&holder);
+        assert_eq!(is_connected, stays, "after {ms} ms");
         assert_eq!(shell.answers(waiter).is_empty(), stays);
     }
 }
@@ -96,20 +80,17 @@ fn old_pages() {
         let half = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 520) \
             INSERT INTO t SELECT zeroblob(3000) FROM c";
         for _ in 0..2 {
-            write(&mut shell, writer, half);
+            shell.write(writer, half);
         }
-        write(&mut shell, reader, "BEGIN");
-        shell.send(reader, &request("SELECT count(*) FROM t"));
+        shell.write(reader, "BEGIN");
+        shell.send(reader, &query("SELECT count(*) FROM t"));
         assert_eq!(code(&mut shell, reader), None);
         for rest in 0..2 {
-            let update = "UPDATE t SET a = randomblob(3000)";
-            write(
-                &mut shell,
-                writer,
-                &format!("{update} WHERE rowid <= {rows} AND rowid % 2 = {rest}"),
-            );
+            let some = format!("rowid <= {rows} AND rowid % 2 = {rest}");
+            let update = format!("UPDATE t SET a = randomblob(3000) WHERE {some}");
+            shell.write(writer, &update);
         }
-        shell.send(reader, &request("SELECT count(*) FROM t"));
+        shell.send(reader, &query("SELECT count(*) FROM t"));
         assert_eq!(code(&mut shell, reader), wanted, "{rows} rows");
     }
 }
@@ -118,7 +99,7 @@ fn old_pages() {
 fn requests_of_all_clients() {
     for (more, wanted) in [(0, None), (1, Some(7))] {
         let (mut shell, large, small) = node(Setup::of(0, true));
-        let bytes = request(&format!("SELECT 1 -- {}", "x".repeat(MEMORY_MAX)));
+        let bytes = query(&format!("SELECT 1 -- {}", "x".repeat(MEMORY_MAX)));
         shell.send(large, &bytes[..MEMORY_MAX - 1000]);
         shell.send(small, &bytes[..1000 + more]);
         shell.close(small);
@@ -132,7 +113,7 @@ fn unread_responses_of_all_clients() {
         let (mut shell, first, second) = node(Setup::of(0, true));
         for id in [first, second] {
             shell.read(id, false);
-            shell.send(id, &request(&format!("SELECT zeroblob({half}) AS a")));
+            shell.send(id, &query(&format!("SELECT zeroblob({half}) AS a")));
             shell.settle();
         }
         assert_eq!(shell.connections().len(), left, "twice {half} bytes");
@@ -149,10 +130,8 @@ fn transaction() {
         let (mut shell, id, _) = node(Setup::of(0, true));
         let numbers =
             format!("WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT {rows})");
-        shell.exec(
-            id,
-            &format!("{numbers} INSERT INTO t SELECT zeroblob(3000) FROM c"),
-        );
+        let insert = format!("{numbers} INSERT INTO t SELECT zeroblob(3000) FROM c");
+        shell.exec(id, &insert);
         assert_eq!(code(&mut shell, id), wanted, "{rows} rows");
     }
 }

@@ -4,15 +4,13 @@
 use std::thread;
 
 use dq_fuzz::shell::{self, MEMORY_MAX, Setup, Shell};
-use dq_raft::{AppendEntries, EntryKind, LogEntry, Message, Stamp};
+use dq_raft::{AppendEntries, EntryKind, Message, Stamp, kit};
 use dq_server::internals::exec::{self, Outcome};
 use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::header::response_type;
 
 fn query(shell: &mut Shell, id: u64, sql: &str) {
-    let mut bytes = Vec::new();
-    shell::query(&mut bytes, sql.as_bytes());
-    shell.send(id, &bytes);
+    shell.send(id, &shell::query(sql));
     shell.turn();
 }
 
@@ -23,22 +21,19 @@ fn databases(shell: &Shell) -> Vec<String> {
         .collect()
 }
 
-/// Returns a message of a leader of this term, with one entry behind all others.
-fn barriers(shell: &Shell, term: u64, behind: u64, count: u64) -> Message {
-    let entries = (behind + 1..=behind + count).map(|index| LogEntry {
-        index,
-        term,
-        kind: EntryKind::Barrier,
-        payload: bytes::Bytes::from_static(&BARRIER_PAYLOAD).into(),
-    });
-    Message::AppendEntries(AppendEntries {
-        term,
+/// Sends barriers of node 2 as the leader of term 9, behind this entry.
+fn barriers(shell: &mut Shell, behind: u64, count: u64) {
+    let payload = bytes::Bytes::from_static(&BARRIER_PAYLOAD);
+    let barrier = |index| kit::entry(index, 9, EntryKind::Barrier, payload.clone().into());
+    let append = AppendEntries {
+        term: 9,
         prev_index: behind,
         prev_term: shell.machine.driver().term_at(behind).expect("it is there"),
         leader_commit: behind + count,
-        entries: entries.collect(),
+        entries: (behind + 1..=behind + count).map(barrier).collect(),
         stamp: Stamp::default(),
-    })
+    };
+    shell.say(2, &Message::AppendEntries(append));
 }
 
 #[test]
@@ -59,8 +54,7 @@ fn names_of_empty_databases_are_freed_with_their_connections() {
     let _reader = shell.client("read");
     assert_eq!(databases(&shell), ["read", "written"]);
     let last = shell.machine.status().last_index;
-    let message = barriers(&shell, 9, last, 1);
-    shell.say(2, &message);
+    barriers(&mut shell, last, 1);
     assert!(!shell.machine.status().leading);
     assert_eq!(databases(&shell), ["written"]);
 }
@@ -69,15 +63,12 @@ fn names_of_empty_databases_are_freed_with_their_connections() {
 fn a_database_stays_whose_deletion_was_not_committed() {
     let mut shell = Shell::start(Setup::of(0, true));
     let id = shell.client("d");
-    shell.exec(id, "CREATE TABLE t (a)");
-    shell.settle();
+    shell.write(id, "CREATE TABLE t (a)");
     let before = shell.machine.status().last_index;
-    shell.answers(id);
     shell.defer_disk = true;
     shell.exec(id, "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
     assert_eq!(shell.machine.status().last_index, before + 1);
-    let message = barriers(&shell, 9, before, 1);
-    shell.say(2, &message);
+    barriers(&mut shell, before, 1);
     shell.settle();
     assert_eq!(shell.machine.status().applied_index, before + 1);
     assert_eq!(databases(&shell), ["d"]);
@@ -88,9 +79,7 @@ fn a_database_stays_whose_deletion_was_not_committed() {
     shell.close(id);
     assert_eq!(databases(&shell), ["d"]);
     let id = shell.client("d");
-    shell.exec(id, "INSERT INTO t VALUES (1)");
-    shell.settle();
-    assert_eq!(shell.answers(id), [response_type::RESULT]);
+    shell.write(id, "INSERT INTO t VALUES (1)");
 }
 
 #[test]
@@ -131,8 +120,7 @@ fn a_client_with_too_many_statements_is_closed_and_others_stay() {
     let other = shell.client("d");
     let hoarder = shell.client("d");
     // A few bytes of text, and more than 50 KiB for the parameters.
-    let mut prepare = Vec::new();
-    shell::prepare(&mut prepare, b"SELECT ?999");
+    let prepare = shell::prepare("SELECT ?999");
     let mut prepared = 0;
     while shell.connections().contains(&hoarder) && prepared < 1000 {
         shell.send(hoarder, &prepare);
@@ -149,10 +137,8 @@ fn a_client_with_too_many_statements_is_closed_and_others_stay() {
 fn readers_over_the_bound_are_ended_even_before_they_run() {
     let mut shell = Shell::start(Setup::of(0, true));
     let (reader, writer) = (shell.client("d"), shell.client("d"));
-    shell.exec(
-        writer,
-        "CREATE TABLE t (a); INSERT INTO t VALUES (randomblob(1500000))",
-    );
+    let sql = "CREATE TABLE t (a); INSERT INTO t VALUES (randomblob(1500000))";
+    shell.exec(writer, sql);
     for _ in 0..3 {
         shell.exec(writer, "INSERT INTO t VALUES (randomblob(1500000))");
     }
@@ -193,16 +179,13 @@ fn readers_over_the_bound_are_ended_even_before_they_run() {
 fn entries_that_hold_next_to_nothing_lead_to_a_snapshot_as_well() {
     let mut shell = Shell::start(Setup::of(8, true));
     let id = shell.client("d");
-    shell.exec(
-        id,
-        "CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(2000000))",
-    );
+    let sql = "CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(2000000))";
+    shell.exec(id, sql);
     shell.settle();
     // Half as much as the database, counting the least that an entry takes.
     for _ in 0..16 {
         let last = shell.machine.status().last_index;
-        let message = barriers(&shell, 9, last, 1000);
-        shell.say(2, &message);
+        barriers(&mut shell, last, 1000);
         shell.settle();
     }
     let last = shell.machine.status().last_index;

@@ -2,18 +2,15 @@
 //! with the harness.
 
 use bytes::Bytes;
-use dq_fuzz::shell::{self, Answer, MEMORY_MAX, Setup, Shell, opening};
-use dq_raft::{AppendEntries, EntryKind, LogEntry, Message, Payload, RequestVote, Stamp};
+use dq_fuzz::shell::{self, Answer, MEMORY_MAX, Setup, Shell};
+use dq_raft::{AppendEntries, EntryKind, Message, Payload, RequestVote, Stamp, kit};
 use dq_server::internals::exec::{self, Outcome};
 use dq_wire::header::response_type;
 use dq_wire::request::Request;
-use dq_wire::{Configuration, Role, Server};
 
 #[test]
 fn a_writer_resumes_when_a_full_disk_has_space_again() {
-    let mut setup = Setup::of(0, true);
-    setup.move_jobs = true;
-    let mut shell = Shell::start(setup);
+    let mut shell = Shell::start(Setup::with_workers());
     let (first, second) = (shell.client("d"), shell.client("d"));
     shell.exec(first, "CREATE TABLE t (a)");
     assert_eq!(shell.answers(first), [response_type::RESULT]);
@@ -36,15 +33,11 @@ fn a_writer_resumes_when_a_full_disk_has_space_again() {
 
 #[test]
 fn temporary_tables_do_not_keep_what_a_failed_large_transaction_wrote() {
-    let mut setup = Setup::of(0, true);
-    setup.move_jobs = true;
-    let mut shell = Shell::start(setup);
+    let mut shell = Shell::start(Setup::with_workers());
     let id = shell.client("d");
     let tables = "CREATE TABLE t (a); CREATE TEMP TABLE done (a); \
         CREATE TEMP TRIGGER note AFTER INSERT ON t BEGIN INSERT INTO done VALUES (1); END";
-    shell.exec(id, tables);
-    shell.settle();
-    assert_eq!(shell.answers(id), [response_type::RESULT]);
+    shell.write(id, tables);
     shell.defer_jobs = true;
     let large = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 30000) \
         INSERT INTO t SELECT zeroblob(50) FROM c";
@@ -67,9 +60,7 @@ fn temporary_tables_do_not_keep_what_a_failed_large_transaction_wrote() {
 fn a_text_of_many_statements_waits_for_its_uncommitted_bytes() {
     let mut shell = Shell::start(Setup::of(0, true));
     let id = shell.client("d");
-    shell.exec(id, "CREATE TABLE t (a)");
-    shell.settle();
-    assert_eq!(shell.answers(id), [response_type::RESULT]);
+    shell.write(id, "CREATE TABLE t (a)");
     shell.defer_disk = true;
     // Six megabytes; two may be executed ahead.
     shell.exec(id, &"INSERT INTO t VALUES (zeroblob(60000));".repeat(100));
@@ -88,45 +79,32 @@ const ENDLESS: &str =
 
 #[test]
 fn a_statement_over_the_timeout_fails_and_is_undone() {
-    let mut setup = Setup::of(0, true);
+    let mut setup = Setup::with_workers();
     setup.statement_timeout_ms = 5000;
-    setup.move_jobs = true;
     let mut shell = Shell::start(setup);
     let id = shell.client("d");
-    shell.exec(id, "CREATE TABLE t (a)");
-    shell.settle();
+    shell.write(id, "CREATE TABLE t (a)");
     let before = shell.contents();
-    shell.answers(id);
     shell.defer_jobs = true;
     shell.exec(id, &format!("INSERT INTO t VALUES (1), (({ENDLESS}))"));
     let (id, finished) = shell.run_while_time_passes().expect("a worker's");
     let outcome = &finished.outcome;
-    assert!(
-        matches!(outcome, Outcome::Failed { code: 9, .. }),
-        "{outcome:?}"
-    );
+    let is_interrupted = matches!(outcome, Outcome::Failed { code: 9, .. });
+    assert!(is_interrupted, "{outcome:?}");
     shell.job_is_back(id, finished);
     assert_eq!(shell.answers(id), [response_type::FAILURE]);
     shell.settle();
     assert!(shell.contents() == before, "nothing of it is there");
-    shell.exec(id, "INSERT INTO t VALUES (1)");
-    shell.settle();
-    assert_eq!(shell.answers(id), [response_type::RESULT]);
+    shell.write(id, "INSERT INTO t VALUES (1)");
 }
 
 #[test]
 fn a_reader_beside_the_event_loop_leaves_the_lock_free() {
-    let mut setup = Setup::of(0, true);
-    setup.move_jobs = true;
-    let mut shell = Shell::start(setup);
+    let mut shell = Shell::start(Setup::with_workers());
     let (reader, writer) = (shell.client("d"), shell.client("d"));
-    shell.exec(writer, "CREATE TABLE t (a)");
-    shell.settle();
-    shell.answers(writer);
+    shell.write(writer, "CREATE TABLE t (a)");
     shell.defer_jobs = true;
-    let mut bytes = Vec::new();
-    shell::query(&mut bytes, b"SELECT count(*) FROM t");
-    shell.send(reader, &bytes);
+    shell.send(reader, &shell::query("SELECT count(*) FROM t"));
     let (_, reading) = shell.take_job().expect("it runs beside the loop");
     shell.exec(writer, "INSERT INTO t VALUES (1)");
     while shell.run_job() {}
@@ -137,19 +115,13 @@ fn a_reader_beside_the_event_loop_leaves_the_lock_free() {
 }
 
 /// Appends one entry of term 1 as node 2, the leader.
-fn append(shell: &mut Shell, index: u64, kind: EntryKind, payload: Vec<u8>) {
-    let entry = LogEntry {
-        index,
-        term: 1,
-        kind,
-        payload: Payload::from(Bytes::from(payload)),
-    };
+fn append(shell: &mut Shell, index: u64, kind: EntryKind, payload: Payload) {
     let append = AppendEntries {
         term: 1,
         prev_index: index - 1,
         prev_term: (index - 1).min(1),
         leader_commit: index,
-        entries: vec![entry],
+        entries: vec![kit::entry(index, 1, kind, payload)],
         stamp: Stamp::default(),
     };
     shell.say(2, &Message::AppendEntries(append));
@@ -157,37 +129,22 @@ fn append(shell: &mut Shell, index: u64, kind: EntryKind, payload: Vec<u8>) {
     assert_eq!(shell.machine.status().last_index, index);
 }
 
-/// Returns the payload of a CHANGE to these servers, whose addresses are their ids.
-fn change(servers: &[(u64, Role)]) -> Vec<u8> {
-    let servers = servers.iter().map(|(id, role)| Server {
-        id: *id,
-        address: id.to_string(),
-        role: *role,
-    });
-    let mut payload = Vec::new();
-    Configuration {
-        servers: servers.collect(),
-    }
-    .encode(&mut payload);
-    payload
-}
-
 /// Returns a node of three voters that has heard its leader, node 2, from the time before it was a
 /// voter.
 fn follower() -> Shell {
     let mut shell = Shell::start(Setup::of(0, false));
-    let first = change(&[(2, Role::Voter), (3, Role::Voter)]);
-    append(&mut shell, 1, EntryKind::Change, first);
-    let all = change(&[(1, Role::Voter), (2, Role::Voter), (3, Role::Voter)]);
-    append(&mut shell, 2, EntryKind::Change, all);
+    for (index, ids) in [(1, &[2, 3][..]), (2, &[1, 2, 3])] {
+        let change = kit::change(&shell::voters(ids));
+        append(&mut shell, index, EntryKind::Change, change);
+    }
     shell
 }
 
 #[test]
 fn an_entry_arrives_that_is_larger_than_what_clients_may_hold() {
     let mut shell = follower();
-    let payload = vec![0; MEMORY_MAX + (1 << 20)];
-    append(&mut shell, 3, EntryKind::Command, payload);
+    let payload = Bytes::from(vec![0; MEMORY_MAX + (1 << 20)]);
+    append(&mut shell, 3, EntryKind::Command, payload.into());
 }
 
 #[test]
@@ -195,20 +152,12 @@ fn a_client_that_prepares_and_never_finalizes_fills_no_memory() {
     let mut shell = Shell::start(Setup::of(0, true));
     let (hoarder, other) = (shell.client("d"), shell.client("d"));
     let sql = format!("SELECT 1 --{}", "x".repeat(10_000));
-    let mut bytes = Vec::new();
-    Request::Prepare {
-        schema: 0,
-        db: 0,
-        sql: sql.as_bytes(),
-    }
-    .encode(&mut bytes);
+    let bytes = shell::prepare(&sql);
     for _ in 0..MEMORY_MAX / sql.len() + 1 {
         shell.send(hoarder, &bytes);
     }
     assert!(!shell.connections().contains(&hoarder), "it is cut off");
-    shell.exec(other, "CREATE TABLE t (a)");
-    shell.settle();
-    assert_eq!(shell.answers(other), [response_type::RESULT]);
+    shell.write(other, "CREATE TABLE t (a)");
 }
 
 #[test]
@@ -220,8 +169,7 @@ fn a_snapshot_holds_what_its_index_says() {
         });
         shell.settle();
         let clients = [b"a", b"b"].map(|name| {
-            let id = shell.connect();
-            shell.send(id, &opening(name));
+            let id = shell.connect_to(name, &[]);
             shell.settle();
             shell.exec(id, "CREATE TABLE t (x)");
             shell.settle();
@@ -233,17 +181,14 @@ fn a_snapshot_holds_what_its_index_says() {
         }
         // Two entries are applied together. The answer to the first admits a membership request.
         shell.defer_disk = true;
-        let mut bytes = Vec::new();
-        shell::exec(&mut bytes, b"INSERT INTO t VALUES (1)");
+        let mut bytes = shell::exec("INSERT INTO t VALUES (1)");
         Request::Remove { id: 999 }.encode(&mut bytes);
         shell.send(clients[0], &bytes);
         shell.exec(clients[1], "INSERT INTO t VALUES (2)");
         while shell.finish_disk() {}
         shell.settle();
-        assert_eq!(
-            shell.answers(clients[1]).last(),
-            Some(&response_type::RESULT)
-        );
+        let answers = shell.answers(clients[1]);
+        assert_eq!(answers.last(), Some(&response_type::RESULT));
         shell.starts_again();
     }
 }

@@ -1,14 +1,12 @@
 //! Databases with thousands of tables: SQLite reads the schema when a connection needs it first, and after each change.
 
-use dq_fuzz::shell::{self, Setup, Shell};
+use dq_fuzz::shell::{Setup, Shell, exec, prepare, query};
 use dq_wire::header::response_type::{RESULT, ROWS, STMT};
 
 /// Sends a request, and returns whether it is answered by a job beside the event loop, and the answer.
-fn ask(shell: &mut Shell, id: u64, request: fn(&mut Vec<u8>, &[u8]), sql: &str) -> (bool, u8) {
+fn ask(shell: &mut Shell, id: u64, request: fn(&str) -> Vec<u8>, sql: &str) -> (bool, u8) {
     shell.defer_jobs = true;
-    let mut bytes = Vec::new();
-    request(&mut bytes, sql.as_bytes());
-    shell.send(id, &bytes);
+    shell.send(id, &request(sql));
     shell.turn();
     let mut moved = false;
     while let Some((id, finished)) = shell.run_while_time_passes() {
@@ -29,37 +27,22 @@ fn a_large_schema_is_read_beside_the_event_loop() {
     let views: String = (0..700)
         .map(|n| format!("CREATE VIEW v{n} AS SELECT {n};"))
         .collect();
-    shell.exec(
-        writer,
-        &format!("CREATE TABLE t5 (a); BEGIN; {views} COMMIT"),
-    );
-    shell.settle();
-    assert_eq!(shell.answers(writer), [RESULT]);
+    let schema = format!("CREATE TABLE t5 (a); BEGIN; {views} COMMIT");
+    shell.write(writer, &schema);
 
     let [reader, preparer, inserter] = [(); 3].map(|()| shell.client("d"));
     for moves in [true, false] {
-        assert_eq!(
-            ask(&mut shell, reader, shell::query, "SELECT * FROM t5"),
-            (moves, ROWS)
-        );
-        assert_eq!(
-            ask(&mut shell, preparer, shell::prepare, "SELECT 5"),
-            (moves, STMT)
-        );
-        let insert = ask(
-            &mut shell,
-            inserter,
-            shell::exec,
-            "INSERT INTO t5 VALUES (1)",
-        );
+        let answered = ask(&mut shell, reader, query, "SELECT * FROM t5");
+        assert_eq!(answered, (moves, ROWS));
+        let answered = ask(&mut shell, preparer, prepare, "SELECT 5");
+        assert_eq!(answered, (moves, STMT));
+        let insert = ask(&mut shell, inserter, exec, "INSERT INTO t5 VALUES (1)");
         assert_eq!(insert, (moves, RESULT));
     }
     // Another client's change of the schema.
-    ask(&mut shell, writer, shell::exec, "CREATE TABLE last (a)");
+    ask(&mut shell, writer, exec, "CREATE TABLE last (a)");
     for moves in [true, false] {
-        assert_eq!(
-            ask(&mut shell, reader, shell::query, "SELECT * FROM last"),
-            (moves, ROWS)
-        );
+        let answered = ask(&mut shell, reader, query, "SELECT * FROM last");
+        assert_eq!(answered, (moves, ROWS));
     }
 }

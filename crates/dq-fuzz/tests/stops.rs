@@ -1,6 +1,6 @@
 //! A node that stops or transfers its leadership, step by step, and the answers to its clients.
 
-use dq_fuzz::shell::{self, Answer, Setup, Shell, opening};
+use dq_fuzz::shell::{Answer, Setup, Shell, exec, query, request};
 use dq_raft::Message;
 use dq_wire::header::response_type::{EMPTY, FAILURE, RESULT};
 use dq_wire::request::Request;
@@ -17,30 +17,20 @@ const LONG_READ: &str = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1
 
 /// Starts a node with table `t`, and clients, whose statements run beside the event loop.
 fn start<const N: usize>() -> (Shell, [u64; N]) {
-    let mut setup = Setup::of(0, true);
-    setup.move_jobs = true;
-    let mut shell = Shell::start(setup);
+    let mut shell = Shell::start(Setup::with_workers());
     let clients = [(); N].map(|()| shell.client("d"));
-    exec(&mut shell, clients[0], "CREATE TABLE t (a)");
-    shell.turn();
+    shell.exec(clients[0], "CREATE TABLE t (a)");
     assert_eq!(shell.answers(clients[0]), [RESULT]);
     // No client has been answered just now.
     shell.pass(1000);
     (shell, clients)
 }
 
-fn exec(shell: &mut Shell, id: u64, sql: &str) {
-    let mut bytes = Vec::new();
-    shell::exec(&mut bytes, sql.as_bytes());
-    shell.send(id, &bytes);
-}
-
 /// Returns the rows of `t` after the next start of the node.
 fn rows_found(shell: &Shell) -> u64 {
     let mut again = shell.reopened();
-    let id = again.connect();
-    again.send(id, &opening(b"d"));
-    exec(&mut again, id, "DELETE FROM t");
+    let id = again.connect_to(b"d", &[]);
+    again.send(id, &exec("DELETE FROM t"));
     again.settle();
     let results = again.results(id);
     assert_eq!(results[1].0, RESULT);
@@ -59,11 +49,9 @@ fn a_node_without_work_stops_at_once() {
 fn a_stop_waits_for_a_commit_and_refuses_new_requests() {
     let (mut shell, [first, second]) = start();
     shell.defer_disk = true;
-    exec(&mut shell, first, "INSERT INTO t VALUES (1)");
-    shell.turn();
+    shell.exec(first, "INSERT INTO t VALUES (1)");
     shell.stop();
-    exec(&mut shell, second, "INSERT INTO t VALUES (2)");
-    shell.turn();
+    shell.exec(second, "INSERT INTO t VALUES (2)");
     assert_eq!(shell.results(second), [NOT_LEADER]);
     assert!(shell.answers(first).is_empty());
     assert!(!shell.stopped);
@@ -72,7 +60,7 @@ fn a_stop_waits_for_a_commit_and_refuses_new_requests() {
     // The client may send its next request before it learns of the stop.
     shell.turn();
     assert!(!shell.stopped);
-    exec(&mut shell, first, "INSERT INTO t VALUES (3)");
+    shell.send(first, &exec("INSERT INTO t VALUES (3)"));
     assert_eq!(shell.results(first), [NOT_LEADER]);
     shell.pass(50);
     assert!(shell.stopped);
@@ -83,11 +71,10 @@ fn a_stop_waits_for_a_commit_and_refuses_new_requests() {
 fn a_stop_answers_the_running_write_and_refuses_queued_ones() {
     let (mut shell, [first, second]) = start();
     shell.defer_jobs = true;
-    exec(&mut shell, first, LONG_WRITE);
+    shell.send(first, &exec(LONG_WRITE));
     assert!(shell.run_job(), "it turns out to need the write lock");
     shell.turn();
-    exec(&mut shell, second, "INSERT INTO t VALUES (1)");
-    shell.turn();
+    shell.exec(second, "INSERT INTO t VALUES (1)");
     shell.stop();
     shell.turn();
     assert_eq!(shell.results(second), [NOT_LEADER]);
@@ -103,7 +90,7 @@ fn a_stop_answers_the_running_write_and_refuses_queued_ones() {
 fn a_write_that_outlasts_a_stop_is_refused_and_undone() {
     let (mut shell, [first]) = start();
     shell.defer_jobs = true;
-    exec(&mut shell, first, LONG_WRITE);
+    shell.send(first, &exec(LONG_WRITE));
     assert!(shell.run_job(), "it turns out to need the write lock");
     shell.stop();
     shell.pass(499);
@@ -120,9 +107,7 @@ fn a_write_that_outlasts_a_stop_is_refused_and_undone() {
 fn a_stop_does_not_wait_for_reads() {
     let (mut shell, [first]) = start();
     shell.defer_jobs = true;
-    let mut bytes = Vec::new();
-    shell::query(&mut bytes, LONG_READ.as_bytes());
-    shell.send(first, &bytes);
+    shell.send(first, &query(LONG_READ));
     shell.stop();
     shell.turn();
     assert_eq!(shell.results(first), [NOT_LEADER]);
@@ -133,8 +118,7 @@ fn a_stop_does_not_wait_for_reads() {
 fn a_write_that_a_stop_leaves_uncommitted_may_be_done() {
     let (mut shell, [first]) = start();
     shell.defer_disk = true;
-    exec(&mut shell, first, "INSERT INTO t VALUES (1)");
-    shell.turn();
+    shell.exec(first, "INSERT INTO t VALUES (1)");
     shell.stop();
     shell.pass(3000);
     assert_eq!(shell.results(first), [(FAILURE, 10506)]);
@@ -150,13 +134,9 @@ fn has_transferred(shell: &Shell) -> bool {
 #[test]
 fn a_leader_commits_executed_writes_before_a_transfer() {
     let (mut shell, [first, second]) = start();
-    let mut bytes = Vec::new();
-    Request::Add {
-        id: 2,
-        address: b"2",
-    }
-    .encode(&mut bytes);
-    Request::Promote { id: 2 }.encode(&mut bytes);
+    let (id, address) = (2, b"2");
+    let mut bytes = request(&Request::Add { id, address });
+    Request::Promote { id }.encode(&mut bytes);
     shell.send(second, &bytes);
     for _ in 0..100 {
         shell.pass(10);
@@ -164,11 +144,10 @@ fn a_leader_commits_executed_writes_before_a_transfer() {
     }
     assert_eq!(shell.answers(second), [EMPTY, EMPTY], "two voters");
 
-    exec(&mut shell, first, "INSERT INTO t VALUES (1)");
-    shell.turn();
+    shell.exec(first, "INSERT INTO t VALUES (1)");
     shell.hand_over();
     shell.turn();
-    exec(&mut shell, second, "INSERT INTO t VALUES (2)");
+    shell.send(second, &exec("INSERT INTO t VALUES (2)"));
     assert_eq!(shell.results(second), [NOT_LEADER]);
     assert!(!has_transferred(&shell));
     assert!(shell.answers(first).is_empty());

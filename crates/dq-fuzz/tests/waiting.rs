@@ -1,20 +1,15 @@
 //! A node without a leader finds out the reason, and reports it.
 
-use bytes::Bytes;
-use dq_fuzz::shell::{Setup, Shell};
-use dq_raft::{AppendEntries, EntryKind, LogEntry, Message, Stamp};
+use dq_fuzz::shell::{Setup, Shell, voters};
+use dq_raft::{AppendEntries, EntryKind, LogEntry, Message, Stamp, kit};
 use dq_server::internals::node::Answer;
-use dq_wire::{Configuration, Role, Server};
 
-/// Returns node 1 and others, all of them voters.
-fn voters(ids: &[u64]) -> Configuration {
-    let server = |id: &u64| Server {
-        id: *id,
-        address: id.to_string(),
-        role: Role::Voter,
-    };
-    Configuration {
-        servers: ids.iter().map(server).collect(),
+/// Returns the answer of a member that knows this leader and these voters.
+fn answer(leader: u64, ids: &[u64]) -> Answer {
+    Answer {
+        leader,
+        members: voters(ids),
+        ..Answer::default()
     }
 }
 
@@ -43,14 +38,7 @@ fn follower() -> Shell {
 }
 
 fn change(index: u64, ids: &[u64]) -> LogEntry {
-    let mut payload = Vec::new();
-    voters(ids).encode(&mut payload);
-    LogEntry {
-        index,
-        term: 1,
-        kind: EntryKind::Change,
-        payload: Bytes::from(payload).into(),
-    }
+    kit::entry(index, 1, EntryKind::Change, kit::change(&voters(ids)))
 }
 
 fn reason(shell: &Shell) -> String {
@@ -76,14 +64,8 @@ fn a_follower_names_the_voters_that_are_missing() {
     let want = "no leader: 2 of 3 voters are needed; node 2 at 2 and node 3 at 3 do not answer";
     assert_eq!(reason(&shell), want);
     shell.pass(10_000);
-    let waits = Answer {
-        members: voters(&[1, 2, 3]),
-        ..Answer::default()
-    };
-    assert!(
-        shell.answer_poll(|id| (id == 3).then(|| waits.clone())),
-        "it asks again"
-    );
+    let waits = |id| (id == 3).then(|| answer(0, &[1, 2, 3]));
+    assert!(shell.answer_poll(waits), "it asks again");
     assert_eq!(reason(&shell), "", "there can be an election");
     leader_says(&mut shell, 9, Vec::new());
     assert_eq!(shell.machine.status().leader.map(|(id, _)| id), Some(2));
@@ -94,12 +76,7 @@ fn a_follower_names_the_voters_that_are_missing() {
 fn a_node_that_was_removed_meanwhile_learns_it() {
     let mut shell = follower();
     shell.pass(2_500);
-    let answer = Answer {
-        leader: 2,
-        members: voters(&[2, 3]),
-        ..Answer::default()
-    };
-    assert!(shell.answer_poll(|_| Some(answer.clone())));
+    assert!(shell.answer_poll(|_| Some(answer(2, &[2, 3]))));
     let text = reason(&shell);
     assert!(
         text.starts_with("removed from its cluster: node 2 at 2"),
@@ -112,11 +89,6 @@ fn a_node_that_has_the_entry_of_its_removal_says_so() {
     let mut shell = follower();
     leader_says(&mut shell, 1, vec![change(3, &[2, 3])]);
     shell.pass(2_500);
-    let answer = |leader, ids: &[u64]| Answer {
-        leader,
-        members: voters(ids),
-        ..Answer::default()
-    };
     // A leader may have added it meanwhile.
     assert!(shell.answer_poll(|_| Some(answer(2, &[1, 2, 3]))));
     assert_eq!(reason(&shell), "");

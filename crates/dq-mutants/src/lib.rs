@@ -64,13 +64,11 @@ pub fn read() -> Result<Mutants, String> {
 /// # Errors
 /// Lists all mutants whose text is missing, or is there more than once.
 pub fn woven(mutants: &Mutants) -> Result<BTreeMap<PathBuf, String>, String> {
-    let hunks = || {
-        let all = mutants.iter();
-        all.flat_map(|(name, hunks)| hunks.iter().map(move |hunk| (name.as_str(), hunk)))
-    };
     let mut files: BTreeMap<&str, Vec<(&str, &Hunk)>> = BTreeMap::new();
-    for (name, hunk) in hunks() {
-        files.entry(&hunk.file).or_default().push((name, hunk));
+    for (name, hunks) in mutants {
+        for hunk in hunks {
+            files.entry(&hunk.file).or_default().push((name, hunk));
+        }
     }
     let mut woven = BTreeMap::new();
     let mut errors = Vec::new();

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use dq_raft::log::plan::FileOp;
 use dq_server::BOOTSTRAP_ID;
 
-use crate::shell::{Setup, Shell, exec, opening};
+use crate::shell::{Setup, Shell, exec};
 
 /// Contents by file name.
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
@@ -45,17 +45,14 @@ fn ours(writes: usize, setup: u8) -> Files {
         ..Setup::of(setup, true)
     });
     for (name, odd) in [(&b"d"[..], 0), (b"e", 1)] {
-        let id = shell.connect();
-        shell.send(id, &opening(name));
+        let id = shell.connect_to(name, &[]);
         for write in 0..writes {
-            let sql: &[u8] = match write {
-                0 => b"CREATE TABLE t (a INTEGER PRIMARY KEY, b)",
-                _ if write % 7 == odd => b"INSERT INTO t (b) VALUES (zeroblob(9000))",
-                _ => b"INSERT INTO t (b) VALUES ('x')",
+            let sql = match write {
+                0 => "CREATE TABLE t (a INTEGER PRIMARY KEY, b)",
+                _ if write % 7 == odd => "INSERT INTO t (b) VALUES (zeroblob(9000))",
+                _ => "INSERT INTO t (b) VALUES ('x')",
             };
-            let mut bytes = Vec::new();
-            exec(&mut bytes, sql);
-            shell.send(id, &bytes);
+            shell.send(id, &exec(sql));
             shell.settle();
         }
     }

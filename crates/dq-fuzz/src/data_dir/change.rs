@@ -193,16 +193,12 @@ fn within(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result
 /// Returns a snapshot file with this content, in the format of C dqlite, in that of dq, or in
 /// another valid one.
 fn pack(u: &mut Unstructured<'_>, plain: Vec<u8>) -> Result<Vec<u8>> {
-    let mut info = FrameInfo::new();
-    match u.int_in_range(0..=3)? {
-        0 => return Ok(plain),
-        1 => info = info.content_size(Some(plain.len() as u64)),
-        _ => {
-            info = info
-                .content_size(Some(plain.len() as u64))
-                .content_checksum(true);
-        }
+    let form = u.int_in_range(0..=3)?;
+    if form == 0 {
+        return Ok(plain);
     }
+    let info = FrameInfo::new().content_size(Some(plain.len() as u64));
+    let info = info.content_checksum(form > 1);
     let mut packed = FrameEncoder::with_frame_info(info, Vec::new());
     packed.write_all(&plain).expect("memory takes it");
     Ok(packed.finish().expect("memory takes it"))

@@ -12,7 +12,7 @@ use dq_wire::header::response_type;
 use dq_wire::request::Request;
 
 use crate::reached::Reached;
-use crate::shell::{Setup, Shell, exec, opening, query};
+use crate::shell::{Setup, Shell, exec, query, request};
 use begun::Files;
 
 mod begun;
@@ -65,11 +65,8 @@ pub fn run(bytes: &[u8]) -> Reached {
 }
 
 fn disk(files: &Files) -> SimDisk {
-    SimDisk::with_files(
-        files
-            .iter()
-            .map(|(name, content)| (name.as_str(), content.clone())),
-    )
+    let files = files.iter();
+    SimDisk::with_files(files.map(|(name, content)| (name.as_str(), content.clone())))
 }
 
 /// Compares the reading of a directory with the prediction of `check`. A refused directory is unchanged.
@@ -181,17 +178,13 @@ fn look(shell: &mut Shell) {
     let mut names: Vec<_> = shell.contents().into_keys().collect();
     names.push("new".into());
     for name in names {
-        let id = shell.connect();
-        let mut bytes = opening(&name);
-        for sql in [
-            &b"SELECT * FROM sqlite_schema"[..],
-            b"PRAGMA integrity_check(1)",
-        ] {
-            query(&mut bytes, sql);
-        }
-        exec(&mut bytes, b"CREATE TABLE another (x)");
-        Request::Dump { name: &name }.encode(&mut bytes);
-        shell.send(id, &bytes);
+        let requests = [
+            query("SELECT * FROM sqlite_schema"),
+            query("PRAGMA integrity_check(1)"),
+            exec("CREATE TABLE another (x)"),
+            request(&Request::Dump { name: &name }),
+        ];
+        let id = shell.connect_to(&name, &requests);
         shell.settle();
         if shell.fatal.is_none() && shell.connections().contains(&id) {
             let answers = shell.answers(id);

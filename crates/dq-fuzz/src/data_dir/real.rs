@@ -8,13 +8,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use dq_server::{BOOTSTRAP_ID, BindAddr, Dial, Node, StartError};
-use dq_wire::ParamsBuf;
 use dq_wire::header::{Header, PROTOCOL_V1};
 use dq_wire::request::Request;
 use dq_wire::response::Response;
 
 use super::begun::Files;
 use crate::reached::Reached;
+use crate::shell::{open, query, request};
 
 /// Longest time for an answer.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -82,27 +82,13 @@ fn look(node: &Node) {
     };
     let patient = stream.set_read_timeout(Some(PATIENCE));
     patient.expect("a socket has this option");
-    let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
-    let none = ParamsBuf::default();
-    let params = none.as_params();
-    let (name, vfs): (&[u8], &[u8]) = (b"test.db", b"");
-    let open = Request::Open {
-        name,
-        flags: 0,
-        vfs,
-    };
-    let sql = b"SELECT * FROM sqlite_schema";
-    let tables = Request::QuerySql {
-        db: 0,
-        sql,
-        params: params.clone(),
-    };
-    let sql = b"PRAGMA integrity_check(1)";
-    let check = Request::QuerySql { db: 0, sql, params };
-    let requests = [Request::Leader, open, tables, check];
-    for request in &requests {
-        request.encode(&mut bytes);
-    }
+    let requests = [
+        request(&Request::Leader),
+        open(b"test.db"),
+        query("SELECT * FROM sqlite_schema"),
+        query("PRAGMA integrity_check(1)"),
+    ];
+    let bytes = [&PROTOCOL_V1.to_le_bytes()[..], &requests.concat()].concat();
     if stream.write_all(&bytes).is_err() {
         return;
     }

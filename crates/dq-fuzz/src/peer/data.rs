@@ -12,7 +12,7 @@ use dq_wire::{Configuration, Role, Server, encode_frames_header};
 
 use super::number;
 use crate::session::damage;
-use crate::shell::{Setup, Shell, exec, opening};
+use crate::shell::{Setup, Shell, exec};
 
 /// Position of the database's size in page 1, in pages.
 const SIZE_FIELD: std::ops::Range<usize> = 28..32;
@@ -67,13 +67,8 @@ pub(crate) fn image() -> &'static [u8] {
     static IMAGE: OnceLock<Vec<u8>> = OnceLock::new();
     IMAGE.get_or_init(|| {
         let mut shell = Shell::start(Setup::of(0, true));
-        let id = shell.connect();
-        let mut bytes = opening(b"d");
-        exec(
-            &mut bytes,
-            b"CREATE TABLE t (a INTEGER PRIMARY KEY, b); INSERT INTO t (b) VALUES ('x'), (zeroblob(9000))",
-        );
-        shell.send(id, &bytes);
+        let sql = "CREATE TABLE t (a INTEGER PRIMARY KEY, b); INSERT INTO t (b) VALUES ('x'), (zeroblob(9000))";
+shell.connect_to(b"d", &[exec(sql)]);
         shell.settle();
         let contents = shell.contents();
         contents.into_values().next().expect("one is open")

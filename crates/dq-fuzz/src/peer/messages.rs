@@ -3,15 +3,14 @@
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use dq_raft::{
-    AppendEntries, AppendEntriesResult, Echo, EntryKind, Features, LogEntry, Message, RequestVote,
-    RequestVoteResult, SnapshotMeta, Stamp,
+    AppendEntries, AppendEntriesResult, EntryKind, LogEntry, Message, RequestVote,
+    RequestVoteResult, SnapshotMeta, Stamp, kit,
 };
 use dq_wire::BARRIER_PAYLOAD;
 
-use super::data;
-use super::number;
+use super::{data, number};
 use crate::session::damage;
-use crate::shell::Shell;
+use crate::shell::{Shell, echo};
 
 /// Returns this number in three of four cases, else any.
 fn mostly<'u>(
@@ -64,14 +63,7 @@ pub(super) fn message(
             rejected: if u.arbitrary()? { 0 } else { number(u)? },
             last_index: index,
             echo: if u.arbitrary()? {
-                Some(Echo {
-                    seq: u.int_in_range(0..=3)?,
-                    lease_ms: u.arbitrary()?,
-                    features: Features {
-                        pieces: true,
-                        ..Features::default()
-                    },
-                })
+                Some(echo(u.int_in_range(0..=3)?, u.arbitrary()?))
             } else {
                 None
             },
@@ -148,18 +140,10 @@ fn entry(u: &mut Unstructured<'_>, shell: &Shell, index: u64, term: u64) -> Resu
             (EntryKind::Command, Bytes::from(bytes).into())
         }
         _ => {
-            let first = u.int_in_range(1..=4)?;
-            (
-                EntryKind::Command,
-                data::command(first, u.int_in_range(1..=6)?),
-            )
+            let (first, last) = (u.int_in_range(1..=4)?, u.int_in_range(1..=6)?);
+            (EntryKind::Command, data::command(first, last))
         }
     };
     let term = if u.ratio(7, 8)? { term } else { number(u)? };
-    Ok(LogEntry {
-        index,
-        term,
-        kind,
-        payload,
-    })
+    Ok(kit::entry(index, term, kind, payload))
 }

@@ -5,7 +5,7 @@
 //! leave a directory that the next start cannot read. A node that has not ended leads and writes afterwards.
 
 use arbitrary::{Result, Unstructured};
-use dq_raft::{AppendEntries, EntryKind, LogEntry, Message, Stamp};
+use dq_raft::{AppendEntries, EntryKind, Message, Stamp, kit};
 use dq_vfs::PAGE_SIZE;
 use dq_wire::header::{PROTOCOL_V1, response_type};
 use dq_wire::request::Request;
@@ -116,10 +116,7 @@ fn leads_and_writes(shell: &mut Shell) {
         if !shell.machine.status().leading {
             continue;
         }
-        let id = shell.connect();
-        let mut bytes = opening(b"afterwards");
-        exec(&mut bytes, b"CREATE TABLE IF NOT EXISTS t (a)");
-        shell.send(id, &bytes);
+        let id = shell.connect_to(b"afterwards", &[exec("CREATE TABLE IF NOT EXISTS t (a)")]);
         shell.turn();
         while shell.answer_oldest(Answer::Yes) {
             shell.settle();
@@ -145,12 +142,6 @@ fn asks(shell: &mut Shell) {
 
 /// Returns the first leader's message: there are three voters, and a database.
 fn beginning() -> Message {
-    let entry = |index, kind, payload| LogEntry {
-        index,
-        term: 1,
-        kind,
-        payload,
-    };
     let voters = data::servers(&[Role::Voter; 3]);
     let pages = data::image().len() / PAGE_SIZE;
     Message::AppendEntries(AppendEntries {
@@ -159,8 +150,8 @@ fn beginning() -> Message {
         prev_term: 0,
         leader_commit: 2,
         entries: vec![
-            entry(1, EntryKind::Change, data::configuration(&voters)),
-            entry(2, EntryKind::Command, data::command(1, pages)),
+            kit::entry(1, 1, EntryKind::Change, data::configuration(&voters)),
+            kit::entry(2, 1, EntryKind::Command, data::command(1, pages)),
         ],
         stamp: Stamp::default(),
     })
@@ -207,9 +198,7 @@ fn event(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
         12 => shell.end_sending(id),
         13 | 14 => shell.pass(u.int_in_range(0..=3000)?),
         15 => shell.peer(u.int_in_range(1..=3)?, u.arbitrary()?),
-        16 => {
-            shell.finish_disk();
-        }
+        16 => _ = shell.finish_disk(),
         17 => shell.defer_disk = u.arbitrary()?,
         18 => shell.disk_full(u.ratio(1, 4)?),
         19 | 20 => client(u, shell)?,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use dq_raft::{AppendEntriesResult, Echo, Features, Message, RequestVoteResult};
 use dq_server::internals::node::messages;
-use dq_wire::raft_rpc;
+use dq_wire::{Configuration, Role, Server, raft_rpc};
 
 use super::Shell;
 
@@ -20,6 +20,18 @@ pub enum Answer {
     Nothing,
 }
 
+/// Returns voters whose addresses are their ids.
+pub fn voters(ids: &[u64]) -> Configuration {
+    let server = |id: &u64| Server {
+        id: *id,
+        address: id.to_string(),
+        role: Role::Voter,
+    };
+    Configuration {
+        servers: ids.iter().map(server).collect(),
+    }
+}
+
 /// Returns the first bytes of a node's connection.
 pub fn hello(id: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -33,17 +45,26 @@ pub fn encoded(message: &Message, data_size: u64) -> Vec<u8> {
     pieces.concat()
 }
 
+/// Returns the acknowledgement of a heartbeat by a node of dq.
+pub(crate) fn echo(seq: u32, lease_ms: u32) -> Echo {
+    Echo {
+        seq,
+        lease_ms,
+        features: Features {
+            pieces: true,
+            ..Features::default()
+        },
+    }
+}
+
 impl Shell {
     /// Sends a message of a peer, on a connection of its own.
     pub fn say(&mut self, peer: u64, message: &Message) {
-        let id = match self.connection_of(peer) {
-            Some(id) => id,
-            None => {
-                let id = self.connect_peer(peer);
-                self.send(id, &hello(peer));
-                id
-            }
-        };
+        let id = self.connection_of(peer).unwrap_or_else(|| {
+            let id = self.connect_peer(peer);
+            self.send(id, &hello(peer));
+            id
+        });
         self.send(id, &encoded(message, 0));
     }
 
@@ -53,20 +74,12 @@ impl Shell {
             return false;
         };
         let yes = matches!(answer, Answer::Yes | Answer::YesLikeC);
-        let ours = answer == Answer::Yes;
         let taken = |term, index, seq| {
             Message::AppendEntriesResult(AppendEntriesResult {
                 term,
                 rejected: if yes { 0 } else { index },
                 last_index: if yes { index } else { index.saturating_sub(1) },
-                echo: ours.then_some(Echo {
-                    seq,
-                    lease_ms: 1000,
-                    features: Features {
-                        pieces: true,
-                        ..Features::default()
-                    },
-                }),
+                echo: (answer == Answer::Yes).then(|| echo(seq, 1000)),
             })
         };
         let reply = match message {

@@ -7,18 +7,18 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use dq_raft::sim_disk::{Loss, SimDisk};
 use dq_raft::{DataDir, DiskError, Message, Options, ReadMode, ReadOptions, Usage};
-use dq_server::internals::Boot;
 use dq_server::internals::exec::{Finished, Job};
-use dq_server::internals::lease;
 use dq_server::internals::node::session::Origin;
 use dq_server::internals::node::{self, Input, Node, Polled};
-use dq_server::internals::offline;
-use dq_sim::host::Host;
+use dq_server::internals::{Boot, lease, offline};
+use dq_sim::host::{Host, recover_options};
 use dq_vfs::{Version, Vfs};
 
 use crate::reached::Reached;
-pub use client::{exec, opening, prepare, query};
-pub use followers::{Answer, encoded, hello};
+pub(crate) use client::open;
+pub use client::{exec, opening, prepare, query, request};
+pub(crate) use followers::echo;
+pub use followers::{Answer, encoded, hello, voters};
 use setup::settings;
 pub use setup::{MEMORY_MAX, Setup};
 use wire::Wire;
@@ -107,7 +107,7 @@ impl Shell {
                 ReadMode::Quorum
             },
             bootstrap: setup.bootstrap,
-            recover: setup.recover_options(),
+            recover: recover_options(1 << 18),
         };
         let loaded = boot.load(&dir).map_err(|error| error.to_string())?;
         let (machine, writer) = loaded.machine(settings(setup), vfs(), None);
@@ -297,10 +297,8 @@ impl Shell {
 
     /// As [`Shell::answers`], each with the code of a failure, or the rows that a write has changed.
     pub fn results(&mut self, id: u64) -> Vec<(u8, u64)> {
-        self.wires
-            .get_mut(&id)
-            .map(|wire| std::mem::take(&mut wire.answers))
-            .unwrap_or_default()
+        let wire = self.wires.get_mut(&id);
+        wire.map_or(Vec::new(), |wire| std::mem::take(&mut wire.answers))
     }
 
     /// Makes the disk full, or ends that.
@@ -396,17 +394,14 @@ impl Shell {
         let Some((id, job)) = self.jobs.remove(at) else {
             return false;
         };
-        let finished = Box::new(jobs::run(*job));
-        self.step(Input::Finished(id, finished));
+        self.job_is_back(id, jobs::run(*job));
         true
     }
 
     /// Reports deferred disk work.
     pub fn finish_disk(&mut self) -> bool {
-        let report = self
-            .durable
-            .pop_front()
-            .or_else(|| self.written.pop_front());
+        let report = self.durable.pop_front();
+        let report = report.or_else(|| self.written.pop_front());
         report.map(|report| self.step(report)).is_some()
     }
 

@@ -1,7 +1,6 @@
 //! The settings of a node in a harness.
 
-use dq_raft::log::writer::WriterOptions;
-use dq_raft::{Compression, RecoverOptions};
+use dq_raft::Compression;
 use dq_server::RoleTargets;
 use dq_server::internals::Settings;
 
@@ -46,14 +45,9 @@ impl Setup {
         }
     }
 
-    pub(super) fn recover_options(self) -> RecoverOptions {
-        RecoverOptions {
-            writer: WriterOptions {
-                segment_size: 1 << 18,
-                prepared_count: 2,
-            },
-            ..RecoverOptions::default()
-        }
+    /// Returns the settings of a sole voter whose statements run beside the event loop.
+    pub fn with_workers() -> Setup {
+        Setup::of(32, true)
     }
 
     pub(super) fn compression(self) -> Compression {

@@ -51,25 +51,19 @@ impl Wire {
             };
             // The decoding of those two depends on the request.
             let plain = !matches!(header.kind, response_type::SERVER | response_type::SERVERS);
-            let mut value = 0;
-            match Response::decode(&header, body) {
-                Ok(response) => {
-                    reached.note(name(&response));
-                    value = match response {
-                        Response::Failure { code, .. } => code,
-                        Response::Result { rows_affected, .. } => rows_affected,
-                        _ => 0,
-                    };
-                }
+            let kind = header.kind;
+            let response = match Response::decode(&header, body) {
                 Err(error) if plain => {
-                    panic!(
-                        "an answer of type {} cannot be decoded: {error}",
-                        header.kind
-                    );
+                    panic!("an answer of type {kind} cannot be decoded: {error}")
                 }
-                Err(_) => {}
-            }
-            self.answers.push((header.kind, value));
+                response => response.inspect(|response| reached.note(name(response))),
+            };
+            let value = match response {
+                Ok(Response::Failure { code, .. }) => code,
+                Ok(Response::Result { rows_affected, .. }) => rows_affected,
+                _ => 0,
+            };
+            self.answers.push((kind, value));
             at = start + size;
         }
         self.partial.drain(..at);

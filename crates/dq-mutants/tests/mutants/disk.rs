@@ -1,12 +1,11 @@
 //! Mutants that a single data directory shows.
 
 use bytes::Bytes;
-use dq_raft::log::recover::{RecoverOptions, recover};
+use dq_raft::log::recover::recover;
 use dq_raft::log::snapshot::{Compression, SnapshotWriter};
-use dq_raft::log::writer::WriterOptions;
 use dq_raft::sim_disk::{Fault, Loss, SimDisk};
-use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, SnapshotMeta};
-use dq_wire::{Configuration, Role, Server};
+use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, SnapshotMeta, kit};
+use dq_sim::host::recover_options;
 
 use crate::{cases, is_found};
 
@@ -23,13 +22,7 @@ cases! {
 /// disk operation with this number. Returns what is wrong after the next start.
 fn install_and_cut_power(operation: u64) -> Option<String> {
     let disk = SimDisk::new();
-    let options = RecoverOptions {
-        writer: WriterOptions {
-            segment_size: 4096,
-            prepared_count: 2,
-        },
-        ..RecoverOptions::default()
-    };
+    let options = recover_options(4096);
     let (_, mut writer) = recover(disk.clone(), &options).expect("an empty directory");
     let hard_state = |term| DiskOp::HardState { term, vote: 0 };
     let log = (1..=ENTRIES).map(entry).collect();
@@ -40,7 +33,7 @@ fn install_and_cut_power(operation: u64) -> Option<String> {
         index: ENTRIES / 2,
         term: 2,
         timestamp: 1,
-        configuration: configuration(),
+        configuration: kit::voters(1),
         configuration_index: 1,
     };
     let received = SnapshotWriter::create(disk.clone(), meta, 0, Compression::Raw);
@@ -59,29 +52,8 @@ fn install_and_cut_power(operation: u64) -> Option<String> {
 
 fn entry(index: u64) -> LogEntry {
     let (kind, payload) = match index {
-        1 => {
-            let mut payload = Vec::new();
-            configuration().encode(&mut payload);
-            (EntryKind::Change, payload)
-        }
-        _ => (EntryKind::Command, vec![0; 3000]),
+        1 => (EntryKind::Change, kit::change(&kit::voters(1))),
+        _ => (EntryKind::Command, Bytes::from(vec![0; 3000]).into()),
     };
-    LogEntry {
-        index,
-        term: 1,
-        kind,
-        payload: Bytes::from(payload).into(),
-    }
-}
-
-fn configuration() -> Configuration {
-    let address = "10.0.0.1:9000".to_owned();
-    let role = Role::Voter;
-    Configuration {
-        servers: vec![Server {
-            id: 1,
-            address,
-            role,
-        }],
-    }
+    kit::entry(index, 1, kind, payload)
 }

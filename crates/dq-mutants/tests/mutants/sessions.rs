@@ -2,9 +2,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use dq_fuzz::random;
-use dq_fuzz::shell::{self, Setup, Shell, opening};
-use dq_fuzz::{corpus, session};
+use dq_fuzz::shell::{self, Setup, Shell};
+use dq_fuzz::{corpus, random, session};
 use dq_wire::header::response_type::{FAILURE, ROWS};
 use dq_wire::request::Request;
 
@@ -22,20 +21,14 @@ const ROW: &str = "hex(zeroblob(1000))";
 fn node<const CLIENTS: usize>() -> (Shell, [u64; CLIENTS]) {
     let mut shell = Shell::start(Setup::of(0, true));
     shell.machine.set_busy_timeout(60_000);
-    let clients = [(); CLIENTS].map(|()| {
-        let id = shell.connect();
-        shell.send(id, &opening(b"d"));
-        id
-    });
+    let clients = [(); CLIENTS].map(|()| shell.connect_to(b"d", &[]));
     (shell, clients)
 }
 
 /// Runs a statement, and returns the number of rows that it has changed.
 fn exec(shell: &mut Shell, id: u64, sql: &str) -> Option<u64> {
-    let mut bytes = Vec::new();
-    shell::exec(&mut bytes, sql.as_bytes());
     shell.results(id);
-    shell.send(id, &bytes);
+    shell.send(id, &shell::exec(sql));
     shell.settle();
     shell.results(id).first().map(|(_, changes)| *changes)
 }
@@ -85,10 +78,8 @@ cases! {
             shell.machine.set_busy_timeout(1000);
             exec(&mut shell, holder, "CREATE TABLE t (a)");
             shell.read(holder, false);
-            let mut bytes = Vec::new();
             let sql = format!("{NUMBERS} INSERT INTO t SELECT i FROM n RETURNING {ROW}");
-            shell::query(&mut bytes, sql.as_bytes());
-            shell.send(holder, &bytes);
+            shell.send(holder, &shell::query(&sql));
             shell.settle();
             exec(&mut shell, other, "INSERT INTO t VALUES (1)");
             shell.pass(3000);
@@ -99,8 +90,7 @@ cases! {
     an_interrupt_before_the_first_row: EarlyInterruptLost => |mutant| {
         is_found(mutant, 1, |_| {
             let (mut shell, [id]) = node();
-            let mut bytes = Vec::new();
-            shell::query(&mut bytes, format!("{NUMBERS} SELECT {ROW} FROM n").as_bytes());
+            let mut bytes = shell::query(&format!("{NUMBERS} SELECT {ROW} FROM n"));
             Request::Interrupt { db: 0 }.encode(&mut bytes);
             shell.send(id, &bytes);
             shell.settle();

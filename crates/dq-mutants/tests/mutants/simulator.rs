@@ -18,7 +18,7 @@
 
 use dq_raft::ReadMode;
 use dq_raft::c_node::Program;
-use dq_sim::{Fault, Limits, Plan, Report, seeded};
+use dq_sim::{Fault, Limits, Plan, seeded};
 
 use crate::{cases, is_found};
 
@@ -33,8 +33,7 @@ fn busy(plan: &mut Plan) {
     plan.busy_timeout_ms = 50;
     plan.delay = (20, 2 * MS);
     plan.disk = (30, 2 * MS);
-    plan.snapshot_threshold = 100;
-    plan.snapshot_trailing = 110;
+    snapshots(plan, 100, 110);
     plan.segment_size = 32 << 10;
     plan.deferred = 50;
     plan.deferred_for = 20 * MS;
@@ -63,6 +62,12 @@ fn busy(plan: &mut Plan) {
     plan.pipelines = 0;
     plan.program_reads = false;
     plan.overlaps = 0;
+}
+
+/// Takes a snapshot after so many entries, and keeps so many before it.
+fn snapshots(plan: &mut Plan, threshold: u64, trailing: u64) {
+    plan.snapshot_threshold = threshold;
+    plan.snapshot_trailing = trailing;
 }
 
 /// Adds a client that interrupts its requests all the time.
@@ -118,19 +123,16 @@ fn confiding(plan: &mut Plan) {
     plan.faults = vec![Fault::Confide];
 }
 
-fn run(seed: u64, change: fn(&mut Plan)) -> Report {
+/// Returns the failure of a seed.
+fn failure(seed: u64, change: fn(&mut Plan)) -> Option<String> {
     let mut plan = Plan::new(&mut seeded(seed));
     busy(&mut plan);
     change(&mut plan);
     // DQ_SIM_VERBOSE=3 prints the events of that seed.
     let wanted = std::env::var("DQ_SIM_VERBOSE").is_ok_and(|wanted| wanted == seed.to_string());
     // A generator of its own: the plan may take as many numbers as it likes.
-    dq_sim::run_plan(seed, plan, seeded(!seed), wanted)
-}
-
-/// Returns the failure of a seed.
-fn failure(seed: u64, change: fn(&mut Plan)) -> Option<String> {
-    run(seed, change).failures.into_iter().next()
+    let report = dq_sim::run_plan(seed, plan, seeded(!seed), wanted);
+    report.failures.into_iter().next()
 }
 
 macro_rules! found {
@@ -209,8 +211,7 @@ found! {
         plan.faults = vec![Fault::Isolate, Fault::Shatter];
     };
     a_truncation_from_the_front: TruncateFromTheFront within 40, |plan| {
-        plan.snapshot_threshold = 20;
-        plan.snapshot_trailing = 20;
+        snapshots(plan, 20, 20);
         plan.segment_size = 16 << 10;
         plan.fault_interval = 100 * MS;
         plan.chaos = 8_000 * MS;
@@ -241,18 +242,13 @@ found! {
         plan.disk = (5 * MS, 20 * MS);
         plan.faults = vec![Fault::Pause];
     };
-    a_session_that_outlives_its_leadership: KeepSessions within 40, |plan| {
-        coming_back(plan);
-    };
+    a_session_that_outlives_its_leadership: KeepSessions within 40, coming_back;
     segments_that_a_start_forgets_and_leaves: KeepForgottenSegments within 40, |plan| {
-        plan.snapshot_threshold = 20;
-        plan.snapshot_trailing = 20;
+        snapshots(plan, 20, 20);
         plan.segment_size = 16 << 10;
         plan.faults = vec![Fault::PowerCutAtRemoval, Fault::Isolate];
     };
-    a_watch_that_misses_a_page: RingForFirstPage within 10, |plan| {
-        reading(plan);
-    };
+    a_watch_that_misses_a_page: RingForFirstPage within 10, reading;
     a_read_that_does_not_see_its_own_clients_write: ForgetOwnWrites within 10, |plan| {
         plan.faults = vec![Fault::SlowDisk];
     };
@@ -275,9 +271,7 @@ found! {
         plan.think = MS;
         plan.faults = vec![Fault::Kill, Fault::Isolate];
     };
-    a_leadership_between_two_looks: MergeLeaderships within 40, |plan| {
-        coming_back(plan);
-    };
+    a_leadership_between_two_looks: MergeLeaderships within 40, coming_back;
     damage_taken_for_a_torn_write: DamageIsTorn within 40, |plan| {
         decaying(plan);
         // A segment that stays open until the next kill.
@@ -286,8 +280,7 @@ found! {
     };
     entries_read_back_and_not_checked: ReadBackUnchecked within 100, |plan| {
         decaying(plan);
-        plan.snapshot_threshold = 1024;
-        plan.snapshot_trailing = 8192;
+        snapshots(plan, 1024, 8192);
         plan.at_leader = 500;
         plan.faults = vec![Fault::BitRot, Fault::Kill, Fault::Isolate];
     };
@@ -325,14 +318,12 @@ found! {
         plan.faults = vec![Fault::Pause];
     };
     segments_that_nobody_needs: KeepOldSegments within 10, |plan| {
-        plan.snapshot_threshold = 20;
-        plan.snapshot_trailing = 20;
+        snapshots(plan, 20, 20);
         plan.segment_size = 16 << 10;
         plan.faults = vec![Fault::Kill];
     };
     a_snapshot_that_nobody_wants: ForgetDiscarded within 80, |plan| {
-        plan.snapshot_threshold = 8;
-        plan.snapshot_trailing = 8;
+        snapshots(plan, 8, 8);
         plan.faults = vec![Fault::Isolate, Fault::OneWay, Fault::SlowDisk];
     };
     writers_that_are_not_woken: ForgetCrowded within 20, |plan| {
@@ -342,9 +333,7 @@ found! {
     a_node_that_stands_once: StandOnce within 10, |plan| {
         plan.faults = vec![Fault::Shatter];
     };
-    an_entry_that_was_replaced_while_it_was_written: PersistedThoughReplaced within 60, |plan| {
-        confiding(plan);
-    };
+    an_entry_that_was_replaced_while_it_was_written: PersistedThoughReplaced within 60, confiding;
     a_read_of_what_is_not_committed: ForgetPinned within 40, |plan| {
         interrupted(plan);
         plan.mode = ReadMode::Lease;
@@ -372,8 +361,7 @@ found! {
         plan.faults = vec![Fault::Reset];
     };
     a_snapshot_of_what_is_not_committed: SnapshotOfHead within 40, |plan| {
-        plan.snapshot_threshold = 10;
-        plan.snapshot_trailing = 10;
+        snapshots(plan, 10, 10);
         plan.faults = vec![Fault::Kill, Fault::Isolate];
     };
     results_that_all_answer_heartbeats: HeartbeatPerResult within 60, |plan| {
@@ -388,13 +376,11 @@ found! {
         plan.faults = vec![Fault::Kill];
     };
     a_first_entry_whose_predecessor_is_not_known: FirstTermUnknown within 120, |plan| {
-        plan.snapshot_threshold = 10;
-        plan.snapshot_trailing = 20;
+        snapshots(plan, 10, 20);
         plan.faults = vec![Fault::Kill, Fault::Isolate];
     };
     a_log_removed_before_its_snapshot_is_there: LogBeforeSnapshot within 120, |plan| {
-        plan.snapshot_threshold = 10;
-        plan.snapshot_trailing = 10;
+        snapshots(plan, 10, 10);
         plan.segment_size = 16 << 10;
         plan.fault_interval = 100 * MS;
         plan.faults = vec![Fault::PowerCutAtRemoval, Fault::Isolate];
@@ -411,8 +397,7 @@ found! {
         plan.nodes = 1;
         plan.pipelines = 12;
         plan.disk = (2 * MS, 20 * MS);
-        plan.snapshot_threshold = 8;
-        plan.snapshot_trailing = 8;
+        snapshots(plan, 8, 8);
         plan.faults = vec![Fault::Kill];
     };
     a_vote_without_a_log: VoteWithoutLog within 60, |plan| {
