@@ -57,29 +57,28 @@ struct Options {
 }
 
 fn main() -> ExitCode {
-    let options = Options::parse();
+    match run(Options::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("dq-load: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(options: Options) -> Result<(), Box<dyn std::error::Error>> {
     if !(1..=CONNECTIONS_MAX).contains(&options.connections) {
-        eprintln!("dq-load: --connections is 1 to {CONNECTIONS_MAX}");
-        return ExitCode::FAILURE;
+        return Err(format!("--connections is 1 to {CONNECTIONS_MAX}").into());
     }
     let seconds = |seconds: f64| {
         Duration::try_from_secs_f64(seconds)
             .ok()
             .filter(|duration| *duration <= DURATION_MAX)
+            .ok_or_else(|| format!("a time is 0 to {} seconds", DURATION_MAX.as_secs()))
     };
-    let (Some(duration), Some(warm_up)) = (seconds(options.duration), seconds(options.warm_up))
-    else {
-        eprintln!("dq-load: a time is 0 to {} seconds", DURATION_MAX.as_secs());
-        return ExitCode::FAILURE;
-    };
+    let (duration, warm_up) = (seconds(options.duration)?, seconds(options.warm_up)?);
     let tls = match (options.tls_cert, options.tls_key, options.tls_ca) {
-        (Some(cert), Some(key), Some(ca)) => match TlsConfig::from_pem(cert, key, ca) {
-            Ok(tls) => Some(tls),
-            Err(error) => {
-                eprintln!("dq-load: {error}");
-                return ExitCode::FAILURE;
-            }
-        },
+        (Some(cert), Some(key), Some(ca)) => Some(TlsConfig::from_pem(cert, key, ca)?),
         _ => None,
     };
     let plan = Plan {
@@ -97,13 +96,11 @@ fn main() -> ExitCode {
             duration,
         )
     };
-    match load::run(&plan) {
-        Ok(report) if options.json => println!("{}", report.json()),
-        Ok(report) => print!("{report}"),
-        Err(error) => {
-            eprintln!("dq-load: {error}");
-            return ExitCode::FAILURE;
-        }
+    let report = load::run(&plan)?;
+    if options.json {
+        println!("{}", report.json());
+    } else {
+        print!("{report}");
     }
-    ExitCode::SUCCESS
+    Ok(())
 }

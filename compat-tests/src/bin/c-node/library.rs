@@ -41,11 +41,7 @@ impl Library {
         // library's initialisers is what the caller asks for.
         let handle = unsafe { libc::dlopen(c_path.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL) };
         if handle.is_null() {
-            return Err(format!(
-                "cannot open {}: {}",
-                path.to_string_lossy(),
-                dl_error()
-            ));
+            return Err(format!("cannot open {}: {}", path.display(), dl_error()));
         }
         // SAFETY: each type alias above is the signature that dqlite.h declares for the symbol.
         unsafe {
@@ -88,10 +84,8 @@ impl Library {
             running: false,
             _not_sync: PhantomData,
         };
-        match rc {
-            0 => Ok(node),
-            rc => Err(format!("dqlite_node_create: {rc}: {}", node.errmsg())),
-        }
+        node.check("dqlite_node_create", rc)?;
+        Ok(node)
     }
 }
 

@@ -128,11 +128,8 @@ fn measure(options: &Options, variant: Variant, latency_ms: Option<u32>) -> io::
     let mut servers = start_cluster(variant, 3, &options.dir, setup);
     settle(&servers)?;
     let pool = writer(&servers)?;
-    pool.execute(
-        "CREATE TABLE rows_written (id INTEGER PRIMARY KEY, at INTEGER)",
-        (),
-    )
-    .map_err(io::Error::other)?;
+    let create = "CREATE TABLE rows_written (id INTEGER PRIMARY KEY, at INTEGER)";
+    pool.execute(create, ()).map_err(io::Error::other)?;
     let idle_ms = idle(&servers, options.idle.max(1));
     let transfer_ms = gap(&pool, || {
         let at = settle(&servers)?;
@@ -172,16 +169,11 @@ fn settle(servers: &[Server]) -> io::Result<usize> {
             .map(|server| probe_leader(server.address()).unwrap_or_default())
             .collect();
         let leader = servers.iter().position(|s| s.address() == named[0]);
-        match (leader, since) {
-            (Some(leader), before) if named.iter().all(|name| *name == named[0]) => match before {
-                Some((same, at)) if same == leader => {
-                    if at.elapsed() > Duration::from_secs(1) {
-                        return Ok(leader);
-                    }
-                }
-                _ => since = Some((leader, Instant::now())),
-            },
-            _ => since = None,
+        let agreed = leader.filter(|_| named.iter().all(|name| *name == named[0]));
+        match since.filter(|(same, _)| agreed == Some(*same)) {
+            Some((leader, at)) if at.elapsed() > Duration::from_secs(1) => return Ok(leader),
+            Some(_) => {}
+            None => since = agreed.map(|leader| (leader, Instant::now())),
         }
         thread::sleep(20 * LOOK);
     }

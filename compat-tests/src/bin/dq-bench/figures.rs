@@ -185,27 +185,14 @@ impl Table {
 
     /// Returns every round of every run as CSV.
     pub(crate) fn csv(&self) -> String {
-        let mut text = "data_on,workload,connections,server,round".to_owned();
-        for (name, _) in COLUMNS {
-            text.push(',');
-            text.push_str(name);
-        }
-        text.push('\n');
+        let names = COLUMNS.map(|(name, _)| name).join(",");
+        let mut text = format!("data_on,workload,connections,server,round,{names}\n");
         for load in &self.order {
-            for (_, server) in self.runs.keys().filter(|(l, _)| l == load) {
-                for (round, figures) in self.runs[&(*load, *server)].iter().enumerate() {
-                    let _ = write!(
-                        text,
-                        "{},{},{},{server},{}",
-                        load.place,
-                        load.workload,
-                        load.connections,
-                        round + 1
-                    );
-                    for (_, figure) in COLUMNS {
-                        let _ = write!(text, ",{:.3}", figure(figures));
-                    }
-                    text.push('\n');
+            let row = format!("{},{},{}", load.place, load.workload, load.connections);
+            for ((_, server), rounds) in self.runs.iter().filter(|((of, _), _)| of == load) {
+                for (round, figures) in (1..).zip(rounds) {
+                    let figures = COLUMNS.map(|(_, figure)| format!("{:.3}", figure(figures)));
+                    text += &format!("{row},{server},{round},{}\n", figures.join(","));
                 }
             }
         }

@@ -21,35 +21,23 @@ pub(crate) struct Variant {
     arguments: &'static [&'static str],
 }
 
-const C: Variant = Variant {
-    name: "C",
-    kind: Kind::C,
-    arguments: &[],
-};
-const OURS: Variant = Variant {
-    name: "dq",
-    kind: Kind::Ours,
-    arguments: &[],
-};
-const OURS_LEASE: Variant = Variant {
-    name: "dq lease",
-    kind: Kind::Ours,
-    arguments: &["--reads", "lease"],
-};
+const fn variant(name: &'static str, kind: Kind, arguments: &'static [&'static str]) -> Variant {
+    Variant {
+        name,
+        kind,
+        arguments,
+    }
+}
+
+const C: Variant = variant("C", Kind::C, &[]);
+const OURS: Variant = variant("dq", Kind::Ours, &[]);
+const OURS_LEASE: Variant = variant("dq lease", Kind::Ours, &["--reads", "lease"]);
 
 /// C dqlite with TCP_NODELAY on its sockets, from a preloaded library.
-const C_NODELAY: Variant = Variant {
-    name: "C nodelay",
-    kind: Kind::C,
-    arguments: &[],
-};
+const C_NODELAY: Variant = variant("C nodelay", Kind::C, &[]);
 
 /// Writers wait for others' open transactions, which C 1.11.1 has no setting for.
-const OURS_QUEUE: Variant = Variant {
-    name: "dq queue",
-    kind: Kind::Ours,
-    arguments: &["--busy-timeout-ms", "5000"],
-};
+const OURS_QUEUE: Variant = variant("dq queue", Kind::Ours, &["--busy-timeout-ms", "5000"]);
 
 /// Returns those of the two servers that are installed.
 pub(crate) fn variants() -> io::Result<Vec<Variant>> {
@@ -161,17 +149,13 @@ fn run(
     connections: usize,
 ) -> io::Result<Report> {
     let addresses = servers.iter().map(|server| server.address().to_owned());
+    let addresses = addresses.collect();
     let plan = Plan {
         prepared: true,
         warm_up: seconds(options.warm_up, options.quick, 0.3, 0.5),
         dir: Some(dir.to_owned()),
         pids: servers.iter().filter_map(Server::pid).collect(),
-        ..Plan::new(
-            addresses.collect(),
-            workload,
-            connections,
-            duration(options),
-        )
+        ..Plan::new(addresses, workload, connections, duration(options))
     };
     load::run(&plan).map_err(|error| {
         let logs: Vec<String> = servers.iter().map(Server::log).collect();

@@ -18,7 +18,7 @@ use dq_client::Connection;
 
 use crate::document;
 use crate::figures::short;
-use crate::size::{connect, fill, restart};
+use crate::size::{ROWS_PER_MIB, connect, fill, restart};
 use crate::stall::snapshot_under_way;
 
 /// The sizes to measure.
@@ -51,9 +51,6 @@ const CLIENTS: u64 = 4;
 
 /// Pause between two requests of the client that watches the event loop.
 const PULSE: Duration = Duration::from_millis(5);
-
-/// Rows of [`fill`] in a MiB.
-const ROWS_PER_MIB: u64 = 256 * 3;
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
     let mut text = format!(

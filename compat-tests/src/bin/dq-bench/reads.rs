@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use clap::Args;
 use compat_tests::kit::start;
+use compat_tests::rng::Rng;
 use compat_tests::servers::{self, Kind};
+use dq_client::Connection;
 
 use crate::document;
 use crate::figures::short;
@@ -33,14 +35,8 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
         text += &format!("| {name} | {} | {} |\n", short(one), short(four));
     };
     row("C dqlite: a client", c_dqlite()?);
-    let program = std::env::current_exe()?.with_file_name("examples");
-    let output = Command::new(program.join("reads")).output()?;
-    if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr).into_owned();
-        return Err(io::Error::other(why));
-    }
     let mut part = String::new();
-    for line in String::from_utf8_lossy(&output.stdout).lines().skip(1) {
+    for line in example("reads")?.lines().skip(1) {
         let mut words = line.split_whitespace().rev();
         let mut number = || words.next()?.parse::<f64>().ok();
         match (number(), number()) {
@@ -58,6 +54,16 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
     document::publish(options.update.as_deref(), "reads", &text)
 }
 
+/// Runs an example of dq, and returns its output.
+pub(crate) fn example(name: &str) -> io::Result<String> {
+    let examples = std::env::current_exe()?.with_file_name("examples");
+    let output = Command::new(examples.join(name)).output()?;
+    if !output.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr)));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
 /// Returns the time of a read, µs, by one thread and by four.
 fn c_dqlite() -> io::Result<[f64; 2]> {
     let server = start(Kind::C, servers::Options::default());
@@ -69,20 +75,15 @@ fn c_dqlite() -> io::Result<[f64; 2]> {
     ] {
         pool.execute(sql, ()).map_err(io::Error::other)?;
     }
+    let read = |connection: &mut Connection, random: &mut Rng| {
+        let mut statement = connection.prepare_cached("SELECT text FROM note WHERE id = ?")?;
+        let id = 1 + random.below(ROWS) as u64;
+        let found = statement.query([id])?.next()?.is_some();
+        assert!(found, "each row is there");
+        Ok(())
+    };
     let time = |clients: u64| {
-        let rate = rate(
-            &server,
-            clients,
-            Duration::from_secs(1),
-            |connection, random| {
-                let mut statement =
-                    connection.prepare_cached("SELECT text FROM note WHERE id = ?")?;
-                let id = 1 + random.below(ROWS) as u64;
-                let found = statement.query([id])?.next()?.is_some();
-                assert!(found, "each row is there");
-                Ok(())
-            },
-        )?;
+        let rate = rate(&server, clients, Duration::from_secs(1), read)?;
         io::Result::Ok(clients as f64 * 1e6 / rate)
     };
     Ok([time(1)?, time(4)?])

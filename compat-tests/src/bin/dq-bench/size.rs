@@ -36,6 +36,9 @@ pub(crate) struct Size {
 
 const MIB: f64 = (1 << 20) as f64;
 
+/// Rows of [`fill`] in a MiB: three of them fill a page.
+pub(crate) const ROWS_PER_MIB: u64 = 256 * 3;
+
 pub(crate) fn measure(options: &Compare) -> io::Result<Vec<Size>> {
     let both = variants()?;
     let mut sizes = Vec::new();
@@ -103,16 +106,10 @@ pub(crate) fn connect(server: &Server) -> io::Result<Pool> {
 
 /// Writes so many MiB, in rows of 1.3 KB and transactions of 4 MiB. The data do not compress.
 pub(crate) fn fill(pool: &Pool, mib: u64) -> io::Result<()> {
-    /// Three of these rows fill a page.
-    const ROWS_PER_MIB: u64 = 256 * 3;
     let policy = || RetryPolicy::attempts(10);
-    pool.transaction(policy(), |tx| {
-        tx.execute(
-            "CREATE TABLE IF NOT EXISTS data (id INTEGER PRIMARY KEY, value BLOB)",
-            (),
-        )
-    })
-    .map_err(io::Error::other)?;
+    let create = "CREATE TABLE IF NOT EXISTS data (id INTEGER PRIMARY KEY, value BLOB)";
+    pool.transaction(policy(), |tx| tx.execute(create, ()))
+        .map_err(io::Error::other)?;
     let mut left = mib.saturating_mul(ROWS_PER_MIB);
     while left > 0 {
         let rows = left.min(4 * ROWS_PER_MIB);
@@ -160,19 +157,11 @@ const COLUMNS: [Column; 8] = [
 ];
 
 pub(crate) fn csv(sizes: &[Size]) -> String {
-    let mut text = "data_on,server".to_owned();
-    for (name, _) in COLUMNS {
-        text.push(',');
-        text.push_str(name);
-    }
-    text.push('\n');
+    let names = COLUMNS.map(|(name, _)| name).join(",");
+    let mut text = format!("data_on,server,{names}\n");
     for size in sizes {
-        text.push_str(&format!("{},{}", size.place, size.server));
-        for (_, figure) in COLUMNS {
-            // Writing to a string does not fail.
-            let _ = write!(text, ",{:.3}", figure(size));
-        }
-        text.push('\n');
+        let figures = COLUMNS.map(|(_, figure)| format!("{:.3}", figure(size)));
+        text += &format!("{},{},{}\n", size.place, size.server, figures.join(","));
     }
     text
 }

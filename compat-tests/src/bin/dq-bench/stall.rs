@@ -67,11 +67,8 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
         options.size, options.writers, options.interval
     );
     for variant in variants()? {
-        if options
-            .server
-            .as_deref()
-            .is_none_or(|name| name == variant.name)
-        {
+        let chosen = options.server.as_deref();
+        if chosen.is_none_or(|name| name == variant.name) {
             text += &measure(options, variant)?;
         }
     }
@@ -83,11 +80,8 @@ fn measure(options: &Options, variant: Variant) -> io::Result<String> {
     let server = &servers[0];
     let pool = connect(server)?;
     fill(&pool, options.size)?;
-    pool.execute(
-        "CREATE TABLE steady (id INTEGER PRIMARY KEY, value BLOB)",
-        (),
-    )
-    .map_err(io::Error::other)?;
+    let create = "CREATE TABLE steady (id INTEGER PRIMARY KEY, value BLOB)";
+    pool.execute(create, ()).map_err(io::Error::other)?;
     let pages = pages(&pool)?;
     eprintln!("{}: {pages} pages", variant.name);
     // A snapshot from the filling is not measured.
@@ -199,9 +193,8 @@ fn observe(options: &Options, server: &Server) -> io::Result<Seen> {
     let known = snapshots(&dir)?;
     let start = Instant::now();
     let patience = start + Duration::from_secs(options.patience);
-    let mut rss_most = 0;
-    let mut watch = |until: &mut dyn FnMut() -> io::Result<bool>| -> io::Result<u64> {
-        rss_most = 0;
+    let watch = |until: &mut dyn FnMut() -> io::Result<bool>| -> io::Result<u64> {
+        let mut rss_most = 0;
         while !until()? {
             if Instant::now() > patience {
                 return Err(io::Error::other("no snapshot within --patience"));

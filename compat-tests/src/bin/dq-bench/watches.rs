@@ -2,11 +2,11 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::process::Command;
 
 use clap::Args;
 
 use crate::document;
+use crate::reads::example;
 
 /// The output.
 #[derive(Args)]
@@ -17,12 +17,5 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
-    let program = std::env::current_exe()?.with_file_name("examples");
-    let output = Command::new(program.join("watches")).output()?;
-    if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr).into_owned();
-        return Err(io::Error::other(why));
-    }
-    let table = String::from_utf8_lossy(&output.stdout);
-    document::publish(options.update.as_deref(), "watches", &table)
+    document::publish(options.update.as_deref(), "watches", &example("watches")?)
 }

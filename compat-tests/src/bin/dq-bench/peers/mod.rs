@@ -6,7 +6,6 @@
 mod client;
 mod product;
 
-use std::fmt::Write as _;
 use std::io;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -36,35 +35,12 @@ pub(crate) struct Options {
     update: Option<PathBuf>,
 }
 
-/// What the clients do.
-#[derive(Debug, Clone, Copy)]
-struct Load {
-    name: &'static str,
-    writes: bool,
-    connections: usize,
-}
-
-const LOADS: [Load; 4] = [
-    Load {
-        name: "writes of a small row or value, 64 clients",
-        writes: true,
-        connections: 64,
-    },
-    Load {
-        name: "the same, one client",
-        writes: true,
-        connections: 1,
-    },
-    Load {
-        name: "reads by key, 64 clients",
-        writes: false,
-        connections: 64,
-    },
-    Load {
-        name: "the same, one client",
-        writes: false,
-        connections: 1,
-    },
+/// The loads: the name, whether the clients write, and their number.
+const LOADS: [(&str, bool, usize); 4] = [
+    ("writes of a small row or value, 64 clients", true, 64),
+    ("the same, one client", true, 1),
+    ("reads by key, 64 clients", false, 64),
+    ("the same, one client", false, 1),
 ];
 
 /// A column of the table.
@@ -101,10 +77,9 @@ impl Store {
             Store::Http(product) => {
                 let cluster = Cluster::start(product, &options.dir)?;
                 let duration = Duration::from_secs_f64(options.duration);
-                let rate = |load: &Load| {
-                    client::measure(&cluster, load.writes, load.connections, duration)
-                };
-                LOADS.iter().map(rate).collect()
+                let rate =
+                    |(_, writes, clients)| client::measure(&cluster, writes, clients, duration);
+                LOADS.into_iter().map(rate).collect()
             }
             Store::Embedded(name, program) => {
                 let dir = tempfile::tempdir_in(&options.dir)?;
@@ -146,15 +121,9 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
         names.join(" | "),
         "---:|".repeat(names.len())
     );
-    for (load, rates) in LOADS.iter().zip(rates) {
+    for ((name, ..), rates) in LOADS.iter().zip(rates) {
         let rates = rates.into_iter().map(|rates| thousands(median(rates)));
-        // Writing to a string does not fail.
-        let _ = writeln!(
-            text,
-            "| {} | {} |",
-            load.name,
-            rates.collect::<Vec<_>>().join(" | ")
-        );
+        text += &format!("| {name} | {} |\n", rates.collect::<Vec<_>>().join(" | "));
     }
     println!("{text}");
     let update = |docs: &PathBuf| document::replace(&docs.join("PERFORMANCE.md"), "peers", &text);

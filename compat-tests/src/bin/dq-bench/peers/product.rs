@@ -119,17 +119,12 @@ impl Product {
 
     /// Returns the request that reads a value by its key.
     pub(super) fn read(&self) -> (&'static str, String) {
+        let select = "[[\"SELECT v FROM t WHERE id = ?\",7]]".to_owned();
         match self.name {
             "etcd" => ("/v3/kv/range", format!("{{\"key\":\"{:020}\"}}", 7)),
             // As etcd and dq answer by themselves: with everything that was acknowledged.
-            "rqlite" => {
-                let body = "[[\"SELECT v FROM t WHERE id = ?\",7]]";
-                ("/db/query?level=linearizable", body.to_owned())
-            }
-            _ => {
-                let body = "[[\"SELECT v FROM t WHERE id = ?\",7]]";
-                ("/db/query", body.to_owned())
-            }
+            "rqlite" => ("/db/query?level=linearizable", select),
+            _ => ("/db/query", select),
         }
     }
 
@@ -154,24 +149,14 @@ impl Product {
                 .arg(peers(|_, node| node.peers.clone()))
                 .arg(&node.dir),
             _ => {
-                let (http, own) = (
-                    format!("http://{}", node.http),
-                    format!("http://{}", node.peers),
-                );
+                let http = format!("http://{}", node.http);
+                let own = format!("http://{}", node.peers);
                 command
                     .args(["--name", &format!("n{at}"), "--log-level", "error"])
-                    .args([
-                        "--listen-client-urls",
-                        &http,
-                        "--advertise-client-urls",
-                        &http,
-                    ])
-                    .args([
-                        "--listen-peer-urls",
-                        &own,
-                        "--initial-advertise-peer-urls",
-                        &own,
-                    ])
+                    .args(["--listen-client-urls", &http])
+                    .args(["--advertise-client-urls", &http])
+                    .args(["--listen-peer-urls", &own])
+                    .args(["--initial-advertise-peer-urls", &own])
                     .arg("--initial-cluster")
                     .arg(peers(|at, node| format!("n{at}=http://{}", node.peers)))
                     .arg("--data-dir")
