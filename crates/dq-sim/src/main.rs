@@ -48,7 +48,7 @@ struct Arguments {
     twice: bool,
     /// Let operators repeat this mistake, or each in turn ("all"): LostDirectory, OldDirectory, ExchangedDirectories,
     /// SameIdTwice, OtherCluster, OtherOptions, LongAbsence, SameAddress, FirstAlone, LeftOut.
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["hashes", "jobs", "twice", "proofs"])]
     people: Option<String>,
     /// Confirmation of leaders only: drivers without databases, thousands of short runs a second.
     #[arg(long)]
@@ -135,7 +135,7 @@ fn prove(arguments: &Arguments, began: Instant) -> bool {
 
 /// Runs the seeds with an operator's mistake, and names those that fail.
 fn make_mistakes(name: &str, arguments: &Arguments) -> bool {
-    let mut failed = 0;
+    let (mut failed, mut made) = (0, 0);
     for mistake in dq_sim::PEOPLE {
         if name != "all" && format!("{mistake:?}") != name {
             continue;
@@ -153,13 +153,17 @@ fn make_mistakes(name: &str, arguments: &Arguments) -> bool {
             }
         }
         failed += list.len();
+        made += faults;
         let seconds = began.elapsed().as_secs();
         println!(
             "{mistake:?}: {seeds} seeds in {seconds} s, made {faults} times, {} seeds failed: {list:?}",
             list.len()
         );
     }
-    failed == 0
+    if made == 0 {
+        println!("no mistake {name} was made: see --help for the names, or run more seeds");
+    }
+    failed == 0 && made > 0
 }
 
 /// Runs the seeds one after the other, in this process.
