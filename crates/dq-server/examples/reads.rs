@@ -4,13 +4,13 @@
 //! `cargo run --release -p dq-server --features tokio --example reads` prints microseconds per read, for one thread and
 //! for four, on three nodes in this process.
 
+mod common;
+
 use std::error::Error;
-use std::net::TcpListener;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use dq_client::{Cluster, Config, MemStore, Role};
-use dq_server::{Node, ReadMode};
+use dq_server::ReadMode;
 use rusqlite::Connection;
 
 const ROWS: i64 = 10_000;
@@ -41,21 +41,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     assert!(measured.success(), "plain SQLite was measured");
     let runtime = tokio::runtime::Runtime::new()?;
     for mode in [ReadMode::Quorum, ReadMode::Lease] {
-        let dirs = [
-            tempfile::tempdir()?,
-            tempfile::tempdir()?,
-            tempfile::tempdir()?,
-        ];
-        let mut nodes = Vec::new();
-        for (id, dir) in (1..).zip(&dirs) {
-            let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-            let node = Node::builder(dir.path()).id(id).address(address);
-            nodes.push(node.bootstrap(id == 1).read_mode(mode).start()?);
-        }
-        let store = || MemStore::new(nodes.iter().map(Node::address));
-        for node in &nodes[1..] {
-            Cluster::new(Config::new(), store()).add(node.id(), node.address(), Role::Voter)?;
-        }
+        let dir = tempfile::tempdir()?;
+        let nodes = common::three_nodes(dir.path(), mode)?;
         let pool = nodes[0].pool("notes");
         pool.execute(SCHEMA, ())?;
         pool.execute(FILL, (ROWS,))?;

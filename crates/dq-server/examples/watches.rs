@@ -2,12 +2,12 @@
 //!
 //! `cargo run --release -p dq-server --features tokio --example watches` prints a table in Markdown.
 
+mod common;
+
 use std::error::Error;
-use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use dq_client::{Cluster, Config, MemStore, Role};
-use dq_server::{Database, Node};
+use dq_server::{Database, Node, ReadMode};
 use nix::time::{ClockId, clock_gettime};
 use tokio::task::JoinSet;
 
@@ -29,23 +29,8 @@ const WATCHED: &str = "SELECT id, text FROM note WHERE tag = ?";
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let dirs = [
-        tempfile::tempdir()?,
-        tempfile::tempdir()?,
-        tempfile::tempdir()?,
-    ];
-    let mut nodes = Vec::new();
-    for (id, dir) in (1..).zip(&dirs) {
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-        let node = Node::builder(dir.path()).id(id).address(address);
-        nodes.push(node.bootstrap(id == 1).start_async().await?);
-    }
-    for node in &nodes[1..] {
-        let store = MemStore::new(nodes.iter().map(Node::address));
-        let (id, address) = (node.id(), node.address().to_owned());
-        let add = move || Cluster::new(Config::new(), store).add(id, &address, Role::Voter);
-        tokio::task::spawn_blocking(add).await??;
-    }
+    let dir = tempfile::tempdir()?;
+    let nodes = common::three_nodes(dir.path(), ReadMode::Quorum)?;
     let writer = nodes[0].database("notes")?;
     writer.execute(SCHEMA, ()).await?;
     writer.execute(FILL, (ROWS, EACH)).await?;
