@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use dq_raft::disk::Disk;
 use dq_raft::log::recover::analyze;
-use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions, SnapshotError, SnapshotReader};
+use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions, SnapshotError};
 use dq_vfs::Vfs;
 
 use crate::handle::load;
@@ -77,10 +77,7 @@ fn read_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Contents, Rea
     let mut databases = match &recovered.snapshot {
         None => Databases::new(),
         Some(meta) => {
-            let mut reader = SnapshotReader::open(disk, meta).map_err(ReadError::Snapshot)?;
-            let databases = snapshot::read_snapshot(&mut reader);
-            let databases =
-                databases.map_err(|error| ReadError::Snapshot(reader.damage(&error)))?;
+            let databases = snapshot::load_snapshot(disk, meta).map_err(ReadError::Snapshot)?;
             database::log_damages(&databases, vfs);
             databases
         }

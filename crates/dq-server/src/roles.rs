@@ -40,7 +40,6 @@ impl Default for RoleTargets {
 /// A member as the leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemberView {
-    /// Node id.
     pub id: u64,
     /// Its role now.
     pub role: Role,
@@ -55,7 +54,6 @@ pub(crate) struct MemberView {
 /// A change of one member's role, with the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RoleChange {
-    /// The member's id.
     pub id: u64,
     /// The new role.
     pub role: Role,
@@ -195,30 +193,25 @@ mod tests {
         text.split_whitespace().map(member).collect()
     }
 
+    /// Returns the member that gets another role first, and that role.
+    fn first_change(before: &str) -> Option<(u64, Role)> {
+        next_change(&members(before), 1, &RoleTargets::default()).map(|c| (c.id, c.role))
+    }
+
     /// Applies changes until there are none, and checks which members have another role then.
     #[track_caller]
     fn check(voters: usize, standbys: usize, me: u64, before: &str, want: &str) {
         let targets = RoleTargets { voters, standbys };
         let mut now = members(before);
-        for _ in 0..20 {
-            let Some(change) = next_change(&now, me, &targets) else {
-                break;
-            };
-            let member = now
-                .iter_mut()
-                .find(|m| m.id == change.id)
-                .expect("a member");
-            assert_ne!(
-                member.role, change.role,
-                "{before}: {change:?} changes something"
-            );
-            member.role = change.role;
+        let mut changes = 0;
+        while let Some(change) = next_change(&now, me, &targets) {
+            changes += 1;
+            assert!(changes <= 20, "{before}: it comes to an end");
+            let member = now.iter_mut().find(|m| m.id == change.id);
+            let role = &mut member.expect("a member").role;
+            assert_ne!(*role, change.role, "{before}: {change:?} changes something");
+            *role = change.role;
         }
-        assert_eq!(
-            next_change(&now, me, &targets),
-            None,
-            "{before}: it comes to an end"
-        );
         let letter = |role| match role {
             Role::Voter => 'v',
             Role::Standby => 'b',
@@ -252,9 +245,7 @@ mod tests {
 
     #[test]
     fn a_silent_voter_is_replaced_before_it_is_demoted() {
-        let now = members("1:v 2:v 3:v,off 4:s");
-        let change = next_change(&now, 1, &RoleTargets::default());
-        assert_eq!(change.map(|c| (c.id, c.role)), Some((4, Role::Voter)));
+        assert_eq!(first_change("1:v 2:v 3:v,off 4:s"), Some((4, Role::Voter)));
     }
 
     #[test]
@@ -269,12 +260,8 @@ mod tests {
 
     #[test]
     fn two_members_keep_one_voter_and_three_get_three() {
-        assert_eq!(
-            next_change(&members("1:v 2:b"), 1, &RoleTargets::default()),
-            None
-        );
-        let change = next_change(&members("1:v 2:b 3:s"), 1, &RoleTargets::default());
-        assert_eq!(change.map(|c| (c.id, c.role)), Some((2, Role::Voter)));
+        assert_eq!(first_change("1:v 2:b"), None);
+        assert_eq!(first_change("1:v 2:b 3:s"), Some((2, Role::Voter)));
     }
 
     #[test]

@@ -115,28 +115,18 @@ pub(crate) fn is_heavy(text: &[u8]) -> bool {
         return true;
     }
     let text = text.trim_ascii_start();
-    let first = first_word(text);
-    if first.eq_ignore_ascii_case(b"CREATE") {
-        return has_word(text, b"INDEX") || has_word(text, b"SELECT");
+    let has = |word: &&str| has_word(text, word.as_bytes());
+    if begins_with(text, &["CREATE"]) {
+        return ["INDEX", "SELECT"].iter().any(has);
     }
-    first.eq_ignore_ascii_case(b"PRAGMA")
-        && [
-            "integrity_check",
-            "quick_check",
-            "foreign_key_check",
-            "optimize",
-            "incremental_vacuum",
-        ]
-        .iter()
-        .any(|name| has_word(text, name.as_bytes()))
-}
-
-fn first_word(text: &[u8]) -> &[u8] {
-    let end = text
-        .iter()
-        .position(|b| !b.is_ascii_alphabetic())
-        .unwrap_or(text.len());
-    &text[..end]
+    let heavy = [
+        "integrity_check",
+        "quick_check",
+        "foreign_key_check",
+        "optimize",
+        "incremental_vacuum",
+    ];
+    begins_with(text, &["PRAGMA"]) && heavy.iter().any(has)
 }
 
 /// Searches for a word, case-insensitively, in the first 64 KiB of the text, as values in an INSERT can be huge.

@@ -76,7 +76,11 @@ impl<T> Schedule<T> {
     pub(crate) fn new(threads: usize) -> Schedule<T> {
         Schedule {
             threads,
-            lanes: std::array::from_fn(|_| Lane::new()),
+            lanes: std::array::from_fn(|_| Lane {
+                waiting: BTreeMap::new(),
+                running: Vec::new(),
+                last: None,
+            }),
         }
     }
 
@@ -139,14 +143,6 @@ impl<T> Schedule<T> {
 }
 
 impl<T> Lane<T> {
-    fn new() -> Lane<T> {
-        Lane {
-            waiting: BTreeMap::new(),
-            running: Vec::new(),
-            last: None,
-        }
-    }
-
     fn long(&self, now: u64) -> usize {
         let running = self.running.iter();
         running.filter(|running| running.long_at <= now).count()
@@ -206,6 +202,15 @@ mod tests {
         Some(IpAddr::from([10, 0, 0, number]))
     }
 
+    /// Returns a schedule in which these sessions of the first client wait.
+    fn waiting(threads: usize, kind: Kind, sessions: impl Iterator<Item = u64>) -> Schedule<u64> {
+        let mut schedule = Schedule::new(threads);
+        for session in sessions {
+            schedule.push(client(1), session, kind, session);
+        }
+        schedule
+    }
+
     /// Starts all that may begin at `now`, and returns them.
     fn start(schedule: &mut Schedule<u64>, now: u64) -> Vec<u64> {
         std::iter::from_fn(|| schedule.next(now)).collect()
@@ -213,10 +218,7 @@ mod tests {
 
     #[test]
     fn two_endless_readers_delay_the_next_by_a_moment() {
-        let mut schedule = Schedule::new(2);
-        for session in 1..=3 {
-            schedule.push(client(1), session, Kind::Read, session);
-        }
+        let mut schedule = waiting(2, Kind::Read, 1..=3);
         assert_eq!(start(&mut schedule, 1000), [1, 2]);
         assert_eq!(schedule.deadline(1000), Some(1000 + LONG_MS));
         assert_eq!(start(&mut schedule, 1000 + LONG_MS), [3]);
@@ -226,10 +228,7 @@ mod tests {
 
     #[test]
     fn a_burst_of_long_statements_has_begun_within_100_ms() {
-        let mut schedule = Schedule::new(2);
-        for session in 0..40 {
-            schedule.push(client(1), session, Kind::Write, session);
-        }
+        let mut schedule = waiting(2, Kind::Write, 0..40);
         let mut now = 0;
         assert_eq!(start(&mut schedule, now).len(), 2);
         while let Some(next) = schedule.deadline(now) {
@@ -241,10 +240,7 @@ mod tests {
 
     #[test]
     fn a_statement_with_the_write_lock_does_not_wait_for_readers() {
-        let mut schedule = Schedule::new(1);
-        for session in 1..=9 {
-            schedule.push(client(1), session, Kind::Read, session);
-        }
+        let mut schedule = waiting(1, Kind::Read, 1..=9);
         assert_eq!(start(&mut schedule, 0), [1]);
         schedule.push(client(2), 10, Kind::Write, 10);
         assert_eq!(start(&mut schedule, 0), [10]);
@@ -252,27 +248,18 @@ mod tests {
 
     #[test]
     fn one_client_cannot_have_all_threads() {
-        let mut schedule = Schedule::new(RUNNING_MAX);
-        for session in 0..100 {
-            schedule.push(client(1), session, Kind::Read, session);
-        }
+        let mut schedule = waiting(RUNNING_MAX, Kind::Read, 0..100);
         assert_eq!(start(&mut schedule, 0).len(), RUNNING_MAX / 2);
         schedule.push(client(2), 200, Kind::Read, 200);
         assert_eq!(start(&mut schedule, 0), [200]);
         schedule.ended(0);
-        assert_eq!(
-            start(&mut schedule, 0).len(),
-            1,
-            "the first has its share again"
-        );
+        let started = start(&mut schedule, 0);
+        assert_eq!(started.len(), 1, "the first has its share again");
     }
 
     #[test]
     fn long_reads_leave_places_for_short_ones_of_their_address() {
-        let mut schedule = Schedule::new(RUNNING_MAX);
-        for session in 0..100 {
-            schedule.push(client(1), session, Kind::Read, session);
-        }
+        let mut schedule = waiting(RUNNING_MAX, Kind::Read, 0..100);
         assert_eq!(start(&mut schedule, 0).len(), RUNNING_MAX / 2);
         schedule.push(client(1), 200, Kind::ShortRead, 200);
         assert_eq!(schedule.next(0), Some(200));
@@ -280,10 +267,7 @@ mod tests {
 
     #[test]
     fn beside_long_statements_the_oldest_and_the_newest_take_turns() {
-        let mut schedule = Schedule::new(1);
-        for session in 1..=6 {
-            schedule.push(client(1), session, Kind::Write, session);
-        }
+        let mut schedule = waiting(1, Kind::Write, 1..=6);
         let order = (0..6).flat_map(|turn| start(&mut schedule, turn * LONG_MS));
         assert_eq!(order.collect::<Vec<_>>(), [1, 6, 2, 5, 3, 4]);
     }

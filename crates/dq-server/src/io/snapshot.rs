@@ -27,18 +27,9 @@ pub fn write_snapshot<D: Disk>(
     compression: Compression,
 ) -> Result<SnapshotMeta, SnapshotError> {
     let head_of = |name: &Bytes, version: &Version| {
-        let mut head = Vec::new();
         let main_size = u64::from(version.page_count()) * PAGE_SIZE as u64;
         // The WAL part stays empty: some releases of C dqlite insist on it.
-        encode_database_head(
-            &mut head,
-            &DatabaseHead {
-                name,
-                main_size,
-                wal_size: 0,
-            },
-        );
-        (head, main_size)
+        (database_head(name, main_size, 0), main_size)
     };
     let mut head = Vec::new();
     encode_snapshot_head(&mut head, databases.len() as u64);
@@ -58,18 +49,26 @@ pub fn write_snapshot<D: Disk>(
     writer.finish()
 }
 
+fn database_head(name: &[u8], main_size: u64, wal_size: u64) -> Vec<u8> {
+    let head = DatabaseHead {
+        name,
+        main_size,
+        wal_size,
+    };
+    let mut bytes = Vec::new();
+    encode_database_head(&mut bytes, &head);
+    bytes
+}
+
 /// Reads the databases of a snapshot from its decompressed bytes. Each page is checked once, while it is in memory.
 /// The versions have the number 1, which the node changes.
 ///
 /// # Errors
 /// The stream failed, or `InvalidData` with the reason.
 pub fn read_snapshot(stream: &mut impl Read) -> io::Result<Databases> {
-    let mut head = [0; 16];
-    stream.read_exact(&mut head)?;
-    let (count, _) = decode_snapshot_head(&head).map_err(invalid)?;
     let mut databases = Databases::new();
     let mut names = HashSet::new();
-    for _ in 0..count {
+    for _ in 0..read_count(stream)? {
         let (name, version) = read_database(stream)?;
         if !names.insert(name.clone()) {
             return Err(invalid("a database that is there twice"));
@@ -146,23 +145,31 @@ pub fn examine_snapshot<D: Disk>(disk: &D, name: SnapshotName) -> Result<(), Sna
 }
 
 fn examine(stream: &mut impl Read) -> io::Result<()> {
-    let mut head = [0; 16];
-    stream.read_exact(&mut head)?;
-    let (count, _) = decode_snapshot_head(&head).map_err(invalid)?;
-    for _ in 0..count {
+    for _ in 0..read_count(stream)? {
         let (_, main_size, wal_size) = read_head(stream)?;
         let pages = main_size / PAGE_SIZE as u64 * PAGE_SIZE as u64;
         if io::copy(&mut stream.take(pages), &mut io::sink())? != pages {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let mut wal = Vec::new();
-        if stream.take(wal_size).read_to_end(&mut wal)? as u64 != wal_size {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        WalFrames::decode(&wal).map_err(invalid)?;
+        WalFrames::decode(&read_wal(stream, wal_size)?).map_err(invalid)?;
     }
     io::copy(stream, &mut io::sink())?;
     Ok(())
+}
+
+/// Reads the number of databases.
+fn read_count(stream: &mut impl Read) -> io::Result<u64> {
+    let mut head = [0; 16];
+    stream.read_exact(&mut head)?;
+    Ok(decode_snapshot_head(&head).map_err(invalid)?.0)
+}
+
+fn read_wal(stream: &mut impl Read, size: u64) -> io::Result<Vec<u8>> {
+    let mut wal = Vec::new();
+    if stream.take(size).read_to_end(&mut wal)? as u64 != size {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(wal)
 }
 
 /// Reads the name of a database and the sizes of its two parts.
@@ -210,11 +217,7 @@ fn read_database(stream: &mut impl Read) -> io::Result<(Bytes, Version)> {
     if let Some(error) = failure {
         return Err(error);
     }
-    let mut wal = Vec::new();
-    if stream.take(wal_size).read_to_end(&mut wal)? as u64 != wal_size {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    Ok((name, overlay(version, &wal)?))
+    Ok((name, overlay(version, &read_wal(stream, wal_size)?)?))
 }
 
 /// Applies the WAL, in which old releases keep pages that are not checkpointed.
@@ -312,15 +315,7 @@ mod tests {
         let mut bytes = Vec::new();
         encode_snapshot_head(&mut bytes, databases.len() as u64);
         for (name, main, wal) in databases {
-            let (main_size, wal_size) = (main.len() as u64, wal.len() as u64);
-            encode_database_head(
-                &mut bytes,
-                &DatabaseHead {
-                    name,
-                    main_size,
-                    wal_size,
-                },
-            );
+            bytes.extend(database_head(name, main.len() as u64, wal.len() as u64));
             bytes.extend_from_slice(main);
             bytes.extend_from_slice(wal);
         }

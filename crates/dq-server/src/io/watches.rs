@@ -81,16 +81,10 @@ impl Drop for Bell {
 impl Watches {
     /// Adds a watch, or rings at once if one of its pages is different in `newest`.
     pub fn add(&mut self, watched: Watched, newest: &Version) {
-        let Watched {
-            id,
-            version,
-            pages,
-            bell,
-            ..
-        } = watched;
+        let (id, version, bell) = (watched.id, watched.version, watched.bell);
         self.remove(id);
         let room = PAGES_SUM_MAX.saturating_sub(self.by_page.len());
-        let pages = pages.filter(|pages| pages.len() <= room);
+        let pages = watched.pages.filter(|pages| pages.len() <= room);
         let pages = pages.unwrap_or_else(|| vec![ANY]);
         let has_changed = version.number() != newest.number()
             && (version.changes_to(newest).iter())

@@ -294,15 +294,12 @@ fn foreign(us: &Us, found: &Found) -> Option<String> {
     if same {
         return None;
     }
-    let alone = match &us.members.servers[..] {
-        [alone] => alone,
-        _ => {
-            return Some(format!(
-                "{} belong to another cluster than this node: if they should belong to this one, start them in empty \
-                 directories",
-                list(&found.members)
-            ));
-        }
+    let [alone] = &us.members.servers[..] else {
+        return Some(format!(
+            "{} belong to another cluster than this node: if they should belong to this one, start them in empty \
+             directories",
+            list(&found.members)
+        ));
     };
     Some(format!(
         "this directory has a cluster of its own (node {} at {}) and does not join another: start this node in an \
