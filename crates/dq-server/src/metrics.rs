@@ -16,6 +16,8 @@ use crate::node::Status;
 
 mod text;
 
+pub(crate) use text::unix_seconds;
+
 /// Upper bounds of a histogram's buckets, microseconds; the last bucket has none.
 pub const BOUNDS_US: [u64; 14] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,

@@ -2,10 +2,10 @@
 
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, bounded};
+use crossbeam_channel::{Receiver, Sender};
 use dq_client::Pool;
 use dq_client::pipe::Entrance;
 
@@ -14,9 +14,9 @@ use crate::io::listener::{BindAddr, Listener};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::meter::Meter;
 use crate::io::pipes::Pipes;
+use crate::io::threads::lock;
 use crate::metrics::Metrics;
-use crate::node::Input;
-use crate::node::Status;
+use crate::node::{Input, Status};
 use crate::reader::{Reader, Readers};
 pub use builder::NodeBuilder;
 use builder::millis;
@@ -95,8 +95,7 @@ impl Node {
 
     /// Returns the node's status, or `None` if it has stopped.
     pub fn status(&self) -> Option<Status> {
-        let (reply, answer) = bounded(1);
-        self.0.mailbox.send(Mail::Status(reply));
+        let answer = self.0.mailbox.ask(Mail::Status);
         answer.recv_timeout(Duration::from_secs(10)).ok()
     }
 
@@ -159,8 +158,7 @@ impl Node {
     /// milliseconds only. Writes at work are committed and answered first, new ones refused with code 10250 (not
     /// done). Returns whether this node no longer leads; false if no other voter could take over.
     pub fn hand_over(&self, timeout: Duration) -> bool {
-        let (reply, answer) = bounded(1);
-        self.0.mailbox.send(Mail::Transfer(reply));
+        let answer = self.0.mailbox.ask(Mail::Transfer);
         answer.recv_timeout(timeout).unwrap_or(false)
     }
 
@@ -200,12 +198,12 @@ impl Running {
     /// Stops the node if it runs, and returns its listening socket.
     fn end(&self) -> Result<Option<Listener>, StopError> {
         // Another thread that stops the node waits here until it has stopped.
-        let mut result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut result = lock(&self.result);
         let Some(receiver) = result.take() else {
             return Ok(None);
         };
-        *self.search.lock().unwrap_or_else(PoisonError::into_inner) = None;
-        self.mailbox.send(Mail::Input(Input::Stop));
+        *lock(&self.search) = None;
+        self.mailbox.report(Input::Stop);
         let ended = receiver.recv();
         ended
             .unwrap_or_else(|_| Err("the event loop is gone".to_owned()))

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::bounded;
 use dq_client::{Error, ErrorKind, Result};
 use dq_wire::Role;
 
@@ -95,11 +94,8 @@ impl Node {
         if awaited == 0 {
             return Ok(0);
         }
-        let (reply, answer) = bounded(1);
-        self.0.mailbox.send(Mail::Membership(reply));
-        let answer = answer
-            .recv()
-            .map_err(|_| self.readers().shared().stopped())?;
+        let answer = self.0.mailbox.ask(Mail::Membership).recv();
+        let answer = answer.map_err(|_| self.readers().shared().stopped())?;
         let voters = answer.members.servers.iter();
         let voters = voters.filter(|server| server.role == Role::Voter).count();
         if voters >= awaited {

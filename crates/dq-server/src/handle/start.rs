@@ -17,7 +17,7 @@ use crate::boot::Boot;
 use crate::config::Settings;
 use crate::io::background::Background;
 use crate::io::clock;
-use crate::io::dial::{Connector, Hello};
+use crate::io::dial::Connector;
 use crate::io::event_loop::{EventLoop, Parts, WAKER_TOKEN};
 use crate::io::handshakes::Handshakes;
 use crate::io::host::Host;
@@ -35,7 +35,6 @@ use crate::io::workers::Workers;
 use crate::join;
 use crate::node;
 use crate::reader::Readers;
-use crate::reader::leader::Leader;
 use crate::reader::shared::Shared;
 
 /// File descriptors that are kept free of clients: a log that cannot open its next segment ends the node.
@@ -63,13 +62,6 @@ struct Prepared {
     /// The node as it looks for its cluster.
     candidate: join::Candidate,
     searches: bool,
-}
-
-/// Raft's timeouts, ms.
-#[derive(Debug, Clone, Copy)]
-struct Timeouts {
-    election: u64,
-    heartbeat: u64,
 }
 
 impl NodeBuilder {
@@ -109,18 +101,16 @@ impl NodeBuilder {
             address: address.to_string(),
             source,
         })?;
-        let timeouts = match self.latency_ms {
-            Some(latency) => Timeouts {
-                election: latency * 15,
-                heartbeat: latency * 15 / 10,
-            },
-            None => Timeouts {
-                election: 3000,
-                heartbeat: 500,
-            },
-        };
-        let prepared = self.prepare(timeouts)?;
-        self.run(prepared, timeouts, listener, address)
+        let prepared = self.prepare()?;
+        self.run(prepared, listener, address)
+    }
+
+    /// Returns raft's election timeout and heartbeat interval, ms.
+    fn timeouts(&self) -> (u64, u64) {
+        match self.latency_ms {
+            Some(latency) => (latency * 15, latency * 15 / 10),
+            None => (3000, 500),
+        }
     }
 
     /// Returns the state for a cluster that this node begins with its peers.
@@ -160,15 +150,16 @@ impl NodeBuilder {
     }
 
     /// Reads the directory, and makes the node of it.
-    fn prepare(&self, timeouts: Timeouts) -> Result<Prepared, StartError> {
+    fn prepare(&self) -> Result<Prepared, StartError> {
         page_memory::limit(self.memory, &self.dir).map_err(StartError::Config)?;
         let Settings { id, address, .. } = self.settings.clone();
         let dir = load::open(&self.dir)?;
+        let (election_timeout_ms, heartbeat_ms) = self.timeouts();
         let boot = Boot {
             raft: Options {
                 id,
-                election_timeout_ms: timeouts.election,
-                heartbeat_ms: timeouts.heartbeat,
+                election_timeout_ms,
+                heartbeat_ms,
                 seed: clock::seed(),
                 log_bytes_max: self.log_memory,
             },
@@ -213,7 +204,6 @@ impl NodeBuilder {
     fn run(
         self,
         prepared: Prepared,
-        timeouts: Timeouts,
         listener: Listener,
         local_addr: BindAddr,
     ) -> Result<Node, StartError> {
@@ -248,12 +238,12 @@ impl NodeBuilder {
         let host = Arc::new(Host::new(self.dir.clone(), self.tls.clone()));
         let log = log_writer.queue();
         let background = Background::start(disk, compression, log, host.clone(), mailbox.clone());
-        let connector = Connector::new(self.dialer, self.tls.clone());
-        let questions = Questions::new(connector.clone(), timeouts.election, mailbox.clone());
-        let hello = Hello::new(id, &address);
+        let (election_ms, heartbeat_ms) = self.timeouts();
+        let connector = Connector::new(id, &address, self.dialer, self.tls.clone());
+        let questions = Questions::new(connector.clone(), election_ms, mailbox.clone());
         let values_max = self.settings.client_memory_max;
         let workers = Workers::start(self.sql_threads, &mailbox);
-        let mut peers = Peers::new(connector, hello, mailbox.clone(), timeouts.heartbeat);
+        let mut peers = Peers::new(connector, mailbox.clone(), heartbeat_ms);
         if let Some(cluster) = candidate.cluster {
             peers.set_cluster(cluster);
         }
@@ -310,7 +300,7 @@ impl NodeBuilder {
             meter: Meter::new(mailbox.clone(), host),
             mailbox,
             pipes,
-            readers: Readers::new(readers.clone(), Leader::new(pool_client, known, readers)),
+            readers: Readers::new(readers, pool_client, known),
             result: Mutex::new(Some(result)),
         })))
     }

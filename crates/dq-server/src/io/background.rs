@@ -12,16 +12,14 @@ use crossbeam_channel::{Sender, unbounded};
 use dq_raft::log::identity::ClusterId;
 use dq_raft::{Compression, FsDisk, LogRange, LogReader, Message, SnapshotMeta};
 
-use super::dial::{Connector, Hello};
+use super::dial::Connector;
 use super::host::Host;
 use super::log_writer::LogQueue;
 use super::mailbox::{Mail, Mailbox};
 use super::peers::Peers;
-use super::{storage, threads};
-use crate::io::snapshot;
-use crate::node::Input;
-use crate::node::messages;
+use super::{snapshot, storage, threads};
 use crate::node::replay::Databases;
+use crate::node::{Input, messages};
 
 /// Bytes of a snapshot sent at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -60,14 +58,13 @@ impl Background {
     ) -> io::Result<Background> {
         dq_vfs::free_in_background();
         let (work, queue) = unbounded::<(Box<SnapshotMeta>, Databases)>();
-        let target = disk.clone();
-        let report = mailbox.clone();
+        let (target, failures) = (disk.clone(), mailbox.clone());
         let thread = threads::spawn("dq-snapshot", &mailbox, move || {
             for (meta, databases) in queue {
                 // The versions are dropped before the report, so that their memory is free when it arrives.
                 match storage::write_snapshot(&target, meta, databases, compression) {
                     Ok(publish) => log.push(publish),
-                    Err(failed) => report.send(Mail::Input(failed)),
+                    Err(failed) => failures.report(failed),
                 }
             }
         })?;
@@ -93,7 +90,7 @@ impl Background {
                 // The thread lives as long as the sender.
                 let _ = reads.send(range);
             }
-            None => self.mailbox.send(Mail::Input(Input::LogRead(range, None))),
+            None => self.mailbox.report(Input::LogRead(range, None)),
         }
     }
 
@@ -103,7 +100,7 @@ impl Background {
         let mailbox = self.mailbox.clone();
         let read = move || {
             for range in queue {
-                mailbox.send(Mail::Input(storage::read_log(&mut reader, range)));
+                mailbox.report(storage::read_log(&mut reader, range));
             }
         };
         match threads::spawn("dq-read", &self.mailbox, read) {
@@ -136,10 +133,10 @@ impl Background {
     /// Makes another bound on leases durable; a second one is requested only after the report.
     pub(crate) fn store_lease(&mut self, bound_ms: u64) {
         let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
-        let store = move || mailbox.send(Mail::Input(storage::store_lease(&disk, bound_ms)));
+        let store = move || mailbox.report(storage::store_lease(&disk, bound_ms));
         if let Err(error) = self.store(store) {
             log::warn!("cannot save the lease duration, no thread: {error}");
-            self.mailbox.send(Mail::Input(Input::LeaseStored(None)));
+            self.mailbox.report(Input::LeaseStored(None));
         }
     }
 
@@ -170,13 +167,12 @@ impl Background {
         term: u64,
         meta: SnapshotMeta,
     ) {
-        let (way, us, mailbox) = peers.snapshot_stream();
+        let (way, mailbox) = (peers.connector(), self.mailbox.clone());
         let (disk, address) = (self.disk.clone(), address.to_owned());
-        let report = mailbox.clone();
         self.cancel_snapshot(to);
         let cancelled = Arc::new(AtomicBool::new(false));
         self.sending.insert(to, cancelled.clone());
-        let spawned = threads::spawn(&format!("dq-send-{to}"), &report, move || {
+        let spawned = threads::spawn(&format!("dq-send-{to}"), &self.mailbox, move || {
             let index = meta.index;
             let mut sending = Sending {
                 to,
@@ -185,7 +181,7 @@ impl Background {
                 reported: Instant::now(),
                 unreadable: false,
             };
-            let sent = sending.send(&disk, &way, &us, &address, term, meta);
+            let sent = sending.send(&disk, &way, &address, term, meta);
             if cancelled.load(Ordering::Relaxed) {
                 return;
             }
@@ -196,13 +192,13 @@ impl Background {
                 }
             }
             if sending.unreadable {
-                mailbox.send(Mail::Input(Input::SnapshotUnreadable(index)));
+                mailbox.report(Input::SnapshotUnreadable(index));
             }
-            mailbox.send(Mail::Input(Input::SnapshotSent(to, sent.is_ok())));
+            mailbox.report(Input::SnapshotSent(to, sent.is_ok()));
         });
         if let Err(error) = spawned {
             log::warn!("no snapshot sent to node {to}: cannot start a thread: {error}");
-            report.send(Mail::Input(Input::SnapshotSent(to, false)));
+            self.mailbox.report(Input::SnapshotSent(to, false));
         }
     }
 
@@ -263,7 +259,6 @@ impl Sending<'_> {
         &mut self,
         disk: &FsDisk,
         way: &Connector,
-        us: &Hello,
         address: &str,
         term: u64,
         meta: SnapshotMeta,
@@ -276,7 +271,7 @@ impl Sending<'_> {
         let head = messages::encode(&Message::InstallSnapshot { term, meta }, size)
             .ok_or_else(|| io::Error::other("larger than peers accept"))?;
         log::info!("sending a snapshot of {size} bytes to node {}", self.to);
-        let mut stream = way.introduce(address, us)?;
+        let mut stream = way.introduce(address)?;
         stream.limit(PROGRESS, STALL)?;
         for piece in head {
             stream.write_all(&piece)?;
@@ -313,8 +308,7 @@ impl Sending<'_> {
         }
         if self.reported.elapsed() >= PROGRESS {
             self.reported = Instant::now();
-            self.mailbox
-                .send(Mail::Input(Input::SnapshotProgress(self.to)));
+            self.mailbox.report(Input::SnapshotProgress(self.to));
         }
         Ok(())
     }

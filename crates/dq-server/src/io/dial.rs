@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use dq_client::signals::{Uninterrupted, repeat_interrupted};
 use dq_tls::{Connection, Session, TlsConfig};
+use dq_wire::header::PROTOCOL_V1;
 use dq_wire::raft_rpc::encode_connect;
 use socket2::{Domain, Socket, Type};
 
@@ -50,16 +51,25 @@ impl Dial for PlainDialer {
 pub(crate) struct Connector {
     dialer: Arc<dyn Dial>,
     tls: Option<TlsConfig>,
+    /// The first bytes that this node sends on a stream for raft.
+    hello: Vec<u8>,
 }
 
 impl Connector {
-    /// Returns a connector that uses this dialer, with TLS if there are certificates.
-    pub(crate) fn new(dialer: Arc<dyn Dial>, tls: Option<TlsConfig>) -> Connector {
-        Connector { dialer, tls }
+    /// Returns a connector for the node with this id and address, with TLS if there are certificates.
+    pub(crate) fn new(
+        id: u64,
+        address: &str,
+        dialer: Arc<dyn Dial>,
+        tls: Option<TlsConfig>,
+    ) -> Self {
+        let mut hello = Vec::new();
+        encode_connect(&mut hello, id, address.as_bytes());
+        Connector { dialer, tls, hello }
     }
 
     /// Opens a stream. Its reads and writes block for at most `timeout` each, and so does this function altogether.
-    pub(crate) fn open(&self, address: &str, timeout: Duration) -> io::Result<Link> {
+    fn open(&self, address: &str, timeout: Duration) -> io::Result<Link> {
         let deadline = Instant::now() + timeout;
         let fd = self.dialer.dial(address, timeout)?;
         // Reading, writing and closing are the same for every kind of stream socket; options that only TCP has are
@@ -81,11 +91,18 @@ impl Connector {
         Ok(link)
     }
 
-    /// Opens a stream and sends the node's [`Hello`]: raft messages follow on it.
-    pub(crate) fn introduce(&self, address: &str, us: &Hello) -> io::Result<Link> {
+    /// Opens a stream for the client protocol.
+    pub(crate) fn open_as_client(&self, address: &str, timeout: Duration) -> io::Result<Link> {
+        let mut link = self.open(address, timeout)?;
+        link.write_all(&PROTOCOL_V1.to_le_bytes())?;
+        Ok(link)
+    }
+
+    /// Opens a stream and sends the node's id and address: raft messages follow on it.
+    pub(crate) fn introduce(&self, address: &str) -> io::Result<Link> {
         let mut link = self.open(address, DIAL_TIMEOUT)?;
         watch_peer(&link.stream);
-        link.write_all(&us.0)?;
+        link.write_all(&self.hello)?;
         Ok(link)
     }
 }
@@ -139,18 +156,5 @@ impl Write for Link {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// The first bytes that a node sends on a stream that it has opened.
-#[derive(Debug, Clone)]
-pub(crate) struct Hello(Vec<u8>);
-
-impl Hello {
-    /// Returns the bytes for the node with this id and address.
-    pub(crate) fn new(id: u64, address: &str) -> Hello {
-        let mut bytes = Vec::new();
-        encode_connect(&mut bytes, id, address.as_bytes());
-        Hello(bytes)
     }
 }

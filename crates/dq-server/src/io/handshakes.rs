@@ -48,7 +48,6 @@ const WAKER: usize = 0;
 /// A connection whose handshake is done.
 #[derive(Debug)]
 pub struct Secured {
-    /// The socket.
     pub stream: TcpStream,
     /// TLS on it.
     pub connection: Connection,
@@ -207,21 +206,14 @@ impl Room {
     fn admit(&mut self, mut stream: TcpStream, displace: bool) {
         if (displace || self.guests.len() >= self.max)
             && let Some((_, token)) = self.unproven.first_to_close()
-            && let Some(guest) = self.take(token)
         {
-            if guest.stage() != Stage::Refused {
-                self.tell(&guest.stream, "too many handshakes at the same time");
-            }
-            self.mailbox.send(Mail::Secured(None));
+            self.send_away(token, "too many handshakes at the same time");
         }
         let interest = Interest::READABLE | Interest::WRITABLE;
         let token = self.next;
         self.next += 1;
-        if let Err(error) = self
-            .poll
-            .registry()
-            .register(&mut stream, Token(token), interest)
-        {
+        let registry = self.poll.registry();
+        if let Err(error) = registry.register(&mut stream, Token(token), interest) {
             log::warn!("cannot watch a connection: {error}");
             return self.mailbox.send(Mail::Secured(None));
         }
@@ -249,10 +241,15 @@ impl Room {
         let now = Instant::now();
         while let Some((&token, first)) = self.guests.first_key_value()
             && first.until <= now
-            && let Some(guest) = self.take(token)
         {
+            self.send_away(token, "no TLS handshake in time");
+        }
+    }
+
+    fn send_away(&mut self, token: usize, why: &str) {
+        if let Some(guest) = self.take(token) {
             if guest.stage() != Stage::Refused {
-                self.tell(&guest.stream, "no TLS handshake in time");
+                self.tell(&guest.stream, why);
             }
             self.mailbox.send(Mail::Secured(None));
         }
@@ -282,13 +279,11 @@ impl Room {
         }
     }
 
-    fn let_in(&self, guest: Guest) {
-        let Guest {
-            mut stream, state, ..
-        } = guest;
-        let secured = match (self.poll.registry().deregister(&mut stream), state) {
+    fn let_in(&self, mut guest: Guest) {
+        let released = self.poll.registry().deregister(&mut guest.stream);
+        let secured = match (released, guest.state) {
             (Ok(()), State::Shaking(connection)) => Some(Box::new(Secured {
-                stream,
+                stream: guest.stream,
                 is_node: self.tls.check_peer_node(&connection).is_ok(),
                 connection: Connection::Server(*connection),
             })),

@@ -1,13 +1,13 @@
 //! The machine and the process around a node: free disk space, certificates, backups.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{Mutex, MutexGuard};
 
 use dq_tls::{Expiry, TlsConfig};
 use dq_wire::HostReport;
 
-use crate::metrics::BackupMetrics;
+use super::threads::lock;
+use crate::metrics::{BackupMetrics, unix_seconds};
 
 /// What there is to look at.
 #[derive(Debug)]
@@ -19,9 +19,8 @@ pub(crate) struct Host {
 }
 
 /// The backups that the program makes, if any, and the error of the last one.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Backups {
-    /// Their metrics.
     pub metrics: Option<BackupMetrics>,
     /// The error of the last one, if it failed.
     pub failure: Option<String>,
@@ -42,16 +41,9 @@ impl Host {
         self.tls.as_ref().map_or(Vec::new(), TlsConfig::expiries)
     }
 
-    /// Returns the state of the backups.
-    pub(crate) fn backups(&self) -> Backups {
-        let backups = self.backups.lock();
-        backups.unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Changes the state of the backups.
-    pub(crate) fn change_backups(&self, change: impl FnOnce(&mut Backups)) {
-        let backups = self.backups.lock();
-        change(&mut backups.unwrap_or_else(PoisonError::into_inner));
+    /// Locks the state of the backups.
+    pub(crate) fn backups(&self) -> MutexGuard<'_, Backups> {
+        lock(&self.backups)
     }
 
     /// Returns size and free space of the directory's file system, in bytes.
@@ -71,17 +63,11 @@ impl Host {
         }
         if let Some(first) = self.expiries().into_iter().min_by_key(|expiry| expiry.at) {
             report.certificate = Some(first.file.display().to_string());
-            report.certificate_expires = Some(seconds(first.at));
+            report.certificate_expires = Some(unix_seconds(first.at));
         }
         let backups = self.backups();
-        report.last_backup = backups.metrics.and_then(|m| m.last_good).map(seconds);
-        report.backup_failure = backups.failure;
+        report.last_backup = backups.metrics.and_then(|m| m.last_good).map(unix_seconds);
+        report.backup_failure = backups.failure.clone();
         report
     }
-}
-
-fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
 }

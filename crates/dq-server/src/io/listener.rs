@@ -13,8 +13,6 @@ use mio::event::Source;
 use mio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::unproven::Network;
-
 /// Connections that may wait to be accepted, as with C dqlite.
 const BACKLOG: i32 = 128;
 
@@ -41,10 +39,8 @@ impl BindAddr {
     pub fn parse(text: &str) -> io::Result<BindAddr> {
         if let Some(name) = text.strip_prefix('@') {
             if name.len() > ABSTRACT_NAME_MAX {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidInput,
-                    "bad abstract socket name",
-                ));
+                let message = "bad abstract socket name";
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             }
             return Ok(BindAddr::Abstract(name.as_bytes().to_vec()));
         }
@@ -186,16 +182,6 @@ pub enum Stream {
     Pipe(NodeEnd),
 }
 
-impl Stream {
-    /// Returns the network that the other side is in.
-    pub fn network(&self) -> Network {
-        match self {
-            Stream::Tcp(stream) => Network::of(stream),
-            Stream::Unix(_) | Stream::Pipe(_) => Network::LOCAL,
-        }
-    }
-}
-
 impl Listener {
     /// Accepts the next connection; `Ok(None)` for one that was refused.
     pub fn accept(&self) -> io::Result<Option<Stream>> {
@@ -280,10 +266,8 @@ mod tests {
         };
         let client = socket2::SockRef::from(&accepted);
         assert!(client.keepalive().expect("can be asked"));
-        let (retries, interval) = (
-            client.tcp_keepalive_retries().expect("can be asked"),
-            client.tcp_keepalive_interval().expect("can be asked"),
-        );
+        let retries = client.tcp_keepalive_retries().expect("can be asked");
+        let interval = client.tcp_keepalive_interval().expect("can be asked");
         let time = client.tcp_keepalive_time().expect("can be asked");
         assert!(time + interval * retries <= Duration::from_secs(30));
         #[cfg(target_os = "linux")]

@@ -50,7 +50,7 @@ impl LogWriterThread {
         mailbox: Mailbox,
     ) -> std::io::Result<LogWriterThread> {
         let mut log = Log::new(writer);
-        let prepared = log.prepare(|input| mailbox.send(Mail::Input(input)));
+        let prepared = log.prepare(|input| mailbox.report(input));
         prepared.map_err(std::io::Error::other)?;
         let (work, queue) = unbounded();
         let thread = threads::spawn("dq-log", &mailbox.clone(), move || {
@@ -144,7 +144,7 @@ fn next_work(
             Err(TryRecvError::Disconnected) => return Ok(None),
             Err(TryRecvError::Empty) => {}
         }
-        if !log.prepare(|input| mailbox.send(Mail::Input(input)))? {
+        if !log.prepare(|input| mailbox.report(input))? {
             continue;
         }
         let wait = if log.is_full() {

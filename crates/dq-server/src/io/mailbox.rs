@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use atomic_waker::AtomicWaker;
 use bytes::Bytes;
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use dq_client::pipe::NodeEnd;
 use dq_raft::SnapshotMeta;
 use dq_raft::log::identity::ClusterId;
@@ -17,11 +17,10 @@ use super::reads::Reply;
 use super::watches::{Bell, WatchId, Watched};
 use crate::exec::Finished;
 use crate::metrics::Metrics;
-use crate::node::Input;
 use crate::node::reads::ReadId;
 use crate::node::replay::Databases;
 use crate::node::session::ConnId;
-use crate::node::{Membership, Status};
+use crate::node::{Input, Membership, Status};
 use crate::reader::shared::{Database, Seat};
 
 /// A report or a request. The queue is bounded by the loop's own requests: one report for each job, disk batch or
@@ -99,18 +98,32 @@ impl Mailbox {
     /// Returns a mailbox that wakes with `waker`, and its receiving side.
     pub fn new(waker: Waker) -> (Mailbox, Receiver<Mail>) {
         let (sender, receiver) = unbounded();
-        (
-            Mailbox {
-                sender,
-                waker: Arc::new(waker),
-            },
-            receiver,
-        )
+        let waker = Arc::new(waker);
+        (Mailbox { sender, waker }, receiver)
+    }
+
+    /// Returns a mailbox that wakes no event loop, and its receiving side.
+    #[cfg(test)]
+    pub(crate) fn detached() -> (Mailbox, Receiver<Mail>) {
+        let poll = mio::Poll::new().expect("a poll");
+        Mailbox::new(Waker::new(poll.registry(), mio::Token(0)).expect("a waker"))
     }
 
     /// Sends mail. After the loop has ended there is no receiver, which is no error.
     pub fn send(&self, mail: Mail) {
         self.deliver(mail);
+    }
+
+    /// Sends an input for the node.
+    pub(crate) fn report(&self, input: Input<'static>) {
+        self.send(Mail::Input(input));
+    }
+
+    /// Sends a request, and returns the place where its reply arrives.
+    pub(crate) fn ask<T>(&self, request: impl FnOnce(Sender<T>) -> Mail) -> Receiver<T> {
+        let (reply, answer) = bounded(1);
+        self.send(request(reply));
+        answer
     }
 
     /// Sends mail, and returns whether the loop is still there.

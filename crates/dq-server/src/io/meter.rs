@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{Sender, bounded};
+use crossbeam_channel::Sender;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::log::reserve::RESERVE_FILE;
 use dq_wire::disk::names::FileName;
@@ -61,21 +61,18 @@ impl Meter {
 
     /// Sets the state of backups that the metrics report.
     pub fn set_backups(&self, backups: BackupMetrics) {
-        self.host
-            .change_backups(|known| known.metrics = Some(backups));
+        self.host.backups().metrics = Some(backups);
         self.mailbox.send(Mail::Host(self.host.report()));
     }
 
     /// Sets the error of the last backup, for the status; `None` after a good one.
     pub fn set_backup_failure(&self, why: Option<String>) {
-        self.host.change_backups(|known| known.failure = why);
+        self.host.backups().failure = why;
         self.mailbox.send(Mail::Host(self.host.report()));
     }
 
     fn ask<T>(&self, mail: impl FnOnce(Sender<T>) -> Mail) -> Option<T> {
-        let (reply, answer) = bounded(1);
-        self.mailbox.send(mail(reply));
-        answer.recv_timeout(PATIENCE).ok()
+        self.mailbox.ask(mail).recv_timeout(PATIENCE).ok()
     }
 
     fn disk(&self) -> Option<DiskMetrics> {
@@ -87,14 +84,12 @@ impl Meter {
                 continue;
             };
             let name = entry.file_name();
-            let part = match name.to_str().map(FileName::parse) {
+            let part = match name.to_str().and_then(FileName::parse) {
                 _ if name == RESERVE_FILE => &mut disk.log,
-                Some(Some(FileName::OpenSegment { .. } | FileName::ClosedSegment { .. })) => {
+                Some(FileName::OpenSegment { .. } | FileName::ClosedSegment { .. }) => {
                     &mut disk.log
                 }
-                Some(Some(FileName::Snapshot(_) | FileName::SnapshotMeta(_))) => {
-                    &mut disk.snapshots
-                }
+                Some(FileName::Snapshot(_) | FileName::SnapshotMeta(_)) => &mut disk.snapshots,
                 _ => &mut disk.other,
             };
             *part += metadata.len();

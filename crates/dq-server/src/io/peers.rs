@@ -14,7 +14,7 @@ use dq_raft::log::identity::ClusterId;
 use mio::event::Event;
 use mio::{Registry, Token};
 
-use super::dial::{Connector, Hello, Link};
+use super::dial::{Connector, Link};
 use super::listener::Stream;
 use super::mailbox::{Mail, Mailbox};
 use super::outbound::{Dial, Outbound};
@@ -31,7 +31,6 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 #[derive(Debug)]
 pub(crate) struct Peers {
     way: Connector,
-    us: Hello,
     mailbox: Mailbox,
     streams: Outbound<Connection>,
     tokens: BTreeMap<ConnId, u64>,
@@ -51,10 +50,9 @@ struct Connection {
 impl Peers {
     /// Returns an empty set of peers. `heartbeat_ms` is the leader's interval, for which a peer can be without a
     /// stream.
-    pub(crate) fn new(way: Connector, us: Hello, mailbox: Mailbox, heartbeat_ms: u64) -> Peers {
+    pub(crate) fn new(way: Connector, mailbox: Mailbox, heartbeat_ms: u64) -> Peers {
         Peers {
             way,
-            us,
             mailbox,
             streams: Outbound::new(heartbeat_ms),
             tokens: BTreeMap::new(),
@@ -125,12 +123,7 @@ impl Peers {
     }
 
     fn dial(&mut self, now: u64, dial: Dial) {
-        let Dial {
-            peer,
-            attempt,
-            address,
-        } = dial;
-        let (way, us) = (self.way.clone(), self.us.clone());
+        let (peer, address, way) = (dial.peer, dial.address, self.way.clone());
         let (mailbox, ours) = (self.mailbox.clone(), self.cluster);
         let doubts = self.doubts.clone();
         // A dial may take as long as the application's function likes; a stream that arrives too late is closed.
@@ -146,12 +139,12 @@ impl Peers {
                 let _ = doubts.try_send(address.clone());
             }
             // The other node learns from the greeting that it is a member here.
-            let stream = way.introduce(&address, &us);
+            let stream = way.introduce(&address);
             let stream = stream.and_then(|stream| match meeting {
                 Meeting::Foreign => Err(poll::foreign()),
                 Meeting::Same | Meeting::Doubtful => Ok(stream),
             });
-            mailbox.send(Mail::Dialled(peer, attempt, stream));
+            mailbox.send(Mail::Dialled(peer, dial.attempt, stream));
         });
         if let Err(error) = spawned {
             log::warn!("cannot connect to node {peer}: {error}");
@@ -186,10 +179,9 @@ impl Peers {
                 let connection = Connection { token, socket };
                 let waiting = self.streams.connected(now, id, connection);
                 if let Some(Connection { socket, .. }) = self.streams.stream(id) {
-                    waiting
-                        .into_iter()
-                        .flatten()
-                        .for_each(|piece| socket.push(piece));
+                    for piece in waiting.into_iter().flatten() {
+                        socket.push(piece);
+                    }
                 }
                 self.tokens.insert(token, id);
                 true
@@ -208,14 +200,11 @@ impl Peers {
         let complaint = format!("peer {id} at {address}: {error}");
         let is_news = error.kind() == io::ErrorKind::InvalidData
             && self.complaints.get(&id) != Some(&complaint);
-        let level = if is_news {
-            log::Level::Warn
-        } else {
-            log::Level::Debug
-        };
-        log::log!(level, "{complaint}");
         if is_news {
+            log::warn!("{complaint}");
             self.complaints.insert(id, complaint);
+        } else {
+            log::debug!("{complaint}");
         }
     }
 
@@ -265,9 +254,9 @@ impl Peers {
         poll::start(self.way.clone(), self.mailbox.clone(), members);
     }
 
-    /// Returns the parts that a thread needs to open a stream for a snapshot.
-    pub(crate) fn snapshot_stream(&self) -> (Connector, Hello, Mailbox) {
-        (self.way.clone(), self.us.clone(), self.mailbox.clone())
+    /// Returns what a thread needs to open a stream for a snapshot.
+    pub(crate) fn connector(&self) -> Connector {
+        self.way.clone()
     }
 }
 
@@ -292,15 +281,12 @@ mod tests {
 
     impl Bench {
         fn new() -> Bench {
-            let poll = mio::Poll::new().expect("made");
-            let waker = mio::Waker::new(poll.registry(), Token(0)).expect("made");
-            let (mailbox, mail) = Mailbox::new(waker);
-            let us = Hello::new(1, "127.0.0.1:1");
-            let way = Connector::new(Arc::new(PlainDialer), None);
+            let (mailbox, mail) = Mailbox::detached();
+            let way = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
             Bench {
-                poll,
+                poll: mio::Poll::new().expect("made"),
                 mail,
-                peers: Peers::new(way, us, mailbox, HEARTBEAT_MS),
+                peers: Peers::new(way, mailbox, HEARTBEAT_MS),
                 streams: 0,
             }
         }

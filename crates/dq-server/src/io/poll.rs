@@ -4,14 +4,13 @@ use std::io::{self, Read, Write};
 use std::time::Duration;
 
 use dq_raft::log::identity::ClusterId;
-use dq_wire::header::{Header, PROTOCOL_V1, is_identity};
+use dq_wire::header::{Header, is_identity};
 use dq_wire::{Request, Response, Server};
 
 use super::dial::{Connector, Link};
-use super::mailbox::{Mail, Mailbox};
-use super::threads::{self, named_thread};
-use crate::node::Input;
-use crate::node::{Answer, Polled};
+use super::mailbox::Mailbox;
+use super::threads;
+use crate::node::{Answer, Input, Polled};
 
 /// Time that a member may take to connect, and to answer.
 const PATIENCE: Duration = Duration::from_millis(1500);
@@ -21,36 +20,17 @@ const ANSWER_BYTES_MAX: u64 = 1 << 20;
 
 /// Starts a poll; the answers arrive as one piece of mail.
 pub(crate) fn start(way: Connector, mailbox: Mailbox, members: Vec<(u64, String)>) {
-    let silent = members
-        .iter()
-        .map(|(id, _)| Polled {
-            id: *id,
-            answer: None,
-        })
-        .collect();
+    let silent = |&(id, _): &(u64, String)| Polled { id, answer: None };
+    let silent = members.iter().map(silent).collect();
     let failed = mailbox.clone();
     let round = move || {
-        let answers = std::thread::scope(|scope| {
-            let asked: Vec<_> = members
-                .iter()
-                .map(|(id, address)| {
-                    let thread = named_thread("dq-poll").spawn_scoped(scope, || ask(&way, address));
-                    (*id, thread)
-                })
-                .collect();
-            asked
-                .into_iter()
-                .map(|(id, thread)| {
-                    let answered = thread.ok().and_then(|thread| thread.join().ok());
-                    let answer = answered.and_then(Result::ok);
-                    Polled { id, answer }
-                })
-                .collect()
-        });
-        mailbox.send(Mail::Input(Input::Polled(answers)));
+        let answers = threads::map("dq-poll", &members, |(_, address)| ask(&way, address).ok());
+        let answers = members.iter().zip(answers);
+        let polled = answers.map(|(&(id, _), answer)| Polled { id, answer });
+        mailbox.report(Input::Polled(polled.collect()));
     };
     if threads::spawn("dq-poll", &failed, round).is_err() {
-        failed.send(Mail::Input(Input::Polled(silent)));
+        failed.report(Input::Polled(silent));
     }
 }
 
@@ -58,7 +38,8 @@ pub(crate) fn start(way: Connector, mailbox: Mailbox, members: Vec<(u64, String)
 /// not answer.
 pub(super) fn cluster_at(way: &Connector, address: &str) -> Option<ClusterId> {
     let mut cluster = None;
-    let asked = exchange(way, address, &[Request::Identity], |response| {
+    let mut stream = way.open_as_client(address, PATIENCE).ok()?;
+    let asked = converse(&mut stream, &[Request::Identity], |response| {
         if let Response::Metadata {
             failure_domain: high,
             weight: low,
@@ -82,8 +63,7 @@ pub(super) fn foreign() -> io::Error {
 /// Asks the node at `address` for its metadata, its leader and its members, and whether it knows STATUS.
 fn ask(way: &Connector, address: &str) -> io::Result<Answer> {
     let mut answer = Answer::default();
-    let mut stream = way.open(address, PATIENCE)?;
-    stream.write_all(&PROTOCOL_V1.to_le_bytes())?;
+    let mut stream = way.open_as_client(address, PATIENCE)?;
     let questions = [
         Request::Describe { format: 0 },
         Request::Leader,
@@ -119,18 +99,6 @@ fn ask(way: &Connector, address: &str) -> io::Result<Answer> {
     });
     answer.reads_pieces &= known.is_ok();
     Ok(answer)
-}
-
-/// Sends requests together, and gives their responses to `take` in turn.
-fn exchange(
-    way: &Connector,
-    address: &str,
-    requests: &[Request<'_>],
-    take: impl FnMut(Response<'_>) -> io::Result<()>,
-) -> io::Result<()> {
-    let mut stream = way.open(address, PATIENCE)?;
-    stream.write_all(&PROTOCOL_V1.to_le_bytes())?;
-    converse(&mut stream, requests, take)
 }
 
 /// Sends requests together on a stream that speaks the client protocol, and gives their responses to `take` in turn.

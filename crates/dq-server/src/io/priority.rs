@@ -5,13 +5,15 @@
 //! its statement, and starts no other one.
 
 use std::cell::OnceCell;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dq_vfs::Turns;
 use nix::time::ClockId;
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 use rustix::thread::gettid;
+
+use super::threads::lock;
 
 /// A priority, in steps below that of the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,7 +60,7 @@ struct Ending(Thread);
 
 impl Drop for Ending {
     fn drop(&mut self) {
-        *self.0.state() = State::Ended;
+        *lock(&self.0.state) = State::Ended;
     }
 }
 
@@ -77,7 +79,7 @@ impl Thread {
 
     /// Gives the thread this priority, unless it has a lower one.
     pub fn lower(&self, priority: Priority) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if let State::Running(thread, before) = *state
             && priority > before
         {
@@ -95,22 +97,18 @@ impl Thread {
 
     /// Returns whether the thread runs after others.
     pub fn is_lowered(&self) -> bool {
-        matches!(*self.state(), State::Running(_, priority) if priority > Priority::Usual)
+        matches!(*lock(&self.state), State::Running(_, priority) if priority > Priority::Usual)
     }
 
     /// Returns the processor time that the thread has used; `None` if it has ended.
     pub fn processor_time(&self) -> Option<Duration> {
-        let state = self.state();
+        let state = lock(&self.state);
         let State::Running(thread, _) = *state else {
             return None;
         };
         // The clock of a thread in Linux, as `pthread_getcpuclockid` makes it.
         let clock = ClockId::from_raw((!thread.as_raw_nonzero().get() << 3) | 6);
         clock.now().ok().map(Duration::from)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -123,13 +121,14 @@ mod tests {
     #[test]
     fn a_thread_is_lowered_until_its_end_and_others_stay() {
         let before = getpriority_process(None).expect("a priority");
+        let own_priority = || getpriority_process(Some(gettid())).expect("a priority");
         let (sender, threads) = mpsc::channel();
         let (lowered, wait) = mpsc::channel();
         let running = thread::spawn(move || {
             sender.send(Thread::current()).expect("a receiver");
             wait.recv().expect("a sender");
             assert!(Thread::current().is_lowered());
-            getpriority_process(Some(gettid())).expect("a priority")
+            own_priority()
         });
         let thread = threads.recv().expect("a thread");
         for priority in [Priority::Low, Priority::Low, Priority::Usual] {
@@ -140,9 +139,6 @@ mod tests {
         assert_eq!(running.join().expect("no panic"), (before + 10).min(19));
         thread.lower(Priority::Lowest);
         assert!(!thread.is_lowered(), "it has ended");
-        assert_eq!(
-            getpriority_process(Some(gettid())).expect("a priority"),
-            before
-        );
+        assert_eq!(own_priority(), before);
     }
 }

@@ -1,15 +1,14 @@
 //! Requests the leader's read index, over the client protocol, on a thread that keeps its connection.
 
-use std::io::{self, Write};
+use std::io;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dq_raft::log::identity::ClusterId;
-use dq_wire::header::PROTOCOL_V1;
 use dq_wire::{Request, Response};
 
 use super::dial::{Connector, Link};
-use super::mailbox::{Mail, Mailbox};
+use super::mailbox::Mailbox;
 use super::poll;
 use super::threads;
 use crate::error::NOT_LEADER;
@@ -62,7 +61,7 @@ impl Questions {
         let thread = self.thread.as_ref();
         if thread.is_none_or(|thread| thread.send(question).is_err()) {
             self.mailbox
-                .send(Mail::Input(Input::ReadIndex(Err(NoReadIndex::Later))));
+                .report(Input::ReadIndex(Err(NoReadIndex::Later)));
         }
     }
 
@@ -104,7 +103,7 @@ fn answer(queue: &Receiver<Question>, way: &Connector, patience: Duration, mailb
                 Err(NoReadIndex::Later)
             }
         };
-        mailbox.send(Mail::Input(Input::ReadIndex(index)));
+        mailbox.report(Input::ReadIndex(index));
     }
 }
 
@@ -120,8 +119,7 @@ impl Line {
         {
             return Err(poll::foreign());
         }
-        let mut link = way.open(&address, patience)?;
-        link.write_all(&PROTOCOL_V1.to_le_bytes())?;
+        let link = way.open_as_client(&address, patience)?;
         Ok(Line { address, link })
     }
 
@@ -144,16 +142,15 @@ impl Line {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
+    use std::io::{Read, Write};
     use std::net::{TcpListener, TcpStream};
     use std::sync::Arc;
 
     use dq_wire::Header;
-    use mio::{Poll, Waker};
 
     use super::*;
     use crate::io::dial::PlainDialer;
-    use crate::io::event_loop::WAKER_TOKEN;
+    use crate::io::mailbox::Mail;
 
     /// Reads a request, and answers it.
     fn answer_one(stream: &mut TcpStream, response: &Response<'_>) {
@@ -190,10 +187,8 @@ mod tests {
             // C dqlite's answer to an unknown schema.
             answer_one(&mut accept(&listener), &failure(1005));
         });
-        let poll = Poll::new().expect("a poll");
-        let waker = Waker::new(poll.registry(), WAKER_TOKEN).expect("a waker");
-        let (mailbox, mail) = Mailbox::new(waker);
-        let way = Connector::new(Arc::new(PlainDialer), None);
+        let (mailbox, mail) = Mailbox::detached();
+        let way = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
         let mut questions = Questions::new(way, 3000, mailbox);
         let mut ask = || {
             questions.ask(address.clone(), None);

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atomic_waker::AtomicWaker;
@@ -280,12 +281,12 @@ impl Reads {
 
     /// Returns the numbers of watches.
     pub(crate) fn watch_counts(&self) -> &WatchCounts {
-        self.shared.watches()
+        &self.shared.watches
     }
 
     /// Returns the bytes that SQLite holds for readers.
     pub(crate) fn memory(&self) -> usize {
-        self.shared.memory()
+        self.shared.memory.load(Ordering::Relaxed)
     }
 }
 

@@ -11,12 +11,10 @@ use dq_raft::{Compression, FsDisk, SnapshotMeta, SnapshotWriter, discard_snapsho
 use dq_vfs::Vfs;
 
 use super::mailbox::{Mail, Mailbox};
-use super::threads;
-use crate::io::snapshot;
-use crate::node::Input;
-use crate::node::database;
+use super::{snapshot, threads};
 use crate::node::replay::Databases;
 use crate::node::session::ConnId;
+use crate::node::{Input, database};
 
 /// Stores arriving snapshots.
 #[derive(Debug)]
@@ -50,23 +48,21 @@ impl Receiver {
         let (sender, chunks) = unbounded();
         let (disk, compression) = (self.disk.clone(), self.compression);
         let (vfs, mailbox) = (self.vfs.clone(), self.mailbox.clone());
-        let failed = self.mailbox.clone();
         let store = move || {
-            let stored = |size| mailbox.send(Mail::Input(Input::SnapshotStored(conn, size)));
+            let stored = |size| mailbox.report(Input::SnapshotStored(conn, size));
             let writer = SnapshotWriter::create(disk, meta, size, compression);
             let received = writer
                 .map_err(|error| error.to_string())
                 .and_then(|writer| receive(writer, size, &vfs, chunks.iter(), stored));
             mailbox.send(Mail::SnapshotReceived(conn, Box::new(received)));
         };
-        let thread = threads::spawn(&format!("dq-receive-{conn}"), &self.mailbox, store);
-        match thread {
+        match threads::spawn(&format!("dq-receive-{conn}"), &self.mailbox, store) {
             Ok(_) => {
                 self.arriving.insert(conn, sender);
             }
             Err(error) => {
-                let received = Err(format!("no thread: {error}"));
-                failed.send(Mail::SnapshotReceived(conn, Box::new(received)));
+                let failed = Box::new(Err(format!("no thread: {error}")));
+                self.mailbox.send(Mail::SnapshotReceived(conn, failed));
             }
         }
     }
@@ -109,16 +105,15 @@ pub fn receive<D: Disk>(
         stored,
         writer,
     };
-    let databases = snapshot::read_snapshot(&mut stream).map_err(|error| error.to_string());
-    match databases {
+    match snapshot::read_snapshot(&mut stream) {
         Ok(databases) => {
             database::log_damages(&databases, vfs);
             let meta = stream.writer.finish().map_err(|error| error.to_string())?;
             Ok((meta, databases))
         }
-        Err(why) => {
+        Err(error) => {
             stream.writer.abort();
-            Err(why)
+            Err(error.to_string())
         }
     }
 }

@@ -124,7 +124,7 @@ impl Socket {
 
     /// Returns the network that the other side is in.
     pub(crate) fn network(&self) -> Network {
-        self.stream.network()
+        self.client().map_or(Network::LOCAL, Network::from)
     }
 
     /// Returns whether the connection uses TLS.
@@ -184,22 +184,15 @@ impl Socket {
 
     /// Takes one step of sending; returns 0 if there is nothing to do.
     fn flush_some(&mut self) -> io::Result<usize> {
-        if let Some(tls) = &mut self.tls
-            && tls.wants_write()
-        {
-            return some(tls.write(&mut self.stream)?);
+        if let Some(tls) = &mut self.tls {
+            if self.closing && self.queue.is_empty() && !tls.wants_write() {
+                tls.close();
+            }
+            if tls.wants_write() {
+                return some(tls.write(&mut self.stream)?);
+            }
         }
         if self.queue.is_empty() {
-            if let Some(tls) = &mut self.tls
-                && self.closing
-            {
-                tls.close();
-                return if tls.wants_write() {
-                    some(tls.write(&mut self.stream)?)
-                } else {
-                    Ok(0)
-                };
-            }
             return Ok(0);
         }
         let (one, mut many);

@@ -1,6 +1,7 @@
 //! The threads of a node.
 
 use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Builder, JoinHandle};
 
 use super::mailbox::{Mail, Mailbox};
@@ -34,6 +35,26 @@ pub fn spawn<T: Send + 'static>(
     })
 }
 
+/// Works on all items at once, each on a thread of this name. `None` for those whose thread does not start, or panics.
+pub(crate) fn map<I: Sync, T: Send>(
+    name: &str,
+    items: &[I],
+    work: impl Fn(&I) -> Option<T> + Sync,
+) -> Vec<Option<T>> {
+    let work = &work;
+    thread::scope(|scope| {
+        let start = |item| named_thread(name).spawn_scoped(scope, move || work(item));
+        let threads: Vec<_> = items.iter().map(start).collect();
+        let threads = threads.into_iter();
+        threads.map(|thread| thread.ok()?.join().ok()?).collect()
+    })
+}
+
+/// Locks a mutex, also after a thread has panicked with it.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 struct Panicking {
     name: String,
     mailbox: Mailbox,
@@ -54,9 +75,7 @@ mod tests {
 
     #[test]
     fn a_panic_of_a_thread_ends_the_node() {
-        let poll = mio::Poll::new().expect("a poll");
-        let waker = mio::Waker::new(poll.registry(), mio::Token(0)).expect("a waker");
-        let (mailbox, mail) = Mailbox::new(waker);
+        let (mailbox, mail) = Mailbox::detached();
         let sound = spawn("dq-sound", &mailbox, || 7).expect("a thread");
         assert_eq!(sound.join().expect("no panic"), 7);
         let failing = spawn("dq-failing", &mailbox, || panic!("on purpose")).expect("a thread");

@@ -13,14 +13,14 @@ use mio::net::TcpStream;
 /// The network that a connection comes from: an IPv4 address, the first 64 bits of an IPv6 address (a single machine
 /// often has all addresses below them), or this machine, for unix sockets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Network(Option<IpAddr>);
+pub(crate) struct Network(Option<IpAddr>);
 
 impl Network {
     /// This machine.
-    pub const LOCAL: Network = Network(None);
+    pub(crate) const LOCAL: Network = Network(None);
 
     /// Returns the network of a socket's other side; [`Network::LOCAL`] if the connection has ended already.
-    pub fn of(stream: &TcpStream) -> Network {
+    pub(crate) fn of(stream: &TcpStream) -> Network {
         stream
             .peer_addr()
             .map_or(Network::LOCAL, |address| address.ip().into())

@@ -7,7 +7,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
@@ -16,7 +16,7 @@ use dq_vfs::InterruptHandle;
 use super::mailbox::{Mail, Mailbox};
 use super::priority::{Priority, Thread};
 use super::schedule::{Client, Kind, LONG_MS, Schedule};
-use super::threads;
+use super::threads::{self, lock};
 use crate::exec::{self, Finished, Job, Outcome};
 use crate::node::session::ConnId;
 
@@ -51,20 +51,13 @@ const LOWERED_SOON_MS: u64 = 3;
 pub(crate) type AtWork = Sender<Infallible>;
 
 /// The thread that runs a job, while it does.
-#[derive(Clone, Debug, Default)]
-struct Place(Arc<Mutex<Option<Runner>>>);
+type Place = Arc<Mutex<Option<Runner>>>;
 
 #[derive(Debug)]
 struct Runner {
     thread: Thread,
     /// Its number, if it is one of those that always exist.
     number: Option<usize>,
-}
-
-impl Place {
-    fn lock(&self) -> MutexGuard<'_, Option<Runner>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 type Queued = (ConnId, Box<Job>, Place);
@@ -80,7 +73,6 @@ pub(crate) fn has_held_up(job: &Finished, micros: u64) -> bool {
 pub(crate) struct Moved {
     /// Serial number of its session.
     pub session: u64,
-    /// The client.
     pub client: Client,
     /// It has held the event loop up, in a single step.
     pub is_stuck: bool,
@@ -119,11 +111,8 @@ impl Pool {
         // A job that is lost in a panic may hold the write lock of its database.
         threads::spawn(&name, &self.mailbox, move || {
             if number.is_none() {
-                return pool
-                    .queue
-                    .try_iter()
-                    .take(1)
-                    .for_each(|job| pool.run(job, None));
+                let job = pool.queue.try_iter().take(1);
+                return job.for_each(|job| pool.run(job, None));
             }
             while !Thread::current().is_lowered()
                 && let Ok(job) = pool.queue.recv()
@@ -136,16 +125,16 @@ impl Pool {
 
     fn run(&self, (conn, job, place): Queued, number: Option<usize>) {
         let thread = Thread::current();
-        *place.lock() = Some(Runner { thread, number });
+        *lock(&place) = Some(Runner { thread, number });
         let finished = Box::new(exec::run(*job));
-        *place.lock() = None;
+        *lock(&place) = None;
         self.mailbox.send(Mail::Finished(conn, finished));
     }
 
     /// Lowers the thread of a job, and starts another in its place if it always exists. Returns `None` if there is no thread
     /// to lower, or no other one.
     fn lower(&self, place: &Place, priority: Priority) -> Option<()> {
-        let mut place = place.lock();
+        let mut place = lock(place);
         let runner = place.as_mut()?;
         if runner.number.is_some() {
             let complain = |error| log::debug!("a long statement keeps its priority: {error}");
@@ -305,7 +294,7 @@ impl Workers {
         self.running.push(Running {
             session: moved.session,
             since: now,
-            place: Place(Arc::new(Mutex::new(Some(runner)))),
+            place: Arc::new(Mutex::new(Some(runner))),
             interrupt: moved.interrupt,
             is_moved: true,
             priority,
@@ -371,15 +360,8 @@ impl Workers {
     /// Waits for the running jobs, which the caller has interrupted. Jobs that cannot be interrupted in time go on
     /// without effect: each owns its data.
     pub(crate) fn stop(self) {
-        let Workers {
-            pool,
-            jobs,
-            schedule,
-            ended,
-            ..
-        } = self;
-        drop((jobs, schedule, pool));
-        if ended.recv_timeout(STOP) == Err(RecvTimeoutError::Timeout) {
+        drop((self.jobs, self.schedule, self.pool));
+        if self.ended.recv_timeout(STOP) == Err(RecvTimeoutError::Timeout) {
             log::warn!("stopping without a statement that cannot be interrupted");
         }
     }
@@ -391,9 +373,7 @@ mod tests {
 
     /// Returns a worker, and the mail of its event loop.
     fn workers() -> (Workers, Receiver<Mail>) {
-        let poll = mio::Poll::new().expect("a poll");
-        let waker = mio::Waker::new(poll.registry(), mio::Token(0)).expect("a waker");
-        let (mailbox, mail) = Mailbox::new(waker);
+        let (mailbox, mail) = Mailbox::detached();
         let workers = Workers::start(NonZeroUsize::MIN, &mailbox);
         (workers.expect("started"), mail)
     }

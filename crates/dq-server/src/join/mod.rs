@@ -33,7 +33,6 @@ use dq_wire::Configuration;
 use crate::handle::ready::Founding;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::threads;
-use crate::node::Membership;
 use plan::{Answers, Claim, Found, Heard, Step, Us, next_step};
 
 /// Time between two rounds of requests.
@@ -120,14 +119,12 @@ pub(crate) fn start(
         let others = addresses.into_iter().filter(|other| *other != us.address);
         others.collect::<Vec<_>>()
     };
+    let mut peers = search.peers.iter().flatten();
+    let is_peer = peers.any(|peer| *peer == us.address);
     let joiner = Joiner {
         targets: others(search.join.iter().cloned().chain(known).collect()),
         founding: search.founding,
-        is_peer: search
-            .peers
-            .iter()
-            .flatten()
-            .any(|peer| *peer == us.address),
+        is_peer,
         peers: search.peers.map(others),
         us,
         node,
@@ -214,19 +211,13 @@ impl Joiner {
     /// node waits.
     fn round(&mut self) -> Result<bool, String> {
         let peers = self.peers.iter().flatten();
-        let asked: BTreeSet<&String> = self
-            .targets
-            .iter()
-            .chain(peers)
-            .chain(&self.claimant)
-            .collect();
-        let asked: Vec<&str> = asked.into_iter().map(String::as_str).collect();
-        let answers = self.ask(&asked);
-        if let Some(why) = answers
-            .iter()
-            .flatten()
-            .find_map(|heard| plan::left_behind(&self.us, heard))
-        {
+        let asked = self.targets.iter().chain(peers).chain(&self.claimant);
+        let asked: BTreeSet<&str> = asked.map(String::as_str).collect();
+        let asked = Vec::from_iter(asked);
+        // Without a thread to ask it, a node counts as silent until the next round.
+        let answers = threads::map("dq-join", &asked, |address| self.hear(address));
+        let mut heard = answers.iter().flatten();
+        if let Some(why) = heard.find_map(|heard| plan::left_behind(&self.us, heard)) {
             self.end(&why);
             return Ok(true);
         }
@@ -267,16 +258,13 @@ impl Joiner {
     /// Checks that it is this node's turn to begin a cluster, when none of the nodes that were asked has one.
     fn check_begins(&self, asked: &[&str]) -> Result<(), String> {
         let Some(peers) = &self.peers else {
-            if asked.is_empty() {
-                let address = &self.us.address;
-                return Err(format!(
+            let address = &self.us.address;
+            return Err(match asked {
+                [] => format!(
                     "--join {address} is this node: name a member, or leave it out to begin a cluster"
-                ));
-            }
-            return Err(format!(
-                "{} has no cluster yet: waits for one",
-                asked.join(", ")
-            ));
+                ),
+                _ => format!("{} has no cluster yet: waits for one", asked.join(", ")),
+            });
         };
         if !plan::begins(&self.us.address, peers) {
             return Err(if self.is_peer {
@@ -293,22 +281,7 @@ impl Joiner {
         Ok(())
     }
 
-    /// Asks nodes what they know, all at once; `None` for nodes that do not answer.
-    fn ask(&self, addresses: &[&str]) -> Vec<Option<Heard>> {
-        thread::scope(|scope| {
-            let asked: Vec<_> = addresses
-                .iter()
-                .map(|address| {
-                    let thread = threads::named_thread("dq-join");
-                    thread.spawn_scoped(scope, move || self.hear(address))
-                })
-                .collect();
-            let answers = asked.into_iter();
-            // Without a thread to ask it, a node counts as silent until the next round.
-            answers.map(|one| one.ok()?.join().ok()?).collect()
-        })
-    }
-
+    /// Asks a node what it knows; `None` if it does not answer.
     fn hear(&self, address: &str) -> Option<Heard> {
         let cluster = self.cluster(Vec::new()).timeout(Some(PATIENCE));
         let mut heard = Heard {
@@ -330,16 +303,11 @@ impl Joiner {
     }
 
     /// Returns the cluster with these members, as its leader describes it.
-    fn find(cluster: &Cluster<'_>) -> Result<Found, String> {
-        let text = |error: dq_client::Error| error.to_string();
-        Ok(Found {
-            members: cluster.members().map_err(text)?,
-            cluster: cluster
-                .leader()
-                .and_then(|leader| cluster.identity_at(&leader.address))
-                .map_err(text)?
-                .map(ClusterId),
-        })
+    fn find(cluster: &Cluster<'_>) -> dq_client::Result<Found> {
+        let members = cluster.members()?;
+        let leader = cluster.leader()?;
+        let cluster = cluster.identity_at(&leader.address)?.map(ClusterId);
+        Ok(Found { members, cluster })
     }
 
     /// Returns what answers at an address.
@@ -356,7 +324,7 @@ impl Joiner {
     fn approach(&self, members: Vec<Member>) -> Result<bool, String> {
         let cluster = self.cluster(members);
         let text = |error: dq_client::Error| error.to_string();
-        let found = Joiner::find(&cluster)?;
+        let found = Joiner::find(&cluster).map_err(text)?;
         let Us { id, address, .. } = &self.us;
         let has_waited = self.began.elapsed() >= LINGER;
         match next_step(&self.us, &found, has_waited, |address| self.at(address)) {
@@ -389,8 +357,7 @@ impl Joiner {
 
     fn begin(&self) -> Result<bool, String> {
         self.founding.begin();
-        let (reply, answer) = bounded(1);
-        self.mailbox.send(Mail::Begin(reply));
+        let answer = self.mailbox.ask(Mail::Begin);
         let begun = answer
             .recv_timeout(Duration::from_secs(30))
             .unwrap_or_else(|_| Err("the node does not answer".to_owned()));
@@ -402,17 +369,10 @@ impl Joiner {
 
     /// Looks whether this node still belongs where it is, after it has met the node at `address`.
     fn look_again(&mut self, address: String) {
-        let (reply, answer) = bounded(1);
-        self.mailbox.send(Mail::Membership(reply));
-        let Ok(Membership {
-            members,
-            cluster,
-            is_empty,
-        }) = answer.recv_timeout(PATIENCE)
-        else {
+        let Ok(known) = self.mailbox.ask(Mail::Membership).recv_timeout(PATIENCE) else {
             return;
         };
-        if members.servers.is_empty() {
+        if known.members.servers.is_empty() {
             if !self.searches {
                 self.learn(&address);
             }
@@ -420,7 +380,7 @@ impl Joiner {
             self.claimant = Some(address);
             return;
         }
-        (self.us.members, self.us.cluster) = (members, cluster);
+        (self.us.members, self.us.cluster) = (known.members, known.cluster);
         let Some(heard) = self.hear(&address) else {
             return;
         };
@@ -434,15 +394,13 @@ impl Joiner {
         let Ok(found) = Joiner::find(&self.cluster(others)) else {
             return;
         };
-        match plan::claimed(&self.us, is_empty, &found) {
+        match plan::claimed(&self.us, known.is_empty, &found) {
             Claim::Ignore => {}
             Claim::End(why) => self.end(&why),
             Claim::Renew(why) => {
                 if let Err(error) = succession::renew_at_next_start(&self.node.disk) {
-                    return log::warn!(
-                        "node {}: cannot join the cluster at {address}: {error}",
-                        self.us.id
-                    );
+                    let id = self.us.id;
+                    return log::warn!("node {id}: cannot join the cluster at {address}: {error}");
                 }
                 self.mailbox.send(Mail::Refused(why));
             }
@@ -465,10 +423,8 @@ impl Joiner {
     /// Ends the node. Its directory says why, so that a later start does not begin where this one ends.
     fn end(&self, why: &str) {
         if let Err(error) = succession::set_end(&self.node.disk, why) {
-            log::warn!(
-                "node {}: cannot write dq-ended, the reason of its end: {error}",
-                self.us.id
-            );
+            let id = self.us.id;
+            log::warn!("node {id}: cannot write dq-ended, the reason of its end: {error}");
         }
         let file = self.node.dir.join(ENDED_FILE);
         self.mailbox

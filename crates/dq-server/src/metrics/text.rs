@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use dq_wire::header::request_type;
 
-use super::{BOUNDS_US, Histogram, MemberMetrics, Metrics};
+use super::{BOUNDS_US, Histogram, Metrics};
 
 /// The types of clients' requests, with their labels.
 const KINDS: [(u8, &str); 18] = [
@@ -43,18 +43,11 @@ impl fmt::Display for Metrics {
 
 impl Metrics {
     fn raft(&self, out: &mut Text) {
-        let Metrics {
-            id,
-            status,
-            counters,
-            ..
-        } = self;
+        let (id, status, counters) = (self.id, &self.status, &self.counters);
         let (address, version) = (Label(&self.address), env!("CARGO_PKG_VERSION"));
         let leader = status.leader.as_ref().map_or(0, |(id, _)| *id);
-        out.gauge("dq_info", "The node.").labelled(
-            &format!("id=\"{id}\",address=\"{address}\",version=\"{version}\""),
-            1,
-        );
+        let labels = format!("id=\"{id}\",address=\"{address}\",version=\"{version}\"");
+        out.gauge("dq_info", "The node.").labelled(&labels, 1);
         out.gauge("dq_leading", "1 if this node leads and serves.")
             .is(u8::from(status.leading));
         out.gauge("dq_leader_id", "Id of the leader, 0 if none is known.")
@@ -75,14 +68,10 @@ impl Metrics {
     fn members(&self, out: &mut Text) {
         let members = &self.levels.members;
         out.gauge("dq_member", "A member of the cluster.");
-        for MemberMetrics {
-            id, address, role, ..
-        } in members
-        {
-            out.labelled(
-                &format!("id=\"{id}\",address=\"{}\",role=\"{role}\"", Label(address)),
-                1,
-            );
+        for member in members {
+            let (id, address, role) = (member.id, Label(&member.address), member.role);
+            let labels = format!("id=\"{id}\",address=\"{address}\",role=\"{role}\"");
+            out.labelled(&labels, 1);
         }
         let lags = members
             .iter()
@@ -103,12 +92,7 @@ impl Metrics {
     }
 
     fn requests_and_log(&self, out: &mut Text) {
-        let Metrics {
-            counters,
-            levels,
-            shell,
-            ..
-        } = self;
+        let (counters, levels, shell) = (&self.counters, &self.levels, &self.shell);
         let requests = KINDS.map(|(kind, name)| (name, counters.requests[usize::from(kind)]));
         out.counter("dq_transactions_total", "Transactions committed as leader.")
             .is(counters.transactions);
@@ -132,27 +116,20 @@ impl Metrics {
         .is(shell.log_bytes);
         out.histogram("dq_loop_turn_seconds", "Turns of the event loop.")
             .buckets("", &shell.turn);
+        let outcomes = [
+            ("written", counters.snapshots_written),
+            ("failed", counters.snapshots_failed),
+            ("installed", counters.snapshots_installed),
+            ("sent", counters.snapshots_sent),
+        ];
         out.counter("dq_snapshots_total", "Snapshots, by outcome.")
-            .by(
-                "what",
-                [
-                    ("written", counters.snapshots_written),
-                    ("failed", counters.snapshots_failed),
-                    ("installed", counters.snapshots_installed),
-                    ("sent", counters.snapshots_sent),
-                ],
-            );
+            .by("what", outcomes);
         out.gauge("dq_snapshot_index", "Last entry in the newest snapshot.")
             .is(levels.snapshot_index);
     }
 
     fn connections_and_memory(&self, out: &mut Text) {
-        let Metrics {
-            status,
-            levels,
-            shell,
-            ..
-        } = self;
+        let (status, levels, shell) = (&self.status, &self.levels, &self.shell);
         out.gauge("dq_connections", "Open connections, of clients and nodes.")
             .is(status.connections);
         out.counter("dq_connections_accepted_total", "Connections accepted.")
@@ -173,29 +150,27 @@ impl Metrics {
         out.gauge("dq_databases", "Databases.").is(levels.databases);
         out.gauge("dq_database_bytes", "Size of all databases.")
             .is(levels.database_bytes);
-        out.gauge("dq_waiting", "Waiting work, by cause.").by(
-            "for",
-            [
-                ("write", levels.writers_waiting as u64),
-                ("commit", levels.commits_waiting as u64),
-                ("thread", shell.sql_queue as u64),
-                ("disk", shell.log_queue),
-            ],
-        );
-        out.gauge("dq_memory_bytes", "Memory, by purpose.").by(
-            "part",
-            [
-                ("pages", self.page_memory as u64),
-                ("old_pages", status.old_pages),
-                ("log", levels.log_memory),
-                ("requests", levels.request_memory as u64),
-                ("answers", levels.answer_memory as u64),
-                ("peers", levels.peer_memory as u64),
-                ("sqlite", levels.sqlite_memory as u64),
-                ("uncommitted", levels.uncommitted_memory as u64),
-                ("unstored", levels.unstored_memory),
-            ],
-        );
+        let causes = [
+            ("write", levels.writers_waiting as u64),
+            ("commit", levels.commits_waiting as u64),
+            ("thread", shell.sql_queue as u64),
+            ("disk", shell.log_queue),
+        ];
+        out.gauge("dq_waiting", "Waiting work, by cause.")
+            .by("for", causes);
+        let parts = [
+            ("pages", self.page_memory as u64),
+            ("old_pages", status.old_pages),
+            ("log", levels.log_memory),
+            ("requests", levels.request_memory as u64),
+            ("answers", levels.answer_memory as u64),
+            ("peers", levels.peer_memory as u64),
+            ("sqlite", levels.sqlite_memory as u64),
+            ("uncommitted", levels.uncommitted_memory as u64),
+            ("unstored", levels.unstored_memory),
+        ];
+        out.gauge("dq_memory_bytes", "Memory, by purpose.")
+            .by("part", parts);
     }
 
     fn files(&self, out: &mut Text) {
@@ -247,7 +222,7 @@ impl Metrics {
 }
 
 /// Returns a time as Prometheus counts it; 0 before 1970.
-fn unix_seconds(time: SystemTime) -> u64 {
+pub(crate) fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_secs())
 }
@@ -319,15 +294,8 @@ struct Seconds(u64);
 
 impl fmt::Display for Seconds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seconds, micros) = (self.0 / 1_000_000, self.0 % 1_000_000);
-        match micros {
-            0 => write!(f, "{seconds}"),
-            _ => write!(
-                f,
-                "{seconds}.{}",
-                format!("{micros:06}").trim_end_matches('0')
-            ),
-        }
+        let text = format!("{}.{:06}", self.0 / 1_000_000, self.0 % 1_000_000);
+        f.write_str(text.trim_end_matches('0').trim_end_matches('.'))
     }
 }
 
@@ -336,13 +304,8 @@ struct Label<'a>(&'a str);
 
 impl fmt::Display for Label<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Label(text) = self;
-        f.write_str(
-            &text
-                .replace('\\', "\\\\")
-                .replace('"', "\\\"")
-                .replace('\n', "\\n"),
-        )
+        let quoted = self.0.replace('\\', "\\\\").replace('"', "\\\"");
+        f.write_str(&quoted.replace('\n', "\\n"))
     }
 }
 

@@ -6,11 +6,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use dq_client::local::{self, LocalRow};
-use dq_client::{Bindings, Column, Error, ErrorKind, Result, Row};
+use dq_client::{Bindings, Error, ErrorKind, Result};
 use dq_vfs::{Access, Db, InterruptHandle, PageNo, Step, Stmt, Version, Write};
 use dq_wire::ValueRef;
 
 use super::shared::{Database, Seat, Shared};
+use super::{Outcome, Take};
 use crate::error::{INTERRUPTED, OUTDATED};
 use crate::exec::{Classes, INLINE_STEPS, TypedNull, bindable};
 use crate::io::mailbox::Mail;
@@ -93,15 +94,15 @@ impl Connection {
         })
     }
 
-    /// Runs a statement on the newest version, and returns its columns. `take` gets its rows, up to its first error.
+    /// Runs a statement on the newest version.
     pub(super) fn read(
         &mut self,
         database: &Database,
         sql: &str,
         params: &Bindings<'_>,
         pace: Pace,
-        take: &mut dyn FnMut(&Row<'_>) -> Result<()>,
-    ) -> Result<Arc<[Column]>> {
+        take: Take<'_>,
+    ) -> Outcome {
         self.begin(database);
         self.finish(sql, params, pace, take)
     }
@@ -113,8 +114,8 @@ impl Connection {
         sql: &str,
         params: &Bindings<'_>,
         pace: Pace,
-        take: &mut dyn FnMut(&Row<'_>) -> Result<()>,
-    ) -> (Result<Arc<[Column]>>, Noted) {
+        take: Take<'_>,
+    ) -> (Outcome, Noted) {
         let version = self.seat.begin(database);
         self.db.grant_noted(version.clone(), PAGES_MAX);
         let outcome = self.finish(sql, params, pace, take);
@@ -122,13 +123,7 @@ impl Connection {
         (outcome, Noted { version, pages })
     }
 
-    fn finish(
-        &mut self,
-        sql: &str,
-        params: &Bindings<'_>,
-        pace: Pace,
-        take: &mut dyn FnMut(&Row<'_>) -> Result<()>,
-    ) -> Result<Arc<[Column]>> {
+    fn finish(&mut self, sql: &str, params: &Bindings<'_>, pace: Pace, take: Take<'_>) -> Outcome {
         let outcome = self.run(sql, params, pace, take);
         let in_transaction = self.is_spoilt && !self.db.autocommit();
         if in_transaction {
@@ -180,13 +175,7 @@ impl Connection {
         self.seat.end(&self.shared);
     }
 
-    fn run(
-        &mut self,
-        sql: &str,
-        params: &Bindings<'_>,
-        pace: Pace,
-        take: &mut dyn FnMut(&Row<'_>) -> Result<()>,
-    ) -> Result<Arc<[Column]>> {
+    fn run(&mut self, sql: &str, params: &Bindings<'_>, pace: Pace, take: Take<'_>) -> Outcome {
         let known = self.statements.iter().rposition(|known| *known.sql == *sql);
         if pace == Pace::Short && !known.is_some_and(|at| self.statements[at].is_short) {
             return Err(too_long());
@@ -308,10 +297,7 @@ fn bind(stmt: &mut Stmt, values: &[ValueRef<'_>]) -> Result<()> {
     Ok(())
 }
 
-fn rows(
-    prepared: &mut Prepared,
-    take: &mut dyn FnMut(&Row<'_>) -> Result<()>,
-) -> Result<Arc<[Column]>> {
+fn rows(prepared: &mut Prepared, take: Take<'_>) -> Outcome {
     let Prepared {
         stmt, row, classes, ..
     } = prepared;
@@ -319,10 +305,7 @@ fn rows(
     if classes.refresh(stmt) {
         row.set_columns((0..stmt.column_count()).map(|column| stmt.column_name(column)));
     }
-    loop {
-        if step != Step::Row {
-            return Ok(row.columns());
-        }
+    while step == Step::Row {
         row.clear();
         for value in classes.values(stmt, TypedNull::Exact) {
             row.push(value);
@@ -330,6 +313,7 @@ fn rows(
         take(&row.row())?;
         step = stmt.step().map_err(of_sqlite)?;
     }
+    Ok(row.columns())
 }
 
 /// Returns the error of a read that a task has to leave to a thread that may block.

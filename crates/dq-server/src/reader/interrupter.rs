@@ -1,8 +1,10 @@
 //! Ending the queries of readers from other threads.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use dq_vfs::InterruptHandle;
+
+use crate::io::threads::lock;
 
 /// Ends the queries of the [readers](super::Reader::interrupter) that have it, running and later ones.
 #[derive(Debug, Clone, Default)]
@@ -37,7 +39,7 @@ pub(super) struct Running<'i> {
 impl Interrupter {
     /// Ends all queries.
     pub fn interrupt(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         state.interrupted = true;
         for (_, handle) in &state.running {
             // Permanently: a plain interrupt is lost on a statement that is about to start.
@@ -47,7 +49,7 @@ impl Interrupter {
 
     /// Notes a query that is about to begin on this connection.
     pub(super) fn begin(&self, handle: InterruptHandle) -> Running<'_> {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         if state.interrupted {
             handle.end();
         }
@@ -59,16 +61,12 @@ impl Interrupter {
             number,
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Running<'_> {
     /// Notes the end of the query. Returns whether its connection was interrupted, and cannot be used again.
     pub(super) fn end(self) -> bool {
-        let mut state = self.interrupter.lock();
+        let mut state = lock(&self.interrupter.0);
         state.running.retain(|(number, _)| *number != self.number);
         state.interrupted
     }

@@ -3,47 +3,15 @@
 
 use std::sync::Arc;
 
-use dq_client::{Column, Config, MemStore, Member, NodeStore, Params, Pool, Result, Row};
+use dq_client::{MemStore, Member, NodeStore, Params, Pool, Result};
 
 use super::shared::Shared;
-
-/// The way to the leader of this node's cluster.
-#[derive(Debug)]
-pub(crate) struct Leader {
-    /// Settings of the connections.
-    config: Config,
-    /// Addresses of nodes that may know the leader, this one's first.
-    known: Vec<String>,
-    shared: Arc<Shared>,
-}
-
-impl Leader {
-    pub(crate) fn new(config: Config, known: Vec<String>, shared: Arc<Shared>) -> Leader {
-        Leader {
-            config,
-            known,
-            shared,
-        }
-    }
-
-    pub(super) fn known(&self) -> &[String] {
-        &self.known
-    }
-
-    /// Returns a pool of connections for a database. It connects when it is used.
-    pub(crate) fn pool(&self, database: &str) -> Pool {
-        let store = Members {
-            store: MemStore::new(self.known.iter().cloned()),
-            shared: self.shared.clone(),
-        };
-        self.config.clone().connect_lazy(store, database)
-    }
-}
+use super::{Outcome, Take};
 
 /// The members as this node's programs know them. After the node has stopped, a search for the leader fails at once.
-struct Members {
-    store: MemStore,
-    shared: Arc<Shared>,
+pub(super) struct Members {
+    pub(super) store: MemStore,
+    pub(super) shared: Arc<Shared>,
 }
 
 impl NodeStore for Members {
@@ -57,13 +25,8 @@ impl NodeStore for Members {
     }
 }
 
-/// Runs a statement, and returns its columns. `take` gets its rows, up to its first error.
-pub(super) fn read(
-    pool: &Pool,
-    sql: &str,
-    params: &dyn Params,
-    take: &mut dyn FnMut(&Row<'_>) -> Result<()>,
-) -> Result<Arc<[Column]>> {
+/// Runs a statement on the leader.
+pub(super) fn read(pool: &Pool, sql: &str, params: &dyn Params, take: Take<'_>) -> Outcome {
     let mut connection = pool.get()?;
     let mut rows = connection.query(sql, params)?;
     while let Some(row) = rows.next()? {

@@ -4,7 +4,7 @@
 //! that future again and again, and a query that restarted each time might never end.
 
 use std::any::Any;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use dq_client::{Result, local};
@@ -13,6 +13,7 @@ use tokio::task::AbortHandle;
 
 use super::Reader;
 use super::interrupter::EndOnDrop;
+use crate::io::threads::lock;
 
 /// Time for which a result waits to be taken. It grows old meanwhile, and keeps a version of the database alive.
 const KEPT: Duration = Duration::from_secs(10);
@@ -48,7 +49,7 @@ impl LongRun {
     /// Waits for the result, which is returned once. `None` if it is gone, or of another type.
     pub(super) async fn result<R: 'static>(&mut self) -> Option<Result<R>> {
         let slot = (&mut self.done).await.ok()?.upgrade()?;
-        let result = slot.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        let result = lock(&slot).take()?;
         let result = result.map(|any| any.downcast().ok().map(|result| *result));
         result.transpose()
     }

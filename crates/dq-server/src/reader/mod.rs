@@ -20,11 +20,10 @@
 //! Left out: transactions over several queries, and writing.
 
 use std::fmt;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::bounded;
-use dq_client::{Column, ErrorKind, FromRow, Params, Pool, Result, Row, local};
+use dq_client::{Column, Config, ErrorKind, FromRow, MemStore, Params, Pool, Result, Row, local};
 
 pub use changes::Changes;
 #[cfg(feature = "tokio")]
@@ -33,16 +32,17 @@ use connection::{Connection, Noted, Pace};
 #[cfg(feature = "tokio")]
 pub(crate) use interrupter::EndOnDrop;
 pub use interrupter::Interrupter;
-use leader::Leader;
+use leader::Members;
 use shared::{Database, Shared};
 pub use watch::Watch;
 
 use crate::io::mailbox::Mail;
+use crate::io::threads::lock;
 
 mod changes;
 mod connection;
 mod interrupter;
-pub(crate) mod leader;
+mod leader;
 #[cfg(feature = "tokio")]
 mod long_run;
 pub(crate) mod shared;
@@ -54,6 +54,12 @@ const IDLE_MAX: usize = 16;
 
 /// Default time that a read waits for a leader.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Gets the rows of a statement, up to its first error.
+type Take<'a> = &'a mut dyn FnMut(&Row<'_>) -> Result<()>;
+
+/// The columns of a statement that has run, or its error.
+type Outcome = Result<Arc<[Column]>>;
 
 /// Reads a database of a running node in this process: SQL on the calling thread, without a connection to the leader.
 ///
@@ -99,26 +105,39 @@ pub struct Reader {
 
 /// Opens readers of all databases of a node. Clones are cheap, and stay valid after the node has stopped.
 #[derive(Debug, Clone)]
-pub struct Readers(Arc<Shared>, Arc<Leader>);
+pub struct Readers {
+    shared: Arc<Shared>,
+    /// Settings of the connections to the leader.
+    config: Arc<Config>,
+    known: Arc<[String]>,
+}
 
 impl Readers {
-    pub(crate) fn new(shared: Arc<Shared>, leader: Leader) -> Readers {
-        Readers(shared, Arc::new(leader))
+    pub(crate) fn new(shared: Arc<Shared>, config: Config, known: Vec<String>) -> Readers {
+        Readers {
+            shared,
+            config: Arc::new(config),
+            known: known.into(),
+        }
     }
 
     /// See [`Node::pool`](crate::Node::pool).
     pub(crate) fn pool(&self, database: &str) -> Pool {
-        self.1.pool(database)
+        let store = Members {
+            store: MemStore::new(self.known.iter().cloned()),
+            shared: self.shared.clone(),
+        };
+        Config::clone(&self.config).connect_lazy(store, database)
     }
 
     pub(crate) fn shared(&self) -> &Shared {
-        &self.0
+        &self.shared
     }
 
     /// Returns the addresses of nodes that may know the leader, this one's first.
     #[doc(hidden)]
     pub fn known(&self) -> &[String] {
-        self.1.known()
+        &self.known
     }
 
     /// See [`Node::reader`](crate::Node::reader).
@@ -126,11 +145,10 @@ impl Readers {
     /// # Errors
     /// The name is not valid for a database, or the node has stopped.
     pub fn open(&self, database: &str) -> Result<Reader> {
-        let (reply, answer) = bounded(1);
         let name = database.as_bytes().to_vec().into();
-        self.0.mailbox.send(Mail::Reader(name, reply));
-        let found = answer.recv().map_err(|_| self.0.stopped())?;
-        Reader::open(self.0.clone(), found, self.pool(database))
+        let answer = self.shared.mailbox.ask(|reply| Mail::Reader(name, reply));
+        let found = answer.recv().map_err(|_| self.shared.stopped())?;
+        Reader::open(self.shared.clone(), found, self.pool(database))
     }
 }
 
@@ -314,12 +332,7 @@ impl Reader {
         }
     }
 
-    fn read(
-        &self,
-        sql: &str,
-        params: &dyn Params,
-        take: &mut dyn FnMut(&Row<'_>) -> Result<()>,
-    ) -> Result<Arc<[Column]>> {
+    fn read(&self, sql: &str, params: &dyn Params, take: Take<'_>) -> Outcome {
         let bindings = params.bindings()?;
         self.shared.check_running()?;
         if let Freshness::AtMost(age) = self.freshness
@@ -341,8 +354,8 @@ impl Reader {
         &self,
         sql: &str,
         params: &dyn Params,
-        take: &mut dyn FnMut(&Row<'_>) -> Result<()>,
-    ) -> (Result<Arc<[Column]>>, Option<Noted>) {
+        take: Take<'_>,
+    ) -> (Outcome, Option<Noted>) {
         let read = params.bindings().and_then(|bindings| {
             self.with_connection(|connection| {
                 connection.read_noted(&self.database, sql, &bindings, self.pace, take)
@@ -381,7 +394,7 @@ impl Reader {
 
     /// Returns an idle connection, or a new one.
     fn connection(&self) -> Result<Connection> {
-        let idle = self.idle().pop();
+        let idle = lock(&self.database.idle).pop();
         match idle {
             Some(connection) => Ok(connection),
             None if self.pace == Pace::Short => Err(connection::too_long()),
@@ -390,15 +403,10 @@ impl Reader {
     }
 
     fn keep(&self, connection: Connection) {
-        let mut idle = self.idle();
+        let mut idle = lock(&self.database.idle);
         if idle.len() < IDLE_MAX {
             idle.push(connection);
         }
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
-        let idle = self.database.idle.lock();
-        idle.unwrap_or_else(PoisonError::into_inner)
     }
 }
 

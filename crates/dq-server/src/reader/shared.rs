@@ -10,7 +10,7 @@
 //! whether they are free.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, OnceLock, TryLockError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -23,6 +23,7 @@ use super::connection::Connection;
 use crate::io::clock::now_micros;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::reads::{Answer, Reply};
+use crate::io::threads::lock;
 use crate::node::reads::{NoReadIndex, PROGRAM_READS, ReadId};
 
 /// State that all readers of a node share.
@@ -38,15 +39,15 @@ pub struct Shared {
     stopped: OnceLock<String>,
     next_read: AtomicU64,
     /// Bytes that SQLite holds for connections of readers.
-    pub(super) memory: AtomicUsize,
+    pub(crate) memory: AtomicUsize,
     /// Time of the last request that the leader could not answer, as it runs C dqlite; µs.
     unsupported_at: AtomicU64,
-    pub(super) watches: WatchCounts,
+    pub(crate) watches: WatchCounts,
 }
 
 /// Numbers of the [watches](super::Watch) of a node.
 #[derive(Debug, Default)]
-pub struct WatchCounts {
+pub(crate) struct WatchCounts {
     /// Those that exist.
     pub open: AtomicUsize,
     /// Runs of their queries.
@@ -146,16 +147,6 @@ impl Shared {
             why => format!("the node has stopped: {why}"),
         };
         Error::new(ErrorKind::Closed, message)
-    }
-
-    /// Returns the bytes that SQLite holds for readers.
-    pub fn memory(&self) -> usize {
-        self.memory.load(Ordering::Relaxed)
-    }
-
-    /// Returns the numbers of watches.
-    pub fn watches(&self) -> &WatchCounts {
-        &self.watches
     }
 
     /// Notes the answer to a request of this time for watches, µs.
@@ -345,7 +336,7 @@ impl Seat {
 
     /// Begins a read, and returns its version, the newest of the database.
     pub(super) fn begin(&self, database: &Database) -> Version {
-        let mut reading = self.lock();
+        let mut reading = lock(&self.reading);
         // With the lock held: a thread that replaces this version finds the read here.
         let version = database.newest();
         *reading = Some(Reading {
@@ -357,7 +348,7 @@ impl Seat {
 
     /// Ends the read.
     pub(super) fn end(&self, shared: &Shared) {
-        let reading = self.lock().take();
+        let reading = lock(&self.reading).take();
         if let Some(id) = reading.and_then(|reading| reading.known) {
             shared.mailbox.send(Mail::ReadEnded(id));
         }
@@ -397,9 +388,5 @@ impl Seat {
             // Permanently: a plain interrupt is lost on a statement that is about to start.
             self.interrupt.end();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Reading>> {
-        self.reading.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

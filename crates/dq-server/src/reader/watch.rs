@@ -17,14 +17,14 @@ use std::task::{Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use dq_client::{Column, Error, ErrorKind, FromRow, Params, Result, Row, Value, local};
+use dq_client::{Error, ErrorKind, FromRow, Params, Result, Value, local};
 
 use super::connection::Noted;
 #[cfg(feature = "tokio")]
 use super::long_run::LongRun;
 use super::shared::Question;
 use super::sum::Sum;
-use super::{Freshness, Reader};
+use super::{Freshness, Outcome, Reader, Take};
 use crate::io::clock::now_micros;
 use crate::io::mailbox::Mail;
 use crate::io::watches::{Alarm, Bell, WatchId, Watched};
@@ -98,7 +98,7 @@ struct Query {
 
 /// A query that has been run.
 struct Run {
-    outcome: Result<Arc<[Column]>>,
+    outcome: Outcome,
     /// The hash of the result.
     hash: u64,
     /// What was read; `None` if the query did not begin.
@@ -268,10 +268,7 @@ impl Watch {
 
     /// Runs the query on this thread. `take` gets the rows. Returns the columns if the result is new.
     #[doc(hidden)]
-    pub fn run(
-        &mut self,
-        take: &mut dyn FnMut(&Row<'_>) -> Result<()>,
-    ) -> Option<Result<Arc<[Column]>>> {
+    pub fn run(&mut self, take: Take<'_>) -> Option<Outcome> {
         let run = self.query.run(&self.reader.local(), take);
         self.settle(run)
     }
@@ -349,7 +346,7 @@ impl Watch {
     }
 
     /// Reports the pages of a run to the event loop. Returns the result if it is another one than the last.
-    fn settle(&mut self, run: Run) -> Option<Result<Arc<[Column]>>> {
+    fn settle(&mut self, run: Run) -> Option<Outcome> {
         // One that a task has left would have older rows than this run.
         #[cfg(feature = "tokio")]
         drop(self.long_run.take());
@@ -410,7 +407,7 @@ impl Query {
     }
 
     /// Runs the query on the newest version here.
-    fn run(&self, reader: &Reader, take: &mut dyn FnMut(&Row<'_>) -> Result<()>) -> Run {
+    fn run(&self, reader: &Reader, take: Take<'_>) -> Run {
         let began = now_micros();
         let mut sum = Sum::default();
         let (outcome, noted) = reader.read_noted(&self.sql, &self.values, &mut |row| {
