@@ -231,3 +231,17 @@ fn writers_that_take_turns_read_none_of_their_old_frames() {
     let is_sound = "SELECT integrity_check = 'ok' FROM pragma_integrity_check";
     assert_eq!(node.integer(&mut dbs[0], is_sound), 1);
 }
+
+#[test]
+fn a_statement_that_is_prepared_again_keeps_its_text_and_gets_the_new_columns() {
+    let (mut node, mut db) = Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1)");
+    let sql = "SELECT * FROM t WHERE x IS NOT ?";
+    db.grant(node.read_grant());
+    let mut stmt = prepare(&mut db, sql);
+    assert_eq!((stmt.column_count(), stmt.reprepared()), (1, 0));
+    node.must(&mut node.open(), "ALTER TABLE t ADD COLUMN y");
+    db.grant(node.read_grant());
+    assert_eq!(stmt.step(), Ok(Step::Row));
+    assert_eq!((stmt.column_count(), stmt.reprepared()), (2, 1));
+    assert_eq!((stmt.sql(), stmt.param_count()), (sql.as_bytes(), 1));
+}

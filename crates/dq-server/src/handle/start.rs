@@ -18,7 +18,7 @@ use crate::config::Settings;
 use crate::io::background::Background;
 use crate::io::clock;
 use crate::io::dial::Connector;
-use crate::io::event_loop::{EventLoop, Parts, WAKER_TOKEN};
+use crate::io::event_loop::{EventLoop, Parts, WAKER};
 use crate::io::handshakes::Handshakes;
 use crate::io::host::Host;
 use crate::io::listener::{BindAddr, BoundSocket, Listener};
@@ -219,7 +219,7 @@ impl NodeBuilder {
         let known = self.known(&candidate);
         let client = self.with_tls(Config::new());
         let poll = Poll::new().map_err(StartError::Io)?;
-        let waker = Waker::new(poll.registry(), WAKER_TOKEN).map_err(StartError::Io)?;
+        let waker = Waker::new(poll.registry(), WAKER).map_err(StartError::Io)?;
         let (mailbox, mail) = Mailbox::new(waker);
         let pipes = Arc::new(Pipes {
             address: address.clone(),

@@ -42,7 +42,8 @@ use crate::metrics::ShellMetrics;
 use crate::node::session::ConnId;
 use crate::node::{Input, Node};
 
-const WAKER: Token = Token(0);
+/// The token of the loop's waker.
+pub(crate) const WAKER: Token = Token(0);
 const LISTENER: Token = Token(1);
 /// Connection ids double as tokens, above the two fixed ones.
 const FIRST_CONN: ConnId = 2;
@@ -65,9 +66,6 @@ const FEW_EVENTS: usize = 8;
 
 /// Longest wait for a lease to expire when the node stops, ms.
 const LEASE_MS_MAX: u64 = 10_000;
-
-/// The token of the loop's waker.
-pub(crate) const WAKER_TOKEN: Token = WAKER;
 
 /// A job that runs on the event loop's thread.
 struct RunningJob {
@@ -123,7 +121,7 @@ pub(crate) struct EventLoop {
 
 /// The parts of an event loop.
 pub(crate) struct Parts {
-    /// The poll, with the mailbox's waker registered as [`WAKER_TOKEN`].
+    /// The poll, with the mailbox's waker registered as [`WAKER`].
     pub poll: Poll,
     /// Messages of the other threads.
     pub mail: crossbeam_channel::Receiver<Mail>,

@@ -24,7 +24,7 @@ use dq_vfs::Notice;
 
 use super::event_loop::{Ended, EventLoop};
 use super::mailbox::{Mail, Mailbox};
-use super::threads::named_thread;
+use super::threads::{lock, named_thread};
 use super::workers::AtWork;
 use crate::exec::{self, Finished, Job};
 use crate::node::session::ConnId;
@@ -114,8 +114,7 @@ impl Watchdog {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Nothing panics while it holds the lock.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Runs the event loop on this thread until it ends, or goes on without this thread. `is_stuck`: the statement that
