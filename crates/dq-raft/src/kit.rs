@@ -1,13 +1,19 @@
-//! Building blocks for tests: members, entries, and a disk that is a list.
+//! Building blocks for tests: members, entries, messages, and a disk that is a list.
 
 #![allow(missing_docs, reason = "for tests")]
 
 use bytes::Bytes;
 use dq_wire::{Configuration, EntryKind, Role, Server};
 
-use crate::driver::Options;
-use crate::message::PeerId;
-use crate::types::{DiskOp, LogEntry, Payload, Recovered};
+use crate::driver::{Options, admission};
+use crate::message::*;
+use crate::types::{DiskOp, LogEntry, Payload, Recovered, SnapshotMeta};
+
+// The limits of terms.
+pub const LEAP_END: u64 = admission::LEAP_END;
+pub const STEP: u64 = admission::STEP;
+pub const FOLLOWED_END: u64 = admission::FOLLOWED_END;
+pub const TERM_END: u64 = crate::log::format::TERM_END;
 
 pub fn options(id: u64) -> Options {
     Options {
@@ -73,6 +79,112 @@ pub fn bootstrapped(configuration: &Configuration) -> Recovered {
         snapshot: None,
         entries: vec![entry(1, 1, EntryKind::Change, change(configuration))],
         lost_log: None,
+    }
+}
+
+pub fn log(configuration: &Configuration, terms: &[u64]) -> Recovered {
+    let mut recovered = bootstrapped(configuration);
+    for (&term, index) in terms.iter().zip(2..) {
+        recovered
+            .entries
+            .push(entry(index, term, EntryKind::Command, command(index)));
+    }
+    recovered.term = terms.last().copied().unwrap_or(1);
+    recovered
+}
+
+/// Returns the acknowledgement of a node of dq that has no number, and names the features of this release.
+pub fn dq() -> Option<Echo> {
+    Some(Echo {
+        features: Features {
+            pieces: true,
+            ..Features::default()
+        },
+        ..Echo::default()
+    })
+}
+
+pub fn vote(term: u64, granted: bool, pre_vote: bool) -> Message {
+    let pre_vote = Some(pre_vote);
+    Message::RequestVoteResult(RequestVoteResult {
+        term,
+        granted,
+        pre_vote,
+        own_term: false,
+    })
+}
+
+pub fn result(term: u64, rejected: u64, last_index: u64, echo: Option<Echo>) -> Message {
+    Message::AppendEntriesResult(AppendEntriesResult {
+        term,
+        rejected,
+        last_index,
+        echo,
+    })
+}
+
+pub fn ok(term: u64, last_index: u64) -> Message {
+    result(term, 0, last_index, None)
+}
+
+pub fn rejected(term: u64, rejected: u64, last_index: u64) -> Message {
+    result(term, rejected, last_index, None)
+}
+
+/// Returns the message of a leader with a command of each of these terms.
+pub fn append(term: u64, prev: (u64, u64), commit: u64, terms: &[u64]) -> Message {
+    let entries = terms.iter().zip(prev.0 + 1..);
+    let command = |(&term, index)| entry(index, term, EntryKind::Command, command(index));
+    append_entries(term, prev, commit, entries.map(command).collect())
+}
+
+pub fn append_entries(
+    term: u64,
+    (prev_index, prev_term): (u64, u64),
+    leader_commit: u64,
+    entries: Vec<LogEntry>,
+) -> Message {
+    Message::AppendEntries(AppendEntries {
+        term,
+        prev_index,
+        prev_term,
+        leader_commit,
+        entries,
+        stamp: Stamp::default(),
+    })
+}
+
+pub fn install(term: u64, meta: &SnapshotMeta) -> Message {
+    let meta = meta.clone();
+    Message::InstallSnapshot { term, meta }
+}
+
+pub fn timeout_now(term: u64, last_index: u64, last_term: u64) -> Message {
+    Message::TimeoutNow {
+        term,
+        last_index,
+        last_term,
+    }
+}
+
+pub fn ask(term: u64, last: (u64, u64), pre_vote: bool, disrupt_leader: bool) -> Message {
+    Message::RequestVote(RequestVote {
+        term,
+        candidate: 2,
+        last_index: last.0,
+        last_term: last.1,
+        disrupt_leader,
+        pre_vote,
+    })
+}
+
+pub fn snapshot(index: u64, term: u64, configuration: &Configuration) -> SnapshotMeta {
+    SnapshotMeta {
+        index,
+        term,
+        timestamp: 5,
+        configuration: configuration.clone(),
+        configuration_index: 1,
     }
 }
 

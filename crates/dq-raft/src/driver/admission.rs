@@ -29,14 +29,14 @@ use crate::log::format::{COUNTED_END, TERM_END};
 use crate::message::Message;
 
 /// Highest term that any message leads to at once.
-pub(super) const LEAP_END: u64 = 3 << 62;
+pub(crate) const LEAP_END: u64 = 3 << 62;
 
 /// How many terms a message leads further where it cannot leap. A correct cluster holds fewer elections than
 /// this while one of its nodes is away.
-pub(super) const STEP: u64 = 1 << 20;
+pub(crate) const STEP: u64 = 1 << 20;
 
 /// Highest term that is approached in steps. Those above, up to [`TERM_END`], are left to elections.
-pub(super) const FOLLOWED_END: u64 = TERM_END - (1 << 60);
+pub(crate) const FOLLOWED_END: u64 = TERM_END - (1 << 60);
 
 /// How many entries a snapshot can be ahead of a log. No cluster commits as many while a node is away.
 pub(super) const INDEX_LEAP: u64 = 1 << 40;

@@ -35,7 +35,7 @@
 //!
 //! Left out: connections, files, the databases, and when to take a snapshot.
 
-mod admission;
+pub(crate) mod admission;
 mod bounds;
 mod change;
 mod disk;

@@ -1,11 +1,11 @@
-//! One driver with its effects at hand, and messages to feed it.
+//! One driver with its effects at hand.
 
-use dq_wire::{Configuration, EntryKind};
+use dq_wire::EntryKind;
 
 use crate::driver::{Driver, Effect, ProposeError, RaftRole, ReadOptions};
 use crate::kit::*;
 use crate::message::*;
-use crate::types::{LogEntry, Payload, Persist, Recovered, SnapshotMeta};
+use crate::types::{LogEntry, Payload, Persist, Recovered};
 
 /// A driver with its effects at hand.
 pub(super) struct Bench {
@@ -192,111 +192,5 @@ impl Bench {
             .find(|peer| peer.id == id)
             .expect("in the tracker")
             .match_index
-    }
-}
-
-pub(super) fn log(configuration: &Configuration, terms: &[u64]) -> Recovered {
-    let mut recovered = bootstrapped(configuration);
-    for (&term, index) in terms.iter().zip(2..) {
-        recovered
-            .entries
-            .push(entry(index, term, EntryKind::Command, command(index)));
-    }
-    recovered.term = terms.last().copied().unwrap_or(1);
-    recovered
-}
-
-/// Returns the acknowledgement of a node of dq that has no number, and names the features of this release.
-pub(super) fn dq() -> Option<Echo> {
-    Some(Echo {
-        features: Features {
-            pieces: true,
-            ..Features::default()
-        },
-        ..Echo::default()
-    })
-}
-
-pub(super) fn vote(term: u64, granted: bool, pre_vote: bool) -> Message {
-    let pre_vote = Some(pre_vote);
-    Message::RequestVoteResult(RequestVoteResult {
-        term,
-        granted,
-        pre_vote,
-        own_term: false,
-    })
-}
-
-pub(super) fn result(term: u64, rejected: u64, last_index: u64, echo: Option<Echo>) -> Message {
-    Message::AppendEntriesResult(AppendEntriesResult {
-        term,
-        rejected,
-        last_index,
-        echo,
-    })
-}
-
-pub(super) fn ok(term: u64, last_index: u64) -> Message {
-    result(term, 0, last_index, None)
-}
-
-pub(super) fn rejected(term: u64, rejected: u64, last_index: u64) -> Message {
-    result(term, rejected, last_index, None)
-}
-
-/// Returns the message of a leader with a command of each of these terms.
-pub(super) fn append(term: u64, prev: (u64, u64), commit: u64, terms: &[u64]) -> Message {
-    let entries = terms.iter().zip(prev.0 + 1..);
-    let command = |(&term, index)| entry(index, term, EntryKind::Command, command(index));
-    append_entries(term, prev, commit, entries.map(command).collect())
-}
-
-pub(super) fn append_entries(
-    term: u64,
-    (prev_index, prev_term): (u64, u64),
-    leader_commit: u64,
-    entries: Vec<LogEntry>,
-) -> Message {
-    Message::AppendEntries(AppendEntries {
-        term,
-        prev_index,
-        prev_term,
-        leader_commit,
-        entries,
-        stamp: Stamp::default(),
-    })
-}
-
-pub(super) fn install(term: u64, meta: &SnapshotMeta) -> Message {
-    let meta = meta.clone();
-    Message::InstallSnapshot { term, meta }
-}
-
-pub(super) fn timeout_now(term: u64, last_index: u64, last_term: u64) -> Message {
-    Message::TimeoutNow {
-        term,
-        last_index,
-        last_term,
-    }
-}
-
-pub(super) fn ask(term: u64, last: (u64, u64), pre_vote: bool, disrupt_leader: bool) -> Message {
-    Message::RequestVote(RequestVote {
-        term,
-        candidate: 2,
-        last_index: last.0,
-        last_term: last.1,
-        disrupt_leader,
-        pre_vote,
-    })
-}
-
-pub(super) fn snapshot(index: u64, term: u64, configuration: &Configuration) -> SnapshotMeta {
-    SnapshotMeta {
-        index,
-        term,
-        timestamp: 5,
-        configuration: configuration.clone(),
-        configuration_index: 1,
     }
 }

@@ -110,7 +110,7 @@ fn much_work_for_the_disk_takes_its_time() {
 fn a_follower_reports_a_disk_in_trouble() {
     let mut bench = Bench::of_three(&[1]);
     let unfit = |bench: &mut Bench| {
-        bench.receive(2, super::bench::append(1, (2, 1), 2, &[]));
+        bench.receive(2, append(1, (2, 1), 2, &[]));
         let results = bench.results();
         let echo = results.last().and_then(|result| result.echo);
         echo.map(|echo| echo.features.disk_unfit)
@@ -120,10 +120,10 @@ fn a_follower_reports_a_disk_in_trouble() {
     assert_eq!(unfit(&mut bench), Some(true));
     bench.driver.set_disk_full(false);
     assert_eq!(unfit(&mut bench), Some(false));
-    bench.receive(2, super::bench::append(1, (2, 1), 2, &[1]));
+    bench.receive(2, append(1, (2, 1), 2, &[1]));
     for _ in 0..LONG / 100 {
         bench.pass(100);
-        bench.receive(2, super::bench::append(1, (2, 1), 2, &[]));
+        bench.receive(2, append(1, (2, 1), 2, &[]));
     }
     assert_eq!(unfit(&mut bench), Some(true), "it does not answer");
 }

@@ -3,7 +3,6 @@
 use dq_wire::Role;
 
 use super::bench::*;
-use crate::cluster::*;
 use crate::driver::{Driver, Effect, Options};
 use crate::kit::*;
 use crate::log::cache::Trailing;
@@ -406,26 +405,4 @@ fn entries_read_for_an_ended_leadership_are_dropped() {
     give(&mut bench, range, Some(entries));
     assert_eq!(bench.sent(), []);
     assert!(bench.driver.log_bytes() < 3 * SIZE as u64);
-}
-
-#[test]
-fn lagging_followers_are_served_from_disk_under_faults() {
-    let mut read_back = 0;
-    for seed in 0..20 {
-        let mut cluster = Cluster::of_voters(3, seed);
-        (cluster.plan.loss, cluster.plan.delay) = (20, (0, 5 * MS));
-        cluster.run(1000);
-        for round in 0..20 {
-            cluster.unplugged = [round % 3 + 1].into();
-            for number in 0..20 {
-                cluster.propose(round * 100 + number);
-                cluster.run(10);
-            }
-            cluster.unplugged.clear();
-            cluster.run(100);
-        }
-        cluster.run(2000);
-        read_back += cluster.reached.get("entries read back");
-    }
-    assert!(read_back > 100, "{read_back} entries");
 }

@@ -1,15 +1,11 @@
-//! Tests of the driver.
+//! Tests of single rules of the driver. Those that compute much are in `tests/clusters_of_drivers`.
 
 mod bench;
 mod change;
-mod cluster;
 mod connections;
 mod disk;
 mod follower;
-mod grow;
-mod hostile;
 mod leader;
-mod limits;
 mod log_catchup;
 mod lost_log;
 mod pieces;

@@ -1,15 +1,10 @@
 //! Every number of every message at its limits, from members and from others: the cluster elects a leader and
 //! commits afterwards, also after a restart.
 
-use super::bench::*;
-use crate::cluster::*;
-use crate::driver::Driver;
-use crate::driver::admission::{FOLLOWED_END, LEAP_END, STEP};
-use crate::kit::*;
-use crate::log::format::TERM_END;
-use crate::message::*;
-use crate::rng::Rng;
-use crate::types::{LogEntry, SnapshotMeta};
+use dq_raft::cluster::*;
+use dq_raft::kit::*;
+use dq_raft::rng::Rng;
+use dq_raft::*;
 
 const LIMITS: [u64; 17] = [
     0,

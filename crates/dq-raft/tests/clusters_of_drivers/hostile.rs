@@ -3,15 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use dq_wire::{EntryKind, Role};
-
-use super::bench::log;
-use crate::driver::{Driver, Effect, ReadMode, ReadOptions};
-use crate::kit::*;
-use crate::log::cache::Trailing;
-use crate::message::*;
-use crate::rng::Rng;
-use crate::types::{LogEntry, SnapshotMeta};
+use dq_raft::kit::*;
+use dq_raft::rng::Rng;
+use dq_raft::*;
+use dq_wire::Role;
 
 /// Returns a number that is mostly small, sometimes zero, sometimes huge.
 fn number(random: &mut Rng) -> u64 {

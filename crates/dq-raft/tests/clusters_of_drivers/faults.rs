@@ -2,12 +2,11 @@
 
 use std::ops::Range;
 
+use dq_raft::cluster::*;
+use dq_raft::reached::Reached;
+use dq_raft::rng::Rng;
+use dq_raft::{ChangeError, ReadMode};
 use dq_wire::Role;
-
-use crate::cluster::*;
-use crate::driver::{ChangeError, ReadMode};
-use crate::reached::Reached;
-use crate::rng::Rng;
 
 /// Events of runs with all faults.
 const EVENTS: [&str; 10] = [
@@ -186,4 +185,26 @@ fn mixed_clusters_keep_acknowledged_entries_under_faults() {
         "entries for reads",
     ];
     assert_eq!(reached.missing(&events), [""; 0], "{reached}");
+}
+
+#[test]
+fn lagging_followers_are_served_from_disk_under_faults() {
+    let mut read_back = 0;
+    for seed in 0..20 {
+        let mut cluster = Cluster::of_voters(3, seed);
+        (cluster.plan.loss, cluster.plan.delay) = (20, (0, 5 * MS));
+        cluster.run(1000);
+        for round in 0..20 {
+            cluster.unplugged = [round % 3 + 1].into();
+            for number in 0..20 {
+                cluster.propose(round * 100 + number);
+                cluster.run(10);
+            }
+            cluster.unplugged.clear();
+            cluster.run(100);
+        }
+        cluster.run(2000);
+        read_back += cluster.reached.get("entries read back");
+    }
+    assert!(read_back > 100, "{read_back} entries");
 }

@@ -1,9 +1,9 @@
 //! A sole voter of another program gives a new node its vote, while clients write.
 
-use crate::c_node::Program;
-use crate::cluster::*;
-use crate::rng::Rng;
-use crate::types::Recovered;
+use dq_raft::Recovered;
+use dq_raft::c_node::Program;
+use dq_raft::cluster::*;
+use dq_raft::rng::Rng;
 
 /// The fate of the new node's connection once it is to get its vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
