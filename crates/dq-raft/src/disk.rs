@@ -100,16 +100,10 @@ pub trait Disk: Clone + fmt::Debug {
     fn read(&self, name: &str, size_max: u64) -> Result<Vec<u8>, DiskError> {
         let file = self.open(name)?;
         let size = self.size(&file)?;
-        if size > size_max {
-            return Err(DiskError::new(
-                Operation::Read,
-                name,
-                Cause::TooLarge { size, size_max },
-            ));
-        }
-        let size = usize::try_from(size).map_err(|_| {
-            DiskError::new(Operation::Read, name, Cause::TooLarge { size, size_max })
-        })?;
+        let Some(size) = usize::try_from(size).ok().filter(|_| size <= size_max) else {
+            let cause = Cause::TooLarge { size, size_max };
+            return Err(DiskError::new(Operation::Read, name, cause));
+        };
         let mut content = vec![0; size];
         let got = self.read_at(&file, 0, &mut content)?;
         content.truncate(got);
@@ -260,6 +254,20 @@ impl fmt::Display for DiskError {
 }
 
 impl std::error::Error for DiskError {}
+
+/// Removes a file, if it exists.
+pub(crate) fn remove_if_present<D: Disk>(disk: &D, name: &str) -> Result<(), DiskError> {
+    match disk.remove(name) {
+        Err(error) if error.is_not_found() => Ok(()),
+        removed => removed,
+    }
+}
+
+/// Removes a file, if it exists, durably.
+pub(crate) fn remove_durably<D: Disk>(disk: &D, name: &str) -> Result<(), DiskError> {
+    remove_if_present(disk, name)?;
+    disk.sync_directory()
+}
 
 /// Replaces the content of a small file durably: after a power cut it holds this or the former
 /// content.

@@ -157,12 +157,7 @@ impl Disk for FsDisk {
                 // This file system cannot set space aside: writing zeros does.
                 write_zeros(&file.file, current, size).map_err(|e| failed(&e))
             }
-            Err(errno) => Err(DiskError::new(
-                Operation::Allocate,
-                &file.name,
-                Cause::Os(errno as i32),
-            )),
-            Ok(()) => Ok(()),
+            done => done.map_err(|errno| failed(&errno.into())),
         }
     }
 
@@ -370,32 +365,20 @@ fn write_pieces(file: &File, offset: u64, pieces: &[IoSlice<'_>]) -> Result<(), 
 
     let mut at = offset;
     for group in pieces.chunks(PIECES_MAX) {
-        let mut group: Vec<&[u8]> = group.iter().map(|piece| &**piece).collect();
+        let mut group = group.to_vec();
         let mut rest = &mut group[..];
-        loop {
-            while rest.first().is_some_and(|piece| piece.is_empty()) {
-                rest = &mut rest[1..];
-            }
-            if rest.is_empty() {
-                break;
-            }
-            let slices: Vec<IoSlice<'_>> = rest.iter().map(|piece| IoSlice::new(piece)).collect();
+        // Empty pieces at the beginning are skipped, here and after each write.
+        IoSlice::advance_slices(&mut rest, 0);
+        while !rest.is_empty() {
             let position = i64::try_from(at).map_err(|_| Cause::Os(Errno::EFBIG as i32))?;
-            let mut written = match nix::sys::uio::pwritev(file, &slices, position) {
+            let written = match nix::sys::uio::pwritev(file, rest, position) {
                 Ok(0) => return Err(Cause::Incomplete),
                 Ok(written) => written,
                 Err(Errno::EINTR) => continue,
                 Err(errno) => return Err(Cause::Os(errno as i32)),
             };
             at += written as u64;
-            while written > 0 {
-                let step = written.min(rest[0].len());
-                rest[0] = &rest[0][step..];
-                written -= step;
-                if rest[0].is_empty() {
-                    rest = &mut rest[1..];
-                }
-            }
+            IoSlice::advance_slices(&mut rest, written);
         }
     }
     Ok(())
@@ -558,6 +541,6 @@ mod tests {
         let file = disk.create("f").unwrap();
         disk.truncate(&file, 1 << 40).unwrap();
         let error = disk.read("f", 100).unwrap_err();
-        assert!(matches!(error.cause, Cause::TooLarge { .. }));
+        assert!(error.is_too_large());
     }
 }

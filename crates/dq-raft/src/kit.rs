@@ -25,15 +25,19 @@ pub fn options(id: u64) -> Options {
     }
 }
 
-pub fn configuration(servers: &[(u64, Role)]) -> Configuration {
-    let servers = servers.iter().map(|&(id, role)| Server {
-        id,
-        address: address(id),
-        role,
+pub fn members(servers: &[(u64, impl ToString, Role)]) -> Configuration {
+    let servers = servers.iter().map(|(id, address, role)| Server {
+        id: *id,
+        address: address.to_string(),
+        role: *role,
     });
-    Configuration {
-        servers: servers.collect(),
-    }
+    let servers = servers.collect();
+    Configuration { servers }
+}
+
+pub fn configuration(servers: &[(u64, Role)]) -> Configuration {
+    let servers = servers.iter().map(|&(id, role)| (id, address(id), role));
+    members(&servers.collect::<Vec<_>>())
 }
 
 pub fn voters(count: u64) -> Configuration {
@@ -51,10 +55,8 @@ pub fn peer(id: u64) -> PeerId {
     }
 }
 
-pub fn change(configuration: &Configuration) -> Payload {
-    let mut bytes = Vec::new();
-    configuration.encode(&mut bytes);
-    Payload::from(Bytes::from(bytes))
+pub fn change(index: u64, term: u64, configuration: &Configuration) -> LogEntry {
+    LogEntry::change(index, term, configuration)
 }
 
 /// Returns a payload that holds one number.
@@ -71,24 +73,25 @@ pub fn entry(index: u64, term: u64, kind: EntryKind, payload: Payload) -> LogEnt
     }
 }
 
+/// Returns a command of each of these terms, from index `first` on.
+pub fn commands(first: u64, terms: &[u64]) -> Vec<LogEntry> {
+    let command = |(&term, index)| entry(index, term, EntryKind::Command, command(index));
+    terms.iter().zip(first..).map(command).collect()
+}
+
 /// Returns the content of a freshly bootstrapped directory.
 pub fn bootstrapped(configuration: &Configuration) -> Recovered {
     Recovered {
         term: 1,
-        vote: 0,
-        snapshot: None,
-        entries: vec![entry(1, 1, EntryKind::Change, change(configuration))],
-        lost_log: None,
+        entries: vec![change(1, 1, configuration)],
+        ..Recovered::default()
     }
 }
 
+/// Returns a bootstrapped directory with commands of these terms.
 pub fn log(configuration: &Configuration, terms: &[u64]) -> Recovered {
     let mut recovered = bootstrapped(configuration);
-    for (&term, index) in terms.iter().zip(2..) {
-        recovered
-            .entries
-            .push(entry(index, term, EntryKind::Command, command(index)));
-    }
+    recovered.entries.extend(commands(2, terms));
     recovered.term = terms.last().copied().unwrap_or(1);
     recovered
 }
@@ -104,6 +107,15 @@ pub fn dq() -> Option<Echo> {
     })
 }
 
+/// Returns an acknowledgement that names no features.
+pub fn plain_echo(seq: u32, lease_ms: u32) -> Option<Echo> {
+    Some(Echo {
+        seq,
+        lease_ms,
+        ..Echo::default()
+    })
+}
+
 pub fn vote(term: u64, granted: bool, pre_vote: bool) -> Message {
     let pre_vote = Some(pre_vote);
     Message::RequestVoteResult(RequestVoteResult {
@@ -111,6 +123,16 @@ pub fn vote(term: u64, granted: bool, pre_vote: bool) -> Message {
         granted,
         pre_vote,
         own_term: false,
+    })
+}
+
+/// Returns the refusal of a voter of dq, which marks the term as its own.
+pub fn refusal(term: u64, pre_vote: bool) -> Message {
+    Message::RequestVoteResult(RequestVoteResult {
+        term,
+        granted: false,
+        pre_vote: Some(pre_vote),
+        own_term: true,
     })
 }
 
@@ -133,9 +155,7 @@ pub fn rejected(term: u64, rejected: u64, last_index: u64) -> Message {
 
 /// Returns the message of a leader with a command of each of these terms.
 pub fn append(term: u64, prev: (u64, u64), commit: u64, terms: &[u64]) -> Message {
-    let entries = terms.iter().zip(prev.0 + 1..);
-    let command = |(&term, index)| entry(index, term, EntryKind::Command, command(index));
-    append_entries(term, prev, commit, entries.map(command).collect())
+    append_entries(term, prev, commit, commands(prev.0 + 1, terms))
 }
 
 pub fn append_entries(
@@ -167,13 +187,13 @@ pub fn timeout_now(term: u64, last_index: u64, last_term: u64) -> Message {
     }
 }
 
-pub fn ask(term: u64, last: (u64, u64), pre_vote: bool, disrupt_leader: bool) -> Message {
+pub fn ask(from: u64, term: u64, last: (u64, u64), pre_vote: bool, disrupt: bool) -> Message {
     Message::RequestVote(RequestVote {
         term,
-        candidate: 2,
+        candidate: from,
         last_index: last.0,
         last_term: last.1,
-        disrupt_leader,
+        disrupt_leader: disrupt,
         pre_vote,
     })
 }

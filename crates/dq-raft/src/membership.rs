@@ -20,8 +20,30 @@
 //! and get nothing. A node that is in no role in the tracker is a learner to itself: raft-rs
 //! expects to find itself there.
 
-use dq_wire::{Configuration, Role};
+use dq_wire::{Configuration, Role, Server};
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState};
+
+/// Returns the ids of the voters.
+pub(crate) fn voters(configuration: &Configuration) -> impl Iterator<Item = u64> {
+    with_role(configuration, Role::Voter)
+}
+
+fn with_role(configuration: &Configuration, role: Role) -> impl Iterator<Item = u64> {
+    let servers = configuration.servers.iter();
+    servers.filter(move |s| s.role == role).map(|s| s.id)
+}
+
+pub(crate) fn is_voter(configuration: &Configuration, id: u64) -> bool {
+    let server = configuration.server(id);
+    server.is_some_and(|server| server.role == Role::Voter)
+}
+
+/// Returns the configuration that begins a cluster: its only member is a voter.
+pub(crate) fn sole_voter(id: u64, address: &str) -> Configuration {
+    let (address, role) = (address.to_owned(), Role::Voter);
+    let servers = vec![Server { id, address, role }];
+    Configuration { servers }
+}
 
 /// The configurations of a log: the committed one and those after it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -40,8 +62,7 @@ impl Membership {
         Membership {
             committed,
             committed_index,
-            uncommitted: Vec::new(),
-            version: 0,
+            ..Membership::default()
         }
     }
 
@@ -122,18 +143,12 @@ impl TrackerTarget {
     /// that is catching up to become voter) gets entries. Without any voter the tracker stays
     /// empty: raft-rs refuses learners then.
     pub(crate) fn new(configuration: &Configuration, id: u64, promoting: Option<u64>) -> Self {
-        let with = |role| {
-            configuration
-                .servers
-                .iter()
-                .filter(move |s| s.role == role)
-                .map(|server| server.id)
-        };
-        let mut voters: Vec<u64> = with(Role::Voter).collect();
+        let mut voters: Vec<u64> = voters(configuration).collect();
         if voters.is_empty() {
             return TrackerTarget::default();
         }
-        let mut learners: Vec<u64> = with(Role::Standby).chain(promoting).chain([id]).collect();
+        let standbys = with_role(configuration, Role::Standby);
+        let mut learners: Vec<u64> = standbys.chain(promoting).chain([id]).collect();
         voters.sort_unstable();
         learners.retain(|id| !voters.contains(id));
         learners.sort_unstable();
@@ -189,23 +204,12 @@ impl TrackerTarget {
 mod tests {
     use std::collections::BTreeSet;
 
-    use dq_wire::Server;
     use proptest::prelude::*;
     use raft::storage::MemStorage;
     use raft::{Config, RawNode};
 
     use super::*;
-
-    fn configuration(roles: &[(u64, Role)]) -> Configuration {
-        let servers = roles.iter().map(|&(id, role)| Server {
-            id,
-            address: id.to_string(),
-            role,
-        });
-        Configuration {
-            servers: servers.collect(),
-        }
-    }
+    use crate::kit::configuration;
 
     fn any_configuration() -> impl Strategy<Value = Configuration> {
         let role = prop_oneof![Just(Role::Voter), Just(Role::Standby), Just(Role::Spare)];

@@ -352,9 +352,10 @@ impl Message {
 
 #[cfg(test)]
 mod tests {
-    use dq_wire::{Configuration, EntryKind, Role, Server};
+    use dq_wire::EntryKind;
 
     use super::*;
+    use crate::kit::{ask, entry, install, result, snapshot, timeout_now, voters};
 
     #[track_caller]
     fn check(message: Message, want_seq: u32) -> raft_rpc::Message {
@@ -373,12 +374,7 @@ mod tests {
     }
 
     fn append() -> AppendEntries {
-        let entry = |index, kind, bytes: &'static [u8]| LogEntry {
-            index,
-            term: 3,
-            kind,
-            payload: Payload::from(Bytes::from_static(bytes)),
-        };
+        let entry = |index, kind, bytes| entry(index, 3, kind, Bytes::from_static(bytes).into());
         AppendEntries {
             term: 4,
             prev_index: 7,
@@ -432,12 +428,7 @@ mod tests {
             (Some(with(true, false)), 12, 3 << 62 | 1500),
             (Some(with(false, true)), 12, 5 << 61 | 1500),
         ] {
-            let result = Message::AppendEntriesResult(AppendEntriesResult {
-                term: 4,
-                rejected: 0,
-                last_index: 9,
-                echo,
-            });
+            let result = result(4, 0, 9, echo);
             let raft_rpc::Message::AppendEntriesResult(header) = check(result, seq) else {
                 panic!("another message")
             };
@@ -447,17 +438,7 @@ mod tests {
 
     #[test]
     fn the_other_messages_keep_every_field() {
-        check(
-            Message::RequestVote(RequestVote {
-                term: 5,
-                candidate: 2,
-                last_index: 9,
-                last_term: 4,
-                disrupt_leader: true,
-                pre_vote: false,
-            }),
-            0,
-        );
+        check(ask(2, 5, (9, 4), false, true), 0);
         for pre_vote in [None, Some(true), Some(false)] {
             let own_term = pre_vote.is_some();
             let result = RequestVoteResult {
@@ -468,33 +449,12 @@ mod tests {
             };
             check(Message::RequestVoteResult(result), 0);
         }
-        check(
-            Message::TimeoutNow {
-                term: 5,
-                last_index: 9,
-                last_term: 4,
-            },
-            0,
-        );
-        let server = Server {
-            id: 1,
-            address: "1".to_owned(),
-            role: Role::Voter,
-        };
-        let meta = SnapshotMeta {
-            index: 9,
-            term: 4,
-            timestamp: 0,
-            configuration: Configuration {
-                servers: vec![server],
-            },
-            configuration_index: 1,
-        };
-        let raft_rpc::Message::InstallSnapshot(install) =
-            check(Message::InstallSnapshot { term: 5, meta }, 0)
-        else {
+        check(timeout_now(5, 9, 4), 0);
+        let mut meta = snapshot(9, 4, &voters(1));
+        meta.timestamp = 0;
+        let raft_rpc::Message::InstallSnapshot(header) = check(install(5, &meta), 0) else {
             panic!("another message")
         };
-        assert_eq!(install.data_size, 77);
+        assert_eq!(header.data_size, 77);
     }
 }

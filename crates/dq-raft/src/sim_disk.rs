@@ -99,22 +99,20 @@ impl SimDisk {
 
     /// Returns a disk with the given durable files.
     pub fn with_files<'a>(files: impl IntoIterator<Item = (&'a str, Vec<u8>)>) -> SimDisk {
-        let disk = SimDisk::new();
-        {
-            let mut state = disk.state();
-            for (name, content) in files {
-                let inode = state.inodes.len();
-                let content = Arc::new(content);
-                state.inodes.push(Inode {
-                    durable: content.clone(),
-                    current: content,
-                    ..Inode::default()
-                });
-                state.durable_names.insert(name.into(), inode);
-                state.names.insert(name.into(), inode);
-            }
+        let mut state = State::default();
+        for (name, content) in files {
+            let inode = state.inodes.len();
+            let content = Arc::new(content);
+            state.inodes.push(Inode {
+                durable: content.clone(),
+                current: content,
+                ..Inode::default()
+            });
+            state.durable_names.insert(name.into(), inode);
+            state.names.insert(name.into(), inode);
         }
-        disk
+        let state = Arc::new(Mutex::new(state));
+        SimDisk { state }
     }
 
     /// Returns an independent copy of the disk, pending operations included, without faults.
@@ -127,16 +125,10 @@ impl SimDisk {
                 durable_names: state.durable_names.clone(),
                 pending: state.pending.clone(),
                 operations: state.operations,
-                faults: BTreeMap::new(),
-                aimed: Vec::new(),
                 misdirected: state.misdirected.clone(),
-                hits: Vec::new(),
-                elsewhere: None,
-                power_is_off: false,
                 space: state.space,
                 is_opaque: state.is_opaque,
-                overlooked: None,
-                locks: BTreeMap::new(),
+                ..State::default()
             })),
         }
     }
@@ -223,18 +215,13 @@ impl SimDisk {
         };
         let covered = state.inodes[inode].lost.contains(&(offset / PAGE))
             || (state.pending.iter()).any(|change| change.covers(inode, offset));
-        let Inode {
-            durable,
-            current,
-            is_damaged,
-            ..
-        } = &mut state.inodes[inode];
-        let Some(byte) = Arc::make_mut(durable).get_mut(offset) else {
+        let file = &mut state.inodes[inode];
+        let Some(byte) = Arc::make_mut(&mut file.durable).get_mut(offset) else {
             return false;
         };
         *byte ^= mask;
-        *is_damaged = true;
-        if !covered && let Some(byte) = Arc::make_mut(current).get_mut(offset) {
+        file.is_damaged = true;
+        if !covered && let Some(byte) = Arc::make_mut(&mut file.current).get_mut(offset) {
             *byte ^= mask;
         }
         true
@@ -340,12 +327,8 @@ mod tests {
             for sector in content.chunks(SECTOR) {
                 assert!(sector.iter().all(|b| *b == sector[0]));
             }
-            torn.insert(
-                content
-                    .chunks(SECTOR)
-                    .map(|s| s[0] == 7)
-                    .collect::<Vec<_>>(),
-            );
+            let written = content.chunks(SECTOR).map(|sector| sector[0] == 7);
+            torn.insert(written.collect::<Vec<_>>());
         }
         assert_eq!(torn.len(), 16, "every subset of four sectors occurs");
     }

@@ -46,7 +46,7 @@ pub(crate) const INSTALL_TIMEOUT_MS: u64 = 30_000;
 #[derive(Debug, Default)]
 pub(crate) struct PeerState {
     /// A heartbeat went out and no result has come since.
-    heartbeat_owed: bool,
+    pub(crate) heartbeat_owed: bool,
     /// Positions of heartbeats that only showed the leader to be alive.
     positions: VecDeque<u64>,
     /// The furthest end of the AppendEntries that were sent in this leadership before one was answered; `None` if there
@@ -207,11 +207,6 @@ pub(crate) fn heartbeat_out(
         stamp: Stamp::default(),
     };
     guarded(view, peer, append)
-}
-
-/// Takes note of a heartbeat of raft-rs: the next result answers it too.
-pub(crate) fn owe_heartbeat(peer: &mut PeerState) {
-    peer.heartbeat_owed = true;
 }
 
 /// Applies the two rules of every AppendEntries: it reaches B, unless it is for a node of dq, and commits no further
@@ -415,15 +410,13 @@ pub(crate) fn vote_result_in(
     from: u64,
     result: &RequestVoteResult,
 ) -> Option<eraftpb::Message> {
+    let response = |kind| eraftpb::Message {
+        reject: !result.granted,
+        ..base(kind, from, view.id, result.term)
+    };
     match view.role {
         StateRole::PreCandidate if result.pre_vote != Some(false) => {
-            let mut message = base(
-                MessageType::MsgRequestPreVoteResponse,
-                from,
-                view.id,
-                result.term,
-            );
-            message.reject = !result.granted;
+            let mut message = response(MessageType::MsgRequestPreVoteResponse);
             let next = view.term + 1;
             match (result.granted, result.term) {
                 (true, term) if term == next => Some(message),
@@ -437,14 +430,7 @@ pub(crate) fn vote_result_in(
             }
         }
         StateRole::Candidate if result.pre_vote != Some(true) => {
-            let mut message = base(
-                MessageType::MsgRequestVoteResponse,
-                from,
-                view.id,
-                result.term,
-            );
-            message.reject = !result.granted;
-            Some(message)
+            Some(response(MessageType::MsgRequestVoteResponse))
         }
         _ => None,
     }

@@ -47,6 +47,13 @@ impl Payload {
             many => many.concat().into(),
         }
     }
+
+    /// Returns the payload of a CHANGE.
+    pub(crate) fn of_change(configuration: &Configuration) -> Payload {
+        let mut bytes = Vec::new();
+        configuration.encode(&mut bytes);
+        Payload::from(Bytes::from(bytes))
+    }
 }
 
 impl From<Bytes> for Payload {
@@ -81,6 +88,16 @@ pub struct LogEntry {
 }
 
 impl LogEntry {
+    /// Returns the CHANGE that brings this configuration.
+    pub(crate) fn change(index: u64, term: u64, configuration: &Configuration) -> LogEntry {
+        LogEntry {
+            index,
+            term,
+            kind: EntryKind::Change,
+            payload: Payload::of_change(configuration),
+        }
+    }
+
     /// Returns whether the entry is a piece of a transaction, which C dqlite cannot apply.
     pub fn is_piece(&self) -> bool {
         let first = self.payload.chunks().first();

@@ -112,21 +112,13 @@ impl CNode {
     /// Reports that this disk work, and all before it, is durable.
     pub fn durable(&mut self, now: u64, persist: u64) {
         self.now = now;
-        while self
-            .writes
-            .front()
-            .is_some_and(|write| write.persist <= persist)
+        while let Some(write) = self.writes.front()
+            && write.persist <= persist
+            && let Some(write) = self.writes.pop_front()
         {
-            if let Some(write) = self.writes.pop_front() {
-                self.stored_entries(&write);
-            }
+            self.stored_entries(&write);
         }
-        if self
-            .installing
-            .as_ref()
-            .is_some_and(|installing| installing.persist <= persist)
-            && let Some(installing) = self.installing.take()
-        {
+        if let Some(installing) = self.installing.take_if(|i| i.persist <= persist) {
             self.installed(installing);
         }
     }
@@ -176,11 +168,7 @@ impl CNode {
                 self.configuration = self.last_change(self.log.last());
             }
         }
-        if self
-            .installing
-            .as_ref()
-            .is_some_and(|i| i.persist >= persist)
-            && let Some(installing) = self.installing.take()
+        if let Some(installing) = self.installing.take_if(|i| i.persist >= persist)
             && installing.term == self.term
         {
             self.answer_leader(installing.meta.index);

@@ -222,9 +222,7 @@ impl CNode {
                 progress.shown = progress.shown.max(end);
             }
         }
-        if let Some(to) = self.configuration.server(id).map(peer) {
-            self.send(&to, message);
-        }
+        self.send_to_member(id, message);
     }
 
     fn send_snapshot(&mut self, id: u64) {
@@ -236,9 +234,7 @@ impl CNode {
             progress.way = Way::Snapshot { index, since };
         }
         let term = self.term;
-        if let Some(to) = self.configuration.server(id).map(peer) {
-            self.send(&to, Message::InstallSnapshot { term, meta });
-        }
+        self.send_to_member(id, Message::InstallSnapshot { term, meta });
     }
 
     /// Reports that a message to a peer has certainly not left.
@@ -327,11 +323,10 @@ impl CNode {
     /// if none can begin.
     pub fn transfer(&mut self, now: u64, to: u64) -> bool {
         self.now = now;
-        let voter = self.configuration.server(to);
         if self.role != RaftRole::Leader
             || self.transfer.is_some()
             || to == self.options.id
-            || voter.is_none_or(|server| server.role != Role::Voter)
+            || !is_voter(&self.configuration, to)
         {
             return false;
         }
@@ -368,9 +363,7 @@ impl CNode {
             last_index,
             last_term,
         };
-        if let Some(to) = self.configuration.server(to).map(peer) {
-            self.send(&to, message);
-        }
+        self.send_to_member(to, message);
     }
 
     /// Adds a server as spare, or makes it a voter once it holds all entries that the log has now.
@@ -416,10 +409,9 @@ impl CNode {
 
     /// Appends the configuration. It is in effect at once.
     fn change(&mut self) {
-        let mut bytes = Vec::new();
-        self.configuration.encode(&mut bytes);
+        let payload = Payload::of_change(&self.configuration);
         self.track();
-        self.append(EntryKind::Change, bytes.into());
+        self.append(EntryKind::Change, payload.to_bytes());
     }
 }
 

@@ -55,6 +55,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use dq_wire::{Configuration, EntryKind, Role, Server};
 
 use crate::driver::{Effect, Leadership, RaftRole};
+use crate::membership::{is_voter, voters};
 use crate::message::{AppendEntriesResult, Echo, Message, PeerId};
 use crate::rng::Rng;
 use crate::types::{DiskOp, LogEntry, Persist, Recovered, SnapshotMeta};
@@ -292,12 +293,7 @@ impl CNode {
             }
         }
         let election = self.options.election_ms;
-        if self
-            .transfer
-            .is_some_and(|transfer| now >= transfer.start + election)
-        {
-            self.transfer = None;
-        }
+        self.transfer = self.transfer.filter(|t| now < t.start + election);
     }
 
     /// Handles a message from a peer.
@@ -443,18 +439,23 @@ impl CNode {
         });
     }
 
+    fn send_to_member(&mut self, id: u64, message: Message) {
+        if let Some(server) = self.configuration.server(id) {
+            let address = server.address.clone();
+            self.send(&PeerId { id, address }, message);
+        }
+    }
+
     fn runs_dq(&self) -> bool {
         self.options.program != Program::C
     }
 
     fn is_voter(&self) -> bool {
-        let us = self.configuration.server(self.options.id);
-        us.is_some_and(|server| server.role == Role::Voter)
+        is_voter(&self.configuration, self.options.id)
     }
 
     fn voters(&self) -> usize {
-        let servers = &self.configuration.servers;
-        servers.iter().filter(|s| s.role == Role::Voter).count()
+        voters(&self.configuration).count()
     }
 
     fn is_busy_installing(&self) -> bool {
@@ -469,13 +470,6 @@ impl CNode {
 
     fn is_expired(&self) -> bool {
         self.now >= self.since + self.timeout_ms
-    }
-}
-
-fn peer(server: &Server) -> PeerId {
-    PeerId {
-        id: server.id,
-        address: server.address.clone(),
     }
 }
 

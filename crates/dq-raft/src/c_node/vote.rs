@@ -1,7 +1,5 @@
 //! Elections: candidacy, votes and their count.
 
-use dq_wire::Role;
-
 use super::*;
 use crate::message::{RequestVote, RequestVoteResult};
 
@@ -51,10 +49,9 @@ impl CNode {
             disrupt_leader: self.disrupt,
             pre_vote,
         };
-        for server in self.configuration.servers.clone() {
-            if server.id != self.options.id && server.role == Role::Voter {
-                self.send(&peer(&server), Message::RequestVote(request));
-            }
+        let us = self.options.id;
+        for id in voters(&self.configuration.clone()).filter(|id| *id != us) {
+            self.send_to_member(id, Message::RequestVote(request));
         }
     }
 
@@ -101,8 +98,7 @@ impl CNode {
     }
 
     pub(super) fn vote_received(&mut self, from: u64, result: RequestVoteResult) {
-        let voter = self.configuration.server(from);
-        if voter.is_none_or(|server| server.role != Role::Voter) {
+        if !is_voter(&self.configuration, from) {
             return;
         }
         let pre_vote = match self.role {

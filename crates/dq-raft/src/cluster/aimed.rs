@@ -4,7 +4,8 @@
 //! of these. With intact rules these plans are the most likely to reveal a mistake, so every other seed takes one of
 //! them.
 
-use super::plan::{Fault, MS, Plan};
+use super::plan::Fault::*;
+use super::plan::{MS, Plan};
 use crate::ReadMode;
 
 /// A rule for the confirmation of leaders, by the name of the mutant that breaks it: see the crate `dq-mutants`.
@@ -70,50 +71,42 @@ fn hasty(plan: &mut Plan) {
 /// Aims a quick plan at a rule.
 pub(super) fn aim(plan: &mut Plan, rule: Rule) {
     match rule {
-        Rule::NoProof => {
-            plan.faults = vec![Fault::Isolate, Fault::Transfer];
-        }
+        Rule::NoProof => plan.faults = vec![Isolate, Transfer],
         Rule::ForgetPromise | Rule::WaitNewPromise => {
             hasty(plan);
-            plan.faults = vec![Fault::Crash, Fault::Crash, Fault::Mute, Fault::HoldAll];
+            plan.faults = vec![Crash, Crash, Mute, HoldAll];
         }
         Rule::PromiseUnstored => {
             hasty(plan);
             plan.silent = vec![3];
             plan.bound = (20, 4000 * MS);
-            plan.faults = vec![Fault::Crash, Fault::Crash, Fault::Mute];
+            plan.faults = vec![Crash, Crash, Mute];
         }
         Rule::LowerBoundAtOnce => {
             hasty(plan);
             plan.silent = vec![3];
-            plan.faults = vec![Fault::Crash, Fault::Crash, Fault::Crash, Fault::Isolate];
+            plan.faults = vec![Crash, Crash, Crash, Isolate];
         }
         Rule::VoteDespitePromise | Rule::ObeyDisrupt => {
             hasty(plan);
             plan.disrupt = 500;
-            plan.faults = vec![Fault::Crash, Fault::Cut, Fault::Mute];
+            plan.faults = vec![Crash, Cut, Mute];
         }
         Rule::SoleVoterAtOnce => {
-            plan.faults = vec![Fault::Change, Fault::Leave, Fault::Mute, Fault::Deaf];
+            plan.faults = vec![Change, Leave, Mute, Deaf];
             plan.at_leader = 800;
         }
         Rule::CoverFromAnswer => {
             hasty(plan);
             plan.disrupt = 500;
-            plan.faults = vec![
-                Fault::SlowDisk,
-                Fault::Hold,
-                Fault::HoldAll,
-                Fault::Crash,
-                Fault::Isolate,
-            ];
+            plan.faults = vec![SlowDisk, Hold, HoldAll, Crash, Isolate];
         }
         Rule::LeaseAfterRelease => {
-            plan.faults = vec![Fault::Transfer, Fault::Mute, Fault::Deaf];
+            plan.faults = vec![Transfer, Mute, Deaf];
             plan.at_leader = 800;
         }
         Rule::ReleaseEnds => {
-            plan.faults = vec![Fault::Transfer, Fault::Deaf];
+            plan.faults = vec![Transfer, Deaf];
             plan.at_leader = 800;
             plan.read_interval = 30 * MS;
             plan.length = 2000 * MS;
@@ -124,7 +117,7 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.extreme = true;
             plan.silent = vec![3];
             plan.disrupt = 1000;
-            plan.faults = vec![Fault::Crash, Fault::Cut, Fault::Isolate];
+            plan.faults = vec![Crash, Cut, Isolate];
         }
         Rule::EchoOfAnyTerm => {
             plan.modes = vec![ReadMode::Quorum];
@@ -134,21 +127,15 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.late = vec![(2, 1, 150 * MS), (3, 1, 20 * MS)];
             plan.burst = 40 * MS;
             plan.fault_interval = 10 * MS;
-            plan.faults = vec![Fault::Transfer];
+            plan.faults = vec![Transfer];
             plan.length = 2000 * MS;
         }
         Rule::CountOneself => {
-            plan.faults = vec![
-                Fault::Leave,
-                Fault::Change,
-                Fault::Mute,
-                Fault::Deaf,
-                Fault::Transfer,
-            ];
+            plan.faults = vec![Leave, Change, Mute, Deaf, Transfer];
             plan.at_leader = 800;
         }
         Rule::ClockPerTurn => {
-            plan.faults = vec![Fault::Pause, Fault::Pause, Fault::Mute];
+            plan.faults = vec![Pause, Pause, Mute];
             plan.at_leader = 800;
         }
         Rule::StoredLease => {
@@ -156,7 +143,7 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.silent = vec![3];
             plan.late = vec![(3, 1, 20 * MS), (3, 2, 20 * MS)];
             plan.timeouts = vec![(1000, 333)];
-            plan.faults = vec![Fault::Change, Fault::Leave];
+            plan.faults = vec![Change, Leave];
             plan.at_leader = 400;
             plan.length = 8000 * MS;
         }
@@ -176,21 +163,14 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.write_interval = 20 * MS;
             plan.burst = 200 * MS;
             plan.fault_interval = 100 * MS;
-            plan.faults = vec![Fault::Transfer];
+            plan.faults = vec![Transfer];
         }
         Rule::KeepStrangers => {
             hasty(plan);
             plan.silent = vec![3];
             plan.disrupt = 1000;
             plan.burst = 50 * MS;
-            plan.faults = vec![
-                Fault::Wipe,
-                Fault::Wipe,
-                Fault::Wipe,
-                Fault::Mute,
-                Fault::HoldAll,
-                Fault::Crash,
-            ];
+            plan.faults = vec![Wipe, Wipe, Wipe, Mute, HoldAll, Crash];
             plan.at_leader = 300;
             plan.length = 4000 * MS;
         }
@@ -198,13 +178,13 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.modes = vec![ReadMode::Quorum];
             plan.disk = (20, 40 * MS);
             plan.write_interval = 20 * MS;
-            plan.faults = vec![Fault::Transfer, Fault::Isolate];
+            plan.faults = vec![Transfer, Isolate];
         }
         Rule::SecondChange => {
             plan.spares = 1;
             plan.modes = vec![ReadMode::Quorum];
             plan.burst = 5 * MS;
-            plan.faults = vec![Fault::Change, Fault::Change, Fault::Isolate];
+            plan.faults = vec![Change, Change, Isolate];
             plan.at_leader = 300;
         }
         Rule::AnswerWithoutLog => {
@@ -212,7 +192,7 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.late = vec![(2, 3, 60 * MS)];
             plan.write_interval = 10 * MS;
             plan.burst = 100 * MS;
-            plan.faults = vec![Fault::Lose, Fault::Pause, Fault::Cut];
+            plan.faults = vec![Lose, Pause, Cut];
             plan.length = 8000 * MS;
         }
     }

@@ -68,11 +68,8 @@ impl Cluster {
                 self.send(id, to, message);
             }
             Effect::Persist(persist) => {
-                if persist
-                    .ops
-                    .iter()
-                    .any(|op| matches!(op, DiskOp::Truncate { .. }))
-                {
+                let truncates = |op| matches!(op, &DiskOp::Truncate { .. });
+                if persist.ops.iter().any(truncates) {
                     self.reached.note("truncations");
                 }
                 self.node_mut(id).disk.queue.push_back(persist);

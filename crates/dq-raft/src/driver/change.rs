@@ -21,11 +21,11 @@
 
 use std::fmt;
 
-use bytes::Bytes;
 use dq_wire::disk::snapshot_meta;
 use dq_wire::{Configuration, EntryKind, Role, Server};
 
 use super::{Driver, Effect, ProposeError};
+use crate::membership::{is_voter, voters};
 use crate::translate::PeerState;
 use crate::types::Payload;
 
@@ -165,11 +165,7 @@ impl Driver {
         if configuration.server(id).is_some() {
             return Err(ChangeError::DuplicateId);
         }
-        if configuration
-            .servers
-            .iter()
-            .any(|server| server.address == address)
-        {
+        if configuration.servers.iter().any(|s| s.address == address) {
             return Err(ChangeError::DuplicateAddress);
         }
         configuration.servers.push(Server {
@@ -268,22 +264,16 @@ impl Driver {
 
     /// Returns true while a change that takes this node's vote away waits to be committed.
     pub(super) fn is_leaving(&self) -> bool {
-        matches!(
-            self.change,
-            Some(Change {
-                stage: Stage::Committing { leaving: true, .. },
-                ..
-            })
-        )
+        let change = self.change.as_ref();
+        change.is_some_and(|change| matches!(change.stage, Stage::Committing { leaving: true, .. }))
     }
 
     /// Returns the time at which a change that catches up needs [`Driver::step_change`] again, ms.
     pub(super) fn change_deadline(&self) -> u64 {
-        match self.change {
-            Some(Change {
-                stage: Stage::CatchingUp(catch_up),
-                ..
-            }) => catch_up.progress + self.round_limit(catch_up.round),
+        match self.change.as_ref().map(|change| change.stage) {
+            Some(Stage::CatchingUp(catch_up)) => {
+                catch_up.progress + self.round_limit(catch_up.round)
+            }
             _ => u64::MAX,
         }
     }
@@ -291,10 +281,8 @@ impl Driver {
     /// A snapshot to this peer makes progress: a change that waits for the peer goes on waiting.
     pub(super) fn note_snapshot_progress(&mut self, id: u64) {
         let now = self.clock.now();
-        if let Some(Change {
-            stage: Stage::CatchingUp(catch_up),
-            ..
-        }) = &mut self.change
+        if let Some(change) = &mut self.change
+            && let Stage::CatchingUp(catch_up) = &mut change.stage
             && catch_up.id == id
         {
             catch_up.progress = now;
@@ -367,8 +355,7 @@ impl Driver {
         let Some(leadership) = self.leadership.filter(|_| !self.membership.is_changing()) else {
             return;
         };
-        let server = self.configuration().server(self.options.id);
-        if server.is_none_or(|server| server.role != Role::Voter) {
+        if !is_voter(self.configuration(), self.options.id) {
             self.call(|raw| raw.raft.become_follower(leadership.term, 0));
         }
     }
@@ -404,12 +391,9 @@ impl Driver {
         token: ChangeToken,
         configuration: Configuration,
     ) -> Result<(), ProposeError> {
-        let mut bytes = Vec::new();
-        configuration.encode(&mut bytes);
-        let us = configuration.server(self.options.id);
-        let leaving = us.is_none_or(|server| server.role != Role::Voter);
+        let leaving = !is_voter(&configuration, self.options.id);
         let promoting = self.promoting();
-        let payload = Payload::from(Bytes::from(bytes));
+        let payload = Payload::of_change(&configuration);
         let index = self.append(vec![(EntryKind::Change, payload)])?;
         self.change = Some(Change {
             token,
@@ -440,21 +424,12 @@ impl Driver {
     }
 
     fn is_last_voter(&self, id: u64) -> bool {
-        let mut voters = self
-            .configuration()
-            .servers
-            .iter()
-            .filter(|s| s.role == Role::Voter);
-        voters.all(|voter| voter.id == id)
+        voters(self.configuration()).all(|voter| voter == id)
     }
 
     fn with_role(&self, id: u64, role: Role) -> Configuration {
         let mut configuration = self.configuration().clone();
-        for server in configuration
-            .servers
-            .iter_mut()
-            .filter(|server| server.id == id)
-        {
+        for server in configuration.servers.iter_mut().filter(|s| s.id == id) {
             server.role = role;
         }
         configuration

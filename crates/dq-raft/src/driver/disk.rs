@@ -13,9 +13,8 @@
 //! Voters report their disks with each answer ([`Features::disk_unfit`](crate::message::Features)). Those that cannot say
 //! it count as fit, after those that do. A leader without a fit voter goes on: another one would fare no better.
 
-use dq_wire::Role;
-
 use super::{Driver, Pending};
+use crate::membership::voters;
 
 /// Shortest time that a disk may be full, or make no progress, ms.
 const TROUBLE_MS_MIN: u64 = 2_000;
@@ -136,14 +135,12 @@ impl Driver {
     fn fit_voter(&self) -> Option<u64> {
         let since = self.clock.now();
         let since = since.saturating_sub(self.options.election_timeout_ms);
-        let servers = self.configuration().servers.iter();
-        let voters =
-            servers.filter(|server| server.role == Role::Voter && server.id != self.options.id);
-        let fit = voters.filter_map(|server| {
-            let features = self.peers.get(&server.id)?.features;
-            let heard = self.contacts.get(&server.id).is_some_and(|at| *at >= since);
-            let matched = self.raw.raft.prs().get(server.id)?.matched;
-            (heard && !features.disk_unfit).then_some((features.pieces, matched, server.id))
+        let others = voters(self.configuration()).filter(|id| *id != self.options.id);
+        let fit = others.filter_map(|id| {
+            let features = self.peers.get(&id)?.features;
+            let heard = self.contacts.get(&id).is_some_and(|at| *at >= since);
+            let matched = self.matched(id)?;
+            (heard && !features.disk_unfit).then_some((features.pieces, matched, id))
         });
         fit.max().map(|(.., id)| id)
     }

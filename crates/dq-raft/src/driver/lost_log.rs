@@ -26,12 +26,13 @@
 //!
 //! Where no answer can be had, a leader of dq helps: it gives no vote before the goal is reached (`PeerState::shown`).
 
-use dq_wire::{Configuration, EntryKind, Role};
+use dq_wire::EntryKind;
 
-use super::{Driver, Effect, decode_change};
+use super::{Driver, decode_change};
 use crate::log::cache::EntryId;
+use crate::membership::{is_voter, voters};
 use crate::message::AppendEntries;
-use crate::types::{DiskOp, Persist, SnapshotMeta};
+use crate::types::{DiskOp, SnapshotMeta};
 
 /// The knowledge of a log that may have been lost.
 #[derive(Debug, Clone, Copy, Default)]
@@ -119,15 +120,12 @@ impl Driver {
         if self.lost_log.is_none() {
             return false;
         }
-        let has_vote = |configuration: &Configuration| {
-            let us = configuration.server(self.options.id);
-            us.is_some_and(|server| server.role == Role::Voter)
-        };
         let mut changes = append.entries.iter().rev();
         let newest = changes
             .find(|entry| entry.kind == EntryKind::Change)
             .and_then(|entry| decode_change(&entry.payload));
-        newest.map_or_else(|| has_vote(self.configuration()), |c| has_vote(&c))
+        let configuration = newest.as_ref().unwrap_or(self.configuration());
+        is_voter(configuration, self.options.id)
     }
 
     /// Ends the state once the durable log has reached the goal: this node is a voter like others.
@@ -164,8 +162,7 @@ impl Driver {
     /// restart the snapshot would pass for the whole log. A single other voter has all of these entries, and needs this
     /// node's vote.
     pub(super) fn note_loss_before(&mut self, meta: &SnapshotMeta) {
-        let servers = meta.configuration.servers.iter();
-        let others = servers.filter(|s| s.role == Role::Voter && s.id != self.options.id);
+        let others = voters(&meta.configuration).filter(|id| *id != self.options.id);
         if let Some(lost) = &mut self.lost_log
             && !lost.is_stored
             && others.count() > 1
@@ -177,10 +174,7 @@ impl Driver {
 
     /// Asks the disk to store the goal.
     fn store_goal(&mut self, goal: Option<EntryId>) {
-        let id = self.next_persist;
-        self.next_persist += 1;
-        let goal = goal.map(|goal| (goal.term, goal.index));
-        let ops = vec![DiskOp::LostLog { goal }];
-        self.effects.push(Effect::Persist(Persist { id, ops }));
+        let goal = goal.map(rank);
+        self.persist(vec![DiskOp::LostLog { goal }]);
     }
 }

@@ -59,15 +59,15 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-use dq_wire::{Configuration, EntryKind, Role};
+use dq_wire::{Configuration, EntryKind};
 use raft::eraftpb::{Entry, MessageType};
 use raft::{RawNode, StateRole};
 
 use crate::log::cache::{EntryId, LogCache};
-use crate::membership::Membership;
+use crate::membership::{Membership, voters};
 use crate::message::Message;
 use crate::translate::{self, PeerState, View};
-use crate::types::{LogEntry, LogRange, Payload, Persist, SnapshotMeta};
+use crate::types::{DiskOp, LogEntry, LogRange, Payload, Persist, SnapshotMeta};
 
 pub use bounds::{Bounds, Usage};
 pub use change::{ChangeError, ChangeToken};
@@ -179,6 +179,7 @@ pub enum Effect {
 }
 
 /// Disk work that has been requested and not been reported durable.
+#[derive(Default)]
 struct Pending {
     persist: u64,
     /// When it was requested, ms.
@@ -346,16 +347,21 @@ impl Driver {
         self.disconnected(id);
         // The snapshot on the way, or its answer, is lost too. If it was installed after all, the next probe finds that
         // out.
-        if self
-            .peers
-            .get(&id)
-            .is_some_and(|peer| peer.snapshot.is_some())
-        {
+        let peer = self.peers.get(&id);
+        if peer.is_some_and(|peer| peer.snapshot.is_some()) {
             self.snapshot_failed(id);
         }
         self.call(|raw| raw.report_unreachable(id));
         self.transfer_target_lost(id);
         self.drain();
+    }
+
+    /// Asks for a piece of disk work, and returns its id.
+    fn persist(&mut self, ops: Vec<DiskOp>) -> u64 {
+        let id = self.next_persist;
+        self.next_persist += 1;
+        self.effects.push(Effect::Persist(Persist { id, ops }));
+        id
     }
 
     /// Makes one call into raft-rs, with the steps that have to follow each.
@@ -430,9 +436,6 @@ impl Driver {
 /// never be a leader again.
 fn decode_change(payload: &Payload) -> Option<Configuration> {
     let configuration = Configuration::decode(&payload.to_bytes()).ok()?;
-    configuration
-        .servers
-        .iter()
-        .any(|s| s.role == Role::Voter)
-        .then_some(configuration)
+    let has_voters = voters(&configuration).next().is_some();
+    has_voters.then_some(configuration)
 }

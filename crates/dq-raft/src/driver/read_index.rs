@@ -28,10 +28,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dq_wire::{Configuration, Role};
+use dq_wire::Configuration;
 
 use super::Driver;
 use super::bounds::STAMPS_MAX;
+use crate::membership::voters;
 use crate::message::{AppendEntriesResult, Message, Stamp};
 use crate::translate;
 
@@ -346,12 +347,4 @@ impl Driver {
         let others = ids.filter(|id| !stays(id));
         lost_at.extend(others.map(|id| (id, index.saturating_sub(1))));
     }
-}
-
-fn voters(configuration: &Configuration) -> impl Iterator<Item = u64> {
-    let voters = configuration
-        .servers
-        .iter()
-        .filter(|server| server.role == Role::Voter);
-    voters.map(|server| server.id)
 }

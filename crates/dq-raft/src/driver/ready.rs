@@ -13,7 +13,7 @@ use super::{Driver, Effect, Pending, decode_change};
 use crate::membership::{Membership, TrackerTarget};
 use crate::message::{AppendEntries, AppendEntriesResult, Features, Message};
 use crate::translate::{self, INSTALL_TIMEOUT_MS, SnapshotSend};
-use crate::types::{DiskOp, LogEntry, Persist};
+use crate::types::{DiskOp, LogEntry};
 
 impl Pending {
     /// Returns true if no other node may hear of this work before it is durable.
@@ -28,11 +28,8 @@ impl Driver {
         if self.failed {
             return;
         }
-        while self
-            .pending
-            .front()
-            .is_some_and(|pending| pending.persist <= persist_id)
-        {
+        let is_done = |pending: &Pending| pending.persist <= persist_id;
+        while self.pending.front().is_some_and(is_done) {
             let done = self.pending.pop_front().expect("just looked at");
             self.note_disk_progress();
             // raft-rs forgets that an entry is to be replaced once the entry has been sent again. While a later piece
@@ -91,18 +88,9 @@ impl Driver {
         let mut ready = self.raw.ready();
         let number = ready.number();
         let mut pending = Pending {
-            persist: 0,
             since: self.clock.now(),
-            bytes: 0,
             ready: number,
-            touches: None,
-            truncates: None,
-            last: 0,
-            received_bytes: 0,
-            hard_state: false,
-            change: false,
-            restore: None,
-            held: Vec::new(),
+            ..Pending::default()
         };
         let ops = self.take_disk_ops(&mut ready, &mut pending);
 
@@ -123,12 +111,7 @@ impl Driver {
         }
         if has_work {
             pending.held.extend(after_disk);
-            pending.persist = self.next_persist;
-            self.next_persist += 1;
-            self.effects.push(Effect::Persist(Persist {
-                id: pending.persist,
-                ops,
-            }));
+            pending.persist = self.persist(ops);
             self.pending.push_back(pending);
         } else if let Some(last) = self.pending.back_mut() {
             last.ready = number;
@@ -279,7 +262,8 @@ impl Driver {
                 MessageType::MsgAppend => translate::append_out(&self.view(), &mut peer, &message)
                     .map(|append| self.stamped(to, append)),
                 MessageType::MsgHeartbeat => {
-                    translate::owe_heartbeat(&mut peer);
+                    // The next result answers it too.
+                    peer.heartbeat_owed = true;
                     self.raw
                         .raft
                         .prs()
@@ -326,12 +310,7 @@ impl Driver {
 
     /// Sends a message, or holds it until the term is durable.
     pub(super) fn send_when_durable(&mut self, to: u64, message: Message) {
-        match self
-            .pending
-            .iter_mut()
-            .rev()
-            .find(|pending| pending.hard_state)
-        {
+        match self.pending.iter_mut().rfind(|pending| pending.hard_state) {
             Some(pending) => pending.held.push((to, message)),
             None => self.send(to, message),
         }

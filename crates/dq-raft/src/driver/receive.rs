@@ -12,7 +12,7 @@ use raft::{SnapshotStatus, StateRole};
 use super::{Driver, Effect, decode_change};
 use crate::log::cache::EntryId;
 use crate::log::format::COUNTED_END;
-use crate::membership::TrackerTarget;
+use crate::membership::{TrackerTarget, voters};
 use crate::message::{
     AppendEntries, AppendEntriesResult, Echo, Message, PeerId, RequestVote, RequestVoteResult,
 };
@@ -128,15 +128,10 @@ impl Driver {
     }
 
     fn append_received(&mut self, from: u64, append: AppendEntries) -> Result<(), ReceiveError> {
-        for entry in append
-            .entries
-            .iter()
-            .filter(|entry| entry.kind == EntryKind::Change)
-        {
-            refuse_unless(
-                decode_change(&entry.payload).is_some(),
-                "a CHANGE that is none",
-            )?;
+        for entry in &append.entries {
+            let is_valid =
+                entry.kind != EntryKind::Change || decode_change(&entry.payload).is_some();
+            refuse_unless(is_valid, "a CHANGE that is none")?;
         }
         if append.term < self.raw.raft.term {
             self.refuse_old_leader(from, append.prev_index);
@@ -150,13 +145,8 @@ impl Driver {
         }
         let message = translate::append_in(from, self.options.id, &append);
         for entry in &append.entries {
-            let at = EntryId {
-                index: entry.index,
-                term: entry.term,
-            };
-            self.raw
-                .mut_store()
-                .stage(at, entry.kind, entry.payload.clone());
+            let store = self.raw.mut_store();
+            store.stage(entry.id(), entry.kind, entry.payload.clone());
         }
         let log = &self.raw.raft.raft_log;
         let matches = log.match_term(append.prev_index, append.prev_term);
@@ -167,10 +157,14 @@ impl Driver {
 
     /// Tells the leader of an older term the present one: it reads nothing else of the answer.
     fn refuse_old_leader(&mut self, from: u64, position: u64) {
+        self.refuse(from, position, 0);
+    }
+
+    fn refuse(&mut self, from: u64, position: u64, last_index: u64) {
         let result = AppendEntriesResult {
             term: self.raw.raft.term,
             rejected: position.max(1),
-            last_index: 0,
+            last_index,
             echo: Some(Echo::default()),
         };
         self.send_when_durable(from, Message::AppendEntriesResult(result));
@@ -249,12 +243,9 @@ impl Driver {
     }
 
     fn forget_installed_snapshot(&mut self, from: u64) {
-        let installing = self
-            .raw
-            .raft
-            .prs()
-            .get(from)
-            .is_some_and(|progress| progress.state == raft::ProgressState::Snapshot);
+        let progress = self.raw.raft.prs().get(from);
+        let installing =
+            progress.is_some_and(|progress| progress.state == raft::ProgressState::Snapshot);
         if let Some(peer) = self.peers.get_mut(&from).filter(|_| !installing) {
             peer.snapshot = None;
         }
@@ -342,13 +333,7 @@ impl Driver {
         if self.failed || term != self.raw.raft.term || self.leadership.is_some() {
             return;
         }
-        let result = AppendEntriesResult {
-            term,
-            rejected: index.max(1),
-            last_index: self.last_index(),
-            echo: Some(Echo::default()),
-        };
-        self.send_when_durable(from, Message::AppendEntriesResult(result));
+        self.refuse(from, index, self.last_index());
         self.drain();
     }
 
@@ -371,12 +356,8 @@ impl Driver {
         if is_valid {
             self.end_lease();
             self.campaigns += 1;
-            self.step(translate::base(
-                MessageType::MsgTimeoutNow,
-                from,
-                self.options.id,
-                term,
-            ));
+            let kind = MessageType::MsgTimeoutNow;
+            self.step(translate::base(kind, from, self.options.id, term));
         }
     }
 
@@ -424,9 +405,8 @@ fn check(message: &Message, from: u64) -> Result<(), ReceiveError> {
         Message::InstallSnapshot { meta, .. } => {
             refuse_unless(meta.index > 0, "a snapshot without entries")?;
             position(meta.index, meta.term, now)?;
-            let role = dq_wire::Role::Voter;
-            let voters = meta.configuration.servers.iter().any(|s| s.role == role);
-            refuse_unless(voters, "a snapshot without voters")?;
+            let has_voters = voters(&meta.configuration).next().is_some();
+            refuse_unless(has_voters, "a snapshot without voters")?;
             refuse_unless(
                 meta.configuration_index <= meta.index,
                 "a configuration to come",

@@ -1,9 +1,9 @@
 //! Snapshots that this node has taken, and those that it sends.
 
-use super::{Driver, Effect};
+use super::Driver;
 use crate::log::cache::Trailing;
 use crate::translate::{INSTALL_TIMEOUT_MS, PeerState};
-use crate::types::{DiskOp, Persist, SnapshotMeta};
+use crate::types::{DiskOp, SnapshotMeta};
 
 impl Driver {
     /// Reports a snapshot that this node has taken of everything up to `meta.index`. Entries up to it are dropped, here
@@ -23,14 +23,11 @@ impl Driver {
             needed = needed.filter(|_| self.peers.values().all(reads));
         }
         let kept = self.raw.mut_store().compact(meta, trailing, needed);
-        let id = self.next_persist;
-        self.next_persist += 1;
         // Entries that followers can still ask for stay on disk, and no others.
-        let ops = vec![DiskOp::Prune {
+        self.persist(vec![DiskOp::Prune {
             snapshot_index,
             trailing: kept.map_or(trailing.entries, |after| snapshot_index - after),
-        }];
-        self.effects.push(Effect::Persist(Persist { id, ops }));
+        }]);
     }
 
     /// Reports progress of a snapshot: more of it has been written to the peer's connection, or all of it has, and the
@@ -56,11 +53,8 @@ impl Driver {
     /// Reports that the peer has read all of a snapshot and closed the connection, or that it could not be sent.
     pub fn snapshot_sent(&mut self, to: u64, ok: bool) {
         let deadline = self.clock.now() + INSTALL_TIMEOUT_MS;
-        let Some(send) = self
-            .peers
-            .get_mut(&to)
-            .and_then(|peer| peer.snapshot.as_mut())
-        else {
+        let peer = self.peers.get_mut(&to);
+        let Some(send) = peer.and_then(|peer| peer.snapshot.as_mut()) else {
             return;
         };
         if ok && !send.refused {

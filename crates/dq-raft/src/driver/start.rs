@@ -3,19 +3,18 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-use bytes::Bytes;
-use dq_wire::{Configuration, EntryKind, Role, Server};
+use dq_wire::EntryKind;
 use raft::eraftpb::HardState;
 use raft::{Config, RaftState, RawNode};
 
 use super::{
     Bounds, Driver, Options, decode_change, disk, inquiry, lease, log, lost_log, read_index, time,
 };
-use crate::log::cache::{EntryId, LogCache};
-use crate::membership::{Membership, TrackerTarget};
+use crate::log::cache::LogCache;
+use crate::membership::{Membership, TrackerTarget, sole_voter};
 use crate::message::{AppendEntries, Stamp};
 use crate::translate;
-use crate::types::{LogEntry, Payload, Recovered, SnapshotMeta};
+use crate::types::{LogEntry, Recovered, SnapshotMeta};
 
 /// The reason why a driver cannot be made.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,22 +129,9 @@ impl Driver {
             return false;
         }
         let (id, term) = (self.options.id, self.raw.raft.term.max(1));
-        let servers = vec![Server {
-            id,
-            address: address.to_owned(),
-            role: Role::Voter,
-        }];
-        let mut bytes = Vec::new();
-        Configuration { servers }.encode(&mut bytes);
-        let entry = LogEntry {
-            index: 1,
-            term,
-            kind: EntryKind::Change,
-            payload: Payload::from(Bytes::from(bytes)),
-        };
-        let at = EntryId { index: 1, term };
+        let entry = LogEntry::change(1, term, &sole_voter(id, address));
         let staged = entry.payload.clone();
-        self.raw.mut_store().stage(at, entry.kind, staged);
+        self.raw.mut_store().stage(entry.id(), entry.kind, staged);
         let append = AppendEntries {
             term,
             prev_index: 0,

@@ -4,6 +4,7 @@ use dq_wire::{Configuration, Role};
 use raft::StateRole;
 
 use super::{Driver, Leadership};
+use crate::membership::voters;
 use crate::translate::PeerState;
 
 /// The present role of a node.
@@ -136,15 +137,7 @@ impl Driver {
 
     /// Returns true if this node is the only voter of the configuration in effect.
     pub fn is_sole_voter(&self) -> bool {
-        let mut voters = self
-            .configuration()
-            .servers
-            .iter()
-            .filter(|s| s.role == Role::Voter);
-        voters
-            .next()
-            .is_some_and(|voter| voter.id == self.options.id)
-            && voters.next().is_none()
+        voters(self.configuration()).eq([self.options.id])
     }
 
     /// Returns true while leadership is being transferred. Nothing can be proposed then.

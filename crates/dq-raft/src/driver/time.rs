@@ -5,10 +5,10 @@
 //! handled, but never across such a tick: messages that have arrived go before an election that is due in the same
 //! turn.
 
-use dq_wire::Role;
 use raft::StateRole;
 
 use super::{Driver, DriverError, Options};
+use crate::membership::is_voter;
 
 /// Longest election timeout that is accepted, ms: a day.
 const ELECTION_MS_MAX: u64 = 24 * 3600 * 1000;
@@ -203,8 +203,7 @@ impl Driver {
     /// elected it steps down as soon as the change commits.
     fn is_electable(&self) -> bool {
         let before = self.membership.previous();
-        let voted = before.and_then(|configuration| configuration.server(self.options.id));
-        self.raw.raft.promotable() || voted.is_some_and(|server| server.role == Role::Voter)
+        self.raw.raft.promotable() || before.is_some_and(|before| is_voter(before, self.options.id))
     }
 
     fn campaign(&mut self) {

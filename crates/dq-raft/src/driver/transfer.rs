@@ -1,8 +1,7 @@
 //! Transfers of leadership: the leader releases its leases, and then asks the target to stand.
 
-use dq_wire::Role;
-
 use super::{ChangeError, Driver, Effect};
+use crate::membership::{is_voter, voters};
 
 /// The transfer of leadership that is under way.
 #[derive(Clone, Copy)]
@@ -49,15 +48,12 @@ impl Driver {
             return Err(ChangeError::NotLeader);
         }
         if id != 0 {
-            let server = self.configuration().server(id).ok_or(ChangeError::BadId)?;
-            let is_other_voter = id != self.options.id && server.role == Role::Voter;
+            let is_other_voter = id != self.options.id && is_voter(self.configuration(), id);
             return is_other_voter.then_some(id).ok_or(ChangeError::BadId);
         }
-        let servers = self.configuration().servers.iter();
-        servers
-            .filter(|server| server.role == Role::Voter && server.id != self.options.id)
-            .max_by_key(|server| (self.contacts.get(&server.id), self.matched(server.id)))
-            .map(|server| server.id)
+        voters(self.configuration())
+            .filter(|id| *id != self.options.id)
+            .max_by_key(|id| (self.contacts.get(id), self.matched(*id)))
             .ok_or(ChangeError::NotFound)
     }
 

@@ -39,11 +39,12 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use bytes::Bytes;
+use dq_wire::{BARRIER_PAYLOAD, EntryKind};
 use raft::eraftpb::Entry;
 use raft::storage::RaftState;
 
 use crate::types::{LogEntry, Payload, SnapshotMeta};
-use dq_wire::EntryKind;
 
 mod storage;
 
@@ -127,11 +128,7 @@ impl LogCache {
         let mut entries = VecDeque::from(entries);
         let base = match entries.front() {
             Some(first) if first.index <= at_snapshot.index && first.index > 1 => {
-                let first = entries.pop_front().expect("just looked at");
-                EntryId {
-                    index: first.index,
-                    term: first.term,
-                }
+                entries.pop_front().expect("just looked at").id()
             }
             Some(first) if first.index == 1 => EntryId::default(),
             _ => at_snapshot,
@@ -280,7 +277,10 @@ impl LogCache {
         let (kind, payload) = match self.staged.remove(&at) {
             Some(staged) => staged,
             // raft-rs makes one entry by itself, the first of a term.
-            None if entry.context.is_empty() => (EntryKind::Barrier, barrier_payload()),
+            None if entry.context.is_empty() => (
+                EntryKind::Barrier,
+                Bytes::from_static(&BARRIER_PAYLOAD).into(),
+            ),
             None => {
                 let have = self.get(at.index).filter(|have| have.term == at.term)?;
                 (have.kind, have.payload)
@@ -478,6 +478,13 @@ impl LogCache {
     }
 }
 
+impl LogEntry {
+    pub(crate) fn id(&self) -> EntryId {
+        let (index, term) = (self.index, self.term);
+        EntryId { index, term }
+    }
+}
+
 impl SnapshotMeta {
     fn id(&self) -> EntryId {
         EntryId {
@@ -495,11 +502,6 @@ pub(crate) fn handle(index: u64, term: u64, kind: EntryKind) -> Entry {
         context: vec![kind as u8].into(),
         ..Entry::default()
     }
-}
-
-/// Returns the bytes of a barrier: one zero word, as in C dqlite.
-pub(crate) fn barrier_payload() -> Payload {
-    Payload::from(bytes::Bytes::from_static(&[0; 8]))
 }
 
 /// Bytes of an entry on the wire besides its payload.

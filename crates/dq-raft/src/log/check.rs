@@ -215,17 +215,10 @@ impl Report {
 
     /// Returns true if nothing is damaged and a node would start.
     pub fn is_sound(&self) -> bool {
-        self.metadata
-            .iter()
-            .all(|metadata| metadata.content.is_ok())
-            && self
-                .snapshots
-                .iter()
-                .all(|snapshot| snapshot.members.is_ok() && snapshot.data.is_ok())
-            && self
-                .segments
-                .iter()
-                .all(|segment| segment.problem.is_none())
+        let is_whole = |s: &SnapshotReport| s.members.is_ok() && s.data.is_ok();
+        self.metadata.iter().all(|file| file.content.is_ok())
+            && self.snapshots.iter().all(is_whole)
+            && self.segments.iter().all(|file| file.problem.is_none())
             && matches!(self.start, StartReport::Starts { .. })
     }
 }
@@ -327,17 +320,7 @@ fn check_closed<D: Disk>(
     segment: Segment,
     size: u64,
 ) -> Result<SegmentReport, DiskError> {
-    let mut report = SegmentReport {
-        file: FileName::ClosedSegment {
-            first: segment.first,
-            last: segment.last,
-        }
-        .to_string(),
-        size,
-        entries: 0,
-        terms: None,
-        problem: None,
-    };
+    let mut report = SegmentReport::new(segment.file_name(), size);
     match read_closed_segment(disk, segment, Suspect::None) {
         Ok(entries) => report.describe(&entries),
         Err(RecoverError::Disk(error)) => return Err(error),
@@ -348,13 +331,7 @@ fn check_closed<D: Disk>(
 
 fn check_open<D: Disk>(disk: &D, file: String, size: u64) -> Result<SegmentReport, DiskError> {
     let content = Bytes::from(disk.read(&file, format::SEGMENT_SIZE_MAX)?);
-    let mut report = SegmentReport {
-        file,
-        size,
-        entries: 0,
-        terms: None,
-        problem: None,
-    };
+    let mut report = SegmentReport::new(file, size);
     match format::decode_segment(&content, 0) {
         Ok(decoded) => {
             report.describe(&decoded.entries);
@@ -370,6 +347,16 @@ fn check_open<D: Disk>(disk: &D, file: String, size: u64) -> Result<SegmentRepor
 }
 
 impl SegmentReport {
+    fn new(file: String, size: u64) -> SegmentReport {
+        SegmentReport {
+            file,
+            size,
+            entries: 0,
+            terms: None,
+            problem: None,
+        }
+    }
+
     fn describe(&mut self, entries: &[LogEntry]) {
         let terms = || entries.iter().map(|entry| entry.term);
         self.entries = entries.len() as u64;

@@ -9,20 +9,20 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-use bytes::Bytes;
+use dq_wire::Configuration;
 use dq_wire::disk::names::{FileName, LOCK_FILE};
 use dq_wire::disk::snapshot_meta;
-use dq_wire::{Configuration, Role, Server};
 use nix::unistd::{AccessFlags, access};
 
-use crate::disk::{Disk, DiskError};
+use crate::disk::{Disk, DiskError, remove_if_present};
 use crate::fs::{FsDisk, View};
 use crate::log::execute::{encode_segment, put_file};
 use crate::log::identity::IDENTITY_FILE;
 use crate::log::lost;
 use crate::log::recover::{RecoverError, RecoverOptions, analyze, recover, recover_after};
 use crate::log::writer::LogWriter;
-use crate::types::{DiskOp, EntryKind, LogEntry, Persist, Recovered};
+use crate::membership::{sole_voter, voters};
+use crate::types::{DiskOp, LogEntry, Persist, Recovered};
 
 /// A locked data directory.
 ///
@@ -172,14 +172,9 @@ impl<D: Disk> DataDir<D> {
         if recovered.term != 0 || !is_empty {
             return Ok(Bootstrap::AlreadyThere);
         }
-        let servers = vec![Server {
-            id,
-            address: address.to_owned(),
-            role: Role::Voter,
-        }];
         // The log first: with metadata and no log this node would wait for ever to be added. A log
         // without metadata is begun again.
-        self.put_configuration(1, 1, &Configuration { servers })?;
+        self.put_configuration(1, 1, &sole_voter(id, address))?;
         let ops = vec![DiskOp::HardState { term: 1, vote: 0 }];
         writer.write(&[Persist { id: 1, ops }])?;
         Ok(Bootstrap::Done)
@@ -229,10 +224,8 @@ impl<D: Disk> DataDir<D> {
         let index = writer.last_index() + 1;
         writer.close()?;
         // The directory will be copied for the other members.
-        match self.disk.remove(IDENTITY_FILE) {
-            Err(error) if !error.is_not_found() => return Err(error.into()),
-            _ => lost::store(&self.disk, None)?,
-        }
+        remove_if_present(&self.disk, IDENTITY_FILE)?;
+        lost::store(&self.disk, None)?;
         self.put_configuration(index, recovered.term, configuration)?;
         Ok((index, recovered.term))
     }
@@ -243,14 +236,7 @@ impl<D: Disk> DataDir<D> {
         term: u64,
         configuration: &Configuration,
     ) -> Result<(), DiskError> {
-        let mut payload = Vec::new();
-        configuration.encode(&mut payload);
-        let entry = LogEntry {
-            index,
-            term,
-            kind: EntryKind::Change,
-            payload: Bytes::from(payload).into(),
-        };
+        let entry = LogEntry::change(index, term, configuration);
         let name = FileName::ClosedSegment {
             first: index,
             last: index,
@@ -277,7 +263,7 @@ pub fn check_members(configuration: &Configuration) -> Result<(), &'static str> 
     if addresses.contains("") {
         return Err("a member has no address");
     }
-    if !servers.iter().any(|server| server.role == Role::Voter) {
+    if voters(configuration).next().is_none() {
         return Err("no member is a voter");
     }
     if !snapshot_meta::fits(configuration) {
@@ -355,19 +341,11 @@ impl std::error::Error for OpenError {}
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::sim_disk::{Fault, Loss, SimDisk};
+    use dq_wire::{EntryKind, Role};
 
-    fn members(members: &[(u64, &str, Role)]) -> Configuration {
-        let servers = members.iter().map(|&(id, address, role)| Server {
-            id,
-            address: address.to_owned(),
-            role,
-        });
-        Configuration {
-            servers: servers.collect(),
-        }
-    }
+    use super::*;
+    use crate::kit::{command, entry, members};
+    use crate::sim_disk::{Fault, Loss, SimDisk};
 
     #[test]
     fn a_bootstrapped_directory_has_the_same_bytes_as_in_c_dqlite() {
@@ -451,13 +429,7 @@ mod tests {
             dir.bootstrap(1, "1", &options).unwrap();
             let (_, mut writer) = dir.recover(&options).unwrap();
             writer.prepare().unwrap();
-            let entry = LogEntry {
-                index: 2,
-                term: 1,
-                kind: EntryKind::Barrier,
-                payload: Bytes::from_static(&[0; 8]).into(),
-            };
-            let entries = vec![entry];
+            let entries = vec![entry(2, 1, EntryKind::Barrier, command(0))];
             let ops = vec![DiskOp::Append { entries }];
             writer.write(&[Persist { id: 1, ops }]).unwrap();
             drop((writer, dir));

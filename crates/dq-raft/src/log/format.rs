@@ -209,18 +209,10 @@ mod tests {
 
     #[test]
     fn the_configuration_of_a_snapshot_is_not_later_than_its_last_entry() {
-        let server = dq_wire::Server {
-            id: 1,
-            address: "a".into(),
-            role: dq_wire::Role::Voter,
-        };
-        let configuration = dq_wire::Configuration {
-            servers: vec![server],
-        };
         for (stored, read) in [(7, 7), (9, 9), (u64::MAX, 9)] {
             let file = SnapshotMetaFile {
                 configuration_index: stored,
-                configuration: configuration.clone(),
+                configuration: crate::kit::voters(1),
             };
             let name = SnapshotName {
                 term: 1,

@@ -11,9 +11,10 @@
 
 use std::fmt::{self, Write as _};
 
-use dq_wire::{Configuration, Role};
+use dq_wire::Configuration;
 
 use crate::disk::{self, Disk, DiskError};
+use crate::membership::voters;
 use crate::types::{EntryKind, Recovered};
 
 /// The file with the id, in decimal.
@@ -156,8 +157,7 @@ pub fn note_move(recovered: &mut Recovered, id: u64, address: &str) -> bool {
     let Some(configuration) = configuration(recovered) else {
         return false;
     };
-    let mut servers = configuration.servers.iter();
-    let has_others = servers.any(|server| server.id != id && server.role == Role::Voter);
+    let has_others = voters(&configuration).any(|voter| voter != id);
     let us = configuration.server(id);
     let has_moved = has_others && us.is_some_and(|server| server.address != address);
     if has_moved {
@@ -216,42 +216,24 @@ pub fn objection(
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use dq_wire::Server;
+    use dq_wire::Role;
 
     use super::*;
+    use crate::kit::{members, snapshot};
     use crate::sim_disk::SimDisk;
-    use crate::types::{LogEntry, SnapshotMeta};
-
-    fn members(servers: &[(u64, &str)]) -> Configuration {
-        let servers = servers.iter().map(|(id, address)| Server {
-            id: *id,
-            address: (*address).to_owned(),
-            role: Role::Voter,
-        });
-        Configuration {
-            servers: servers.collect(),
-        }
-    }
+    use crate::types::LogEntry;
 
     fn change(index: u64, servers: &[(u64, &str)]) -> LogEntry {
-        let mut payload = Vec::new();
-        members(servers).encode(&mut payload);
-        LogEntry {
-            index,
-            term: 1,
-            kind: EntryKind::Change,
-            payload: Bytes::from(payload).into(),
-        }
+        let voters = servers.iter().map(|&(id, at)| (id, at, Role::Voter));
+        LogEntry::change(index, 1, &members(&voters.collect::<Vec<_>>()))
     }
 
     fn of(vote: u64, entries: Vec<LogEntry>) -> Recovered {
         Recovered {
             term: 3,
             vote,
-            snapshot: None,
             entries,
-            lost_log: None,
+            ..Recovered::default()
         }
     }
 
@@ -357,13 +339,7 @@ mod tests {
         assert_eq!(objection(Some(5), 5, "b", &gone), None);
         // Only a snapshot from before it was added has arrived.
         let joining = Recovered {
-            snapshot: Some(SnapshotMeta {
-                index: 9,
-                term: 2,
-                timestamp: 0,
-                configuration: members(&[(1, "a")]),
-                configuration_index: 1,
-            }),
+            snapshot: Some(snapshot(9, 2, &members(&[(1, "a", Role::Voter)]))),
             ..of(0, Vec::new())
         };
         assert_eq!(objection(None, 5, "b", &joining), None);

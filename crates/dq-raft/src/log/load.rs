@@ -56,23 +56,17 @@ impl Log {
             return Ok(closed.to_vec());
         };
         let (short, long) = (closed[pair], closed[pair + 1]);
+        let refused = |why: &str| {
+            let (short, long) = (short.file_name(), long.file_name());
+            Err(corrupt(&long, format!("segments {short} and {long} {why}")))
+        };
         if let Some(file) = open.first_with_entries() {
-            let detail = format!(
-                "segments {} and {} both exist, and {file} has entries",
-                short.file_name(),
-                long.file_name()
-            );
-            return Err(corrupt(&long.file_name(), detail));
+            return refused(&format!("both exist, and {file} has entries"));
         }
         let kept = read_closed_segment(disk, short, Suspect::None)?;
         let all = read_closed_segment(disk, long, Suspect::None)?;
         if !all.starts_with(&kept) {
-            let detail = format!(
-                "segments {} and {} have different entries",
-                short.file_name(),
-                long.file_name()
-            );
-            return Err(corrupt(&long.file_name(), detail));
+            return refused("have different entries");
         }
         self.notes.push(format!(
             "a truncation after entry {} was cut short: finished",
@@ -346,9 +340,7 @@ pub(crate) fn read_closed_segment<D: Disk>(
 
 pub(crate) fn view_segment_file<D: Disk>(disk: &D, name: &str) -> Result<Bytes, RecoverError> {
     match disk.view(name, format::SEGMENT_SIZE_MAX) {
-        Err(e) if matches!(e.cause, crate::disk::Cause::TooLarge { .. }) => {
-            Err(corrupt(name, format!("segment {name}: {}", e.cause)))
-        }
+        Err(e) if e.is_too_large() => Err(corrupt(name, format!("segment {name}: {}", e.cause))),
         content => Ok(content?),
     }
 }

@@ -44,10 +44,7 @@ pub fn store<D: Disk>(disk: &D, goal: Option<(u64, u64)>) -> Result<(), DiskErro
             let text = format!("{term} {index} {term} {index}\n");
             disk::replace(disk, LOST_LOG_FILE, text.as_bytes())
         }
-        None => match disk.remove(LOST_LOG_FILE) {
-            Err(error) if !error.is_not_found() => Err(error),
-            _ => disk.sync_directory(),
-        },
+        None => disk::remove_durably(disk, LOST_LOG_FILE),
     }
 }
 

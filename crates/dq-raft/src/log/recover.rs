@@ -40,7 +40,7 @@ use crate::log::execute::execute;
 use crate::log::format;
 use crate::log::load::Log;
 use crate::log::lost;
-use crate::log::plan::{self, FileOp};
+use crate::log::plan::{self, FileOp, Segment};
 use crate::log::set_aside::analyze_or_set_aside;
 use crate::log::survey::Survey;
 use crate::log::writer::{LogFiles, LogWriter};
@@ -272,21 +272,15 @@ impl Analysis {
     }
 
     fn take_log(&mut self, log: Log, survey: &Survey) -> Result<(), RecoverError> {
-        let snapshot = self
-            .recovered
-            .snapshot
-            .as_ref()
-            .map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
+        let snapshot = self.recovered.snapshot.as_ref();
+        let snapshot = snapshot.map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
         self.notes.extend(log.notes);
         self.read.extend(log.read);
         self.doubtful.extend(log.doubtful);
         self.repairs.extend(log.repairs);
         self.files.segments = log.segments;
-        self.files.next_index = self
-            .files
-            .segments
-            .last()
-            .map_or(snapshot.0 + 1, |segment| segment.last + 1);
+        let last = self.files.segments.last().copied();
+        self.files.next_index = last.map_or(snapshot.0, |segment| segment.last) + 1;
         self.recovered.entries = log.entries;
 
         let newest_term = self.recovered.entries.iter().map(|e| e.term).max();
@@ -297,11 +291,7 @@ impl Analysis {
                 self.drop_log(0);
                 return Ok(());
             }
-            let name = self
-                .files
-                .segments
-                .last()
-                .map(|segment| segment.file_name());
+            let name = last.map(Segment::file_name);
             let term = newest_term.unwrap_or_default();
             return Err(older_metadata(&name.unwrap_or_default(), term, self));
         }
@@ -328,12 +318,8 @@ impl Analysis {
     fn check_beginning(&self, survey: &Survey) -> Result<(), RecoverError> {
         match self.recovered.entries.first() {
             Some(first) if first.kind != EntryKind::Change => {
-                let file = self
-                    .files
-                    .segments
-                    .first()
-                    .map(|segment| segment.file_name());
-                let file = file.unwrap_or_default();
+                let segment = self.files.segments.first().copied();
+                let file = segment.map(Segment::file_name).unwrap_or_default();
                 let detail = format!(
                     "segment {file} does not begin with a configuration{}",
                     survey.what_is_missing()
@@ -422,7 +408,7 @@ pub fn read_snapshot_meta<D: Disk>(
 ) -> Result<SnapshotMeta, RecoverError> {
     let file = FileName::SnapshotMeta(name).to_string();
     let content = match disk.read(&file, format::SNAPSHOT_META_SIZE_MAX) {
-        Err(e) if matches!(e.cause, crate::disk::Cause::TooLarge { .. }) => {
+        Err(e) if e.is_too_large() => {
             return Err(corrupt(&file, format!("load {file}: {}", e.cause)));
         }
         content => content?,

@@ -26,7 +26,7 @@ use dq_wire::disk::names::{self, FileName};
 use dq_wire::disk::snapshot_meta;
 use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
 
-use crate::disk::{Disk, DiskError};
+use crate::disk::{Disk, DiskError, remove_if_present};
 use crate::log::execute::write_new;
 use crate::log::format;
 use crate::types::SnapshotMeta;
@@ -201,9 +201,8 @@ impl<D: Disk> SnapshotWriter<D> {
 pub fn discard_snapshot<D: Disk>(disk: &D, meta: &SnapshotMeta) {
     let files = format::snapshot_files(format::snapshot_name(meta));
     for file in [files.data, files.meta] {
-        match disk.remove(&names::temporary(&file)) {
-            Err(error) if !error.is_not_found() => ::log::warn!("{error}"),
-            _ => {}
+        if let Err(error) = remove_if_present(disk, &names::temporary(&file)) {
+            ::log::warn!("{error}");
         }
     }
 }

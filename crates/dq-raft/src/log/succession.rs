@@ -39,13 +39,6 @@ fn read<D: Disk>(disk: &D, name: &str) -> Result<Option<String>, DiskError> {
     }
 }
 
-fn remove<D: Disk>(disk: &D, name: &str) -> Result<(), DiskError> {
-    match disk.remove(name) {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => disk.sync_directory(),
-    }
-}
-
 /// Returns the reason why no node starts on the directory; `None` if one may.
 ///
 /// # Errors
@@ -93,7 +86,7 @@ pub fn renew<D: Disk>(disk: &D) -> Result<bool, DiskError> {
         }
     }
     disk.sync_directory()?;
-    remove(disk, RENEW_FILE)?;
+    disk::remove_durably(disk, RENEW_FILE)?;
     Ok(true)
 }
 
@@ -121,27 +114,17 @@ pub fn replace_members<D: Disk>(
     let entry = dir.force_configuration(members, options)?;
     let cluster = ClusterId::after_recovery(ClusterId::read(disk)?, random);
     cluster.write(disk)?;
-    remove(disk, ENDED_FILE)?;
+    disk::remove_durably(disk, ENDED_FILE)?;
     Ok(entry)
 }
 
 #[cfg(test)]
 mod tests {
-    use dq_wire::{Role, Server};
+    use dq_wire::Role;
 
     use super::*;
+    use crate::kit::configuration;
     use crate::sim_disk::SimDisk;
-
-    fn voters(ids: &[u64]) -> Configuration {
-        let servers = ids.iter().map(|id| Server {
-            id: *id,
-            address: id.to_string(),
-            role: Role::Voter,
-        });
-        Configuration {
-            servers: servers.collect(),
-        }
-    }
 
     #[test]
     fn a_recovery_leaves_out_the_other_members_and_names_the_cluster() {
@@ -150,7 +133,8 @@ mod tests {
         let options = RecoverOptions::default();
         dir.bootstrap(1, "1", &options).unwrap();
         let recover = |ids: &[u64], random| {
-            replace_members(&dir, &voters(ids), random, &options).unwrap();
+            let voters: Vec<_> = ids.iter().map(|id| (*id, Role::Voter)).collect();
+            replace_members(&dir, &configuration(&voters), random, &options).unwrap();
             let cluster = ClusterId::read(&disk).unwrap().expect("it has a name");
             (left_out(&disk).unwrap(), cluster)
         };

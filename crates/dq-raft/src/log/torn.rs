@@ -66,7 +66,6 @@ pub(crate) fn lacks_only_its_head(content: &[u8], used: usize) -> bool {
     first_sector.iter().any(|byte| *byte != 0) || batch_follows(content, head, used)
 }
 
-/// Where the header that begins at `start` ends according to its count of entries, or its count, if
 /// Returns the end of the header that begins at `start` according to its count of entries, or of its count, if that
 /// cannot be true. `None` if the segment ends before.
 fn header_end(content: &[u8], start: usize) -> Option<usize> {

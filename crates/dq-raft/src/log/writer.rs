@@ -180,12 +180,7 @@ impl<D: Disk> LogWriter<D> {
     /// If the log ends before the snapshot: it was not taken from what this log says.
     pub fn publish_snapshot(&mut self, meta: &SnapshotMeta) -> Result<Published, DiskError> {
         let name = format::snapshot_name(meta);
-        if self
-            .files
-            .snapshots
-            .last()
-            .is_some_and(|newest| newest.index > name.index)
-        {
+        if self.snapshot_index() > name.index {
             let files = format::snapshot_files(name);
             self.guarded(|writer| {
                 writer.disk.remove(&names::temporary(&files.data))?;
@@ -398,7 +393,7 @@ impl<D: Disk> LogWriter<D> {
         if from >= self.files.next_index {
             return Ok(());
         }
-        let snapshot_index = self.files.snapshots.last().map_or(0, |s| s.index);
+        let snapshot_index = self.snapshot_index();
         assert!(from > snapshot_index, "snapshots are never truncated");
         self.close_segment()?;
         let plan = plan::truncate(&self.files.segments, from);
@@ -425,6 +420,11 @@ impl<D: Disk> LogWriter<D> {
         self.prune(name.index, 0)
     }
 
+    /// Returns the index of the newest snapshot; 0 without one.
+    fn snapshot_index(&self) -> u64 {
+        self.files.snapshots.last().map_or(0, |s| s.index)
+    }
+
     /// Adds a snapshot, which is the newest now: those that would stand before it have been removed.
     fn add_snapshot(&mut self, name: SnapshotName) {
         self.files.snapshots.retain(|other| *other < name);
@@ -432,18 +432,14 @@ impl<D: Disk> LogWriter<D> {
     }
 
     fn prune(&mut self, snapshot_index: u64, trailing: u64) -> Result<(), DiskError> {
-        let newest = self.files.snapshots.last().map_or(0, |s| s.index);
+        let newest = self.snapshot_index();
         assert!(snapshot_index <= newest, "only a snapshot replaces entries");
-        let files = &self.files;
+        let files = &mut self.files;
         let plan = plan::prune(&files.segments, &files.snapshots, snapshot_index, trailing);
         execute(&self.disk, &plan.ops)?;
-        self.files.segments = plan.segments;
-        let old = self
-            .files
-            .snapshots
-            .len()
-            .saturating_sub(plan::SNAPSHOTS_KEPT);
-        self.files.snapshots.drain(..old);
+        files.segments = plan.segments;
+        let old = files.snapshots.len().saturating_sub(plan::SNAPSHOTS_KEPT);
+        files.snapshots.drain(..old);
         Ok(())
     }
 }

@@ -2,6 +2,20 @@
 
 use super::*;
 
+impl SimFile {
+    fn new(inode: usize, name: &str) -> SimFile {
+        SimFile {
+            inode,
+            name: name.to_owned(),
+            locked: None,
+        }
+    }
+}
+
+fn os_error(operation: Operation, name: &str, errno: i32) -> DiskError {
+    DiskError::new(operation, name, Cause::Os(errno))
+}
+
 impl SimDisk {
     /// Runs one counted operation. `act` adds it to the pending ones.
     fn operate(
@@ -13,7 +27,7 @@ impl SimDisk {
         let mut state = self.state();
         let number = state.operations;
         state.operations += 1;
-        let failed = |errno| Err(DiskError::new(operation, name, Cause::Os(errno)));
+        let failed = |errno| Err(os_error(operation, name, errno));
         if state.power_is_off {
             return failed(libc_errno::EIO);
         }
@@ -67,16 +81,8 @@ impl Disk for SimDisk {
 
     fn open(&self, name: &str) -> Result<SimFile, DiskError> {
         match self.state().names.get(name) {
-            Some(inode) => Ok(SimFile {
-                inode: *inode,
-                name: name.to_owned(),
-                locked: None,
-            }),
-            None => Err(DiskError::new(
-                Operation::Open,
-                name,
-                Cause::Os(libc_errno::ENOENT),
-            )),
+            Some(inode) => Ok(SimFile::new(*inode, name)),
+            None => Err(os_error(Operation::Open, name, libc_errno::ENOENT)),
         }
     }
 
@@ -94,11 +100,7 @@ impl Disk for SimDisk {
             });
             Ok(())
         })?;
-        Ok(SimFile {
-            inode,
-            name: name.to_owned(),
-            locked: None,
-        })
+        Ok(SimFile::new(inode, name))
     }
 
     fn lock(&self, name: &str) -> Result<SimFile, DiskError> {
@@ -109,11 +111,7 @@ impl Disk for SimDisk {
         let mut state = self.state();
         let held = state.locks.entry(name.to_owned()).or_default();
         if Arc::strong_count(held) > 1 {
-            return Err(DiskError::new(
-                Operation::Lock,
-                name,
-                Cause::Os(libc_errno::EWOULDBLOCK),
-            ));
+            return Err(os_error(Operation::Lock, name, libc_errno::EWOULDBLOCK));
         }
         file.locked = Some(held.clone());
         Ok(file)
@@ -124,10 +122,7 @@ impl Disk for SimDisk {
             let current = state.inodes[file.inode].current.len() as u64;
             if current < size {
                 state.charge(size - current)?;
-                state.change(Change::Resize {
-                    inode: file.inode,
-                    size,
-                });
+                state.resize(file.inode, size);
             }
             Ok(())
         })
@@ -199,10 +194,7 @@ impl Disk for SimDisk {
 
     fn truncate(&self, file: &SimFile, size: u64) -> Result<(), DiskError> {
         self.operate(Operation::Truncate, &file.name, |state| {
-            state.change(Change::Resize {
-                inode: file.inode,
-                size,
-            });
+            state.resize(file.inode, size);
             Ok(())
         })
     }

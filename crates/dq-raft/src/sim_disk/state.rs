@@ -100,16 +100,16 @@ impl State {
         }
     }
 
+    pub(super) fn resize(&mut self, inode: usize, size: u64) {
+        self.change(Change::Resize { inode, size });
+    }
+
     /// Takes the writes to a file since its last sync for durable, though only some of their pages are.
     pub(super) fn lose_writes(&mut self, file: usize) {
         let seed = self.operations << 32;
         let is_hit =
-            |change: &Change| matches!(change, Change::Write { inode, .. } if *inode == file);
-        let (hit, others) = std::mem::take(&mut self.pending)
-            .into_iter()
-            .partition(is_hit);
-        self.pending = others;
-        let hit: Vec<Change> = hit;
+            |change: &mut Change| matches!(change, Change::Write { inode, .. } if *inode == file);
+        let hit: Vec<Change> = self.pending.extract_if(.., is_hit).collect();
         let Inode { durable, lost, .. } = &mut self.inodes[file];
         for change in hit {
             let Change::Write { offset, bytes, .. } = change else {
@@ -139,10 +139,7 @@ impl State {
         let end = offset + bytes.len();
         let mut content = self.inodes[file.inode].current.to_vec();
         if content.len() < end {
-            self.change(Change::Resize {
-                inode: file.inode,
-                size: end as u64,
-            });
+            self.resize(file.inode, end as u64);
             content.resize(end, 0);
         }
         let is_no_loss = content[offset..end] == *bytes;
@@ -159,23 +156,18 @@ impl State {
         let mut landed_in = String::new();
         if !places.is_empty() {
             let (name, inode) = places[below(places.len())];
-            let Inode {
-                durable,
-                current,
-                is_damaged,
-                ..
-            } = &mut self.inodes[*inode];
-            let mut sector = below(durable.len().div_ceil(SECTOR));
+            let hit = &mut self.inodes[*inode];
+            let mut sector = below(hit.durable.len().div_ceil(SECTOR));
             if *inode == file.inode && sector == first {
                 sector += 1;
             }
-            for content in [durable, current] {
+            for content in [&mut hit.durable, &mut hit.current] {
                 let content = Arc::make_mut(content);
                 let start = (sector * SECTOR).min(content.len());
                 let size = sectors.len().min(content.len() - start);
                 content[start..start + size].copy_from_slice(&sectors[..size]);
             }
-            *is_damaged = true;
+            hit.is_damaged = true;
             landed_in = name.to_string();
         }
         self.inodes[file.inode].is_damaged = true;
@@ -338,10 +330,7 @@ pub(super) fn tear(content: &mut Vec<u8>, offset: usize, bytes: &[u8], random: &
             _ => random.word().is_multiple_of(2),
         };
         if keep {
-            if content.len() < sector_end {
-                content.resize(sector_end, 0);
-            }
-            content[at..sector_end].copy_from_slice(&bytes[at - offset..sector_end - offset]);
+            put(content, at, &bytes[at - offset..sector_end - offset]);
             reached = sector_end;
         }
         at = sector_end;

@@ -146,12 +146,9 @@ fn a_transfer_makes_the_target_leader_and_reports_success() {
     cluster.run(50);
     let leader = cluster.leader().expect("elected");
     let to = leader % 3 + 1;
-    assert_eq!(
-        cluster.with(leader, |driver, now| driver.transfer(now, to)),
-        Some(Ok(()))
-    );
-    let again = cluster.with(leader, |driver, now| driver.transfer(now, to));
-    assert_eq!(again, Some(Err(ChangeError::NotLeader)));
+    let mut transfer = || cluster.with(leader, |driver, now| driver.transfer(now, to));
+    assert_eq!(transfer(), Some(Ok(())));
+    assert_eq!(transfer(), Some(Err(ChangeError::NotLeader)));
     assert!(cluster.run_until(100, |n| n.leader() == Some(to)));
     cluster.run(2);
     let ends = ["transfers", "failed transfers", "changes", "failed changes"];

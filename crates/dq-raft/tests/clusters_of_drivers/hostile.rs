@@ -18,37 +18,27 @@ fn number(random: &mut Rng) -> u64 {
     }
 }
 
+/// Returns `usual` in so many of a hundred cases, and else any number.
+fn mostly(random: &mut Rng, percent: usize, usual: impl FnOnce(&mut Rng) -> u64) -> u64 {
+    if random.percent(percent) {
+        usual(random)
+    } else {
+        number(random)
+    }
+}
+
 fn message(random: &mut Rng, driver: &Driver) -> Message {
-    let term = if random.percent(60) {
-        driver.term() + random.below(2)
-    } else {
-        number(random)
-    };
-    let index = if random.percent(60) {
-        driver.last_index().saturating_sub(random.below(4))
-    } else {
-        number(random)
-    };
-    let at = driver.term_at(index);
-    let prev_term = if random.percent(70) {
-        at.unwrap_or(0)
-    } else {
-        number(random)
-    };
+    let (present, last) = (driver.term(), driver.last_index());
+    let term = mostly(random, 60, |random| present + random.below(2));
+    let index = mostly(random, 60, |random| last.saturating_sub(random.below(4)));
+    let prev_term = mostly(random, 70, |_| driver.term_at(index).unwrap_or(0));
     match random.below(8) {
         0..=2 => {
             let entries = (0..random.below(4)).map(|i| {
-                let kind = [EntryKind::Command, EntryKind::Barrier, EntryKind::Change]
-                    [random.below(3) as usize];
-                let payload = match kind {
-                    EntryKind::Change => change(&voters(2 + random.below(3))),
-                    _ => command(random.below(3)),
-                };
-                LogEntry {
-                    index: index.wrapping_add(i + 1),
-                    term,
-                    kind,
-                    payload,
+                let index = index.wrapping_add(i + 1);
+                match *random.pick(&[EntryKind::Command, EntryKind::Barrier, EntryKind::Change]) {
+                    EntryKind::Change => change(index, term, &voters(2 + random.below(3))),
+                    kind => entry(index, term, kind, command(random.below(3))),
                 }
             });
             Message::AppendEntries(AppendEntries {
@@ -56,50 +46,29 @@ fn message(random: &mut Rng, driver: &Driver) -> Message {
                 prev_index: index,
                 prev_term,
                 entries: entries.collect(),
-                leader_commit: if random.percent(50) {
-                    0
-                } else {
-                    number(random)
-                },
+                leader_commit: mostly(random, 50, |_| 0),
                 stamp: Stamp {
                     seq: random.below(3) as u32,
                     release: random.percent(20),
                 },
             })
         }
-        3 | 4 => Message::AppendEntriesResult(AppendEntriesResult {
-            term,
-            rejected: if random.percent(50) {
-                0
-            } else {
-                number(random)
-            },
-            last_index: number(random),
-            echo: random.percent(50).then_some(Echo {
-                seq: 1,
-                lease_ms: u32::MAX,
-                ..Echo::default()
-            }),
-        }),
-        5 => Message::RequestVote(RequestVote {
-            term,
-            candidate: 2,
-            last_index: index,
-            last_term: prev_term,
-            disrupt_leader: random.percent(30),
-            pre_vote: random.percent(50),
-        }),
+        3 | 4 => {
+            let (rejected, last_index) = (mostly(random, 50, |_| 0), number(random));
+            let echo = plain_echo(1, u32::MAX).filter(|_| random.percent(50));
+            result(term, rejected, last_index, echo)
+        }
+        5 => {
+            let (disrupt, pre_vote) = (random.percent(30), random.percent(50));
+            ask(2, term, (index, prev_term), pre_vote, disrupt)
+        }
         6 => Message::RequestVoteResult(RequestVoteResult {
             term,
             granted: random.percent(70),
             pre_vote: [None, Some(true), Some(false)][random.below(3) as usize],
             own_term: random.percent(50),
         }),
-        _ if random.percent(50) => Message::TimeoutNow {
-            term,
-            last_index: index,
-            last_term: prev_term,
-        },
+        _ if random.percent(50) => timeout_now(term, index, prev_term),
         _ => {
             let roles = [(2, Role::Voter), (3, Role::Standby), (1, Role::Spare)];
             let index = number(random);
@@ -199,13 +168,8 @@ fn no_messages_make_a_driver_panic_or_revoke_applied_entries() {
                     configuration: configuration.clone(),
                     configuration_index,
                 };
-                driver.snapshot_taken(
-                    meta,
-                    Trailing {
-                        entries: 2,
-                        bytes: 100,
-                    },
-                );
+                let (entries, bytes) = (2, 100);
+                driver.snapshot_taken(meta, Trailing { entries, bytes });
             }
         }
     }

@@ -29,6 +29,8 @@ const LIMITS: [u64; 17] = [
 /// An id that is in no configuration.
 const STRANGER: u64 = 99;
 
+const ALL: [u64; 3] = [1, 2, 3];
+
 /// A number in a message.
 enum Number<'a> {
     Long(&'a mut u64),
@@ -119,37 +121,15 @@ fn numbers(message: &mut Message) -> Vec<Number<'_>> {
 
 /// Returns messages that fit a log that ends at `last`, of a term that no node is in.
 fn messages(from: u64, term: u64, last: (u64, u64)) -> Vec<Message> {
-    let vote = |pre_vote: bool| {
-        Message::RequestVote(RequestVote {
-            term,
-            candidate: from,
-            last_index: last.0,
-            last_term: last.1,
-            disrupt_leader: !pre_vote,
-            pre_vote,
-        })
-    };
-    let refusal = |pre_vote| {
-        Message::RequestVoteResult(RequestVoteResult {
-            term,
-            granted: false,
-            pre_vote: Some(pre_vote),
-            own_term: true,
-        })
-    };
-    let echo = Some(Echo {
-        seq: 1,
-        lease_ms: 1,
-        ..Echo::default()
-    });
+    let echo = plain_echo(1, 1);
     vec![
         append(term, last, last.0, &[term]),
         result(last.1, 0, last.0, echo),
         result(last.1, last.0, last.0, echo),
-        vote(false),
-        vote(true),
-        refusal(false),
-        refusal(true),
+        ask(from, term, last, false, true),
+        ask(from, term, last, true, false),
+        refusal(term, false),
+        refusal(term, true),
         install(term, &snapshot(last.0, last.1, &voters(3))),
         timeout_now(last.1, last.0, last.1),
     ]
@@ -170,9 +150,11 @@ fn must_commit(cluster: &mut Cluster, ids: &[u64], when: &str) {
     }
 }
 
-/// Starts three voters, some of them C dqlite nodes.
-fn mixed(c_nodes: &[u64]) -> Cluster {
-    Cluster::new(Plan::calm(3).with_c_nodes(c_nodes), Rng::new(1))
+/// Starts three voters, some of them C dqlite nodes, and has them commit an entry.
+fn working(c_nodes: &[u64]) -> Cluster {
+    let mut cluster = Cluster::new(Plan::calm(3).with_c_nodes(c_nodes), Rng::new(1));
+    must_commit(&mut cluster, &ALL, "at first");
+    cluster
 }
 
 fn restart_all(cluster: &mut Cluster) {
@@ -205,8 +187,7 @@ fn try_limits(from: u64, kind: usize, field: usize, led: bool) {
     for limit in LIMITS {
         for to in (1..=3).filter(|to| *to != from) {
             // Two lies about what is committed could not both be true.
-            let mut cluster = Cluster::of_voters(3, 1);
-            must_commit(&mut cluster, &[1, 2, 3], "at first");
+            let mut cluster = working(&[]);
             let leader = cluster.leader();
             if !led {
                 restart_all(&mut cluster);
@@ -228,17 +209,13 @@ fn try_limits(from: u64, kind: usize, field: usize, led: bool) {
             // A message may also be refused as malformed.
             let _ = cluster.deliver(to, from, message);
             if led && from == STRANGER {
-                must_commit(&mut cluster, &[1, 2, 3], &format!("after {text}"));
+                must_commit(&mut cluster, &ALL, &format!("after {text}"));
                 assert_eq!(cluster.leader(), leader, "{text}");
                 assert_eq!(cluster.driver(to).term(), term, "{text}");
             }
-            must_commit(&mut cluster, &[1, 2, 3], &format!("after {text}"));
+            must_commit(&mut cluster, &ALL, &format!("after {text}"));
             restart_all(&mut cluster);
-            must_commit(
-                &mut cluster,
-                &[1, 2, 3],
-                &format!("after {text} and a restart"),
-            );
+            must_commit(&mut cluster, &ALL, &format!("after {text} and a restart"));
         }
     }
 }
@@ -281,21 +258,12 @@ fn a_sole_voter_follows_a_leader_that_it_does_not_know() {
 }
 
 fn ask_for_term(cluster: &mut Cluster, to: u64, from: u64, term: u64) {
-    let request = RequestVote {
-        term,
-        candidate: from,
-        last_index: 1 << 20,
-        last_term: 1,
-        disrupt_leader: true,
-        pre_vote: false,
-    };
-    let _ = cluster.deliver(to, from, Message::RequestVote(request));
+    let _ = cluster.deliver(to, from, ask(from, term, (1 << 20, 1), false, true));
 }
 
 #[test]
 fn a_node_that_was_away_follows_its_cluster_to_any_term() {
-    let mut cluster = Cluster::of_voters(3, 1);
-    must_commit(&mut cluster, &[1, 2, 3], "at first");
+    let mut cluster = working(&[]);
     cluster.crash(3, true);
     for step in 1..=5 {
         must_commit(&mut cluster, &[1, 2], "at first");
@@ -304,36 +272,27 @@ fn a_node_that_was_away_follows_its_cluster_to_any_term() {
     must_commit(&mut cluster, &[1, 2], "at first");
     assert!(cluster.driver(1).term() > LEAP_END + 5 * STEP);
     cluster.heal();
-    must_commit(&mut cluster, &[1, 2, 3], "at first");
+    must_commit(&mut cluster, &ALL, "at first");
 }
 
 #[test]
 fn nodes_of_c_dqlite_are_followed_to_a_non_members_term() {
     for c_nodes in [&[2][..], &[2, 3]] {
         for term in [(1 << 62) - 1, (1 << 63) - 1, 1 << 63, LEAP_END] {
-            let mut cluster = mixed(c_nodes);
-            must_commit(&mut cluster, &[1, 2, 3], "at first");
+            let mut cluster = working(c_nodes);
             ask_for_term(&mut cluster, 2, STRANGER, term);
-            must_commit(
-                &mut cluster,
-                &[1, 2, 3],
-                &format!("with {c_nodes:?} after term {term}"),
-            );
+            let when = format!("with {c_nodes:?} after term {term}");
+            must_commit(&mut cluster, &ALL, &when);
             assert!(cluster.driver(1).term() >= term);
             restart_all(&mut cluster);
-            must_commit(
-                &mut cluster,
-                &[1, 2, 3],
-                &format!("with {c_nodes:?} after term {term}"),
-            );
+            must_commit(&mut cluster, &ALL, &when);
         }
     }
 }
 
 #[test]
 fn a_node_of_c_dqlite_near_the_last_term_disturbs_no_other() {
-    let mut cluster = mixed(&[2]);
-    must_commit(&mut cluster, &[1, 2, 3], "at first");
+    let mut cluster = working(&[2]);
     ask_for_term(&mut cluster, 2, STRANGER, u64::MAX - STEP);
     must_commit(&mut cluster, &[1, 3], "at first");
     let (leader, term) = (cluster.leader(), cluster.driver(1).term());

@@ -2,22 +2,21 @@
 //! operation of the disk, and every operation failing. Each time the directory opens, and holds
 //! everything that was reported durable.
 
-use std::collections::BTreeMap;
+use std::error::Error;
 use std::io::Read;
 use std::ops::RangeInclusive;
 
 use dq_raft::disk::Disk;
 use dq_raft::fs::FsDisk;
-use dq_raft::log::recover::recover;
 use dq_raft::log::snapshot::SnapshotReader;
 use dq_raft::log::writer::LogWriter;
 use dq_raft::rng::Rng;
 use dq_raft::sim_disk::{Fault, Loss, SimDisk};
 use dq_raft::{DiskOp, LogEntry, Persist, Recovered};
 
-use crate::directories::{
-    append, entry, hard_state, open, options, persist, snapshot_meta, write_snapshot,
-};
+use crate::directories::*;
+
+type Checked = Result<(), Box<dyn Error>>;
 
 /// The expected log.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -110,22 +109,14 @@ fn script(commits: u64, seed: u64) -> Vec<Step> {
                 ];
                 steps.push(Step::write(id, batch));
             }
-            2 if model
-                .entries
-                .last()
-                .is_some_and(|e| e.index > model.snapshot.0 + 3) =>
-            {
+            2 if last > model.snapshot.0 + 3 => {
                 let index = random.between(model.snapshot.0 + 1, last);
                 applied = applied.max(index);
                 let found = model.entries.iter().find(|entry| entry.index == index);
                 let term = found.unwrap().term;
                 steps.push(Step::Publish { index, term });
                 model.snapshot = (index, term);
-                let prune = DiskOp::Prune {
-                    snapshot_index: index,
-                    trailing: random.below(20),
-                };
-                steps.push(Step::write(id, [prune]));
+                steps.push(Step::write(id, [prune(index, random.below(20))]));
             }
             3 if random.below(2) == 0 => {
                 let index = last + random.below(10) + 1 - random.below(2);
@@ -180,36 +171,49 @@ fn run<D: Disk>(disk: &D, steps: &[Step]) -> (Model, Option<Step>) {
     (model, None)
 }
 
+/// Returns the number of operations of a script.
+fn operations(steps: &[Step]) -> u64 {
+    let disk = SimDisk::new();
+    run(&disk, steps);
+    disk.operations()
+}
+
+/// As [`run`], on a new disk with a fault at this operation.
+fn run_until_fault(steps: &[Step], at: u64, fault: Fault) -> (SimDisk, Model, Option<Step>) {
+    let disk = SimDisk::new();
+    disk.fail(at, fault);
+    let (before, step) = run(&disk, steps);
+    (disk, before, step)
+}
+
 fn do_step<D: Disk>(
     disk: &D,
     slot: &mut Option<LogWriter<D>>,
     model: &mut Model,
     step: &Step,
-) -> Result<(), String> {
+) -> Checked {
     let mut writer = match slot.take() {
         Some(writer) => writer,
-        None => open(disk).map_err(|e| e.to_string())?.1,
+        None => open(disk)?.1,
     };
     match step {
         Step::Write(batches) => {
-            writer.write(batches).map_err(|e| e.to_string())?;
+            writer.write(batches)?;
             let ops = batches.iter().flat_map(|batch| &batch.ops);
             ops.for_each(|op| model.apply(op));
         }
         Step::Publish { index, term } => {
-            let meta = write_snapshot(disk, (*index, *term), &index.to_le_bytes())
-                .map_err(|e| e.to_string())?;
-            writer.publish_snapshot(&meta).map_err(|e| e.to_string())?;
+            let meta = write_snapshot(disk, (*index, *term), &index.to_le_bytes())?;
+            writer.publish_snapshot(&meta)?;
             model.snapshot = (*index, *term);
         }
         Step::Receive { index, term } => {
-            write_snapshot(disk, (*index, *term), &index.to_le_bytes())
-                .map_err(|e| e.to_string())?;
+            write_snapshot(disk, (*index, *term), &index.to_le_bytes())?;
         }
         Step::Prepare => {
-            writer.prepare().map_err(|e| e.to_string())?;
+            writer.prepare()?;
         }
-        Step::Restart => return writer.close().map_err(|e| e.to_string()),
+        Step::Restart => return Ok(writer.close()?),
     }
     *slot = Some(writer);
     Ok(())
@@ -222,10 +226,8 @@ fn at(entries: &[LogEntry], index: u64) -> Option<&LogEntry> {
 
 /// Checks `found` after `step` has failed on a log with the state `before`.
 fn check_against(found: &Recovered, before: &Model, step: Option<&Step>) -> Result<(), String> {
-    let found_snapshot = found
-        .snapshot
-        .as_ref()
-        .map_or((0, 0), |s| (s.index, s.term));
+    let found_snapshot = found.snapshot.as_ref();
+    let found_snapshot = found_snapshot.map_or((0, 0), |s| (s.index, s.term));
     let mut candidates = vec![before.clone()];
     match step {
         Some(Step::Write(batches)) => {
@@ -297,13 +299,13 @@ fn check_against(found: &Recovered, before: &Model, step: Option<&Step>) -> Resu
 }
 
 /// Opens the directory, checks it, and continues to write.
-fn open_and_go_on(disk: &SimDisk, before: &Model, step: Option<&Step>) -> Result<(), String> {
+fn open_and_go_on(disk: &SimDisk, before: &Model, step: Option<&Step>) -> Checked {
     let (found, mut writer) = open(disk).map_err(|e| format!("does not open: {e}"))?;
     check_against(&found, before, step)?;
     if let Some(meta) = &found.snapshot {
-        let mut reader = SnapshotReader::open(disk, meta).map_err(|e| e.to_string())?;
+        let mut reader = SnapshotReader::open(disk, meta)?;
         let mut data = Vec::new();
-        reader.read_to_end(&mut data).map_err(|e| e.to_string())?;
+        reader.read_to_end(&mut data)?;
         assert_eq!(data, meta.index.to_le_bytes());
     }
     // Opening has made all of it durable.
@@ -316,9 +318,7 @@ fn open_and_go_on(disk: &SimDisk, before: &Model, step: Option<&Step>) -> Result
     let next = writer.last_index() + 1;
     let more = entry(next, found.term.max(1) + 1, 3);
     let ops = [hard_state(found.term + 2, 0), append([more.clone()])];
-    writer
-        .write(&[persist(1, ops)])
-        .map_err(|e| e.to_string())?;
+    writer.write(&[persist(1, ops)])?;
     disk.power_cut(Loss::Everything);
     let (after, _) = open(disk).map_err(|e| format!("does not open at last: {e}"))?;
     if after.entries.last() == Some(&more) {
@@ -337,9 +337,7 @@ fn sweep(commits: u64, seed: u64, stride: u64) {
     assert!(operations > 2 * commits);
     open_and_go_on(&whole, &model, None).unwrap();
     for at in (0..operations).step_by(stride as usize) {
-        let disk = SimDisk::new();
-        disk.fail(at, Fault::PowerCut);
-        let (before, step) = run(&disk, &steps);
+        let (disk, before, step) = run_until_fault(&steps, at, Fault::PowerCut);
         assert!(step.is_some(), "operation {at} of {operations} was reached");
         // Only the process dies: all data is there, and not yet durable.
         if let Err(why) = open_and_go_on(&disk.fork(), &before, step.as_ref()) {
@@ -374,18 +372,13 @@ fn other_runs_survive_power_cuts_as_well() {
 #[test]
 fn a_restart_after_any_failed_operation_finds_everything() {
     let steps = script(50, 5);
-    let whole = SimDisk::new();
-    run(&whole, &steps);
-    for at in 0..whole.operations() {
+    for at in 0..operations(&steps) {
         for errno in [5, 28] {
-            let disk = SimDisk::new();
-            disk.fail(at, Fault::Error(errno));
-            let (before, step) = run(&disk, &steps);
+            let (disk, before, step) = run_until_fault(&steps, at, Fault::Error(errno));
             // Preparing may find the disk full without harm.
-            let step = match step {
-                None if errno == 28 => continue,
-                step => step,
-            };
+            if step.is_none() && errno == 28 {
+                continue;
+            }
             assert!(step.is_some(), "the error at {at} was noticed");
             if let Err(why) = open_and_go_on(&disk, &before, step.as_ref()) {
                 panic!("error {errno} at {at}, in {step:?}: {why}");
@@ -394,29 +387,31 @@ fn a_restart_after_any_failed_operation_finds_everything() {
     }
 }
 
+/// Cuts the power at each operation of opening a disk that had a fault `at` some operation. Returns their number.
+fn cut_power_while_opening(disk: &SimDisk, at: u64, before: &Model, step: Option<&Step>) -> u64 {
+    let mut during = 0;
+    loop {
+        let disk = disk.fork();
+        disk.fail(disk.operations() + during, Fault::PowerCut);
+        if open(&disk).is_ok() {
+            return during;
+        }
+        disk.power_cut(Loss::Random(at + during));
+        if let Err(why) = open_and_go_on(&disk, before, step) {
+            panic!("fault at {at}, and power cut {during} operations into opening: {why}");
+        }
+        during += 1;
+    }
+}
+
 #[test]
 fn a_power_cut_while_opening_after_a_failed_operation_is_no_worse() {
     let steps = script(40, 6);
-    let whole = SimDisk::new();
-    run(&whole, &steps);
     let mut opened = 0;
-    for at in (0..whole.operations()).step_by(3) {
-        let disk = SimDisk::new();
-        disk.fail(at, Fault::Error(5));
-        let (before, step) = run(&disk, &steps);
+    for at in (0..operations(&steps)).step_by(3) {
+        let (disk, before, step) = run_until_fault(&steps, at, Fault::Error(5));
         disk.set_opaque(at % 2 == 0);
-        for during in 0.. {
-            let disk = disk.fork();
-            disk.fail(disk.operations() + during, Fault::PowerCut);
-            if recover(disk.clone(), &options()).is_ok() {
-                break;
-            }
-            opened += 1;
-            disk.power_cut(Loss::Random(at + during));
-            if let Err(why) = open_and_go_on(&disk, &before, step.as_ref()) {
-                panic!("error at {at}, and power cut {during} operations into opening: {why}");
-            }
-        }
+        opened += cut_power_while_opening(&disk, at, &before, step.as_ref());
     }
     assert!(opened > 100);
 }
@@ -424,26 +419,11 @@ fn a_power_cut_while_opening_after_a_failed_operation_is_no_worse() {
 #[test]
 fn a_power_cut_while_opening_is_no_worse() {
     let steps = script(120, 9);
-    let whole = SimDisk::new();
-    run(&whole, &steps);
     let mut opened = 0;
-    for at in (0..whole.operations()).step_by(11) {
-        let disk = SimDisk::new();
-        disk.fail(at, Fault::PowerCut);
-        let (before, step) = run(&disk, &steps);
+    for at in (0..operations(&steps)).step_by(11) {
+        let (disk, before, step) = run_until_fault(&steps, at, Fault::PowerCut);
         disk.power_cut(Loss::Random(at));
-        for during in 0.. {
-            let disk = disk.fork();
-            disk.fail(disk.operations() + during, Fault::PowerCut);
-            if recover(disk.clone(), &options()).is_ok() {
-                break;
-            }
-            opened += 1;
-            disk.power_cut(Loss::Random(at + during));
-            if let Err(why) = open_and_go_on(&disk, &before, step.as_ref()) {
-                panic!("power cut at {at} and {during} operations into opening: {why}");
-            }
-        }
+        opened += cut_power_while_opening(&disk, at, &before, step.as_ref());
     }
     assert!(opened > 100);
 }
@@ -457,19 +437,13 @@ fn the_real_disk_and_the_simulated_one_end_with_the_same_files() {
     let (model, failed) = run(&real, &steps);
     assert!(failed.is_none());
     assert_eq!(run(&simulated, &steps).0, model);
-    let names = |disk: &FsDisk| -> Vec<String> {
-        disk.list()
-            .unwrap()
-            .into_iter()
-            .map(|file| file.name)
-            .collect()
-    };
-    let files = |disk: &FsDisk| -> BTreeMap<String, Vec<u8>> {
+    let files = |disk: &FsDisk| -> Files {
         let read = |name: String| (name.clone(), disk.read(&name, 1 << 20).unwrap());
-        names(disk).into_iter().map(read).collect()
+        let listed = disk.list().unwrap().into_iter();
+        listed.map(|file| read(file.name)).collect()
     };
     assert_eq!(files(&real), simulated.files());
-    let (found, _) = open(&real).unwrap();
+    let found = content(&real);
     check_against(&found, &model, None).unwrap();
     open(&simulated).unwrap();
     assert_eq!(files(&real), simulated.files(), "after opening, too");

@@ -1,19 +1,13 @@
 //! Directories that no clean stop leaves: some start, with a known state, and others are refused
 //! without a change.
 
-use std::collections::BTreeMap;
-
 use dq_raft::log::check::{StartReport, check};
 use dq_raft::log::recover::{RecoverError, recover};
 use dq_raft::log::writer::LogWriter;
 use dq_raft::sim_disk::SimDisk;
-use dq_raft::{LogEntry, Recovered};
+use dq_raft::{LogEntry, Recovered, kit};
 
-use crate::directories::{
-    append, configuration, disk_with, entry, hard_state, open, options, write, write_snapshot,
-};
-
-type Files = BTreeMap<String, Vec<u8>>;
+use crate::directories::*;
 
 /// Returns a log of `terms.len()` entries, closed after each index in `closed_after`; the others
 /// are in `open-1`.
@@ -110,8 +104,10 @@ fn refusal(files: &Files) -> (String, String) {
     }
 }
 
-fn indexes(recovered: &Recovered) -> Vec<u64> {
-    recovered.entries.iter().map(|entry| entry.index).collect()
+/// Returns the indexes of the entries that a start finds.
+#[track_caller]
+fn starts_with(files: &Files) -> Vec<u64> {
+    indexes(&start(files).unwrap().0)
 }
 
 fn span(first: u64, last: u64) -> Vec<u64> {
@@ -132,7 +128,7 @@ fn with_large_batch() -> (Files, usize, usize) {
 #[test]
 fn a_torn_batch_is_cut_off_whichever_sectors_it_lacks() {
     let (files, begin, end) = with_large_batch();
-    assert_eq!(indexes(&start(&files).unwrap().0), span(1, 4));
+    assert_eq!(starts_with(&files), span(1, 4));
     let first = begin / 512;
     for lost in 1u32..1 << (end.div_ceil(512) - first) {
         let mut files = files.clone();
@@ -154,7 +150,7 @@ fn a_write_that_a_kill_cut_short_is_cut_off_wherever_that_was() {
     for cut in (begin..end).step_by(8) {
         let mut files = files.clone();
         files.get_mut("open-1").unwrap()[cut..].fill(0);
-        assert_eq!(indexes(&start(&files).unwrap().0), span(1, 3), "{cut}");
+        assert_eq!(starts_with(&files), span(1, 3), "{cut}");
     }
 }
 
@@ -208,7 +204,7 @@ fn pages_that_look_like_many_batches_keep_no_start_waiting() {
     open.extend([0; 512]);
     open.extend(pattern.repeat(250_000));
     files.insert("open-1".into(), open);
-    assert_eq!(indexes(&start(&files).unwrap().0), span(1, 3));
+    assert_eq!(starts_with(&files), span(1, 3));
 }
 
 #[test]
@@ -258,7 +254,7 @@ fn damage_before_later_entries_is_refused() {
     // C dqlite deletes open-1 and gives the entries of open-2 its indexes.
     let mut files = log(&[1; 4], &[2]);
     files.insert("open-2".into(), padded(segment(&[entry(5, 1, 2)])));
-    assert_eq!(indexes(&start(&files).unwrap().0), span(1, 5));
+    assert_eq!(starts_with(&files), span(1, 5));
     let mut broken = files.clone();
     broken.get_mut("open-1").unwrap()[9] ^= 1;
     assert_eq!(refusal(&broken).0, "open-1");
@@ -310,7 +306,7 @@ fn eight_free_bytes_at_the_end_are_no_problem() {
     let mut files = log(&[1; 4], &[2]);
     let open = files.get_mut("open-1").unwrap();
     open.truncate(8 + 2 * 48 + 8);
-    assert_eq!(indexes(&start(&files).unwrap().0), span(1, 4));
+    assert_eq!(starts_with(&files), span(1, 4));
 }
 
 #[test]
@@ -318,11 +314,7 @@ fn entries_with_ambiguous_indexes_are_refused() {
     // C dqlite renumbers them.
     let mut files = log(&[1; 4], &[4]);
     add_snapshot(&mut files, 6, 1);
-    assert_eq!(
-        indexes(&start(&files).unwrap().0),
-        span(1, 0),
-        "an installation cut short"
-    );
+    assert_eq!(starts_with(&files), span(1, 0), "an installation cut short");
     let open = segment(&[entry(7, 1, 2), entry(8, 1, 2)]);
     files.insert("open-1".into(), padded(open));
     assert_eq!(refusal(&files).0, "open-1");
@@ -337,11 +329,11 @@ fn an_installation_cut_short_is_finished() {
     assert_eq!(writer.last_index(), 5);
     assert!(disk.files().keys().all(|name| !name.starts_with('0')));
     write(&mut writer, 1, [append([entry(6, 2, 1)])]);
-    assert_eq!(indexes(&open(&disk).unwrap().0), [6]);
+    assert_eq!(indexes(&content(&disk)), [6]);
     // The same term at its index: an ordinary snapshot, whose entries stay.
     let mut files = log(&[1; 8], &[4, 6, 8]);
     add_snapshot(&mut files, 5, 1);
-    assert_eq!(indexes(&start(&files).unwrap().0), span(1, 8));
+    assert_eq!(starts_with(&files), span(1, 8));
 }
 
 #[test]
@@ -374,11 +366,8 @@ fn overlapping_segments_are_refused() {
 fn a_log_without_a_snapshot_begins_with_a_configuration() {
     let mut files = log(&[1; 3], &[2, 3]);
     files.remove(&closed(1, 2));
-    assert!(
-        refusal(&files)
-            .1
-            .ends_with("first index should have been 1; is a snapshot missing?")
-    );
+    let (_, detail) = refusal(&files);
+    assert!(detail.ends_with("first index should have been 1; is a snapshot missing?"));
     let mut command = entry(2, 1, 2);
     command.index = 1;
     files = log(&[1; 3], &[1, 3]);
@@ -390,7 +379,7 @@ fn a_log_without_a_snapshot_begins_with_a_configuration() {
 fn terms_may_fall_but_not_exceed_the_stored_one() {
     // A forced configuration of C dqlite has term 1, whatever came before.
     let files = log(&[1, 5, 5, 1], &[3]);
-    assert_eq!(indexes(&start(&files).unwrap().0), span(1, 4));
+    assert_eq!(starts_with(&files), span(1, 4));
     let files = log(&[1, 5, 10, 10], &[3]);
     assert_eq!(refusal(&files).0, "metadata1");
     let mut files = log(&[1; 2], &[]);
@@ -438,7 +427,7 @@ fn an_incomplete_snapshot_that_the_log_needs_is_named() {
     let mut files = log(&[1; 8], &[4, 8]);
     files.remove(&closed(1, 4));
     add_snapshot(&mut files, 4, 1);
-    assert_eq!(indexes(&start(&files).unwrap().0), span(5, 8));
+    assert_eq!(starts_with(&files), span(5, 8));
     for (lost, alone) in [
         ("snapshot-1-4-1", "snapshot-1-4-1.meta"),
         ("snapshot-1-4-1.meta", "snapshot-1-4-1"),
@@ -459,13 +448,8 @@ fn an_incomplete_snapshot_that_the_log_needs_is_named() {
     files.remove("snapshot-1-4-1.meta");
     assert_eq!(refusal(&files).0, "snapshot-1-4-1.meta");
     // Members without data: an installation was cut short.
+    add_snapshot(&mut files, 4, 1);
     files.remove("snapshot-1-4-1");
-    let mut whole = Files::new();
-    add_snapshot(&mut whole, 4, 1);
-    files.insert(
-        "snapshot-1-4-1.meta".into(),
-        whole["snapshot-1-4-1.meta"].clone(),
-    );
     assert_eq!(start(&files).unwrap().0.snapshot, None);
 }
 
@@ -484,12 +468,12 @@ fn only_the_newest_snapshot_counts_and_must_be_whole() {
 #[test]
 fn every_state_of_the_metadata_files_is_known() {
     let good = log(&[1; 2], &[]);
-    let with = |one: Option<Vec<u8>>, two: Option<Vec<u8>>| {
+    let with = |one: Option<&[u8]>, two: Option<&[u8]>| {
         let mut files = good.clone();
         files.remove("metadata1");
         for (name, content) in [("metadata1", one), ("metadata2", two)] {
             if let Some(content) = content {
-                files.insert(name.into(), content);
+                files.insert(name.into(), content.to_vec());
             }
         }
         files
@@ -499,35 +483,24 @@ fn every_state_of_the_metadata_files_is_known() {
         (recovered.term, recovered.vote)
     };
     let (old, new) = (metadata(3, 7, 1), metadata(4, 8, 2));
-    assert_eq!(terms(&with(Some(old.clone()), Some(new.clone()))), (8, 2));
-    assert_eq!(
-        terms(&with(Some(metadata(5, 9, 0)), Some(new.clone()))),
-        (9, 0)
-    );
+    assert_eq!(terms(&with(Some(&old), Some(&new))), (8, 2));
+    assert_eq!(terms(&with(Some(&metadata(5, 9, 0)), Some(&new))), (9, 0));
     // The first write of the second file was torn. Later ones find both files there, so a vote is lost.
     let first = metadata(1, 7, 1);
-    assert_eq!(terms(&with(Some(first.clone()), None)), (7, 1));
-    for torn in (0..32)
-        .map(|size| new[..size].to_vec())
-        .chain([vec![0; 32]])
-    {
-        assert_eq!(
-            terms(&with(Some(first.clone()), Some(torn.clone()))),
-            (7, 1)
-        );
-        assert_eq!(
-            refusal(&with(Some(old.clone()), Some(torn.clone()))).0,
-            "metadata2"
-        );
-        assert_eq!(refusal(&with(Some(torn), Some(new.clone()))).0, "metadata1");
+    assert_eq!(terms(&with(Some(&first), None)), (7, 1));
+    let cut = (0..32).map(|size| new[..size].to_vec());
+    for torn in cut.chain([vec![0; 32]]) {
+        assert_eq!(terms(&with(Some(&first), Some(&torn))), (7, 1));
+        assert_eq!(refusal(&with(Some(&old), Some(&torn))).0, "metadata2");
+        assert_eq!(refusal(&with(Some(&torn), Some(&new))).0, "metadata1");
     }
-    assert_eq!(refusal(&with(Some(old.clone()), None)).0, "metadata2");
+    assert_eq!(refusal(&with(Some(&old), None)).0, "metadata2");
     assert_eq!(
-        refusal(&with(None, Some(new.clone()))).1,
+        refusal(&with(None, Some(&new))).1,
         "metadata1 is missing or empty, although metadata2 holds version 4: the newest vote may be lost"
     );
     let longer = [&new[..], &[0]].concat();
-    let (file, detail) = refusal(&with(Some(old.clone()), Some(longer)));
+    let (file, detail) = refusal(&with(Some(&old), Some(&longer)));
     assert_eq!(file, "metadata2");
     assert_eq!(detail, "metadata2 has size 33 instead of 32");
     // Two that were not written one after the other: one of them is damaged.
@@ -542,17 +515,17 @@ fn every_state_of_the_metadata_files_is_known() {
         ((3, 7, 1), (4, 7, 0), "metadata1"),
     ] {
         let [one, two] = [one, two].map(|(version, term, vote)| metadata(version, term, vote));
-        assert_eq!(refusal(&with(Some(one), Some(two))).0, file);
+        assert_eq!(refusal(&with(Some(&one), Some(&two))).0, file);
     }
-    let voted = with(Some(metadata(3, 7, 0)), Some(metadata(4, 7, 2)));
+    let voted = with(Some(&metadata(3, 7, 0)), Some(&metadata(4, 7, 2)));
     assert_eq!(terms(&voted), (7, 2));
     let mut other = new.clone();
     other[0] = 2;
     assert_eq!(
-        refusal(&with(Some(old.clone()), Some(other))).1,
+        refusal(&with(Some(&old), Some(&other))).1,
         "decode content of metadata2: bad format version 2"
     );
-    refusal(&with(Some(old), Some(metadata(0, 1, 1))));
+    refusal(&with(Some(&old), Some(&metadata(0, 1, 1))));
     // Losing both would forget votes: entries prove that there were some.
     assert_eq!(refusal(&with(None, None)).0, "metadata1");
 }
@@ -596,11 +569,9 @@ fn writing_goes_on_in_the_older_metadata_file() {
 
 #[test]
 fn automatic_recovery_sets_aside_the_same_files_as_c_dqlite() {
-    let mut automatic = options();
-    automatic.auto_recovery = true;
     let start = |files: &Files| {
         let disk = disk_with(files);
-        let opened = recover(disk.clone(), &automatic).map(|(recovered, _)| indexes(&recovered));
+        let opened = recover(disk.clone(), &automatic()).map(|(recovered, _)| indexes(&recovered));
         (opened, disk.files())
     };
     let mut files = log(&[1; 6], &[2, 4]);
@@ -689,5 +660,5 @@ fn a_configuration_is_what_a_snapshot_says() {
     let mut files = log(&[1; 4], &[4]);
     add_snapshot(&mut files, 3, 1);
     let recovered = start(&files).unwrap().0;
-    assert_eq!(recovered.snapshot.unwrap().configuration, configuration());
+    assert_eq!(recovered.snapshot.unwrap().configuration, kit::voters(3));
 }

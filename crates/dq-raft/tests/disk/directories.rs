@@ -10,12 +10,13 @@ use dq_raft::log::recover::{RecoverError, RecoverOptions, recover};
 use dq_raft::log::snapshot::{Compression, SnapshotError, SnapshotWriter};
 use dq_raft::log::writer::{LogWriter, WriterOptions};
 use dq_raft::sim_disk::SimDisk;
-use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, Recovered, SnapshotMeta};
-use dq_wire::{Configuration, Role, Server};
+use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, Recovered, SnapshotMeta, kit};
+
+pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 
 /// Returns the files of a directory under `tests/golden`. Open segments are stored without the
 /// zeros at their end.
-pub(crate) fn golden(name: &str) -> BTreeMap<String, Vec<u8>> {
+pub(crate) fn golden(name: &str) -> Files {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
         .join(name);
@@ -32,12 +33,8 @@ pub(crate) fn golden(name: &str) -> BTreeMap<String, Vec<u8>> {
     files
 }
 
-pub(crate) fn disk_with(files: &BTreeMap<String, Vec<u8>>) -> SimDisk {
-    SimDisk::with_files(
-        files
-            .iter()
-            .map(|(name, content)| (name.as_str(), content.clone())),
-    )
+pub(crate) fn disk_with(files: &Files) -> SimDisk {
+    SimDisk::with_files(files.iter().map(|(name, bytes)| (&**name, bytes.clone())))
 }
 
 /// Returns options with small segments, so that a test sees many of them.
@@ -52,8 +49,30 @@ pub(crate) fn options() -> RecoverOptions {
     }
 }
 
+/// As [`options`], with automatic recovery.
+pub(crate) fn automatic() -> RecoverOptions {
+    RecoverOptions {
+        auto_recovery: true,
+        ..options()
+    }
+}
+
 pub(crate) fn open<D: Disk>(disk: &D) -> Result<(Recovered, LogWriter<D>), RecoverError> {
     recover(disk.clone(), &options())
+}
+
+/// Opens a directory, which must succeed, and returns its content.
+#[track_caller]
+pub(crate) fn content<D: Disk>(disk: &D) -> Recovered {
+    open(disk).unwrap().0
+}
+
+/// Returns a directory with so many entries of term 1, written at once, and its writer.
+pub(crate) fn with_entries(count: u64, words: usize) -> (SimDisk, LogWriter<SimDisk>) {
+    let (disk, mut writer) = empty();
+    let log = append(entries(1..=count, 1, words));
+    write(&mut writer, 1, [hard_state(1, 0), log]);
+    (disk, writer)
 }
 
 /// Returns an empty directory and its writer.
@@ -63,49 +82,24 @@ pub(crate) fn empty() -> (SimDisk, LogWriter<SimDisk>) {
     (disk, writer)
 }
 
-pub(crate) fn configuration() -> Configuration {
-    let server = |id: u64| Server {
-        id,
-        address: format!("10.0.0.{id}:9000"),
-        role: Role::Voter,
-    };
-    Configuration {
-        servers: (1..=3).map(server).collect(),
-    }
-}
-
 /// Returns an entry whose payload is `words` words long and holds index and term; the first one of
 /// a log is a configuration.
 pub(crate) fn entry(index: u64, term: u64, words: usize) -> LogEntry {
-    let mut payload = Vec::new();
-    let kind = match index {
-        1 => {
-            configuration().encode(&mut payload);
-            EntryKind::Change
-        }
-        _ => {
-            for word in 0..words as u64 {
-                let word = index.wrapping_mul(0x1_0000_0001) ^ term << 48 ^ word << 20 ^ 0x5555;
-                payload.extend_from_slice(&word.to_le_bytes());
-            }
-            EntryKind::Command
-        }
-    };
-    LogEntry {
-        index,
-        term,
-        kind,
-        payload: Bytes::from(payload).into(),
+    if index == 1 {
+        return kit::change(index, term, &kit::voters(3));
     }
+    let mut payload = Vec::with_capacity(8 * words);
+    for word in 0..words as u64 {
+        let word = index.wrapping_mul(0x1_0000_0001) ^ term << 48 ^ word << 20 ^ 0x5555;
+        payload.extend_from_slice(&word.to_le_bytes());
+    }
+    kit::entry(index, term, EntryKind::Command, Bytes::from(payload).into())
 }
 
 pub(crate) fn snapshot_meta(index: u64, term: u64) -> SnapshotMeta {
     SnapshotMeta {
-        index,
-        term,
         timestamp: 1,
-        configuration: configuration(),
-        configuration_index: 1,
+        ..kit::snapshot(index, term, &kit::voters(3))
     }
 }
 
@@ -146,4 +140,15 @@ pub(crate) fn append(entries: impl Into<Vec<LogEntry>>) -> DiskOp {
 
 pub(crate) fn hard_state(term: u64, vote: u64) -> DiskOp {
     DiskOp::HardState { term, vote }
+}
+
+pub(crate) fn prune(snapshot_index: u64, trailing: u64) -> DiskOp {
+    DiskOp::Prune {
+        snapshot_index,
+        trailing,
+    }
+}
+
+pub(crate) fn indexes(recovered: &Recovered) -> Vec<u64> {
+    recovered.entries.iter().map(|entry| entry.index).collect()
 }

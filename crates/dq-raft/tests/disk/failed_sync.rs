@@ -1,25 +1,19 @@
 //! Syncs that fail: the node ends and is started again, and finds data in memory that the disk does not have.
 
-use dq_raft::Recovered;
 use dq_raft::disk::{Disk, DiskError, Operation};
+use dq_raft::kit::last_index;
 use dq_raft::sim_disk::{Aim, Fault, Loss, SimDisk};
 
-use crate::directories::{append, empty, entries, hard_state, open, persist, write};
+use crate::directories::*;
 
 const EIO: i32 = 5;
 const OF_LOG: Aim = |operation, name| operation == Operation::Sync && name.starts_with("open-");
 const OF_METADATA: Aim =
     |operation, name| operation == Operation::Sync && name.starts_with("metadata");
 
-fn last_index(recovered: &Recovered) -> u64 {
-    recovered.entries.last().map_or(0, |entry| entry.index)
-}
-
 /// Returns a directory with three entries, and a fourth one whose sync has failed.
 fn fourth_entry_fails(words: usize) -> SimDisk {
-    let (disk, mut writer) = empty();
-    let ops = [hard_state(1, 0), append(entries(1..=3, 1, 2))];
-    write(&mut writer, 1, ops);
+    let (disk, mut writer) = with_entries(3, 2);
     disk.fail_when(OF_LOG, Fault::Error(EIO));
     let fourth = [append(entries(4..=4, 1, words))];
     writer.write(&[persist(2, fourth)]).unwrap_err();
@@ -34,14 +28,11 @@ fn entries_after_a_failed_sync_and_a_restart_survive() {
             let disk = fourth_entry_fails(words);
             disk.set_opaque(is_opaque);
             let (found, mut writer) = open(&disk).unwrap();
-            write(
-                &mut writer,
-                1,
-                [append(entries(last_index(&found) + 1..=9, 1, 2))],
-            );
+            let more = entries(last_index(&found) + 1..=9, 1, 2);
+            write(&mut writer, 1, [append(more)]);
             writer.close().unwrap();
             disk.power_cut(Loss::Everything);
-            let after = open(&disk).unwrap().0;
+            let after = content(&disk);
             assert_eq!(last_index(&after), 9);
             assert_eq!(after.entries[..found.entries.len()], found.entries);
         }
@@ -51,12 +42,7 @@ fn entries_after_a_failed_sync_and_a_restart_survive() {
 #[test]
 fn a_vote_after_a_failed_sync_and_a_restart_stays() {
     for is_opaque in [false, true] {
-        let (disk, mut writer) = empty();
-        write(
-            &mut writer,
-            1,
-            [hard_state(1, 0), append(entries(1..=3, 1, 2))],
-        );
+        let (disk, mut writer) = with_entries(3, 2);
         for term in 2..6 {
             write(&mut writer, term, [hard_state(term, 1)]);
         }
@@ -64,9 +50,9 @@ fn a_vote_after_a_failed_sync_and_a_restart_stays() {
         let vote = [persist(9, [hard_state(6, 3)])];
         writer.write(&vote).unwrap_err();
         disk.set_opaque(is_opaque);
-        let found = open(&disk).unwrap().0;
+        let found = content(&disk);
         disk.power_cut(Loss::Everything);
-        let after = open(&disk).unwrap().0;
+        let after = content(&disk);
         assert_eq!((after.term, after.vote), (found.term, found.vote));
     }
 }
@@ -80,34 +66,22 @@ fn a_start_without_space_for_lost_data_is_refused() {
     assert!(refused.contains("No space left"), "{refused}");
     assert_eq!(disk.files(), before);
     disk.set_space(None);
-    assert_eq!(last_index(&open(&disk).unwrap().0), 4);
+    assert_eq!(last_index(&content(&disk)), 4);
 }
 
 #[test]
 fn a_full_disk_that_has_everything_needs_no_space_to_start() {
     for is_opaque in [false, true] {
-        let (disk, mut writer) = empty();
-        write(
-            &mut writer,
-            1,
-            [hard_state(1, 0), append(entries(1..=3, 1, 2))],
-        );
-        drop(writer);
+        let (disk, _) = with_entries(3, 2);
         disk.set_opaque(is_opaque);
         disk.set_space(Some(0));
-        assert_eq!(last_index(&open(&disk).unwrap().0), 3);
+        assert_eq!(last_index(&content(&disk)), 3);
     }
 }
 
 #[test]
 fn data_on_the_disk_are_not_written_again() -> Result<(), DiskError> {
-    let (disk, mut writer) = empty();
-    write(
-        &mut writer,
-        1,
-        [hard_state(1, 0), append(entries(1..=3, 1, 2))],
-    );
-    drop(writer);
+    let (disk, _) = with_entries(3, 2);
     let write: Aim = |operation, _| operation == Operation::Write;
     disk.fail_when(write, Fault::Error(EIO));
     open(&disk).unwrap();

@@ -11,7 +11,7 @@ use dq_raft::{LogEntry, Recovered};
 use dq_wire::disk::fsm_snapshot::decode_snapshot;
 use dq_wire::{Command, Configuration};
 
-use crate::directories::{disk_with, golden};
+use crate::directories::*;
 
 fn commands(entries: &[LogEntry]) -> usize {
     entries
@@ -45,8 +45,7 @@ fn a_directory_of_a_stopped_node_is_read_and_left_as_it_is() {
     let (disk, recovered) = recover("stopped");
     assert_eq!((recovered.term, recovered.vote), (1, 0));
     assert_eq!(recovered.snapshot, None);
-    let indexes: Vec<u64> = recovered.entries.iter().map(|e| e.index).collect();
-    assert_eq!(indexes, [1, 2, 3, 4, 5, 6]);
+    assert_eq!(indexes(&recovered), [1, 2, 3, 4, 5, 6]);
     let first = recovered.entries[0].payload.to_bytes();
     let configuration = Configuration::decode(&first).unwrap();
     assert_eq!(configuration.servers[0].address, "127.0.0.1:9131");
@@ -60,8 +59,7 @@ fn a_directory_of_a_stopped_node_is_read_and_left_as_it_is() {
 #[test]
 fn the_open_segment_of_a_killed_node_is_closed_as_in_c_dqlite() {
     let (disk, recovered) = recover("killed");
-    let indexes: Vec<u64> = recovered.entries.iter().map(|e| e.index).collect();
-    assert_eq!(indexes, [1, 2, 3, 4, 5, 6, 7]);
+    assert_eq!(indexes(&recovered), [1, 2, 3, 4, 5, 6, 7]);
     let files = disk.files();
     let names: Vec<&str> = files.keys().map(String::as_str).collect();
     assert_eq!(
@@ -87,14 +85,17 @@ fn the_open_segment_of_a_killed_node_is_closed_as_in_c_dqlite() {
 fn snapshots_of_c_dqlite_are_read_with_the_entries_around_them() {
     for name in ["snapshots-stopped", "snapshots-killed"] {
         let (disk, recovered) = recover(name);
-        let meta = recovered.snapshot.unwrap();
+        let meta = recovered.snapshot.clone().unwrap();
         assert_eq!(
             (meta.term, meta.index, meta.configuration_index),
             (1, 12, 1)
         );
         assert_eq!(meta.configuration.servers[0].address, "127.0.0.1:9132");
-        let indexes: Vec<u64> = recovered.entries.iter().map(|e| e.index).collect();
-        assert_eq!(indexes, (7..=17).collect::<Vec<u64>>(), "{name}");
+        assert_eq!(
+            indexes(&recovered),
+            (7..=17).collect::<Vec<u64>>(),
+            "{name}"
+        );
         assert!(commands(&recovered.entries) >= 10);
 
         let mut reader = SnapshotReader::open(&disk, &meta).unwrap();

@@ -5,9 +5,7 @@ use dq_raft::log::writer::LogWriter;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{DiskOp, FsDisk, LogEntry, LogRange, LogReader, ReadError};
 
-use crate::directories::{
-    append, disk_with, empty, entries, entry, hard_state, open, write, write_snapshot,
-};
+use crate::directories::*;
 
 fn range(first: u64, last: u64) -> LogRange {
     LogRange {
@@ -81,11 +79,7 @@ fn only_pruned_entries_are_gone() {
     let mut reader = LogReader::new(disk.clone());
     let meta = write_snapshot(&disk, (50, 1), b"hello").unwrap();
     writer.publish_snapshot(&meta).unwrap();
-    let prune = DiskOp::Prune {
-        snapshot_index: 50,
-        trailing: 10,
-    };
-    write(&mut writer, 100, [prune]);
+    write(&mut writer, 100, [prune(50, 10)]);
     assert_eq!(reader.read(range(1, 3)), Err(ReadError::Gone(1)));
     assert_eq!(reader.read(range(41, 60)), Ok(log(41, 60)));
     assert_eq!(reader.read(range(61, 61)), Err(ReadError::Gone(61)));
@@ -102,20 +96,15 @@ fn only_pruned_entries_are_gone() {
 
 #[test]
 fn a_segment_that_is_closed_during_a_listing_shifts_no_entry() {
-    let disk = SimDisk::new();
-    let (_, mut writer) = open(&disk).unwrap();
+    let (disk, mut writer) = empty();
     // Entries of one size: nothing else tells them apart.
     let log = entries(1..=30, 1, 60);
     write(&mut writer, 1, [hard_state(1, 1)]);
     for (entry, id) in log.iter().zip(2..) {
         write(&mut writer, id, [append([entry.clone()])]);
     }
-    let names = disk.names();
-    let closed: Vec<&str> = names
-        .iter()
-        .map(|name| &**name)
-        .filter(|name| name.starts_with("0000"))
-        .collect();
+    let mut closed = disk.names();
+    closed.retain(|name| name.starts_with("0000"));
     assert!(closed.len() > 2);
     let mut reader = LogReader::new(disk.clone());
     for entry in &log {
@@ -139,8 +128,7 @@ fn entries_replaced_by_another_leader_are_not_read() {
     write(&mut writer, 90, ops);
     let again = LogRange {
         term: 2,
-        first: 21,
-        last: 30,
+        ..range(21, 30)
     };
     assert_eq!(reader.read(again), Ok(new));
 }

@@ -1,41 +1,24 @@
 //! Automatic recovery, and the vote of a node whose log it has cut.
 
-use std::collections::BTreeMap;
-
 use dq_raft::log::lost;
-use dq_raft::log::recover::{RecoverOptions, recover};
+use dq_raft::log::recover::recover;
 use dq_raft::sim_disk::{Fault, Loss, SimDisk};
-use dq_raft::{EntryKind, LogEntry, Recovered};
-use dq_wire::{Configuration, Role};
+use dq_raft::{LogEntry, Recovered, kit};
+use dq_wire::Role;
 
-use crate::directories::{
-    append, configuration, disk_with, empty, entry, hard_state, open, options, write,
-};
-
-fn automatic() -> RecoverOptions {
-    RecoverOptions {
-        auto_recovery: true,
-        ..options()
-    }
-}
+use crate::directories::*;
 
 /// Returns an entry that leaves so many voters; the other members are standbys.
 fn change(index: u64, voters: usize) -> LogEntry {
-    let mut members: Configuration = configuration();
+    let mut members = kit::voters(3);
     for server in members.servers.iter_mut().skip(voters) {
         server.role = Role::Standby;
     }
-    let mut payload = Vec::new();
-    members.encode(&mut payload);
-    LogEntry {
-        kind: EntryKind::Change,
-        payload: bytes::Bytes::from(payload).into(),
-        ..entry(index, 1, 0)
-    }
+    kit::change(index, 1, &members)
 }
 
 /// Returns the files of a log whose first closed segment ends after `first`.
-fn files(first: &[LogEntry], second: &[LogEntry]) -> BTreeMap<String, Vec<u8>> {
+fn files(first: &[LogEntry], second: &[LogEntry]) -> Files {
     let (disk, mut writer) = empty();
     write(&mut writer, 1, [hard_state(1, 0), append(first)]);
     writer.close().unwrap();
@@ -47,10 +30,14 @@ fn files(first: &[LogEntry], second: &[LogEntry]) -> BTreeMap<String, Vec<u8>> {
     disk.files()
 }
 
-fn damaged(mut files: BTreeMap<String, Vec<u8>>, at: usize) -> SimDisk {
-    let last = files.keys().rfind(|name| name.starts_with('0'));
-    let last = last.unwrap().clone();
-    files.get_mut(&last).unwrap()[at] ^= 1;
+/// Returns the content of the last closed segment.
+fn last_closed(files: &mut Files) -> &mut Vec<u8> {
+    let last = files.iter_mut().rfind(|(name, _)| name.starts_with('0'));
+    last.unwrap().1
+}
+
+fn damaged(mut files: Files, at: usize) -> SimDisk {
+    last_closed(&mut files)[at] ^= 1;
     disk_with(&files)
 }
 
@@ -60,17 +47,15 @@ fn start(disk: &SimDisk) -> Recovered {
 
 #[test]
 fn a_voter_without_its_last_entries_has_lost_its_log() {
-    let disk = damaged(
-        files(&[change(1, 3), entry(2, 1, 9)], &[entry(3, 1, 9)]),
-        60,
-    );
+    let whole = files(&[change(1, 3), entry(2, 1, 9)], &[entry(3, 1, 9)]);
+    let disk = damaged(whole, 60);
     open(&disk).expect_err("refused without automatic recovery");
     let found = start(&disk);
     assert_eq!(found.entries.len(), 2);
     assert_eq!(found.lost_log, Some((0, 0)));
     disk.power_cut(Loss::Everything);
     // The next start remembers it, whatever its options.
-    assert_eq!(open(&disk).unwrap().0.lost_log, Some((0, 0)));
+    assert_eq!(content(&disk).lost_log, Some((0, 0)));
 }
 
 #[test]
@@ -91,9 +76,8 @@ fn one_voter_and_two_keep_their_votes() {
 #[test]
 fn a_configuration_in_the_damaged_segment_counts() {
     let ends = [entry(2, 1, 9), change(3, 3), entry(4, 1, 9)];
-    let whole = files(&[change(1, 1)], &ends);
-    let size = whole.iter().rfind(|(name, _)| name.starts_with('0'));
-    let size = size.unwrap().1.len();
+    let mut whole = files(&[change(1, 1)], &ends);
+    let size = last_closed(&mut whole).len();
     // The damage is before it, or behind it.
     for at in [60, size - 10] {
         let found = start(&damaged(whole.clone(), at));
@@ -107,12 +91,10 @@ fn a_configuration_in_the_damaged_segment_counts() {
 fn a_third_voter_counts_if_its_entry_is_what_is_damaged() {
     for second in [vec![change(2, 3)], vec![change(2, 3), entry(3, 1, 9)]] {
         let whole = files(&[change(1, 2)], &second);
-        let end = files(&[change(1, 2)], &second[..1]);
-        let end = end.iter().rfind(|(name, _)| name.starts_with('0'));
-        for bit in 8 * 8..end.unwrap().1.len() * 8 {
+        let end = last_closed(&mut files(&[change(1, 2)], &second[..1])).len();
+        for bit in 8 * 8..end * 8 {
             let mut files = whole.clone();
-            let last = files.iter_mut().rfind(|(name, _)| name.starts_with('0'));
-            last.unwrap().1[bit / 8] ^= 1 << (bit % 8);
+            last_closed(&mut files)[bit / 8] ^= 1 << (bit % 8);
             let lost_log = start(&disk_with(&files)).lost_log;
             assert_eq!(lost_log, Some((0, 0)), "bit {bit}");
         }

@@ -8,9 +8,7 @@ use dq_raft::log::snapshot::{Compression, SnapshotError, SnapshotReader, Snapsho
 use dq_raft::log::writer::Published;
 use dq_raft::sim_disk::{Fault, SimDisk};
 
-use crate::directories::{
-    self, append, empty, entries, hard_state, options, snapshot_meta, write_snapshot,
-};
+use crate::directories::*;
 
 fn data(size: usize) -> Vec<u8> {
     (0..size as u32)
@@ -18,7 +16,7 @@ fn data(size: usize) -> Vec<u8> {
         .collect()
 }
 
-fn write(disk: &SimDisk, data: &[u8], compression: Compression) -> SnapshotMeta {
+fn write_in_chunks(disk: &SimDisk, data: &[u8], compression: Compression) -> SnapshotMeta {
     let meta = snapshot_meta(3, 1);
     let mut writer =
         SnapshotWriter::create(disk.clone(), meta, data.len() as u64, compression).unwrap();
@@ -30,10 +28,8 @@ fn write(disk: &SimDisk, data: &[u8], compression: Compression) -> SnapshotMeta 
 
 /// Returns a disk with a log of three entries and a published snapshot.
 fn published(data: &[u8], compression: Compression) -> (SimDisk, SnapshotMeta) {
-    let (disk, mut writer) = empty();
-    let log = append(entries(1..=3, 1, 2));
-    directories::write(&mut writer, 1, [hard_state(1, 0), log]);
-    let meta = write(&disk, data, compression);
+    let (disk, mut writer) = with_entries(3, 2);
+    let meta = write_in_chunks(&disk, data, compression);
     assert_eq!(writer.publish_snapshot(&meta), Ok(Published::Newest));
     writer.close().unwrap();
     (disk, meta)
@@ -138,8 +134,8 @@ fn members_that_could_not_be_read_back_are_refused() {
 #[test]
 fn a_tie_gets_a_higher_timestamp() {
     let (disk, first) = published(&data(10), Compression::Lz4);
-    let second = write(&disk, &data(10), Compression::Lz4);
-    let third = write(&disk, &data(10), Compression::Lz4);
+    let second = write_in_chunks(&disk, &data(10), Compression::Lz4);
+    let third = write_in_chunks(&disk, &data(10), Compression::Lz4);
     assert_eq!(
         [first.timestamp, second.timestamp, third.timestamp],
         [1, 2, 3]
@@ -151,7 +147,7 @@ fn a_failure_gives_the_space_back_and_hurts_nothing() {
     let (disk, meta) = published(&data(10), Compression::Lz4);
     let before = disk.files();
     let begin = disk.operations();
-    write(&disk.fork(), &data(3_000_000), Compression::Lz4);
+    write_in_chunks(&disk.fork(), &data(3_000_000), Compression::Lz4);
     for at in 0..6 {
         disk.fail(disk.operations() + at, Fault::Error(28));
         match write_snapshot(&disk, (3, 1), &data(3_000_000)) {

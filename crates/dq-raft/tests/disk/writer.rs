@@ -1,10 +1,10 @@
 //! The writer's files, and the number of operations that they take.
 
-use dq_raft::DiskOp;
 use dq_raft::log::plan::Segment;
 use dq_raft::log::recover::{analyze, recover};
 use dq_raft::log::writer::{LogWriter, Prepared, Published, WriterOptions};
 use dq_raft::sim_disk::{Fault, SimDisk};
+use dq_raft::{DiskOp, Recovered};
 
 use crate::directories::*;
 
@@ -17,6 +17,13 @@ fn prepare(writer: &mut LogWriter<SimDisk>) -> Prepared {
     }
 }
 
+/// Opens a directory with segments of their usual size.
+fn open_large(disk: &SimDisk) -> (Recovered, LogWriter<SimDisk>) {
+    let mut large = options();
+    large.writer = WriterOptions::default();
+    recover(disk.clone(), &large).unwrap()
+}
+
 fn segments(disk: &SimDisk) -> Vec<(u64, u64)> {
     let analysis = analyze(disk, &options()).unwrap();
     let pair = |segment: &Segment| (segment.first, segment.last);
@@ -26,15 +33,12 @@ fn segments(disk: &SimDisk) -> Vec<(u64, u64)> {
 #[test]
 fn an_append_to_a_prepared_segment_is_one_write_and_one_sync() {
     let disk = SimDisk::new();
-    let mut large = options();
-    large.writer = WriterOptions::default();
-    let (_, mut writer) = recover(disk.clone(), &large).unwrap();
+    let (_, mut writer) = open_large(&disk);
     assert_eq!(prepare(&mut writer), Prepared::Ready);
     for index in 1..100 {
         let before = disk.operations();
         let words = 12 * 1024 / 8;
-        let id = writer.write(&[persist(index, [append([entry(index, 1, words)])])]);
-        assert_eq!(id, Ok(index));
+        write(&mut writer, index, [append([entry(index, 1, words)])]);
         assert_eq!(disk.operations() - before, 2, "entry {index}");
     }
 }
@@ -43,9 +47,7 @@ fn an_append_to_a_prepared_segment_is_one_write_and_one_sync() {
 fn zeros_are_written_ahead_of_small_batches_only() {
     for (batch, zeros_wanted) in [(4 << 10, true), (32 << 10, false)] {
         let disk = SimDisk::new();
-        let mut large = options();
-        large.writer = WriterOptions::default();
-        let (_, mut writer) = recover(disk.clone(), &large).unwrap();
+        let (_, mut writer) = open_large(&disk);
         prepare(&mut writer);
         let mut zeros = 0;
         for index in 1..=(4 << 20) / batch {
@@ -81,7 +83,7 @@ fn queued_work_is_done_with_one_sync() {
         4,
         "metadata and log, each written and synced"
     );
-    let (recovered, _) = open(&disk).unwrap();
+    let recovered = content(&disk);
     assert_eq!((recovered.term, recovered.vote), (4, 2));
     assert_eq!(recovered.entries.len(), 3);
 }
@@ -91,15 +93,13 @@ fn the_same_term_and_vote_again_cost_nothing() {
     let (disk, mut writer) = empty();
     write(&mut writer, 1, [hard_state(5, 3)]);
     let before = disk.operations();
-    assert_eq!(writer.write(&[persist(2, [hard_state(5, 3)])]), Ok(2));
+    write(&mut writer, 2, [hard_state(5, 3)]);
     assert_eq!(disk.operations(), before);
 }
 
 #[test]
 fn full_segments_are_closed_and_an_entry_never_straddles_two() {
-    let (disk, mut writer) = empty();
-    let log = append(entries(1..=40, 1, 60));
-    write(&mut writer, 1, [hard_state(1, 0), log]);
+    let (disk, mut writer) = with_entries(40, 60);
     for index in 41..=80 {
         write(&mut writer, index, [append([entry(index, 1, 60)])]);
     }
@@ -107,8 +107,7 @@ fn full_segments_are_closed_and_an_entry_never_straddles_two() {
     assert!(disk.files().keys().all(|name| !name.starts_with("open-")));
     let bounds = segments(&disk);
     assert!(bounds.len() > 9, "{bounds:?}");
-    let (recovered, _) = open(&disk).unwrap();
-    assert_eq!(recovered.entries, entries(1..=80, 1, 60));
+    assert_eq!(content(&disk).entries, entries(1..=80, 1, 60));
 }
 
 #[test]
@@ -118,16 +117,13 @@ fn an_entry_larger_than_a_segment_gets_one_of_its_own() {
     let entries = [entry(1, 1, 0), entry(2, 1, 5000), entry(3, 1, 1)];
     write(&mut writer, 1, [hard_state(1, 0), append(entries.clone())]);
     assert_eq!(segments(&disk), [(1, 1), (2, 2), (3, 3)]);
-    let (recovered, _) = open(&disk).unwrap();
-    assert_eq!(recovered.entries, entries);
+    assert_eq!(content(&disk).entries, entries);
 }
 
 #[test]
 fn segments_of_every_batch_size_are_valid_for_c_dqlite() {
     for words in 0..600 {
-        let disk = SimDisk::new();
-        let (_, mut writer) = open(&disk).unwrap();
-        write(&mut writer, 1, [hard_state(1, 0), append([entry(1, 1, 0)])]);
+        let (disk, mut writer) = with_entries(1, 0);
         let entries = [entry(2, 1, words), entry(3, 1, 2)];
         write(&mut writer, 2, [append(entries)]);
         for (name, content) in disk.files() {
@@ -138,16 +134,14 @@ fn segments_of_every_batch_size_are_valid_for_c_dqlite() {
                 assert_ne!(free, 8, "{words} words, {name}");
             }
         }
-        let (recovered, _) = open(&disk).unwrap();
-        assert_eq!(recovered.entries.len(), 3);
+        assert_eq!(content(&disk).entries.len(), 3);
     }
 }
 
 #[test]
 fn appending_continues_after_a_truncation() {
     for from in 1..=21 {
-        let disk = SimDisk::new();
-        let (_, mut writer) = open(&disk).unwrap();
+        let (disk, mut writer) = empty();
         write(&mut writer, 1, [hard_state(1, 0)]);
         for index in 1..=20 {
             write(&mut writer, index, [append([entry(index, 1, 100)])]);
@@ -159,7 +153,7 @@ fn appending_continues_after_a_truncation() {
             append(new.clone()),
         ];
         write(&mut writer, 21, ops);
-        let (recovered, _) = open(&disk).unwrap();
+        let recovered = content(&disk);
         let expected = [entries(1..=from - 1, 1, 100), new].concat();
         assert_eq!(recovered.entries, expected, "truncated at {from}");
     }
@@ -176,14 +170,8 @@ fn pruning_after_a_snapshot_keeps_the_trailing_entries() {
         if index % 10 == 0 {
             let meta = write_snapshot(&disk, (index - 2, 1), b"hello").unwrap();
             assert_eq!(writer.publish_snapshot(&meta), Ok(Published::Newest));
-            let snapshot_index = meta.index;
             id += 1;
-            let trailing = 4;
-            let prune = DiskOp::Prune {
-                snapshot_index,
-                trailing,
-            };
-            write(&mut writer, id, [prune]);
+            write(&mut writer, id, [prune(meta.index, 4)]);
         }
     }
     let analysis = analyze(&disk, &options()).unwrap();
@@ -197,9 +185,7 @@ fn pruning_after_a_snapshot_keeps_the_trailing_entries() {
 
 #[test]
 fn an_installed_snapshot_replaces_the_log_and_older_snapshots() {
-    let (disk, mut writer) = empty();
-    let log = append(entries(1..=10, 1, 100));
-    write(&mut writer, 1, [hard_state(1, 0), log]);
+    let (disk, mut writer) = with_entries(10, 100);
     let own = write_snapshot(&disk, (8, 1), b"hello").unwrap();
     let meta = write_snapshot(&disk, (50, 2), b"hello").unwrap();
     let ops = [
@@ -209,7 +195,7 @@ fn an_installed_snapshot_replaces_the_log_and_older_snapshots() {
     ];
     write(&mut writer, 2, ops);
     assert_eq!(writer.publish_snapshot(&own), Ok(Published::Superseded));
-    let (recovered, _) = open(&disk).unwrap();
+    let recovered = content(&disk);
     assert_eq!(recovered.snapshot, Some(meta));
     assert_eq!(recovered.entries, [entry(51, 2, 3)]);
     assert!(disk.files().keys().all(|name| !name.starts_with("tmp-")));
@@ -227,11 +213,7 @@ fn a_start_uses_the_newest_snapshot_even_of_an_older_term() {
     for (id, index) in [(2, 8), (3, 15)] {
         let meta = write_snapshot(&disk, (index, term(index)), b"hello").unwrap();
         assert_eq!(writer.publish_snapshot(&meta), Ok(Published::Newest));
-        let prune = DiskOp::Prune {
-            snapshot_index: index,
-            trailing: 0,
-        };
-        write(&mut writer, id, [prune]);
+        write(&mut writer, id, [prune(index, 0)]);
     }
     let analysis = analyze(&disk, &options()).unwrap();
     let snapshots: Vec<u64> = analysis.snapshots().iter().map(|s| s.index).collect();
@@ -243,15 +225,13 @@ fn a_start_uses_the_newest_snapshot_even_of_an_older_term() {
     assert_eq!(writer.publish_snapshot(&older), Ok(Published::Newest));
     let install = DiskOp::InstallSnapshot { meta: meta.clone() };
     write(&mut writer, 4, [install]);
-    let (recovered, _) = open(&disk).unwrap();
+    let recovered = content(&disk);
     assert_eq!(recovered.snapshot, Some(meta));
 }
 
 #[test]
 fn old_entries_beyond_the_limit_stay_on_disk_unread() {
-    let (disk, mut writer) = empty();
-    let log = append(entries(1..=60, 1, 60));
-    write(&mut writer, 1, [hard_state(1, 0), log]);
+    let (disk, mut writer) = with_entries(60, 60);
     let meta = write_snapshot(&disk, (50, 1), b"hello").unwrap();
     writer.publish_snapshot(&meta).unwrap();
     writer.close().unwrap();
@@ -266,8 +246,7 @@ fn old_entries_beyond_the_limit_stay_on_disk_unread() {
 
 #[test]
 fn any_error_is_final() {
-    let (disk, mut writer) = empty();
-    write(&mut writer, 1, [hard_state(1, 0), append([entry(1, 1, 0)])]);
+    let (disk, mut writer) = with_entries(1, 0);
     disk.fail(disk.operations() + 1, Fault::Error(5));
     let error = writer
         .write(&[persist(2, [append([entry(2, 1, 1)])])])
@@ -278,10 +257,8 @@ fn any_error_is_final() {
     );
     assert_eq!(writer.write(&[]), Err(error.clone()));
     assert_eq!(writer.prepare(), Err(error.clone()));
-    assert_eq!(
-        writer.publish_snapshot(&snapshot_meta(1, 1)),
-        Err(error.clone())
-    );
+    let meta = snapshot_meta(1, 1);
+    assert_eq!(writer.publish_snapshot(&meta), Err(error.clone()));
     assert_eq!(writer.close(), Err(error));
 }
 
@@ -303,32 +280,25 @@ fn a_full_disk_is_noticed_before_anything_depends_on_it() {
     disk.set_space(None);
     assert_eq!(prepare(&mut writer), Prepared::Ready);
     assert!(writer.reserved_bytes() > 8000);
-    let (recovered, _) = open(&disk).unwrap();
-    assert_eq!(recovered.entries.len() as u64, index);
+    assert_eq!(content(&disk).entries.len() as u64, index);
 }
 
 #[test]
 fn a_start_on_a_full_disk_has_space_for_its_first_entries() {
     let disk = SimDisk::new();
-    let mut large = options();
-    large.writer = WriterOptions::default();
-    let (_, mut writer) = recover(disk.clone(), &large).unwrap();
+    let (_, mut writer) = open_large(&disk);
+    let elected = |term| [hard_state(term, 1), append([entry(term, term, 1)])];
     for term in 1..=2 {
-        write(
-            &mut writer,
-            term,
-            [hard_state(term, 1), append([entry(term, term, 1)])],
-        );
+        write(&mut writer, term, elected(term));
     }
     writer.close().unwrap();
     for term in 3..=6 {
         // Other programs have taken all free space.
         disk.fill();
-        let (recovered, mut writer) = recover(disk.clone(), &large).unwrap();
+        let (recovered, mut writer) = open_large(&disk);
         assert_eq!(recovered.entries.len() as u64, term - 1);
         assert_eq!(writer.prepare(), Ok(Prepared::NoSpace));
-        let elected = [hard_state(term, 1), append([entry(term, term, 1)])];
-        assert_eq!(writer.write(&[persist(1, elected)]), Ok(1));
+        write(&mut writer, 1, elected(term));
         // The space that a killed node has set aside is free at its next start.
         if term != 4 {
             writer.close().unwrap();
@@ -354,11 +324,8 @@ fn a_large_entry_takes_the_reserved_space_of_other_segments() {
     write(&mut writer, 1, [hard_state(1, 0)]);
     write(&mut writer, 2, [append([entry(1, 1, 0)])]);
     prepare(&mut writer);
-    assert_eq!(
-        writer.write(&[persist(3, [append([entry(2, 1, 900)])])]),
-        Ok(3)
-    );
-    assert_eq!(open(&disk).unwrap().0.entries.len(), 2);
+    write(&mut writer, 3, [append([entry(2, 1, 900)])]);
+    assert_eq!(content(&disk).entries.len(), 2);
 }
 
 /// Takes all free space for another program. The node has enough for its next entries, and goes on.
@@ -371,8 +338,7 @@ fn fill_disk(disk: &SimDisk, writer: &mut LogWriter<SimDisk>) {
 #[test]
 fn a_truncation_on_a_full_disk_takes_the_reserved_space() {
     for from in 2..=5 {
-        let disk = SimDisk::new();
-        let (_, mut writer) = open(&disk).unwrap();
+        let (disk, mut writer) = empty();
         write(&mut writer, 1, [hard_state(1, 0)]);
         write(&mut writer, 2, [hard_state(2, 0)]);
         for index in 1..=4 {
@@ -383,7 +349,7 @@ fn a_truncation_on_a_full_disk_takes_the_reserved_space() {
         let ops = [DiskOp::Truncate { from }, append(new.clone())];
         assert_eq!(writer.write(&[persist(7, ops)]), Ok(7), "from {from}");
         let expected = [entries(1..=from - 1, 1, 100), new].concat();
-        assert_eq!(open(&disk).unwrap().0.entries, expected);
+        assert_eq!(content(&disk).entries, expected);
     }
 }
 
@@ -392,8 +358,8 @@ fn a_second_vote_on_a_full_disk_takes_the_reserved_space() {
     let (disk, mut writer) = empty();
     write(&mut writer, 1, [hard_state(1, 0)]);
     fill_disk(&disk, &mut writer);
-    assert_eq!(writer.write(&[persist(2, [hard_state(2, 3)])]), Ok(2));
-    let (recovered, _) = open(&disk).unwrap();
+    write(&mut writer, 2, [hard_state(2, 3)]);
+    let recovered = content(&disk);
     assert_eq!((recovered.term, recovered.vote), (2, 3));
 }
 

@@ -1,11 +1,29 @@
 //! One driver with its effects at hand.
 
-use dq_wire::EntryKind;
+use dq_wire::{Configuration, EntryKind};
 
-use crate::driver::{Driver, Effect, ProposeError, RaftRole, ReadOptions};
+use crate::driver::{ChangeError, Driver, Effect, ProposeError, RaftRole, ReadOptions};
 use crate::kit::*;
+use crate::log::cache::Trailing;
 use crate::message::*;
-use crate::types::{LogEntry, Payload, Persist, Recovered};
+use crate::types::{DiskOp, LogEntry, Payload, Persist, Recovered, SnapshotMeta};
+
+/// More than any log of these tests holds.
+pub(super) const ALL_TRAILING: Trailing = Trailing {
+    entries: 1000,
+    bytes: 1 << 30,
+};
+
+/// Returns node 1 with room for so many bytes of its log.
+pub(super) fn with_room(log_bytes_max: u64, recovered: Recovered) -> Driver {
+    let mut options = options(1);
+    options.log_bytes_max = log_bytes_max;
+    Driver::new(options, recovered).expect("valid")
+}
+
+pub(super) fn payload(bytes: Vec<u8>) -> Payload {
+    bytes::Bytes::from(bytes).into()
+}
 
 /// A driver with its effects at hand.
 pub(super) struct Bench {
@@ -37,6 +55,13 @@ impl Bench {
         bench
     }
 
+    /// Returns node 1, the only voter of these servers, as their leader with everything durable.
+    pub(super) fn sole_leader(servers: &Configuration, terms: &[u64]) -> Bench {
+        let mut bench = Bench::new(log(servers, terms));
+        bench.durable();
+        bench
+    }
+
     /// Returns node 1 of three voters, with a CHANGE at 1 and commands of these terms after it.
     pub(super) fn of_three(terms: &[u64]) -> Bench {
         Bench::new(log(&voters(3), terms))
@@ -55,6 +80,50 @@ impl Bench {
         bench
     }
 
+    /// Returns a leader of three in term 2 after a restart, with 70 entries of term 1 from index 2 on, none of them known to
+    /// be committed. Each is 1 MiB: together they are more than a leader sends in one message.
+    pub(super) fn leader_of_a_long_log(beginning: impl Fn(u32) -> Vec<u8>) -> Bench {
+        let mut recovered = log(&voters(3), &[1; 70]);
+        for (entry, number) in recovered.entries[1..].iter_mut().zip(0..) {
+            let (beginning, mut bytes) = (beginning(number), vec![0; 1 << 20]);
+            bytes[..beginning.len()].copy_from_slice(&beginning);
+            entry.payload = payload(bytes);
+        }
+        let mut bench = Bench::of(with_room(1 << 30, recovered));
+        bench.elect();
+        bench.sent();
+        bench
+    }
+
+    /// Gives the driver an input, and takes its effects.
+    pub(super) fn input<R>(&mut self, input: impl FnOnce(&mut Driver, u64) -> R) -> R {
+        let result = input(&mut self.driver, self.now);
+        self.take();
+        result
+    }
+
+    /// As [`Bench::input`], for a change or a transfer that has to begin.
+    #[track_caller]
+    pub(super) fn begin<R>(
+        &mut self,
+        request: impl FnOnce(&mut Driver, u64) -> Result<R, ChangeError>,
+    ) -> R {
+        self.input(request).expect("it may begin")
+    }
+
+    pub(super) fn snapshot_taken(&mut self, meta: &SnapshotMeta, trailing: Trailing) {
+        self.input(|driver, _| driver.snapshot_taken(meta.clone(), trailing));
+    }
+
+    pub(super) fn wants_snapshot(&self) -> bool {
+        self.others.contains(&Effect::SnapshotWanted)
+    }
+
+    /// Returns all disk work so far.
+    pub(super) fn ops(&self) -> impl Iterator<Item = &DiskOp> {
+        self.persists.iter().flat_map(|persist| &persist.ops)
+    }
+
     pub(super) fn take(&mut self) {
         let mut effects = Vec::new();
         self.driver.ready(&mut effects);
@@ -69,14 +138,12 @@ impl Bench {
     }
 
     pub(super) fn receive(&mut self, from: u64, message: Message) {
-        let result = self.driver.receive(self.now, &peer(from), message);
+        let result = self.input(|driver, now| driver.receive(now, &peer(from), message));
         assert_eq!(result, Ok(()));
-        self.take();
     }
 
     pub(super) fn refused(&mut self, from: u64, message: Message) -> bool {
-        let result = self.driver.receive(self.now, &peer(from), message);
-        self.take();
+        let result = self.input(|driver, now| driver.receive(now, &peer(from), message));
         result.is_err()
     }
 
@@ -177,20 +244,12 @@ impl Bench {
 
     /// Delivers a result of the current term from a node of dq.
     pub(super) fn echo(&mut self, from: u64, last_index: u64, seq: u32, lease_ms: u32) {
-        let echo = Some(Echo {
-            seq,
-            lease_ms,
-            ..Echo::default()
-        });
+        let echo = plain_echo(seq, lease_ms);
         self.receive(from, result(self.driver.term(), 0, last_index, echo));
     }
 
     pub(super) fn matched(&self, id: u64) -> u64 {
-        let progress = self.driver.progress();
-        progress
-            .iter()
-            .find(|peer| peer.id == id)
-            .expect("in the tracker")
-            .match_index
+        let peer = self.driver.progress().into_iter().find(|p| p.id == id);
+        peer.expect("in the tracker").match_index
     }
 }

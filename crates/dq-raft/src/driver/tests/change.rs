@@ -3,7 +3,8 @@
 use dq_wire::{EntryKind, Role};
 
 use super::bench::*;
-use crate::driver::{ChangeError, ChangeToken, Driver, Effect, Leadership, ProposeError, RaftRole};
+use crate::driver::RaftRole::*;
+use crate::driver::{ChangeError, ChangeToken, Driver, Effect, Leadership, ProposeError};
 use crate::kit::*;
 use crate::types::DiskOp;
 
@@ -18,19 +19,15 @@ fn done(token: ChangeToken, result: Result<(), ChangeError>) -> Effect {
 }
 
 fn role(bench: &Bench, id: u64) -> Role {
-    bench
-        .driver
-        .configuration()
-        .server(id)
-        .expect("member")
-        .role
+    let server = bench.driver.configuration().server(id);
+    server.expect("member").role
 }
 
 #[test]
 fn a_change_takes_effect_when_appended_and_ends_when_cut_off() {
     let four = voters(4);
     let mut bench = Bench::of_three(&[1]);
-    let entries = vec![entry(3, 2, EntryKind::Change, change(&four))];
+    let entries = vec![change(3, 2, &four)];
     bench.receive(2, append_entries(2, (2, 1), 2, entries));
     assert_eq!(bench.driver.configuration(), &four);
     assert_eq!(bench.driver.committed_configuration(), (&voters(3), 1));
@@ -45,7 +42,7 @@ fn a_change_takes_effect_when_appended_and_ends_when_cut_off() {
 #[test]
 fn after_a_restart_the_last_change_of_the_log_is_in_effect() {
     let mut recovered = log(&voters(3), &[1, 1]);
-    let changes = [4, 5].map(|i| entry(i, 1, EntryKind::Change, change(&voters(i))));
+    let changes = [4, 5].map(|i| change(i, 1, &voters(i)));
     recovered.entries.extend(changes);
     let bench = Bench::new(recovered);
     assert_eq!(bench.driver.configuration(), &voters(5));
@@ -73,13 +70,13 @@ fn nothing_is_changed_before_an_entry_of_the_term_is_committed() {
 fn a_removed_voter_with_the_longest_log_still_stands() {
     let demoted = configuration(&[(1, Role::Standby), (2, Role::Voter)]);
     let mut bench = Bench::new(log(&voters(2), &[1]));
-    let entries = vec![entry(3, 2, EntryKind::Change, change(&demoted))];
+    let entries = vec![change(3, 2, &demoted)];
     bench.receive(2, append_entries(2, (2, 1), 2, entries));
     bench.durable();
     let deadline = bench.driver.deadline();
     assert_ne!(deadline, u64::MAX, "it does not wait for a message");
     bench.pass(deadline - bench.now);
-    assert_ne!(bench.driver.role(), RaftRole::Follower);
+    assert_ne!(bench.driver.role(), Follower);
 }
 
 #[test]
@@ -89,8 +86,7 @@ fn a_change_is_heard_of_when_it_is_durable_here() {
     bench.durable();
     bench.acknowledge(2, 3);
     bench.sent();
-    bench.driver.remove(bench.now, 2).expect("may now");
-    bench.take();
+    bench.begin(|driver, now| driver.remove(now, 2));
     bench.pass(60);
     assert_eq!(bench.appends_to(2), [], "it would not vote for us any more");
     bench.durable();
@@ -105,15 +101,14 @@ fn a_leader_that_removes_itself_leads_until_that_is_committed() {
     let mut bench = Bench::leader_of_three(&[]);
     bench.acknowledge(2, 2);
     bench.durable();
-    let token = bench.driver.remove(bench.now, 1).expect("others remain");
-    bench.take();
+    let token = bench.begin(|driver, now| driver.remove(now, 1));
     bench.durable();
     let refused = bench.try_propose(EntryKind::Command);
     assert_eq!(refused, Err(ProposeError::Leaving));
     bench.acknowledge(2, 3);
-    assert_eq!(bench.driver.role(), RaftRole::Leader, "one of two voters");
+    assert_eq!(bench.driver.role(), Leader, "one of two voters");
     bench.acknowledge(3, 3);
-    assert_eq!(bench.driver.role(), RaftRole::Follower);
+    assert_eq!(bench.driver.role(), Follower);
     let leadership = Leadership {
         term: 2,
         first_index: 2,
@@ -123,11 +118,7 @@ fn a_leader_that_removes_itself_leads_until_that_is_committed() {
         [done(token, Ok(())), Effect::LeadershipEnded(leadership)]
     );
     bench.pass(2000);
-    assert_eq!(
-        bench.driver.role(),
-        RaftRole::Follower,
-        "it is no voter any more"
-    );
+    assert_eq!(bench.driver.role(), Follower, "it is no voter any more");
 }
 
 #[test]
@@ -137,8 +128,7 @@ fn a_spare_becomes_voter_after_it_has_caught_up() {
     bench.elect();
     bench.acknowledge(2, 4);
     bench.sent();
-    let token = bench.driver.assign(bench.now, 3, Role::Voter).expect("may");
-    bench.take();
+    let token = bench.begin(|driver, now| driver.assign(now, 3, Role::Voter));
     assert!(!bench.appends_to(3).is_empty(), "it gets entries now");
     assert_eq!(role(&bench, 3), Role::Spare);
     // The first round takes too long to be the last.
@@ -162,8 +152,7 @@ fn a_spare_becomes_voter_after_it_has_caught_up() {
 #[test]
 fn a_server_that_cannot_be_reached_does_not_become_voter() {
     let servers = configuration(&[(1, Role::Voter), (3, Role::Spare)]);
-    let mut bench = Bench::new(log(&servers, &[1, 1]));
-    bench.durable();
+    let mut bench = Bench::sole_leader(&servers, &[1, 1]);
     let token = bench.driver.assign(bench.now, 3, Role::Voter).expect("may");
     bench.pass(49_000);
     assert_eq!(bench.driver.promoting(), Some(3));
@@ -179,27 +168,20 @@ fn a_server_that_cannot_be_reached_does_not_become_voter() {
 #[test]
 fn changes_are_refused_in_the_words_of_c_dqlite() {
     let servers = configuration(&[(1, Role::Voter), (2, Role::Standby), (3, Role::Spare)]);
-    let mut bench = Bench::new(log(&servers, &[1]));
-    bench.durable();
+    let mut bench = Bench::sole_leader(&servers, &[1]);
     let driver = &mut bench.driver;
     let refusal = |result: Result<ChangeToken, ChangeError>| {
         let error = result.expect_err("is refused");
         (error.code(), error.message())
     };
-    let taken = address(3);
+    let (taken, bad_role) = (address(3), "server role is not valid");
     for (result, message) in [
         (driver.add(1000, 0, "x"), "server ID is not valid"),
         (driver.add(1000, 2, "x"), "server ID already in use"),
         (driver.add(1000, 4, &taken), "server address already in use"),
         (driver.assign(1000, 9, Role::Voter), "Resource not found"),
-        (
-            driver.assign(1000, 2, Role::Standby),
-            "server role is not valid",
-        ),
-        (
-            driver.assign(1000, 1, Role::Spare),
-            "server role is not valid",
-        ),
+        (driver.assign(1000, 2, Role::Standby), bad_role),
+        (driver.assign(1000, 1, Role::Spare), bad_role),
         (driver.remove(1000, 9), "server ID is not valid"),
         (driver.remove(1000, 1), "server ID is not valid"),
     ] {
@@ -226,16 +208,13 @@ fn an_unanswered_transfer_ends_after_an_election_timeout() {
     bench.acknowledge(3, 2);
     bench.durable();
     bench.sent();
-    bench.driver.transfer(bench.now, 0).expect("leads");
-    bench.take();
+    bench.begin(|driver, now| driver.transfer(now, 0));
     let asked = timeout_now(2, 2, 2);
     assert!(bench.sent().iter().any(|(_, message)| *message == asked));
     let refused = bench.try_propose(EntryKind::Barrier);
     assert_eq!(refused, Err(ProposeError::Transferring));
-    assert_eq!(
-        bench.driver.add(bench.now, 4, "d"),
-        Err(ChangeError::NotLeader)
-    );
+    let refused = bench.driver.add(bench.now, 4, "d");
+    assert_eq!(refused, Err(ChangeError::NotLeader));
     for _ in 0..8 {
         bench.pass(50);
         bench.acknowledge(2, 2);
@@ -283,8 +262,7 @@ fn a_voter_of_the_change_before_the_last_stands() {
     let with = |role| configuration(&[(1, role), (2, Role::Voter)]);
     let mut log = bootstrapped(&with(Role::Standby));
     for (index, role) in [(2, Role::Voter), (3, Role::Standby)] {
-        log.entries
-            .push(entry(index, 1, EntryKind::Change, change(&with(role))));
+        log.entries.push(change(index, 1, &with(role)));
     }
     Bench::new(log).until_pre_candidate();
 }

@@ -4,7 +4,7 @@ use dq_wire::Role;
 
 use super::bench::*;
 use super::reads::{echo, leader, lease, stamps};
-use crate::driver::{Driver, Options, ReadOptions};
+use crate::driver::{Driver, ReadOptions};
 use crate::kit::*;
 use crate::message::*;
 
@@ -12,8 +12,7 @@ use crate::message::*;
 fn numbers_go_only_to_peers_known_to_be_dq_on_this_connection() {
     let mut bench = leader(ReadOptions::default());
     bench.driver.connected(2);
-    bench.driver.confirm(bench.now);
-    bench.take();
+    bench.input(Driver::confirm);
     let sent = bench.sent();
     let to = |id| {
         sent.iter().any(|(to, message)| {
@@ -27,8 +26,7 @@ fn numbers_go_only_to_peers_known_to_be_dq_on_this_connection() {
 fn late_answers_of_a_former_process_do_not_mark_its_successor() {
     let mut bench = leader(ReadOptions::default());
     let is_asked = |bench: &mut Bench| {
-        bench.driver.confirm(bench.now);
-        bench.take();
+        bench.input(Driver::confirm);
         stamps(bench, 2).iter().any(|stamp| stamp.seq > 0)
     };
     assert!(is_asked(&mut bench));
@@ -50,11 +48,7 @@ fn late_answers_of_a_former_process_do_not_mark_its_successor() {
 /// Gives node `id` a vote, and returns the numbers of the first messages to it. Those with a number would not wait for a
 /// connection, and so none would be made.
 fn numbers_after_vote(bench: &mut Bench, id: u64) -> Vec<u32> {
-    bench
-        .driver
-        .assign(bench.now, id, Role::Voter)
-        .expect("may");
-    bench.take();
+    bench.begin(|driver, now| driver.assign(now, id, Role::Voter));
     // The answer to an append for the former member at this address.
     bench.receive(id, result(bench.driver.term(), 3, 0, echo(0, 0)));
     bench.pass(60);
@@ -72,19 +66,13 @@ fn commit(bench: &mut Bench) {
 #[test]
 fn a_new_member_at_the_address_of_a_former_one_is_connected_to() {
     // Node 4 needs entries that are on disk only, so its first message is a heartbeat.
-    let options = Options {
-        log_bytes_max: 0,
-        ..options(1)
-    };
-    let driver = Driver::new(options, log(&voters(3), &[1, 1])).expect("valid");
+    let driver = with_room(0, log(&voters(3), &[1, 1]));
     let mut bench = Bench::of(driver.with_reads(lease(0)));
     bench.elect();
     commit(&mut bench);
-    bench.driver.remove(bench.now, 2).expect("may");
-    bench.take();
+    bench.begin(|driver, now| driver.remove(now, 2));
     commit(&mut bench);
-    bench.driver.add(bench.now, 4, &address(2)).expect("may");
-    bench.take();
+    bench.begin(|driver, now| driver.add(now, 4, &address(2)));
     commit(&mut bench);
     assert_eq!(numbers_after_vote(&mut bench, 4)[0], 0);
 }
@@ -92,11 +80,9 @@ fn a_new_member_at_the_address_of_a_former_one_is_connected_to() {
 #[test]
 fn a_member_that_returns_at_another_address_is_connected_to() {
     let mut bench = leader(lease(0));
-    bench.driver.remove(bench.now, 2).expect("may");
-    bench.take();
+    bench.begin(|driver, now| driver.remove(now, 2));
     commit(&mut bench);
-    bench.driver.add(bench.now, 2, &address(9)).expect("may");
-    bench.take();
+    bench.begin(|driver, now| driver.add(now, 2, &address(9)));
     commit(&mut bench);
     assert_eq!(numbers_after_vote(&mut bench, 2)[0], 0);
 }

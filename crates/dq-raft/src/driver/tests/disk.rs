@@ -10,11 +10,9 @@ const LONG: u64 = 2100;
 
 /// Returns the acknowledgement of a voter whose disk is fit or not.
 fn of_disk(fit: bool) -> Option<Echo> {
-    let mut echo = dq();
-    if let Some(echo) = &mut echo {
-        echo.features.disk_unfit = !fit;
-    }
-    echo
+    let mut echo = dq()?;
+    echo.features.disk_unfit = !fit;
+    Some(echo)
 }
 
 /// Lets time pass while the other voters, each with a fit disk or not, take all that the leader sends. Returns the voter
@@ -48,11 +46,8 @@ fn leads(bench: &Bench) -> bool {
 #[test]
 fn a_leader_whose_disk_hangs_transfers_its_leadership_or_steps_down() {
     let mut bench = Bench::leader_of_three(&[1]);
-    assert_eq!(
-        pass(&mut bench, LONG, [true; 2]),
-        None,
-        "nothing is written"
-    );
+    let asked = pass(&mut bench, LONG, [true; 2]);
+    assert_eq!(asked, None, "nothing is written");
     bench.propose(1);
     assert_eq!(pass(&mut bench, LONG / 2, [true; 2]), None);
     assert_eq!(bench.driver.disk_trouble(), None);
@@ -89,8 +84,7 @@ fn a_leader_goes_on_while_no_other_disk_is_fit() {
     bench.propose(1);
     assert_eq!(pass(&mut bench, 3 * LONG, [false; 2]), None);
     assert!(leads(&bench));
-    let mut alone = Bench::new(log(&voters(1), &[1]));
-    alone.durable();
+    let mut alone = Bench::sole_leader(&voters(1), &[1]);
     alone.propose(1);
     alone.driver.set_disk_full(true);
     alone.pass(3 * LONG);
@@ -100,8 +94,7 @@ fn a_leader_goes_on_while_no_other_disk_is_fit() {
 #[test]
 fn much_work_for_the_disk_takes_its_time() {
     let mut bench = Bench::leader_of_three(&[1]);
-    let payload = bytes::Bytes::from(vec![0; 32 << 20]);
-    bench.propose_payload(payload.into());
+    bench.propose_payload(payload(vec![0; 32 << 20]));
     assert_eq!(pass(&mut bench, LONG + 3000, [true; 2]), None);
     assert_eq!(pass(&mut bench, LONG, [true; 2]), Some(3));
 }

@@ -4,7 +4,8 @@ use dq_wire::{EntryKind, Role};
 use raft::StateRole;
 
 use super::bench::*;
-use crate::driver::{Bounds, Driver, Effect, Options, RaftRole};
+use crate::driver::RaftRole::*;
+use crate::driver::{Bounds, Driver, Effect, Options};
 use crate::kit::*;
 use crate::message::*;
 use crate::types::{DiskOp, Recovered};
@@ -30,12 +31,8 @@ fn results_wait_for_the_disk_except_for_empty_appends() {
     assert_eq!(bench.results(), []);
     bench.receive(2, append(1, (4, 1), 1, &[]));
     let early = bench.results();
-    assert_eq!(early.len(), 1);
-    assert_eq!(
-        (early[0].rejected, early[0].last_index),
-        (0, 3),
-        "4 is not durable"
-    );
+    assert_eq!((early.len(), early[0].rejected), (1, 0));
+    assert_eq!(early[0].last_index, 3, "4 is not durable");
     bench.durable();
     assert_eq!(last_indexes(&mut bench), [4, 4]);
 }
@@ -97,15 +94,15 @@ fn a_snapshot_of_an_older_term_than_the_commit_is_discarded() {
 fn timeout_now_needs_the_leader_and_a_full_log() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, timeout_now(1, 3, 1));
-    assert_eq!(bench.driver.role(), RaftRole::Follower, "2 does not lead");
+    assert_eq!(bench.driver.role(), Follower, "2 does not lead");
     bench.receive(2, append(1, (3, 1), 1, &[1]));
     bench.durable();
     bench.receive(2, timeout_now(1, 3, 1));
     bench.receive(2, timeout_now(1, 5, 1));
     bench.receive(3, timeout_now(1, 4, 1));
-    assert_eq!(bench.driver.role(), RaftRole::Follower);
+    assert_eq!(bench.driver.role(), Follower);
     bench.receive(2, timeout_now(1, 4, 1));
-    assert_eq!(bench.driver.role(), RaftRole::Candidate);
+    assert_eq!(bench.driver.role(), Candidate);
     bench.durable();
     let asked = bench.sent();
     let disrupts = asked.iter().filter(|(_, message)| {
@@ -121,13 +118,13 @@ fn timeout_now_waits_for_the_disk_unless_the_leader_goes_on() {
     bench.receive(2, timeout_now(1, 4, 1));
     bench.receive(2, append(1, (4, 1), 1, &[1]));
     bench.durable();
-    assert_eq!(bench.driver.role(), RaftRole::Follower, "5 came after it");
+    assert_eq!(bench.driver.role(), Follower, "5 came after it");
     bench.receive(2, append(1, (5, 1), 1, &[1]));
     bench.receive(2, timeout_now(1, 6, 1));
     bench.receive(3, timeout_now(1, 5, 1));
-    assert_eq!(bench.driver.role(), RaftRole::Follower, "6 is not durable");
+    assert_eq!(bench.driver.role(), Follower, "6 is not durable");
     bench.durable();
-    assert_eq!(bench.driver.role(), RaftRole::Candidate);
+    assert_eq!(bench.driver.role(), Candidate);
 }
 
 #[test]
@@ -137,20 +134,11 @@ fn a_refused_pre_vote_that_echoes_raises_no_term() {
     bench.receive(2, vote(2, false, true));
     assert_eq!(bench.driver.term(), 1);
     bench.receive(3, vote(2, false, true));
-    assert_eq!(
-        (bench.driver.role(), bench.driver.term()),
-        (RaftRole::Follower, 1)
-    );
+    assert_eq!((bench.driver.role(), bench.driver.term()), (Follower, 1));
 
     // A voter of dq marks the term as its own.
     bench.until_pre_candidate();
-    let own = RequestVoteResult {
-        term: 2,
-        granted: false,
-        pre_vote: Some(true),
-        own_term: true,
-    };
-    bench.receive(2, Message::RequestVoteResult(own));
+    bench.receive(2, refusal(2, true));
     assert_eq!(bench.driver.term(), 2);
     bench.durable();
 
@@ -165,11 +153,11 @@ fn votes_count_only_for_the_present_campaign() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, vote(2, true, true));
     bench.receive(2, vote(1, true, false));
-    assert_eq!(bench.driver.role(), RaftRole::Follower);
+    assert_eq!(bench.driver.role(), Follower);
     bench.until_pre_candidate();
     bench.receive(2, vote(2, true, false));
     bench.receive(2, vote(7, true, true));
-    assert_eq!(bench.driver.role(), RaftRole::PreCandidate);
+    assert_eq!(bench.driver.role(), PreCandidate);
     let short = RequestVoteResult {
         term: 2,
         granted: true,
@@ -177,43 +165,33 @@ fn votes_count_only_for_the_present_campaign() {
         own_term: false,
     };
     bench.receive(2, Message::RequestVoteResult(short));
-    assert_eq!(
-        bench.driver.role(),
-        RaftRole::Candidate,
-        "an old node's answer is the one asked for"
-    );
+    let role = bench.driver.role();
+    assert_eq!(role, Candidate, "an old node's answer is the one asked for");
     bench.durable();
     bench.receive(2, Message::RequestVoteResult(short));
-    assert_eq!(bench.driver.role(), RaftRole::Leader);
+    assert_eq!(bench.driver.role(), Leader);
 }
 
 #[test]
 fn a_pre_vote_for_a_far_term_lifts_a_node_without_leader() {
     let mut bench = Bench::of_three(&[1, 1]);
-    bench.receive(2, ask(6, (1, 1), true, false));
+    bench.receive(2, ask(2, 6, (1, 1), true, false));
     assert_eq!(bench.driver.term(), 5);
     bench.receive(2, append(5, (3, 1), 1, &[]));
-    bench.receive(2, ask(9, (1, 1), true, false));
-    assert_eq!(
-        bench.driver.term(),
-        5,
-        "with a leader it is none of our business"
-    );
+    bench.receive(2, ask(2, 9, (1, 1), true, false));
+    let term = bench.driver.term();
+    assert_eq!(term, 5, "with a leader it is none of our business");
 }
 
 #[test]
 fn a_voter_that_has_voted_lets_one_stand_that_is_a_term_behind() {
     let mut bench = Bench::of_three(&[1, 1]);
-    bench.receive(2, ask(3, (3, 1), false, false));
+    bench.receive(2, ask(2, 3, (3, 1), false, false));
     bench.durable();
     bench.sent();
     assert_eq!((bench.driver.term(), bench.driver.raw.raft.vote), (3, 2));
     let mut asked = |log, pre_vote| {
-        let Message::RequestVote(mut request) = ask(3, log, pre_vote, false) else {
-            unreachable!("it is one")
-        };
-        request.candidate = 3;
-        bench.receive(3, Message::RequestVote(request));
+        bench.receive(3, ask(3, 3, log, pre_vote, false));
         let answers = bench.sent().into_iter().filter_map(|sent| match sent {
             (3, Message::RequestVoteResult(result)) => Some((result.granted, result.term)),
             _ => None,
@@ -230,7 +208,7 @@ fn no_node_stands_for_election_while_its_disk_works() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, append(1, (3, 1), 1, &[1]));
     bench.pass(3000);
-    assert_eq!(bench.driver.role(), RaftRole::Follower);
+    assert_eq!(bench.driver.role(), Follower);
     bench.durable();
     bench.until_pre_candidate();
 }
@@ -240,19 +218,14 @@ fn a_log_from_before_the_snapshot_keeps_its_first_term_only() {
     // The term before entry 5 is not known.
     let recovered = Recovered {
         term: 3,
-        vote: 0,
         snapshot: Some(snapshot(6, 2, &voters(3))),
-        entries: (5..=9)
-            .map(|i| entry(i, 2, EntryKind::Command, command(i)))
-            .collect(),
-        lost_log: None,
+        entries: commands(5, &[2; 5]),
+        ..Recovered::default()
     };
     let mut bench = Bench::new(recovered);
     assert_eq!(bench.driver.raw.raft.raft_log.first_index(), 6);
-    assert_eq!(
-        (bench.driver.applied_index(), bench.driver.last_index()),
-        (6, 9)
-    );
+    assert_eq!(bench.driver.applied_index(), 6);
+    assert_eq!(bench.driver.last_index(), 9);
     // A leader whose log differs throughout: the search for a common entry must not panic.
     for prev in (6..10).rev() {
         bench.receive(2, append(9, (prev, 1), 6, &[]));
@@ -261,7 +234,7 @@ fn a_log_from_before_the_snapshot_keeps_its_first_term_only() {
     // A snapshot right before the log.
     let recovered = Recovered {
         snapshot: Some(snapshot(6, 2, &voters(3))),
-        entries: vec![entry(7, 2, EntryKind::Command, command(7))],
+        entries: commands(7, &[2]),
         term: 2,
         ..Recovered::default()
     };
@@ -383,10 +356,10 @@ fn hostile_messages_are_refused_and_change_nothing() {
         with(|m| m.entries[0].index = 7),
         with(|m| m.entries[0].term = 0),
         with(|m| m.entries[0].term = 2),
-        with(|m| m.entries[0].payload = bytes::Bytes::from_static(b"abc").into()),
+        with(|m| m.entries[0].payload = payload(b"abc".to_vec())),
         with(|m| m.entries[0].kind = EntryKind::Change),
-        ask(0, (1, 1), false, false),
-        ask(3, (1, 0), false, false),
+        ask(2, 0, (1, 1), false, false),
+        ask(2, 3, (1, 0), false, false),
         timeout_now(0, 3, 1),
         install(1, &snapshot(0, 0, &voters(3))),
         install(1, &snapshot(9, 1, &configuration(&[(2, Role::Spare)]))),
@@ -395,15 +368,11 @@ fn hostile_messages_are_refused_and_change_nothing() {
     for message in hostile {
         assert!(bench.refused(2, message.clone()), "{message:?}");
     }
-    assert!(bench.refused(0, append(1, (3, 1), 1, &[])), "without an id");
-    assert!(
-        bench.refused(1, append(1, (3, 1), 1, &[])),
-        "with its own id"
-    );
-    assert!(
-        bench.refused(3, ask(2, (3, 1), false, false)),
-        "for another node"
-    );
+    let beat = || append(1, (3, 1), 1, &[]);
+    assert!(bench.refused(0, beat()), "without an id");
+    assert!(bench.refused(1, beat()), "with its own id");
+    let request = ask(2, 2, (3, 1), false, false);
+    assert!(bench.refused(3, request), "for another node");
     assert_eq!((bench.driver.term(), bench.driver.last_index()), (1, 3));
     assert_eq!(bench.driver.raw.raft.state, StateRole::Follower);
     assert_eq!(bench.sent(), []);

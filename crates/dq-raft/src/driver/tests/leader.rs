@@ -4,7 +4,8 @@ use dq_wire::{EntryKind, Role};
 
 use super::bench::*;
 use crate::c_node::{self, CNode};
-use crate::driver::{Driver, Effect, Leadership, Options, ProposeError, RaftRole};
+use crate::driver::RaftRole::*;
+use crate::driver::{Driver, Effect, Leadership, ProposeError};
 use crate::kit::*;
 use crate::log::cache::Trailing;
 use crate::message::*;
@@ -16,7 +17,7 @@ fn every_append_of_a_leader_reaches_the_first_entry_of_its_term() {
     // aims to be.
     let mut recovered = log(&voters(3), &[1; 6]);
     for entry in &mut recovered.entries[1..] {
-        entry.payload = bytes::Bytes::from(vec![7; 600_000]).into();
+        entry.payload = payload(vec![7; 600_000]);
     }
     let mut bench = Bench::new(recovered);
     bench.elect();
@@ -45,10 +46,9 @@ fn every_append_of_a_leader_reaches_the_first_entry_of_its_term() {
 fn messages_beyond_the_first_entry_of_the_term_keep_their_size() {
     let mut bench = Bench::leader_of_three(&[]);
     bench.sent();
-    let large = || bytes::Bytes::from(vec![7; 600_000]).into();
     bench.receive(2, rejected(2, 1, 0));
     for _ in 0..4 {
-        bench.propose_payload(large());
+        bench.propose_payload(payload(vec![7; 600_000]));
     }
     bench.sent();
     bench.acknowledge(2, 2);
@@ -57,27 +57,15 @@ fn messages_beyond_the_first_entry_of_the_term_keep_their_size() {
     assert_eq!(sizes, [1, 1, 1, 1]);
 }
 
-/// Returns a leader of three with 70 MiB of an earlier term, after a restart: none of it is known to be committed.
 fn leader_of_a_long_log() -> Bench {
-    let mut recovered = log(&voters(3), &[1; 70]);
-    for entry in &mut recovered.entries[1..] {
-        entry.payload = bytes::Bytes::from(vec![7; 1 << 20]).into();
-    }
-    let options = Options {
-        log_bytes_max: 1 << 30,
-        ..options(1)
-    };
-    let mut bench = Bench::of(Driver::new(options, recovered).expect("valid"));
-    bench.elect();
-    bench.sent();
-    bench
+    Bench::leader_of_a_long_log(|_| vec![7; 1 << 20])
 }
 
 #[test]
 fn a_follower_of_dq_gets_a_log_of_any_size_in_small_messages() {
     let mut bench = leader_of_a_long_log();
     bench.complete_from_the_first(140);
-    assert!(!bench.others.contains(&Effect::SnapshotWanted));
+    assert!(!bench.wants_snapshot());
     assert_eq!((bench.matched(2), bench.driver.commit_index()), (72, 72));
 }
 
@@ -88,7 +76,7 @@ fn a_follower_gets_in_one_message_what_no_snapshot_can_have_yet() {
     bench.receive(2, rejected(2, 71, 1));
     let appends = bench.appends_to(2);
     assert!(appends.iter().any(|a| (a.prev_index, a.end()) == (1, 72)));
-    assert!(!bench.others.contains(&Effect::SnapshotWanted));
+    assert!(!bench.wants_snapshot());
     bench.acknowledge(2, 72);
     bench.durable();
     assert_eq!(bench.driver.commit_index(), 72);
@@ -101,12 +89,9 @@ fn a_follower_too_far_behind_for_one_message_gets_a_snapshot() {
     bench.acknowledge(3, 72);
     bench.durable();
     bench.receive(2, rejected(2, 71, 1));
-    assert!(bench.others.contains(&Effect::SnapshotWanted));
+    assert!(bench.wants_snapshot());
     let meta = snapshot(70, 1, &voters(3));
-    let (entries, bytes) = (1000, 1 << 30);
-    let trailing = Trailing { entries, bytes };
-    bench.driver.snapshot_taken(meta.clone(), trailing);
-    bench.take();
+    bench.snapshot_taken(&meta, ALL_TRAILING);
     bench.pass(100);
     bench.sent();
     bench.receive(2, rejected(2, 72, 1));
@@ -143,11 +128,8 @@ fn a_follower_that_lost_acknowledged_entries_gets_them_again() {
     assert_eq!(bench.matched(2), 0, "it counts for no majority any more");
     bench.pass(60);
     bench.receive(2, rejected(2, 6, 3));
-    let lacking: Vec<AppendEntries> = bench
-        .appends_to(2)
-        .into_iter()
-        .filter(|append| !append.entries.is_empty())
-        .collect();
+    let mut lacking = bench.appends_to(2);
+    lacking.retain(|append| !append.entries.is_empty());
     assert!(!lacking.is_empty(), "nothing is sent to it");
     assert!(lacking.iter().all(|a| a.prev_index == 3 && a.end() == 6));
     // An entry that it does not hold again is on one disk of three.
@@ -174,7 +156,7 @@ fn a_silent_follower_still_gets_heartbeats() {
         assert!(asked.iter().any(|(to, _)| *to == 2), "{asked:?}");
         bench.acknowledge(3, 4);
     }
-    assert_eq!(bench.driver.role(), RaftRole::Leader);
+    assert_eq!(bench.driver.role(), Leader);
 }
 
 #[test]
@@ -212,10 +194,7 @@ fn a_success_counts_up_to_the_end_of_the_log_in_its_term_only() {
     bench.durable();
     assert_eq!(bench.driver.commit_index(), 4, "entry 5 is on one disk");
     bench.receive(2, rejected(9, 1, 0));
-    assert_eq!(
-        (bench.driver.role(), bench.driver.term()),
-        (RaftRole::Follower, 9)
-    );
+    assert_eq!((bench.driver.role(), bench.driver.term()), (Follower, 9));
 }
 
 #[test]
@@ -275,7 +254,7 @@ fn a_heartbeat_is_answered_once_however_many_results_come() {
 fn a_sole_voters_new_term_is_durable_before_it_is_sent() {
     let servers = configuration(&[(1, Role::Voter), (2, Role::Standby)]);
     let mut bench = Bench::new(log(&servers, &[1]));
-    assert_eq!(bench.driver.role(), RaftRole::Leader);
+    assert_eq!(bench.driver.role(), Leader);
     bench.propose(1);
     assert_eq!(bench.sent(), [], "not in the next piece of work either");
     assert_eq!(bench.persists.len(), 2);
@@ -288,15 +267,12 @@ fn a_sole_voters_new_term_is_durable_before_it_is_sent() {
 fn a_leadership_that_is_lost_and_won_again_is_another_one() {
     // No `Ready` in between would show the loss of leadership.
     let servers = configuration(&[(1, Role::Voter), (2, Role::Standby)]);
-    let mut bench = Bench::new(log(&servers, &[1]));
-    bench.durable();
+    let mut bench = Bench::sole_leader(&servers, &[1]);
     let (leadership, changes) = (bench.driver.leadership(), bench.driver.leadership_changes());
-    let result = bench.driver.receive(bench.now, &peer(2), rejected(6, 1, 0));
-    assert_eq!(result, Ok(()));
-    bench.take();
+    bench.receive(2, rejected(6, 1, 0));
     bench.durable();
     bench.pass(20);
-    assert_eq!(bench.driver.role(), RaftRole::Leader);
+    assert_eq!(bench.driver.role(), Leader);
     assert_eq!(bench.driver.term(), 7);
     assert_ne!(bench.driver.leadership(), leadership);
     assert_eq!(bench.driver.leadership_changes(), changes + 2);
@@ -307,12 +283,11 @@ fn a_leadership_that_is_lost_and_won_again_is_another_one() {
 
 #[test]
 fn a_proposal_that_raft_rs_drops_ends_the_leadership() {
-    let mut bench = Bench::new(log(&voters(1), &[1]));
-    bench.durable();
+    let mut bench = Bench::sole_leader(&voters(1), &[1]);
     bench.driver.raw.raft.lead_transferee = Some(9);
     let result = bench.try_propose(EntryKind::Command);
     assert_eq!(result, Err(ProposeError::NotLeader));
-    assert_eq!(bench.driver.role(), RaftRole::Follower);
+    assert_eq!(bench.driver.role(), Follower);
     assert_eq!(bench.driver.leadership(), None);
 }
 
@@ -331,7 +306,7 @@ fn a_failed_disk_ends_everything_at_once() {
     bench.receive(2, append(7, (1, 1), 1, &[]));
     bench.pass(5000);
     assert_eq!(bench.sent(), []);
-    assert_eq!(bench.driver.role(), RaftRole::Follower);
+    assert_eq!(bench.driver.role(), Follower);
     assert_eq!(bench.driver.deadline(), u64::MAX);
     let result = bench.try_propose(EntryKind::Barrier);
     assert_eq!(result, Err(ProposeError::NotLeader));
@@ -366,8 +341,7 @@ fn the_cache_keeps_entries_for_live_followers_up_to_its_bound() {
 fn an_old_leaders_entries_on_a_c_follower_never_count() {
     // The C node holds 3..5 of term 2, which were never committed; this node holds 3 of term 1 and
     // leads.
-    let mut durable = log(&voters(3), &[1, 2, 2, 2]);
-    durable.entries.truncate(5);
+    let durable = log(&voters(3), &[1, 2, 2, 2]);
     let options = c_node::Options {
         program: c_node::Program::C,
         id: 2,
@@ -416,14 +390,12 @@ fn an_old_leaders_entries_on_a_c_follower_never_count() {
 
 #[test]
 fn a_leader_that_steps_down_may_lead_again() {
-    let mut bench = Bench::new(log(&voters(1), &[1]));
-    bench.durable();
+    let mut bench = Bench::sole_leader(&voters(1), &[1]);
     let leadership = bench.driver.leadership().expect("leads");
-    bench.driver.step_down(bench.now);
-    bench.take();
+    bench.input(Driver::step_down);
     let ended = Effect::LeadershipEnded(leadership);
     assert_eq!(bench.others.last(), Some(&ended));
     bench.pass(20);
     assert_eq!(bench.driver.term(), leadership.term + 1);
-    assert_eq!(bench.driver.role(), RaftRole::Leader);
+    assert_eq!(bench.driver.role(), Leader);
 }

@@ -3,7 +3,7 @@
 use dq_wire::Role;
 
 use super::bench::*;
-use crate::driver::{Driver, Effect, Options};
+use crate::driver::{Driver, Effect};
 use crate::kit::*;
 use crate::log::cache::Trailing;
 use crate::message::*;
@@ -18,17 +18,13 @@ const NO_TRAILING: Trailing = Trailing {
 };
 
 fn big(number: u8) -> crate::types::Payload {
-    bytes::Bytes::from(vec![number; SIZE]).into()
+    payload(vec![number; SIZE])
 }
 
 /// Returns a leader of three in term 2, with its first entry at 2, that has written and applied
 /// `count` commands behind it with the help of node 3, and keeps the bytes of about two.
 fn leader(count: u8) -> Bench {
-    let options = Options {
-        log_bytes_max: 2 * SIZE as u64,
-        ..options(1)
-    };
-    let mut bench = Bench::of(Driver::new(options, log(&voters(3), &[])).expect("valid"));
+    let mut bench = Bench::of(with_room(2 * SIZE as u64, log(&voters(3), &[])));
     bench.elect();
     bench.acknowledge(2, 2);
     bench.durable();
@@ -64,8 +60,7 @@ fn asked(bench: &mut Bench) -> Vec<LogRange> {
 
 /// Reads a range from the disk work so far.
 fn read(bench: &mut Bench, range: LogRange) -> Vec<LogEntry> {
-    let ops = bench.persists.iter().flat_map(|persist| &persist.ops);
-    let appended = ops.filter_map(|op| match op {
+    let appended = bench.ops().filter_map(|op| match op {
         DiskOp::Append { entries } => Some(entries),
         _ => None,
     });
@@ -74,8 +69,7 @@ fn read(bench: &mut Bench, range: LogRange) -> Vec<LogEntry> {
 }
 
 fn give(bench: &mut Bench, range: LogRange, entries: Option<Vec<LogEntry>>) {
-    bench.driver.log_read(bench.now, range, entries);
-    bench.take();
+    bench.input(|driver, now| driver.log_read(now, range, entries));
 }
 
 #[test]
@@ -93,12 +87,10 @@ fn entries_stay_in_memory_until_they_are_durable_and_applied() {
     for number in 5..15 {
         bench.propose_payload(big(number));
     }
-    assert!((7..=16).all(|index| bench.driver.entry(index).is_some()));
+    let in_memory = |bench: &Bench| (7..=16).all(|index| bench.driver.entry(index).is_some());
+    assert!(in_memory(&bench));
     bench.durable();
-    assert!(
-        (7..=16).all(|index| bench.driver.entry(index).is_some()),
-        "durable here and nowhere else"
-    );
+    assert!(in_memory(&bench), "durable here and nowhere else");
     bench.acknowledge(3, 16);
     assert!(bench.driver.entry(7).is_none());
     assert!(bench.driver.log_bytes() < 3 * SIZE as u64);
@@ -135,7 +127,7 @@ fn a_lagging_follower_gets_every_entry_from_disk() {
     }
     assert_eq!(have, 22);
     assert!(reads >= 6, "{reads} reads of at most a MiB");
-    assert!(!bench.others.contains(&Effect::SnapshotWanted));
+    assert!(!bench.wants_snapshot());
 }
 
 #[test]
@@ -195,12 +187,11 @@ fn a_follower_of_what_cannot_be_read_gets_a_snapshot() {
     assert_eq!((range.first, range.last), (3, 5));
     give(&mut bench, range, None);
     assert!(
-        bench.others.contains(&Effect::SnapshotWanted),
+        bench.wants_snapshot(),
         "the old one ends where nothing can be read"
     );
     let meta = snapshot(22, 2, &voters(3));
-    bench.driver.snapshot_taken(meta.clone(), trailing);
-    bench.take();
+    bench.snapshot_taken(&meta, trailing);
     bench.pass(60);
     bench.sent();
     bench.receive(2, rejected(2, 22, 2));
@@ -221,8 +212,7 @@ fn a_silent_follower_that_needs_a_snapshot_gets_heartbeats() {
     bench.pass(400);
     bench.acknowledge(3, last);
     let meta = snapshot(last, 2, &voters(3));
-    bench.driver.snapshot_taken(meta, NO_TRAILING);
-    bench.take();
+    bench.snapshot_taken(&meta, NO_TRAILING);
     bench.sent();
     bench.pass(60);
     let heartbeats = bench.appends_to(2);
@@ -289,8 +279,7 @@ fn a_snapshot_may_take_as_long_as_it_makes_progress() {
 /// Returns a leader with a spare, whose log is in its snapshot only, and the last index.
 fn with_spare_and_snapshot() -> (Bench, u64) {
     let servers = configuration(&[(1, Role::Voter), (2, Role::Spare)]);
-    let mut bench = Bench::new(log(&servers, &[1; 20]));
-    bench.durable();
+    let mut bench = Bench::sole_leader(&servers, &[1; 20]);
     let last = bench.driver.last_index();
     let meta = snapshot(last, bench.driver.term_at(last).unwrap(), &servers);
     bench.driver.snapshot_taken(meta, NO_TRAILING);
@@ -300,8 +289,7 @@ fn with_spare_and_snapshot() -> (Bench, u64) {
 #[test]
 fn a_server_becomes_voter_however_long_its_snapshot_takes() {
     let (mut bench, last) = with_spare_and_snapshot();
-    let token = bench.driver.assign(bench.now, 2, Role::Voter).expect("may");
-    bench.take();
+    let token = bench.begin(|driver, now| driver.assign(now, 2, Role::Voter));
     // It gets a snapshot once it has answered twice.
     bench.receive(2, rejected(2, last, 0));
     bench.pass(60);
@@ -317,18 +305,15 @@ fn a_server_becomes_voter_however_long_its_snapshot_takes() {
     bench.acknowledge(2, last);
     bench.durable();
     bench.acknowledge(2, last + 1);
-    let done = Effect::ChangeDone {
-        token,
-        result: Ok(()),
-    };
+    let result = Ok(());
+    let done = Effect::ChangeDone { token, result };
     assert!(bench.others.contains(&done), "{:?}", bench.others);
 }
 
 #[test]
 fn a_snapshot_can_be_the_first_message_to_a_server() {
     let (mut bench, last) = with_spare_and_snapshot();
-    bench.driver.assign(bench.now, 2, Role::Voter).expect("may");
-    bench.take();
+    bench.begin(|driver, now| driver.assign(now, 2, Role::Voter));
     bench.sent();
     bench.propose(1);
     assert_eq!(installs(&mut bench), 1);
@@ -341,11 +326,8 @@ fn a_snapshot_can_be_the_first_message_to_a_server() {
     let sent = appends.iter().find(|append| !append.entries.is_empty());
     assert_eq!(sent.map(|append| append.prev_index), Some(last));
     assert_eq!(bench.driver.promoting(), Some(2));
-    assert_eq!(
-        bench.driver.last_index(),
-        last + 1,
-        "no vote before it has that entry"
-    );
+    let end = bench.driver.last_index();
+    assert_eq!(end, last + 1, "no vote before it has that entry");
     bench.acknowledge(2, last + 1);
     assert_eq!(bench.driver.last_index(), last + 2);
     assert_eq!(bench.matched(2), last + 1, "it keeps its progress");
@@ -364,17 +346,14 @@ fn a_refused_snapshot_of_the_whole_log_is_sent_again_soon() {
     // As after a full disk. The same index in a numbered answer is a heartbeat's.
     bench.receive(2, result(2, 22, 2, Some(Echo::default())));
     bench.driver.snapshot_sent(2, true);
-    let heartbeat = Echo {
-        seq: 1,
-        ..Echo::default()
-    };
+    let heartbeat = result(2, 22, 2, plain_echo(1, 0));
     bench.pass(60);
-    bench.receive(2, result(2, 22, 2, Some(heartbeat)));
+    bench.receive(2, heartbeat.clone());
     assert_eq!(installs(&mut bench), 1);
-    bench.receive(2, result(2, 22, 2, Some(heartbeat)));
+    bench.receive(2, heartbeat.clone());
     bench.driver.snapshot_sent(2, true);
     bench.pass(60);
-    bench.receive(2, result(2, 22, 2, Some(heartbeat)));
+    bench.receive(2, heartbeat.clone());
     assert_eq!(installs(&mut bench), 0, "it installs");
 }
 
@@ -398,8 +377,7 @@ fn entries_that_are_not_those_of_the_log_are_not_sent() {
 fn entries_read_for_an_ended_leadership_are_dropped() {
     let mut bench = leader_of_lagging(20);
     let range = asked(&mut bench)[0];
-    bench.driver.step_down(bench.now);
-    bench.take();
+    bench.input(Driver::step_down);
     bench.sent();
     let entries = read(&mut bench, range);
     give(&mut bench, range, Some(entries));

@@ -5,7 +5,7 @@ use crate::driver::{Driver, RaftRole};
 use crate::kit::*;
 use crate::message::Message;
 use crate::types::{DiskOp, Recovered};
-use dq_wire::{EntryKind, Role};
+use dq_wire::Role;
 
 /// Returns node 1 without a log, in a cluster in which it has a vote.
 fn wiped() -> Bench {
@@ -14,25 +14,23 @@ fn wiped() -> Bench {
 
 /// Returns the log of three voters, with commands of term 1 up to this index, as one message.
 fn whole_log(term: u64, last: u64) -> Message {
-    let mut entries = vec![entry(1, 1, EntryKind::Change, change(&voters(3)))];
-    entries.extend((2..=last).map(|index| entry(index, 1, EntryKind::Command, command(index))));
-    append_entries(term, (0, 0), last, entries)
+    let log = log(&voters(3), &vec![1; last as usize - 1]);
+    append_entries(term, (0, 0), last, log.entries)
 }
 
 fn votes(bench: &mut Bench, term: u64, last: (u64, u64)) -> bool {
-    bench.receive(2, ask(term, last, true, false));
+    bench.receive(2, ask(2, term, last, true, false));
     let granted = |(_, message)| matches!(message, Message::RequestVoteResult(r) if r.granted);
     bench.sent().into_iter().any(granted)
 }
 
 /// Returns the goals that were written to disk.
 fn goals(bench: &Bench) -> Vec<Option<(u64, u64)>> {
-    let ops = bench.persists.iter().flat_map(|persist| &persist.ops);
     let goal = |op: &DiskOp| match op {
         DiskOp::LostLog { goal } => Some(*goal),
         _ => None,
     };
-    ops.filter_map(goal).collect()
+    bench.ops().filter_map(goal).collect()
 }
 
 #[test]
@@ -104,7 +102,7 @@ fn a_snapshot_alone_gives_no_vote_also_after_a_restart() {
             lost_log: goals(&bench).last().copied().flatten(),
             ..Recovered::default()
         };
-        let mut ops = bench.persists.iter().flat_map(|persist| &persist.ops);
+        let mut ops = bench.ops();
         let first = ops.find(|op| !matches!(op, DiskOp::HardState { .. }));
         let is_noted = matches!(first, Some(DiskOp::LostLog { .. }));
         assert_eq!(is_noted, !is_needed);

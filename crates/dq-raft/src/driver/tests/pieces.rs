@@ -3,30 +3,18 @@
 use dq_wire::{Role, encode_piece_header};
 
 use super::bench::*;
-use crate::driver::{Driver, Effect, Options};
 use crate::kit::*;
-use crate::log::cache::Trailing;
+
 use crate::message::*;
 
-/// Pieces in the log, each of 1 MiB. Together they are more than a leader sends in one message.
-const PIECES: usize = 70;
-
-/// Returns a leader of three in term 2 whose log has [`PIECES`] of term 1, from index 2 on.
+/// Returns a leader whose long log consists of pieces.
 fn leader() -> Bench {
-    let mut recovered = log(&voters(3), &[1; PIECES]);
-    for (entry, number) in recovered.entries[1..].iter_mut().zip(0..) {
-        let mut bytes = encode_piece_header(b"db", 0, (number, false), []);
-        bytes.resize(1 << 20, 0);
-        entry.payload = bytes::Bytes::from(bytes).into();
-    }
-    let options = Options {
-        log_bytes_max: 1 << 30,
-        ..options(1)
-    };
-    let mut bench = Bench::of(Driver::new(options, recovered).expect("valid"));
-    bench.elect();
-    bench.sent();
-    bench
+    Bench::leader_of_a_long_log(|number| encode_piece_header(b"db", 0, (number, false), []))
+}
+
+/// Returns a member that keeps the leader from making pieces.
+fn obstacle(bench: &Bench) -> Option<u64> {
+    bench.driver.not_known_to_read_pieces()
 }
 
 #[test]
@@ -34,8 +22,8 @@ fn a_follower_gets_pieces_before_the_term_without_a_snapshot() {
     let mut bench = leader();
     let first = bench.driver.term_start().expect("leads");
     assert_eq!(first, 72);
-    bench.complete_from_the_first(2 * PIECES);
-    assert!(!bench.others.contains(&Effect::SnapshotWanted));
+    bench.complete_from_the_first(140);
+    assert!(!bench.wants_snapshot());
     assert_eq!(
         (bench.matched(2), bench.driver.commit_index()),
         (first, first)
@@ -45,23 +33,15 @@ fn a_follower_gets_pieces_before_the_term_without_a_snapshot() {
 #[test]
 fn a_node_of_another_kind_gets_a_snapshot_instead_of_pieces() {
     let mut bench = leader();
-    assert_eq!(
-        bench.driver.not_known_to_read_pieces(),
-        Some(2),
-        "none has answered"
-    );
+    assert_eq!(obstacle(&bench), Some(2), "none has answered");
     bench.receive(3, result(2, 0, 72, dq()));
     bench.durable();
     assert_eq!(bench.driver.commit_index(), 72);
     bench.receive(2, rejected(2, 71, 1));
-    assert_eq!(bench.driver.not_known_to_read_pieces(), Some(2));
-    assert!(bench.others.contains(&Effect::SnapshotWanted));
+    assert_eq!(obstacle(&bench), Some(2));
+    assert!(bench.wants_snapshot());
     let meta = snapshot(72, 2, &voters(3));
-    let (entries, bytes) = (1000, 1 << 30);
-    bench
-        .driver
-        .snapshot_taken(meta.clone(), Trailing { entries, bytes });
-    bench.take();
+    bench.snapshot_taken(&meta, ALL_TRAILING);
     assert_eq!(bench.driver.raw.store().last_piece(), None);
     for _ in 0..5 {
         bench.pass(60);
@@ -75,11 +55,7 @@ fn a_node_of_another_kind_gets_a_snapshot_instead_of_pieces() {
     };
     assert!(!sent.iter().any(is_piece));
     bench.receive(2, result(2, 0, 72, dq()));
-    assert_eq!(
-        bench.driver.not_known_to_read_pieces(),
-        None,
-        "it was replaced"
-    );
+    assert_eq!(obstacle(&bench), None, "it was replaced");
 }
 
 #[test]
@@ -92,7 +68,7 @@ fn a_peer_gets_no_pieces_on_a_new_connection_before_it_has_shown_its_program() {
         bench.driver.connected(2);
         bench.sent();
         let piece = encode_piece_header(b"db", 0, (0, false), []);
-        bench.propose_payload(bytes::Bytes::from(piece).into());
+        bench.propose_payload(payload(piece));
         let pieces = |bench: &mut Bench| {
             bench.pass(60);
             let sent = bench.appends_to(2);
@@ -103,8 +79,7 @@ fn a_peer_gets_no_pieces_on_a_new_connection_before_it_has_shown_its_program() {
         assert_eq!(pieces(&mut bench), 0);
         bench.receive(2, result(2, 0, 72, echo));
         assert_eq!(pieces(&mut bench) > 0, echo.is_some());
-        let wants_snapshot = bench.others.contains(&Effect::SnapshotWanted);
-        assert_eq!(wants_snapshot, echo.is_none());
+        assert_eq!(bench.wants_snapshot(), echo.is_none());
     }
 }
 
@@ -112,21 +87,12 @@ fn a_peer_gets_no_pieces_on_a_new_connection_before_it_has_shown_its_program() {
 fn no_pieces_are_made_while_a_node_of_another_kind_gets_a_vote() {
     let servers = configuration(&[(1, Role::Voter), (2, Role::Spare)]);
     for (echo, expected) in [(None, Some(2)), (dq(), None)] {
-        let mut bench = Bench::new(log(&servers, &[1; 20]));
-        bench.durable();
-        assert_eq!(
-            bench.driver.not_known_to_read_pieces(),
-            None,
-            "a spare gets no entries"
-        );
+        let mut bench = Bench::sole_leader(&servers, &[1; 20]);
+        assert_eq!(obstacle(&bench), None, "a spare gets no entries");
         bench.driver.assign(bench.now, 2, Role::Voter).expect("may");
-        assert_eq!(
-            bench.driver.not_known_to_read_pieces(),
-            None,
-            "it may be down"
-        );
+        assert_eq!(obstacle(&bench), None, "it may be down");
         bench.receive(2, result(2, 21, 1, echo));
-        assert_eq!(bench.driver.not_known_to_read_pieces(), expected);
+        assert_eq!(obstacle(&bench), expected);
     }
 }
 
@@ -141,11 +107,11 @@ fn an_early_release_gets_pieces_only_once_it_is_known_to_read_them() {
         let early = || Some(Echo::default());
         bench.receive(2, result(2, 71, 1, early()));
         assert!(bench.driver.is_unsure_of_pieces());
-        assert_eq!(bench.driver.not_known_to_read_pieces(), Some(2));
+        assert_eq!(obstacle(&bench), Some(2));
         bench.driver.found_pieces(2, reads);
         assert!(!bench.driver.is_unsure_of_pieces());
         let expected = (!reads).then_some(2);
-        assert_eq!(bench.driver.not_known_to_read_pieces(), expected);
+        assert_eq!(obstacle(&bench), expected);
         for _ in 0..3 {
             bench.pass(60);
             bench.receive(2, result(2, 72, 1, early()));
@@ -153,10 +119,10 @@ fn an_early_release_gets_pieces_only_once_it_is_known_to_read_them() {
         let sent = bench.appends_to(2);
         let pieces = sent.iter().flat_map(|append| &append.entries);
         assert_eq!(pieces.filter(|entry| entry.is_piece()).count() > 0, reads);
-        assert_eq!(bench.others.contains(&Effect::SnapshotWanted), !reads);
+        assert_eq!(bench.wants_snapshot(), !reads);
         // The next process at its place may be of another release.
         bench.driver.unreachable(2);
-        assert_eq!(bench.driver.not_known_to_read_pieces(), Some(2));
+        assert_eq!(obstacle(&bench), Some(2));
         assert!(bench.driver.is_unsure_of_pieces());
     }
 }

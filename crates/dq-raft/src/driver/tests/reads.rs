@@ -4,8 +4,10 @@ use dq_wire::{EntryKind, Role};
 
 use super::bench::*;
 use crate::cluster::*;
+use crate::driver::RaftRole::*;
+use crate::driver::ReadState::*;
 use crate::driver::bounds::STAMPS_MAX;
-use crate::driver::{Driver, RaftRole, ReadMode, ReadOptions, ReadState};
+use crate::driver::{Driver, ReadMode, ReadOptions, ReadState};
 use crate::kit::*;
 use crate::message::*;
 
@@ -61,11 +63,8 @@ pub(super) fn echo(seq: u32, lease_ms: u32) -> Option<Echo> {
 }
 
 pub(super) fn stamps(bench: &mut Bench, to: u64) -> Vec<Stamp> {
-    bench
-        .appends_to(to)
-        .iter()
-        .map(|append| append.stamp)
-        .collect()
+    let appends = bench.appends_to(to);
+    appends.iter().map(|append| append.stamp).collect()
 }
 
 fn stamped(term: u64, prev: (u64, u64), seq: u32, release: bool) -> Message {
@@ -82,23 +81,20 @@ fn stamped(term: u64, prev: (u64, u64), seq: u32, release: bool) -> Message {
 fn a_read_waits_for_the_acknowledgement_of_a_later_heartbeat() {
     let mut bench = leader(ReadOptions::default());
     let first = ticket(&bench);
-    assert_eq!(bench.driver.read_state(&first), ReadState::Unasked);
+    assert_eq!(bench.driver.read_state(&first), Unasked);
     bench.driver.confirm(bench.now);
-    assert_eq!(bench.driver.read_state(&first), ReadState::Waiting);
+    assert_eq!(bench.driver.read_state(&first), Waiting);
     bench.take();
     let (seq, release) = (1, false);
     assert_eq!(stamps(&mut bench, 2), [Stamp { seq, release }]);
     let second = ticket(&bench);
     bench.echo(2, 4, 1, 0);
-    assert_eq!(bench.driver.read_state(&first), ReadState::Confirmed);
-    assert_eq!(
-        bench.driver.read_state(&second),
-        ReadState::Unasked,
-        "asked before it arrived"
-    );
+    assert_eq!(bench.driver.read_state(&first), Confirmed);
+    let state = bench.driver.read_state(&second);
+    assert_eq!(state, Unasked, "asked before it arrived");
     bench.driver.confirm(bench.now);
     bench.echo(3, 4, 2, 0);
-    assert_eq!(bench.driver.read_state(&second), ReadState::Confirmed);
+    assert_eq!(bench.driver.read_state(&second), Confirmed);
 }
 
 #[test]
@@ -109,15 +105,14 @@ fn unacknowledged_heartbeats_are_remembered_up_to_a_bound() {
         bench.driver.ready(&mut Vec::new());
     }
     let first = ticket(&bench);
-    let held = bench.driver.usage().into_iter();
-    for usage in held {
+    for usage in bench.driver.usage() {
         assert!(usage.held <= usage.bound, "{usage:?}");
     }
     // The oldest numbers are forgotten, and the newest count.
     bench.echo(2, 4, 3, 0);
     bench.driver.confirm(bench.now);
     bench.echo(3, 4, STAMPS_MAX as u32 + 11, 0);
-    assert_eq!(bench.driver.read_state(&first), ReadState::Confirmed);
+    assert_eq!(bench.driver.read_state(&first), Confirmed);
 }
 
 #[test]
@@ -127,45 +122,39 @@ fn acknowledgements_of_unsent_numbers_never_count() {
     bench.driver.confirm(bench.now);
     bench.receive(2, result(1, 0, 4, echo(1, 0)));
     bench.echo(2, 4, 77, 0);
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::Waiting);
+    assert_eq!(bench.driver.read_state(&ticket), Waiting);
     bench.receive(2, result(2, 900, 4, echo(1, 0)));
-    assert_eq!(
-        bench.driver.read_state(&ticket),
-        ReadState::Confirmed,
-        "only the term matters"
-    );
+    let state = bench.driver.read_state(&ticket);
+    assert_eq!(state, Confirmed, "only the term matters");
 }
 
 #[test]
 fn a_peer_that_turns_out_to_be_dq_gets_a_numbered_heartbeat() {
-    let mut bench = Bench::of_three_with(ReadOptions::default(), &[1, 1]);
-    bench.elect();
+    let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.echo(2, 4, 0, 0);
     bench.durable();
     let ticket = ticket(&bench);
     bench.driver.confirm(bench.now);
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::Waiting);
+    assert_eq!(bench.driver.read_state(&ticket), Waiting);
     bench.echo(3, 4, 0, 0);
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::Unasked);
-    bench.driver.confirm(bench.now);
-    bench.take();
+    assert_eq!(bench.driver.read_state(&ticket), Unasked);
+    bench.input(Driver::confirm);
     let seq = stamps(&mut bench, 3).last().expect("a question").seq;
     bench.echo(3, 4, seq, 0);
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::Confirmed);
+    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
 }
 
 #[test]
 fn a_lost_numbered_heartbeat_is_repeated_with_the_regular_ones() {
     let mut bench = leader(ReadOptions::default());
     let ticket = ticket(&bench);
-    bench.driver.confirm(bench.now);
-    bench.take();
+    bench.input(Driver::confirm);
     bench.sent();
     bench.pass(60);
     let seq = stamps(&mut bench, 3).last().expect("a heartbeat").seq;
     assert!(seq > 1);
     bench.echo(3, 4, seq, 0);
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::Confirmed);
+    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
     bench.pass(60);
     assert_eq!(stamps(&mut bench, 3), [Stamp::default()], "no read waits");
 }
@@ -176,58 +165,50 @@ fn without_acknowledgements_a_new_entry_confirms_the_leader() {
     bench.acknowledge(2, 4);
     bench.durable();
     let ticket = ticket(&bench);
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::NeedsEntry);
+    assert_eq!(bench.driver.read_state(&ticket), NeedsEntry);
     bench.try_propose(EntryKind::Barrier).expect("leads");
     bench.take();
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::Waiting);
+    assert_eq!(bench.driver.read_state(&ticket), Waiting);
     bench.durable();
     bench.acknowledge(2, 5);
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::Confirmed);
+    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
 }
 
 #[test]
 fn reads_are_confirmed_only_between_first_entry_and_end_of_term() {
-    let mut bench = Bench::of_three_with(
-        ReadOptions {
-            mode: ReadMode::Leader,
-            ..lease(0)
-        },
-        &[1],
-    );
+    let mut reads = lease(0);
+    reads.mode = ReadMode::Leader;
+    let mut bench = Bench::of_three_with(reads, &[1]);
     assert_eq!(bench.driver.read_request(bench.now), None);
     bench.elect();
     let ticket = ticket(&bench);
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::Waiting);
+    assert_eq!(bench.driver.read_state(&ticket), Waiting);
     bench.acknowledge(2, 3);
     bench.durable();
-    assert_eq!(
-        bench.driver.read_state(&ticket),
-        ReadState::Confirmed,
-        "the mode asks for no more"
-    );
+    let state = bench.driver.read_state(&ticket);
+    assert_eq!(state, Confirmed, "the mode asks for no more");
     bench.receive(2, rejected(9, 1, 0));
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::Lost);
+    assert_eq!(bench.driver.read_state(&ticket), Lost);
 }
 
 #[test]
 fn a_sole_voter_needs_no_confirmation() {
-    let mut bench = Bench::new(log(&voters(1), &[1]));
-    bench.durable();
+    let bench = Bench::sole_leader(&voters(1), &[1]);
     let ticket = ticket(&bench);
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::Confirmed);
+    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
     assert_eq!(bench.driver.confirmed_until(), u64::MAX);
 }
 
 #[test]
 fn a_lease_lasts_nine_tenths_of_its_length_from_the_heartbeat() {
     let (mut bench, asked, _) = leader_with_lease();
-    assert_eq!(state_at(&bench, asked + 134), ReadState::Confirmed);
-    assert_eq!(state_at(&bench, asked + 135), ReadState::Unasked);
+    assert_eq!(state_at(&bench, asked + 134), Confirmed);
+    assert_eq!(state_at(&bench, asked + 135), Unasked);
     assert_eq!(bench.driver.confirmed_until(), asked + 135);
     bench.driver.transfer(bench.now, 2).expect("leads");
     assert_eq!(bench.driver.confirmed_until(), 0);
     let released = state_at(&bench, asked + 1);
-    assert_eq!(released, ReadState::Unasked, "released for good");
+    assert_eq!(released, Unasked, "released for good");
 }
 
 #[test]
@@ -235,14 +216,10 @@ fn the_majority_is_that_of_the_configuration_in_effect() {
     let (mut bench, _, _) = leader_with_lease();
     bench.durable();
     let at = bench.now + 1;
-    assert_eq!(state_at(&bench, at), ReadState::Confirmed);
-    bench.driver.remove(bench.now, 2).expect("may");
-    bench.take();
-    assert_eq!(
-        state_at(&bench, at),
-        ReadState::Unasked,
-        "the lease went with node 2"
-    );
+    assert_eq!(state_at(&bench, at), Confirmed);
+    bench.begin(|driver, now| driver.remove(now, 2));
+    let state = state_at(&bench, at);
+    assert_eq!(state, Unasked, "the lease went with node 2");
     assert_eq!(bench.driver.confirmed_until(), 0);
 }
 
@@ -281,11 +258,11 @@ fn a_node_neither_votes_nor_stands_during_a_lease() {
     let until = bench.driver.granted_until();
     assert_eq!(until, bench.now + 150);
     bench.pass(100);
-    bench.receive(2, ask(2, (9, 1), false, true));
-    bench.receive(2, ask(2, (9, 1), true, true));
+    bench.receive(2, ask(2, 2, (9, 1), false, true));
+    bench.receive(2, ask(2, 2, (9, 1), true, true));
     assert_eq!((bench.sent(), bench.driver.term()), (vec![], 1));
     bench.pass(60);
-    bench.receive(2, ask(2, (9, 1), false, true));
+    bench.receive(2, ask(2, 2, (9, 1), false, true));
     bench.durable();
     let granted = vote(2, true, false);
     assert_eq!(bench.sent(), [(2, granted)]);
@@ -296,14 +273,14 @@ fn a_restarted_node_holds_the_longest_earlier_lease() {
     let driver = Driver::new(options(1), log(&voters(1), &[1])).expect("valid");
     let mut driver = driver.with_reads(lease(400));
     driver.start(1000);
-    assert_eq!(driver.role(), RaftRole::Follower, "also as sole voter");
+    assert_eq!(driver.role(), Follower, "also as sole voter");
     assert_eq!(driver.granted_until(), 1400);
     driver.tick(1390);
-    assert_eq!(driver.role(), RaftRole::Follower);
+    assert_eq!(driver.role(), Follower);
     let deadline = driver.deadline();
     assert!(deadline <= 1400, "{deadline}");
     driver.tick(1400);
-    assert_eq!(driver.role(), RaftRole::Leader);
+    assert_eq!(driver.role(), Leader);
 }
 
 #[test]
@@ -312,11 +289,8 @@ fn the_present_leader_ends_leases_of_earlier_ones_and_no_other_can() {
     bench.receive(3, stamped(1, (3, 1), 9, false));
     let until = bench.driver.granted_until();
     bench.receive(3, stamped(1, (3, 1), 10, true));
-    assert_eq!(
-        bench.driver.granted_until(),
-        bench.now,
-        "{until} is given back"
-    );
+    let end = bench.driver.granted_until();
+    assert_eq!(end, bench.now, "{until} is given back");
 
     bench.receive(3, stamped(1, (3, 1), 11, false));
     bench.receive(2, stamped(2, (3, 1), 1, false));
@@ -326,7 +300,7 @@ fn the_present_leader_ends_leases_of_earlier_ones_and_no_other_can() {
     bench.receive(3, stamped(1, (3, 1), 12, true));
     bench.receive(3, timeout_now(1, 3, 1));
     assert_eq!(bench.driver.granted_until(), until, "3 leads no more");
-    assert_eq!(bench.driver.role(), RaftRole::Follower);
+    assert_eq!(bench.driver.role(), Follower);
     bench.receive(2, stamped(2, (3, 1), 2, true));
     assert_eq!(bench.driver.granted_until(), bench.now);
 }
@@ -337,7 +311,7 @@ fn leadership_can_move_to_a_node_that_has_just_started() {
     bench.receive(3, stamped(1, (3, 1), 9, false));
     assert!(bench.driver.granted_until() > bench.now);
     bench.receive(3, timeout_now(1, 3, 1));
-    assert_eq!(bench.driver.role(), RaftRole::Candidate);
+    assert_eq!(bench.driver.role(), Candidate);
 }
 
 #[test]
@@ -345,8 +319,7 @@ fn before_a_transfer_a_majority_learns_that_leases_are_released() {
     let (mut bench, _, seq) = leader_with_lease();
     bench.durable();
     bench.sent();
-    bench.driver.transfer(bench.now, 2).expect("leads");
-    bench.take();
+    bench.begin(|driver, now| driver.transfer(now, 2));
     let (seq, release) = (seq + 1, true);
     assert_eq!(stamps(&mut bench, 2), [Stamp { seq, release }]);
     bench.echo(2, 5, seq, 0);
@@ -384,10 +357,7 @@ fn a_leader_that_is_cut_off_confirms_no_reads() {
     let ticket = ticket.flatten().expect("leads");
     cluster.with(old, |driver, now| driver.confirm(now));
     cluster.run(20);
-    assert_ne!(
-        cluster.driver(old).read_state(&ticket),
-        ReadState::Confirmed
-    );
+    assert_ne!(cluster.driver(old).read_state(&ticket), Confirmed);
     assert!(cluster.driver(old).leadership().is_some());
 }
 
@@ -410,7 +380,7 @@ fn standbys_do_not_confirm_a_leader() {
     bench.driver.confirm(bench.now);
     bench.echo(4, 4, 1, 0);
     bench.echo(5, 4, 1, 0);
-    assert_eq!(bench.driver.read_state(&ticket), ReadState::Waiting);
+    assert_eq!(bench.driver.read_state(&ticket), Waiting);
 }
 
 #[test]
@@ -420,11 +390,8 @@ fn no_lease_is_granted_before_its_length_is_durable() {
         ..lease(0)
     };
     let mut bench = Bench::of_three_with(none, &[1, 1]);
-    assert_eq!(
-        bench.driver.lease_bound_wanted(),
-        None,
-        "no leader has asked"
-    );
+    let wanted = bench.driver.lease_bound_wanted();
+    assert_eq!(wanted, None, "no leader has asked");
     bench.receive(3, stamped(1, (3, 1), 9, false));
     let echo = bench.results()[0].echo.expect("ours");
     assert_eq!((echo.seq, echo.lease_ms), (9, 0));
@@ -463,13 +430,10 @@ fn a_node_that_leads_alone_needs_no_lease_bound() {
     let driver = Driver::new(options(1), log(&voters(1), &[1])).expect("valid");
     let mut bench = Bench::of(driver.with_reads(lease(400)));
     bench.pass(390);
-    assert_eq!(
-        bench.driver.lease_bound_wanted(),
-        None,
-        "it may have promised"
-    );
+    let wanted = bench.driver.lease_bound_wanted();
+    assert_eq!(wanted, None, "it may have promised");
     bench.pass(20);
     bench.durable();
-    assert_eq!(bench.driver.role(), RaftRole::Leader);
+    assert_eq!(bench.driver.role(), Leader);
     assert_eq!(bench.driver.lease_bound_wanted(), Some(0));
 }

@@ -40,32 +40,27 @@ impl<D: Disk> SnapshotReader<D> {
     /// The disk's, or [`SnapshotError::Corrupt`].
     pub fn open_named(disk: &D, name: SnapshotName) -> Result<SnapshotReader<D>, SnapshotError> {
         let name = FileName::Snapshot(name).to_string();
+        let reader = |source, size| SnapshotReader {
+            name: name.clone(),
+            source,
+            size,
+            read: 0,
+            is_verified: false,
+        };
         let (source, size) = Source::open(disk, &name)?;
         let size = match size {
             Some(size) => size,
             None => {
                 // A frame without a size, which no release writes by default, but which is legal: count the bytes.
                 let (source, _) = Source::open(disk, &name)?;
-                let mut reader = SnapshotReader {
-                    name: name.clone(),
-                    source,
-                    size: u64::MAX,
-                    read: 0,
-                    is_verified: false,
-                };
+                let mut reader = reader(source, u64::MAX);
                 io::copy(&mut reader, &mut io::sink()).map_err(|e| SnapshotError::Corrupt {
                     file: name.clone(),
                     detail: e.to_string(),
                 })?
             }
         };
-        Ok(SnapshotReader {
-            name,
-            source,
-            size,
-            read: 0,
-            is_verified: false,
-        })
+        Ok(reader(source, size))
     }
 
     /// Returns the size of the decompressed data in bytes, as the file announces it.

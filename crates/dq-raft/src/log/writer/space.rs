@@ -3,7 +3,7 @@
 use std::io::IoSlice;
 
 use super::{LogWriter, OpenSegment};
-use crate::disk::{Disk, DiskError};
+use crate::disk::{Disk, DiskError, remove_if_present};
 use crate::log::{format, reserve};
 
 /// The result of [`LogWriter::prepare`].
@@ -49,7 +49,7 @@ impl<D: Disk> LogWriter<D> {
                 Ok(segment) => writer.prepared.push_back(segment),
                 Err((name, error)) if error.is_no_space() => {
                     prepared = Prepared::NoSpace;
-                    writer.remove_unfinished(&name)?;
+                    remove_if_present(&writer.disk, &name)?;
                 }
                 Err((_, error)) => return Err(error),
             }
@@ -73,7 +73,7 @@ impl<D: Disk> LogWriter<D> {
             Some(segment) => Ok(segment),
             None => match self.create_segment(self.options.segment_size) {
                 Err((name, error)) if error.is_no_space() => {
-                    self.remove_unfinished(&name)?;
+                    remove_if_present(&self.disk, &name)?;
                     self.small_segment(error)
                 }
                 created => created.map_err(|(_, error)| error),
@@ -90,19 +90,11 @@ impl<D: Disk> LogWriter<D> {
         }
         for size in reserve::sizes(self.options.segment_size) {
             match self.create_segment(size) {
-                Err((name, error)) if error.is_no_space() => self.remove_unfinished(&name)?,
+                Err((name, error)) if error.is_no_space() => remove_if_present(&self.disk, &name)?,
                 created => return created.map_err(|(_, error)| error),
             }
         }
         Err(full)
-    }
-
-    /// Removes a segment whose creation has failed.
-    fn remove_unfinished(&self, name: &str) -> Result<(), DiskError> {
-        match self.disk.remove(name) {
-            Err(error) if !error.is_not_found() => Err(error),
-            _ => Ok(()),
-        }
     }
 
     /// Creates an open segment with its space set aside and its name durable. A failure returns the name too, since a
@@ -164,7 +156,7 @@ impl<D: Disk> LogWriter<D> {
             match create(&self.disk) {
                 Err(error) if error.is_no_space() => match self.prepared.pop_back() {
                     Some(unused) => {
-                        self.remove_unfinished(unfinished)?;
+                        remove_if_present(&self.disk, unfinished)?;
                         self.disk.remove(&unused.name)?;
                     }
                     None => return Err(error),
