@@ -134,8 +134,8 @@ fn append(shell: &mut Shell, index: u64, kind: EntryKind, payload: Payload) {
 fn follower() -> Shell {
     let mut shell = Shell::start(Setup::of(0, false));
     for (index, ids) in [(1, &[2, 3][..]), (2, &[1, 2, 3])] {
-        let change = kit::change(&shell::voters(ids));
-        append(&mut shell, index, EntryKind::Change, change);
+        let change = kit::change(index, 1, &shell::voters(ids));
+        append(&mut shell, index, change.kind, change.payload);
     }
     shell
 }

@@ -1,7 +1,7 @@
 //! A node without a leader finds out the reason, and reports it.
 
 use dq_fuzz::shell::{Setup, Shell, voters};
-use dq_raft::{AppendEntries, EntryKind, LogEntry, Message, Stamp, kit};
+use dq_raft::{AppendEntries, LogEntry, Message, Stamp, kit};
 use dq_server::internals::node::Answer;
 
 /// Returns the answer of a member that knows this leader and these voters.
@@ -38,7 +38,7 @@ fn follower() -> Shell {
 }
 
 fn change(index: u64, ids: &[u64]) -> LogEntry {
-    kit::entry(index, 1, EntryKind::Change, kit::change(&voters(ids)))
+    kit::change(index, 1, &voters(ids))
 }
 
 fn reason(shell: &Shell) -> String {

@@ -51,9 +51,9 @@ fn install_and_cut_power(operation: u64) -> Option<String> {
 }
 
 fn entry(index: u64) -> LogEntry {
-    let (kind, payload) = match index {
-        1 => (EntryKind::Change, kit::change(&kit::voters(1))),
-        _ => (EntryKind::Command, Bytes::from(vec![0; 3000]).into()),
-    };
-    kit::entry(index, 1, kind, payload)
+    let payload = Bytes::from(vec![0; 3000]).into();
+    match index {
+        1 => kit::change(1, 1, &kit::voters(1)),
+        _ => kit::entry(index, 1, EntryKind::Command, payload),
+    }
 }
