@@ -17,12 +17,10 @@ use dq_server::internals::snapshot;
 use dq_vfs::{Version, Vfs};
 
 use crate::folder::{Folder, Written, is_unfinished, parent, write_file};
-use crate::progress;
 use crate::recover::locked;
 use crate::status::SEARCH;
 use crate::tls::Tls;
-
-type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
+use crate::{Result, progress};
 
 /// The code with which a node refuses a database that it does not have.
 const NOT_FOUND: i32 = 1002;
@@ -75,10 +73,7 @@ impl Backup {
         refuse_existing(&self.path)?;
         if self.database.len() != 1 && is_unfinished(&self.path) {
             let path = self.path.display();
-            return Err(format!(
-                "{path}: such a name marks an interrupted backup: choose another one"
-            )
-            .into());
+            bail!("{path}: such a name marks an interrupted backup: choose another one");
         }
         let source = self.source.open(&vfs, &self.path)?;
         let (damaged, unread) = match &self.database[..] {
@@ -94,18 +89,16 @@ impl Backup {
         let path = self.path.display();
         if !unread.is_empty() {
             let unread = unread.join(", ");
-            return Err(format!("{path}: written, but without {unread}").into());
+            bail!("{path}: written, but without {unread}");
         }
         match (damaged, source.missing()) {
             (0, None) => Ok(()),
-            (0, Some(missing)) => Err(format!(
-                "{path}: written, but {missing}: back up another node, if there is one"
-            )
-            .into()),
-            (count, _) => Err(format!(
+            (0, Some(missing)) => {
+                bail!("{path}: written, but {missing}: back up another node, if there is one")
+            }
+            (count, _) => bail!(
                 "{path}: {count} damaged, and written as found: `sqlite3 FILE .dump` prints what can be read"
-            )
-            .into()),
+            ),
         }
     }
 
@@ -144,8 +137,8 @@ impl Backup {
             damaged += usize::from(!report(&text, &file)?);
         }
         match (written, &unread[..]) {
-            (0, []) => return Err("there are no databases".into()),
-            (0, unread) => return Err(format!("cannot read {}", unread.join(", ")).into()),
+            (0, []) => bail!("there are no databases"),
+            (0, unread) => bail!("cannot read {}", unread.join(", ")),
             _ => folder.finish(&self.path)?,
         }
         Ok((damaged, unread))
@@ -175,11 +168,9 @@ impl Source {
     fn open(&self, vfs: &Arc<Vfs>, path: &Path) -> Result<Opened> {
         page_memory::limit(None, parent(path))?;
         let Some(dir) = &self.dir else {
+            let config = self.tls.client()?.acquire_timeout(SEARCH);
             let store = MemStore::new(self.server.iter().cloned());
-            return Ok(Opened::Cluster(Cluster::new(
-                self.tls.client()?.acquire_timeout(SEARCH),
-                store,
-            )));
+            return Ok(Opened::Cluster(Cluster::new(config, store)));
         };
         let contents = offline::read(dir, vfs).map_err(|error| match error {
             offline::ReadError::Directory(error) => locked(&error, dir),
@@ -228,28 +219,23 @@ impl Opened {
     /// Returns the committed version of a database; from a directory, with all entries of its log. `None` if there is
     /// no such database.
     fn version(&self, name: &[u8]) -> Result<Option<Version>> {
-        let cluster = match self {
-            Opened::Cluster(cluster) => cluster,
+        match self {
+            Opened::Cluster(cluster) => fetch(cluster, name),
             Opened::Directory(contents) => {
                 let found = contents.databases.iter().find(|(found, _)| *found == name);
-                return Ok(found.map(|(_, version)| version.clone()));
+                Ok(found.map(|(_, version)| version.clone()))
             }
-        };
-        fetch(cluster, name)
+        }
     }
 
     /// Returns an error that there is no such database, with the names of those that exist.
     fn without(&self, name: &str) -> String {
-        match self.names() {
-            Ok(names) => {
-                let names: Vec<_> = names.iter().map(|n| String::from_utf8_lossy(n)).collect();
-                format!(
-                    "there is no database {name:?}; there are: {}",
-                    names.join(", ")
-                )
-            }
-            Err(_) => format!("there is no database {name:?}"),
-        }
+        let Ok(names) = self.names() else {
+            return format!("there is no database {name:?}");
+        };
+        let names: Vec<_> = names.iter().map(|n| String::from_utf8_lossy(n)).collect();
+        let names = names.join(", ");
+        format!("there is no database {name:?}; there are: {names}")
     }
 }
 
@@ -278,10 +264,9 @@ pub(crate) fn fetch(cluster: &Cluster<'_>, name: &[u8]) -> Result<Option<Version
 
 fn refuse_existing(path: &Path) -> Result<()> {
     if path.try_exists()? {
-        Err(format!("{} exists already", path.display()).into())
-    } else {
-        Ok(())
+        bail!("{} exists already", path.display());
     }
+    Ok(())
 }
 
 /// Prints that a database was written; returns false if it is damaged.

@@ -5,7 +5,6 @@
 //!
 //! Left out: requests for other authorities, and lists of revoked certificates.
 
-use std::error::Error;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -20,9 +19,8 @@ use rcgen::{
     KeyUsagePurpose, date_time_ymd,
 };
 
+use crate::Result;
 use crate::folder::at;
-
-type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
 /// The subject of authorities. Certificates name it as their issuer, so it is the same for all.
 const AUTHORITY: &str = "dq authority";
@@ -95,12 +93,10 @@ impl Authority {
 impl Leaf {
     fn create(&self, usages: &[ExtendedKeyUsagePurpose]) -> Result<()> {
         if self.name.is_empty() || self.name.contains('/') {
-            return Err(format!("{:?} is no name of a file", self.name).into());
+            bail!("{:?} is no name of a file", self.name);
         }
-        let names: Vec<String> = std::iter::once(&self.cluster)
-            .chain(&self.hosts)
-            .cloned()
-            .collect();
+        let mut names = vec![self.cluster.clone()];
+        names.extend_from_slice(&self.hosts);
         for name in &names {
             check_host(name)?;
         }
@@ -125,12 +121,8 @@ impl Leaf {
         // The authority may be another one, or have expired.
         if let Err(error) = TlsConfig::from_pem(&files.cert, &files.key, &ca.cert) {
             files.remove();
-            return Err(format!(
-                "{} does not accept what {} signs: {error}",
-                ca.cert.display(),
-                ca.key.display()
-            )
-            .into());
+            let (cert, key) = (ca.cert.display(), ca.key.display());
+            bail!("{cert} does not accept what {key} signs: {error}");
         }
         let options = format!(
             "--tls-cert {} --tls-key {} --tls-ca {}",
@@ -168,13 +160,10 @@ fn last(params: &mut CertificateParams, days: i32) -> Result<()> {
 fn check_host(host: &str) -> Result<(), String> {
     let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*');
     let is_name = !host.is_empty() && host.chars().all(is_letter);
-    if is_name || host.parse::<IpAddr>().is_ok() {
-        Ok(())
-    } else {
-        Err(format!(
-            "{host:?} is no host: a DNS name or an IP address, without a port"
-        ))
+    if !is_name && host.parse::<IpAddr>().is_err() {
+        bail!("{host:?} is no host: a DNS name or an IP address, without a port");
     }
+    Ok(())
 }
 
 /// The files of a certificate.
@@ -203,10 +192,8 @@ impl Files {
                 .open(path);
             Ok(file.map_err(|error| match error.kind() {
                 io::ErrorKind::AlreadyExists => {
-                    format!(
-                        "{} exists: move it, or choose another --out",
-                        path.display()
-                    )
+                    let path = path.display();
+                    format!("{path} exists: move it, or choose another --out")
                 }
                 _ => at(path, &error),
             })?)

@@ -3,7 +3,7 @@
 //! It only reads, and takes no lock, so it can run on the directory of a running node; the report on files that are
 //! being written may then be wrong.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -13,6 +13,8 @@ use dq_raft::log::check::{self, Report, StartReport, Starter};
 use dq_raft::{FsDisk, RecoverOptions};
 use dq_server::internals::snapshot;
 use dq_wire::disk::names::{FileName, LOCK_FILE};
+
+use crate::json::{Maybe, Text, array, texts};
 
 /// Exit status if something is damaged.
 const DAMAGED: u8 = 1;
@@ -44,15 +46,15 @@ impl Check {
         };
         let starter = self.id.zip(self.address.clone());
         let starter = starter.map(|(id, address)| Starter { id, address });
-        let mut report = match check::check_for(&disk, &RecoverOptions::default(), starter.as_ref())
-        {
+        let options = RecoverOptions::default();
+        let mut report = match check::check_for(&disk, &options, starter.as_ref()) {
             Ok(report) => report,
             Err(error) => return self.unreadable(&error),
         };
         report.examine_snapshots(|name| snapshot::examine_snapshot(&disk, name));
         let holder = holder(&self.dir);
         let text = match (self.json, holder) {
-            (true, holder) => format!("{}\n", Json(&report, holder)),
+            (true, holder) => json(&report, holder) + "\n",
             (false, None) => report.to_string(),
             (false, Some(process)) => format!(
                 "{LOCK_FILE}: locked by process {process}: a node uses the directory, so this \
@@ -100,93 +102,62 @@ pub(crate) fn holder(dir: &Path) -> Option<u32> {
     })
 }
 
-/// A report as JSON, with the process that has locked the directory. Indexes and terms are numbers, which may exceed
-/// JavaScript's exact range.
-struct Json<'a>(&'a Report, Option<u32>);
-
-impl fmt::Display for Json<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let report = self.0;
-        write!(
-            f,
-            "{{\"sound\":{},\"in_use_by\":{},\"node\":{},\"members\":",
-            report.is_sound(),
-            Maybe(self.1),
-            Maybe(report.node)
-        )?;
-        list(f, &report.members, |f, server| {
-            let (id, address, role) = (server.id, Text(&server.address), server.role);
-            write!(
-                f,
-                "{{\"id\":{id},\"address\":{address},\"role\":\"{role}\"}}"
-            )
-        })?;
-        write!(
-            f,
-            ",\"last_index\":{},\"last_term\":{}",
-            Maybe(report.last.map(|(index, _)| index)),
-            Maybe(report.last.map(|(_, term)| term))
-        )?;
-        f.write_str(",\"metadata\":")?;
-        list(f, &report.metadata, |f, metadata| {
-            let (content, problem) = parts(&metadata.content);
-            write!(
-                f,
-                "{{\"file\":{},\"content\":{},\"problem\":{}}}",
-                Text(&metadata.file),
-                Maybe(content.map(|content| Text(content))),
-                Maybe(problem.map(Text))
-            )
-        })?;
-        f.write_str(",\"snapshots\":")?;
-        list(f, &report.snapshots, |f, snapshot| {
-            let (members, bad_meta) = parts(&snapshot.members);
-            let (bytes, bad_data) = parts(&snapshot.data);
-            write!(
-                f,
-                "{{\"file\":{},\"term\":{},\"index\":{},\"members\":{},\"bytes\":{},\"problem\":{}}}",
-                Text(&FileName::Snapshot(snapshot.name).to_string()),
-                snapshot.name.term,
-                snapshot.name.index,
-                Maybe(members),
-                Maybe(bytes),
-                Maybe(bad_meta.or(bad_data).map(Text))
-            )
-        })?;
-        f.write_str(",\"segments\":")?;
-        list(f, &report.segments, |f, segment| {
-            write!(
-                f,
-                "{{\"file\":{},\"bytes\":{},\"entries\":{},\"first_term\":{},\"last_term\":{},\"problem\":{}}}",
-                Text(&segment.file),
-                segment.size,
-                segment.entries,
-                Maybe(segment.terms.map(|(first, _)| first)),
-                Maybe(segment.terms.map(|(_, last)| last)),
-                Maybe(segment.problem.as_deref().map(Text))
-            )
-        })?;
-        names(f, report)?;
-        f.write_str(",\"start\":")?;
-        start(f, &report.start)?;
-        f.write_str("}")
-    }
+/// Returns a report as JSON, with the process that has locked the directory. Indexes and terms are numbers, which may
+/// exceed JavaScript's exact range.
+fn json(report: &Report, holder: Option<u32>) -> String {
+    let members = array(&report.members, |server| {
+        let (id, address, role) = (server.id, Text(&server.address), server.role);
+        format!("{{\"id\":{id},\"address\":{address},\"role\":\"{role}\"}}")
+    });
+    let metadata = array(&report.metadata, |metadata| {
+        let content = metadata.content.as_deref();
+        format!(
+            "{{\"file\":{},\"content\":{},\"problem\":{}}}",
+            Text(&metadata.file),
+            Maybe(content.ok().map(Text)),
+            Maybe(content.err().map(|problem| Text(problem)))
+        )
+    });
+    let snapshots = array(&report.snapshots, |snapshot| {
+        let (members, bytes) = (snapshot.members.as_ref(), snapshot.data.as_ref());
+        format!(
+            "{{\"file\":{},\"term\":{},\"index\":{},\"members\":{},\"bytes\":{},\"problem\":{}}}",
+            Text(&FileName::Snapshot(snapshot.name).to_string()),
+            snapshot.name.term,
+            snapshot.name.index,
+            Maybe(members.ok()),
+            Maybe(bytes.ok()),
+            Maybe(members.and(bytes).err().map(|problem| Text(problem)))
+        )
+    });
+    let segments = array(&report.segments, |segment| {
+        format!(
+            "{{\"file\":{},\"bytes\":{},\"entries\":{},\"first_term\":{},\"last_term\":{},\"problem\":{}}}",
+            Text(&segment.file),
+            segment.size,
+            segment.entries,
+            Maybe(segment.terms.map(|(first, _)| first)),
+            Maybe(segment.terms.map(|(_, last)| last)),
+            Maybe(segment.problem.as_deref().map(Text))
+        )
+    });
+    format!(
+        "{{\"sound\":{},\"in_use_by\":{},\"node\":{},\"members\":{members},\"last_index\":{},\"last_term\":{},\
+         \"metadata\":{metadata},\"snapshots\":{snapshots},\"segments\":{segments},\
+         \"leftovers\":{},\"set_aside\":{},\"others\":{},\"start\":{}}}",
+        report.is_sound(),
+        Maybe(holder),
+        Maybe(report.node),
+        Maybe(report.last.map(|(index, _)| index)),
+        Maybe(report.last.map(|(_, term)| term)),
+        texts(&report.leftovers),
+        texts(&report.set_aside),
+        texts(&report.others),
+        start(&report.start)
+    )
 }
 
-/// Writes the lists of files that the node does not read.
-fn names(f: &mut fmt::Formatter<'_>, report: &Report) -> fmt::Result {
-    for (name, files) in [
-        ("leftovers", &report.leftovers),
-        ("set_aside", &report.set_aside),
-        ("others", &report.others),
-    ] {
-        write!(f, ",\"{name}\":")?;
-        list(f, files, |f, file| write!(f, "{}", Text(file)))?;
-    }
-    Ok(())
-}
-
-fn start(f: &mut fmt::Formatter<'_>, start: &StartReport) -> fmt::Result {
+fn start(start: &StartReport) -> String {
     match start {
         StartReport::Starts {
             term,
@@ -195,100 +166,24 @@ fn start(f: &mut fmt::Formatter<'_>, start: &StartReport) -> fmt::Result {
             entries,
             repairs,
             notes,
-        } => {
-            write!(
-                f,
-                "{{\"starts\":true,\"term\":{term},\"vote\":{vote},\"snapshot_index\":{},\
-                 \"first_entry\":{},\"last_entry\":{},\"repairs\":",
-                Maybe(snapshot.map(|snapshot| snapshot.index)),
-                Maybe(entries.map(|(first, _)| first)),
-                Maybe(entries.map(|(_, last)| last))
-            )?;
-            list(f, repairs, |f, repair| {
-                write!(f, "{}", Text(&repair.to_string()))
-            })?;
-            f.write_str(",\"notes\":")?;
-            list(f, notes, |f, note| write!(f, "{}", Text(note)))?;
-            f.write_str("}")
-        }
+        } => format!(
+            "{{\"starts\":true,\"term\":{term},\"vote\":{vote},\"snapshot_index\":{},\
+             \"first_entry\":{},\"last_entry\":{},\"repairs\":{},\"notes\":{}}}",
+            Maybe(snapshot.map(|snapshot| snapshot.index)),
+            Maybe(entries.map(|(first, _)| first)),
+            Maybe(entries.map(|(_, last)| last)),
+            texts(repairs),
+            texts(notes)
+        ),
         StartReport::Refuses {
             file,
             detail,
             can_recover_automatically,
-        } => write!(
-            f,
+        } => format!(
             "{{\"starts\":false,\"file\":{},\"detail\":{},\
              \"can_recover_automatically\":{can_recover_automatically}}}",
             Text(file),
             Text(detail)
         ),
-    }
-}
-
-/// Splits a part of the report into its value and its error.
-fn parts<T>(result: &Result<T, String>) -> (Option<&T>, Option<&str>) {
-    match result {
-        Ok(value) => (Some(value), None),
-        Err(problem) => (None, Some(problem)),
-    }
-}
-
-fn list<T>(
-    f: &mut fmt::Formatter<'_>,
-    items: &[T],
-    mut write: impl FnMut(&mut fmt::Formatter<'_>, &T) -> fmt::Result,
-) -> fmt::Result {
-    f.write_char('[')?;
-    for (index, item) in items.iter().enumerate() {
-        if index > 0 {
-            f.write_char(',')?;
-        }
-        write(f, item)?;
-    }
-    f.write_char(']')
-}
-
-/// A value, or `null`.
-pub(crate) struct Maybe<T>(pub(crate) Option<T>);
-
-impl<T: fmt::Display> fmt::Display for Maybe<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Some(value) => value.fmt(f),
-            None => f.write_str("null"),
-        }
-    }
-}
-
-/// A JSON string.
-pub(crate) struct Text<'a>(pub(crate) &'a str);
-
-impl fmt::Display for Text<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_char('"')?;
-        for c in self.0.chars() {
-            match c {
-                '"' | '\\' => write!(f, "\\{c}")?,
-                '\n' => f.write_str("\\n")?,
-                '\r' => f.write_str("\\r")?,
-                '\t' => f.write_str("\\t")?,
-                c if c.is_control() => write!(f, "\\u{:04x}", u32::from(c))?,
-                c => f.write_char(c)?,
-            }
-        }
-        f.write_char('"')
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn strings_are_escaped_as_json_wants_them() {
-        assert_eq!(
-            Text("a\"b\\c\n\u{7f}ü").to_string(),
-            r#""a\"b\\c\n\u007fü""#
-        );
     }
 }

@@ -13,7 +13,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::parser::ValueSource;
+use clap::parser::ValueSource::{CommandLine, EnvVariable};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use toml::de::{DeTable, DeValue};
 
@@ -42,10 +42,8 @@ pub(crate) fn parse(command: Command) -> ArgMatches {
 fn parse_from(command: &Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
     // Errors are found below, with the options of the file.
     let lenient = command.clone().ignore_errors(true);
-    let given = lenient.try_get_matches_from(arguments.clone()).ok();
-    let given = given
-        .as_ref()
-        .and_then(|given| given.subcommand_matches(COMMAND));
+    let all = lenient.try_get_matches_from(arguments.clone()).ok();
+    let given = all.as_ref().and_then(|all| all.subcommand_matches(COMMAND));
     let settings = match given.and_then(|given| Some((given, given.get_one::<PathBuf>(OPTION)?))) {
         Some((given, path)) => {
             let run = command.find_subcommand(COMMAND).expect("it was found");
@@ -138,9 +136,7 @@ fn text(path: &Path) -> Result<String, String> {
     if is_damaged {
         let at = text.find(char::REPLACEMENT_CHARACTER).unwrap_or(0);
         let (line, encoding) = (line(&text, at), encoding.name());
-        return Err(format!(
-            "{file}:{line}: this is not {encoding}: save the file as UTF-8"
-        ));
+        bail!("{file}:{line}: this is not {encoding}: save the file as UTF-8");
     }
     Ok(text.into_owned())
 }
@@ -171,10 +167,7 @@ fn read(run: &Command, given: &ArgMatches, path: &Path) -> Result<Settings, Stri
             .map_err(|error| format!("{place}: {name}: {error}"))?;
         settings.places.push((name.to_owned(), place));
         let source = given.value_source(option.get_id().as_str());
-        let is_given = matches!(
-            source,
-            Some(ValueSource::CommandLine | ValueSource::EnvVariable)
-        );
+        let is_given = matches!(source, Some(CommandLine | EnvVariable));
         if !is_given {
             settings.arguments.extend(argument.map(OsString::from));
         }
@@ -210,7 +203,7 @@ fn argument(option: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<Stri
         _ if is_switch => return Err(wrong_type("true or false", value)),
         DeValue::Integer(number) if is_number => number.to_string(),
         DeValue::String(text) if is_number && text.parse::<u64>().is_ok() => {
-            return Err(format!("a number stands without quotes: {name} = {text}"));
+            bail!("a number stands without quotes: {name} = {text}");
         }
         DeValue::String(text) => text.to_string(),
         DeValue::Array(items) => {
@@ -303,11 +296,8 @@ mod tests {
             let arguments = std::iter::once(&"dq-server").chain(words);
             let arguments: Vec<OsString> = arguments.map(OsString::from).collect();
             let error = command.clone().try_get_matches_from(&arguments);
-            assert_eq!(
-                lacked_address(&error.expect_err("incomplete"), &arguments).is_some(),
-                lacks,
-                "{words:?}"
-            );
+            let lacked = lacked_address(&error.expect_err("incomplete"), &arguments);
+            assert_eq!(lacked.is_some(), lacks, "{words:?}");
         }
         let mut file = tempfile::NamedTempFile::new().expect("a file");
         let why = server(file.path(), None, "server", &[]).expect_err("it is empty");
@@ -315,10 +305,8 @@ mod tests {
         let text = "address = \"10.0.0.1:9000\"\nbackup-keep = 3\ntls-ca = \"/ca\"\n";
         file.write_all(text.as_bytes()).expect("written");
         let expected = ["--server=10.0.0.1:9000", "--tls-ca=/ca"].map(OsString::from);
-        assert_eq!(
-            server(file.path(), None, "server", &[]),
-            Ok(expected.to_vec())
-        );
+        let found = server(file.path(), None, "server", &[]);
+        assert_eq!(found, Ok(expected.to_vec()));
         let own_ca = server(file.path(), None, "server", &["--tls-ca".into()]);
         assert_eq!(own_ca, Ok(expected[..1].to_vec()));
         let other = server(file.path(), Some("a:1,b:1".to_owned()), "server", &[]);
@@ -393,10 +381,7 @@ mod tests {
             let error = run(file, &["--address", "a:1", "--dir", "d"]);
             let error = error.expect_err(file);
             for part in parts {
-                assert!(
-                    error.contains(part),
-                    "{file}: {part:?} is missing in: {error}"
-                );
+                assert!(error.contains(part), "{file}: no {part:?} in: {error}");
             }
         }
         let missing = run("", &["--dir", "d"]).expect_err("no address");

@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use dq_vfs::{ColumnRef, Db, Step, Stmt, Vfs};
 
+use crate::Result;
 use crate::names::{literal, quoted};
-
-type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
 /// SQLITE_ERROR, with which SQLite refuses a statement that needs a function, collation or module that it lacks.
 const ERROR: i32 = 1;
@@ -206,12 +205,12 @@ impl SqliteFile {
 
     /// Returns the stored columns of a table, quoted; with the row id, if no column is an alias of it.
     pub(crate) fn columns(&mut self, table: &Table) -> Result<Vec<String>> {
-        let name = table.name.replace('\'', "''");
-        let sql = format!("SELECT name, type, pk, hidden FROM pragma_table_xinfo('{name}')");
+        let name = literal(&table.name);
+        let sql = format!("SELECT name, type, pk, hidden FROM pragma_table_xinfo({name})");
         let rows = self.texts(&sql)?;
         let keys = rows.iter().filter(|row| row[2] != "0").count();
         // A key with an index of its own (`INTEGER PRIMARY KEY DESC`) is no row id.
-        let sql = format!("SELECT 1 FROM pragma_index_list('{name}') WHERE origin = 'pk'");
+        let sql = format!("SELECT 1 FROM pragma_index_list({name}) WHERE origin = 'pk'");
         let has_index = !self.texts(&sql)?.is_empty();
         let is_row_id = |row: &Vec<String>| {
             keys == 1 && !has_index && row[2] != "0" && row[1].eq_ignore_ascii_case("INTEGER")

@@ -7,7 +7,6 @@
 //!
 //! A file or a folder has its final name once all of it is on the disk.
 
-use std::error::Error;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -18,9 +17,7 @@ use dq_vfs::{PAGE_SIZE, Version, Vfs};
 use indicatif::ProgressBar;
 
 use crate::file::SqliteFile;
-use crate::names;
-
-type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
+use crate::{Result, names};
 
 /// End of the name of a file or folder that is being written.
 pub(crate) const UNFINISHED: &str = ".unfinished";
@@ -55,6 +52,12 @@ impl Folder {
             path,
             is_finished: false,
         })
+    }
+
+    /// Creates a folder of this process among the temporary files.
+    pub(crate) fn temporary(purpose: &str) -> Result<Folder> {
+        let name = format!("dq-{purpose}-{}", std::process::id());
+        Folder::create(&std::env::temp_dir().join(name))
     }
 
     /// Returns the temporary path.
@@ -154,14 +157,10 @@ fn write_through(
             bar.set_message("checking");
             let checked = SqliteFile::open(vfs, unfinished).and_then(|mut file| file.check());
             rename(unfinished, path)?;
-            let (complaint, damage) = match checked {
-                Ok(complaint) => (complaint, None),
-                Err(damage) => (None, Some(damage.to_string())),
-            };
             Ok(Written {
                 bytes,
-                damage,
-                complaint,
+                damage: checked.as_ref().err().map(ToString::to_string),
+                complaint: checked.unwrap_or_default(),
             })
         });
     if written.is_err() {

@@ -1,11 +1,11 @@
 //! `dq-server health`: whether a node answers, for supervisors of containers.
 
-use std::error::Error;
 use std::io::{self, Write};
 
 use clap::Args;
 use dq_client::{Cluster, MemStore};
 
+use crate::Result;
 use crate::status::quick;
 use crate::tls::Tls;
 
@@ -20,18 +20,13 @@ pub(crate) struct Health {
 
 impl Health {
     /// Asks the node for the leader. A node without one is healthy: a restart would not help.
-    pub(crate) fn run(&self) -> Result<(), Box<dyn Error>> {
+    pub(crate) fn run(&self) -> Result<()> {
         let config = quick(self.tls.client()?);
         let cluster = Cluster::new(config, MemStore::new([self.address.clone()]));
-        match cluster.leader_at(&self.address)? {
-            Some(leader) => writeln!(
-                io::stdout(),
-                "node {} at {} leads",
-                leader.id,
-                leader.address
-            )?,
-            None => writeln!(io::stdout(), "the node answers, and knows no leader")?,
-        }
-        Ok(())
+        let text = match cluster.leader_at(&self.address)? {
+            Some(leader) => format!("node {} at {} leads", leader.id, leader.address),
+            None => "the node answers, and knows no leader".to_owned(),
+        };
+        Ok(writeln!(io::stdout(), "{text}")?)
     }
 }

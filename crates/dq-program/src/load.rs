@@ -15,6 +15,7 @@ use dq_client::{Outcome, Session, TxMode, Value};
 use dq_vfs::{ColumnRef, Step};
 use indicatif::ProgressBar;
 
+use crate::Result;
 use crate::batch::{Batch, Cell, ROW_BYTES_MAX};
 use crate::file::{Counts, Kind, SqliteFile, Table};
 use crate::names::{literal, quoted};
@@ -41,10 +42,8 @@ const EXISTING: &str = "SELECT type, name FROM sqlite_schema WHERE type IN ('tab
                         AND (name NOT LIKE 'sqlite\\_%' ESCAPE '\\' OR name LIKE 'sqlite\\_stat%' ESCAPE '\\') \
                         ORDER BY type = 'table', sql NOT LIKE 'CREATE VIRTUAL%'";
 
-type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
-
 /// Options for loading a file.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Options {
     /// Drop the database's tables. Without this it must have none.
     pub(crate) replace: bool,
@@ -86,10 +85,7 @@ pub(crate) fn load(
         part: options.in_parts.then_some(0),
         bar,
     };
-    let loaded = match image {
-        Some(image) => loader.copy(&image, options.replace),
-        None => loader.prepare(options.replace).and_then(|()| loader.load()),
-    };
+    let loaded = loader.fill(image.as_ref(), options.replace);
     let loaded = loaded.map_err(|error| format!("{error}; {left}"))?;
     transaction
         .commit()
@@ -117,31 +113,25 @@ struct Loader<'l> {
 }
 
 impl Loader<'_> {
-    /// Puts the file's pages in place of the database.
-    fn copy(&mut self, image: &Image, replace: bool) -> Result<Counts> {
-        if !replace {
-            self.check_is_empty()?;
+    /// Puts the file in place of the database: its pages if there is an image, or else as SQL.
+    fn fill(&mut self, image: Option<&Image>, replace: bool) -> Result<Counts> {
+        if !replace && size_of_schema(self.target)? != 0 {
+            bail!("the database is not empty, and --replace was not given");
         }
+        let Some(image) = image else {
+            if replace {
+                self.drop_tables()?;
+            }
+            return self.load();
+        };
         let counts = self.file.count()?;
         self.bar.set_position(counts.rows);
-        image
-            .send(self.target, self.bar)
-            .map_err(|error| format!("{error}{}", hint(&*error)))?;
+        let sent = image.send(self.target, self.bar);
+        sent.map_err(|error| format!("{error}{}", hint(&*error)))?;
         Ok(counts)
     }
 
-    fn check_is_empty(&mut self) -> Result<()> {
-        match size_of_schema(self.target)? {
-            0 => Ok(()),
-            _ => Err("the database is not empty, and --replace was not given".into()),
-        }
-    }
-
-    /// Drops the database's tables, or checks that it has none.
-    fn prepare(&mut self, replace: bool) -> Result<()> {
-        if !replace {
-            return self.check_is_empty();
-        }
+    fn drop_tables(&mut self) -> Result<()> {
         let mut existing: Vec<(String, String)> = Vec::new();
         let mut rows = self.target.query(EXISTING, ())?;
         while let Some(row) = rows.next()? {
@@ -149,9 +139,8 @@ impl Loader<'_> {
         }
         drop(rows);
         for (kind, name) in existing {
-            let dropped = self
-                .target
-                .execute(&format!("DROP {kind} IF EXISTS {}", quoted(&name)), ());
+            let sql = format!("DROP {kind} IF EXISTS {}", quoted(&name));
+            let dropped = self.target.execute(&sql, ());
             dropped.map_err(|error| format!("cannot drop {kind} {name}: {error}"))?;
         }
         Ok(())
@@ -180,9 +169,8 @@ impl Loader<'_> {
                 made.map_err(|error| said(table, &error))?;
             }
             if table.kind != Kind::Virtual {
-                rows += self
-                    .load_rows(table)
-                    .map_err(|error| said(table, &*error))?;
+                let loaded = self.load_rows(table);
+                rows += loaded.map_err(|error| said(table, &*error))?;
             }
         }
         self.load_statistics()?;
@@ -208,10 +196,8 @@ impl Loader<'_> {
 
     /// Returns the SQL of a table in the database, if there is one of this name.
     fn sql_of(&mut self, name: &str) -> Result<Option<String>> {
-        let sql = format!(
-            "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = {}",
-            literal(name)
-        );
+        let name = literal(name);
+        let sql = format!("SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = {name}");
         Ok(self.target.query_row(&sql, (), |row| row.get(0))?)
     }
 
@@ -261,9 +247,7 @@ impl Loader<'_> {
             let size = (0..columns.len()).map(|index| rows.column_size(index));
             let size: usize = size.sum();
             if size > ROW_BYTES_MAX {
-                return Err(
-                    format!("row {count} has {size} bytes, more than a request may").into(),
-                );
+                bail!("row {count} has {size} bytes, more than a request may");
             }
             let row = (0..columns.len()).map(|index| cell(rows.column(index)));
             batch.add(self.target, row.collect(), size)?;

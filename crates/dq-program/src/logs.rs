@@ -11,13 +11,14 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::io::{self, Write};
 use std::panic::PanicHookInfo;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::SystemTime;
 
 use clap::ValueEnum;
 use log::{Level, LevelFilter, Log, Metadata, Record};
 
-use crate::check::Text;
+use crate::json::Text;
+use crate::lock;
 
 /// Number of events kept.
 const EVENTS_MAX: usize = 200;
@@ -63,7 +64,7 @@ pub(crate) fn start(format: Format) {
     if format == Format::Json {
         builder.format(|out, record| {
             let event = Event::new(record, usize::MAX);
-            writeln!(out, "{{{}}}", Json(&event))
+            writeln!(out, "{{{}}}", event.json())
         });
     }
     let logs = LOGS.get_or_init(|| Logs {
@@ -100,7 +101,7 @@ fn panicked(info: &PanicHookInfo<'_>) -> String {
 /// Writes the last events to the log, and forgets them.
 pub(crate) fn write_last_events() {
     let Some(logs) = LOGS.get() else { return };
-    let events = std::mem::take(&mut *logs.last.lock().unwrap_or_else(PoisonError::into_inner));
+    let events = std::mem::take(&mut *lock(&logs.last));
     let mut text = String::new();
     if logs.format == Format::Text && !events.is_empty() {
         text.push_str("The last events before the failure, at all levels up to debug:\n");
@@ -108,7 +109,7 @@ pub(crate) fn write_last_events() {
     for event in &events {
         text.push_str(&match logs.format {
             Format::Text => format!("  {event}\n"),
-            Format::Json => format!("{{{},\"before_failure\":true}}\n", Json(event)),
+            Format::Json => format!("{{{},\"before_failure\":true}}\n", event.json()),
         });
     }
     // Without standard error there is no place to report this.
@@ -124,7 +125,7 @@ impl Log for Logs {
         if is_kept(record.metadata()) {
             // Formatted before the lock is taken: that may panic.
             let event = Event::new(record, TEXT_MAX);
-            let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last = lock(&self.last);
             if last.len() == EVENTS_MAX {
                 last.pop_front();
             }
@@ -161,6 +162,17 @@ impl Event {
             text,
         }
     }
+
+    /// Returns the members of the event's JSON object.
+    fn json(&self) -> String {
+        format!(
+            "\"time\":\"{}\",\"level\":\"{}\",\"target\":{},\"message\":{}",
+            humantime::format_rfc3339_millis(self.time),
+            self.level.as_str().to_lowercase(),
+            Text(&self.target),
+            Text(&self.text)
+        )
+    }
 }
 
 impl fmt::Display for Event {
@@ -170,42 +182,14 @@ impl fmt::Display for Event {
     }
 }
 
-/// The members of an event's JSON object.
-struct Json<'a>(&'a Event);
-
-impl fmt::Display for Json<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Event {
-            time,
-            level,
-            target,
-            text,
-        } = self.0;
-        let time = humantime::format_rfc3339_millis(*time);
-        write!(
-            f,
-            "\"time\":\"{time}\",\"level\":\"{}\",\"target\":{},\"message\":{}",
-            level.as_str().to_lowercase(),
-            Text(target),
-            Text(text)
-        )
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn event(text: &str, length: usize) -> Event {
-        let args = format_args!("{text}").to_string();
-        let mut event = Event::new(
-            &Record::builder()
-                .level(Level::Warn)
-                .target("dq_server::node")
-                .args(format_args!("{args}"))
-                .build(),
-            length,
-        );
+        let mut record = Record::builder();
+        record.level(Level::Warn).target("dq_server::node");
+        let mut event = Event::new(&record.args(format_args!("{text}")).build(), length);
         event.time = SystemTime::UNIX_EPOCH;
         event
     }
@@ -213,7 +197,7 @@ mod tests {
     #[test]
     fn an_event_is_one_line_of_json() {
         assert_eq!(
-            Json(&event("a \"b\"\nc", 99)).to_string(),
+            event("a \"b\"\nc", 99).json(),
             r#""time":"1970-01-01T00:00:00.000Z","level":"warn","target":"dq_server::node","message":"a \"b\"\nc""#
         );
     }

@@ -1,5 +1,8 @@
 //! `dq-server`: a dqlite node as a process.
 
+#[macro_use]
+mod common;
+
 mod backup;
 mod batch;
 mod cert;
@@ -10,6 +13,7 @@ mod folder;
 mod guide;
 mod health;
 mod http;
+mod json;
 mod load;
 mod logs;
 mod manual;
@@ -41,6 +45,8 @@ use dq_server::{
 use dq_wire::disk::names::LOCK_FILE;
 use nix::sys::signal::{SigSet, Signal};
 use sd_notify::NotifyState;
+
+use crate::common::{Result, lock};
 
 /// The program's name.
 const NAME: &str = "dq-server";
@@ -302,7 +308,7 @@ fn trimmed(item: &str) -> Result<String, std::convert::Infallible> {
 }
 
 /// Returns the settings of the node, after a look at its addresses.
-fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder, Box<dyn std::error::Error>> {
+fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
     for (option, addresses) in [
         ("address", std::slice::from_ref(&run.address)),
         ("peers", &run.peers),
@@ -357,12 +363,9 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder, Box<dyn s
     Ok(builder)
 }
 
-fn serve(run: &Run) -> Result<(), Box<dyn std::error::Error>> {
+fn serve(run: &Run) -> Result<()> {
     // Blocked before any thread starts, so that only one takes them.
-    let mut signals = SigSet::empty();
-    signals.add(Signal::SIGTERM);
-    signals.add(Signal::SIGINT);
-    signals.add(Signal::SIGHUP);
+    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     signals.thread_block()?;
     let signals = arriving(signals)?;
 
@@ -456,11 +459,7 @@ fn explain(error: &StartError, run: &Run) -> String {
             )
         }
         StartError::Bind { .. } => {
-            let option = if run.bind.is_some() {
-                "bind"
-            } else {
-                "address"
-            };
+            let option = run.bind.as_ref().map_or("address", |_| "bind");
             format!("{error}: give --{option} an address of this machine, with a free port")
         }
         StartError::Foreign(why) => format!("{dir}/{why}"),

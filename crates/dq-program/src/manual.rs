@@ -1,7 +1,6 @@
 //! Manual pages, the tables of docs/REFERENCE.md and completions, made from the definitions of the options.
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::{self, Write};
@@ -11,7 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, Args, Command};
 use clap_complete::Shell;
 
-use crate::{NAME, guide};
+use crate::{NAME, Result, guide};
 
 /// Options of `dq-server manual`.
 #[derive(Debug, Args)]
@@ -29,7 +28,7 @@ pub(crate) struct Manual {
 
 impl Manual {
     /// Writes the pages, or the options.
-    pub(crate) fn run(&self, command: Command) -> Result<(), Box<dyn Error>> {
+    pub(crate) fn run(&self, command: Command) -> Result<()> {
         let Some(dir) = &self.dir else {
             return Ok(io::stdout().write_all(options(&command).as_bytes())?);
         };
@@ -58,18 +57,13 @@ fn options(program: &Command) -> String {
     let mut commands = Vec::new();
     collect(program, "", &mut commands);
     let mut uses = BTreeMap::new();
-    for option in commands
-        .iter()
-        .flat_map(|(_, command)| command.get_arguments())
-    {
+    let all = commands.iter().map(|(_, command)| command);
+    for option in all.flat_map(|command| command.get_arguments()) {
         *uses.entry(row(option)).or_insert(0) += 1;
     }
     let is_shared = |option: &&Arg| uses[&row(option)] >= SHARED_MIN;
-    let shared: Vec<String> = uses
-        .iter()
-        .filter(|(_, uses)| **uses >= SHARED_MIN)
-        .map(|(row, _)| row.clone())
-        .collect();
+    let shared = uses.iter().filter(|(_, uses)| **uses >= SHARED_MIN);
+    let shared = shared.map(|(row, _)| row.clone()).collect();
     let mut text = table("Options of several commands", None, shared);
     let mut above = Vec::new();
     for (name, command) in commands {
@@ -77,10 +71,7 @@ fn options(program: &Command) -> String {
         let shared = shared.into_iter().filter_map(Arg::get_long);
         let mut shared: Vec<String> = shared.map(family).collect();
         shared.dedup();
-        let mut about = command
-            .get_about()
-            .map(ToString::to_string)
-            .unwrap_or_default();
+        let mut about = command.get_about().unwrap_or_default().to_string();
         if !shared.is_empty() {
             let _ = write!(about, ". Also takes {}", shared.join(", "));
         }
@@ -163,7 +154,7 @@ pub(crate) struct Completions {
 
 impl Completions {
     /// Writes them to standard output.
-    pub(crate) fn run(&self, mut command: Command) -> Result<(), Box<dyn Error>> {
+    pub(crate) fn run(&self, mut command: Command) -> Result<()> {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut command, NAME, &mut script);
         Ok(io::stdout().write_all(&script)?)

@@ -1,12 +1,12 @@
 //! `dq-server member`: changes of the membership, by an operator.
 
-use std::error::Error;
 use std::io::Write;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Subcommand, ValueEnum};
 use dq_client::Role;
 use dq_server::internals::address::check_reachable;
 
+use crate::Result;
 use crate::status::Target;
 
 #[derive(Debug, Subcommand)]
@@ -25,8 +25,10 @@ pub(crate) enum Member {
     },
     /// Remove a member. It stays out until it is started with --rejoin or in an empty directory.
     Remove {
+        /// Id of the member.
+        id: u64,
         #[command(flatten)]
-        member: ById,
+        target: Target,
         /// Remove the member even if the remaining voters that answer are no majority.
         #[arg(long)]
         force: bool,
@@ -70,15 +72,6 @@ pub(crate) enum Member {
     },
 }
 
-/// A member of a cluster.
-#[derive(Debug, Args)]
-pub(crate) struct ById {
-    /// Id of the member.
-    id: u64,
-    #[command(flatten)]
-    target: Target,
-}
-
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum RoleName {
     /// Its disk counts towards the majority, and it may lead.
@@ -100,7 +93,7 @@ impl From<RoleName> for Role {
 }
 
 impl Member {
-    pub(crate) fn run(&self) -> Result<(), Box<dyn Error>> {
+    pub(crate) fn run(&self) -> Result<()> {
         let target = self.target();
         let done = self.change().map_err(|error| target.with_advice(error))?;
         writeln!(std::io::stdout(), "{done}\n\n{}", target.report()?)?;
@@ -109,8 +102,8 @@ impl Member {
 
     fn target(&self) -> &Target {
         match self {
-            Member::Remove { member, .. } => &member.target,
             Member::Add { target, .. }
+            | Member::Remove { target, .. }
             | Member::Replace { target, .. }
             | Member::Move { target, .. }
             | Member::Role { target, .. }
@@ -119,13 +112,11 @@ impl Member {
     }
 
     /// Carries the change out, and returns its result in words.
-    fn change(&self) -> Result<String, Box<dyn Error>> {
+    fn change(&self) -> Result<String> {
+        let target = self.target();
         Ok(match self {
             Member::Add {
-                id,
-                address,
-                role,
-                target,
+                id, address, role, ..
             } => {
                 check_reachable(address)?;
                 // A new voter is answered when it has the data.
@@ -133,8 +124,7 @@ impl Member {
                 cluster.add(*id, address, (*role).into())?;
                 format!("node {id} at {address} is a member")
             }
-            Member::Remove { member, force } => {
-                let ById { id, target } = member;
+            Member::Remove { id, force, .. } => {
                 if let Some(why) = target.report()?.objection_to_removal(*id)
                     && !force
                 {
@@ -144,33 +134,26 @@ impl Member {
                 format!("node {id} is no member any more")
             }
             Member::Replace {
-                old,
-                new,
-                address,
-                target,
+                old, new, address, ..
             } => {
                 replace(target, *old, *new, address.as_deref())?;
                 format!("node {new} is in the place of node {old}")
             }
-            Member::Move {
-                id,
-                address,
-                target,
-            } => {
+            Member::Move { id, address, .. } => {
                 check_reachable(address)?;
                 target.cluster()?.change_address(*id, address)?;
                 format!("node {id} is at {address}")
             }
-            Member::Role { id, role, target } => {
+            Member::Role { id, role, .. } => {
                 let role = Role::from(*role);
                 target.cluster()?.timeout(None).assign(*id, role)?;
                 format!("node {id} is a {role}")
             }
-            Member::Lead { id, target } => {
+            Member::Lead { id, .. } => {
                 let cluster = target.cluster()?;
                 let is_voter = |member: &&dq_client::Member| member.role == Role::Voter;
                 if id.is_none() && cluster.members()?.iter().filter(is_voter).count() < 2 {
-                    return Err("the leader is the only voter: no other member can lead".into());
+                    bail!("the leader is the only voter: no other member can lead");
                 }
                 cluster.transfer(*id)?;
                 "leadership has moved".to_owned()
@@ -180,31 +163,23 @@ impl Member {
 }
 
 /// Gives `new` the role of `old`, and removes `old`.
-fn replace(
-    target: &Target,
-    old: u64,
-    new: u64,
-    address: Option<&str>,
-) -> Result<(), Box<dyn Error>> {
+fn replace(target: &Target, old: u64, new: u64, address: Option<&str>) -> Result<()> {
     let report = target.report()?;
     let role = report.member(old).map(|member| member.role);
     let role = role.ok_or_else(|| format!("node {old} is no member"))?;
     // A new voter is answered when it has the data.
     let cluster = target.cluster()?.timeout(None);
     match (report.member(new), address) {
-        (None, None) => {
-            return Err(format!("node {new} is no member: give its address as well").into());
-        }
+        (None, None) => bail!("node {new} is no member: give its address as well"),
         (None, Some(address)) => {
             check_reachable(address)?;
             let members = target.cluster()?.members_at(address);
             let members = members
                 .map_err(|error| format!("node {new} has to run before it is added: {error}"))?;
             if !members.is_empty() {
-                let text = format!(
+                bail!(
                     "the node at {address} has a cluster already: start it in an empty directory with --join"
                 );
-                return Err(text.into());
             }
             cluster.add(new, address, role)?;
         }
@@ -212,7 +187,7 @@ fn replace(
         (Some(_), _) => {}
     }
     if let Some(why) = target.report()?.objection_to_removal(old) {
-        return Err(format!("node {new} is a {role} now, and node {old} stays: {why}").into());
+        bail!("node {new} is a {role} now, and node {old} stays: {why}");
     }
     if report.leader() == Some(old) {
         target.cluster()?.transfer(None)?;

@@ -21,42 +21,35 @@ pub(crate) fn literal(text: &str) -> String {
 
 /// Returns the path of a database's file in a folder of databases.
 pub(crate) fn file(database: &[u8]) -> PathBuf {
-    let mut name = String::with_capacity(database.len());
-    for chunk in database.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '.' if name.is_empty() => name.push_str("%2E"),
-                c if c == '/' || c == '%' || c.is_ascii_control() => push_code(&mut name, c as u8),
-                c => name.push(c),
-            }
-        }
-        for byte in chunk.invalid() {
-            push_code(&mut name, *byte);
-        }
+    let is_special = |c: char| c == '/' || c == '%' || c.is_ascii_control();
+    let name = encoded(database, is_special);
+    match name.strip_prefix('.') {
+        Some(rest) => parts(format!("%2E{rest}")),
+        None => parts(name),
     }
-    parts(name)
 }
 
 /// Returns another path for the same database, for file systems to which upper and lower case are the same.
 pub(crate) fn other_file(database: &[u8]) -> PathBuf {
-    let mut name = String::with_capacity(3 * database.len());
+    parts(encoded(database, |c| c.is_ascii()))
+}
+
+/// Returns a name with codes for these ASCII characters, and for bytes that are not UTF-8.
+fn encoded(database: &[u8], is_special: impl Fn(char) -> bool) -> String {
+    let mut name = String::with_capacity(database.len());
     for chunk in database.utf8_chunks() {
         for c in chunk.valid().chars() {
-            if c.is_ascii() {
-                push_code(&mut name, c as u8)
+            if is_special(c) {
+                name.push_str(&format!("%{:02X}", c as u8))
             } else {
                 name.push(c)
             }
         }
         for byte in chunk.invalid() {
-            push_code(&mut name, *byte);
+            name.push_str(&format!("%{byte:02X}"));
         }
     }
-    parts(name)
-}
-
-fn push_code(name: &mut String, byte: u8) {
-    name.push_str(&format!("%{byte:02X}"));
+    name
 }
 
 /// Cuts a name into parts that are short enough for a file system.
@@ -109,14 +102,9 @@ mod tests {
 
     /// Returns the database that a restore finds at a path.
     fn read(path: &std::path::Path) -> Vec<u8> {
-        let parts: Vec<&str> = path
-            .iter()
-            .map(|part| part.to_str().expect("text"))
-            .collect();
-        let (last, folders) = parts.split_last().expect("a name");
-        let before = folders
-            .iter()
-            .map(|part| part.strip_suffix('%').expect("marked"));
+        let mut parts = path.iter().map(|part| part.to_str().expect("text"));
+        let last = parts.next_back().expect("a name");
+        let before = parts.map(|part| part.strip_suffix('%').expect("marked"));
         database(&(before.collect::<String>() + last))
     }
 
@@ -155,10 +143,8 @@ mod tests {
             let path = file(name.as_bytes());
             assert_eq!(read(&path), name.as_bytes());
             for part in path.iter().map(|part| part.to_str().expect("text")) {
-                assert!(
-                    part.len() <= FILE_NAME_MAX && !part.starts_with('.'),
-                    "{part}"
-                );
+                assert!(part.len() <= FILE_NAME_MAX, "{part}");
+                assert!(!part.starts_with('.'), "{part}");
             }
         }
     }

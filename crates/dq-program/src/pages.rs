@@ -1,7 +1,6 @@
 //! Makes a database an exact copy of a file, page by page. That works for every schema, also for those that no SQL can
 //! create again.
 
-use std::error::Error;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -10,6 +9,7 @@ use dq_client::{Session, Value};
 use dq_vfs::PAGE_SIZE;
 use indicatif::{HumanBytes, ProgressBar};
 
+use crate::Result;
 use crate::file::SqliteFile;
 use crate::folder::{Folder, at};
 use crate::names::literal;
@@ -22,8 +22,6 @@ const HEADER: [u8; 4] = [0x10, 0, 1, 1];
 
 /// Offset of the size in the header.
 const SIZE_OFFSET: usize = 28;
-
-type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
 /// A file that consists of the pages of a database.
 pub(crate) struct Image {
@@ -62,8 +60,7 @@ impl Image {
                 _copy: None,
             });
         }
-        let name = format!("dq-copy-{}", std::process::id());
-        let folder = Folder::create(&std::env::temp_dir().join(name))?;
+        let folder = Folder::temporary("copy")?;
         let path = folder.path().join("copy");
         let name = path.to_str().ok_or("TMPDIR is no text")?;
         file.run(&format!("PRAGMA page_size = {PAGE_SIZE}"))?;

@@ -1,7 +1,6 @@
 //! `dq-server recover`: writes other members for a cluster that has lost its majority into the directory of a
 //! surviving node.
 
-use std::error::Error;
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ use dq_server::internals::snapshot;
 use dq_wire::disk::names::LOCK_FILE;
 use dq_wire::{Configuration, Role, Server};
 
-use crate::check;
+use crate::{Result, check};
 
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
@@ -49,17 +48,12 @@ impl FromStr for Member {
     fn from_str(text: &str) -> Result<Member, String> {
         let (id, rest) = text.split_once('=').ok_or("ID=ADDRESS is wanted")?;
         let id = id.parse().map_err(|_| format!("{id:?} is no id"))?;
-        let (address, role) = match rest.rsplit_once('=') {
-            None => (rest, Role::Voter),
-            Some((address, role)) => {
-                let role = match role {
-                    "voter" => Role::Voter,
-                    "standby" | "stand-by" => Role::Standby,
-                    "spare" => Role::Spare,
-                    other => return Err(format!("{other:?} is no role")),
-                };
-                (address, role)
-            }
+        let (address, role) = rest.rsplit_once('=').unwrap_or((rest, "voter"));
+        let role = match role {
+            "voter" => Role::Voter,
+            "standby" | "stand-by" => Role::Standby,
+            "spare" => Role::Spare,
+            other => bail!("{other:?} is no role"),
         };
         let address = address.to_owned();
         Ok(Member(Server { id, address, role }))
@@ -67,14 +61,14 @@ impl FromStr for Member {
 }
 
 impl Recover {
-    pub(crate) fn run(&self) -> Result<(), Box<dyn Error>> {
+    pub(crate) fn run(&self) -> Result<()> {
         let wanted = self.wanted()?;
         let path = self.dir.display();
         let dir = DataDir::open(&self.dir).map_err(|error| locked(&error, &self.dir))?;
         let options = RecoverOptions::default();
         let analysis = analyze(dir.disk(), &options).map_err(|error| damaged(&error, &self.dir))?;
         if analysis.recovered.term == 0 {
-            return Err(format!("{path}: {}", RecoverError::NeverStarted).into());
+            bail!("{path}: {}", RecoverError::NeverStarted);
         }
         // A node starts from the newest snapshot.
         if let Some(name) = analysis.snapshots().last() {
@@ -85,11 +79,10 @@ impl Recover {
         if let Some(id) = node
             && !wanted.servers.iter().any(|server| server.id == id)
         {
-            return Err(format!(
+            bail!(
                 "{path}: this is the directory of node {id}, which is not among the new members: it \
                  has to be one of them (nothing was changed)"
-            )
-            .into());
+            );
         }
 
         let (index, term) = analysis.last_entry();
@@ -104,9 +97,7 @@ impl Recover {
                 "warning: {missing}: take another survivor, if there is one"
             )?;
         }
-        let old = identity::configuration(&analysis.recovered).unwrap_or(Configuration {
-            servers: Vec::new(),
-        });
+        let old = identity::configuration(&analysis.recovered).unwrap_or_default();
         for (word, servers) in [("was", &old.servers), ("will be", &wanted.servers)] {
             for Server { id, address, role } in servers {
                 writeln!(text, "{word}: node {id} at {address}, {role}")?;
@@ -126,13 +117,13 @@ impl Recover {
         Ok(())
     }
 
-    fn wanted(&self) -> Result<Configuration, Box<dyn Error>> {
+    fn wanted(&self) -> Result<Configuration> {
         let servers: Vec<Server> = match &self.members {
             None => self.list.iter().map(|member| member.0.clone()).collect(),
             Some(file) => {
                 let members = YamlStore::new(file).get()?;
                 if members.is_empty() {
-                    return Err(format!("{}: no members", file.display()).into());
+                    bail!("{}: no members", file.display());
                 }
                 let server = |member: dq_client::Member| Server {
                     id: member.id,
@@ -174,17 +165,14 @@ mod tests {
     #[test]
     fn members_are_written_as_id_address_and_role() {
         let read = |text: &str| text.parse::<Member>().map(|member| member.0);
-        let server = |id, address: &str, role| Server {
-            id,
-            address: address.to_owned(),
-            role,
-        };
-        assert_eq!(read("1=a:1"), Ok(server(1, "a:1", Role::Voter)));
-        assert_eq!(
-            read("2=[::1]:9=spare"),
-            Ok(server(2, "[::1]:9", Role::Spare))
-        );
-        assert_eq!(read("3=@x=stand-by"), Ok(server(3, "@x", Role::Standby)));
+        for (text, id, address, role) in [
+            ("1=a:1", 1, "a:1", Role::Voter),
+            ("2=[::1]:9=spare", 2, "[::1]:9", Role::Spare),
+            ("3=@x=stand-by", 3, "@x", Role::Standby),
+        ] {
+            let address = address.to_owned();
+            assert_eq!(read(text), Ok(Server { id, address, role }));
+        }
         for text in ["", "1", "x=a:1", "1=a:1=king", "-1=a:1"] {
             assert!(read(text).is_err(), "{text:?}");
         }

@@ -1,6 +1,5 @@
 //! `dq-server restore` and `import`: SQLite files into databases of a running cluster.
 
-use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -13,9 +12,8 @@ use dq_vfs::Vfs;
 use crate::file::{Counts, SqliteFile};
 use crate::folder::{Folder, UNFINISHED, at, is_unfinished};
 use crate::load::{self, Options};
-use crate::names;
-use crate::progress;
-use crate::status::{SEARCH, Target};
+use crate::status::Target;
+use crate::{Result, names, progress};
 
 /// Longest wait for an answer of the cluster; the COMMIT of much data takes a while.
 const PATIENCE: Duration = Duration::from_secs(600);
@@ -28,8 +26,6 @@ const MAGIC: &[u8] = b"SQLite format 3\0";
 
 /// Longest path that SQLite opens, bytes.
 const PATH_MAX: usize = 511;
-
-type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
 /// Files, with the names of their databases, which need not be UTF-8.
 type Files = Vec<(Vec<u8>, PathBuf)>;
@@ -72,11 +68,8 @@ impl Restore {
             is_unfinished(&self.path) || real.is_ok_and(|path| is_unfinished(&path));
         // A file may have the name of its database.
         if is_unfinished && (self.database.is_empty() || self.path.is_dir()) {
-            return Err(format!(
-                "{}: this backup was interrupted, and is not complete: restore another one",
-                self.path.display()
-            )
-            .into());
+            let path = self.path.display();
+            bail!("{path}: this backup was interrupted, and is not complete: restore another one");
         }
         #[cfg(feature = "s3")]
         if let Some(url) = self.path.to_str().filter(|path| path.starts_with("s3://")) {
@@ -102,7 +95,7 @@ impl Restore {
     fn name_of_file(&self) -> Result<Vec<u8>> {
         match &self.database[..] {
             [name] => Ok(name.clone().into_bytes()),
-            [] => name_of(&self.path),
+            [] => Ok(names::database(file_name(&self.path)?)),
             _ => Err(format!("{} is one file, and has one database", self.path.display()).into()),
         }
     }
@@ -113,44 +106,31 @@ impl Restore {
         let mut found = Vec::new();
         find(path, "", &mut found)?;
         found.sort();
-        if let Some(pair) = found.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            let [(name, one), (_, other)] = pair else {
-                unreachable!("a pair has two elements")
-            };
+        if let Some([(name, one), (_, other)]) =
+            found.windows(2).find(|pair| pair[0].0 == pair[1].0)
+        {
             let (one, other) = (one.display(), other.display());
             let name = String::from_utf8_lossy(name);
-            return Err(format!("{one} and {other} are both named for database {name:?}").into());
+            bail!("{one} and {other} are both named for database {name:?}");
         }
-        if let Some(name) = self
-            .database
-            .iter()
-            .find(|name| !found.iter().any(|(found, _)| found == name.as_bytes()))
-        {
-            return Err(format!("{folder} has no database {name:?}").into());
+        let is_missing = |name: &&String| !found.iter().any(|(found, _)| found == name.as_bytes());
+        if let Some(name) = self.database.iter().find(is_missing) {
+            bail!("{folder} has no database {name:?}");
         }
         let is_selected = |name: &[u8]| self.database.iter().any(|one| one.as_bytes() == name);
         found.retain(|(name, _)| self.database.is_empty() || is_selected(name));
         if found.is_empty() {
-            Err(format!("{folder} has no files").into())
-        } else {
-            Ok(found)
+            bail!("{folder} has no files");
         }
+        Ok(found)
     }
 }
 
 impl Import {
     pub(crate) fn run(&self) -> Result<()> {
-        let options = Options {
-            replace: false,
-            in_parts: false,
-        };
         let files = vec![(self.database.clone().into_bytes(), self.file.clone())];
-        restore(&Vfs::register()?, &self.target, files, options)
+        restore(&Vfs::register()?, &self.target, files, Options::default())
     }
-}
-
-fn name_of(path: &Path) -> Result<Vec<u8>> {
-    Ok(names::database(file_name(path)?))
 }
 
 fn file_name(path: &Path) -> Result<&str> {
@@ -170,11 +150,8 @@ fn find(folder: &Path, begin: &str, found: &mut Files) -> Result<()> {
             })?;
             find(&path, &format!("{begin}{part}"), found)?;
         } else if name == UNFINISHED {
-            return Err(format!(
-                "{} is not complete: restore another backup",
-                folder.display()
-            )
-            .into());
+            let folder = folder.display();
+            bail!("{folder} is not complete: restore another backup");
         } else if !COMPANIONS.iter().any(|end| name.ends_with(end)) || is_database(&path)? {
             found.push((names::database(&format!("{begin}{name}")), path));
         }
@@ -194,21 +171,14 @@ pub(crate) fn is_database(path: &Path) -> Result<bool> {
 /// Loads files into databases, after checking that all files can be read and all databases may be written. A database
 /// that fails does not keep back those after it.
 fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) -> Result<()> {
-    let config = target
-        .config()?
-        .acquire_timeout(SEARCH)
-        .attempt_timeout(SEARCH);
-    let config = config.request_timeout(Some(PATIENCE));
+    let config = target.patient_config()?.request_timeout(Some(PATIENCE));
     let connect = |name: &[u8]| config.clone().connect_named(target.store(), name);
     let _copies = shorten(&mut files)?;
     for (name, path) in &files {
         open(vfs, path, options).map_err(|error| format!("{}: {error}", path.display()))?;
         if !options.replace && load::size_of_schema(&mut *connect(name)?.get()?)? > 0 {
             let name = String::from_utf8_lossy(name);
-            return Err(format!(
-                "database {name:?} is not empty: `restore --replace` replaces its content"
-            )
-            .into());
+            bail!("database {name:?} is not empty: `restore --replace` replaces its content");
         }
     }
     let mut failed = Vec::new();
@@ -224,23 +194,18 @@ fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) 
                 writeln!(io::stdout(), "{text}: {tables} tables, {rows} rows")?;
             }
             Err(error) => {
-                failed.push(format!(
-                    "{} into database {text:?}: {error}",
-                    path.display()
-                ));
+                let path = path.display();
+                failed.push(format!("{path} into database {text:?}: {error}"));
             }
         }
     }
     match &failed[..] {
         [] => Ok(()),
         [error] => Err(error.as_str().into()),
-        errors => Err(format!(
-            "{} of {} databases are not restored:\n{}",
-            errors.len(),
-            files.len(),
-            errors.join("\n")
-        )
-        .into()),
+        errors => {
+            let (count, all, errors) = (errors.len(), files.len(), errors.join("\n"));
+            bail!("{count} of {all} databases are not restored:\n{errors}")
+        }
     }
 }
 
@@ -255,10 +220,7 @@ fn shorten(files: &mut [(Vec<u8>, PathBuf)]) -> Result<Option<Folder>> {
         }
         let folder = match &copies {
             Some(folder) => folder,
-            None => {
-                let name = format!("dq-long-{}", std::process::id());
-                copies.insert(Folder::create(&std::env::temp_dir().join(name))?)
-            }
+            None => copies.insert(Folder::temporary("long")?),
         };
         let copy = folder.path().join(index.to_string());
         let made = fs::hard_link(&*path, &copy).or_else(|_| fs::copy(&*path, &copy).map(drop));
@@ -272,7 +234,7 @@ fn shorten(files: &mut [(Vec<u8>, PathBuf)]) -> Result<Option<Folder>> {
 fn open(vfs: &Arc<Vfs>, path: &Path, options: Options) -> Result<()> {
     // SQLite takes an empty file for an empty database. No backup has one, but copies on a full disk are like that.
     if path.metadata().is_ok_and(|file| file.len() == 0) {
-        return Err("the file is empty: this copy is not complete".into());
+        bail!("the file is empty: this copy is not complete");
     }
     let mut file = SqliteFile::open(vfs, path)?;
     if options.in_parts {

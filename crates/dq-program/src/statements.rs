@@ -1,6 +1,5 @@
 //! `dq-server statements`: what the clients of a cluster run and wait for, and the end of one of these statements.
 
-use std::error::Error;
 use std::fmt;
 use std::io::{self, Write};
 use std::str::FromStr;
@@ -9,7 +8,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use dq_client::{ActiveStatement, Cluster, Member};
 
-use crate::check::{Maybe, Text};
+use crate::Result;
+use crate::json::{Maybe, Text, array};
 use crate::status::Target;
 
 #[derive(Debug, Args)]
@@ -66,14 +66,14 @@ impl FromStr for Id {
 }
 
 impl Statements {
-    pub(crate) fn run(&self) -> Result<(), Box<dyn Error>> {
+    pub(crate) fn run(&self) -> Result<()> {
         match &self.command {
             Some(Command::End { id, target }) => end(target, *id),
             None => self.list(),
         }
     }
 
-    fn list(&self) -> Result<(), Box<dyn Error>> {
+    fn list(&self) -> Result<()> {
         let report = self.target.report()?;
         let members = report.seen().iter().map(|seen| &seen.member);
         let (listed, silent) = gather(&self.target.cluster()?, members);
@@ -111,7 +111,7 @@ pub(crate) fn gather<'m>(
     (listed, silent)
 }
 
-fn end(target: &Target, id: Id) -> Result<(), Box<dyn Error>> {
+fn end(target: &Target, id: Id) -> Result<()> {
     let report = target.report()?;
     let member = report.member(id.member);
     let member = member.ok_or_else(|| format!("there is no member {}", id.member))?;
@@ -140,14 +140,8 @@ impl fmt::Display for Table<'_> {
             ]
         });
         let rows: Vec<[String; 5]> = std::iter::once(titles).chain(rows).collect();
-        let widths: Vec<usize> = (0..5)
-            .map(|at| {
-                rows.iter()
-                    .map(|row| row[at].chars().count())
-                    .max()
-                    .unwrap_or(0)
-            })
-            .collect();
+        let widest = |at: usize| rows.iter().map(|row| row[at].chars().count()).max();
+        let widths: Vec<usize> = (0..5).filter_map(widest).collect();
         let texts = self.0.iter().map(|(_, statement)| statement.sql.as_deref());
         for (row, sql) in rows.iter().zip(std::iter::once(Some("SQL")).chain(texts)) {
             for (cell, width) in row.iter().zip(&widths) {
@@ -193,7 +187,7 @@ fn duration(age: Duration) -> String {
 }
 
 pub(crate) fn json(listed: &[(u64, ActiveStatement)]) -> String {
-    let objects = listed.iter().map(|(member, statement)| {
+    array(listed, |(member, statement)| {
         format!(
             "{{\"id\":\"{}\",\"ms\":{},\"client\":{},\"database\":{},\"state\":{},\"sql\":{}}}",
             id(*member, statement),
@@ -203,8 +197,7 @@ pub(crate) fn json(listed: &[(u64, ActiveStatement)]) -> String {
             Text(&state(*member, &statement.state)),
             Maybe(statement.sql.as_deref().map(Text))
         )
-    });
-    format!("[{}]", objects.collect::<Vec<_>>().join(","))
+    })
 }
 
 #[cfg(test)]
@@ -224,18 +217,10 @@ mod tests {
 
     #[test]
     fn statements_are_shown_on_one_line_each() {
-        let listed = [
-            (1, statement(57, 130_000, "has a transaction open", None)),
-            (
-                1,
-                statement(
-                    8,
-                    1500,
-                    "waits to write, after 57",
-                    Some("INSERT\n  INTO t\x1b[2J"),
-                ),
-            ),
-        ];
+        let open = statement(57, 130_000, "has a transaction open", None);
+        let sql = Some("INSERT\n  INTO t\x1b[2J");
+        let waiting = statement(8, 1500, "waits to write, after 57", sql);
+        let listed = [(1, open), (1, waiting)];
         let want = "\
 ID    TIME   CLIENT         DATABASE  STATE                       SQL
 1-57  2 min  10.0.0.9:5000  app       has a transaction open      -

@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use dq_client::{Cluster, Member, MemberReport, NodeStatus, Role};
+use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Role};
+
+use crate::Result;
 
 mod advice;
 mod command;
@@ -35,6 +37,34 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
+    fn ask(cluster: &Cluster<'_>, member: Member) -> Seen {
+        let (state, node) = match cluster.leader_at(&member.address) {
+            Ok(leader) => (
+                State::Answers(leader.map(|leader| leader.id)),
+                cluster.status_at(&member.address).ok().flatten(),
+            ),
+            Err(error) => (State::Silent(error.to_string()), None),
+        };
+        Seen {
+            member,
+            state,
+            node,
+        }
+    }
+
+    fn host(&self) -> Option<&HostReport> {
+        self.node.as_ref()?.report.host.as_ref()
+    }
+
+    /// Returns the trouble with the member's disk.
+    fn disk(&self) -> Option<&str> {
+        self.node.as_ref()?.disk.as_deref()
+    }
+
+    fn no_leader_because(&self) -> Option<&str> {
+        self.node.as_ref()?.report.no_leader_because.as_deref()
+    }
+
     /// Returns the reason why the member does not answer; `None` if it does.
     pub(crate) fn silence(&self) -> Option<&str> {
         match &self.state {
@@ -57,10 +87,7 @@ impl Report {
     ///
     /// # Errors
     /// No node answers.
-    pub(crate) fn of(
-        cluster: &Cluster<'_>,
-        servers: &[String],
-    ) -> Result<Report, Box<dyn std::error::Error>> {
+    pub(crate) fn of(cluster: &Cluster<'_>, servers: &[String]) -> Result<Report> {
         let mut members = cluster.members().unwrap_or_default();
         let mut reasons = Vec::new();
         for address in servers {
@@ -75,33 +102,13 @@ impl Report {
             }
         }
         if members.is_empty() {
-            return Err(format!("cannot list the members: {}", reasons.join("; ")).into());
+            bail!("cannot list the members: {}", reasons.join("; "));
         }
         Ok(Report(std::thread::scope(|scope| {
-            let asked: Vec<_> = members
-                .into_iter()
-                .map(|member| {
-                    scope.spawn(move || {
-                        let state = match cluster.leader_at(&member.address) {
-                            Ok(leader) => State::Answers(leader.map(|leader| leader.id)),
-                            Err(error) => State::Silent(error.to_string()),
-                        };
-                        let node = match state {
-                            State::Answers(_) => cluster.status_at(&member.address).ok().flatten(),
-                            State::Silent(_) => None,
-                        };
-                        Seen {
-                            member,
-                            state,
-                            node,
-                        }
-                    })
-                })
-                .collect();
-            asked
-                .into_iter()
-                .filter_map(|one| one.join().ok())
-                .collect()
+            let ask = |member| scope.spawn(move || Seen::ask(cluster, member));
+            let asked: Vec<_> = members.into_iter().map(ask).collect();
+            let answers = asked.into_iter().filter_map(|one| one.join().ok());
+            answers.collect()
         })))
     }
 
@@ -118,10 +125,8 @@ impl Report {
 
     /// Returns the member with this id.
     pub(crate) fn member(&self, id: u64) -> Option<&Member> {
-        self.0
-            .iter()
-            .map(|seen| &seen.member)
-            .find(|member| member.id == id)
+        let mut members = self.0.iter().map(|seen| &seen.member);
+        members.find(|member| member.id == id)
     }
 
     /// Returns what the leader says about itself and the others.
@@ -152,9 +157,8 @@ impl Report {
         Some(Duration::from_millis(ms))
     }
 
-    fn silent(&self) -> impl Iterator<Item = &Member> {
-        let silent = |seen: &&Seen| matches!(seen.state, State::Silent(_));
-        self.0.iter().filter(silent).map(|seen| &seen.member)
+    fn silent(&self) -> impl Iterator<Item = &Seen> {
+        self.0.iter().filter(|seen| seen.silence().is_some())
     }
 
     /// Returns whether a voter acknowledges what the leader writes. One that answers may not: its disk is full, or the leader
@@ -216,8 +220,8 @@ impl Report {
     }
 }
 
-fn name(member: &Member) -> String {
-    format!("node {} at {}", member.id, member.address)
+fn name(seen: &Seen) -> String {
+    format!("node {} at {}", seen.member.id, seen.member.address)
 }
 
 /// Returns the state of a disk as a predicate.
@@ -278,6 +282,11 @@ pub(crate) mod tests {
         Report(members.collect())
     }
 
+    #[track_caller]
+    fn assert_has(text: &str, part: &str) {
+        assert!(text.contains(part), "{part}\n{text}");
+    }
+
     #[test]
     fn a_report_says_who_leads_who_is_missing_and_what_to_do() {
         let well = report("vvvs", Some(2));
@@ -294,17 +303,12 @@ pub(crate) mod tests {
         }
         let missing = report("vvV", Some(1));
         assert_eq!(missing.exit_code(), 1);
-        assert!(
-            missing
-                .verdict()
-                .starts_with("No further voter may fail: start node 3 at 10.0.0.3:9000")
-        );
+        let text = missing.verdict();
+        assert!(text.starts_with("No further voter may fail: start node 3 at 10.0.0.3:9000"));
         let lost = report("vVV", None);
         assert_eq!(lost.exit_code(), 2);
-        assert!(
-            lost.verdict()
-                .starts_with("The cluster has no majority: start node 2")
-        );
+        let text = lost.verdict();
+        assert!(text.starts_with("The cluster has no majority: start node 2"));
     }
 
     #[test]
@@ -323,10 +327,7 @@ pub(crate) mod tests {
             "No further voter may fail: the disk of node 1 is full: free space there; the disk of node 2 does not answer: \
              look at the machine's storage.",
         ] {
-            assert!(
-                text.lines().any(|found| found.ends_with(line)),
-                "{line}\n{text}"
-            );
+            assert_has(&text, &format!("{line}\n"));
         }
     }
 
@@ -349,20 +350,17 @@ pub(crate) mod tests {
         assert_eq!(spared(|_, _| {}).0, Some(1));
         let (left, verdict) = spared(|_, node| node.silent = vec![3]);
         assert_eq!(left, Some(0));
-        assert!(
-            verdict.contains("node 3 at 10.0.0.3:9000 does not follow"),
-            "{verdict}"
-        );
+        assert_has(&verdict, "node 3 at 10.0.0.3:9000 does not follow");
         let (left, verdict) = spared(|seen, node| node.has_no_vote = seen.member.id == 3);
         assert_eq!(left, Some(0));
-        assert!(verdict.contains("node 3 votes again"), "{verdict}");
+        assert_has(&verdict, "node 3 votes again");
         let (left, verdict) = spared(|_, node| {
             let mut member = MemberReport::default();
             (member.id, member.is_behind) = (3, true);
             node.report.members = vec![member];
         });
         assert_eq!(left, Some(0));
-        assert!(verdict.contains(":9000 does not catch up"), "{verdict}");
+        assert_has(&verdict, ":9000 does not catch up");
         let (left, _) = spared(|seen, _| {
             if seen.member.id == 3 {
                 seen.state = State::Answers(None);
@@ -376,18 +374,13 @@ pub(crate) mod tests {
         let lost = report("vVV", Some(1));
         let why = lost.objection_to_removal(3).expect("there is no majority");
         for text in [why, lost.verdict()] {
-            assert!(
-                text.contains("`dq-server recover`") && !text.contains("member remove"),
-                "{text}"
-            );
+            assert_has(&text, "`dq-server recover`");
+            assert!(!text.contains("member remove"), "{text}");
         }
         let mut expired = report("vvV", Some(1));
         expired.0[2].state = State::Silent(format!("connect: its {EXPIRED}: it has expired"));
         let text = expired.verdict();
-        assert!(
-            text.contains("give node 3 at 10.0.0.3:9000 a new certificate"),
-            "{text}"
-        );
+        assert_has(&text, "give node 3 at 10.0.0.3:9000 a new certificate");
         assert!(!text.contains("start"), "{text}");
     }
 
@@ -400,11 +393,8 @@ pub(crate) mod tests {
     #[test]
     fn a_member_whose_vote_is_needed_is_not_removed() {
         let missing = report("vvV", Some(1));
-        assert!(
-            missing
-                .objection_to_removal(2)
-                .is_some_and(|why| why.contains("1 of 2 voters"))
-        );
+        let why = missing.objection_to_removal(2).expect("it is needed");
+        assert_has(&why, "1 of 2 voters");
         assert_eq!(missing.objection_to_removal(3), None);
         assert_eq!(report("vvv", Some(1)).objection_to_removal(1), None);
         assert!(report("vss", Some(1)).objection_to_removal(1).is_some());
@@ -413,10 +403,8 @@ pub(crate) mod tests {
     #[test]
     fn programs_get_json() {
         let text = Json(&report("vV", Some(1))).to_string();
-        assert!(
-            text.starts_with(r#"{"leader":1,"voters_that_may_fail":null,"advice":""#),
-            "{text}"
-        );
+        let begin = r#"{"leader":1,"voters_that_may_fail":null,"advice":""#;
+        assert!(text.starts_with(begin), "{text}");
         let member = r#"{"id":2,"address":"10.0.0.2:9000","role":"voter","answers":false,"follows":null,"error":"refused","version":null,"database_bytes":null,"lag":null,"http_url":null,"disk":null,"commit":null,"disk_free":null,"disk_size":null,"certificate_expires":null,"silent_ms":null}"#;
         assert!(text.ends_with(&format!("{member}]}}")), "{text}");
     }

@@ -3,29 +3,25 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 use std::time::SystemTime;
 
 use tempfile::TempDir;
 
-fn check(arguments: &[&str], dir: &Path) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_dq-server"))
-        .arg("check")
-        .args(arguments)
-        .arg(dir)
-        .output()
-        .expect("it runs")
-}
-
-fn golden(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../dq-raft/tests/golden")
-        .join(name)
+/// Returns the output of a check, which has to end with this status.
+#[track_caller]
+fn check(arguments: &[&str], dir: &Path, status: i32) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_dq-server"));
+    command.arg("check").args(arguments).arg(dir);
+    let output = command.output().expect("it runs");
+    assert_eq!(output.status.code(), Some(status), "{output:?}");
+    String::from_utf8(output.stdout).expect("UTF-8")
 }
 
 fn copy_of(name: &str) -> TempDir {
     let copy = tempfile::tempdir().expect("a directory can be made");
-    for entry in fs::read_dir(golden(name)).expect("it is there") {
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../dq-raft/tests/golden");
+    for entry in fs::read_dir(golden.join(name)).expect("it is there") {
         let entry = entry.expect("it can be listed");
         fs::copy(entry.path(), copy.path().join(entry.file_name())).expect("it can be copied");
     }
@@ -52,13 +48,9 @@ fn sound_directories_are_reported_with_status_0_and_not_changed() {
     for name in ["killed", "stopped", "snapshots-killed", "snapshots-stopped"] {
         let copy = copy_of(name);
         let before = state(copy.path());
-        let text = check(&[], copy.path());
-        assert_eq!(text.status.code(), Some(0), "{name}: {text:?}");
-        let shown = String::from_utf8(text.stdout).expect("UTF-8");
+        let shown = check(&[], copy.path(), 0);
         assert!(shown.contains("starts: term 1"), "{name}: {shown}");
-        let json = check(&["--json"], copy.path());
-        assert_eq!(json.status.code(), Some(0), "{name}: {json:?}");
-        let shown = String::from_utf8(json.stdout).expect("UTF-8");
+        let shown = check(&["--json"], copy.path(), 0);
         assert!(shown.starts_with("{\"sound\":true,"), "{name}: {shown}");
         assert!(shown.contains("\"starts\":true"), "{name}: {shown}");
         assert_eq!(state(copy.path()), before, "{name}");
@@ -75,15 +67,11 @@ fn damage_is_named_with_status_1_and_left_as_it_is() {
     content[last] ^= 1;
     fs::write(&path, content).expect("it can be written");
     let before = state(copy.path());
-    let text = check(&[], copy.path());
-    assert_eq!(text.status.code(), Some(1), "{text:?}");
-    let shown = String::from_utf8(text.stdout).expect("UTF-8");
+    let shown = check(&[], copy.path(), 1);
     let damaged = |line: &str| line.starts_with(segment) && line.contains("DAMAGED");
     assert!(shown.lines().any(damaged), "{shown}");
     assert!(shown.contains("does not start: "), "{shown}");
-    let json = check(&["--json"], copy.path());
-    assert_eq!(json.status.code(), Some(1), "{json:?}");
-    let shown = String::from_utf8(json.stdout).expect("UTF-8");
+    let shown = check(&["--json"], copy.path(), 1);
     assert!(shown.starts_with("{\"sound\":false,"), "{shown}");
     assert!(shown.contains("\"starts\":false"), "{shown}");
     assert_eq!(state(copy.path()), before);
@@ -93,8 +81,6 @@ fn damage_is_named_with_status_1_and_left_as_it_is() {
 fn a_directory_that_is_not_there_gives_status_2_and_is_not_made() {
     let parent = tempfile::tempdir().expect("a directory can be made");
     let dir = parent.path().join("none");
-    let output = check(&["--json"], &dir);
-    assert_eq!(output.status.code(), Some(2), "{output:?}");
-    assert!(output.stdout.is_empty());
+    assert_eq!(check(&["--json"], &dir, 2), "");
     assert!(!dir.exists());
 }

@@ -6,7 +6,7 @@ use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, X_CONTENT_T
 use hyper::{Response, StatusCode};
 
 use super::content::Stream;
-use crate::check::Text;
+use crate::json::Text;
 
 pub(super) type Answer = Response<Either<Full<Bytes>, Stream>>;
 
@@ -19,6 +19,8 @@ const JSON: &str = "application/json; charset=utf-8";
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
+pub(super) const DEFECT: &str = "a defect of dq-server, see its log";
+
 /// A refused or failed request. The client gets the message as JSON.
 #[derive(Debug)]
 pub(super) struct Failure {
@@ -29,32 +31,45 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Failure {
+    pub(super) fn new(status: StatusCode, message: impl ToString) -> Failure {
         Failure {
             status,
-            message: message.into(),
+            message: message.to_string(),
             allow: None,
         }
     }
 
     /// The request has a mistake.
-    pub(super) fn bad(message: impl Into<String>) -> Failure {
+    pub(super) fn bad(message: impl ToString) -> Failure {
         Failure::new(StatusCode::BAD_REQUEST, message)
     }
 
     /// The node cannot do it now.
-    pub(super) fn unavailable(message: impl Into<String>) -> Failure {
+    pub(super) fn unavailable(message: impl ToString) -> Failure {
         Failure::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    /// The work has panicked.
+    pub(super) fn defect<E>(_: E) -> Failure {
+        Failure::unavailable(DEFECT)
+    }
+
+    /// The body has not arrived in time.
+    pub(super) fn late<E>(_: E) -> Failure {
+        Failure::new(StatusCode::REQUEST_TIMEOUT, "the body has taken too long")
+    }
+
+    /// The connection has failed within the body.
+    pub(super) fn incomplete(error: hyper::Error) -> Failure {
+        Failure::bad(format!("the body is incomplete: {error}"))
     }
 
     /// The path has only these methods.
     pub(super) fn method(allow: &'static str) -> Failure {
+        let message = format!("the method has to be {allow}");
         Failure {
             allow: Some(allow),
-            ..Failure::new(
-                StatusCode::METHOD_NOT_ALLOWED,
-                format!("the method has to be {allow}"),
-            )
+            ..Failure::new(StatusCode::METHOD_NOT_ALLOWED, message)
         }
     }
 }

@@ -48,18 +48,11 @@ mod tests {
     fn a_fresh_value_is_not_made_again() {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         runtime.expect("a runtime").block_on(async {
-            let (long, none) = (
-                Cached::new(Duration::from_secs(3600)),
-                Cached::new(Duration::ZERO),
-            );
-            assert_eq!(
-                (long.get(|| 1).await, long.get(|| 2).await),
-                (Some(1), Some(1))
-            );
-            assert_eq!(
-                (none.get(|| 1).await, none.get(|| 2).await),
-                (Some(1), Some(2))
-            );
+            for (seconds, second) in [(3600, 1), (0, 2)] {
+                let cached = Cached::new(Duration::from_secs(seconds));
+                assert_eq!(cached.get(|| 1).await, Some(1));
+                assert_eq!(cached.get(|| 2).await, Some(second));
+            }
         });
     }
 }

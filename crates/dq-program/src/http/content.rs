@@ -22,10 +22,6 @@ pub(super) struct Stream(Receiver<io::Result<Bytes>>);
 #[derive(Debug)]
 pub(super) struct StreamWriter(Sender<io::Result<Bytes>>);
 
-/// The client has closed its connection.
-#[derive(Debug)]
-pub(super) struct Gone;
-
 impl Stream {
     /// Returns a stream, and the place for its content.
     pub(super) fn new() -> (StreamWriter, Stream) {
@@ -39,8 +35,9 @@ impl StreamWriter {
     ///
     /// # Errors
     /// The client has gone.
-    pub(super) async fn send(&self, part: Bytes) -> Result<(), Gone> {
-        self.0.send(Ok(part)).await.map_err(|_| Gone)
+    pub(super) async fn send(&self, part: Bytes) -> Result<(), &'static str> {
+        let sent = self.0.send(Ok(part)).await;
+        sent.map_err(|_| "the client has gone")
     }
 
     /// Returns when the client has gone.
@@ -50,18 +47,13 @@ impl StreamWriter {
 
     /// Writes the whole content. If that fails, the client's connection ends in the middle, so that the client does not
     /// take a part for the whole.
-    pub(super) fn fill<E: std::fmt::Display>(
-        self,
-        write: impl FnOnce(&mut dyn Write) -> Result<(), E>,
-    ) {
+    pub(super) fn fill(self, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) {
         let failed = self.0.clone();
         let mut out = BufWriter::with_capacity(CHUNK, self);
-        let written = write(&mut out).map_err(|error| error.to_string());
-        let written = written.and_then(|()| out.flush().map_err(|error| error.to_string()));
-        if let Err(error) = written {
+        if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
             log::warn!("HTTP response aborted: {error}");
             // The client may be gone.
-            let _ = failed.blocking_send(Err(io::Error::other(error)));
+            let _ = failed.blocking_send(Err(io::Error::other(error.to_string())));
         }
     }
 }

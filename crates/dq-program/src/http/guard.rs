@@ -101,6 +101,7 @@ mod tests {
     use hyper::Request;
 
     use super::*;
+    use crate::http::answer::Answer;
 
     /// Returns the status with which a request is refused; 200 if it is not.
     fn check(request: &str) -> u16 {
@@ -108,21 +109,16 @@ mod tests {
             names: Some(vec!["db1.example".to_owned()]),
         };
         let mut lines = request.lines();
-        let (method, path) = (lines.next())
-            .and_then(|line| line.split_once(' '))
-            .expect("a first line");
+        let first = lines.next().and_then(|line| line.split_once(' '));
+        let (method, path) = first.expect("a first line");
         let mut parts = Request::builder().method(method).uri(path);
         for line in lines {
             let (name, value) = line.split_once(": ").expect("a header");
             parts = parts.header(name, value);
         }
         let (parts, ()) = parts.body(()).expect("valid").into_parts();
-        match guard.check(&parts) {
-            Ok(()) => 200,
-            Err(failure) => super::super::answer::Answer::from(failure)
-                .status()
-                .as_u16(),
-        }
+        let refusal = guard.check(&parts).err().map(Answer::from);
+        refusal.map_or(200, |answer| answer.status().as_u16())
     }
 
     #[test]

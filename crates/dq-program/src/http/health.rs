@@ -1,12 +1,10 @@
 //! The state of the node and of the cluster: `/metrics`, `/livez`, `/readyz`, `/status`, `/nodes` and `/leader`.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dq_client::{Cluster, Role};
-use dq_server::Meter;
-use dq_server::Metrics;
+use dq_server::{Meter, Metrics};
 use hyper::StatusCode;
 use tokio::task::spawn_blocking;
 
@@ -14,7 +12,7 @@ use super::answer::{Answer, Failure, METRICS, answer, indented, json, text};
 use super::cached::Cached;
 use super::history::Counters;
 use super::parameters::Parameters;
-use crate::check::{Maybe, Text};
+use crate::json::{Maybe, Text, array};
 use crate::status::{Json, Report, Seen};
 
 /// Time for which the same metrics are sent: each time costs the node as much as a small request.
@@ -62,13 +60,8 @@ impl Health {
             return Vec::new();
         };
         let mut addresses = vec![(metrics.id, self.address.clone())];
-        addresses.extend(
-            metrics
-                .status
-                .leader
-                .clone()
-                .filter(|(id, _)| *id != metrics.id),
-        );
+        let leader = metrics.status.leader.clone();
+        addresses.extend(leader.filter(|(id, _)| *id != metrics.id));
         let cluster = self.cluster.clone();
         let ask = move || {
             let asked = addresses.into_iter().filter_map(|(id, address)| {
@@ -135,14 +128,11 @@ impl Health {
             Some(leader) => (leader.id.to_string(), leader.address.as_str()),
             None => (String::new(), ""),
         };
-        let mut out = String::new();
-        let written = write!(
-            out,
+        let out = format!(
             "{{\"cluster\":{},\"store\":{{\"leader\":{{\"node_id\":\"{id}\",\"addr\":{}}}}}}}",
             Json(&report),
             Text(address)
         );
-        written.map_err(|_| Failure::unavailable("the report cannot be written"))?;
         Ok(form(out, parameters))
     }
 
@@ -150,22 +140,14 @@ impl Health {
     pub(super) async fn nodes(&self, parameters: &Parameters) -> Result<Answer, Failure> {
         let report = self.report().await?;
         let leader = report.leader();
-        let by_id = parameters.get("ver") != Some("2");
         let is_wanted =
             |seen: &&Seen| seen.member.role == Role::Voter || parameters.has("nonvoters");
-        let nodes = report.seen().iter().filter(is_wanted).map(|seen| {
-            let key = if by_id {
-                format!("\"{}\":", seen.member.id)
-            } else {
-                String::new()
-            };
-            key + &node(seen, leader)
-        });
-        let nodes = nodes.collect::<Vec<_>>().join(",");
-        let out = if by_id {
-            format!("{{{nodes}}}")
+        let wanted = report.seen().iter().filter(is_wanted);
+        let out = if parameters.get("ver") == Some("2") {
+            format!("{{\"nodes\":{}}}", array(wanted, |seen| node(seen, leader)))
         } else {
-            format!("{{\"nodes\":[{nodes}]}}")
+            let nodes = wanted.map(|seen| format!("\"{}\":{}", seen.member.id, node(seen, leader)));
+            format!("{{{}}}", nodes.collect::<Vec<_>>().join(","))
         };
         Ok(form(out, parameters))
     }
@@ -174,11 +156,8 @@ impl Health {
     pub(super) async fn leader(&self, parameters: &Parameters) -> Result<Answer, Failure> {
         let report = self.report().await?;
         let leader = report.leader();
-        let found = report
-            .seen()
-            .iter()
-            .find(|seen| Some(seen.member.id) == leader);
-        match found {
+        let leads = |seen: &&Seen| Some(seen.member.id) == leader;
+        match report.seen().iter().find(leads) {
             Some(seen) => Ok(form(node(seen, leader), parameters)),
             None => Err(Failure::unavailable("there is no leader")),
         }

@@ -1,12 +1,14 @@
 //! Rates and durations of the last hour, from the counters of this node and of the leader.
 
 use std::collections::VecDeque;
-use std::fmt::Write as _;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use dq_client::RequestReport;
 use dq_server::metrics::BOUNDS_US;
+
+use crate::json::array;
+use crate::lock;
 
 /// Time between two samples.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
@@ -30,7 +32,7 @@ pub(super) type Counters = (u64, RequestReport);
 impl History {
     /// Adds the present counters.
     pub(super) fn record(&self, at: Instant, nodes: Vec<Counters>) {
-        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = lock(&self.0);
         if samples.len() == SAMPLES_MAX {
             samples.pop_front();
         }
@@ -40,27 +42,21 @@ impl History {
     /// Returns a JSON array with an element for each interval: seconds before `now`, writes per second, reads per second,
     /// and the 99th percentiles of their durations in ms, or null.
     pub(super) fn json(&self, now: Instant) -> String {
-        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut out = String::from("[");
-        for (before, after) in samples.iter().zip(samples.iter().skip(1)) {
+        let samples = lock(&self.0);
+        let intervals = samples.iter().zip(samples.iter().skip(1));
+        array(intervals, |(before, after)| {
             let seconds = (after.at - before.at).as_secs_f64().max(0.001);
-            let (writes, reads) = (
-                Part::between(before, after, |requests| &requests.writes),
-                Part::between(before, after, |requests| &requests.reads),
-            );
-            let comma = if out.len() > 1 { "," } else { "" };
-            let written = write!(
-                out,
-                "{comma}[{:.0},{:.1},{:.1},{},{}]",
+            let writes = Part::between(before, after, |requests| &requests.writes);
+            let reads = Part::between(before, after, |requests| &requests.reads);
+            format!(
+                "[{:.0},{:.1},{:.1},{},{}]",
                 now.saturating_duration_since(after.at).as_secs_f64(),
                 writes.count as f64 / seconds,
                 reads.count as f64 / seconds,
                 writes.percentile(),
                 reads.percentile()
-            );
-            written.expect("memory takes everything");
-        }
-        out + "]"
+            )
+        })
     }
 }
 
@@ -97,11 +93,8 @@ impl Part {
         }
         let wanted = self.count as f64 * 0.99;
         let (mut seen, mut lower) = (0.0, 0.0);
-        for (at, &count) in self.counts.iter().enumerate() {
-            // The last bucket has no bound.
-            let Some(&upper) = BOUNDS_US.get(at) else {
-                break;
-            };
+        // The last bucket has no bound.
+        for (&count, &upper) in self.counts.iter().zip(&BOUNDS_US) {
             let (count, upper) = (count as f64, upper as f64);
             if seen + count >= wanted {
                 let part = (wanted - seen) / count;

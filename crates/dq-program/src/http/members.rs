@@ -5,9 +5,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, NodeStore, Result, Role};
-use dq_server::Meter;
-use dq_server::Node;
+use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, NodeStore, Role};
+use dq_server::{Meter, Node};
 use http_body_util::{BodyExt, Limited};
 use hyper::StatusCode;
 use hyper::body::Incoming;
@@ -56,7 +55,7 @@ pub(super) struct Store {
 }
 
 impl NodeStore for Store {
-    fn get(&self) -> Result<Vec<Member>> {
+    fn get(&self) -> dq_client::Result<Vec<Member>> {
         let mut members = self.members.get()?;
         let leader = self.meter.status().and_then(|status| status.leader);
         if let Some((id, address)) = leader
@@ -68,7 +67,7 @@ impl NodeStore for Store {
         Ok(members)
     }
 
-    fn set(&self, members: &[Member]) -> Result<()> {
+    fn set(&self, members: &[Member]) -> dq_client::Result<()> {
         self.members.set(members)
     }
 }
@@ -83,7 +82,7 @@ impl Changes {
     }
 
     /// Removes the member that the body names.
-    pub(super) async fn remove(&self, body: Incoming) -> std::result::Result<Answer, Failure> {
+    pub(super) async fn remove(&self, body: Incoming) -> Result<Answer, Failure> {
         match named(body).await? {
             Some(id) => self.run(move |cluster| cluster.remove(id)).await,
             None => Err(Failure::bad(FORM)),
@@ -91,32 +90,29 @@ impl Changes {
     }
 
     /// Makes the voter that the body names the leader; without a body, any other voter.
-    pub(super) async fn step_down(&self, body: Incoming) -> std::result::Result<Answer, Failure> {
+    pub(super) async fn step_down(&self, body: Incoming) -> Result<Answer, Failure> {
         let id = named(body).await?;
         self.run(move |cluster| cluster.transfer(id)).await
     }
 
     async fn run(
         &self,
-        change: impl FnOnce(&Cluster<'_>) -> Result<()> + Send + 'static,
-    ) -> std::result::Result<Answer, Failure> {
+        change: impl FnOnce(&Cluster<'_>) -> dq_client::Result<()> + Send + 'static,
+    ) -> Result<Answer, Failure> {
         let cluster = self.0.clone();
         match spawn_blocking(move || change(&cluster)).await {
             Ok(Ok(())) => Ok(json("{}")),
             Ok(Err(error)) if error.kind() == ErrorKind::NoLeader => {
-                Err(Failure::unavailable(error.to_string()))
+                Err(Failure::unavailable(error))
             }
-            Ok(Err(error)) => {
-                let status = StatusCode::INTERNAL_SERVER_ERROR;
-                Err(Failure::new(status, error.to_string()))
-            }
+            Ok(Err(error)) => Err(Failure::new(StatusCode::INTERNAL_SERVER_ERROR, error)),
             Err(_) => Err(Failure::unavailable("the cluster cannot be asked")),
         }
     }
 }
 
 /// Returns the id in a body, unless the body is empty.
-async fn named(body: Incoming) -> std::result::Result<Option<u64>, Failure> {
+async fn named(body: Incoming) -> Result<Option<u64>, Failure> {
     let wrong = |why: &dyn Display| Failure::bad(format!("{FORM}: {why}"));
     let body = timeout(TIME, Limited::new(body, BODY_MAX).collect()).await;
     let body = body.map_err(|late| wrong(&late))?;

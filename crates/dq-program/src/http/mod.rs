@@ -183,14 +183,9 @@ impl Sockets<'_> {
         slow: Option<Duration>,
     ) -> io::Result<Option<Server>> {
         let url = self.url(node.address());
-        let Sockets {
-            options,
-            tls,
-            http,
-            metrics,
-        } = self;
+        let (options, tls) = (self.options, self.tls);
         let mut ports = Vec::new();
-        if let Some((listener, local)) = metrics {
+        if let Some((listener, local)) = self.metrics {
             log::info!("metrics at http://{local}/metrics");
             ports.push(Port {
                 listener,
@@ -203,34 +198,20 @@ impl Sockets<'_> {
             Some(tls) => Config::new().tls(tls.clone()),
             None => Config::new(),
         };
-        let known = Known::new(node);
         let slow = Arc::new(Slow::new(slow));
         let (mut sql, mut databases, mut names) = (None, None, None);
-        if let Some((listener, local)) = http {
+        if let Some((listener, local)) = self.http {
             log::info!("HTTP at {}", url.unwrap_or_default());
             if options.runs_sql(local, tls.is_some()) {
                 let database = options.http_database.clone();
-                let readers = node.readers().clone();
                 let search = latency.map_or(SEARCH, |latency| (latency * 40).max(SEARCH_MIN));
                 let config = client
                     .clone()
                     .entrance(node.entrance())
                     .acquire_timeout(search)
                     .attempt_timeout(search);
-                databases = Some(Databases::new(
-                    config.clone(),
-                    known.clone(),
-                    readers.clone(),
-                    node.meter().clone(),
-                    database.clone(),
-                ));
-                sql = Some(Sql::new(
-                    config,
-                    known.clone(),
-                    readers,
-                    database,
-                    slow.clone(),
-                ));
+                databases = Some(Databases::new(config.clone(), node, database.clone()));
+                sql = Some(Sql::new(config, node, database, slow.clone()));
             }
             if tls.is_none() {
                 names = Some(options.names(node.address()));
@@ -246,7 +227,7 @@ impl Sockets<'_> {
             return Ok(None);
         }
         let own = node.address().to_owned();
-        let client = status::quick(client);
+        let (client, known) = (status::quick(client), Known::new(node));
         let cluster = Arc::new(Cluster::new(client.clone(), known.store()));
         let database = sql.is_some().then(|| options.http_database.clone());
         let site = Site {

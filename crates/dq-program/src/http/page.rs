@@ -3,7 +3,6 @@
 //! It is one file without parts from elsewhere. Its policy allows the browser to run the script in that file and to ask
 //! this node, and nothing else.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -18,7 +17,7 @@ use super::answer::{Answer, HTML, answer, json};
 use super::cached::Cached;
 use super::history::{Counters, History};
 use super::slow::{Entry, Slow};
-use crate::check::Text;
+use crate::json::{Maybe, Text, array};
 use crate::statements;
 
 const PAGE: &str = include_str!("page.html");
@@ -87,17 +86,24 @@ impl Page {
             Some(_) => self.statements.get(list).await,
             None => None,
         };
-        let mut out = String::new();
-        self.write(&mut out, metrics, databases.as_deref())
-            .expect("memory takes everything");
-        out.pop();
-        let statements = statements.as_deref().unwrap_or("null");
-        write!(out, ",\"statements\":{statements}}}").expect("memory takes everything");
-        json(out)
+        let pair = |one: &Database| format!("[{},{}]", Text(&one.name), one.bytes);
+        json(format!(
+            "{{\"id\":\"{}\",\"address\":{},\"version\":\"{}\",\"history\":{},\"databases\":{},\"slow_ms\":{},\
+             \"slow\":{},\"sql\":{},\"statements\":{}}}",
+            metrics.id,
+            Text(&metrics.address),
+            env!("CARGO_PKG_VERSION"),
+            self.history.json(Instant::now()),
+            Maybe(databases.map(|list| array(list.iter(), pair))),
+            metrics.levels.slow_statement_ms.unwrap_or(0),
+            self.slow_statements(metrics),
+            Maybe(self.sql.as_deref().map(Text)),
+            Maybe(statements)
+        ))
     }
 
-    /// Returns the slow statements of sessions and of readers, the newest first.
-    fn slow_statements(&self, metrics: &Metrics) -> Vec<Entry> {
+    /// Returns the slow statements of sessions and of readers as JSON, the newest first.
+    fn slow_statements(&self, metrics: &Metrics) -> String {
         let now = SystemTime::now();
         let mut all = self.slow.entries();
         all.extend(metrics.levels.slow_statements.iter().map(|one| Entry {
@@ -107,33 +113,7 @@ impl Page {
             sql: one.sql.to_string(),
         }));
         all.sort_by_key(|one| std::cmp::Reverse(one.ended));
-        all
-    }
-
-    fn write(
-        &self,
-        out: &mut String,
-        metrics: &Metrics,
-        databases: Option<&Vec<Database>>,
-    ) -> std::fmt::Result {
-        write!(
-            out,
-            "{{\"id\":\"{}\",\"address\":{},\"version\":\"{}\",\"history\":{}",
-            metrics.id,
-            Text(&metrics.address),
-            env!("CARGO_PKG_VERSION"),
-            self.history.json(Instant::now())
-        )?;
-        out.push_str(",\"databases\":");
-        match databases {
-            None => out.push_str("null"),
-            Some(list) => {
-                let pair = |one: &Database| format!("[{},{}]", Text(&one.name), one.bytes);
-                let pairs: Vec<String> = list.iter().map(pair).collect();
-                write!(out, "[{}]", pairs.join(","))?;
-            }
-        }
-        let slow = self.slow_statements(metrics).into_iter().map(|one| {
+        array(all, |one| {
             let ended = one.ended.duration_since(UNIX_EPOCH).unwrap_or_default();
             format!(
                 "{{\"time_ms\":{},\"ms\":{},\"database\":{},\"sql\":{}}}",
@@ -142,18 +122,7 @@ impl Page {
                 Text(&one.database),
                 Text(&one.sql)
             )
-        });
-        let slow: Vec<String> = slow.collect();
-        write!(
-            out,
-            ",\"slow_ms\":{},\"slow\":[{}],\"sql\":",
-            metrics.levels.slow_statement_ms.unwrap_or(0),
-            slow.join(",")
-        )?;
-        match &self.sql {
-            Some(database) => write!(out, "{}}}", Text(database)),
-            None => write!(out, "null}}"),
-        }
+        })
     }
 }
 
@@ -186,10 +155,7 @@ mod tests {
         for part in ["src=", "@import", "url(", " style=", " onclick="] {
             assert!(!PAGE.contains(part), "{part}");
         }
-        assert!(
-            policy()
-                .to_str()
-                .is_ok_and(|text| text.contains("script-src 'sha256-"))
-        );
+        let policy = policy().to_str().expect("text").to_owned();
+        assert!(policy.contains("script-src 'sha256-"));
     }
 }

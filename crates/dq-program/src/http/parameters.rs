@@ -73,11 +73,8 @@ fn duration(given: &str) -> Option<Duration> {
         sum = sum.checked_add(Duration::try_from_secs_f64(part).ok()?)?;
         text = rest;
     }
-    Some(if given.starts_with('-') {
-        Duration::ZERO
-    } else {
-        sum
-    })
+    let is_negative = given.starts_with('-');
+    Some(if is_negative { Duration::ZERO } else { sum })
 }
 
 #[cfg(test)]

@@ -4,12 +4,14 @@
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot::{self, Sender};
 
-/// Places, and the requests that wait for them.
-#[derive(Debug)]
+use crate::lock;
+
+/// Places, and the requests that wait for them. Clones share them.
+#[derive(Debug, Clone)]
 pub(in crate::http) struct Places<C: Client = IpAddr>(Arc<Mutex<State<C>>>);
 
 /// Tells clients apart.
@@ -44,13 +46,6 @@ pub(in crate::http) struct Place<C: Client = IpAddr> {
     count: usize,
 }
 
-impl<C: Client> Clone for Places<C> {
-    /// Returns the same places.
-    fn clone(&self) -> Places<C> {
-        Places(self.0.clone())
-    }
-}
-
 impl Places {
     /// Returns so many places, of which a client has three quarters at most.
     pub(in crate::http) fn new(count: usize) -> Places {
@@ -76,12 +71,13 @@ impl<C: Client> Places<C> {
 
     /// Returns so many places for a client, at once if there are that many.
     pub(in crate::http) fn try_take_many(&self, client: C, count: usize) -> Option<Place<C>> {
-        (self.lock().give(&client, count)).then(|| self.place(client, count))
+        let is_given = lock(&self.0).give(&client, count);
+        is_given.then(|| self.place(client, count))
     }
 
     /// Returns the number of places that are taken.
     pub(in crate::http) fn taken(&self) -> usize {
-        self.lock().taken.values().sum()
+        lock(&self.0).taken.values().sum()
     }
 
     /// Waits for a place.
@@ -100,7 +96,7 @@ impl<C: Client> Places<C> {
             return place;
         }
         let (sender, given) = oneshot::channel();
-        self.lock().waiting.push_back(Waiting {
+        lock(&self.0).waiting.push_back(Waiting {
             client,
             attempt,
             gives_way,
@@ -112,7 +108,7 @@ impl<C: Client> Places<C> {
     }
 
     fn give_to_next(&self) {
-        let next = self.lock().next();
+        let next = lock(&self.0).next();
         if let Some(next) = next {
             // If the request is gone, this drops the place, and it goes to the next one.
             let _ = next.sender.send(self.place(next.client, 1));
@@ -126,10 +122,6 @@ impl<C: Client> Places<C> {
             count,
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, State<C>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl<C: Client> Place<C> {
@@ -140,7 +132,7 @@ impl<C: Client> Place<C> {
 
     /// Takes more places. Returns false if there are not that many.
     pub(in crate::http) fn grow(&mut self, more: usize) -> bool {
-        let is_given = self.places.lock().give(&self.client, more);
+        let is_given = lock(&self.places.0).give(&self.client, more);
         self.count += if is_given { more } else { 0 };
         is_given
     }
@@ -182,7 +174,7 @@ impl<C: Client> State<C> {
 
 impl<C: Client> Drop for Place<C> {
     fn drop(&mut self) {
-        let mut state = self.places.lock();
+        let mut state = lock(&self.places.0);
         state.free += self.count;
         if let Some(taken) = state.taken.get_mut(&self.client) {
             *taken -= self.count;
@@ -197,7 +189,6 @@ impl<C: Client> Drop for Place<C> {
 
 #[cfg(test)]
 mod tests {
-    use std::future::Future;
     use std::pin::{Pin, pin};
     use std::task::{Context, Poll, Waker};
 
@@ -240,7 +231,7 @@ mod tests {
         drop(greedy);
         assert!(places.try_take_many(OTHER, 5).is_none(), "it has its share");
         drop(other);
-        assert!(places.lock().taken.is_empty() && places.lock().free == 8);
+        assert!(lock(&places.0).taken.is_empty() && lock(&places.0).free == 8);
     }
 
     #[test]
@@ -250,11 +241,9 @@ mod tests {
         let mut waiting: Vec<_> = (0..5)
             .map(|_| Box::pin(places.take_again(GREEDY, 0)))
             .collect();
-        assert!(
-            waiting
-                .iter_mut()
-                .all(|one| poll(&mut one.as_mut()).is_none())
-        );
+        for one in &mut waiting {
+            assert!(poll(&mut one.as_mut()).is_none());
+        }
         for next in [4, 0, 3, 1, 2] {
             drop(place);
             place = poll(&mut waiting[next].as_mut());
@@ -267,11 +256,9 @@ mod tests {
         let places = Places::new(2);
         let mut taken = vec![places.try_take(GREEDY), places.try_take(GREEDY)];
         assert!(taken.iter().all(Option::is_some), "two are its share");
-        let (mut greedy, mut gone, mut other) = (
-            pin!(places.take(GREEDY)),
-            Box::pin(places.take(OTHER)),
-            pin!(places.take(OTHER)),
-        );
+        let mut greedy = pin!(places.take(GREEDY));
+        let mut gone = Box::pin(places.take(OTHER));
+        let mut other = pin!(places.take(OTHER));
         assert!(poll(&mut greedy).is_none() && poll(&mut gone.as_mut()).is_none());
         assert!(poll(&mut other).is_none());
         drop(gone);

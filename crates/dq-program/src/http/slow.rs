@@ -1,8 +1,10 @@
 //! Slow queries that a reader has answered over HTTP. The node lists only those of its sessions.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
+
+use crate::lock;
 
 /// Queries that are kept.
 const COUNT_MAX: usize = 50;
@@ -44,7 +46,7 @@ impl Slow {
         };
         let ms = duration.as_millis();
         log::info!("slow statement: {ms} ms on database {database:?}: {sql:?}");
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = lock(&self.entries);
         if entries.len() == COUNT_MAX {
             entries.pop_front();
         }
@@ -57,7 +59,6 @@ impl Slow {
     }
 
     pub(super) fn entries(&self) -> Vec<Entry> {
-        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.iter().cloned().collect()
+        lock(&self.entries).iter().cloned().collect()
     }
 }

@@ -12,15 +12,16 @@
 use std::error::Error;
 use std::fmt;
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path as Key;
-use object_store::{ClientConfigKey, MultipartUpload, ObjectStore, ObjectStoreExt};
+use object_store::{ClientConfigKey, ListResult, MultipartUpload, ObjectStore, ObjectStoreExt};
 use tokio::runtime::{Builder, Runtime};
 
+use crate::Result;
 use crate::folder::{Folder, UNFINISHED, at};
 
 /// End of the name of the object that makes a backup complete.
@@ -35,8 +36,6 @@ const TIMEOUT: &str = "10m";
 /// Largest number of parts of an object.
 const PARTS_MAX: u64 = 10_000;
 
-type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
-
 /// A prefix of a bucket.
 pub(crate) struct Bucket {
     store: Arc<dyn ObjectStore>,
@@ -50,13 +49,11 @@ impl Bucket {
     pub(crate) fn open(url: &str) -> Result<Bucket> {
         let place = url.strip_prefix("s3://").unwrap_or(url);
         let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
-        let settings = AmazonS3Builder::from_env();
-        let settings = match std::env::var_os("AWS_TIMEOUT") {
-            Some(_) => settings,
-            None => {
-                settings.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), TIMEOUT)
-            }
-        };
+        let mut settings = AmazonS3Builder::from_env();
+        if std::env::var_os("AWS_TIMEOUT").is_none() {
+            let key = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
+            settings = settings.with_config(key, TIMEOUT);
+        }
         Bucket::with(settings, bucket, prefix, url)
     }
 
@@ -92,24 +89,14 @@ impl Bucket {
 
     /// Returns the names of all backups, with [`UNFINISHED`] at the end of those that are not complete.
     pub(crate) fn list(&self) -> Result<Vec<String>> {
-        let found = self
-            .runtime
-            .block_on(self.store.list_with_delimiter(Some(&self.prefix)));
-        let found = found.map_err(|error| self.failed("list", &error))?;
+        let found = self.runtime.block_on(self.below(&self.prefix))?;
         let is_complete = |name: &str| {
             let marker = self.prefix.clone().join(format!("{name}{COMPLETE}"));
             found.objects.iter().any(|object| object.location == marker)
         };
         let names = found.common_prefixes.iter().filter_map(Key::filename);
-        Ok(names
-            .map(|name| {
-                if is_complete(name) {
-                    name.to_owned()
-                } else {
-                    format!("{name}{UNFINISHED}")
-                }
-            })
-            .collect())
+        let end = |name| if is_complete(name) { "" } else { UNFINISHED };
+        Ok(names.map(|name| format!("{name}{}", end(name))).collect())
     }
 
     /// Sends a folder of files, and reads them back.
@@ -161,7 +148,7 @@ impl Bucket {
     pub(crate) fn download(&self, name: &str, folder: &Path) -> Result<()> {
         let is_complete = |found: &String| found == name && !name.ends_with(UNFINISHED);
         if !self.list()?.iter().any(is_complete) {
-            return Err(format!("{self} has no complete backup {name}").into());
+            bail!("{self} has no complete backup {name}");
         }
         self.runtime.block_on(async {
             let parent = self.key("", name)?;
@@ -172,17 +159,12 @@ impl Bucket {
                 let made = fs::create_dir_all(file.parent().unwrap_or(folder));
                 made.map_err(|error| at(&file, &error))?;
                 let mut out = File::create_new(&file).map_err(|error| at(&file, &error))?;
-                let size = self
-                    .store
-                    .head(&key)
-                    .await
-                    .map_err(|error| self.failed("read", &error))?
-                    .size;
+                let head = self.store.head(&key).await;
+                let size = head.map_err(|error| self.failed("read", &error))?.size;
                 let mut from = 0;
                 while from < size {
                     let part = self.part(&key, from, size).await?;
-                    std::io::Write::write_all(&mut out, &part)
-                        .map_err(|error| at(&file, &error))?;
+                    out.write_all(&part).map_err(|error| at(&file, &error))?;
                     from += part.len() as u64;
                 }
             }
@@ -212,12 +194,16 @@ impl Bucket {
         let mut files = Vec::new();
         let mut folders = vec![self.key("", name)?];
         while let Some(folder) = folders.pop() {
-            let found = self.store.list_with_delimiter(Some(&folder)).await;
-            let found = found.map_err(|error| self.failed("list", &error))?;
+            let found = self.below(&folder).await?;
             files.extend(found.objects.into_iter().map(|object| object.location));
             folders.extend(found.common_prefixes);
         }
         Ok(files)
+    }
+
+    async fn below(&self, folder: &Key) -> Result<ListResult, String> {
+        let found = self.store.list_with_delimiter(Some(folder)).await;
+        found.map_err(|error| self.failed("list", &error))
     }
 
     async fn send(&self, path: &Path, key: &Key) -> Result<()> {
@@ -261,7 +247,7 @@ impl Bucket {
             file.read_exact(&mut buffer)
                 .map_err(|error| at(path, &error))?;
             if buffer != *part || part.is_empty() {
-                return Err(format!("{}: {key} is not as it was sent", self.url).into());
+                bail!("{}: {key} is not as it was sent", self.url);
             }
             from += part.len() as u64;
         }
@@ -269,10 +255,8 @@ impl Bucket {
     }
 
     async fn part(&self, key: &Key, from: u64, size: u64) -> Result<bytes::Bytes> {
-        let part = self
-            .store
-            .get_range(key, from..size.min(from + PART_MIN))
-            .await;
+        let range = from..size.min(from + PART_MIN);
+        let part = self.store.get_range(key, range).await;
         part.map_err(|error| self.failed("read", &error).into())
     }
 
@@ -294,13 +278,8 @@ impl Bucket {
             cause = error.source();
         }
         // Servers answer with XML of several lines.
-        let words: Vec<&str> = text.split_whitespace().collect();
-        format!(
-            "cannot {what} {}: {}: {}",
-            self.url,
-            words.join(" "),
-            advice(&text)
-        )
+        let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        format!("cannot {what} {self}: {line}: {}", advice(&text))
     }
 }
 
@@ -322,20 +301,11 @@ impl fmt::Display for Bucket {
     }
 }
 
-impl fmt::Debug for Bucket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Bucket").field(&self.url).finish()
-    }
-}
-
 /// Reads the backup at `s3://BUCKET/PREFIX/NAME` into a folder, which is deleted when the result is dropped.
 pub(crate) fn fetch(url: &str) -> Result<Folder> {
-    let (place, name) = url
-        .trim_end_matches('/')
-        .rsplit_once('/')
-        .unwrap_or((url, ""));
-    let folder =
-        Folder::create(&std::env::temp_dir().join(format!("dq-restore-{}", std::process::id())))?;
+    let parts = url.trim_end_matches('/').rsplit_once('/');
+    let (place, name) = parts.unwrap_or((url, ""));
+    let folder = Folder::temporary("restore")?;
     Bucket::open(place)?.download(name, folder.path())?;
     Ok(folder)
 }

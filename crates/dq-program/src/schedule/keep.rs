@@ -36,12 +36,8 @@ pub(super) fn obsolete(mut entries: Vec<Entry>, made: &Entry, keep: usize) -> Ve
 
 /// Returns the first second from `now` on whose name is free: a clock that was set back gives times again.
 pub(super) fn free_time(now: SystemTime, entries: &[Entry]) -> SystemTime {
-    let fraction = now
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(Duration::ZERO, |since| {
-            Duration::from_nanos(since.subsec_nanos().into())
-        });
-    let mut time = now - fraction;
+    let since = now.duration_since(SystemTime::UNIX_EPOCH);
+    let mut time = now - Duration::from_nanos(since.unwrap_or_default().subsec_nanos().into());
     while entries.iter().any(|entry| entry.time == time) {
         time += Duration::from_secs(1);
     }
@@ -91,12 +87,9 @@ mod tests {
             let entries = entries(list);
             let made = *entries.last().expect("one");
             let obsolete = obsolete(entries, &made, keep);
-            let since = |entry: &Entry| entry.time.duration_since(SystemTime::UNIX_EPOCH);
-            let found: Vec<u64> = obsolete
-                .iter()
-                .map(|entry| since(entry).expect("later").as_secs() / 3600)
-                .collect();
-            assert_eq!(found, hours, "{list:?}");
+            let found: Vec<_> = obsolete.iter().map(|entry| entry.time).collect();
+            let want: Vec<_> = hours.iter().copied().map(at).collect();
+            assert_eq!(found, want, "{list:?}");
         }
     }
 

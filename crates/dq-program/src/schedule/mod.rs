@@ -14,7 +14,6 @@
 //! Left out: backups of single databases, and of the members.
 
 use std::cell::Cell;
-use std::error::Error;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -31,6 +30,7 @@ use dq_server::{Meter, Node};
 use dq_vfs::{PAGE_SIZE, Vfs};
 use indicatif::{HumanBytes, ProgressBar};
 
+use crate::Result;
 use crate::folder::{Folder, at, parent};
 use keep::obsolete;
 use owner::Owner;
@@ -54,8 +54,6 @@ const RETRY: Duration = Duration::from_secs(5 * 60);
 
 /// Space that a backup leaves free on the disk of the data directory, bytes.
 const FREE_MIN: u64 = 512 << 20;
-
-type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
 #[derive(Debug, Args)]
 pub(crate) struct Schedule {
@@ -203,10 +201,8 @@ impl Worker {
         let limit = SystemTime::now() + self.every.min(RETRY);
         let newest = |is_counted: fn(State) -> bool| {
             let counted = entries.iter().filter(|entry| is_counted(entry.state));
-            counted
-                .map(|entry| entry.time)
-                .filter(|time| *time <= limit)
-                .max()
+            let times = counted.map(|entry| entry.time);
+            times.filter(|time| *time <= limit).max()
         };
         self.report(|metrics| metrics.last_good = newest(|state| state == State::Good));
         Ok(newest(|state| state != State::Unfinished))
@@ -222,15 +218,13 @@ impl Worker {
             None if !self.leads() => true,
             None => owner.had(&self.members()?),
         };
-        if is_ours {
-            Ok(())
-        } else {
-            Err(format!(
-            "the backups there are those of another cluster: give this one a place of its own, or, if the other one \
-             is gone, delete {CLUSTER_FILE} there"
-        )
-        .into())
+        if !is_ours {
+            bail!(
+                "the backups there are those of another cluster: give this one a place of its own, or, if the other one \
+                 is gone, delete {CLUSTER_FILE} there"
+            );
         }
+        Ok(())
     }
 
     /// Marks the target as that of this cluster.
@@ -299,25 +293,20 @@ impl Worker {
         self.newest()?;
         let name = entry.name();
         if !self.target.list()?.contains(&entry) {
-            return Err(format!(
+            bail!(
                 "{name} was complete, and has vanished: does another program delete files there?"
-            )
-            .into());
+            );
         }
         if !damaged.is_empty() {
-            return Err(format!(
+            bail!(
                 "{name} has all databases, but these are damaged: {}; repair them, see \"Repair a damaged database\" in \
                  docs/OPERATING.md",
                 damaged.join(", ")
-            )
-            .into());
+            );
         }
         let took = now.elapsed().unwrap_or_default().as_secs_f32();
-        log::info!(
-            "backup {name} is in {}: {}, written in {took:.1} s",
-            self.target,
-            HumanBytes(bytes)
-        );
+        let (target, size) = (&self.target, HumanBytes(bytes));
+        log::info!("backup {name} is in {target}: {size}, written in {took:.1} s");
         Ok(true)
     }
 
@@ -358,10 +347,8 @@ fn caught<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
 }
 
 fn size(databases: &Databases) -> u64 {
-    let pages = databases
-        .iter()
-        .map(|(_, version)| u64::from(version.page_count()));
-    pages.sum::<u64>() * PAGE_SIZE as u64
+    let pages = databases.iter().map(|(_, version)| version.page_count());
+    pages.map(u64::from).sum::<u64>() * PAGE_SIZE as u64
 }
 
 /// Checks that there is room in a folder, so that a backup fills no disk, least of all that of the node.
@@ -375,16 +362,12 @@ fn check_room(folder: &Path, data: &Path, bytes: u64) -> Result<()> {
         bytes
     };
     if free < needed {
-        Err(format!(
-        "{} has {} free, and a backup needs {}: free some space there, or keep fewer backups (--backup-keep)",
-        folder.display(),
-        HumanBytes(free),
-        HumanBytes(needed)
-    )
-    .into())
-    } else {
-        Ok(())
+        let (folder, free, needed) = (folder.display(), HumanBytes(free), HumanBytes(needed));
+        bail!(
+            "{folder} has {free} free, and a backup needs {needed}: free some space there, or keep fewer backups (--backup-keep)"
+        );
     }
+    Ok(())
 }
 
 /// Returns whether the time of the next attempt is still to come. If it is further away than any attempt is planned, the

@@ -8,7 +8,6 @@
 //!
 //! Other names are left alone. `FOLDER/dq-cluster` says which cluster the backups belong to.
 
-use std::error::Error;
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,9 +20,8 @@ use dq_raft::log::identity::CLUSTER_FILE;
 #[cfg(feature = "s3")]
 use super::bucket::Bucket;
 use super::owner::Owner;
+use crate::Result;
 use crate::folder::{Folder, UNFINISHED, at};
-
-type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
 /// End of the name of a backup with a damaged database.
 const DAMAGED: &str = ".damaged";
@@ -47,16 +45,13 @@ pub(crate) fn parse(text: &str) -> Result<Place, String> {
         Some(("s3", _)) => Ok(Place::Bucket(text.to_owned())),
         #[cfg(not(feature = "s3"))]
         Some(("s3", _)) => Err("this program was built without S3 (cargo feature `s3`)".to_owned()),
-        Some((scheme, _)) => Err(format!(
-            "{scheme}: is not supported: a folder or s3://BUCKET/PREFIX"
-        )),
+        Some((scheme, _)) => bail!("{scheme}: is not supported: a folder or s3://BUCKET/PREFIX"),
         None if text.is_empty() => Err("the name of the folder is empty".to_owned()),
         None => Ok(Place::Folder(PathBuf::from(text))),
     }
 }
 
 /// A place for backups.
-#[derive(Debug)]
 pub(crate) enum Target {
     Folder(PathBuf),
     #[cfg(feature = "s3")]

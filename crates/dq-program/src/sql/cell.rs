@@ -55,16 +55,21 @@ pub(super) fn quoted<'f>(field: &'f [u8], separator: &[u8]) -> Cow<'f, [u8]> {
     if !field.is_empty() && field.iter().all(is_plain) && !has_separator {
         return Cow::from(field);
     }
-    let mut quoted = vec![b'"'];
-    for &byte in field {
-        quoted.extend_from_slice(if byte == b'"' {
-            b"\"\""
-        } else {
-            std::slice::from_ref(&byte)
-        });
+    enclosed(field, b'"').into()
+}
+
+/// Returns bytes between two quotes, with the quotes within doubled.
+pub(super) fn enclosed(bytes: &[u8], quote: u8) -> Vec<u8> {
+    let mut enclosed = Vec::with_capacity(bytes.len() + 2);
+    enclosed.push(quote);
+    for &byte in bytes {
+        if byte == quote {
+            enclosed.push(quote);
+        }
+        enclosed.push(byte);
     }
-    quoted.push(b'"');
-    Cow::from(quoted)
+    enclosed.push(quote);
+    enclosed
 }
 
 /// Formats a number with 15 digits, as SQLite does: `%!.15g`.

@@ -212,7 +212,7 @@ impl<W: Write> Shell<'_, W> {
             Some([separator]) => *separator,
             // In single quotes, as messages have it.
             Some(b"\\t") => b'\t',
-            Some(_) => return Err(wrong("a separator for .import is one character".to_owned())),
+            Some(_) => bail!("a separator for .import is one character"),
             None if self.output.mode == Mode::Tabs && !options.has("csv") => b'\t',
             None => b',',
         };
@@ -221,11 +221,7 @@ impl<W: Write> Shell<'_, W> {
             _ if options.has("csv") => None,
             b"\n" | b"\r\n" => None,
             [end] => Some(*end),
-            _ => {
-                return Err(wrong(
-                    "the end of a row for .import is one character".to_owned(),
-                ));
-            }
+            _ => bail!("the end of a row for .import is one character"),
         };
         let encoding = options.value("encoding").map(|name| {
             source::encoding(name).map_err(|known| wrong(format!("no encoding {name}: {known}")))
@@ -250,9 +246,7 @@ impl<W: Write> Shell<'_, W> {
     fn write_to(&mut self, file: &str, once: bool) -> Result<(), Problem> {
         refuse_program(file)?;
         if file.starts_with('-') {
-            return Err(wrong(format!(
-                "no option {file}: for a file of this name, write ./{file}"
-            )));
+            bail!("no option {file}: for a file of this name, write ./{file}");
         }
         let opened = self.output.out.open(Path::new(file), once);
         opened.map_err(|error| wrong(format!("{file}: {error}")))
@@ -263,10 +257,7 @@ impl<W: Write> Shell<'_, W> {
         let mut found = Vec::new();
         self.link.run(sql, |rows| {
             while let Some(row) = rows.next()? {
-                let text = |index| -> Result<String, Problem> {
-                    let bytes = plain(&row.get_ref(index)?).into_owned();
-                    Ok(String::from_utf8_lossy(&bytes).into_owned())
-                };
+                let text = |at| Ok(String::from_utf8_lossy(&plain(&row.get_ref(at)?)).into_owned());
                 let row: Result<_, Problem> = (0..row.columns().len()).map(text).collect();
                 found.push(row?);
             }
@@ -278,10 +269,8 @@ impl<W: Write> Shell<'_, W> {
     /// Returns the first column of a query's rows.
     pub(super) fn list(&mut self, sql: &str) -> Result<Vec<String>, Problem> {
         let rows = self.texts(sql)?;
-        Ok(rows
-            .into_iter()
-            .filter_map(|row| row.into_iter().next())
-            .collect())
+        let first = rows.into_iter().filter_map(|row| row.into_iter().next());
+        Ok(first.collect())
     }
 
     fn databases(&mut self) -> Result<(), Problem> {
@@ -385,13 +374,11 @@ fn find_mode(given: &str) -> Result<Mode, Problem> {
 /// Refuses `|PROGRAM` in place of a file: SQL from elsewhere could start any program.
 fn refuse_program(file: &str) -> Result<(), Problem> {
     if file.starts_with('|') {
-        Err(wrong(
-        "programs are not started here: use a pipe around dq-server sql, with the file /dev/stdin or /dev/stdout"
-            .to_owned(),
-    ))
-    } else {
-        Ok(())
+        bail!(
+            "programs are not started here: use a pipe around dq-server sql, with the file /dev/stdin or /dev/stdout"
+        );
     }
+    Ok(())
 }
 
 fn usage(name: &str) -> Problem {

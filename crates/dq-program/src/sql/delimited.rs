@@ -375,9 +375,8 @@ mod tests {
         }
         let tabs = Format {
             separator: b'\t',
-            row_end: None,
             quotes: false,
-            trim: false,
+            ..CSV
         };
         assert_eq!(rows("\"a\t5\"\n", tabs).0, ["1:\"a|5\""]);
         let ascii = Format {
@@ -399,10 +398,7 @@ mod tests {
             let mut reader = Reader::new(text.as_bytes(), CSV, 1000);
             let mut row = Row::default();
             let skipped = reader.skip(&mut row)?;
-            let title = row
-                .values()
-                .map(String::from_utf8_lossy)
-                .collect::<String>();
+            let title: String = row.values().map(String::from_utf8_lossy).collect();
             let next = skipped && reader.read(&mut row)?;
             Ok::<_, Failure>((title, next.then_some((row.line, row.len()))))
         };
@@ -437,13 +433,9 @@ mod tests {
         assert!(matches!(failure, Some(Failure::Open(3, 3))), "{failure:?}");
         for (text, place) in [("a,\"b\" c\n", 6), ("a, \"b\"\n", 4)] {
             let (_, failure) = rows(text, CSV);
-            let Some(Failure::Beside {
-                line: 1, column, ..
-            }) = failure
-            else {
-                panic!("{text}: {failure:?}");
-            };
-            assert_eq!(column, place, "{text}");
+            let is_there =
+                matches!(failure, Some(Failure::Beside { line: 1, column, .. }) if column == place);
+            assert!(is_there, "{text}: {failure:?}");
         }
         let (_, failure) = rows(&"x".repeat(2000), CSV);
         assert!(matches!(failure, Some(Failure::Large(1))), "{failure:?}");

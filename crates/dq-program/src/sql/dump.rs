@@ -57,12 +57,8 @@ impl<W: Write> Shell<'_, W> {
         let options = Options::parse(arguments, &OPTIONS)?;
         let is_like = |name: &str| {
             let like = |pattern: &&str| format!("{name} LIKE {}", literal(pattern));
-            options
-                .rest
-                .iter()
-                .map(like)
-                .collect::<Vec<_>>()
-                .join(" OR ")
+            let likes: Vec<String> = options.rest.iter().map(like).collect();
+            likes.join(" OR ")
         };
         let mut chosen = match options.rest[..] {
             [] => "1".to_owned(),
@@ -92,10 +88,8 @@ impl<W: Write> Shell<'_, W> {
     }
 
     fn dump_objects(&mut self, chosen: &str) -> Result<(), Problem> {
-        writeln!(
-            self.output.out,
-            "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;"
-        )?;
+        writeln!(self.output.out, "PRAGMA foreign_keys=OFF;")?;
+        writeln!(self.output.out, "BEGIN TRANSACTION;")?;
         self.dump_tables(chosen, true)?;
         let others = self.list(&format!(
             "SELECT sql FROM sqlite_schema s WHERE sql IS NOT NULL AND type <> 'table' AND {chosen} ORDER BY rowid"
@@ -139,27 +133,20 @@ impl<W: Write> Shell<'_, W> {
     }
 
     fn dump_rows(&mut self, table: &str) -> Result<(), Problem> {
-        let columns = self.texts(&format!(
-            "SELECT name, hidden FROM pragma_table_xinfo({})",
-            literal(table)
-        ))?;
-        let is_stored = |column: &&Vec<String>| column[1] == "0";
-        let stored: Vec<String> = columns
-            .iter()
-            .filter(is_stored)
-            .map(|column| quoted(&column[0]))
-            .collect();
+        let name = literal(table);
+        let sql = format!("SELECT name, hidden FROM pragma_table_xinfo({name})");
+        let columns = self.texts(&sql)?;
+        let stored = columns.iter().filter(|column| column[1] == "0");
+        let stored: Vec<String> = stored.map(|column| quoted(&column[0])).collect();
         let list = if stored.len() == columns.len() {
             String::new()
         } else {
             format!("({})", stored.join(","))
         };
         let head = format!("INSERT INTO {}{list} VALUES(", quoted(table));
-        let values: Vec<String> = stored
-            .iter()
-            .map(|name| LITERAL.replace('?', name))
-            .collect();
-        let sql = format!("SELECT {} FROM {}", values.join(","), quoted(table));
+        let values = stored.iter().map(|name| LITERAL.replace('?', name));
+        let values = values.collect::<Vec<_>>().join(",");
+        let sql = format!("SELECT {values} FROM {}", quoted(table));
         let out = &mut self.output.out;
         self.link.run(&sql, |rows| {
             while let Some(row) = rows.next()? {

@@ -100,61 +100,55 @@ mod tests {
 
     #[test]
     fn transactions_are_followed_through_their_statements() {
-        assert!(is_open(&["/* a */ begin immediate;"]));
-        assert!(!is_open(&["BEGIN", "SAVEPOINT a", "COMMIT;"]));
-        assert!(is_open(&[
-            "BEGIN",
-            "SAVEPOINT a",
-            "ROLLBACK TO a",
-            "RELEASE a"
-        ]));
-        assert!(!is_open(&["BEGIN", "ROLLBACK TRANSACTION"]));
-        assert!(!is_open(&[
-            "SAVEPOINT \"A\";",
-            "SAVEPOINT b",
-            "RELEASE b",
-            "RELEASE a ;"
-        ]));
-        assert!(!is_open(&[
-            "CREATE TRIGGER t AFTER INSERT ON u BEGIN SELECT 1; END;"
-        ]));
+        for statements in [
+            &["/* a */ begin immediate;"][..],
+            &["BEGIN", "SAVEPOINT a", "ROLLBACK TO a", "RELEASE a"],
+        ] {
+            assert!(is_open(statements), "{statements:?}");
+        }
+        for statements in [
+            &["BEGIN", "SAVEPOINT a", "COMMIT;"][..],
+            &["BEGIN", "ROLLBACK TRANSACTION"],
+            &[
+                "SAVEPOINT \"A\";",
+                "SAVEPOINT b",
+                "RELEASE b",
+                "RELEASE a ;",
+            ],
+            &["CREATE TRIGGER t AFTER INSERT ON u BEGIN SELECT 1; END;"],
+        ] {
+            assert!(!is_open(statements), "{statements:?}");
+        }
     }
 
     #[test]
     fn statements_are_known_by_their_words() {
-        for (nature, statements) in [
-            (
-                Nature::Reads,
-                &[
-                    "-- a\nselect 1",
-                    "/* a */ VALUES (1)",
-                    "EXPLAIN DELETE FROM t",
-                    "WITH a AS (SELECT replace('', 'into', '')) SELECT * FROM a",
-                ][..],
-            ),
-            (
-                Nature::Answers,
-                &[
-                    "PRAGMA table_info(t)",
-                    "PRAGMA analysis_limit=400",
-                    "WITH a AS (SELECT 1) DELETE FROM t RETURNING a",
-                    "INSERT INTO t VALUES (1) returning *",
-                ],
-            ),
-            (
-                Nature::Acts,
-                &[
-                    "WITH a AS (SELECT 1) REPLACE INTO t SELECT * FROM a",
-                    "INSERT INTO t VALUES ('returning')",
-                    "CREATE TABLE t AS SELECT 1",
-                    "COMMIT",
-                    "-- nothing",
-                ],
-            ),
-        ] {
+        let check = |nature, statements: &[&str]| {
             for sql in statements {
                 assert_eq!(Nature::of(sql), nature, "{sql}");
             }
-        }
+        };
+        let reads = [
+            "-- a\nselect 1",
+            "/* a */ VALUES (1)",
+            "EXPLAIN DELETE FROM t",
+            "WITH a AS (SELECT replace('', 'into', '')) SELECT * FROM a",
+        ];
+        check(Nature::Reads, &reads);
+        let answers = [
+            "PRAGMA table_info(t)",
+            "PRAGMA analysis_limit=400",
+            "WITH a AS (SELECT 1) DELETE FROM t RETURNING a",
+            "INSERT INTO t VALUES (1) returning *",
+        ];
+        check(Nature::Answers, &answers);
+        let acts = [
+            "WITH a AS (SELECT 1) REPLACE INTO t SELECT * FROM a",
+            "INSERT INTO t VALUES ('returning')",
+            "CREATE TABLE t AS SELECT 1",
+            "COMMIT",
+            "-- nothing",
+        ];
+        check(Nature::Acts, &acts);
     }
 }

@@ -96,18 +96,14 @@ impl Grid {
             }
         };
         let all = |most| {
-            widths
-                .iter()
-                .map(|column| narrowed(column, most))
-                .fold(0, usize::saturating_add)
+            let widths = widths.iter().map(|column| narrowed(column, most));
+            widths.fold(0, usize::saturating_add)
         };
         if all(usize::MAX) <= room {
             return;
         }
-        let most = (NARROW..=room)
-            .rev()
-            .find(|most| all(*most) <= room)
-            .unwrap_or(NARROW);
+        let most = (NARROW..=room).rfind(|most| all(*most) <= room);
+        let most = most.unwrap_or(NARROW);
         for column in widths {
             let width = narrowed(column, most);
             column.wraps |= width < column.width;
@@ -138,13 +134,7 @@ impl Grid {
         widths: &[Width],
         names: &[String],
     ) -> io::Result<()> {
-        let cut = |(name, column): (&String, &Width)| {
-            if column.wraps {
-                wrap(name, column.width).swap_remove(0)
-            } else {
-                name.clone()
-            }
-        };
+        let cut = |(name, column): (&String, &Width)| wrap(name, column).swap_remove(0);
         let names: Vec<String> = names.iter().zip(widths).map(cut).collect();
         self.line(out, widths, &names, self.centred)
     }
@@ -154,23 +144,14 @@ impl Grid {
         &self,
         out: &mut impl Write,
         widths: &[Width],
-        rows: impl Iterator<Item = Vec<String>>,
+        mut rows: impl Iterator<Item = Vec<String>>,
     ) -> io::Result<()> {
         if !widths.iter().any(|column| column.wraps) {
-            return rows
-                .into_iter()
-                .try_for_each(|row| self.line(out, widths, &row, false));
+            return rows.try_for_each(|row| self.line(out, widths, &row, false));
         }
         let wrapped = rows.map(|row| {
             let cells = row.iter().zip(widths);
-            let cells = cells.map(|(cell, column)| {
-                if column.wraps {
-                    wrap(cell, column.width)
-                } else {
-                    vec![cell.clone()]
-                }
-            });
-            cells.collect::<Vec<_>>()
+            cells.map(|(cell, column)| wrap(cell, column)).collect()
         });
         let wrapped: Vec<Vec<Vec<String>>> = wrapped.collect();
         let apart = wrapped.iter().flatten().any(|lines| lines.len() > 1);
@@ -215,13 +196,16 @@ impl Grid {
     }
 }
 
-/// Returns a text in pieces of up to this width; there is at least one.
-fn wrap(text: &str, width: usize) -> Vec<String> {
+/// Returns the lines of a text in a column; there is at least one.
+fn wrap(text: &str, column: &Width) -> Vec<String> {
+    if !column.wraps {
+        return vec![text.to_owned()];
+    }
     let mut lines = vec![String::new()];
     let mut used = 0;
     for c in text.chars() {
         let taken = c.width().unwrap_or(0);
-        if used + taken > width && used > 0 {
+        if used + taken > column.width && used > 0 {
             lines.push(String::new());
             used = 0;
         }
@@ -249,9 +233,7 @@ mod tests {
         TABLE
             .line(&mut out, &widths, &cells, false)
             .expect("memory takes it");
-        assert_eq!(
-            out.len(),
-            "| ".len() + 70_000 + " | ".len() + 3 + " |\n".len()
-        );
+        let length = "| ".len() + 70_000 + " | ".len() + 3 + " |\n".len();
+        assert_eq!(out.len(), length);
     }
 }

@@ -142,10 +142,8 @@ impl<W: Write> Shell<'_, W> {
             doubt.add(&row, import);
             more = next(rows, &mut row)?;
         } else if more && has_names(&row, &columns.names) {
-            complain(
-                table,
-                &"the first row has the names of the columns, and is imported too: --skip 1 leaves it out",
-            );
+            let text = "the first row has the names of the columns, and is imported too: --skip 1 leaves it out";
+            complain(table, &text);
         } else if !more && import.skip > 0 {
             let text = format!("the file has no rows behind --skip {}", import.skip);
             complain(table, &text);
@@ -188,16 +186,11 @@ impl<W: Write> Shell<'_, W> {
         if let Some(refusal) = doubtful_header(row, import) {
             return Err(refusal);
         }
-        let names = row
-            .values()
-            .map(|name| String::from_utf8_lossy(name).into_owned());
-        let names: Vec<String> = names.collect();
+        let names = row.values().map(String::from_utf8_lossy);
+        let names: Vec<String> = names.map(String::from).collect();
         let unique = header::unique(&names);
-        for (before, now) in names
-            .iter()
-            .zip(&unique)
-            .filter(|(before, now)| before != now)
-        {
+        let pairs = names.iter().zip(&unique);
+        for (before, now) in pairs.filter(|(before, now)| before != now) {
             complain(table, &format!("column \"{before}\" is named \"{now}\""));
         }
         if names.iter().any(|name| name.trim() != name) {
@@ -281,10 +274,11 @@ fn choose_separator(other: u8, import: Import) -> String {
 /// Reads the first row behind those that are skipped. Returns false if there is none.
 fn begin(rows: &mut Rows, row: &mut Row, import: Import) -> Result<bool, Refusal> {
     let mut left = import.skip;
-    let mut more = match left {
-        0 => next(rows, row)?,
-        _ => rows.skip(row).map_err(refusal)?,
+    let read = |rows: &mut Rows, row: &mut Row, left| match left {
+        0 => next(rows, row),
+        _ => rows.skip(row).map_err(refusal),
     };
+    let mut more = read(rows, row, left)?;
     // Excel writes the separator into a line of its own.
     if let Some(separator) = stated_separator(row) {
         if !import.separator_is_chosen {
@@ -294,10 +288,7 @@ fn begin(rows: &mut Rows, row: &mut Row, import: Import) -> Result<bool, Refusal
     }
     while more && left > 0 {
         left -= 1;
-        more = match left {
-            0 => next(rows, row)?,
-            _ => rows.skip(row).map_err(refusal)?,
-        };
+        more = read(rows, row, left)?;
     }
     Ok(more)
 }
@@ -338,10 +329,8 @@ fn refusal(failure: Failure) -> Refusal {
                 problem += &format!(", or a quote in line {opened} is not closed");
             }
             if SEPARATORS.contains(&byte) {
-                Refusal::Decide(
-                    problem,
-                    format!("add --separator '{}'", byte.escape_ascii()),
-                )
+                let advice = format!("add --separator '{}'", byte.escape_ascii());
+                Refusal::Decide(problem, advice)
             } else {
                 quotes(problem)
             }
@@ -401,8 +390,7 @@ impl Columns {
     /// Returns the cells of a row, one for each column.
     fn fit(&self, row: &Row, import: Import) -> Result<Vec<Cell>, Refusal> {
         let count = self.names.len();
-        let extra = row.values().skip(count);
-        let is_long = extra.into_iter().any(|value| !value.is_empty());
+        let is_long = row.values().skip(count).any(|value| !value.is_empty());
         if is_long || (row.len() < count && !import.fill) {
             return Err(self.misfit(row, import));
         }

@@ -31,10 +31,8 @@ pub(super) fn read_line(
     let mut line = Vec::new();
     let length = input.take(room as u64).read_until(end, &mut line)?;
     if length == room && line.last() != Some(&end) {
-        let text = format!(
-            "a statement has more than {} MiB",
-            STATEMENT_BYTES_MAX >> 20
-        );
+        let mib = STATEMENT_BYTES_MAX >> 20;
+        let text = format!("a statement has more than {mib} MiB");
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
     if length == 0 {

@@ -11,15 +11,16 @@
 //! While a transaction is lost, its statements are refused: otherwise only a part of it would be carried out.
 
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dq_client::{Cluster, Connection, ErrorKind, InterruptHandle, Outcome, Pool, Rows, Session};
 
 use super::effect::{Effect, Transaction};
 pub(crate) use super::effect::{Nature, controls_transaction};
-use super::splitter::{Statement, words};
+use super::splitter::{Statement, begins_with};
 use super::{Problem, announce_wait};
+use crate::lock;
 
 /// SQLITE_ERROR, which adds nothing to its message.
 const ERROR: i32 = 1;
@@ -55,11 +56,6 @@ pub(crate) enum Activity {
 
 /// An [`Interrupt`] for both threads.
 pub(crate) type SharedInterrupt = Arc<Mutex<Interrupt>>;
-
-/// Locks the state; a panic elsewhere leaves it consistent.
-pub(crate) fn lock(interrupt: &SharedInterrupt) -> MutexGuard<'_, Interrupt> {
-    interrupt.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 pub(crate) struct Link {
     pool: Pool,
@@ -147,7 +143,7 @@ impl Link {
         if self.transaction == Transaction::Lost {
             return self.skip(&effect);
         }
-        self.has_settings |= begins_with(sql, "PRAGMA");
+        self.has_settings |= begins_with(sql, &["PRAGMA"]);
         let mut attempt = 1;
         let error = loop {
             self.session()?;
@@ -182,8 +178,7 @@ impl Link {
     /// count queries as reads, so changes are not, unless a PRAGMA such as `count_changes` may have given them rows.
     fn may_answer(&self, sql: &str) -> bool {
         const CHANGES: [&str; 5] = ["DELETE", "INSERT", "REPLACE", "UPDATE", "WITH"];
-        let is_change = CHANGES.iter().any(|word| begins_with(sql, word));
-        self.queries_all && (self.has_settings || !is_change)
+        self.queries_all && (self.has_settings || !begins_with(sql, &CHANGES))
     }
 
     /// As [`Link::run`], for a statement of the user: if it should begin a transaction and fails, the transaction is
@@ -230,10 +225,8 @@ impl Link {
         let address = connection.address();
         let status = self.pool.cluster().status_at(address);
         self.queries_all = status.is_ok_and(|status| status.is_some());
-        if self
-            .address
-            .as_ref()
-            .is_some_and(|before| before != address)
+        if let Some(before) = &self.address
+            && before != address
         {
             writeln!(
                 io::stderr(),
@@ -304,11 +297,6 @@ impl Link {
         };
         Err(Problem::Statement(why.to_owned()))
     }
-}
-
-fn begins_with(sql: &str, word: &str) -> bool {
-    let first = words(sql).next();
-    first.is_some_and(|first| first.eq_ignore_ascii_case(word))
 }
 
 /// Sends a statement once, and returns the result of `f`, which gets the rows of a query.

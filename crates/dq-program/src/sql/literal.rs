@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use dq_client::ValueRef;
 
-use super::cell::{is_null, plain};
+use super::cell::{enclosed, is_null, plain};
 
 /// SQLite's keywords, which have to be quoted as names.
 const KEYWORDS: &str = " ABORT ACTION ADD AFTER ALL ALTER ALWAYS ANALYZE AND AS ASC ATTACH AUTOINCREMENT BEFORE BEGIN \
@@ -38,19 +38,7 @@ pub(super) fn value<'v>(value: &ValueRef<'v>) -> Cow<'v, [u8]> {
         // As short as it can be read back; a negative zero is a zero to SQLite.
         ValueRef::Float(x) => format!("{:?}", x + 0.0),
         ValueRef::Blob(bytes) => blob(bytes),
-        ValueRef::Text(bytes) | ValueRef::Iso8601(bytes) => {
-            let mut quoted = Vec::with_capacity(bytes.len() + 2);
-            quoted.push(b'\'');
-            for &byte in *bytes {
-                quoted.extend_from_slice(if byte == b'\'' {
-                    b"''"
-                } else {
-                    std::slice::from_ref(&byte)
-                });
-            }
-            quoted.push(b'\'');
-            return quoted.into();
-        }
+        ValueRef::Text(bytes) | ValueRef::Iso8601(bytes) => return enclosed(bytes, b'\'').into(),
         value => return plain(value),
     };
     text.into_bytes().into()
@@ -79,18 +67,14 @@ pub(super) fn portable(literal: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
                 bytes.push(byte);
             }
         }
-        return format!("CAST({} AS TEXT)", blob(&bytes))
-            .into_bytes()
-            .into();
+        return Cow::Owned(format!("CAST({} AS TEXT)", blob(&bytes)).into());
     };
     let free = |sign: &String| !text.contains(sign.as_str());
     let signs =
         std::iter::once("\\r".to_owned()).chain((0..).map(|number| format!("\\r{number};")));
     let sign = signs.into_iter().find(free).unwrap_or_default();
     let text = text.replace('\r', &sign);
-    format!("replace({text},'{sign}',char(13))")
-        .into_bytes()
-        .into()
+    Cow::Owned(format!("replace({text},'{sign}',char(13))").into())
 }
 
 #[cfg(test)]

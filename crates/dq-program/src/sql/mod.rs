@@ -151,12 +151,8 @@ impl Sql {
             // Before any other thread starts, so that only one takes the signal.
             terminal::on_interrupt(&interrupt);
         }
-        let config = self.target.config().map(|config| {
-            let config = config.acquire_timeout(SEARCH).attempt_timeout(SEARCH);
-            config.request_timeout(None).pool_size(1)
-        });
-        let config = match config {
-            Ok(config) => config,
+        let config = match self.target.patient_config() {
+            Ok(config) => config.request_timeout(None).pool_size(1),
             Err(error) => {
                 complain("dq-server sql", &error);
                 return ExitCode::from(UNREACHABLE);
@@ -227,10 +223,9 @@ fn announce_wait() -> Sender<Infallible> {
     std::thread::spawn(move || {
         if ended.recv_timeout(Duration::from_millis(950)) == Err(RecvTimeoutError::Timeout) {
             let limit = SEARCH.as_secs();
-            complain(
-                "dq-server sql",
-                &format!("no leader yet: waits for {limit} s at most; `dq-server status` says why"),
-            );
+            let text =
+                format!("no leader yet: waits for {limit} s at most; `dq-server status` says why");
+            complain("dq-server sql", &text);
         }
     });
     connecting
@@ -289,12 +284,10 @@ impl<'s, W: Write> Shell<'s, W> {
         let failed = |error: io::Error| Problem::Statement(format!("{name}: {error}"));
         let file = File::open(path).map_err(failed)?;
         if file.metadata().map_err(failed)?.is_dir() {
-            return Err(Problem::Statement(format!("{name} is a directory")));
+            bail!("{name} is a directory");
         }
         if self.depth == DEPTH_MAX {
-            return Err(Problem::Statement(format!(
-                "{name}: more than {DEPTH_MAX} files read each other"
-            )));
+            bail!("{name}: more than {DEPTH_MAX} files read each other");
         }
         self.depth += 1;
         let done = self.run_text(&name, source::text(file, self.encoding));
@@ -305,8 +298,7 @@ impl<'s, W: Write> Shell<'s, W> {
     /// Goes on with another database of the cluster.
     fn open(&mut self, database: &str) -> Result<(), Problem> {
         if self.link.is_in_transaction() {
-            let text = "a transaction is open: end it with COMMIT or ROLLBACK first";
-            return Err(Problem::Statement(text.to_owned()));
+            bail!("a transaction is open: end it with COMMIT or ROLLBACK first");
         }
         self.link.change_to((self.connect)(database)?);
         self.database = database.to_owned();
@@ -334,10 +326,7 @@ impl<'s, W: Write> Shell<'s, W> {
                 Ok(Some(line)) => line,
                 Ok(None) => break,
                 Err(error) => {
-                    self.conclude(
-                        &place(name, number),
-                        Err(Problem::Statement(error.to_string())),
-                    )?;
+                    self.conclude(&place(name, number), Err(error.to_string().into()))?;
                     return Ok(Next::End);
                 }
             };
@@ -465,6 +454,12 @@ impl fmt::Display for Problem {
             Problem::Statement(text) => f.write_str(text),
             Problem::Output(error) => error.fmt(f),
         }
+    }
+}
+
+impl From<String> for Problem {
+    fn from(text: String) -> Problem {
+        Problem::Statement(text)
     }
 }
 

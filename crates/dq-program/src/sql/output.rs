@@ -9,11 +9,12 @@ use unicode_width::UnicodeWidthStr;
 
 use super::cell::{is_null, plain, quoted, shown, visible};
 use super::grid::{BOX, COLUMN, Grid, MARKDOWN, TABLE, Width};
-use super::link::{Activity, SharedInterrupt, lock};
+use super::link::{Activity, SharedInterrupt};
 use super::plan::Step;
 use super::sink::Sink;
 use super::{Problem, literal, plan};
-use crate::check::Text;
+use crate::json::Text;
+use crate::lock;
 
 /// Number of rows that determine the widths of a table's columns; later rows do not change them.
 const MEASURED_ROWS: usize = 10_000;
@@ -57,14 +58,19 @@ impl Mode {
     }
 
     /// Returns what is written between the values and behind the rows of this mode, if anything.
-    fn separators(self) -> Option<(&'static str, &'static str)> {
-        match self {
-            Mode::List => Some(("|", "\n")),
-            Mode::Tabs => Some(("\t", "\n")),
-            Mode::Csv => Some((",", "\r\n")),
-            Mode::Quote => Some((",", "\n")),
-            _ => None,
-        }
+    fn separators(self) -> Option<Separators> {
+        let (column, row) = match self {
+            Mode::List => ("|", "\n"),
+            Mode::Tabs => ("\t", "\n"),
+            Mode::Csv => (",", "\r\n"),
+            Mode::Quote => (",", "\n"),
+            _ => return None,
+        };
+        Some(Separators {
+            column: column.to_owned(),
+            row: row.to_owned(),
+            are_chosen: false,
+        })
     }
 }
 
@@ -103,15 +109,11 @@ pub(crate) struct Output<W> {
 
 impl<W: Write> Output<W> {
     pub(crate) fn new(out: W, mode: Mode, headers: Option<bool>) -> Output<W> {
-        let (column, row) = mode.separators().unwrap_or(("|", "\n"));
+        let separators = mode.separators().or_else(|| Mode::List.separators());
         Output {
             out: Sink::new(out),
             mode,
-            separators: Separators {
-                column: column.to_owned(),
-                row: row.to_owned(),
-                are_chosen: false,
-            },
+            separators: separators.expect("a list has them"),
             headers,
             null: String::new(),
             wanted_widths: Vec::new(),
@@ -128,12 +130,8 @@ impl<W: Write> Output<W> {
     /// Changes the mode, and the separators to those of the mode.
     pub(super) fn set_mode(&mut self, mode: Mode) {
         self.mode = mode;
-        if let Some((column, row)) = mode.separators() {
-            self.separators = Separators {
-                column: column.to_owned(),
-                row: row.to_owned(),
-                are_chosen: false,
-            };
+        if let Some(separators) = mode.separators() {
+            self.separators = separators;
         }
     }
 
@@ -170,7 +168,7 @@ impl<W: Write> Output<W> {
         while let Some(row) = rows.next()? {
             // Rows that have arrived already may take long to write.
             if lock(&self.interrupt).state == Activity::Interrupted {
-                return Err(Problem::Statement("interrupted".to_owned()));
+                bail!("interrupted");
             }
             let values = (0..self.names.len()).map(|index| row.get_ref(index));
             let values: Vec<ValueRef<'_>> = values.collect::<dq_client::Result<_>>()?;

@@ -5,7 +5,7 @@
 
 use std::io::{self, Write};
 
-use super::splitter::Statement;
+use super::splitter::{Statement, is_in};
 use super::{Next, Shell, place};
 
 /// Bytes of statements that are sent at once, unless a single one is larger.
@@ -63,9 +63,8 @@ impl<W: Write> Shell<'_, W> {
 /// Returns whether a statement changes rows, and has no results and no effect on the transaction.
 fn is_plain_change(sql: &str) -> bool {
     let first = sql.split(|c: char| !c.is_ascii_alphabetic()).next();
-    let first = first.unwrap_or_default();
     let changes = ["INSERT", "REPLACE", "UPDATE", "DELETE"];
-    changes.iter().any(|word| first.eq_ignore_ascii_case(word))
+    is_in(&changes, first.unwrap_or_default())
         && !contains(sql, "RETURNING")
         && !contains(sql, "ROLLBACK")
 }

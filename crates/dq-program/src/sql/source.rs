@@ -144,12 +144,10 @@ impl<R: Read> Source<R> {
 /// Returns the encoding if this is UTF-16 without a byte order mark: every other byte of ordinary text is zero then.
 fn unmarked_utf16(raw: &[u8]) -> Option<&'static Encoding> {
     let zeros = |offset| {
-        raw.iter()
-            .skip(offset)
-            .step_by(2)
-            .filter(|byte| **byte == 0)
+        let bytes = raw.iter().skip(offset).step_by(2);
+        bytes.filter(|byte| **byte == 0).count()
     };
-    let (even, odd) = (zeros(0).count(), zeros(1).count());
+    let (even, odd) = (zeros(0), zeros(1));
     let most = raw.len() / 2 * 3 / 4;
     match () {
         () if most == 0 || Encoding::for_bom(raw).is_some() => None,
@@ -166,24 +164,17 @@ mod tests {
     fn read(bytes: &[u8], encoding: Option<&str>) -> Result<String, String> {
         let encoding = encoding.map(|name| super::encoding(name).expect("a known name"));
         let mut all = String::new();
-        // One byte at a time, as from a slow pipe.
-        let slow = bytes.chunks(1).map(Ok::<_, io::Error>);
-        let mut slow = slow.map(|chunk| chunk.expect("no error").to_vec());
-        let input = Slow(&mut slow);
-        let read = text(input, encoding).read_to_string(&mut all);
+        let read = text(Slow(bytes), encoding).read_to_string(&mut all);
         read.map_err(|error| error.to_string())?;
         Ok(all)
     }
 
-    struct Slow<'a>(&'a mut dyn Iterator<Item = Vec<u8>>);
+    /// Gives one byte at a time, as a slow pipe does.
+    struct Slow<'a>(&'a [u8]);
 
     impl Read for Slow<'_> {
         fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-            let Some(piece) = self.0.next() else {
-                return Ok(0);
-            };
-            into[..piece.len()].copy_from_slice(&piece);
-            Ok(piece.len())
+            self.0.read(&mut into[..1])
         }
     }
 
@@ -206,10 +197,8 @@ mod tests {
         let text = b"Stra\xDFe, M\xFCnchen, \x80 5";
         let error = read(text, None).expect_err("not UTF-8");
         assert!(error.starts_with("byte 0xDF is not UTF-8"), "{error}");
-        assert_eq!(
-            read(text, Some("cp1252")).as_deref(),
-            Ok("Straße, München, € 5")
-        );
+        let named = read(text, Some("cp1252"));
+        assert_eq!(named.as_deref(), Ok("Straße, München, € 5"));
         assert_eq!(read(b"a\0b\0", Some("utf-16le")).as_deref(), Ok("ab"));
     }
 

@@ -172,12 +172,23 @@ pub(crate) fn words(text: &str) -> impl Iterator<Item = &str> {
     words.map(|(_, place)| &text[place])
 }
 
+/// Returns whether a word is one of these, without regard to case.
+pub(crate) fn is_in(list: &[&str], word: &str) -> bool {
+    list.iter().any(|one| one.eq_ignore_ascii_case(word))
+}
+
+/// Returns whether the first word of a text is one of these.
+pub(crate) fn begins_with(text: &str, list: &[&str]) -> bool {
+    words(text).next().is_some_and(|first| is_in(list, first))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Returns the statements of a text with their lines; the last one may have no semicolon.
-    fn split(text: &str) -> Vec<(usize, String)> {
+    /// Checks the statements of a text with their lines; the last one may have no semicolon.
+    #[track_caller]
+    fn check(text: &str, want: &[(usize, &str)]) {
         let mut splitter = Splitter::default();
         let mut found = Vec::new();
         for (line, number) in text.lines().zip(1..) {
@@ -185,19 +196,8 @@ mod tests {
             found.extend(std::iter::from_fn(|| splitter.next()));
         }
         found.extend(splitter.rest());
-        found
-            .into_iter()
-            .map(|statement| (statement.line, statement.sql))
-            .collect()
-    }
-
-    #[track_caller]
-    fn check(text: &str, want: &[(usize, &str)]) {
-        let want: Vec<_> = want
-            .iter()
-            .map(|&(line, sql)| (line, sql.to_owned()))
-            .collect();
-        assert_eq!(split(text), want);
+        let found: Vec<_> = found.iter().map(|one| (one.line, &*one.sql)).collect();
+        assert_eq!(found, want);
     }
 
     #[test]
@@ -248,10 +248,7 @@ mod tests {
         assert!(!splitter.is_empty());
         assert_eq!(splitter.pending(), "SELECT 1,\n".len());
         splitter.push(1, "2; /* a comment");
-        assert_eq!(
-            splitter.next().map(|statement| statement.sql).as_deref(),
-            Some("SELECT 1,\n2;")
-        );
+        assert_eq!(splitter.next().expect("complete").sql, "SELECT 1,\n2;");
         assert_eq!(splitter.next(), None);
         assert!(
             !splitter.is_empty(),

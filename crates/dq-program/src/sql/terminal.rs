@@ -15,9 +15,10 @@ use rustyline::{CompletionType, Config, Context, Editor, Helper};
 use unicode_width::UnicodeWidthStr;
 
 use super::commands::COMMANDS;
-use super::link::{Activity, SharedInterrupt, lock};
-use super::splitter::{Splitter, words};
+use super::link::{Activity, SharedInterrupt};
+use super::splitter::{Splitter, begins_with};
 use super::{Next, Shell};
+use crate::lock;
 use crate::names::quoted;
 
 /// Time that a server has to end an interrupted statement.
@@ -122,8 +123,7 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
         if shell.run_typed(&text)? == Next::End {
             return Ok(());
         }
-        let first = words(&text).next().unwrap_or_default().to_ascii_uppercase();
-        if ["ALTER", "CREATE", "DROP", "OPEN"].contains(&first.as_str())
+        if begins_with(&text, &["ALTER", "CREATE", "DROP", "OPEN"])
             && let Some(assistant) = editor.helper_mut()
         {
             assistant.names = shell.names().unwrap_or_default();
@@ -151,8 +151,7 @@ fn statement(
 /// Servers end a statement that has sent rows. For other statements, the connection is closed after a moment. Without
 /// a connection, as no leader is found, the process ends.
 pub(super) fn on_interrupt(interrupt: &SharedInterrupt) {
-    let mut signals = SigSet::empty();
-    signals.add(Signal::SIGINT);
+    let signals = SigSet::from(Signal::SIGINT);
     if signals.thread_block().is_err() {
         return;
     }
@@ -222,9 +221,7 @@ impl Assistant {
         let typed = &line[..at];
         let is_command = line.starts_with('.') && !typed.contains(char::is_whitespace);
         let in_word = |c: char| c.is_alphanumeric() || c == '_' || (is_command && c == '.');
-        let start = typed.rfind(|c| !in_word(c)).map_or(0, |before| {
-            before + typed[before..].chars().next().map_or(0, char::len_utf8)
-        });
+        let start = typed.trim_end_matches(in_word).len();
         let word = &typed[start..];
         let begins = |name: &str| {
             let head = name.get(..word.len());
@@ -232,13 +229,8 @@ impl Assistant {
         };
         if is_command {
             let names = COMMANDS.iter().map(|(name, ..)| *name);
-            return (
-                start,
-                names
-                    .filter(|name| begins(name))
-                    .map(str::to_owned)
-                    .collect(),
-            );
+            let names = names.filter(|name| begins(name));
+            return (start, names.map(str::to_owned).collect());
         }
         let is_plain =
             |name: &str| name.chars().all(in_word) && !name.starts_with(char::is_numeric);
@@ -275,10 +267,8 @@ impl Completer for Assistant {
         at: usize,
         context: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<Pair>)> {
-        if [".read ", ".import ", ".once ", ".output "]
-            .iter()
-            .any(|command| line.starts_with(command))
-        {
+        let with_file = [".read ", ".import ", ".once ", ".output "];
+        if with_file.iter().any(|command| line.starts_with(command)) {
             return self.files.complete(line, at, context);
         }
         let (start, found) = self.candidates(line, at);
@@ -325,21 +315,16 @@ mod tests {
             names: ["orders", "order id", "Name"].map(str::to_owned).to_vec(),
             files: FilenameCompleter::new(),
         };
-        let found = |line: &str| {
-            let (start, found) = assistant.candidates(line, line.len());
-            (start, found.join(" "))
-        };
-        assert_eq!(found("SELECT o.na"), (9, "Name".to_owned()));
-        assert_eq!(
-            found("select ord"),
-            (7, "orders \"order id\" order".to_owned())
-        );
-        assert_eq!(found(".ta"), (0, ".tables".to_owned()));
-        assert_eq!(
-            found(".schema ord"),
-            (8, "orders \"order id\" order".to_owned())
-        );
-        assert_eq!(found("SELECT 'ü"), (8, String::new()));
+        for (line, start, want) in [
+            ("SELECT o.na", 9, "Name"),
+            ("select ord", 7, "orders \"order id\" order"),
+            (".ta", 0, ".tables"),
+            (".schema ord", 8, "orders \"order id\" order"),
+            ("SELECT 'ü", 8, ""),
+        ] {
+            let (at, found) = assistant.candidates(line, line.len());
+            assert_eq!((at, &*found.join(" ")), (start, want), "{line}");
+        }
     }
 
     #[test]

@@ -51,11 +51,8 @@ fn resolve(word: &str) -> String {
             continue;
         }
         let rest = chars.as_str();
-        let digits = rest
-            .bytes()
-            .take(3)
-            .take_while(|byte| (b'0'..b'8').contains(byte));
-        let digits = digits.count();
+        let is_octal = |byte: &u8| (b'0'..b'8').contains(byte);
+        let digits = rest.bytes().take(3).take_while(is_octal).count();
         if let Ok(code) = u8::from_str_radix(&rest[..digits], 8) {
             text.push(char::from(code));
             chars = rest[digits..].chars();

@@ -44,7 +44,7 @@ impl Report {
             Some(count) => format!("{count} more voters may fail"),
         };
         let mut steps: Vec<String> = self.0.iter().filter_map(|seen| self.remedy(seen)).collect();
-        let is_gone = |member: &&Member| !self.has_expired(member.id);
+        let is_gone = |seen: &&Seen| !has_expired(seen);
         let gone: Vec<String> = self.silent().filter(is_gone).map(name).collect();
         match (self.spared(), gone.is_empty()) {
             (None, false) => steps.push(self.way_out()),
@@ -53,14 +53,9 @@ impl Report {
                 gone.join(", ")
             )),
             (_, true) if self.leader().is_none() && steps.is_empty() => {
-                let reports = self
-                    .0
-                    .iter()
-                    .filter_map(|seen| Some(&seen.node.as_ref()?.report));
-                let mut reasons = reports.filter_map(|report| report.no_leader_because.clone());
-                let unknown =
-                    || "there is no leader yet: the log of each member says why".to_owned();
-                steps.push(reasons.next().unwrap_or_else(unknown));
+                let reason = self.0.iter().find_map(Seen::no_leader_because);
+                let unknown = "there is no leader yet: the log of each member says why";
+                steps.push(reason.unwrap_or(unknown).to_owned());
             }
             (_, true) => {}
         }
@@ -71,47 +66,38 @@ impl Report {
         }
     }
 
-    fn has_expired(&self, id: u64) -> bool {
-        let mut seen = self.0.iter().filter(|seen| seen.member.id == id);
-        seen.any(|seen| seen.silence().is_some_and(|why| why.contains(EXPIRED)))
-    }
-
     /// Returns what a member needs that runs, and does not do its part.
     fn remedy(&self, seen: &Seen) -> Option<String> {
         let Member { id, address, role } = &seen.member;
-        if self.has_expired(*id) {
+        if has_expired(seen) {
             return Some(format!("give node {id} at {address} a new certificate"));
         }
-        if let Some(disk) = seen.node.as_ref().and_then(|node| node.disk.as_deref()) {
+        if let Some(disk) = seen.disk() {
             let remedy = match disk {
                 "full" => "free space there",
                 _ => "look at the machine's storage",
             };
             return Some(format!("the disk of node {id} {}: {remedy}", is(disk)));
         }
-        let lost = seen.silence().is_some() || *role != Role::Voter || self.acknowledges(seen);
-        let has_no_vote = seen.node.as_ref().is_some_and(|node| node.has_no_vote);
-        match (lost, has_no_vote) {
-            (true, _) => None,
-            (false, true) => Some(format!(
-                "node {id} votes again when a leader has sent it its log"
-            )),
-            (false, false) if self.is_behind(seen) => Some(format!(
-                "node {id} at {address} does not catch up: look at its disk and its network"
-            )),
-            (false, false) => {
-                let reason = seen.node.as_ref();
-                let reason = reason.and_then(|node| node.report.no_leader_because.clone());
-                let next = match reason {
-                    Some(reason) => format!(", and says: {reason}"),
-                    None => ": look at the network between them".to_owned(),
-                };
-                Some(format!(
-                    "node {id} at {address} does not follow the leader{next}"
-                ))
-            }
+        if seen.silence().is_some() || *role != Role::Voter || self.acknowledges(seen) {
+            return None;
         }
+        Some(if seen.node.as_ref().is_some_and(|node| node.has_no_vote) {
+            format!("node {id} votes again when a leader has sent it its log")
+        } else if self.is_behind(seen) {
+            format!("node {id} at {address} does not catch up: look at its disk and its network")
+        } else {
+            let next = match seen.no_leader_because() {
+                Some(reason) => format!(", and says: {reason}"),
+                None => ": look at the network between them".to_owned(),
+            };
+            format!("node {id} at {address} does not follow the leader{next}")
+        })
     }
+}
+
+fn has_expired(seen: &Seen) -> bool {
+    seen.silence().is_some_and(|why| why.contains(EXPIRED))
 }
 
 /// The words of a client whose server has a certificate that is not valid at this time.

@@ -1,5 +1,6 @@
 //! The options of `dq-server status`, and those with which other commands name a cluster.
 
+use std::error::Error;
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -7,6 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use dq_client::{Cluster, Config, ErrorKind, MemStore};
 
+use crate::Result;
 use crate::tls::Tls;
 
 use super::{Json, Report};
@@ -35,9 +37,10 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Returns the settings of clients, which wait for [`PATIENCE`].
-    pub(crate) fn config(&self) -> Result<Config, Box<dyn std::error::Error>> {
-        Ok(quick(self.tls.client()?))
+    /// Returns the settings of clients that search the leader for [`SEARCH`].
+    pub(crate) fn patient_config(&self) -> Result<Config> {
+        let config = quick(self.tls.client()?);
+        Ok(config.acquire_timeout(SEARCH).attempt_timeout(SEARCH))
     }
 
     /// Returns the members given on the command line.
@@ -45,23 +48,20 @@ impl Target {
         MemStore::new(self.server.iter().cloned())
     }
 
-    pub(crate) fn cluster(&self) -> Result<Cluster<'static>, Box<dyn std::error::Error>> {
-        Ok(Cluster::new(self.config()?, self.store()))
+    pub(crate) fn cluster(&self) -> Result<Cluster<'static>> {
+        Ok(Cluster::new(quick(self.tls.client()?), self.store()))
     }
 
     /// Asks the cluster.
     ///
     /// # Errors
     /// No node answers, or the certificates cannot be read.
-    pub(crate) fn report(&self) -> Result<Report, Box<dyn std::error::Error>> {
+    pub(crate) fn report(&self) -> Result<Report> {
         Report::of(&self.cluster()?, &self.server)
     }
 
     /// Adds the next step to an error that says that there is no leader.
-    pub(crate) fn with_advice(
-        &self,
-        error: Box<dyn std::error::Error>,
-    ) -> Box<dyn std::error::Error> {
+    pub(crate) fn with_advice(&self, error: Box<dyn Error>) -> Box<dyn Error> {
         let kind = error.downcast_ref().map(dq_client::Error::kind);
         if kind == Some(ErrorKind::NoLeader)
             && let Ok(report) = self.report()
@@ -99,11 +99,9 @@ pub(crate) struct Status {
 impl Status {
     pub(crate) fn run(&self) -> ExitCode {
         let began = Instant::now();
-        while self
-            .wait
-            .is_some_and(|seconds| began.elapsed().as_secs() < seconds)
-            && !self.target.report().is_ok_and(|report| report.is_settled())
-        {
+        let patience = Duration::from_secs(self.wait.unwrap_or(0));
+        let is_settled = || self.target.report().is_ok_and(|report| report.is_settled());
+        while began.elapsed() < patience && !is_settled() {
             std::thread::sleep(AGAIN);
         }
         loop {

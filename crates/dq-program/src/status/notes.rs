@@ -24,10 +24,7 @@ impl Report {
     pub(crate) fn notes(&self, now: SystemTime) -> Vec<String> {
         let mut notes = Vec::new();
         for seen in &self.0 {
-            let host = seen
-                .node
-                .as_ref()
-                .and_then(|node| node.report.host.as_ref());
+            let host = seen.host();
             let of_member = [
                 host.and_then(|host| low_disk(seen, host)),
                 host.and_then(|host| old_certificate(host, now)),
@@ -35,13 +32,9 @@ impl Report {
                     .and_then(|host| self.failed_backup(host, now)),
                 self.long_lag(seen),
             ];
-            let who = name(&seen.member);
-            notes.extend(
-                of_member
-                    .into_iter()
-                    .flatten()
-                    .map(|note| format!("{who}: {note}")),
-            );
+            for note in of_member.into_iter().flatten() {
+                notes.push(format!("{}: {note}", name(seen)));
+            }
         }
         notes.extend(self.missing_members());
         notes.extend(self.missing_voters());
@@ -50,10 +43,7 @@ impl Report {
 
     /// Returns the time of the last good backup. Not each member knows it.
     pub(crate) fn last_backup(&self) -> Option<u64> {
-        let hosts = self
-            .0
-            .iter()
-            .filter_map(|seen| seen.node.as_ref()?.report.host.as_ref());
+        let hosts = self.0.iter().filter_map(Seen::host);
         hosts.filter_map(|host| host.last_backup).max()
     }
 
@@ -62,10 +52,8 @@ impl Report {
         let before = match self.last_backup() {
             Some(at) => {
                 let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-                format!(
-                    "the last good one is {} old",
-                    rough(now.saturating_sub(Duration::from_secs(at)))
-                )
+                let age = rough(now.saturating_sub(Duration::from_secs(at)));
+                format!("the last good one is {age} old")
             }
             None => "there is no good one".to_owned(),
         };
@@ -92,19 +80,12 @@ impl Report {
 
     /// Returns which members get a vote as soon as they have the data.
     pub(super) fn missing_voters(&self) -> Option<String> {
-        let leader = self.leader()?;
-        let leader = self.0.iter().find(|seen| seen.member.id == leader)?;
-        let wanted = leader.node.as_ref()?.report.voters_wanted?;
+        let wanted = self.leader_status()?.report.voters_wanted?;
         let is_voter = |seen: &&Seen| seen.member.role == Role::Voter;
         let missing = (wanted as usize).checked_sub(self.0.iter().filter(is_voter).count())?;
         let ready = |seen: &&Seen| !is_voter(seen) && seen.silence().is_none();
-        let next: Vec<String> = self
-            .0
-            .iter()
-            .filter(ready)
-            .take(missing)
-            .map(|seen| seen.member.id.to_string())
-            .collect();
+        let next = self.0.iter().filter(ready).take(missing);
+        let next: Vec<String> = next.map(|seen| seen.member.id.to_string()).collect();
         // Two voters survive no more failures than one.
         if self.0.len() < 3 {
             return None;
@@ -126,28 +107,20 @@ fn low_disk(seen: &Seen, host: &HostReport) -> Option<String> {
     let node = seen.node.as_ref().filter(|node| node.disk.is_none())?;
     let snapshot = node.database_bytes;
     let is_low = free < (all / 4).clamp(FREE_FOR_LOG, FREE_MIN).max(snapshot);
-    is_low.then(|| {
-        format!(
-            "its disk has {} of {} free: free space there, before writes stop",
-            size(free),
-            size(all)
-        )
-    })
+    let (free, all) = (size(free), size(all));
+    is_low
+        .then(|| format!("its disk has {free} of {all} free: free space there, before writes stop"))
 }
 
 fn old_certificate(host: &HostReport, now: SystemTime) -> Option<String> {
     let at = UNIX_EPOCH.checked_add(Duration::from_secs(host.certificate_expires?))?;
     let file = host.certificate.as_deref().unwrap_or_default();
-    match at.duration_since(now) {
-        Ok(left) if left < CERTIFICATE => Some(format!(
-            "its certificate {file} expires in {}: replace the file",
-            rough(left)
-        )),
-        Ok(_) => None,
-        Err(_) => Some(format!(
-            "its certificate {file} has expired: replace the file"
-        )),
-    }
+    let state = match at.duration_since(now) {
+        Ok(left) if left < CERTIFICATE => format!("expires in {}", rough(left)),
+        Ok(_) => return None,
+        Err(_) => "has expired".to_owned(),
+    };
+    Some(format!("its certificate {file} {state}: replace the file"))
 }
 
 /// Formats a duration in its largest unit.
@@ -229,12 +202,10 @@ mod tests {
 
     #[test]
     fn members_that_get_a_vote_soon_are_named() {
-        assert_eq!(
-            notes("vss", |_, _, _| {}),
-            ["nodes 2 and 3 get a vote soon"]
-        );
-        assert_eq!(notes("vSs", |_, _, _| {}), ["node 3 gets a vote soon"]);
-        assert_eq!(notes("vs", |_, _, _| {}), [""; 0]);
+        let unchanged = |roles| notes(roles, |_, _, _| {});
+        assert_eq!(unchanged("vss"), ["nodes 2 and 3 get a vote soon"]);
+        assert_eq!(unchanged("vSs"), ["node 3 gets a vote soon"]);
+        assert_eq!(unchanged("vs"), [""; 0]);
         let by_clients = notes("vss", |_, node, _| node.report.voters_wanted = None);
         assert_eq!(by_clients, [""; 0]);
     }

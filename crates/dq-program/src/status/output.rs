@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use dq_client::{Member, NodeStatus, Role};
 
 use super::{Report, State, is, notes, size};
-use crate::check::{Maybe, Text};
+use crate::json::{Maybe, Text, texts};
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -25,16 +25,11 @@ impl fmt::Display for Report {
             let Member { id, address, role } = &seen.member;
             write!(f, "{id:<10}  {address:width$}  {:7}  ", role.to_string())?;
             let lag = self.lag(seen).map_or("-".to_owned(), |lag| lag.to_string());
-            match &seen.node {
-                Some(node) => write!(
-                    f,
-                    "{:version$}  {:>9}",
-                    release(node),
-                    size(node.database_bytes)
-                )?,
-                None => write!(f, "{:version$}  {:>9}", "-", "-")?,
-            }
-            write!(f, "  {lag:>5}  ")?;
+            let (program, data) = match &seen.node {
+                Some(node) => (release(node), size(node.database_bytes)),
+                None => ("-".to_owned(), "-".to_owned()),
+            };
+            write!(f, "{program:version$}  {data:>9}  {lag:>5}  ")?;
             match &seen.state {
                 State::Answers(_) if leader == Some(*id) => write!(f, "leads")?,
                 State::Answers(Some(other)) => write!(f, "follows node {other}")?,
@@ -45,7 +40,7 @@ impl fmt::Display for Report {
             if let Some(time) = self.silent_for(seen) {
                 write!(f, "; silent for {}", notes::rough(time))?;
             }
-            match seen.node.as_ref().and_then(|node| node.disk.as_deref()) {
+            match seen.disk() {
                 Some(disk) => writeln!(f, "; its disk {}", is(disk))?,
                 None => writeln!(f)?,
             }
@@ -72,16 +67,14 @@ pub(crate) struct Json<'a>(pub(crate) &'a Report);
 impl fmt::Display for Json<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let report = self.0;
-        let notes = report.notes(SystemTime::now());
-        let notes: Vec<String> = notes.iter().map(|note| Text(note).to_string()).collect();
         write!(
             f,
-            "{{\"leader\":{},\"voters_that_may_fail\":{},\"advice\":{},\"all_well\":{},\"notes\":[{}],\"last_backup\":{},\"members\":[",
+            "{{\"leader\":{},\"voters_that_may_fail\":{},\"advice\":{},\"all_well\":{},\"notes\":{},\"last_backup\":{},\"members\":[",
             Maybe(report.leader()),
             Maybe(report.spared()),
             Text(&report.verdict()),
             report.exit_code() == 0,
-            notes.join(","),
+            texts(&report.notes(SystemTime::now())),
             Maybe(report.last_backup())
         )?;
         for (at, seen) in report.0.iter().enumerate() {
@@ -106,16 +99,14 @@ impl fmt::Display for Json<'_> {
                 Maybe(node.map(|node| node.database_bytes)),
                 Maybe(report.lag(seen)),
                 Maybe(node.and_then(|node| node.http_url.as_deref()).map(Text)),
-                Maybe(node.and_then(|node| node.disk.as_deref()).map(Text))
+                Maybe(seen.disk().map(Text))
             )?;
-            let host = node.and_then(|node| node.report.host.as_ref());
-            let commit = host
-                .map(|host| host.commit.as_str())
-                .filter(|text| !text.is_empty());
+            let host = seen.host();
+            let commit = host.filter(|host| !host.commit.is_empty());
             write!(
                 f,
                 ",\"commit\":{},\"disk_free\":{},\"disk_size\":{},\"certificate_expires\":{},\"silent_ms\":{}}}",
-                Maybe(commit.map(Text)),
+                Maybe(commit.map(|host| Text(&host.commit))),
                 Maybe(host.and_then(|host| host.disk_free)),
                 Maybe(host.and_then(|host| host.disk_size)),
                 Maybe(host.and_then(|host| host.certificate_expires)),

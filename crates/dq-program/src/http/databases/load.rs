@@ -1,12 +1,10 @@
 //! `/db/load`: a database from an SQLite file, or SQL. All of it is one transaction.
 
-use std::error::Error;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bytes::Buf;
 use dq_client::{Session, Transaction, TxMode};
 use dq_vfs::Vfs;
 use http_body_util::BodyExt;
@@ -17,6 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::{Databases, Source};
+use crate::Result;
 use crate::file::SqliteFile;
 use crate::folder::Folder;
 use crate::http::answer::{Answer, Failure, json};
@@ -64,8 +63,7 @@ impl Databases {
             let _permit = permit;
             source.load(&name, &received)
         });
-        let defect = |_| Failure::unavailable("a defect of dq-server, see its log");
-        loaded.await.map_err(defect)?.map(json)
+        loaded.await.map_err(Failure::defect)?.map(json)
     }
 }
 
@@ -83,26 +81,13 @@ async fn receive(mut body: Incoming) -> Result<Received, Failure> {
             while part.len() < PART
                 && let Some(frame) = body.frame().await
             {
-                if let Ok(mut data) = frame?.into_data() {
-                    while data.has_remaining() {
-                        let chunk = data.chunk();
-                        part.extend_from_slice(chunk);
-                        data.advance(chunk.len());
-                    }
+                if let Ok(data) = frame.map_err(Failure::incomplete)?.into_data() {
+                    part.extend_from_slice(&data);
                 }
             }
-            Ok::<_, hyper::Error>(())
+            Ok(())
         });
-        match collected.await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                return Err(Failure::bad(format!("the body is incomplete: {error}")));
-            }
-            Err(_) => {
-                let message = "the body has taken too long";
-                return Err(Failure::new(StatusCode::REQUEST_TIMEOUT, message));
-            }
-        }
+        collected.await.map_err(Failure::late)??;
         if part.is_empty() {
             return Ok(received);
         }
@@ -147,12 +132,12 @@ impl Source {
         connection.close();
         match loaded {
             Ok(results) => Ok(format!("{{\"results\":{results}}}")),
-            Err(error) => Err(Failure::bad(error.to_string())),
+            Err(error) => Err(Failure::bad(error)),
         }
     }
 }
 
-fn load_file(path: &Path, session: &mut Session) -> Result<(), Box<dyn Error>> {
+fn load_file(path: &Path, session: &mut Session) -> Result<()> {
     let vfs = Vfs::register()?;
     let mut file = SqliteFile::open(&vfs, path)?;
     file.check()
@@ -165,7 +150,7 @@ fn load_file(path: &Path, session: &mut Session) -> Result<(), Box<dyn Error>> {
 }
 
 /// Runs SQL as one transaction, without the statements that begin and end one.
-fn load_sql(path: &Path, session: &mut Session) -> Result<(), Box<dyn Error>> {
+fn load_sql(path: &Path, session: &mut Session) -> Result<()> {
     // In a dump, rows may come before those that they refer to.
     session.execute("PRAGMA foreign_keys=OFF", ())?;
     let mut batch = Batch {
@@ -218,12 +203,10 @@ impl Batch<'_> {
         if text.is_empty() {
             return Ok(());
         }
-        match self.target.execute(&text, ()) {
-            Ok(_) => Ok(()),
-            Err(error) => Err(format!(
-                "in the statements from line {} on: {error}; nothing was loaded",
-                self.line
-            )),
+        if let Err(error) = self.target.execute(&text, ()) {
+            let line = self.line;
+            bail!("in the statements from line {line} on: {error}; nothing was loaded");
         }
+        Ok(())
     }
 }

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dq_client::{Cluster, Config, ErrorKind, Pool};
-use dq_server::Meter;
 use dq_server::internals::Readers;
+use dq_server::{Meter, Node};
 use dq_vfs::Version;
 use http_body_util::Either;
 use hyper::StatusCode;
@@ -71,18 +71,12 @@ enum Found {
 
 impl Databases {
     /// `config` is that of a client of the cluster.
-    pub(super) fn new(
-        config: Config,
-        known: Known,
-        readers: Readers,
-        meter: Meter,
-        database: String,
-    ) -> Databases {
+    pub(super) fn new(config: Config, node: &Node, database: String) -> Databases {
         let source = Source {
             config: config.request_timeout(None),
-            known,
-            readers,
-            meter,
+            known: Known::new(node),
+            readers: node.readers().clone(),
+            meter: node.meter().clone(),
         };
         Databases {
             source,
@@ -105,10 +99,8 @@ impl Databases {
         }
         let name = parameters.get("db").unwrap_or(&self.database).to_owned();
         let format = parameters.get("fmt").unwrap_or_default();
-        let (is_sql, newest) = (
-            format.eq_ignore_ascii_case("sql"),
-            !parameters.has("noleader"),
-        );
+        let is_sql = format.eq_ignore_ascii_case("sql");
+        let newest = !parameters.has("noleader");
         let tables = parameters.get("tables").unwrap_or_default().split(',');
         let tables = tables.map(str::trim).filter(|table| !table.is_empty());
         let tables: Vec<String> = tables.map(str::to_owned).collect();
@@ -127,13 +119,11 @@ impl Databases {
                 Err(failure) => (None, Err(failure)),
             };
             // The client may be gone.
-            let is_there = ready.send(failure).is_ok();
-            if let Some(found) = found.filter(|_| is_there) {
+            if let (Ok(()), Some(found)) = (ready.send(failure), found) {
                 out.fill(|out| found.write(out));
             }
         });
-        let defect = |_| Failure::unavailable("a defect of dq-server, see its log");
-        found.await.map_err(defect)??;
+        found.await.map_err(Failure::defect)??;
         let content_type = if is_sql {
             "application/sql"
         } else {
@@ -161,8 +151,7 @@ impl Source {
             found.map(|(_, version)| version)
         } else {
             let cluster = Cluster::new(self.config.clone(), self.known.store());
-            let fetched = backup::fetch(&cluster, name.as_bytes());
-            fetched.map_err(|error| Failure::unavailable(error.to_string()))?
+            backup::fetch(&cluster, name.as_bytes()).map_err(Failure::unavailable)?
         };
         let message = format!("there is no database {name:?}");
         version.ok_or_else(|| Failure::new(StatusCode::NOT_FOUND, message))

@@ -12,7 +12,7 @@ use super::results::Results;
 use super::statement::Statement;
 use super::work::{Trouble, Work, is_leaderless, run};
 use crate::http::answer::Failure;
-use crate::sql::splitter::{self, words};
+use crate::sql::splitter::{self, begins_with};
 
 /// Time after which the statements so far are committed, so that other writers wait no longer than that.
 const TIME: Duration = Duration::from_millis(100);
@@ -25,9 +25,7 @@ const CHANGES: [&str; 7] = [
 /// Returns the number of statements at the beginning that can be committed together.
 pub(super) fn length(statements: &[Statement]) -> usize {
     let is_change = |statement: &&Statement| {
-        let first = words(&statement.sql).next().unwrap_or_default();
-        CHANGES.iter().any(|word| word.eq_ignore_ascii_case(first))
-            && splitter::split(&statement.sql).nth(1).is_none()
+        begins_with(&statement.sql, &CHANGES) && splitter::split(&statement.sql).nth(1).is_none()
     };
     statements.iter().take_while(is_change).count()
 }
@@ -53,7 +51,7 @@ impl Work<'_> {
             results.cut(mark);
             failed += 1;
             if is_leaderless(&error) && results.is_empty() {
-                return Err(Failure::unavailable(error.to_string()));
+                return Err(Failure::unavailable(error));
             }
             // Nothing takes effect before the end.
             if self.again(&error, committed == 0, failed) {
@@ -105,10 +103,7 @@ impl Work<'_> {
         }
         let committed = transaction.commit();
         self.release(connection);
-        match committed {
-            Ok(()) => Ok(count),
-            Err(error) => Err((error, count)),
-        }
+        committed.map(|()| count).map_err(|error| (error, count))
     }
 }
 
@@ -125,20 +120,11 @@ mod tests {
     #[test]
     fn only_plain_changes_are_committed_together() {
         let count = |statements: &[&str]| {
-            let statements: Vec<_> = statements
-                .iter()
-                .map(|sql| Statement::plain(*sql))
-                .collect();
-            length(&statements)
+            let statements = statements.iter().copied().map(Statement::plain);
+            length(&statements.collect::<Vec<_>>())
         };
-        assert_eq!(
-            count(&[
-                "insert into t values (1);",
-                "/* a */ DELETE FROM t",
-                "SELECT 1"
-            ]),
-            2
-        );
+        let (insert, delete) = ("insert into t values (1);", "/* a */ DELETE FROM t");
+        assert_eq!(count(&[insert, delete, "SELECT 1"]), 2);
         for sql in [
             "SELECT 1",
             "PRAGMA foreign_keys = OFF",

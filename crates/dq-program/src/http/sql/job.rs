@@ -7,7 +7,6 @@ use dq_server::Reader;
 
 use super::near::Near;
 use super::pools::Pools;
-use super::quick::leaderless;
 use super::results::{Form, Results};
 use super::statement::Statement;
 use super::stop::Stop;
@@ -70,7 +69,7 @@ impl Job {
             let ended = |sql: &str, took| self.near.slow.note(&self.database, sql, took);
             if let Err(error) = work::here(&self.statements, &reader, &mut results, ended) {
                 if work::is_leaderless(&error) && results.is_empty() {
-                    return Err(leaderless(&error));
+                    return Err(Failure::unavailable(error));
                 }
                 results.error(&Trouble::Client(error).text(true));
             }
@@ -92,6 +91,6 @@ pub(in crate::http) fn refused(database: &str, error: &dq_client::Error) -> Fail
 
     match error.kind() {
         Sql | Type => Failure::bad(format!("database {database:?}: {error}")),
-        _ => Failure::unavailable(error.to_string()),
+        _ => Failure::unavailable(error),
     }
 }

@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dq_client::{AsyncPool, Config};
+use dq_server::Node;
 use dq_server::internals::Readers;
 use http_body_util::BodyExt;
 use hyper::StatusCode;
@@ -47,8 +48,7 @@ use self::pools::Pools;
 use self::results::{Form, Results};
 use self::statement::Statement;
 use self::threads::{Lost, Threads};
-use self::watch::Streams;
-use super::answer::{Answer, Failure, indented, json};
+use super::answer::{Answer, DEFECT, Failure, indented, json};
 use super::client::Client;
 use super::members::Known;
 use super::parameters::Parameters;
@@ -107,40 +107,31 @@ pub(super) struct Sql {
     writes: Places<String>,
     /// Turns to wait for one of these: no client has all places of a database.
     turns: Places<(IpAddr, String)>,
-    streams: Streams,
+    streams: Places,
+    /// Places for the queries of streams, while they run.
+    watched: Places,
     memory: Places,
     /// Number of the last request that a client wanted to queue.
     sequence: AtomicU64,
 }
 
-/// The body of a request, with the room that it takes.
-struct Body(
-    Vec<u8>,
-    #[allow(dead_code, reason = "dropping it is its use")] Place,
-);
-
 impl Sql {
     /// `config` is that of a client of the cluster.
-    pub(super) fn new(
-        config: Config,
-        known: Known,
-        readers: Readers,
-        database: String,
-        slow: Arc<Slow>,
-    ) -> Sql {
+    pub(super) fn new(config: Config, node: &Node, database: String, slow: Arc<Slow>) -> Sql {
         let config = config
             .pool_size(POOL_SIZE)
             // Requests have a limit of their own.
             .request_timeout(None);
         Sql {
-            pools: Arc::new(Pools::new(config, known)),
-            near: Arc::new(Near::new(readers.clone(), slow)),
-            readers,
+            pools: Arc::new(Pools::new(config, Known::new(node))),
+            near: Arc::new(Near::new(node.readers().clone(), slow)),
+            readers: node.readers().clone(),
             database,
             threads: Threads::new(),
             writes: Places::with_share(usize::MAX, WRITES_MAX),
             turns: Places::with_share(usize::MAX, WRITES_MAX - WRITES_MAX / 4),
-            streams: Streams::new(),
+            streams: Places::new(watch::STREAMS_MAX),
+            watched: Places::new(watch::THREADS_MAX),
             memory: Places::new(MEMORY),
             sequence: AtomicU64::new(0),
         }
@@ -170,11 +161,7 @@ impl Sql {
         client: &Client,
     ) -> Result<Answer, Failure> {
         let body = timeout(BODY_TIME, self.receive(body, client)).await;
-        let late = |_| {
-            let message = "the body has taken too long";
-            Failure::new(StatusCode::REQUEST_TIMEOUT, message)
-        };
-        let body = body.map_err(late)??;
+        let body = body.map_err(Failure::late)??;
         client.has_asked();
         let statements = if is_text {
             statement::text(&body.0)
@@ -186,7 +173,7 @@ impl Sql {
     }
 
     /// Reads a body. It takes as much memory as has arrived, whatever its head promises.
-    async fn receive(&self, mut body: Incoming, client: &Client) -> Result<Body, Failure> {
+    async fn receive(&self, mut body: Incoming, client: &Client) -> Result<Held, Failure> {
         let too_large = || {
             let message = format!("a request has {} MiB at most", BODY_MAX >> 20);
             Failure::new(StatusCode::PAYLOAD_TOO_LARGE, message)
@@ -196,9 +183,7 @@ impl Sql {
         }
         let (mut bytes, mut room) = (Vec::new(), self.room(ROOM, client)?);
         while let Some(frame) = body.frame().await {
-            let frame =
-                frame.map_err(|error| Failure::bad(format!("the body is incomplete: {error}")))?;
-            let Ok(part) = frame.into_data() else {
+            let Ok(part) = frame.map_err(Failure::incomplete)?.into_data() else {
                 continue;
             };
             let size = bytes.len() + part.len();
@@ -211,7 +196,7 @@ impl Sql {
             }
             bytes.extend_from_slice(&part);
         }
-        Ok(Body(bytes, room))
+        Ok(Held(bytes, Some(room)))
     }
 
     /// Returns room for so many bytes.
@@ -254,7 +239,7 @@ impl Sql {
         let done = timeout(limit, self.carry_out(job, client.address()));
         let why = match done.await {
             Ok(Ok(out)) => return self.answer(way, parameters, out?, client),
-            Ok(Err(Lost)) => "a defect of dq-server, see its log".to_owned(),
+            Ok(Err(Lost)) => DEFECT.to_owned(),
             Err(_) => format!("not finished within {limit:?}"),
         };
         if way == Way::Query {
@@ -327,7 +312,7 @@ impl Sql {
     }
 }
 
-/// An answer, with the room that it takes until it is sent.
+/// The body of a request or an answer, with the room that it takes.
 struct Held(
     Vec<u8>,
     #[allow(dead_code, reason = "dropping it is its use")] Option<Place>,

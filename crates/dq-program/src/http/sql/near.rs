@@ -22,7 +22,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Near {
     readers: Readers,
-    confirmed: Recent<String, AsyncReader>,
+    confirmed: Recent<AsyncReader>,
     is_asking: AtomicBool,
     pub(super) slow: Arc<Slow>,
 }
@@ -42,7 +42,7 @@ impl Near {
     /// # Errors
     /// The name is not valid, or the node has stopped.
     pub(super) fn any(&self, database: &str) -> Result<Reader> {
-        match self.confirmed.get(|known| known == database) {
+        match self.confirmed.get(database) {
             Some(reader) => Ok(reader.blocking()),
             None => self.readers.open(database),
         }
@@ -51,7 +51,7 @@ impl Near {
     /// Returns the reader of a database that has confirmed its data before. If there is none, it is looked for beside the
     /// request.
     pub(super) fn confirmed(self: &Arc<Near>, database: &str) -> Option<AsyncReader> {
-        let reader = self.confirmed.get(|known| known == database);
+        let reader = self.confirmed.get(database);
         if reader.is_none() && !self.is_asking.swap(true, Ordering::Relaxed) {
             let (near, database) = (self.clone(), database.to_owned());
             tokio::spawn(async move {
@@ -64,7 +64,7 @@ impl Near {
 
     /// Notes that a confirmation has failed.
     pub(super) fn forget(&self, database: &str) {
-        self.confirmed.forget(|known| known == database);
+        self.confirmed.forget(database);
     }
 
     async fn ask(&self, database: String) {

@@ -10,9 +10,9 @@ use crate::http::members::Known;
 pub(super) struct Pools {
     config: Config,
     members: Known,
-    writing: Recent<String, AsyncPool>,
+    writing: Recent<AsyncPool>,
     /// Their sessions refuse to write.
-    reading: Recent<String, AsyncPool>,
+    reading: Recent<AsyncPool>,
 }
 
 impl Pools {
@@ -35,7 +35,7 @@ impl Pools {
         } else {
             &self.writing
         };
-        if let Some(pool) = pools.get(|known| known == database) {
+        if let Some(pool) = pools.get(database) {
             return Ok(pool);
         }
         let config = if reads_only {
@@ -49,6 +49,6 @@ impl Pools {
 
     /// Returns the pool for writes to a database, if it is open.
     pub(super) fn known(&self, database: &str) -> Option<AsyncPool> {
-        self.writing.get(|known| known == database)
+        self.writing.get(database)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use dq_client::{AsyncPool, Error};
+use dq_client::AsyncPool;
 use dq_server::internals::leaves_no_trace;
 
 use super::job::{Job, Level};
@@ -76,13 +76,9 @@ impl Job {
         let mut results = Results::new(self.form);
         match pool.execute(&statement.sql, &statement.values).await {
             Ok(done) => work::acted(&statement.sql, done, since, &mut results),
-            Err(error) if work::is_leaderless(&error) => return Err(leaderless(&error)),
+            Err(error) if work::is_leaderless(&error) => return Err(Failure::unavailable(error)),
             Err(error) => results.error(&Trouble::Client(error).text(false)),
         }
         Ok(results.finish(self.sequence))
     }
-}
-
-pub(super) fn leaderless(error: &Error) -> Failure {
-    Failure::unavailable(error.to_string())
 }

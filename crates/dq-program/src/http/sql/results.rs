@@ -8,7 +8,7 @@
 //!
 //! They are written as they arrive, so an answer is in memory once.
 
-use std::io::Write as _;
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use base64::Engine as _;
@@ -270,30 +270,21 @@ impl Table<'_> {
         self.types.resize(columns.len(), String::new());
         let names: Vec<&str> = columns.iter().map(Column::name).collect();
         let associative = self.results.form.associative;
-        let mut head = Vec::new();
-        let written = if associative {
-            let types = names.iter().zip(&self.types);
-            let types: std::collections::BTreeMap<_, _> = types.collect();
-            write!(head, "{{\"types\":{},\"rows\":[", json(&types))
+        let (head, end) = if associative {
+            let types: BTreeMap<_, _> = names.iter().zip(&self.types).collect();
+            (format!("{{\"types\":{},\"rows\":[", json(&types)), "]")
         } else {
-            write!(
-                head,
-                "{{\"columns\":{},\"types\":{}",
-                json(&names),
-                json(&self.types)
-            )
+            let (names, types) = (json(&names), json(&self.types));
+            let head = format!("{{\"columns\":{names},\"types\":{types}");
+            if self.is_empty {
+                (head, "")
+            } else {
+                (head + ",\"values\":[", "]")
+            }
         };
-        written.expect("memory takes everything");
-        if !associative && !self.is_empty {
-            head.extend_from_slice(b",\"values\":[");
-        }
-        let results = self.results;
-        results.out.splice(self.start..self.start, head);
-        results.put(if associative || !self.is_empty {
-            "]"
-        } else {
-            ""
-        });
+        let (results, start) = (self.results, self.start);
+        results.out.splice(start..start, head.into_bytes());
+        results.put(end);
         results.time(self.since);
         results.put("}");
     }
@@ -351,9 +342,7 @@ mod tests {
             r#"{"results":[{"error":"no \"such\" table"},{"types":{"a":"integer","b":"blob"},"rows":[{"a":1,"b":[0,255]}]},{"last_insert_id":7,"rows_affected":1,"rows":null},{"rows":null}]}"#
         );
         let empty = written(Form::default(), &[]);
-        assert!(
-            empty.contains(r#"{"columns":["a","b"],"types":["",""]},"#),
-            "{empty}"
-        );
+        let table = r#"{"columns":["a","b"],"types":["",""]},"#;
+        assert!(empty.contains(table), "{empty}");
     }
 }

@@ -2,13 +2,15 @@
 //! therefore ends with it.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dq_server::internals::priority::{Priority, Thread};
 use dq_server::internals::threads::named_thread;
 use tokio::runtime::Handle;
+
+use crate::lock;
 
 /// Time after which a thread without work ends.
 const IDLE: Duration = Duration::from_secs(10);
@@ -64,7 +66,7 @@ impl Runners {
 impl Seat {
     /// Lowers the priority of the work, also if it has not begun.
     pub(super) fn lower(&self, priority: Priority) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         state.priority = priority;
         if let Some((thread, _)) = &state.thread {
             thread.lower(priority);
@@ -73,21 +75,17 @@ impl Seat {
 
     /// Returns the processor time that the work has taken, while it runs.
     pub(super) fn processor_time(&self) -> Option<Duration> {
-        let state = self.lock();
+        let state = lock(&self.0);
         let (thread, before) = state.thread.as_ref()?;
         thread.processor_time()?.checked_sub(*before)
     }
 
     fn set_thread(&self, thread: Option<Thread>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         state.thread = thread.map(|thread| {
             thread.lower(state.priority);
             let before = thread.processor_time().unwrap_or_default();
             (thread, before)
         });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -86,28 +86,20 @@ pub(super) fn text(body: &[u8]) -> Result<Vec<Statement>, String> {
 pub(super) fn parse(body: &[u8]) -> Result<Vec<Statement>, String> {
     let left = Cell::new(PARTS_MAX);
     let mut json = serde_json::Deserializer::from_slice(body);
-    let statements = All(&left).deserialize(&mut json);
+    let statements = json.deserialize_seq(All(&left));
     let statements = statements.and_then(|statements| json.end().map(|()| statements));
     match statements {
         Ok(statements) if statements.is_empty() => Err("there are no statements".to_owned()),
         Ok(statements) => Ok(statements),
-        Err(error) => Err(format!(
-            "the body has to be a JSON array of statements: {error}"
-        )),
+        Err(error) => bail!("the body has to be a JSON array of statements: {error}"),
     }
 }
 
 /// Counts one more part of the request.
 fn count<E: Error>(left: &Cell<usize>) -> Result<(), E> {
-    match left.get().checked_sub(1) {
-        Some(fewer) => {
-            left.set(fewer);
-            Ok(())
-        }
-        None => Err(E::custom(format!(
-            "more than {PARTS_MAX} statements and values"
-        ))),
-    }
+    let too_many = || E::custom(format!("more than {PARTS_MAX} statements and values"));
+    left.set(left.get().checked_sub(1).ok_or_else(too_many)?);
+    Ok(())
 }
 
 struct All<'l>(&'l Cell<usize>);
@@ -118,14 +110,6 @@ struct Item<'l>(&'l Cell<usize>);
 enum Given {
     Value(Value),
     Named(Vec<(String, Value)>),
-}
-
-impl<'de> DeserializeSeed<'de> for All<'_> {
-    type Value = Vec<Statement>;
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Vec<Statement>, D::Error> {
-        json.deserialize_seq(self)
-    }
 }
 
 impl<'de> Visitor<'de> for All<'_> {
@@ -278,10 +262,8 @@ mod tests {
             ["INSERT INTO t VALUES (?, ?)", 1, -2.5, true, null, "x", "x'00fF'", "x'0'", [7, 255], 9223372036854775808],
             ["SELECT :a", {"a": "b", ":c": [1]}]]"#;
         let statements = parse(body).expect("valid");
-        assert_eq!(
-            statements[..2],
-            ["SELECT 1", "SELECT 2"].map(Statement::plain)
-        );
+        let plain = ["SELECT 1", "SELECT 2"].map(Statement::plain);
+        assert_eq!(statements[..2], plain);
         let ordered = vec![
             Value::Integer(1),
             Value::Real(-2.5),

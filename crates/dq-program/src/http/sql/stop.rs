@@ -1,11 +1,13 @@
 //! Ending the statements of a request whose client is gone, or whose time is up.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use dq_client::{InterruptHandle, Session};
 use dq_server::Interrupter;
 use tokio::runtime::Handle;
+
+use crate::lock;
 
 /// Ends the work of one request, from any thread.
 #[derive(Debug, Clone, Default)]
@@ -31,19 +33,19 @@ impl Stop {
 
     /// Notes that this session runs the request's statements. It is not closed if the request has been stopped before.
     pub(super) fn watch(&self, session: &Session) {
-        *self.lock() = Some(session.interrupt_handle());
+        *lock(&self.0.session) = Some(session.interrupt_handle());
     }
 
     /// Notes that the session is about to serve others, unless the request has been stopped: then it is closed.
     pub(super) fn unwatch(&self) {
-        *self.lock() = None;
+        *lock(&self.0.session) = None;
     }
 
     fn stop(&self) {
         self.0.is_stopped.store(true, Ordering::Relaxed);
         self.0.readers.interrupt();
         // The lock is held meanwhile, so the session serves no other request yet.
-        let session = self.lock();
+        let session = lock(&self.0.session);
         if let Some(session) = &*session {
             if let Err(error) = session.interrupt() {
                 log::debug!("HTTP: {error}");
@@ -51,10 +53,6 @@ impl Stop {
             // It may be between two statements, where an interrupt is lost.
             session.close();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<InterruptHandle>> {
-        (self.0.session.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -13,7 +13,7 @@
 //! take hours. They have places of their own, so that a new query waits for first attempts only.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dq_server::internals::priority::Priority;
@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use super::runners::{Runners, Seat};
 use super::stop::{Stop, StopOnDrop};
 use crate::http::places::{Place, Places};
+use crate::lock;
 
 /// Places for queries that take long, for first attempts, and for further ones.
 const LONG_MAX: usize = 12;
@@ -177,9 +178,7 @@ impl<T: Send + 'static> Running<T> {
 
     fn move_to(&self, place: Place, priority: Priority) {
         self.seat.lower(priority);
-        let mut held = self.place.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = std::mem::replace(&mut *held, place);
-        drop(held);
+        let before = std::mem::replace(&mut *lock(&self.place), place);
         drop(before);
     }
 

@@ -2,8 +2,6 @@
 //!
 //! rqlite's clients read values by these types: a column declared `DATETIME` becomes a time in Go and Python.
 
-use std::fmt::Write as _;
-
 use dq_client::{Result, Session};
 use dq_server::Reader;
 use jiff::{Timestamp, civil::DateTime};
@@ -83,9 +81,7 @@ pub(super) fn unix_time(number: i64) -> Option<String> {
     } else {
         Timestamp::from_second(number)
     };
-    let mut text = String::new();
-    write!(text, "{}", time.ok()?).ok()?;
-    Some(text)
+    Some(time.ok()?.to_string())
 }
 
 #[cfg(test)]

@@ -8,14 +8,12 @@
 //! A stream ends when the node stops, or when no leader confirms that the rows are the newest. Browsers then connect again,
 //! to whichever node their address leads to.
 
-use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use dq_client::ErrorKind;
-use dq_server::Interrupter;
-use dq_server::{Reader, Watch};
+use dq_server::{Interrupter, Reader, Watch};
 use http_body_util::Either;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -29,9 +27,10 @@ use crate::http::client::Client;
 use crate::http::content::{Stream, StreamWriter};
 use crate::http::parameters::Parameters;
 use crate::http::places::Places;
+use crate::lock;
 
 /// Streams at the same time.
-const STREAMS_MAX: usize = 64;
+pub(super) const STREAMS_MAX: usize = 64;
 
 /// Queries in one of them.
 const QUERIES_MAX: usize = 16;
@@ -41,13 +40,6 @@ pub(super) const THREADS_MAX: usize = 4;
 
 /// Time between two signs of life, for proxies that close silent connections.
 const HEARTBEAT: Duration = Duration::from_secs(15);
-
-/// Places for streams and their queries.
-#[derive(Debug)]
-pub(super) struct Streams {
-    open: Places,
-    threads: Places,
-}
 
 /// One query of a stream.
 struct Query {
@@ -78,15 +70,6 @@ impl Drop for End {
     }
 }
 
-impl Streams {
-    pub(super) fn new() -> Streams {
-        Streams {
-            open: Places::new(STREAMS_MAX),
-            threads: Places::new(THREADS_MAX),
-        }
-    }
-}
-
 impl Sql {
     /// Answers with a stream of results. `last` is the id of the last event that the client has got.
     pub(in crate::http) async fn watch(
@@ -100,20 +83,17 @@ impl Sql {
             return Err(Failure::bad("the parameter q is missing: a query"));
         }
         if texts.len() > QUERIES_MAX {
-            return Err(Failure::bad(format!(
-                "a stream has {QUERIES_MAX} queries at most"
-            )));
+            let message = format!("a stream has {QUERIES_MAX} queries at most");
+            return Err(Failure::bad(message));
         }
-        let held = (self.streams.open.try_take(client.address()), client.keep());
+        let held = (self.streams.try_take(client.address()), client.keep());
         if held.0.is_none() {
             let message = "too many streams: put several queries into one, or use another node";
             return Err(Failure::unavailable(message));
         }
         let end = End::default();
-        let (readers, database) = (
-            self.readers.clone(),
-            parameters.get("db").unwrap_or(&self.database).to_owned(),
-        );
+        let readers = self.readers.clone();
+        let database = parameters.get("db").unwrap_or(&self.database).to_owned();
         let (interrupter, level) = (end.0.clone(), super::level(parameters)?);
         let seen = parse_id(last, texts.len());
         let (form, known) = (Form::of(parameters), seen.clone());
@@ -130,14 +110,13 @@ impl Sql {
             let query = |(number, (sql, seen))| Query::new(number, sql, seen, form, &reader);
             queries.map(query).collect::<Result<Vec<_>, _>>()
         };
-        let defect = |_| Failure::unavailable("a defect of dq-server, see its log");
-        let queries = spawn_blocking(begin).await.map_err(defect)??;
+        let queries = spawn_blocking(begin).await.map_err(Failure::defect)??;
 
         let (out, content) = Stream::new();
         let way = Arc::new(Way {
             out,
             seen: Mutex::new(seen),
-            threads: self.streams.threads.clone(),
+            threads: self.watched.clone(),
             memory: self.memory.clone(),
             address: client.address(),
         });
@@ -173,8 +152,8 @@ async fn follow(queries: Vec<Query>, way: &Arc<Way>) -> String {
             }
             // The first comes at once, so that the client knows that it is connected.
             _ = heartbeat.tick() => {
-                if way.out.send(Bytes::from_static(b":\n\n")).await.is_err() {
-                    return "the client has gone".to_owned();
+                if let Err(why) = way.out.send(Bytes::from_static(b":\n\n")).await {
+                    return why.to_owned();
                 }
             }
         }
@@ -194,16 +173,15 @@ impl Query {
         match reader.is_query(&sql) {
             Ok(true) => {}
             Ok(false) => {
-                return Err(Failure::bad(
-                    "only queries can be watched: SELECT, WITH or VALUES",
-                ));
+                let message = "only queries can be watched: SELECT, WITH or VALUES";
+                return Err(Failure::bad(message));
             }
             // It may come.
             Err(error) if error.message().starts_with("no such") => {}
             Err(error) => return Err(refused(error)),
         }
         let mut watch = reader.watch(&sql, ()).map_err(|error| match error.kind() {
-            ErrorKind::Busy | ErrorKind::Closed => Failure::unavailable(error.to_string()),
+            ErrorKind::Busy | ErrorKind::Closed => Failure::unavailable(error),
             _ => refused(error),
         })?;
         *watch.seen() = Some(seen).filter(|seen| *seen != 0);
@@ -266,7 +244,7 @@ impl Way {
     /// Sends a result, when the client has read those before.
     async fn send(&self, number: usize, hash: Option<u64>, content: Vec<u8>) -> Result<(), String> {
         let id = {
-            let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut seen = lock(&self.seen);
             seen[number] = hash.unwrap_or_default();
             id(&seen)
         };
@@ -279,29 +257,23 @@ impl Way {
             return Err("too many large requests at the same time".to_owned());
         }
         let sent = self.out.send(Bytes::from_owner(Held(event, room))).await;
-        sent.map_err(|_| "the client has gone".to_owned())
+        sent.map_err(str::to_owned)
     }
 }
 
 fn id(seen: &[u64]) -> String {
-    let mut text = String::new();
-    for (at, hash) in seen.iter().enumerate() {
-        let dash = if at == 0 { "" } else { "-" };
-        write!(text, "{dash}{hash:x}").expect("memory takes every text");
-    }
-    text
+    let hashes: Vec<String> = seen.iter().map(|hash| format!("{hash:x}")).collect();
+    hashes.join("-")
 }
 
 /// Returns the hashes in an id. Those of another form count as unknown.
 fn parse_id(id: Option<&str>, count: usize) -> Vec<u64> {
     let parts = id.unwrap_or_default().split('-');
-    let mut seen: Vec<u64> = (parts.map(|part| u64::from_str_radix(part, 16)))
-        .collect::<Result<_, _>>()
-        .unwrap_or_default();
-    if seen.len() != count {
-        seen = vec![0; count];
+    let seen: Result<Vec<u64>, _> = parts.map(|part| u64::from_str_radix(part, 16)).collect();
+    match seen {
+        Ok(seen) if seen.len() == count => seen,
+        _ => vec![0; count],
     }
-    seen
 }
 
 #[cfg(test)]
@@ -313,15 +285,9 @@ mod tests {
         let seen = [0, 7, u64::MAX];
         assert_eq!(id(&seen), "0-7-ffffffffffffffff");
         assert_eq!(parse_id(Some(&id(&seen)), 3), seen);
-        for other in [
-            None,
-            Some(""),
-            Some("1-2"),
-            Some("1-2-x"),
-            Some("1-2-3-4"),
-            Some("\u{e4}"),
-        ] {
-            assert_eq!(parse_id(other, 3), [0; 3], "{other:?}");
+        assert_eq!(parse_id(None, 3), [0; 3]);
+        for other in ["", "1-2", "1-2-x", "1-2-3-4", "\u{e4}"] {
+            assert_eq!(parse_id(Some(other), 3), [0; 3], "{other:?}");
         }
     }
 }

@@ -21,7 +21,7 @@ use super::stop::Stop;
 use super::types;
 use crate::http::answer::Failure;
 use crate::sql::link::{Nature, controls_transaction, explain};
-use crate::sql::splitter::{self, words};
+use crate::sql::splitter::{self, is_in, words};
 
 /// Largest number of attempts at a statement or transaction that was not carried out.
 const ATTEMPTS: u32 = 8;
@@ -106,7 +106,7 @@ impl Work<'_> {
                 match &trouble {
                     Trouble::Client(error) if is_leaderless(error) => {
                         if results.is_empty() {
-                            return Err(Failure::unavailable(error.to_string()));
+                            return Err(Failure::unavailable(error));
                         }
                         // The next ones would wait for a leader as long as this one.
                         results.error(&trouble.text(reads));
@@ -147,7 +147,7 @@ impl Work<'_> {
             failed += 1;
             match &trouble {
                 Trouble::Client(error) if is_leaderless(error) => {
-                    return Err(Failure::unavailable(error.to_string()));
+                    return Err(Failure::unavailable(error));
                 }
                 // Nothing takes effect before the end.
                 Trouble::Client(error) if self.again(error, !committing, failed) => continue,
@@ -245,10 +245,7 @@ impl Trouble {
                 "a query cannot write: use /db/execute or /db/request".to_owned()
             }
             Trouble::Client(error) if error.outcome() == Outcome::Unknown && !reads => {
-                format!(
-                    "{}; it may have been carried out all the same",
-                    explain(error)
-                )
+                explain(error) + "; it may have been carried out all the same"
             }
             Trouble::Client(error) => explain(error),
         }
@@ -262,7 +259,6 @@ pub(super) fn is_harmless(sql: &str, reads_only: bool) -> bool {
         "ALTER", "CREATE", "DELETE", "DROP", "INSERT", "REPLACE", "UPDATE",
     ];
     const LAST: [&str; 4] = ["ATTACH", "PRAGMA", "TEMP", "TEMPORARY"];
-    let is_in = |list: &[&str], word: &str| list.iter().any(|one| word.eq_ignore_ascii_case(one));
     let text = sql.trim_ascii_start();
     let end = text.find(|c: char| !c.is_ascii_alphabetic());
     let first = &text[..end.unwrap_or(text.len())];

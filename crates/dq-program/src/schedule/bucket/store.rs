@@ -82,10 +82,8 @@ fn read(stream: &mut impl BufRead) -> io::Result<Request> {
     let mut line = String::new();
     stream.read_line(&mut line)?;
     let mut words = line.split(' ').map(str::to_owned);
-    let (method, target) = (
-        words.next().unwrap_or_default(),
-        words.next().unwrap_or_default(),
-    );
+    let method = words.next().unwrap_or_default();
+    let target = words.next().unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((&target, ""));
     let (mut size, mut range) = (0, None);
     loop {
