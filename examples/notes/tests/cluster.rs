@@ -55,14 +55,8 @@ fn start(dir: &Path) -> Vec<Node> {
         process: Command::new(env!("CARGO_BIN_EXE_notes"))
             .arg("--dir")
             .arg(dir.join(index.to_string()))
-            .args([
-                "--address",
-                address,
-                "--peers",
-                &nodes.join(","),
-                "--http",
-                http,
-            ])
+            .args(["--address", address, "--peers", &nodes.join(",")])
+            .args(["--http", http])
             .spawn()
             .expect("it starts"),
         address: address.clone(),
@@ -150,17 +144,7 @@ fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
     let http = nodes[0].http.clone();
     thread::spawn(move || follow(&http, |notes| events.send(notes).is_err()));
 
-    let wait_for = |count| {
-        let began = Instant::now();
-        while notes().len() < count {
-            assert!(
-                began.elapsed() < PATIENCE,
-                "{} of {count} notes",
-                notes().len()
-            );
-            thread::sleep(Duration::from_millis(10));
-        }
-    };
+    let wait_for = |count| wait_until(&format!("{count} notes"), || notes().len() >= count);
     wait_for(NOTES);
     drop(leader);
     wait_for(notes().len() + NOTES);
@@ -171,11 +155,9 @@ fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
     let text = |row: &Row<'_>| row.get::<String>(0);
     let all = pool.query("SELECT text FROM note ORDER BY id DESC", (), text);
     let all = all.expect("another one leads");
-    let missing: Vec<String> = notes()
-        .into_iter()
-        .filter(|note| !all.contains(note))
-        .collect();
-    assert_eq!(missing, [""; 0], "acknowledged and lost");
+    let mut missing = notes();
+    missing.retain(|note| !all.contains(note));
+    assert!(missing.is_empty(), "acknowledged and lost: {missing:?}");
     // A browser that was there all the time shows the newest notes, and so does each new one.
     while seen.recv_timeout(PATIENCE).expect("events go on") != all[..100] {}
     for node in &nodes {
@@ -189,10 +171,8 @@ fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
         let body = json!({ "text": text, "version": version }).to_string();
         ask(&nodes[1].http, &format!("PUT /notes/{id}"), &body)
     };
-    assert_eq!(
-        change("changed").expect("it is the newest")["text"],
-        "changed"
-    );
+    let changed = change("changed").expect("it is the newest");
+    assert_eq!(changed["text"], "changed");
     assert_eq!(change("changed again"), None, "the version is old");
 }
 
