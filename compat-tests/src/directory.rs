@@ -1,4 +1,4 @@
-//! Data directories as a whole, with the reports of `dq-server check` and of a start.
+//! Data directories as a whole, with the reports of `dq-server check` and of a start. Functions panic if a step fails.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,18 +23,12 @@ pub fn names(dir: &Path) -> Vec<String> {
 }
 
 /// Returns all files of a directory.
-///
-/// # Panics
-/// If it cannot be read.
 pub fn files(dir: &Path) -> Files {
     let read = |name: String| (name.clone(), fs::read(dir.join(name)).expect("it is read"));
     names(dir).into_iter().map(read).collect()
 }
 
 /// Replaces all files of a directory by these.
-///
-/// # Panics
-/// If it cannot be written.
 pub fn restore(dir: &Path, content: &Files) {
     for name in files(dir).keys() {
         fs::remove_file(dir.join(name)).expect("it can be removed");
@@ -70,9 +64,6 @@ pub fn check_as(dir: &Path, as_node: Option<(u64, &str)>) -> (bool, String) {
 }
 
 /// As [`check_as`], for a server's directory and that server.
-///
-/// # Panics
-/// As there.
 pub fn check(server: &Server) -> (bool, String) {
     check_as(&server.data_dir(), None)
 }
@@ -86,17 +77,26 @@ pub fn is_refused(server: &mut Server, file: &str) -> String {
     let (starts, text) = check(server);
     assert!(!starts, "{text}");
     assert!(text.contains(file), "it names {file}: {text}");
-    let before = without_lock(files(&server.data_dir()));
+    let before = content(&server.data_dir());
     let refusal = server.start_again();
     let refusal = refusal.expect_err("it does not start").to_string();
     assert!(refusal.contains(file), "the log names {file}: {refusal}");
-    let after = without_lock(files(&server.data_dir()));
+    let after = content(&server.data_dir());
     assert!(before == after, "nothing was changed");
     refusal
 }
 
 /// Returns the files without the lock, which even a refused start may create.
-pub fn without_lock(mut files: Files) -> Files {
+pub fn content(dir: &Path) -> Files {
+    let mut files = files(dir);
     files.remove(LOCK_FILE);
     files
+}
+
+/// Returns the names of the snapshots' data files, the oldest first.
+pub fn snapshots(dir: &Path) -> Vec<String> {
+    let mut names = names(dir);
+    names.retain(|name| name.starts_with("snapshot-") && !name.ends_with(".meta"));
+    names.sort_by_key(|name| name.split('-').nth(2)?.parse::<u64>().ok());
+    names
 }

@@ -1,4 +1,6 @@
 //! Requests over HTTP, written out by hand: what is tested must not depend on a client's good manners.
+//!
+//! All functions panic if nothing listens at the address, or the answer is malformed.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -6,10 +8,18 @@ use std::net::TcpStream;
 use crate::kit::{self, add_voters, cluster};
 use crate::servers::{DEADLINE, Kind, Options, Server, free_address};
 
-/// Starts a server. Returns it with the address of its HTTP.
+/// The header of a request with JSON.
+pub const JSON: &str = "Content-Type: application/json";
+
+/// Starts a server with short timeouts. Returns it with the address of its HTTP.
 pub fn start(id: u64) -> (Server, String) {
+    start_with(Options::quick(id))
+}
+
+/// As [`start`], with these settings.
+pub fn start_with(options: Options) -> (Server, String) {
     let http = free_address().expect("a port");
-    let options = Options::quick(id).with(&["--http", &http]);
+    let options = options.with(&["--http", &http]);
     (kit::start(Kind::Ours, options), http)
 }
 
@@ -32,9 +42,6 @@ pub struct Answer {
 }
 
 /// Sends bytes, and returns all data until the other side closes.
-///
-/// # Panics
-/// If nothing listens there, or the answer is no text.
 #[track_caller]
 pub fn send(address: &str, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).expect("it listens");
@@ -43,9 +50,6 @@ pub fn send(address: &str, request: &[u8]) -> String {
 }
 
 /// As [`send`], on an open connection.
-///
-/// # Panics
-/// If the answer is no text.
 #[track_caller]
 pub fn talk(stream: &mut (impl Read + Write), request: &[u8]) -> String {
     // A client that is refused in the middle of its request may find the connection closed or reset.
@@ -65,9 +69,6 @@ pub fn request(method: &str, path: &str, headers: &[&str], body: &str) -> String
 }
 
 /// Takes an answer apart.
-///
-/// # Panics
-/// If it is none, or its length is wrong.
 #[track_caller]
 pub fn parse(answer: &str) -> Answer {
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
@@ -81,29 +82,41 @@ pub fn parse(answer: &str) -> Answer {
     }
 }
 
+/// Makes a request with these headers, and no others but those of [`request`].
+#[track_caller]
+pub fn ask(address: &str, method: &str, path: &str, headers: &[&str], body: &str) -> Answer {
+    let request = request(method, path, headers, body);
+    parse(&send(address, request.as_bytes()))
+}
+
 /// Gets a path, as a program that names the address as host.
-///
-/// # Panics
-/// As [`send`] and [`parse`].
 #[track_caller]
 pub fn get(address: &str, path: &str) -> Answer {
-    let host = format!("Host: {address}");
-    parse(&send(
-        address,
-        request("GET", path, &[&host], "").as_bytes(),
-    ))
+    ask(address, "GET", path, &[&format!("Host: {address}")], "")
 }
 
 /// Posts JSON.
-///
-/// # Panics
-/// As [`send`] and [`parse`].
 #[track_caller]
 pub fn post(address: &str, path: &str, json: &str) -> Answer {
     let host = format!("Host: {address}");
-    let headers = [&host, "Content-Type: application/json"];
-    parse(&send(
-        address,
-        request("POST", path, &headers, json).as_bytes(),
-    ))
+    ask(address, "POST", path, &[&host, JSON], json)
+}
+
+/// Returns a connection that has sent a request, whose answer is not read yet.
+#[track_caller]
+pub fn begin(address: &str, request: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(address).expect("it listens");
+    stream.set_read_timeout(Some(kit::PATIENCE)).expect("set");
+    stream.write_all(request.as_bytes()).expect("sent");
+    stream
+}
+
+/// Returns so many connections that have sent a text, unless the server had closed them to make room.
+pub fn crowd(address: &str, count: usize, text: &str) -> Vec<TcpStream> {
+    let connect = |_| {
+        let mut stream = TcpStream::connect(address).expect("it listens");
+        let _ = stream.write_all(text.as_bytes());
+        stream
+    };
+    (0..count).map(connect).collect()
 }

@@ -4,28 +4,77 @@
 
 use std::fmt::Debug;
 use std::io;
+use std::iter;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::{Cluster, Config, Done, Error, ErrorKind, MemStore, Outcome, Params, Pool, Role};
+use dq_client::{
+    Cluster, Config, Done, Error, ErrorKind, FromRow, MemStore, Outcome, Params, Pool, Role,
+};
 
 use crate::directory;
 use crate::program::Run;
-use crate::servers::{Kind, Options, Server};
+use crate::servers::{Kind, Options, Server, find_in_path_or_skip};
 
 /// Longest time for any step; far above the usual times.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Returns from a test if one of these kinds of servers is missing, with a message on stderr.
+/// What a test cannot run without: a kind of server, several of them, or a program by its name.
+pub trait Need {
+    /// Returns whether it is there; if not, reports on stderr that the test is skipped.
+    fn is_met(&self) -> bool;
+}
+
+impl Need for Kind {
+    fn is_met(&self) -> bool {
+        self.available_or_skip()
+    }
+}
+
+impl Need for [Kind] {
+    fn is_met(&self) -> bool {
+        self.iter().all(Kind::is_met)
+    }
+}
+
+impl Need for str {
+    fn is_met(&self) -> bool {
+        find_in_path_or_skip(self).is_some()
+    }
+}
+
+/// Returns from a test unless each [`Need`] is met.
 #[macro_export]
 macro_rules! needs {
-    ($($kind:expr),+) => {
-        if !($($kind.available_or_skip())&&+) {
+    ($($need:expr),+) => {{
+        use $crate::kit::Need as _;
+        if !($($need.is_met())&&+) {
             return;
         }
+    }};
+}
+
+/// Unwraps the result of a set-up, or returns from a test that the set-up has reported as skipped.
+#[macro_export]
+macro_rules! or_return {
+    ($option:expr) => {
+        match $option {
+            Some(value) => value,
+            None => return,
+        }
     };
+}
+
+/// Asserts that a text, or the text of an error, contains each of these parts.
+#[macro_export]
+macro_rules! assert_contains {
+    ($text:expr, $($part:expr),+ $(,)?) => {{
+        let text = $text.to_string();
+        $(assert!(text.contains($part), "{:?} is missing in: {text}", $part);)+
+    }};
 }
 
 /// Defines two tests for each scenario, a function of [`Kind`]: on a node of C dqlite, and on one of dq.
@@ -63,6 +112,19 @@ pub fn wait_for(limit: Duration, what: &str, mut holds: impl FnMut() -> bool) {
     retry(limit, || holds().then_some(()).ok_or(what));
 }
 
+/// Repeats `ask` until its answer is wanted, for at most `limit`. Returns that answer.
+#[track_caller]
+pub fn wait_until<T: Debug>(
+    limit: Duration,
+    mut ask: impl FnMut() -> T,
+    is_wanted: impl Fn(&T) -> bool,
+) -> T {
+    retry(limit, || match ask() {
+        answer if is_wanted(&answer) => Ok(answer),
+        answer => Err(answer),
+    })
+}
+
 /// Waits until a server's log contains a text, for at most `limit`.
 #[track_caller]
 pub fn wait_for_log(limit: Duration, server: &Server, text: &str) {
@@ -72,11 +134,60 @@ pub fn wait_for_log(limit: Duration, server: &Server, text: &str) {
     });
 }
 
+/// Tells other threads to stop, also if the test fails.
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Repeats each of `steps` on a thread of its own while `act` runs. Returns all their results.
+pub fn repeat_during<T: Send>(
+    steps: impl IntoIterator<Item = impl FnMut() -> T + Send>,
+    act: impl FnOnce(),
+) -> Vec<T> {
+    let stop = AtomicBool::new(false);
+    let goes_on = || !stop.load(Ordering::Relaxed);
+    thread::scope(|scope| {
+        let stop = StopOnDrop(&stop);
+        let mut threads = Vec::new();
+        for mut step in steps {
+            let results = iter::from_fn(move || goes_on().then(&mut step));
+            threads.push(scope.spawn(|| results.collect::<Vec<T>>()));
+        }
+        act();
+        drop(stop);
+        let results = threads.into_iter().map(|thread| thread.join());
+        results
+            .flat_map(|all| all.expect("no step fails"))
+            .collect()
+    })
+}
+
+/// Returns the time that `act` takes.
+pub fn time<T>(act: impl FnOnce() -> T) -> Duration {
+    let begin = Instant::now();
+    act();
+    begin.elapsed()
+}
+
 /// Returns the number in an environment variable.
 #[track_caller]
 pub fn setting(name: &str) -> Option<u64> {
     let number = std::env::var(name).ok()?.parse();
     Some(number.unwrap_or_else(|_| panic!("{name} is no number")))
+}
+
+/// Returns a command for the interpreter in `DQ_PYTHON`, which has this package.
+/// `None` without one, with a message on stderr.
+pub fn python(package: &str) -> Option<Command> {
+    let python = std::env::var_os("DQ_PYTHON");
+    if python.is_none() {
+        eprintln!("SKIPPED: DQ_PYTHON names no Python with {package}");
+    }
+    python.map(Command::new)
 }
 
 /// Starts a server. Node 1 leads when this returns.
@@ -89,12 +200,16 @@ pub fn start(kind: Kind, options: Options) -> Server {
     server
 }
 
+/// Starts a node of dq with these arguments, which leads a cluster of one.
+#[track_caller]
+pub fn single(arguments: &[&str]) -> Server {
+    start(Kind::Ours, Options::default().with(arguments))
+}
+
 /// Starts a node of dq with this id.
 #[track_caller]
 pub fn start_as(id: u64, options: &Options) -> Server {
-    let mut options = options.clone();
-    options.id = id;
-    start(Kind::Ours, options)
+    start(Kind::Ours, options.clone().id(id))
 }
 
 /// Starts the only voter of a cluster again, and waits until it leads.
@@ -114,18 +229,34 @@ pub fn node(kind: Kind) -> Option<Server> {
 /// Starts voters of these kinds, the first of which leads.
 #[track_caller]
 pub fn voters(kinds: &[Kind], options: &Options) -> Vec<Server> {
-    let start = |(id, kind): (u64, &Kind)| {
-        start(
-            *kind,
-            Options {
-                id,
-                ..options.clone()
-            },
-        )
-    };
+    let start = |(id, kind): (u64, &Kind)| start(*kind, options.clone().id(id));
     let servers: Vec<Server> = (1..).zip(kinds).map(start).collect();
     add_voters(&cluster(&servers), &servers[1..]);
     servers
+}
+
+/// Kills each of these servers.
+#[track_caller]
+pub fn kill_all(servers: &mut [Server]) {
+    for server in servers {
+        server.kill().expect("it can be killed");
+    }
+}
+
+/// Starts each of these servers again.
+#[track_caller]
+pub fn start_all(servers: &mut [Server]) {
+    for server in servers {
+        server.start_again().expect("it starts again");
+    }
+}
+
+/// Returns the position of the leader among these servers.
+#[track_caller]
+pub fn leader_of(servers: &[Server]) -> usize {
+    let leader = cluster(servers).leader().expect("there is a leader");
+    let leads = |server: &Server| server.address() == leader.address;
+    servers.iter().position(leads).expect("it is one of them")
 }
 
 /// Adds servers to a cluster, as voters.
@@ -186,6 +317,20 @@ pub fn sort(error: &Error) -> (ErrorKind, Outcome) {
     (error.kind(), error.outcome())
 }
 
+/// Returns kind and outcome of a call that has to fail.
+#[track_caller]
+pub fn failure<T: Debug>(result: Result<T, Error>) -> (ErrorKind, Outcome) {
+    sort(&result.expect_err("it fails"))
+}
+
+/// Returns the error of a call that has to fail with this code of SQLite.
+#[track_caller]
+pub fn fails_with<T: Debug>(code: i32, result: Result<T, Error>) -> Error {
+    let error = result.expect_err("it fails");
+    assert_eq!(error.sqlite_code(), Some(code), "{error}");
+    error
+}
+
 /// Statements that have to succeed.
 pub trait Sql {
     /// Runs statements without parameters.
@@ -199,6 +344,10 @@ pub trait Sql {
     /// Repeats statements until they succeed. Only for statements that may be done twice.
     #[track_caller]
     fn run_until_done(&self, sql: &str);
+
+    /// Returns the rows of a query.
+    #[track_caller]
+    fn rows<T: FromRow>(&self, sql: &str) -> Vec<T>;
 
     /// Returns the number in the only row of a query.
     #[track_caller]
@@ -223,17 +372,20 @@ impl Sql for Pool {
         retry(PATIENCE, || self.execute(sql, ()));
     }
 
+    fn rows<T: FromRow>(&self, sql: &str) -> Vec<T> {
+        let rows = self.query(sql, (), T::from_row);
+        rows.unwrap_or_else(|error| panic!("{sql}: {error}"))
+    }
+
     fn number(&self, sql: &str) -> i64 {
-        let rows = self.query(sql, (), |row| row.get(0));
-        match rows.unwrap_or_else(|error| panic!("{sql}: {error}"))[..] {
+        match self.rows(sql)[..] {
             [number] => number,
             ref rows => panic!("{sql}: {} rows", rows.len()),
         }
     }
 
     fn check_integrity(&self) {
-        let result = self.query("PRAGMA integrity_check", (), |row| row.get::<String>(0));
-        assert_eq!(result.expect("it runs"), ["ok"]);
+        assert_eq!(self.rows::<String>("PRAGMA integrity_check"), ["ok"]);
     }
 }
 

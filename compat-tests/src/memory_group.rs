@@ -21,23 +21,16 @@ impl MemoryGroup {
     /// # Panics
     /// When none can be made and `CI` is set.
     pub fn new_or_skip(bytes: u64) -> Option<MemoryGroup> {
-        match MemoryGroup::new(bytes) {
-            Ok(group) => Some(group),
-            Err(error) => {
-                skip(&format!("no control group for memory: {error}"));
-                None
-            }
-        }
+        let report = |error: &io::Error| skip(&format!("no control group for memory: {error}"));
+        MemoryGroup::new(bytes).inspect_err(report).ok()
     }
 
     fn new(bytes: u64) -> io::Result<MemoryGroup> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("dq-test-{}-{number}", std::process::id());
-        let (version_1, version_2) = (
-            Path::new("/sys/fs/cgroup/memory"),
-            Path::new("/sys/fs/cgroup"),
-        );
+        let version_1 = Path::new("/sys/fs/cgroup/memory");
+        let version_2 = Path::new("/sys/fs/cgroup");
         let is_version_2 = !version_1.is_dir();
         let (top, limit) = if is_version_2 {
             (version_2, "memory.max")

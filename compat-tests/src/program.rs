@@ -21,9 +21,16 @@ pub fn sqlite3(file: &Path, sql: &str) -> String {
 }
 
 pub trait Run {
+    /// Returns the exit status, stdout and stderr.
+    #[track_caller]
+    fn streams(&mut self) -> (Option<i32>, String, String);
+
     /// Returns the exit status, and stdout followed by stderr.
     #[track_caller]
-    fn ends(&mut self) -> (Option<i32>, String);
+    fn ends(&mut self) -> (Option<i32>, String) {
+        let (code, text, errors) = self.streams();
+        (code, text + &errors)
+    }
 
     /// Returns whether it has succeeded, and stdout followed by stderr.
     #[track_caller]
@@ -35,20 +42,32 @@ pub trait Run {
     /// Returns stdout. Panics if it fails.
     #[track_caller]
     fn succeeds(&mut self) -> String;
+
+    /// Checks that it succeeds, with this in stdout or stderr.
+    #[track_caller]
+    fn succeeds_with(&mut self, part: &str) {
+        let (succeeds, text) = self.outcome();
+        assert!(succeeds && text.contains(part), "{part:?}: {text}");
+    }
+
+    /// Checks that it fails, with this in stdout or stderr.
+    #[track_caller]
+    fn fails_with(&mut self, part: &str) {
+        let (succeeds, text) = self.outcome();
+        assert!(!succeeds && text.contains(part), "{part:?}: {text}");
+    }
 }
 
 impl Run for Command {
-    fn ends(&mut self) -> (Option<i32>, String) {
-        let output = self.output().expect("it starts");
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        (output.status.code(), text)
+    fn streams(&mut self) -> (Option<i32>, String, String) {
+        let ran = self.output().expect("it starts");
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        (ran.status.code(), text(&ran.stdout), text(&ran.stderr))
     }
 
     fn succeeds(&mut self) -> String {
-        let output = self.output().expect("it starts");
-        let [text, errors] = [&output.stdout, &output.stderr].map(|s| String::from_utf8_lossy(s));
-        let status = output.status;
-        assert!(status.success(), "{self:?}: {status}\n{text}{errors}");
-        text.into_owned()
+        let (code, text, errors) = self.streams();
+        assert_eq!(code, Some(0), "{self:?}\n{text}{errors}");
+        text
     }
 }

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use crate::kit;
 use crate::program::{Run, dq_server};
-use crate::servers::{Kind, Server, find_in_path};
+use crate::servers::{Server, find_in_path};
 
 /// The settings in a database's header that programs see.
 const SETTINGS: &str = "SELECT * FROM pragma_user_version, pragma_application_id";
@@ -109,6 +109,15 @@ pub fn check(backup: &Path, target: &Server, way: Way) {
     }
 }
 
+/// As [`check`], in both ways, into a new cluster.
+#[track_caller]
+pub fn check_both_ways(backup: &Path) {
+    let target = kit::single(&[]);
+    for way in [Way::Whole, Way::InParts] {
+        check(backup, &target, way);
+    }
+}
+
 /// Checks that the databases in a directory can be restored after a backup, if `DQ_CHECK_BACKUPS` is set.
 ///
 /// # Panics
@@ -127,10 +136,7 @@ pub fn check_directory(data: &Path) {
     let all = dir.path().join("all");
     let (succeeds, text) = dq_server(["backup", "--dir"]).args([data, &all]).outcome();
     if succeeds {
-        let target = Server::start_single(Kind::Ours).expect("starts");
-        for way in [Way::Whole, Way::InParts] {
-            check(&all, &target, way);
-        }
+        check_both_ways(&all);
     } else {
         assert!(is_excused(data, &all, &text), "backup --dir: {text}");
     }
@@ -145,8 +151,7 @@ fn is_excused(data: &Path, backup: &Path, message: &str) -> bool {
     if message.contains("damaged, and written as found") {
         let is_damaged = |file: &PathBuf| {
             let mut sqlite = Command::new("sqlite3");
-            let output = sqlite.arg(file).arg("PRAGMA integrity_check").output();
-            output.expect("it runs").stdout != b"ok\n"
+            sqlite.arg(file).arg("PRAGMA integrity_check").streams().1 != "ok\n"
         };
         return files(backup).values().any(is_damaged);
     }
@@ -166,8 +171,5 @@ pub fn check_all(server: &Server) {
     let dir = tempfile::tempdir().expect("a directory");
     let all = dir.path().join("all");
     back_up(server, &all);
-    let target = Server::start_single(Kind::Ours).expect("starts");
-    for way in [Way::Whole, Way::InParts] {
-        check(&all, &target, way);
-    }
+    check_both_ways(&all);
 }

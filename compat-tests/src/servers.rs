@@ -15,7 +15,7 @@
 //! - Dropping a `Server` kills the process and removes the directory.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -159,11 +159,39 @@ impl Default for Options {
 impl Options {
     /// Returns the settings of a node with short timeouts: an election takes some 300 ms.
     pub fn quick(id: u64) -> Options {
+        Options::default().id(id).latency_ms(20)
+    }
+
+    /// As [`Options::quick`], for a cluster whose leader assigns the roles.
+    pub fn with_roles(id: u64) -> Options {
         Options {
-            id,
-            latency_ms: Some(20),
-            ..Options::default()
+            arguments: Vec::new(),
+            ..Options::quick(id)
         }
+    }
+
+    pub fn id(self, id: u64) -> Options {
+        Options { id, ..self }
+    }
+
+    pub fn latency_ms(mut self, latency_ms: u32) -> Options {
+        self.latency_ms = Some(latency_ms);
+        self
+    }
+
+    pub fn parent_dir(mut self, dir: &Path) -> Options {
+        self.parent_dir = Some(dir.to_owned());
+        self
+    }
+
+    pub fn open_files_max(mut self, count: u32) -> Options {
+        self.open_files_max = Some(count);
+        self
+    }
+
+    pub fn tls(mut self, files: &tls::Files) -> Options {
+        self.tls = Some(files.clone());
+        self
     }
 
     /// Adds arguments for `dq-server`.
@@ -286,12 +314,8 @@ impl Server {
         if self.kind == Kind::Ours {
             command.arg("run");
         }
-        command.args([
-            "--id",
-            &self.options.id.to_string(),
-            "--address",
-            &self.address,
-        ]);
+        command.args(["--id", &self.options.id.to_string()]);
+        command.args(["--address", &self.address]);
         command.arg("--dir").arg(self.data_dir());
         if let Some(latency_ms) = self.options.latency_ms {
             command.args([latency, &latency_ms.to_string()]);
@@ -304,12 +328,7 @@ impl Server {
             Kind::Ours => &self.options.arguments,
         });
         command.args(self.options.tls.iter().flat_map(tls::Files::arguments));
-        command.envs(
-            self.options
-                .environment
-                .iter()
-                .map(|(name, value)| (name, value)),
-        );
+        command.envs(self.options.environment.iter().cloned());
         command
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -317,9 +336,7 @@ impl Server {
         self.child = Some(command.spawn().map_err(|error| {
             io::Error::new(error.kind(), format!("{}: {error}", program.display()))
         })?);
-        self.wait_until("it answers requests", |server| {
-            server.probe_leader().is_ok()
-        })
+        self.wait_for_answer()
     }
 
     /// Asks the node for the leader; returns an empty text if it knows none.
@@ -464,12 +481,7 @@ impl Server {
 
     /// Returns the process's output, over all starts.
     pub fn log(&self) -> String {
-        let mut bytes = Vec::new();
-        if let Ok(mut file) = File::open(self.log_path()) {
-            // A log that cannot be read to its end is shown in part.
-            let _ = file.read_to_end(&mut bytes);
-        }
-        String::from_utf8_lossy(&bytes).into_owned()
+        String::from_utf8_lossy(&fs::read(self.log_path()).unwrap_or_default()).into_owned()
     }
 
     fn log_path(&self) -> PathBuf {
@@ -481,26 +493,20 @@ impl Server {
     }
 
     fn process(&self) -> io::Result<Pid> {
-        let pid = self
-            .pid()
-            .ok_or_else(|| io::Error::other("the server does not run"))?;
-        let pid = i32::try_from(pid).map_err(|_| io::Error::other("process id out of range"))?;
-        Ok(Pid::from_raw(pid))
+        let pid = self.pid().map(|pid| Pid::from_raw(pid.cast_signed()));
+        pid.ok_or_else(|| io::Error::other("the server does not run"))
     }
 
-    fn wait_until(
-        &mut self,
-        what: &str,
-        mut holds: impl FnMut(&mut Server) -> bool,
-    ) -> io::Result<()> {
+    fn wait_for_answer(&mut self) -> io::Result<()> {
         let deadline = Instant::now() + self.options.deadline;
-        while !holds(self) {
+        while self.probe_leader().is_err() {
             if let Some(status) = self.exit_status()? {
                 self.child = None;
-                return Err(self.failure(&format!("ended with {status} before {what}")));
+                let what = format!("ended with {status} before it answers requests");
+                return Err(self.failure(&what));
             }
             if Instant::now() > deadline {
-                return Err(self.failure(&format!("timeout waiting until {what}")));
+                return Err(self.failure("timeout waiting until it answers requests"));
             }
             thread::sleep(POLL);
         }
@@ -557,12 +563,8 @@ fn ask_leader(mut stream: impl Read + Write) -> io::Result<String> {
     }
     let mut body = vec![0; words as usize * 8];
     stream.read_exact(&mut body)?;
-    let text: Vec<u8> = body[8..]
-        .iter()
-        .copied()
-        .take_while(|&byte| byte != 0)
-        .collect();
-    Ok(String::from_utf8_lossy(&text).into_owned())
+    let address = body[8..].split(|&byte| byte == 0).next();
+    Ok(String::from_utf8_lossy(address.unwrap_or_default()).into_owned())
 }
 
 /// Finds the program `name` along PATH.

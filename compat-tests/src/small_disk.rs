@@ -22,6 +22,15 @@ impl SmallDisk {
         mount(&["-t", "tmpfs", "-o", &options, "tmpfs"], &disk.0).then_some(disk)
     }
 
+    /// As [`SmallDisk::mount`]; reports that a test is skipped if that is not allowed.
+    pub fn mount_or_skip(size: &str) -> Option<SmallDisk> {
+        let disk = SmallDisk::mount(size);
+        if disk.is_none() {
+            crate::servers::skip("a file system cannot be mounted here");
+        }
+        disk
+    }
+
     /// Changes the size.
     ///
     /// # Panics

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use compat_tests::directory::names;
-use compat_tests::kit::{self, Sql, pool, voters, wait_for, wait_for_log};
-use compat_tests::needs;
-use compat_tests::program::{Run, dq_server};
-use compat_tests::servers::{self, DEADLINE, Kind, Options, Server};
+use compat_tests::kit::{self, Sql, pool, single, voters, wait_for, wait_for_log};
+use compat_tests::program::{Run, dq_server, sqlite3};
+use compat_tests::servers::{DEADLINE, Kind, Options, Server};
+use compat_tests::{assert_contains, needs, or_return};
 use tempfile::TempDir;
 
 /// A cluster, and a directory for its backups.
@@ -23,7 +23,7 @@ struct Setting {
 impl Setting {
     fn new() -> Option<Setting> {
         Kind::Ours.available_or_skip().then(|| Setting {
-            server: Server::start_single(Kind::Ours).expect("starts"),
+            server: single(&[]),
             dir: tempfile::tempdir().expect("a directory"),
         })
     }
@@ -32,60 +32,64 @@ impl Setting {
         self.dir.path().join(name)
     }
 
-    /// Runs a command of `dq-server` on the cluster and a file or directory. Returns the output.
+    /// Returns a command of `dq-server` for the cluster and a file or directory.
+    fn command(&self, arguments: &str, path: &Path) -> Command {
+        let mut command = dq_server(arguments.split(' '));
+        command.args(["--server", self.server.address()]).arg(path);
+        command
+    }
+
     #[track_caller]
-    fn run(&self, arguments: &str, path: &Path, succeeds: bool) -> String {
-        let (has_succeeded, text) = dq_server(arguments.split(' '))
-            .args(["--server", self.server.address()])
-            .arg(path)
-            .outcome();
-        assert_eq!(has_succeeded, succeeds, "{arguments}: {text}");
-        text
+    fn run(&self, arguments: &str, path: &Path) {
+        self.command(arguments, path).succeeds();
+    }
+
+    #[track_caller]
+    fn refuses(&self, arguments: &str, path: &Path, why: &str) {
+        self.command(arguments, path).fails_with(why);
     }
 
     fn execute(&self, database: &str, sql: &str) {
         pool([&self.server], database).run(sql);
     }
 
+    fn delete(&self, database: &str) {
+        self.execute(database, "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+    }
+
     fn number(&self, database: &str, sql: &str) -> i64 {
         pool([&self.server], database).number(sql)
+    }
+
+    /// Returns the number of rows in a table.
+    fn count(&self, database: &str, table: &str) -> i64 {
+        self.number(database, &format!("SELECT count(*) FROM {table}"))
     }
 }
 
 #[test]
 fn a_folder_of_all_databases_is_written_and_restored() {
-    let Some(cluster) = Setting::new() else {
-        return;
-    };
+    let cluster = or_return!(Setting::new());
     let folder = cluster.path("all");
-    cluster.run("backup", &folder, false);
+    cluster.refuses("backup", &folder, "");
     for (database, rows) in [("app.db", 3), ("odd/name", 5)] {
         let rows: Vec<String> = (0..rows).map(|row| format!("({row})")).collect();
-        let sql = format!(
-            "CREATE TABLE t (a); INSERT INTO t VALUES {}",
-            rows.join(",")
-        );
+        let rows = rows.join(",");
+        let sql = format!("CREATE TABLE t (a); INSERT INTO t VALUES {rows}");
         cluster.execute(database, &sql);
     }
     cluster.execute("deleted", "CREATE TABLE t (a)");
-    cluster.execute("deleted", "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
-    cluster.run("backup", &folder, true);
+    cluster.delete("deleted");
+    cluster.run("backup", &folder);
     assert_eq!(names(&folder), ["app.db", "odd%2Fname"]);
     assert_eq!(names(cluster.dir.path()), ["all"]);
-    let text = cluster.run("backup", &folder, false);
-    assert!(text.contains("exists already"), "{text}");
+    cluster.refuses("backup", &folder, "exists already");
     let file = cluster.path("one file");
-    cluster.run("backup --database app.db", &file, true);
-    assert!(
-        fs::read(&file)
-            .is_ok_and(|bytes| bytes == fs::read(folder.join("app.db")).expect("it is there"))
-    );
-    let text = cluster.run(
-        "backup --database absent --database app.db",
-        &cluster.path("two"),
-        false,
-    );
-    assert!(text.contains("absent"), "{text}");
+    cluster.run("backup --database app.db", &file);
+    let read = |file: &Path| fs::read(file).expect("it is there");
+    assert!(read(&file) == read(&folder.join("app.db")));
+    let both = "backup --database absent --database app.db";
+    cluster.refuses(both, &cluster.path("two"), "absent");
     assert_eq!(
         names(cluster.dir.path()),
         ["all", "one file"],
@@ -97,33 +101,25 @@ fn a_folder_of_all_databases_is_written_and_restored() {
         "app.db",
         "DELETE FROM t; CREATE TABLE later (a); CREATE VIEW v AS SELECT * FROM later",
     );
-    cluster.execute(
-        "odd/name",
-        "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT",
+    cluster.delete("odd/name");
+    cluster.refuses("restore", &folder, "\"app.db\" is not empty");
+    assert_eq!(cluster.count("odd/name", "sqlite_schema"), 0);
+    cluster.run("restore --replace", &folder);
+    assert_eq!(cluster.count("app.db", "t"), 3);
+    assert_eq!(cluster.count("app.db", "sqlite_schema"), 1);
+    assert_eq!(cluster.count("odd/name", "t"), 5);
+    cluster.run("restore --database copy", &file);
+    assert_eq!(cluster.count("copy", "t"), 3);
+    cluster.refuses(
+        "restore --database absent",
+        &folder,
+        "no database \"absent\"",
     );
-    let text = cluster.run("restore", &folder, false);
-    assert!(text.contains("\"app.db\" is not empty"), "{text}");
-    assert_eq!(
-        cluster.number("odd/name", "SELECT count(*) FROM sqlite_schema"),
-        0
-    );
-    cluster.run("restore --replace", &folder, true);
-    assert_eq!(cluster.number("app.db", "SELECT count(*) FROM t"), 3);
-    assert_eq!(
-        cluster.number("app.db", "SELECT count(*) FROM sqlite_schema"),
-        1
-    );
-    assert_eq!(cluster.number("odd/name", "SELECT count(*) FROM t"), 5);
-    cluster.run("restore --database copy", &file, true);
-    assert_eq!(cluster.number("copy", "SELECT count(*) FROM t"), 3);
-    let text = cluster.run("restore --database absent", &folder, false);
-    assert!(text.contains("no database \"absent\""), "{text}");
 
     // What follows the last page is no part of the database.
     let longer = cluster.path("longer");
-    let bytes = fs::read(&file).expect("it is there");
-    fs::write(&longer, [bytes, vec![0; 2 * 4096]].concat()).expect("written");
-    cluster.run("restore", &longer, true);
+    fs::write(&longer, [read(&file), vec![0; 2 * 4096]].concat()).expect("written");
+    cluster.run("restore", &longer);
     pool([&cluster.server], "longer").check_integrity();
 
     // A damaged file replaces nothing.
@@ -131,16 +127,17 @@ fn a_folder_of_all_databases_is_written_and_restored() {
     let end = bytes.len() - 4096;
     bytes[end..].fill(0xee);
     fs::write(&file, bytes).expect("written");
-    let text = cluster.run("restore --replace --database app.db", &file, false);
-    assert!(text.contains("nothing was replaced"), "{text}");
-    assert_eq!(cluster.number("app.db", "SELECT count(*) FROM t"), 3);
+    cluster.refuses(
+        "restore --replace --database app.db",
+        &file,
+        "nothing was replaced",
+    );
+    assert_eq!(cluster.count("app.db", "t"), 3);
 }
 
 #[test]
 fn a_large_database_is_restored_in_parts() {
-    let Some(cluster) = Setting::new() else {
-        return;
-    };
+    let cluster = or_return!(Setting::new());
     cluster.execute(
         "large",
         "CREATE TABLE t (a UNIQUE, b);
@@ -149,22 +146,19 @@ fn a_large_database_is_restored_in_parts() {
          CREATE TABLE u (a); INSERT INTO u VALUES (1), (NULL)",
     );
     let file = cluster.path("large");
-    cluster.run("backup --database large", &file, true);
-    cluster.run("restore --in-parts --database copy", &file, true);
-    assert_eq!(cluster.number("copy", "SELECT count(*) FROM t JOIN u"), 34);
+    cluster.run("backup --database large", &file);
+    cluster.run("restore --in-parts --database copy", &file);
+    assert_eq!(cluster.count("copy", "t JOIN u"), 34);
     // A late failure keeps the committed parts: here a row violates a constraint of its table.
-    let Some(sqlite3) = servers::find_in_path_or_skip("sqlite3") else {
-        return;
-    };
+    needs!("sqlite3");
     let damage = "PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE TABLE u (a NOT NULL)' \
                   WHERE name = 'u'";
-    Command::new(sqlite3).arg(&file).arg(damage).succeeds();
-    let text = cluster.run("restore --in-parts --database broken", &file, false);
-    let why = [
-        "NOT NULL constraint failed: u.a",
-        "what was loaded before stays",
-    ];
-    assert!(why.iter().all(|why| text.contains(why)), "{text}");
+    sqlite3(&file, damage);
+    let mut restore = cluster.command("restore --in-parts --database broken", &file);
+    let (succeeds, text) = restore.outcome();
+    assert!(!succeeds, "{text}");
+    assert_contains!(text, "NOT NULL constraint failed: u.a");
+    assert_contains!(text, "what was loaded before stays");
     assert_eq!(cluster.number("broken", "SELECT count(*) > 0 FROM t"), 1);
 }
 
@@ -182,21 +176,18 @@ fn backups(folder: &Path) -> Vec<(u64, String)> {
         .collect()
 }
 
+/// Returns the settings of a node that makes regular backups.
+fn schedule(folder: &Path, every: &str, keep: &str) -> Options {
+    let options = Options::quick(1).with(&["--backup-to", folder.to_str().expect("text")]);
+    options.with(&["--backup-every", every, "--backup-keep", keep])
+}
+
 #[test]
 fn the_next_leader_goes_on_with_the_backups() {
     needs!(Kind::Ours);
     let dir = tempfile::tempdir().expect("a directory");
     let folder = dir.path().join("backups");
-    let to = folder.to_str().expect("text");
-    let options = [
-        "--backup-to",
-        to,
-        "--backup-every",
-        "2s",
-        "--backup-keep",
-        "2",
-    ];
-    let mut servers = voters(&[Kind::Ours; 3], &Options::quick(1).with(&options));
+    let mut servers = voters(&[Kind::Ours; 3], &schedule(&folder, "2s", "2"));
     let pool = pool(&servers, "app");
     pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (1), (2)");
 
@@ -213,12 +204,9 @@ fn the_next_leader_goes_on_with_the_backups() {
     servers[0].kill().expect("killed");
     let mut seen = backups(&folder);
     wait_for(DEADLINE, "two more", || {
-        let new = backups(&folder);
-        seen.extend(
-            new.into_iter()
-                .filter(|backup| !seen.contains(backup))
-                .collect::<Vec<_>>(),
-        );
+        let mut new = backups(&folder);
+        new.retain(|backup| !seen.contains(backup));
+        seen.extend(new);
         seen.len() >= 3
     });
     // One at a time. A day may have ended in between.
@@ -238,18 +226,13 @@ fn the_next_leader_goes_on_with_the_backups() {
         server: kit::start(Kind::Ours, Options::quick(1)),
         dir,
     };
-    cluster.run("restore", &newest, true);
-    assert_eq!(cluster.number("app", "SELECT count(*) FROM t"), 2);
+    cluster.run("restore", &newest);
+    assert_eq!(cluster.count("app", "t"), 2);
 }
 
 /// Starts a cluster that backs up to a folder each second, with a database.
 fn scheduled(folder: &Path, keep: &str) -> Server {
-    let to = folder.to_str().expect("text");
-    let every = ["--backup-to", to, "--backup-every", "1s"];
-    let options = Options::quick(1)
-        .with(&every)
-        .with(&["--backup-keep", keep]);
-    let server = kit::start(Kind::Ours, options);
+    let server = kit::start(Kind::Ours, schedule(folder, "1s", keep));
     pool([&server], "app").run("CREATE TABLE t (a); INSERT INTO t VALUES (1), (2)");
     server
 }
@@ -271,14 +254,9 @@ fn backups_from_the_future_displace_no_new_ones() {
     let server = scheduled(dir.path(), "2");
     wait_for(DEADLINE, "three backups", || made(&server) >= 3);
     drop(server);
-    let backups: Vec<String> = backups(dir.path())
-        .into_iter()
-        .map(|(_, name)| name)
-        .collect();
-    assert!(
-        backups.len() >= 2 && backups.iter().all(|name| !name.starts_with("2091")),
-        "{backups:?}"
-    );
+    let backups = backups(dir.path());
+    let are_new = backups.iter().all(|(_, name)| !name.starts_with("2091"));
+    assert!(backups.len() >= 2 && are_new, "{backups:?}");
 }
 
 #[test]
@@ -294,7 +272,7 @@ fn a_folder_has_the_backups_of_one_cluster() {
     let before = made(&first);
     wait_for(DEADLINE, "two more", || made(&first) >= before + 2);
     assert_eq!(made(&second), 0);
-    assert!(second.log().contains("failed"), "{}", second.log());
+    assert_contains!(second.log(), "failed");
     drop((first, second));
     assert!(dir.path().join("2020-01-01T00-00-00Z").exists());
 
@@ -306,26 +284,24 @@ fn a_folder_has_the_backups_of_one_cluster() {
 
 #[test]
 fn what_is_not_complete_is_not_restored() {
-    let Some(cluster) = Setting::new() else {
-        return;
-    };
+    let cluster = or_return!(Setting::new());
     for database in ["a", "b"] {
         cluster.execute(database, "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
     }
     let all = cluster.path("all");
-    cluster.run("backup", &all, true);
+    cluster.run("backup", &all);
     let unfinished = cluster.path("all.unfinished");
     fs::rename(&all, &unfinished).expect("renamed");
-    let text = cluster.run("restore --replace", &unfinished, false);
-    assert!(text.contains("interrupted"), "{text}");
-    let text = cluster.run("restore --replace", cluster.dir.path(), false);
-    assert!(text.contains("is no backup"), "{text}");
+    cluster.refuses("restore --replace", &unfinished, "interrupted");
+    cluster.refuses("restore --replace", cluster.dir.path(), "is no backup");
     let newest = cluster.path("newest");
     std::os::unix::fs::symlink(&unfinished, &newest).expect("linked");
-    let text = cluster.run("restore --replace", &newest, false);
-    assert!(text.contains("interrupted"), "{text}");
-    let text = cluster.run("backup", &cluster.path("mine.unfinished"), false);
-    assert!(text.contains("choose another one"), "{text}");
+    cluster.refuses("restore --replace", &newest, "interrupted");
+    cluster.refuses(
+        "backup",
+        &cluster.path("mine.unfinished"),
+        "choose another one",
+    );
     fs::rename(&unfinished, &all).expect("renamed");
 
     // Copies that have ended early.
@@ -333,30 +309,27 @@ fn what_is_not_complete_is_not_restored() {
     let bytes = fs::read(&file).expect("it is there");
     for size in [0, 100, 4096, bytes.len() - 4096] {
         fs::write(&file, &bytes[..size]).expect("written");
-        cluster.run("restore --replace", &all, false);
-        assert_eq!(cluster.number("b", "SELECT count(*) FROM t"), 1, "{size}");
+        cluster.refuses("restore --replace", &all, "");
+        assert_eq!(cluster.count("b", "t"), 1, "{size}");
     }
     fs::write(&file, &bytes).expect("written");
-    cluster.run("restore --replace", &all, true);
+    cluster.run("restore --replace", &all);
 }
 
 #[test]
 fn a_database_that_is_deleted_meanwhile_ends_no_backup() {
-    let Some(cluster) = Setting::new() else {
-        return;
-    };
+    let cluster = or_return!(Setting::new());
     let fill = "CREATE TABLE t (a); INSERT INTO t VALUES (randomblob(30000000))";
     for database in ["a", "b", "c"] {
         cluster.execute(database, fill);
     }
     cluster.execute("z", "CREATE TABLE t (a)");
     let all = cluster.path("all");
-    let mut backup = dq_server(["backup", "--server", cluster.server.address()]);
-    let mut backup = backup.arg(&all).spawn().expect("it starts");
+    let mut backup = cluster.command("backup", &all).spawn().expect("it starts");
     wait_for(DEADLINE, "it has begun", || {
         cluster.path("all.unfinished").exists() || all.exists()
     });
-    cluster.execute("z", "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+    cluster.delete("z");
     assert!(backup.wait().expect("it ends").success());
     assert_eq!(names(&all)[..3], ["a", "b", "c"]);
 }
@@ -383,37 +356,32 @@ const UNUSUAL: [(&str, &[u8]); 6] = [
 
 #[test]
 fn a_sound_file_with_an_unusual_schema_is_no_damage() {
-    let (Some(cluster), Some(sqlite3)) = (Setting::new(), servers::find_in_path_or_skip("sqlite3"))
-    else {
-        return;
-    };
+    let cluster = or_return!(Setting::new());
+    needs!("sqlite3");
     let made = cluster.path("made");
     fs::create_dir(&made).expect("created");
     for (name, sql) in UNUSUAL {
-        Command::new(&sqlite3)
+        Command::new("sqlite3")
             .arg(made.join(name))
             .arg("CREATE TABLE t (a); INSERT INTO t VALUES ('1')")
             .arg(OsStr::from_bytes(sql))
             .succeeds();
     }
-    cluster.run("restore", &made, true);
+    cluster.run("restore", &made);
     let all = cluster.path("all");
-    let text = cluster.run("backup", &all, true);
-    assert!(text.contains("malformed inverted index"), "{text}");
-    cluster.run("restore --replace", &all, true);
+    let mut backup = cluster.command("backup", &all);
+    backup.succeeds_with("malformed inverted index");
+    cluster.run("restore --replace", &all);
     for (name, _) in UNUSUAL {
-        assert_eq!(
-            cluster.number(name, "SELECT max(rowid) FROM t"),
-            1,
-            "{name}"
-        );
+        let last = cluster.number(name, "SELECT max(rowid) FROM t");
+        assert_eq!(last, 1, "{name}");
         // Damage is found in them all the same: page 2 is the table's.
         let file = all.join(name);
         let mut bytes = fs::read(&file).expect("it is there");
         bytes[4096..2 * 4096].fill(0xee);
         fs::write(&file, bytes).expect("written");
-        cluster.run("restore --replace", &file, false);
+        cluster.refuses("restore --replace", &file, "");
         // SQL alone cannot make these again, as the check at a server's end would.
-        cluster.execute(name, "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+        cluster.delete(name);
     }
 }

@@ -6,7 +6,7 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use compat_tests::directory::{self, files};
+use compat_tests::directory::{self, files, names};
 use compat_tests::kit::{Sql, lead_again, pool};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Server};
@@ -30,26 +30,17 @@ fn rows_by_c(rows: i64) -> Server {
 
 /// Returns the name of the open segment with entries.
 fn open_in_use(dir: &Path) -> String {
-    let used = |(name, bytes): &(&String, &Vec<u8>)| {
-        name.starts_with("open-") && bytes.iter().any(|&byte| byte != 0)
-    };
-    let files = files(dir);
-    let found: Vec<_> = files
-        .iter()
-        .filter(used)
-        .map(|(name, _)| name.clone())
-        .collect();
-    assert_eq!(
-        found.len(),
-        1,
-        "one open segment is in use: {:?}",
-        files.keys()
-    );
-    found[0].clone()
+    let mut used = files(dir);
+    used.retain(|name, bytes| name.starts_with("open-") && bytes.iter().any(|&byte| byte != 0));
+    assert_eq!(used.len(), 1, "one is in use: {:?}", names(dir));
+    used.into_keys().collect()
 }
 
-fn starts_with_all_rows(server: &mut Server) {
-    starts_with(server, ROWS..=ROWS);
+/// Returns the names of the closed segments, ascending.
+fn closed_segments(dir: &Path) -> Vec<String> {
+    let mut names = names(dir);
+    names.retain(|name| name.len() == 33 && name.as_bytes()[16] == b'-');
+    names
 }
 
 fn starts_with(server: &mut Server, expected: RangeInclusive<i64>) {
@@ -66,7 +57,7 @@ fn starts_with(server: &mut Server, expected: RangeInclusive<i64>) {
 fn what_c_had_acknowledged_when_it_was_killed_is_there() {
     needs!(Kind::C, Kind::Ours);
     let mut server = rows_by_c(ROWS);
-    starts_with_all_rows(&mut server);
+    starts_with(&mut server, ROWS..=ROWS);
 }
 
 #[test]
@@ -75,14 +66,11 @@ fn garbage_behind_what_c_has_written_is_cut_off() {
     let mut server = rows_by_c(ROWS);
     let path = server.data_dir().join(open_in_use(&server.data_dir()));
     let mut bytes = fs::read(&path).expect("it can be read");
-    let end = bytes
-        .iter()
-        .rposition(|&byte| byte != 0)
-        .expect("it is in use");
-    let from = (end + 1).next_multiple_of(8) + 4096;
+    let end = bytes.iter().rposition(|&byte| byte != 0);
+    let from = (end.expect("it is in use") + 1).next_multiple_of(8) + 4096;
     bytes[from..from + 100].fill(0xa5);
     fs::write(&path, bytes).expect("it can be written");
-    starts_with_all_rows(&mut server);
+    starts_with(&mut server, ROWS..=ROWS);
 }
 
 #[test]
@@ -110,11 +98,7 @@ fn a_closed_segment_with_too_many_entries_is_refused() {
     server.stop().expect("C stops");
     server.change_kind(Kind::Ours).expect("it is down");
     let dir = server.data_dir();
-    let closed = |name: &String| name.len() == 33 && name.as_bytes()[16] == b'-';
-    let last = files(&dir)
-        .into_keys()
-        .rfind(closed)
-        .expect("a closed segment");
+    let last = closed_segments(&dir).pop().expect("a closed segment");
     let (first, end) = last.split_once('-').expect("it has two numbers");
     let (first, end): (u64, u64) = (first.parse().expect("one"), end.parse().expect("two"));
     assert!(end > first, "{last} has several entries");
@@ -127,14 +111,10 @@ fn a_closed_segment_with_too_many_entries_is_refused() {
 /// C dqlite takes a snapshot every 1024 entries.
 const ROWS_WITH_SNAPSHOT: i64 = 1100;
 
-/// Returns the index of a directory's snapshot, and its closed segments, ascending.
-fn snapshot_and_closed(dir: &Path) -> (u64, Vec<String>) {
-    let names: Vec<String> = files(dir).into_keys().collect();
+fn snapshot_index(dir: &Path) -> u64 {
     let index = |name: &String| name.strip_suffix(".meta")?.split('-').nth(2)?.parse().ok();
-    let snapshot = names.iter().filter_map(index).max();
-    let closed = |name: &&String| name.len() == 33 && name.as_bytes()[16] == b'-';
-    let closed = names.iter().filter(closed).cloned().collect();
-    (snapshot.expect("C has taken a snapshot"), closed)
+    let newest = names(dir).iter().filter_map(index).max();
+    newest.expect("C has taken a snapshot")
 }
 
 #[test]
@@ -142,7 +122,7 @@ fn ambiguous_entries_of_c_are_refused() {
     needs!(Kind::C, Kind::Ours);
     let mut server = rows_by_c(ROWS_WITH_SNAPSHOT);
     let dir = server.data_dir();
-    let (snapshot, closed) = snapshot_and_closed(&dir);
+    let (snapshot, closed) = (snapshot_index(&dir), closed_segments(&dir));
     let open = open_in_use(&dir);
     let whole = files(&dir);
     let last = |name: &String| name[17..].parse::<u64>().expect("an index");

@@ -6,18 +6,16 @@ use std::path::Path;
 use std::process::Command;
 
 use compat_tests::kit::{self, PATIENCE, start};
-use compat_tests::needs;
 use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Options, Server, find_in_path_or_skip};
 use compat_tests::tls::Files;
+use compat_tests::{needs, or_return};
 
-/// Runs a program in a directory. Returns whether it succeeds, and its output.
-fn run(program: &Path, dir: &Path, arguments: &str) -> (bool, String) {
+/// Returns a command that runs a program in a directory.
+fn command(program: &Path, dir: &Path, arguments: &str) -> Command {
     let mut command = Command::new(program);
+    command.args(arguments.split(' ')).current_dir(dir);
     command
-        .args(arguments.split(' '))
-        .current_dir(dir)
-        .outcome()
 }
 
 fn files(dir: &Path, name: &str) -> Files {
@@ -31,15 +29,12 @@ fn files(dir: &Path, name: &str) -> Files {
 #[test]
 fn a_cluster_runs_with_certificates_that_openssl_accepts() {
     needs!(Kind::Ours);
-    let Some(openssl) = find_in_path_or_skip("openssl") else {
-        return;
-    };
+    let openssl = or_return!(find_in_path_or_skip("openssl"));
     let program = Kind::Ours.program().expect("it is built");
     let folder = tempfile::tempdir().expect("a directory");
     let dir = folder.path();
-    let cert = |arguments: &str| run(&program, dir, &format!("cert {arguments}"));
-    let (done, text) = cert("node node1");
-    assert!(!done && text.contains("dq-server cert ca"), "{text}");
+    let cert = |arguments: &str| command(&program, dir, &format!("cert {arguments}"));
+    cert("node node1").fails_with("dq-server cert ca");
     for arguments in [
         "ca",
         "node node1 127.0.0.1 db1.example",
@@ -47,8 +42,7 @@ fn a_cluster_runs_with_certificates_that_openssl_accepts() {
         "node node3",
         "client app1 --days 7",
     ] {
-        let (done, text) = cert(arguments);
-        assert!(done, "{arguments}: {text}");
+        cert(arguments).succeeds();
     }
     for name in ["ca", "node1", "app1"] {
         let key = dir.join(format!("{name}.key"));
@@ -56,8 +50,7 @@ fn a_cluster_runs_with_certificates_that_openssl_accepts() {
         assert_eq!(mode & 0o777, 0o600, "{name}");
     }
     let before = fs::read(dir.join("ca.key")).expect("it is there");
-    let (done, text) = cert("ca");
-    assert!(!done && text.contains("ca.crt exists"), "{text}");
+    cert("ca").fails_with("ca.crt exists");
     assert!(fs::read(dir.join("ca.key")).expect("it is there") == before);
 
     for (arguments, accepted) in [
@@ -71,17 +64,12 @@ fn a_cluster_runs_with_certificates_that_openssl_accepts() {
         ("-verify_hostname dq app1.crt", true),
     ] {
         let verify = format!("verify -x509_strict -CAfile ca.crt {arguments}");
-        let (done, text) = run(&openssl, dir, &verify);
+        let (done, text) = command(&openssl, dir, &verify).outcome();
         assert_eq!(done, accepted, "{arguments}: {text}");
     }
 
     let node = |id: u64, more: &[&str]| {
-        let tls = Some(files(dir, &format!("node{id}")));
-        let options = Options {
-            tls,
-            arguments: Vec::new(),
-            ..Options::quick(id)
-        };
+        let options = Options::with_roles(id).tls(&files(dir, &format!("node{id}")));
         start(Kind::Ours, options.with(more))
     };
     let first = node(1, &[]);
@@ -90,8 +78,7 @@ fn a_cluster_runs_with_certificates_that_openssl_accepts() {
     let client = files(dir, "app1").arguments().join(" ");
     let status = format!("status --server {} {client}", first.address());
     kit::wait_for(PATIENCE, "three voters", || {
-        run(&program, dir, &status)
-            .1
-            .contains("1 more voter may fail.")
+        let (_, text) = command(&program, dir, &status).outcome();
+        text.contains("1 more voter may fail.")
     });
 }

@@ -2,30 +2,24 @@
 
 use std::time::{Duration, Instant};
 
-use compat_tests::kit;
 use compat_tests::servers::{Kind, Server};
-use dq_client::{AsyncPool, Config, Error, MemStore, RetryPolicy};
+use compat_tests::{kit, or_return};
+use dq_client::{AsyncPool, Config, Error, RetryPolicy};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 const NUMBERS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 
 async fn pool(server: &Server, size: usize) -> AsyncPool {
-    let store = MemStore::new([server.address()]);
-    let config = Config::new()
-        .pool_size(size)
-        .retry(RetryPolicy::attempts(50));
-    config
-        .connect_async(store, "test.db")
-        .await
-        .expect("connects")
+    let config = Config::new().pool_size(size);
+    let config = config.retry(RetryPolicy::attempts(50));
+    let pool = config.connect_async(kit::store([server]), "test.db");
+    pool.await.expect("connects")
 }
 
 #[tokio::test]
 async fn endless_queries_end_with_their_futures() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let pool = pool(&server, 1).await;
     for sql in ["SELECT i FROM n", "SELECT count(*) FROM n"] {
         let sql = format!("{NUMBERS} {sql}");
@@ -34,16 +28,10 @@ async fn endless_queries_end_with_their_futures() {
             .await
             .expect_err("it has no end");
         let start = Instant::now();
-        let one: i64 = pool
-            .query_one("SELECT 1", ())
-            .await
-            .expect("the only connection");
-        assert_eq!(one, 1);
-        assert!(
-            start.elapsed() < Duration::from_secs(5),
-            "{sql}: {:?}",
-            start.elapsed()
-        );
+        let one = pool.query_one::<i64>("SELECT 1", ()).await;
+        assert_eq!(one.expect("the only connection"), 1);
+        let took = start.elapsed();
+        assert!(took < Duration::from_secs(5), "{sql}: {took:?}");
     }
 }
 
@@ -52,19 +40,14 @@ async fn endless_queries_end_with_their_futures() {
 async fn cancelled_transactions_are_done_whole_or_not_at_all() {
     const TASKS: u64 = 8;
     const TRANSFERS: u64 = 25;
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let pool = pool(&server, 4).await;
-    pool.execute(
+    for sql in [
         "CREATE TABLE account (id INTEGER PRIMARY KEY, amount, moves)",
-        (),
-    )
-    .await
-    .expect("created");
-    pool.execute("INSERT INTO account VALUES (1, 0, 0), (2, 0, 0)", ())
-        .await
-        .expect("inserted");
+        "INSERT INTO account VALUES (1, 0, 0), (2, 0, 0)",
+    ] {
+        pool.execute(sql, ()).await.expect(sql);
+    }
     let mut tasks = JoinSet::new();
     for task in 0..TASKS {
         let pool = pool.clone();
@@ -106,12 +89,8 @@ async fn cancelled_transactions_are_done_whole_or_not_at_all() {
     );
     // No transaction still holds the write lock.
     let start = Instant::now();
-    pool.execute("DELETE FROM account", ())
-        .await
-        .expect("deleted");
-    assert!(
-        start.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        start.elapsed()
-    );
+    let deleted = pool.execute("DELETE FROM account", ()).await;
+    deleted.expect("deleted");
+    let took = start.elapsed();
+    assert!(took < Duration::from_secs(1), "{took:?}");
 }

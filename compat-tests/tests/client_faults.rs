@@ -11,11 +11,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::{PATIENCE, Sql, cluster, retry, setting, store, voters, wait_for};
+use compat_tests::kit::{
+    PATIENCE, Sql, StopOnDrop, cluster, retry, setting, store, voters, wait_for, within,
+};
 use compat_tests::needs;
 use compat_tests::rng::Rng;
 use compat_tests::servers::{Kind, Options, Server};
-use dq_client::{Config, Error, ErrorKind, Outcome, Pool, RetryPolicy, TxMode};
+use dq_client::{Error, ErrorKind, Outcome, Pool, RetryPolicy, TxMode};
 
 /// Number of clients, each with a pool.
 const CLIENTS: u64 = 6;
@@ -180,15 +182,6 @@ fn disturb(servers: &mut [Server], rng: &mut Rng, round: usize, progress: &dyn F
     progress();
 }
 
-/// Tells the clients to end, also if the test fails.
-struct End<'e>(&'e AtomicBool);
-
-impl Drop for End<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 #[test]
 fn what_the_client_says_about_a_write_is_true() {
     needs!(Kind::Ours);
@@ -196,9 +189,8 @@ fn what_the_client_says_about_a_write_is_true() {
     let seed = setting("DQ_FAULTS_SEED").unwrap_or(1);
     let mut servers = voters(&[Kind::Ours; 3], &Options::quick(1));
     let connect = |size| {
-        Config::new()
+        within(20)
             .pool_size(size)
-            .request_timeout(Some(Duration::from_secs(20)))
             .connect_lazy(store(&servers), "app")
     };
     let last = connect(1);
@@ -226,7 +218,7 @@ fn what_the_client_says_about_a_write_is_true() {
     };
     let outcomes = thread::scope(|scope| {
         let client = &client;
-        let end = End(&ends);
+        let end = StopOnDrop(&ends);
         let clients: Vec<_> = (0..)
             .zip(&pools)
             .map(|(number, pool)| scope.spawn(move || client(number, pool)))
@@ -258,9 +250,7 @@ fn what_the_client_says_about_a_write_is_true() {
 /// Compares the rows with what the clients were told.
 fn check(pool: &Pool, outcomes: &[(u64, Write, Outcome)]) {
     let mut found: BTreeMap<u64, Vec<i64>> = BTreeMap::new();
-    let sql = "SELECT token, part FROM t ORDER BY token, part";
-    let rows = pool.query(sql, (), |row| Ok((row.get(0)?, row.get(1)?)));
-    for (token, part) in rows.expect("read") {
+    for (token, part) in pool.rows("SELECT token, part FROM t ORDER BY token, part") {
         found.entry(token).or_default().push(part);
     }
     let mut counts = BTreeMap::new();

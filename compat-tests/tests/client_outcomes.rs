@@ -1,13 +1,12 @@
 //! What `dq-client` says about writes that go wrong, against one node of C dqlite or dq: `Ok` if the rows are there, and
 //! [`Outcome::NotDone`] if they are not.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use compat_tests::kit::{self, Sql, pool, sort};
-use compat_tests::on_both;
+use compat_tests::kit::{self, Sql, fails_with, failure, pool, repeat_during, sort};
 use compat_tests::servers::{Kind, Server};
+use compat_tests::{on_both, or_return};
 use dq_client::{
     AsyncPool, ErrorKind, FromRow, MigrateError, Migration, Outcome, Pool, RetryPolicy, Row, TxMode,
 };
@@ -45,15 +44,12 @@ fn check_enforced(pool: &Pool) {
     let connections = [(); 3].map(|()| pool.get().expect("a connection"));
     for mut connection in connections {
         let lost = connection.execute("INSERT INTO player VALUES ('c', 9)", ());
-        let error = lost.expect_err("there is no team 9");
-        assert_eq!(sort(&error), (ErrorKind::Constraint, Outcome::NotDone));
+        assert_eq!(failure(lost), (ErrorKind::Constraint, Outcome::NotDone));
     }
 }
 
 fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
-    let Some(server) = kit::node(kind) else {
-        return;
-    };
+    let server = or_return!(kit::node(kind));
     // As people adapt it to a migration that may not have statements for transactions.
     let bare = REBUILD
         .replace("BEGIN TRANSACTION;\n", "")
@@ -68,18 +64,14 @@ fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
     }
     let pool = pool([&server], "whole");
     let mut migrations = vec![migration("1_rebuild", REBUILD)];
-    assert_eq!(
-        pool.number("SELECT count(*) FROM pragma_table_info('team')"),
-        2
-    );
+    let columns = pool.number("SELECT count(*) FROM pragma_table_info('team')");
+    assert_eq!(columns, 2);
     check_enforced(&pool);
 
     // A team that players refer to is forgotten.
     let loses = REBUILD.replace("FROM team;", "FROM team WHERE id > 1;");
-    migrations.push(migration(
-        "2_loses",
-        &loses.replace("PRAGMA foreign_key_check;\n", ""),
-    ));
+    let loses = loses.replace("PRAGMA foreign_key_check;\n", "");
+    migrations.push(migration("2_loses", &loses));
     match pool.migrate(&migrations).expect_err("rows are lost") {
         MigrateError::Failed { name, error } => {
             assert_eq!(name, "2_loses");
@@ -95,9 +87,7 @@ fn rebuilding_a_table_keeps_the_rows_that_refer_to_it(kind: Kind) {
 
 #[test]
 fn a_migration_that_harms_what_it_does_not_name_is_refused() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let pool = teams(&server, "game");
     let first = migration("1_coach", "CREATE TABLE coach (name)");
     for (sql, why) in [
@@ -126,9 +116,7 @@ fn a_migration_that_harms_what_it_does_not_name_is_refused() {
 
 #[test]
 fn a_migration_waits_for_that_of_another_program() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let pool = teams(&server, "game");
     let mut other = pool.get().expect("a connection");
     let transaction = other.begin(TxMode::Immediate).expect("begun");
@@ -144,9 +132,7 @@ fn a_migration_waits_for_that_of_another_program() {
 
 #[test]
 fn a_pool_refuses_a_text_whose_writes_would_not_be_committed() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let pool = teams(&server, "game");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     for sql in [
@@ -155,10 +141,7 @@ fn a_pool_refuses_a_text_whose_writes_would_not_be_committed() {
     ] {
         let of_tasks = runtime.block_on(AsyncPool::from(pool.clone()).execute(sql, ()));
         for done in [pool.execute(sql, ()), of_tasks] {
-            assert_eq!(
-                sort(&done.expect_err(sql)),
-                (ErrorKind::Sql, Outcome::NotDone)
-            );
+            assert_eq!(failure(done), (ErrorKind::Sql, Outcome::NotDone));
         }
     }
     assert_eq!(pool.number("SELECT count(*) FROM player"), 2);
@@ -172,34 +155,27 @@ const NUMBERS: &str = "WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHE
 /// (C dqlite does not undo such a statement if its client has got rows.)
 #[test]
 fn a_write_that_fails_after_its_first_rows_is_an_error() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let pool = teams(&server, "game");
     pool.run("CREATE TABLE match (team INTEGER REFERENCES team DEFERRABLE INITIALLY DEFERRED)");
     let insert = format!("{NUMBERS} INSERT INTO match SELECT i FROM n RETURNING team");
     let first = |row: &Row<'_>| row.get::<i64>(0);
     let mut connection = pool.get().expect("a connection");
-    let mut errors = vec![
-        connection
-            .query_row(&insert, (), first)
-            .expect_err("it fails"),
-        connection
-            .query_optional::<i64>(&insert, ())
-            .expect_err("it fails"),
-        connection
-            .query(&insert, ())
-            .expect("rows")
-            .collect::<String>()
-            .expect_err("it fails"),
-        pool.query(&insert, (), String::from_row)
-            .expect_err("it fails"),
-    ];
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let of_tasks = runtime.block_on(AsyncPool::from(pool.clone()).query_one::<i64>(&insert, ()));
-    errors.push(of_tasks.expect_err("it fails"));
-    for error in errors {
-        assert_eq!(sort(&error), (ErrorKind::Constraint, Outcome::NotDone));
+    let of_tasks = AsyncPool::from(pool.clone());
+    for found in [
+        failure(connection.query_row(&insert, (), first)),
+        failure(connection.query_optional::<i64>(&insert, ())),
+        failure(
+            connection
+                .query(&insert, ())
+                .expect("rows")
+                .collect::<String>(),
+        ),
+        failure(pool.query(&insert, (), String::from_row)),
+        failure(runtime.block_on(of_tasks.query_one::<i64>(&insert, ()))),
+    ] {
+        assert_eq!(found, (ErrorKind::Constraint, Outcome::NotDone));
     }
     assert_eq!(pool.number("SELECT count(*) FROM match"), 0);
 
@@ -210,17 +186,13 @@ fn a_write_that_fails_after_its_first_rows_is_an_error() {
     assert_eq!(row, Some(1));
     let rows = connection.query(&insert, ()).expect("rows");
     drop(rows);
-    let error = connection
-        .query_row(&insert, (), String::from_row)
-        .expect_err("not a text");
-    assert_eq!(sort(&error), (ErrorKind::Type, Outcome::Done));
+    let text = connection.query_row(&insert, (), String::from_row);
+    assert_eq!(failure(text), (ErrorKind::Type, Outcome::Done));
     assert_eq!(pool.number("SELECT count(*) FROM match"), 6000);
 }
 
 fn a_transaction_that_sqlite_has_rolled_back_does_not_go_on(kind: Kind) {
-    let Some(server) = kit::node(kind) else {
-        return;
-    };
+    let server = or_return!(kit::node(kind));
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a UNIQUE)");
     pool.run("INSERT INTO t VALUES (1)");
@@ -261,39 +233,26 @@ fn a_transaction_that_sqlite_has_rolled_back_does_not_go_on(kind: Kind) {
 /// (C dqlite notices an INTERRUPT only afterwards.)
 #[test]
 fn a_query_without_rows_yet_can_be_interrupted() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let pool = pool([&server], "app");
     let mut connection = pool.get().expect("a connection");
     let handle = connection.interrupt_handle();
-    let has_ended = AtomicBool::new(false);
-    let counted = thread::scope(|scope| {
-        scope.spawn(|| {
-            while !has_ended.load(Ordering::Relaxed) {
-                handle.interrupt().expect("sent");
-                thread::sleep(Duration::from_millis(5));
-            }
-        });
+    let interrupt = || {
+        handle.interrupt().expect("sent");
+        thread::sleep(Duration::from_millis(5));
+    };
+    repeat_during([interrupt], || {
         let sql = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
-        let counted = connection.query_one::<i64>(sql, ());
-        has_ended.store(true, Ordering::Relaxed);
-        counted
+        fails_with(9, connection.query_one::<i64>(sql, ()));
     });
-    let error = counted.expect_err("there is no last number");
-    assert_eq!(error.sqlite_code(), Some(9), "{error}");
-    let one: i64 = connection
-        .query_one("SELECT 1", ())
-        .expect("the connection is still good");
-    assert_eq!(one, 1);
+    let one = connection.query_one::<i64>("SELECT 1", ());
+    assert_eq!(one.expect("the connection is still good"), 1);
 }
 
 /// (C dqlite sends the part before the NUL.)
 #[test]
 fn a_text_with_a_nul_is_read_as_bytes_only() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a TEXT, d DATE)");
     pool.run("INSERT INTO t VALUES ('a' || char(0) || 'b', 'a' || char(0))");

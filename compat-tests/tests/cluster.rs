@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use compat_tests::kit::{
-    PATIENCE, Sql, add_voters, cluster, pool_with, retry, start, start_as, store, voters, wait_for,
-    within,
+    PATIENCE, Sql, add_voters, cluster, fails_with, kill_all, leader_of, pool_with, repeat_during,
+    retry, start, start_all, start_as, voters, wait_for, wait_until, within,
 };
 use compat_tests::needs;
 use compat_tests::program::Run;
@@ -19,59 +19,36 @@ fn pool(servers: &[Server]) -> Pool {
 }
 
 /// Writes a row, in as many attempts as it takes until it is written, or may have been.
-fn write(pool: &Pool, token: i64, acked: &mut BTreeSet<i64>) {
+/// Returns its token if it was acknowledged.
+fn write(pool: &Pool, token: i64) -> Option<i64> {
     retry(PATIENCE, || {
         match pool.execute("INSERT INTO t VALUES (?)", (token,)) {
-            Ok(_) => {
-                acked.insert(token);
-                Ok(())
-            }
-            Err(error) if error.outcome() == Outcome::Unknown => Ok(()),
+            Ok(_) => Ok(Some(token)),
+            Err(error) if error.outcome() == Outcome::Unknown => Ok(None),
             Err(error) => Err(error),
         }
-    });
+    })
 }
 
 fn tokens(pool: &Pool) -> BTreeSet<i64> {
-    pool.query("SELECT token FROM t", (), |row| row.get(0))
-        .expect("it can be read")
-        .into_iter()
-        .collect()
-}
-
-fn leader_of(servers: &[Server]) -> usize {
-    let leader = cluster(servers).leader().expect("there is a leader");
-    servers
-        .iter()
-        .position(|server| server.address() == leader.address)
-        .expect("it is one of ours")
+    BTreeSet::from_iter(pool.rows("SELECT token FROM t"))
 }
 
 /// Writes, kills the leader, writes again and restarts it, round after round. No acknowledged row
 /// may be missing, and in the end all dq nodes have the same pages.
 fn leaders_die(kinds: &[Kind], rounds: usize) {
-    if !kinds.iter().all(|kind| kind.available_or_skip()) {
-        return;
-    }
+    needs!(kinds);
     let mut servers = voters(kinds, &Options::quick(1));
     let pool = pool(&servers);
     pool.run("CREATE TABLE t (token INTEGER PRIMARY KEY)");
     let mut acked = BTreeSet::new();
-    let mut token = 0;
+    let mut writes = (1..).map(|token| write(&pool, token));
     for round in 0..rounds {
-        for _ in 0..50 {
-            token += 1;
-            write(&pool, token, &mut acked);
-        }
+        acked.extend(writes.by_ref().take(50).flatten());
         let leader = leader_of(&servers);
         servers[leader].kill().expect("it can be killed");
-        for _ in 0..50 {
-            token += 1;
-            write(&pool, token, &mut acked);
-        }
-        servers[leader]
-            .start_again()
-            .expect("it starts after a crash");
+        acked.extend(writes.by_ref().take(50).flatten());
+        servers[leader].start_again().expect("it starts again");
         let lost: Vec<_> = acked.difference(&tokens(&pool)).copied().collect();
         assert!(lost.is_empty(), "round {round}: lost {lost:?}");
     }
@@ -104,30 +81,21 @@ fn each_node_serves_clients_that_only_read() {
     let writer = pool(&servers);
     writer.run("CREATE TABLE t (token INTEGER PRIMARY KEY)");
     // Each has one connection, to one node.
-    let nearby: Vec<Pool> = (servers.iter())
-        .map(|server| {
-            let config = Config::new().read_only().pool_size(1);
-            config
-                .connect(store([server]), "cluster")
-                .expect("it answers")
-        })
-        .collect();
+    let connect = |server| pool_with(Config::new().read_only().pool_size(1), [server], "cluster");
+    let nearby: Vec<Pool> = servers.iter().map(connect).collect();
     let mut acked = BTreeSet::new();
     for token in 0..60 {
-        write(&writer, token, &mut acked);
+        acked.extend(write(&writer, token));
         let reader = &nearby[token as usize % 3];
         assert!(tokens(reader).is_superset(&acked), "after {token}");
     }
     for reader in &nearby {
-        let refused = reader
-            .execute("DELETE FROM t", ())
-            .expect_err("it only reads");
-        assert_eq!(refused.sqlite_code(), Some(8), "{refused}");
+        fails_with(8, reader.execute("DELETE FROM t", ()));
         let mut session = reader.get().expect("it is there");
         session.execute_batch("BEGIN").expect("begun");
         let count = "SELECT count(*) FROM t";
         let before: i64 = session.query_one(count, ()).expect("read");
-        write(&writer, 1000 + before, &mut acked);
+        acked.extend(write(&writer, 1000 + before));
         let again: i64 = session.query_one(count, ()).expect("read");
         assert_eq!(again, before, "a transaction reads one moment");
         session.execute_batch("COMMIT").expect("ended");
@@ -140,7 +108,7 @@ fn each_node_serves_clients_that_only_read() {
     let other = (leader + 1) % 3;
     let mut session = nearby[other].get().expect("it is there");
     servers[leader].kill().expect("killed");
-    write(&writer, 2000, &mut acked);
+    acked.extend(write(&writer, 2000));
     let count = retry(PATIENCE, || {
         session.query_one::<i64>("SELECT count(*) FROM t", ())
     });
@@ -162,75 +130,57 @@ fn clients_learn_the_next_leader_during_a_transfer() {
     for _ in 0..10 {
         let before = leader_of(&servers);
         let after = &servers[(before + 1) % servers.len()];
-        let (asked, stop) = (AtomicBool::new(false), AtomicBool::new(false));
-        std::thread::scope(|scope| {
-            let asker = scope.spawn(|| {
-                let mut named = Vec::new();
-                while !stop.load(Ordering::SeqCst) {
-                    let since = Instant::now();
-                    let name = probe_leader(servers[before].address()).expect("it answers");
-                    asked.store(true, Ordering::SeqCst);
-                    named.push((name, since.elapsed()));
-                }
-                named
-            });
+        let asked = AtomicBool::new(false);
+        let ask = || {
+            let since = Instant::now();
+            let name = probe_leader(servers[before].address()).expect("it answers");
+            asked.store(true, Ordering::SeqCst);
+            (name, since.elapsed())
+        };
+        let named = repeat_during([ask], || {
             while !asked.load(Ordering::SeqCst) {
                 std::thread::yield_now();
             }
             let moved = cluster(&servers).transfer(Some(after.id()));
-            stop.store(true, Ordering::SeqCst);
-            let named = asker.join().expect("it does not panic");
             moved.expect("leadership can be moved");
-            for (name, took) in named {
-                assert!(
-                    !name.is_empty() || took >= ENOUGH,
-                    "told of no leader after {took:?}"
-                );
-            }
         });
+        for (name, took) in named {
+            assert!(
+                !name.is_empty() || took >= ENOUGH,
+                "told of no leader after {took:?}"
+            );
+        }
         after.wait_leader(after.address()).expect("it leads");
     }
 }
 
-fn wait_roles(cluster: &Cluster<'_>, want: &[(u64, Role)]) {
-    retry(PATIENCE, || {
-        let members = cluster.members().unwrap_or_default();
-        let now: Vec<(u64, Role)> = members.iter().map(|m| (m.id, m.role)).collect();
-        (now == want).then_some(()).ok_or(now)
+/// Waits until the members from 1 on have these roles.
+fn wait_roles(cluster: &Cluster<'_>, roles: [Role; 4]) {
+    let members = || cluster.members().unwrap_or_default();
+    wait_until(PATIENCE, members, |members| {
+        members.iter().map(|m| (m.id, m.role)).eq((1..).zip(roles))
     });
 }
 
 #[test]
 fn nodes_that_join_get_roles_and_a_dead_voter_is_replaced() {
     needs!(Kind::Ours);
-    let managed = |id| Options {
-        arguments: Vec::new(),
-        ..Options::quick(id)
-    };
-    let mut servers = vec![start(Kind::Ours, managed(1))];
+    let mut servers = vec![start(Kind::Ours, Options::with_roles(1))];
     let first = servers[0].address().to_owned();
     for id in 2..=4 {
-        servers.push(start(Kind::Ours, managed(id).with(&["--join", &first])));
+        let options = Options::with_roles(id).with(&["--join", &first]);
+        servers.push(start(Kind::Ours, options));
         // One after the other, so that the roles do not depend on the order of arrival.
         let cluster = cluster(&servers);
-        wait_for(PATIENCE, "the node joins", || {
-            cluster
-                .members()
-                .is_ok_and(|members| members.len() >= servers.len())
-        });
+        let count = || cluster.members().unwrap_or_default().len();
+        wait_for(PATIENCE, "the node joins", || count() >= servers.len());
     }
     let cluster = cluster(&servers);
     let (voter, standby) = (Role::Voter, Role::Standby);
-    wait_roles(
-        &cluster,
-        &[(1, voter), (2, voter), (3, voter), (4, standby)],
-    );
+    wait_roles(&cluster, [voter, voter, voter, standby]);
 
     servers[2].kill().expect("it can be killed");
-    wait_roles(
-        &cluster,
-        &[(1, voter), (2, voter), (3, Role::Spare), (4, voter)],
-    );
+    wait_roles(&cluster, [voter, voter, Role::Spare, voter]);
 
     // A clean stop transfers leadership, and the cluster continues.
     servers[0].stop().expect("it stops");
@@ -256,15 +206,11 @@ fn members_that_lag_too_far_get_a_snapshot() {
     // Nor to the last entry of this one when it died.
     servers[2].kill().expect("it can be killed");
     fill(1000);
-    servers[2].start_again().expect("it starts after a crash");
+    servers[2].start_again().expect("it starts again");
     wait_equal(&servers);
     // The received data is on their disks too.
-    for server in &mut servers {
-        server.kill().expect("it can be killed");
-    }
-    for server in &mut servers {
-        server.start_again().expect("it starts after a crash");
-    }
+    kill_all(&mut servers);
+    start_all(&mut servers);
     wait_equal(&servers);
     assert_eq!(pool.number("SELECT count(*) FROM t"), 240);
 }
@@ -282,9 +228,7 @@ fn a_member_that_was_away_catches_up_from_the_leaders_disk() {
     for token in 0..400 {
         pool.run_with("INSERT INTO t VALUES (?, randomblob(100000))", (token,));
     }
-    servers[away]
-        .start_again()
-        .expect("it starts after a crash");
+    servers[away].start_again().expect("it starts again");
     wait_equal(&servers);
     for server in &servers {
         let log = server.log();
@@ -310,50 +254,30 @@ fn wait_equal(servers: &[Server]) {
 /// Runs writers beside `act`, and then checks that no acknowledged row is missing.
 fn under_writers(servers: &mut Vec<Server>, act: impl FnOnce(&mut Vec<Server>)) {
     const WRITERS: i64 = 4;
-    let stop = AtomicBool::new(false);
     pool(servers).run("CREATE TABLE t (token INTEGER PRIMARY KEY)");
-    let acked = std::thread::scope(|scope| {
-        let writers: Vec<_> = (0..WRITERS)
-            .map(|writer| {
-                let (pool, stop) = (pool(servers), &stop);
-                scope.spawn(move || {
-                    let mut acked = BTreeSet::new();
-                    let mut token = writer;
-                    while !stop.load(Ordering::Relaxed) {
-                        token += WRITERS;
-                        write(&pool, token, &mut acked);
-                    }
-                    acked
-                })
-            })
-            .collect();
-        // The stock shell as well, a process for each row, without state from earlier rows.
-        let shell = find_in_path_or_skip("dqlite").map(|shell| {
-            let addresses: Vec<&str> = servers.iter().map(Server::address).collect();
-            let (addresses, stop) = (addresses.join(","), &stop);
-            scope.spawn(move || {
-                let mut acked = BTreeSet::new();
-                let mut token = -1;
-                while !stop.load(Ordering::Relaxed) {
-                    let insert = format!("INSERT INTO t VALUES ({token})");
-                    // It gives up by itself after some seconds without a leader.
-                    let arguments = ["-s", &addresses, "cluster", &insert];
-                    if Command::new(&shell).args(arguments).outcome().0 {
-                        acked.insert(token);
-                    }
-                    token -= 1;
-                }
-                acked
-            })
-        });
-        act(servers);
-        stop.store(true, Ordering::Relaxed);
-        let mut acked = BTreeSet::new();
-        for writer in writers.into_iter().chain(shell) {
-            acked.append(&mut writer.join().expect("no writer panicked"));
-        }
-        acked
-    });
+    let mut writers: Vec<Box<dyn FnMut() -> Option<i64> + Send>> = Vec::new();
+    for mut token in 0..WRITERS {
+        let pool = pool(servers);
+        writers.push(Box::new(move || {
+            token += WRITERS;
+            write(&pool, token)
+        }));
+    }
+    // The stock shell as well, a process for each row, without state from earlier rows.
+    if let Some(shell) = find_in_path_or_skip("dqlite") {
+        let addresses: Vec<&str> = servers.iter().map(Server::address).collect();
+        let (addresses, mut token) = (addresses.join(","), 0);
+        writers.push(Box::new(move || {
+            token -= 1;
+            let insert = format!("INSERT INTO t VALUES ({token})");
+            // It gives up by itself after some seconds without a leader.
+            let arguments = ["-s", &addresses, "cluster", &insert];
+            let (succeeds, _) = Command::new(&shell).args(arguments).outcome();
+            succeeds.then_some(token)
+        }));
+    }
+    let acked = repeat_during(writers, || act(servers));
+    let acked: BTreeSet<i64> = acked.into_iter().flatten().collect();
     assert!(!acked.is_empty());
     let lost: Vec<_> = acked.difference(&tokens(&pool(servers))).copied().collect();
     assert!(lost.is_empty(), "lost {lost:?}");
@@ -379,10 +303,7 @@ fn a_cluster_grows_to_seven_and_shrinks_to_one_under_writers() {
         }
     });
     let members = cluster(&servers).members().expect("they can be listed");
-    assert_eq!(
-        members.iter().map(|member| member.id).collect::<Vec<_>>(),
-        [7]
-    );
+    assert!(members.iter().map(|m| m.id).eq([7]), "{members:?}");
 }
 
 #[test]
@@ -391,12 +312,8 @@ fn paused_leaders_and_followers_lose_no_acknowledged_write() {
     let mut servers = voters(&[Kind::Ours; 3], &Options::quick(1));
     under_writers(&mut servers, |servers| {
         for round in 0..4 {
-            let leader = leader_of(servers);
-            let victim = if round % 2 == 0 {
-                leader
-            } else {
-                (leader + 1) % 3
-            };
+            // The leader and a follower in turn.
+            let victim = (leader_of(servers) + round % 2) % 3;
             servers[victim].pause().expect("it can be paused");
             // Well beyond the election timeout of 300 ms.
             std::thread::sleep(Duration::from_millis(1500));

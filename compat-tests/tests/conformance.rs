@@ -7,6 +7,7 @@ use std::time::Instant;
 use std::{env, fs, thread};
 
 use compat_tests::conformance::{Case, File, Runner};
+use compat_tests::directory::names;
 use compat_tests::needs;
 use compat_tests::servers::Kind;
 
@@ -15,19 +16,14 @@ const AT_ONCE: usize = 4;
 
 fn files() -> Vec<(PathBuf, File)> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("conformance");
-    let entries = fs::read_dir(dir).expect("the cases are there");
-    let paths = entries.map(|entry| entry.expect("it can be listed").path());
+    let paths = names(&dir).into_iter().map(|name| dir.join(name));
     let paths = paths.filter(|path| path.extension() == Some("txt".as_ref()));
     let read = |path: PathBuf| {
         let source = fs::read_to_string(&path).expect("it is text");
         let file = File::parse(&path.to_string_lossy(), &source);
         (path, file.unwrap_or_else(|error| panic!("{error}")))
     };
-    paths
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .map(read)
-        .collect()
+    paths.map(read).collect()
 }
 
 fn number(id: &str) -> u32 {
@@ -85,10 +81,8 @@ fn each_number_up_to_the_last_has_a_case_of_its_own() {
 
 #[test]
 fn c_dqlite_answers_as_the_cases_say() {
-    run_all(
-        Kind::C,
-        &env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned()),
-    );
+    let target = env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned());
+    run_all(Kind::C, &target);
 }
 
 #[test]

@@ -1,12 +1,11 @@
 //! A database that its own client has damaged: other databases work, nodes join, and an operator
 //! can delete it.
 
-use compat_tests::directory;
-use compat_tests::kit::{self, PATIENCE, Sql, check_log_is_cut, lead_again};
-use compat_tests::needs;
+use compat_tests::kit::{self, PATIENCE, Sql, check_log_is_cut, fails_with, lead_again};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Options, Server};
-use dq_client::{Cluster, Config, Error, MemStore, Pool, Role};
+use compat_tests::{assert_contains, directory, needs};
+use dq_client::{Cluster, Config, MemStore, Pool};
 
 const DELETE: &str = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
 
@@ -15,15 +14,8 @@ fn pool(server: &Server, database: &str) -> Pool {
 }
 
 fn options(id: u64) -> Options {
-    let options = Options {
-        id,
-        ..Options::default()
-    };
+    let options = Options::default().id(id);
     options.with(&["--snapshot-threshold=16", "--snapshot-trailing=16"])
-}
-
-fn start(kind: Kind, id: u64) -> Server {
-    kit::start(kind, options(id))
 }
 
 /// Writes to another database until the log begins behind all present entries.
@@ -40,17 +32,12 @@ fn write_until_cut(server: &Server) {
 
 /// Makes another node a voter, from a snapshot, and the leader.
 fn join_and_lead(leader: &Server, id: u64) -> Server {
-    let joiner = start(Kind::Ours, id);
+    let joiner = kit::start(Kind::Ours, options(id));
     let config = Config::new().request_timeout(Some(PATIENCE));
     let cluster = Cluster::new(config, MemStore::new([leader.address()]));
-    let added = cluster.add(id, joiner.address(), Role::Voter);
-    if let Err(error) = added {
-        panic!("node {id} does not join: {error}\n{}", joiner.log());
-    }
-    assert!(joiner.log().contains("arrived"), "{}", joiner.log());
-    cluster
-        .transfer(Some(id))
-        .expect("leadership is handed over");
+    kit::add_voters(&cluster, std::slice::from_ref(&joiner));
+    assert_contains!(joiner.log(), "arrived");
+    cluster.transfer(Some(id)).expect("transferred");
     joiner.wait_leader(joiner.address()).expect("it leads");
     joiner
 }
@@ -63,15 +50,12 @@ fn nodes_join_next_to_rows_that_break_their_own_table() {
     let options = options(1).with(&["--backup-to", to, "--backup-every", "1s"]);
     let first = kit::start(Kind::Ours, options);
     let mine = pool(&first, "mine");
-    mine.execute(
+    mine.run(
         "CREATE TABLE t (a CHECK (a > 0)); PRAGMA ignore_check_constraints = ON; \
          INSERT INTO t VALUES (-1); CREATE VIRTUAL TABLE words USING fts5 (text); \
          INSERT INTO words VALUES ('one'); UPDATE words_data SET block = zeroblob(9)",
-        (),
-    )
-    .expect("SQLite takes it");
-    let switch = mine.execute("PRAGMA writable_schema = ON", ());
-    assert_eq!(switch.unwrap_err().sqlite_code(), Some(23));
+    );
+    fails_with(23, mine.execute("PRAGMA writable_schema = ON", ()));
     write_until_cut(&first);
     // A backup with the damage counts as none.
     kit::wait_for_log(PATIENCE, &first, "these are damaged: \"mine\"");
@@ -85,7 +69,7 @@ fn nodes_join_next_to_rows_that_break_their_own_table() {
 fn a_broken_schema_is_named_joined_exported_and_deleted() {
     needs!(Kind::Ours, Kind::C);
     // A C dqlite node lets its client damage a database.
-    let mut first = start(Kind::C, 1);
+    let mut first = kit::start(Kind::C, options(1));
     let mine = pool(&first, "mine");
     mine.run("CREATE TABLE t (a)");
     let damage = "PRAGMA writable_schema = ON; UPDATE sqlite_schema SET rootpage = 1";
@@ -106,17 +90,14 @@ fn a_broken_schema_is_named_joined_exported_and_deleted() {
     let second = join_and_lead(&first, 2);
     assert!(named(&second), "{}", second.log());
     let mine = pool(&second, "mine");
-    let error: Error = mine.execute("INSERT INTO t VALUES (1)", ()).unwrap_err();
-    assert_eq!(
-        error.sqlite_code().map(|code| code & 0xff),
-        Some(11),
-        "{error}"
-    );
+    let error = mine.execute("INSERT INTO t VALUES (1)", ()).unwrap_err();
+    let code = error.sqlite_code().map(|code| code & 0xff);
+    assert_eq!(code, Some(11), "{error}");
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("mine");
     let export = ["export", "--server", second.address(), "--database", "mine"];
-    let (succeeds, text) = dq_server(export).arg("--out").arg(&file).outcome();
-    assert!(succeeds && text.contains("damaged"), "{text}");
+    let mut export = dq_server(export);
+    export.arg("--out").arg(&file).succeeds_with("damaged");
     assert!(std::fs::read(&file).is_ok_and(|bytes| bytes.starts_with(b"SQLite format 3")));
 
     mine.execute(DELETE, ()).expect("deleted");

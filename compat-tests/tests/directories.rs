@@ -3,14 +3,14 @@
 //! that are valid do start.
 
 use std::fs;
-use std::process::{Output, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use compat_tests::directory::{self, Files, check_as, files, restore, without_lock};
-use compat_tests::kit::{Sql, cluster, lead_again, pool, start, voters};
-use compat_tests::needs;
+use compat_tests::directory::{self, Files, check_as, files, restore};
+use compat_tests::kit::{Sql, cluster, lead_again, pool, single, voters};
 use compat_tests::program::dq_server;
 use compat_tests::servers::{DEADLINE, Kind, Options, Server, free_address};
+use compat_tests::{assert_contains, needs};
 
 const ROWS: i64 = 300;
 
@@ -26,8 +26,8 @@ fn fill(server: &Server) {
     }
 }
 
-/// Starts a node with another id and address on a server's directory. It has to end by itself.
-fn start_as(server: &Server, id: u64, address: &str) -> (Output, String) {
+/// Starts a node with another id and address on a server's directory. It has to fail by itself. Returns its last line.
+fn start_as(server: &Server, id: u64, address: &str) -> String {
     let mut child = dq_server(["run", "--id", &id.to_string()])
         .args(["--address", address, "--dir"])
         .arg(server.data_dir())
@@ -44,32 +44,31 @@ fn start_as(server: &Server, id: u64, address: &str) -> (Output, String) {
         std::thread::sleep(Duration::from_millis(10));
     }
     let output = child.wait_with_output().expect("it has ended");
-    let log = String::from_utf8_lossy(&output.stderr).into_owned();
-    (output, log)
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{log}");
+    log.lines().last().expect("it says something").to_owned()
 }
 
 /// Checks that a start as this node is refused with these words, as `check` predicts, and changes
 /// nothing.
 fn is_refused_as(server: &Server, id: u64, address: &str, words: &[&str]) {
     let dir = server.data_dir();
-    let before = without_lock(files(&dir));
+    let before = directory::content(&dir);
     let (starts, text) = check_as(&dir, Some((id, address)));
     assert!(!starts, "{text}");
-    let (output, log) = start_as(server, id, address);
-    assert_eq!(output.status.code(), Some(1), "{log}");
-    let last = log.lines().last().expect("it says something");
+    let last = start_as(server, id, address);
     for word in words {
-        assert!(text.contains(word), "check says {word:?}: {text}");
-        assert!(last.contains(word), "the last line says {word:?}: {log}");
+        assert_contains!(text, word);
+        assert_contains!(last, word);
     }
     assert!(last.contains(&*dir.to_string_lossy()), "{last}");
-    assert!(without_lock(files(&dir)) == before, "nothing was changed");
+    assert!(directory::content(&dir) == before, "nothing was changed");
 }
 
 #[test]
 fn another_nodes_directory_is_refused_and_left_alone() {
     needs!(Kind::Ours);
-    let mut server = Server::start_single(Kind::Ours).expect("starts");
+    let mut server = single(&[]);
     fill(&server);
     server.stop().expect("stops");
     let other = free_address().expect("a port");
@@ -121,56 +120,32 @@ fn a_node_that_was_removed_from_its_cluster_starts_all_the_same() {
 #[test]
 fn a_directory_in_use_is_refused_and_its_node_goes_on() {
     needs!(Kind::Ours);
-    let server = Server::start_single(Kind::Ours).expect("starts");
+    let server = single(&[]);
     fill(&server);
     let process = format!("process {}", server.pid().expect("it runs"));
     let other = free_address().expect("a port");
-    let before = without_lock(files(&server.data_dir()));
+    let before = directory::content(&server.data_dir());
     for id in [1, 5] {
-        let (output, log) = start_as(&server, id, &other);
-        assert_eq!(output.status.code(), Some(1), "{log}");
-        let last = log.lines().last().expect("it says something");
+        let last = start_as(&server, id, &other);
         let lock = server.data_dir().join("dqlite-lock");
-        for word in [&*lock.to_string_lossy(), &process, "stop that node"] {
-            assert!(last.contains(word), "the last line says {word:?}: {log}");
-        }
+        assert_contains!(last, &*lock.to_string_lossy(), &process, "stop that node");
     }
-    assert!(without_lock(files(&server.data_dir())) == before);
+    assert!(directory::content(&server.data_dir()) == before);
     let (_, text) = directory::check(&server);
     let locked = format!("dqlite-lock: locked by {process}");
-    assert!(text.contains(&locked), "{text}");
+    assert_contains!(text, &locked);
     assert_eq!(count(&server), ROWS);
-}
-
-/// Returns a stopped server whose directory has two snapshots, and a log that begins after the
-/// first entries.
-fn with_snapshots() -> (Server, Files) {
-    let arguments = ["--snapshot-threshold=50", "--snapshot-trailing=50"];
-    let mut server = start(Kind::Ours, Options::default().with(&arguments));
-    fill(&server);
-    server.stop().expect("stops");
-    let content = files(&server.data_dir());
-    (server, content)
-}
-
-fn snapshots(content: &Files) -> Vec<String> {
-    let is_snapshot = |name: &&String| name.starts_with("snapshot-") && !name.ends_with(".meta");
-    let mut names: Vec<String> = content.keys().filter(is_snapshot).cloned().collect();
-    let index = |name: &String| {
-        name.split('-')
-            .nth(2)
-            .map(|i| i.parse::<u64>().expect("index"))
-    };
-    names.sort_by_key(index);
-    names
 }
 
 #[test]
 fn damaged_snapshot_files_are_named_and_not_changed() {
     needs!(Kind::Ours);
-    let (mut server, content) = with_snapshots();
+    // Two snapshots, and a log that begins after the first entries.
+    let mut server = single(&["--snapshot-threshold=50", "--snapshot-trailing=50"]);
+    fill(&server);
+    server.stop().expect("stops");
     let dir = server.data_dir();
-    let names = snapshots(&content);
+    let (content, names) = (files(&dir), directory::snapshots(&dir));
     let [older @ .., newest] = &names[..] else {
         panic!("there is none");
     };
@@ -192,34 +167,15 @@ fn damaged_snapshot_files_are_named_and_not_changed() {
     };
     let size = content[newest].len();
     let all = and_older(&[newest.clone(), meta(newest)]);
+    let data = || newest.clone();
     let harms: Vec<(&str, Harm<'_>, String)> = vec![
-        (
-            "a bit of the data",
-            flip(newest.clone(), size / 2),
-            newest.clone(),
-        ),
-        (
-            "a bit of their checksum",
-            flip(newest.clone(), size - 1),
-            newest.clone(),
-        ),
-        (
-            "half of the data",
-            cut(newest.clone(), size / 2),
-            newest.clone(),
-        ),
-        (
-            "no data in the file",
-            cut(newest.clone(), 0),
-            newest.clone(),
-        ),
+        ("a bit of the data", flip(data(), size / 2), data()),
+        ("a bit of their checksum", flip(data(), size - 1), data()),
+        ("half of the data", cut(data(), size / 2), data()),
+        ("no data in the file", cut(data(), 0), data()),
         ("a bit of the members", flip(meta(newest), 40), meta(newest)),
         ("half of the members", cut(meta(newest), 30), meta(newest)),
-        (
-            "all snapshots",
-            lose(all),
-            "is a snapshot missing?".to_owned(),
-        ),
+        ("all snapshots", lose(all), "is a snapshot missing?".into()),
         (
             "members of the newest, and all of the older",
             lose(and_older(&[meta(newest)])),
@@ -227,7 +183,7 @@ fn damaged_snapshot_files_are_named_and_not_changed() {
         ),
         (
             "data of the newest, and all of the older",
-            lose(and_older(std::slice::from_ref(newest))),
+            lose(and_older(&[data()])),
             format!("lost a file: {} is alone", meta(newest)),
         ),
     ];
@@ -237,8 +193,7 @@ fn damaged_snapshot_files_are_named_and_not_changed() {
         restore(&dir, &harmed);
         println!("{what}");
         let refusal = directory::is_refused(&mut server, &says);
-        assert!(refusal.contains("needs a backup"), "{what}: {refusal}");
-        assert!(refusal.contains("nothing was changed"), "{what}: {refusal}");
+        assert_contains!(refusal, "needs a backup", "nothing was changed");
     }
     // The older one is only for followers: its damage prevents no start.
     for lost in [&older[..1], &older[1..2], &older[..]] {

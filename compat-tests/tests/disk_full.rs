@@ -4,9 +4,10 @@
 use std::process::Command;
 use std::time::Instant;
 
-use compat_tests::kit::{PATIENCE, Sql, lead_again, pool_with, retry, start, within};
+use compat_tests::kit::{PATIENCE, Sql, fails_with, lead_again, pool_with, retry, start, within};
+use compat_tests::or_return;
 use compat_tests::program::{Run, dq_server};
-use compat_tests::servers::{Kind, Options, Server, skip};
+use compat_tests::servers::{Kind, Options, Server};
 use compat_tests::small_disk::{SmallDisk, fill};
 use dq_client::{Pool, RetryPolicy};
 
@@ -15,35 +16,24 @@ fn pool(server: &Server) -> Pool {
 }
 
 /// Starts a node on a file system of its own; `None` if none can be mounted.
-fn on_small_disk() -> Option<(SmallDisk, Server)> {
-    on_small_disk_with(&[])
-}
-
-fn on_small_disk_with(arguments: &[&str]) -> Option<(SmallDisk, Server)> {
+fn on_small_disk(arguments: &[&str]) -> Option<(SmallDisk, Server)> {
     if !Kind::Ours.available_or_skip() {
         return None;
     }
-    let Some(small) = SmallDisk::mount("64m") else {
-        skip("a file system cannot be mounted here");
-        return None;
-    };
-    let mut options = Options::default().with(arguments);
-    options.parent_dir = Some(small.path().to_owned());
+    let small = SmallDisk::mount_or_skip("64m")?;
+    let options = Options::default().with(arguments).parent_dir(small.path());
     let server = start(Kind::Ours, options);
     pool(&server).run("CREATE TABLE t (a)");
     Some((small, server))
 }
 
 fn rows(server: &Server) -> Vec<i64> {
-    let rows = pool(server).query("SELECT a FROM t", (), |row| row.get(0));
-    rows.expect("reads are served")
+    pool(server).rows("SELECT a FROM t")
 }
 
 #[test]
 fn a_start_on_a_full_disk_serves_reads() {
-    let Some((small, mut server)) = on_small_disk() else {
-        return;
-    };
+    let (small, mut server) = or_return!(on_small_disk(&[]));
     pool(&server).run("INSERT INTO t VALUES (7)");
     let ballast = |name: &str| small.path().join(name);
     // A clean stop leaves no prepared segments, and a killed node leaves no reserve.
@@ -55,9 +45,7 @@ fn a_start_on_a_full_disk_serves_reads() {
         fill(&ballast(&start.to_string()));
         lead_again(&mut server);
         assert_eq!(rows(&server), [7], "start {start}");
-        let refusal = pool(&server).execute("INSERT INTO t VALUES (8)", ());
-        let refusal = refusal.expect_err("there is no space");
-        assert_eq!(refusal.sqlite_code(), Some(13), "{refusal}");
+        fails_with(13, pool(&server).execute("INSERT INTO t VALUES (8)", ()));
     }
     for start in 0..4 {
         std::fs::remove_file(ballast(&start.to_string())).expect("it can be removed");
@@ -71,24 +59,19 @@ fn a_start_on_a_full_disk_serves_reads() {
 
 #[test]
 fn pages_beyond_memory_on_a_full_disk_harm_nothing() {
-    let Some((_small, server)) = on_small_disk_with(&["--memory", "1M"]) else {
-        return;
-    };
+    let (_small, server) = or_return!(on_small_disk(&["--memory", "1M"]));
     let pool = pool(&server);
     let insert = "INSERT INTO t VALUES (randomblob(200000))";
     let refusal = (1..).find_map(|_| pool.execute(insert, ()).err());
     let refusal = refusal.expect("the disk ends");
     assert_eq!(refusal.sqlite_code(), Some(13), "{refusal}");
-    let sizes = pool.query("SELECT length(a) FROM t", (), |row| row.get(0));
-    let sizes: Vec<i64> = sizes.expect("reads are served");
+    let sizes: Vec<i64> = pool.rows("SELECT length(a) FROM t");
     assert!(sizes.len() > 50 && sizes.iter().all(|size| *size == 200_000));
 }
 
 #[test]
 fn a_read_only_directory_can_be_checked_and_exported() {
-    let Some((small, mut server)) = on_small_disk() else {
-        return;
-    };
+    let (small, mut server) = or_return!(on_small_disk(&[]));
     server.stop().expect("stops");
     let mut mount = Command::new("mount");
     mount
@@ -108,9 +91,7 @@ fn a_read_only_directory_can_be_checked_and_exported() {
 
 #[test]
 fn a_full_disk_refuses_writes_and_serves_reads() {
-    let Some((small, server)) = on_small_disk() else {
-        return;
-    };
+    let (small, server) = or_return!(on_small_disk(&[]));
     let pool = pool(&server);
     let ballast = small.path().join("ballast");
     fill(&ballast);

@@ -3,10 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use compat_tests::kit::{Sql, lead_again, pool_with};
+use compat_tests::kit::{Sql, lead_again, pool_with, repeat_during, single};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Server};
 use dq_client::{Config, Outcome, Pool, RetryPolicy};
@@ -25,53 +24,48 @@ fn pool_within(server: &Server, timeout: Duration) -> Pool {
     pool_with(config.retry(RetryPolicy::never()), [server], "durable")
 }
 
-/// Inserts pairs, each in a transaction of its own, and records the acknowledged ones, and those
-/// with an unknown outcome.
-fn write(pool: &Pool, writer: i64, until: &AtomicBool, acked: &Mutex<BTreeSet<i64>>) {
-    let mut token = writer;
-    while !until.load(Ordering::Relaxed) {
-        token += WRITERS;
-        let done = pool.transaction(RetryPolicy::never(), |tx| {
-            tx.execute("INSERT INTO left_half VALUES (?)", (token,))?;
-            tx.execute("INSERT INTO right_half VALUES (?)", (token,))?;
-            Ok(())
-        });
-        match done {
-            Ok(()) => {
-                acked.lock().expect("no writer panicked").insert(token);
-            }
-            Err(error) if error.outcome() == Outcome::Done => panic!("{error}"),
-            // Do not spin while the server is down.
-            Err(_) => std::thread::sleep(Duration::from_millis(5)),
+/// Inserts a pair in a transaction of its own, and records it if it is acknowledged.
+fn write(pool: &Pool, token: i64, acked: &Mutex<BTreeSet<i64>>) {
+    let done = pool.transaction(RetryPolicy::never(), |tx| {
+        tx.execute("INSERT INTO left_half VALUES (?)", (token,))?;
+        tx.execute("INSERT INTO right_half VALUES (?)", (token,))
+    });
+    match done {
+        Ok(_) => {
+            acked.lock().expect("no writer panicked").insert(token);
         }
+        Err(error) if error.outcome() == Outcome::Done => panic!("{error}"),
+        // Do not spin while the server is down.
+        Err(_) => std::thread::sleep(Duration::from_millis(5)),
     }
 }
 
 #[test]
 fn a_kill_under_load_loses_no_acknowledged_write() {
     needs!(Kind::Ours);
-    let mut server = Server::start_single(Kind::Ours).expect("the server starts");
+    let mut server = single(&[]);
     let setup = pool(&server);
     setup.run("CREATE TABLE left_half (token INTEGER PRIMARY KEY)");
     setup.run("CREATE TABLE right_half (token INTEGER PRIMARY KEY)");
     let acked = Mutex::new(BTreeSet::new());
     for round in 0..KILLS {
-        let stop = AtomicBool::new(false);
         let before = acked.lock().expect("no writer panicked").len();
-        std::thread::scope(|scope| {
-            for writer in 0..WRITERS {
-                // Each round waits for this long: the writers look for a server that was killed.
-                let pool = pool_within(&server, Duration::from_secs(2));
-                let (stop, acked) = (&stop, &acked);
-                let first = writer + (round as i64 + 1) * 10_000_000 * WRITERS;
-                scope.spawn(move || write(&pool, first, stop, acked));
+        let writer = |writer: i64| {
+            // Each round waits for this long: the writers look for a server that was killed.
+            let (pool, acked) = (pool_within(&server, Duration::from_secs(2)), &acked);
+            let mut token = writer + (round as i64 + 1) * 10_000_000 * WRITERS;
+            move || {
+                token += WRITERS;
+                write(&pool, token, acked);
             }
+        };
+        let writers: Vec<_> = (0..WRITERS).map(writer).collect();
+        repeat_during(writers, || {
             // Each round makes some progress, however slow the machine is.
             while acked.lock().expect("no writer panicked").len() < before + 50 {
                 std::thread::sleep(Duration::from_millis(2));
             }
             server.kill().expect("it can be killed");
-            stop.store(true, Ordering::Relaxed);
         });
         server.start_again().expect("it starts after a crash");
         let check = pool(&server);
@@ -86,20 +80,12 @@ fn a_kill_under_load_loses_no_acknowledged_write() {
 }
 
 fn tokens(pool: &Pool, table: &str) -> BTreeSet<i64> {
-    pool.query(&format!("SELECT token FROM {table}"), (), |row| row.get(0))
-        .expect("the table can be read")
-        .into_iter()
-        .collect()
+    BTreeSet::from_iter(pool.rows(&format!("SELECT token FROM {table}")))
 }
 
 /// Returns the whole content of the database, in a form that C dqlite and dq agree on.
 fn content(pool: &Pool) -> Vec<(i64, i64, String)> {
-    pool.query(
-        "SELECT id, length(body), name FROM item ORDER BY id",
-        (),
-        |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)),
-    )
-    .expect("the table can be read")
+    pool.rows("SELECT id, length(body), name FROM item ORDER BY id")
 }
 
 fn write_items(pool: &Pool, from: i64, count: i64) {
@@ -136,11 +122,7 @@ fn exchange(first: Kind, second: Kind, writes: i64) {
         server.change_kind(kind).expect("it does not run");
         lead_again(&mut server);
         let pool = pool(&server);
-        assert_eq!(
-            content(&pool),
-            before,
-            "round {round}: {kind:?} reads what was written"
-        );
+        assert_eq!(content(&pool), before, "round {round}, {kind:?}");
         pool.check_integrity();
     }
 }

@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use compat_tests::kit::{PATIENCE, Sql, lead_again, pool_with, retry, start, wait_for, within};
+use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::{assert_contains, needs, or_return};
 use dq_client::{Pool, RetryPolicy};
 use dq_vfs::{Access, Db, Page, Step, TempStore, Version, Vfs, Write, limit_page_memory};
 
@@ -46,6 +48,13 @@ fn path(path: &Path) -> &str {
 }
 
 impl ThinDisk {
+    fn new_or_skip() -> Option<ThinDisk> {
+        // A machine for CI may have no loop devices.
+        let report =
+            |why: &io::Error| eprintln!("SKIPPED: no disk can be made to fail here: {why}");
+        ThinDisk::new().inspect_err(report).ok()
+    }
+
     fn new() -> io::Result<ThinDisk> {
         let base = tempfile::Builder::new().prefix("dq-thin-").tempdir()?;
         let mut disk = ThinDisk {
@@ -154,19 +163,9 @@ fn insert(server: &Server, acknowledged: &mut Vec<i64>, count: usize, size: u32)
 
 #[test]
 fn what_follows_a_failed_sync_and_a_restart_is_durable() {
-    if !Kind::Ours.available_or_skip() {
-        return;
-    }
-    let disk = match ThinDisk::new() {
-        Ok(disk) => disk,
-        // A machine for CI may have no loop devices.
-        Err(why) => return eprintln!("SKIPPED: no disk can be made to fail here: {why}"),
-    };
-    let options = Options {
-        parent_dir: Some(disk.data.clone()),
-        ..Options::default()
-    };
-    let mut server = start(Kind::Ours, options);
+    needs!(Kind::Ours);
+    let disk = or_return!(ThinDisk::new_or_skip());
+    let mut server = start(Kind::Ours, Options::default().parent_dir(&disk.data));
     pool(&server).run("CREATE TABLE t (n, content)");
     let mut acknowledged = Vec::new();
     insert(&server, &mut acknowledged, 5, 100);
@@ -191,8 +190,7 @@ fn what_follows_a_failed_sync_and_a_restart_is_durable() {
     server.kill().expect("killed");
     disk.mount_again();
     lead_again(&mut server);
-    let rows = pool(&server).query("SELECT n FROM t ORDER BY n", (), |row| row.get(0));
-    let rows: Vec<i64> = rows.expect("reads are served");
+    let rows: Vec<i64> = pool(&server).rows("SELECT n FROM t ORDER BY n");
     assert_eq!(rows, acknowledged);
 }
 
@@ -204,17 +202,13 @@ fn a_process_whose_pages_cannot_be_written_ends() {
     if let Some(dir) = std::env::var_os(PAGES_IN) {
         return keep_pages(Path::new(&dir));
     }
-    let disk = match ThinDisk::new() {
-        Ok(disk) => disk,
-        Err(why) => return eprintln!("SKIPPED: no disk can be made to fail here: {why}"),
-    };
+    let disk = or_return!(ThinDisk::new_or_skip());
     disk.exhaust();
     let mut child = Command::new(std::env::current_exe().expect("this program"));
     child.args(["--exact", "a_process_whose_pages_cannot_be_written_ends"]);
-    let child = child.env(PAGES_IN, &disk.data).output().expect("it runs");
-    let said = String::from_utf8_lossy(&child.stderr);
-    assert_eq!(child.status.code(), Some(1), "{said}");
-    assert!(said.contains("cannot be written to the disk"), "{said}");
+    let (code, _, said) = child.env(PAGES_IN, &disk.data).streams();
+    assert_eq!(code, Some(1), "{said}");
+    assert_contains!(said, "cannot be written to the disk");
 }
 
 fn keep_pages(dir: &Path) {
@@ -229,10 +223,7 @@ fn keep_pages(dir: &Path) {
 
 #[test]
 fn a_temporary_table_that_cannot_be_written_is_not_read() {
-    let disk = match ThinDisk::new() {
-        Ok(disk) => disk,
-        Err(why) => return eprintln!("SKIPPED: no disk can be made to fail here: {why}"),
-    };
+    let disk = or_return!(ThinDisk::new_or_skip());
     disk.exhaust();
     let temp = TempStore::new(disk.data.clone(), 0, 0);
     let vfs = Vfs::register_extended(None, temp).expect("registers");

@@ -16,6 +16,7 @@ use compat_tests::faults::history::{Action, History, Operation, Told};
 use compat_tests::faults::{self, Bed};
 use compat_tests::kit::{Sql, build_go};
 use compat_tests::servers::{Kind, find_in_path_or_skip};
+use compat_tests::{assert_contains, or_return};
 use dq_client::Connection;
 
 fn of_ours(nodes: usize, reads: &str, seconds: u64, seed: u64) {
@@ -40,9 +41,7 @@ fn five_nodes_under_faults_are_linearizable_with_quorum_reads() {
 /// Freezes a leader. When it continues, cut off by then, it finds a read that was sent after its successor had
 /// acknowledged a write. Without confirmation of the leader the answer is old.
 fn deposed_in_its_sleep(reads: &str, explained: bool) {
-    let Some(checker) = checker() else {
-        return;
-    };
+    let checker = or_return!(checker());
     let path = Path::new(SCRATCH).join(format!("deposed-{reads}.jsonl"));
     let history = History::create(&path).expect("the history can be made");
     if !in_networks(&[Kind::Ours], || ask_the_deposed(reads, &history)) {
@@ -87,10 +86,7 @@ fn ask_the_deposed(reads: &str, history: &History) {
 
     bed.cut_from_nodes(leader, true, true);
     bed.servers[leader].pause().expect("it can be frozen");
-    let others: Vec<String> = (0..3)
-        .filter(|&node| node != leader)
-        .map(|node| addresses[node].clone())
-        .collect();
+    let others = bed.addresses_without(leader);
     let successor = faults::connect(&faults::impatient(), &others, "deposed");
     let deadline = Instant::now() + Duration::from_secs(30);
     let written = loop {
@@ -132,9 +128,7 @@ fn a_leader_deposed_while_frozen_gives_stale_unconfirmed_reads() {
 
 #[test]
 fn the_checker_can_be_built_and_run_in_parallel() {
-    let Some(go) = find_in_path_or_skip("go") else {
-        return;
-    };
+    let go = or_return!(find_in_path_or_skip("go"));
     let directory = tempfile::tempdir().expect("a directory");
     let history = directory.path().join("history.jsonl");
     std::fs::write(&history, "").expect("it can be written");
@@ -155,9 +149,7 @@ fn the_checker_can_be_built_and_run_in_parallel() {
 
 #[test]
 fn the_checker_finds_histories_that_are_not_linearizable() {
-    let Some(checker) = checker() else {
-        return;
-    };
+    let checker = or_return!(checker());
     let verdict = |name: &str, lines: &[&str]| {
         let path = Path::new(SCRATCH).join(format!("history-{name}.jsonl"));
         std::fs::write(&path, lines.join("\n")).expect("it can be written");
@@ -170,7 +162,7 @@ fn the_checker_finds_histories_that_are_not_linearizable() {
     let stale = r#"{"process":2,"kind":"read","key":"r1","value":null,"outcome":"ok","invoke":3,"return":4}"#;
     let (code, text) = verdict("stale", &[write, stale]);
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains("key r1: NOT linearizable"), "{text}");
+    assert_contains!(text, "key r1: NOT linearizable");
 
     // The same read is valid while the write is under way, and if its outcome is unknown.
     let during = stale.replace(r#""invoke":3"#, r#""invoke":2"#);
@@ -180,7 +172,8 @@ fn the_checker_finds_histories_that_are_not_linearizable() {
 
     // But once the value has been seen it stays.
     let seen = stale.replace("null", "7");
-    let later = stale.replace(":3,", ":5,").replace(":4}", ":6}");
+    let late = |line: &str| line.replace(":3,", ":5,").replace(":4}", ":6}");
+    let later = late(stale);
     assert_eq!(verdict("back", &[&unknown, &seen, &later]).0, Some(1));
 
     // Two clients that both replaced the same value.
@@ -192,14 +185,11 @@ fn the_checker_finds_histories_that_are_not_linearizable() {
     assert_eq!(verdict("cas", &[write, &cas(1, 8)]).0, Some(0));
     assert_eq!(verdict("cas2", &[write, &cas(1, 8), &cas(2, 9)]).0, Some(1));
     // An answer of any earlier moment must have been true at one.
-    let older = stale
-        .replace("null", "7")
-        .replace("\"outcome\"", "\"old\":true,\"outcome\"");
+    let older = seen.replace("\"outcome\"", "\"old\":true,\"outcome\"");
     let again = write
         .replace(":7,", ":8,")
         .replace(":1,\"r", ":3,\"r")
         .replace(":2}", ":4}");
-    let late = |line: &str| line.replace(":3,", ":5,").replace(":4}", ":6}");
     let of_seven = late(&older);
     assert_eq!(verdict("old", &[write, &again, &of_seven]).0, Some(0));
     let proven = of_seven.replace("\"old\":true,", "");

@@ -5,18 +5,15 @@
 //! `DQ_GREEDY_SECONDS` goes on with further ones. It prints the longest times, and fails above `DQ_GREEDY_MS` if that is set.
 
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
 
-use compat_tests::hostile::{HANDSHAKE, Wire, encoded, exec, query};
-use compat_tests::http::{get, post, request};
-use compat_tests::kit::{PATIENCE, pool, start, wait_for};
-use compat_tests::needs;
+use compat_tests::hostile::{HANDSHAKE, Wire, connect_from, exec, open, query};
+use compat_tests::http::{JSON, begin, get, post, request, start_with};
+use compat_tests::kit::{PATIENCE, pool, setting, wait_for};
 use compat_tests::rng::Rng;
-use compat_tests::servers::{Kind, Options, Server, free_address};
-use dq_wire::Request;
-use dq_wire::header::response_type::{RESULT, ROWS};
-use socket2::{Domain, Socket, Type};
+use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::{assert_contains, needs};
 
 const HERE: Ipv4Addr = Ipv4Addr::LOCALHOST;
 const ELSEWHERE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
@@ -63,10 +60,9 @@ struct Judge {
 
 impl Judge {
     fn start() -> Judge {
-        let http = free_address().expect("a port");
-        let server = start(Kind::Ours, Options::default().with(&["--http", &http]));
+        let (server, http) = start_with(Options::default());
         let mut ordinary = Wire::open(&server).expect("opens");
-        ordinary.expect(&exec(b"CREATE TABLE t AS SELECT 1 AS a"), RESULT);
+        ordinary.exec("CREATE TABLE t AS SELECT 1 AS a");
         Judge {
             server,
             http,
@@ -145,34 +141,30 @@ impl Judge {
             };
             let path = format!("/db/{path}db={database}&timeout=1h");
             let body = format!(r#"[{first}"{sql}"]"#);
-            let text = request("POST", &path, &["Content-Type: application/json"], &body);
+            let text = request("POST", &path, &[JSON], &body);
             return (connect(&self.http, from), text.into_bytes());
         }
         let mut stream = connect(self.server.address(), from);
-        let (name, flags, vfs) = (database.as_bytes(), 0, &b""[..]);
-        let open = encoded(&Request::Open { name, flags, vfs });
-        let opening = [&HANDSHAKE[..], &open].concat();
+        let opening = [&HANDSHAKE[..], &open(database.as_bytes())].concat();
         stream.write_all(&opening).expect("sent");
         stream.read_exact(&mut [0; 16]).expect("the database");
         let request = match access {
-            Access::Read => query(sql.as_bytes()),
-            Access::Write => exec(sql.as_bytes()),
-            Access::Transaction => exec(format!("BEGIN; CREATE TABLE u (a); {sql}").as_bytes()),
+            Access::Read => query(&sql),
+            Access::Write => exec(&sql),
+            Access::Transaction => exec(format!("BEGIN; CREATE TABLE u (a); {sql}")),
         };
         (stream, request)
     }
 
     /// Makes each of the [`SMALL`] requests, and raises the longest times.
     fn is_served(&mut self, longest: &mut [Duration; 6]) {
-        let (read, write) = (
-            "SELECT a FROM t WHERE rowid = 1",
-            "INSERT INTO t VALUES (1)",
-        );
+        let read = "SELECT a FROM t WHERE rowid = 1";
+        let write = "INSERT INTO t VALUES (1)";
         let on_wire = |wire: &mut Wire, writes| {
             if writes {
-                wire.expect(&exec(write.as_bytes()), RESULT);
+                wire.exec(write);
             } else {
-                wire.expect(&query(read.as_bytes()), ROWS);
+                wire.query(read);
             }
         };
         let over_http = |path: &str, sql: &str, wanted: &str| {
@@ -196,12 +188,8 @@ impl Judge {
 
 /// Returns a connection that is reset when it is dropped: after a plain close, the node would wait whether its client listens.
 fn connect(address: &str, from: Ipv4Addr) -> TcpStream {
-    let to: SocketAddr = address.parse().expect("an address");
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-    let from = SocketAddr::from((from, 0));
-    socket.bind(&from.into()).expect("on loopback");
+    let socket = connect_from(address, from).expect("it listens");
     socket.set_linger(Some(Duration::ZERO)).expect("set");
-    socket.connect(&to.into()).expect("it listens");
     socket.into()
 }
 
@@ -217,19 +205,11 @@ fn long_statements(server: &Server) -> usize {
     let (_, usual) = nice_of(process.as_ref()).expect("it runs");
     let threads = std::fs::read_dir(format!("{process}/task")).expect("it runs");
     let threads = threads.filter_map(|thread| nice_of(&thread.ok()?.path()));
-    let runs_sql = |name: &str| {
-        ["dq-sql", "dq-node", "dq-http"]
-            .iter()
-            .any(|it| name.starts_with(it))
-    };
+    let runners = ["dq-sql", "dq-node", "dq-http"];
+    let runs_sql = |name: &str| runners.iter().any(|it| name.starts_with(it));
     threads
         .filter(|(name, nice)| runs_sql(name) && *nice > usual)
         .count()
-}
-
-fn setting(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().expect("a number"))
 }
 
 #[test]
@@ -258,49 +238,39 @@ fn an_ordinary_client_is_served_beside_greedy_ones() {
     assert!(slowest <= most, "an answer took {slowest} ms");
 }
 
+/// Waits until so many writes wait at the leader.
+#[track_caller]
+fn wait_for_writers(http: &str, count: usize) {
+    let line = format!("dq_waiting{{for=\"write\"}} {count}");
+    wait_for(PATIENCE, &line, || {
+        get(http, "/metrics").body.contains(&line)
+    });
+}
+
 #[test]
 fn writes_over_http_that_wait_for_one_database_leave_places_for_another() {
     needs!(Kind::Ours);
-    let http = free_address().expect("a port");
-    let arguments = ["--http", &http, "--busy-timeout-ms", "600000"];
-    let server = start(Kind::Ours, Options::quick(1).with(&arguments));
-    let (locked, other) = (
-        "/db/execute?db=hostile.db",
-        "/db/execute?db=other&timeout=10s",
-    );
+    let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
+    let locked = "/db/execute?db=hostile.db";
+    let other = "/db/execute?db=other&timeout=10s";
     for path in [locked, other] {
         post(&http, path, r#"["CREATE TABLE t (a)"]"#);
     }
     let mut holder = Wire::open(&server).expect("opens");
-    holder.expect(&exec(b"BEGIN IMMEDIATE"), RESULT);
+    holder.exec("BEGIN IMMEDIATE");
     let insert = r#"["INSERT INTO t VALUES (1)"]"#;
-    let waiting = (0..70).map(|_| {
-        let mut stream = TcpStream::connect(&http).expect("it listens");
-        let text = request(
-            "POST",
-            locked,
-            &[&format!("Host: {http}"), "Content-Type: application/json"],
-            insert,
-        );
-        stream.write_all(text.as_bytes()).expect("sent");
-        stream
-    });
-    let _waiting: Vec<TcpStream> = waiting.collect();
-    wait_for(PATIENCE, "they have their whole share", || {
-        get(&http, "/metrics")
-            .body
-            .contains("dq_waiting{for=\"write\"} 48")
-    });
+    let text = request("POST", locked, &[&format!("Host: {http}"), JSON], insert);
+    let _waiting: Vec<TcpStream> = (0..70).map(|_| begin(&http, &text)).collect();
+    // They have their whole share.
+    wait_for_writers(&http, 48);
     let written = post(&http, other, insert).body;
-    assert!(written.contains("\"rows_affected\":1"), "{written}");
+    assert_contains!(written, "\"rows_affected\":1");
 }
 
 #[test]
 fn writes_over_http_that_wait_for_many_databases_leave_places_for_another() {
     needs!(Kind::Ours);
-    let http = free_address().expect("a port");
-    let arguments = ["--http", &http, "--busy-timeout-ms", "600000"];
-    let server = start(Kind::Ours, Options::quick(1).with(&arguments));
+    let (server, http) = start_with(Options::quick(1).with(&["--busy-timeout-ms", "600000"]));
     let single = r#"["CREATE TABLE t (a)"]"#;
     let several = r#"["CREATE TABLE u (a)", "CREATE TABLE v (a)"]"#;
     let mut held = Vec::new();
@@ -308,19 +278,12 @@ fn writes_over_http_that_wait_for_many_databases_leave_places_for_another() {
         let mut holder = pool([&server], name).get().expect("a connection");
         holder.execute("BEGIN IMMEDIATE", ()).expect("begun");
         let path = format!("/db/execute?db={name}");
-        let text = request("POST", &path, &["Content-Type: application/json"], body);
-        let waiting = (0..20).map(|_| {
-            let mut stream = TcpStream::connect(&http).expect("it listens");
-            stream.write_all(text.as_bytes()).expect("sent");
-            stream
-        });
+        let text = request("POST", &path, &[JSON], body);
+        let waiting = (0..20).map(|_| begin(&http, &text));
         held.push((holder, waiting.collect::<Vec<_>>()));
     }
     // Of the requests with several statements, 8 for each database.
-    wait_for(PATIENCE, "all that may are at the leader", || {
-        let metrics = get(&http, "/metrics").body;
-        metrics.contains("dq_waiting{for=\"write\"} 56")
-    });
+    wait_for_writers(&http, 56);
     for body in [single, several] {
         let written = post(&http, "/db/execute?db=other&timeout=10s", body).body;
         assert!(!written.contains("error"), "{written}");

@@ -1,34 +1,31 @@
 //! SQL and the state of a cluster over HTTP, and clients that want more than their share. Tests of rqlite's interface are
 //! in `http_rqlite.rs`.
 
-use std::io::Write;
-use std::net::TcpStream;
-
-use compat_tests::http::{Answer, get, parse, post, request, send, talk};
-use compat_tests::kit::{self, PATIENCE, Sql, add_voters, cluster, pool, retry};
-use compat_tests::needs;
-use compat_tests::servers::{Kind, Options, Server, free_address};
+use compat_tests::http::{
+    Answer, JSON, ask, begin, crowd, get, parse, post, request, send, start, start_three,
+    start_with, talk,
+};
+use compat_tests::kit::{self, PATIENCE, Sql, add_voters, cluster, pool, retry, wait_until};
+use compat_tests::servers::{Kind, Options, free_address};
 use compat_tests::tls::{Authority, Flaw};
+use compat_tests::{assert_contains, needs};
 use dq_client::Role;
 
-/// Starts a server. Returns it with the address of its HTTP.
-fn start(id: u64) -> (Server, String) {
-    let http = free_address().expect("a port");
-    let options = Options::quick(id).with(&["--http", &http]);
-    (kit::start(Kind::Ours, options), http)
-}
+/// The answer to a statement without rows or changes.
+const DONE: &str = r#"{"results":[{}]}"#;
 
-/// Starts three voters, the first of which leads. Returns them with the addresses of their HTTP.
-fn start_three() -> (Vec<Server>, Vec<String>) {
-    let (servers, http): (Vec<Server>, Vec<String>) = (1..=3).map(start).unzip();
-    add_voters(&cluster(&servers[..1]), &servers[1..]);
-    (servers, http)
-}
+const READY: &str = "[+]node ok\n[+]leader ok\n";
 
-/// Checks the content of an answer.
+/// Checks that a request has succeeded with this content.
 #[track_caller]
-fn check(answer: &Answer, status: u16, body: &str) {
-    assert_eq!((answer.status, answer.body.as_str()), (status, body));
+fn check(answer: &Answer, body: &str) {
+    assert_eq!((answer.status, answer.body.as_str()), (200, body));
+}
+
+#[track_caller]
+fn create_table(http: &str) {
+    let answer = post(http, "/db/execute", r#"["CREATE TABLE t (a)"]"#);
+    check(&answer, DONE);
 }
 
 #[test]
@@ -39,7 +36,7 @@ fn every_node_runs_sql_in_the_forms_of_rqlite() {
     let execute = |path: &str, json: &str| post(follower, &format!("/db/execute{path}"), json);
     let create =
         r#"["CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT UNIQUE, data BLOB, on_ BOOLEAN)"]"#;
-    check(&execute("", create), 200, r#"{"results":[{}]}"#);
+    check(&execute("", create), DONE);
     let insert = r#"[["INSERT INTO t (name, data) VALUES (?, ?)", "first", "x'00ff'"],
         ["INSERT INTO t (name, data, on_) VALUES (:name, :data, :on)", {"name": "second", "data": [1, 2], "on": true}],
         "INSERT INTO t (name) VALUES ('first')", "UPDATE t SET on_ = 0 WHERE id = 1"]"#;
@@ -47,7 +44,7 @@ fn every_node_runs_sql_in_the_forms_of_rqlite() {
     let want = format!(
         r#"{{"results":[{{"last_insert_id":1,"rows_affected":1}},{{"last_insert_id":2,"rows_affected":1}},{unique},{{"rows_affected":1}}]}}"#
     );
-    check(&execute("", insert), 200, &want);
+    check(&execute("", insert), &want);
 
     // Queries in the URL and in the body, at every level, on every node.
     let values = r#""values":[[1,"first","AP8=",false],[2,"second","AQI=",true]]"#;
@@ -57,24 +54,21 @@ fn every_node_runs_sql_in_the_forms_of_rqlite() {
     for address in &http {
         for level in ["weak", "linearizable", "strong", "none&freshness=0s"] {
             let path = format!("/db/query?level={level}&q=SELECT+*+FROM+t");
-            check(&get(address, &path), 200, &rows);
+            check(&get(address, &path), &rows);
         }
-        retry(PATIENCE, || {
-            let answer = get(address, "/db/query?level=none&q=SELECT%20*%20FROM%20t");
-            (answer.body == rows).then_some(()).ok_or(answer)
-        });
+        let ask = || get(address, "/db/query?level=none&q=SELECT%20*%20FROM%20t");
+        wait_until(PATIENCE, ask, |answer| answer.body == rows);
     }
     let by_name = r#"[["SELECT id FROM t WHERE name = :name", {"name": "second"}], ["SELECT id FROM t WHERE id > ?", 9]]"#;
     check(
         &post(follower, "/db/query?associative", by_name),
-        200,
         r#"{"results":[{"types":{"id":"integer"},"rows":[{"id":2}]},{"types":{"id":"integer"},"rows":[]}]}"#,
     );
 
     // A transaction is undone as a whole, and the failure is its last result.
     let failing = r#"["INSERT INTO t (name) VALUES ('third')", "INSERT INTO t (name) VALUES ('first')", "DELETE FROM t"]"#;
     let want = format!(r#"{{"results":[{{"last_insert_id":3,"rows_affected":1}},{unique}]}}"#);
-    check(&execute("?transaction", failing), 200, &want);
+    check(&execute("?transaction", failing), &want);
     for text in ["COMMIT", "DELETE FROM t; END; DELETE FROM t"] {
         let answer = execute("?transaction", &format!("[{text:?}]"));
         assert!(answer.body.contains("not for HTTP"), "{answer:?}");
@@ -84,7 +78,6 @@ fn every_node_runs_sql_in_the_forms_of_rqlite() {
         r#"["INSERT INTO t (name) VALUES ('third') RETURNING id", "SELECT count(*) AS n FROM t"]"#;
     check(
         &post(follower, "/db/request?transaction", both),
-        200,
         r#"{"results":[{"columns":["id"],"types":["integer"],"values":[[3]]},{"columns":["n"],"types":["integer"],"values":[[3]]}]}"#,
     );
     let timed = post(follower, "/db/request?timings&pretty", r#"["SELECT 1"]"#).body;
@@ -96,11 +89,10 @@ fn every_node_runs_sql_in_the_forms_of_rqlite() {
 
     // Another database, and the default one by its name.
     let other = execute("?db=other", r#"["CREATE TABLE u (a)"]"#);
-    check(&other, 200, r#"{"results":[{}]}"#);
+    check(&other, DONE);
     let missing = r#"{"results":[{"error":"no such table: u"}]}"#;
     check(
         &get(follower, "/db/query?db=app&q=SELECT+*+FROM+u"),
-        200,
         missing,
     );
     assert_eq!(pool(&servers, "other").number("SELECT count(*) FROM u"), 0);
@@ -119,7 +111,7 @@ fn a_member_reads_the_newest_data_although_c_dqlite_leads() {
         pool.run(&format!("UPDATE t SET n = {n}"));
         let rows =
             format!(r#"{{"results":[{{"columns":["n"],"types":["integer"],"values":[[{n}]]}}]}}"#);
-        check(&query("SELECT+n+FROM+t"), 200, &rows);
+        check(&query("SELECT+n+FROM+t"), &rows);
     }
     pool.run("CREATE TABLE u (n)");
     let answer = query("SELECT+n+FROM+u");
@@ -155,11 +147,7 @@ fn queries_cannot_write_and_leave_nothing_behind() {
             get(&http, &format!("/db/query?q={before}PRAGMA+query_only=0"));
         }
         for more in ["", "&level=none", "&transaction"] {
-            check(
-                &get(&http, &format!("/db/query?q={sql}{more}")),
-                200,
-                refused,
-            );
+            check(&get(&http, &format!("/db/query?q={sql}{more}")), refused);
         }
     }
     for sql in [
@@ -167,11 +155,8 @@ fn queries_cannot_write_and_leave_nothing_behind() {
         "SELECT 1; DELETE FROM t",
         "COMMIT",
     ] {
-        let answer = post(
-            &http,
-            "/db/query?transaction",
-            &format!("[{sql:?}, {sql:?}]"),
-        );
+        let twice = format!("[{sql:?}, {sql:?}]");
+        let answer = post(&http, "/db/query?transaction", &twice);
         assert!(answer.body.contains("error"), "{sql}: {answer:?}");
     }
     assert_eq!(pool.number("SELECT count(*) FROM t"), 1);
@@ -182,13 +167,9 @@ fn queries_cannot_write_and_leave_nothing_behind() {
         let done = post(&http, "/db/execute", &format!("[{sql:?}]"));
         assert!(!done.body.contains("error"), "{done:?}");
     }
-    let answer = post(
-        &http,
-        "/db/request",
-        r#"["PRAGMA foreign_keys", "SELECT * FROM mine"]"#,
-    );
-    assert!(answer.body.contains(r#""values":[[1]]"#), "{answer:?}");
-    assert!(answer.body.contains("no such table: mine"), "{answer:?}");
+    let both = r#"["PRAGMA foreign_keys", "SELECT * FROM mine"]"#;
+    let answer = post(&http, "/db/request", both).body;
+    assert_contains!(answer, r#""values":[[1]]"#, "no such table: mine");
 }
 
 #[test]
@@ -214,12 +195,9 @@ fn the_state_of_a_cluster_is_told_with_and_without_a_leader() {
         );
         assert!(nodes.body.contains(&node), "{node}\n{nodes:?}");
     }
-    check(&get(&http[1], "/readyz"), 200, "[+]node ok\n[+]leader ok\n");
-    post(
-        &http[1],
-        "/db/execute",
-        r#"["CREATE TABLE t (a)", "INSERT INTO t VALUES (7)"]"#,
-    );
+    check(&get(&http[1], "/readyz"), READY);
+    let fill = r#"["CREATE TABLE t (a)", "INSERT INTO t VALUES (7)"]"#;
+    post(&http[1], "/db/execute", fill);
     // The data of this node can be read without the others.
     let has_row = || {
         let answer = get(&http[1], "/db/query?level=none&q=SELECT+a+FROM+t");
@@ -229,18 +207,10 @@ fn the_state_of_a_cluster_is_told_with_and_without_a_leader() {
 
     servers[0].kill().expect("killed");
     servers[2].kill().expect("killed");
-    let waiting = retry(PATIENCE, || {
-        let answer = get(&http[1], "/readyz");
-        (answer.status == 503)
-            .then_some(answer.clone())
-            .ok_or(answer)
-    });
-    assert!(
-        waiting
-            .body
-            .starts_with("[+]node ok\n[-]leader does not exist"),
-        "{waiting:?}"
-    );
+    let ready = || get(&http[1], "/readyz");
+    let waiting = wait_until(PATIENCE, ready, |answer| answer.status == 503);
+    let reason = "[+]node ok\n[-]leader does not exist";
+    assert!(waiting.body.starts_with(reason), "{waiting:?}");
     assert_eq!(get(&http[1], "/readyz?noleader").status, 200);
     assert_eq!(get(&http[1], "/livez").status, 200);
     let status = get(&http[1], "/status?pretty");
@@ -257,63 +227,35 @@ fn the_state_of_a_cluster_is_told_with_and_without_a_leader() {
 fn mistakes_get_a_status_and_a_reason() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
-    let with = |headers: &[&str], body: &str| {
-        parse(&send(
-            &http,
-            request("POST", "/db/execute", headers, body).as_bytes(),
-        ))
-    };
-    let json = "Content-Type: application/json";
+    let with = |headers: &[&str], body: &str| ask(&http, "POST", "/db/execute", headers, body);
+    let query = |parameters: &str| get(&http, &format!("/db/query?{parameters}"));
+    let execute = |body: &str| post(&http, "/db/execute", body);
+    let browser = ["User-Agent: Mozilla/5.0"];
+    let other_page = [JSON, "Host: localhost", "Origin: http://evil.example"];
+    let endless =
+        "q=WITH+RECURSIVE+n(i)+AS+(SELECT+1+UNION+ALL+SELECT+i%2B1+FROM+n)+SELECT+max(i)+FROM+n";
     for (answer, status, part) in [
-        (
-            post(&http, "/db/execute", "[1"),
-            400,
-            "JSON array of statements",
-        ),
-        (post(&http, "/db/execute", "[]"), 400, "no statements"),
+        (execute("[1"), 400, "JSON array of statements"),
+        (execute("[]"), 400, "no statements"),
         (get(&http, "/db/query"), 400, "q is missing"),
-        (
-            get(&http, "/db/query?q=SELECT+1&timeout=5"),
-            400,
-            "timeout=5",
-        ),
-        (get(&http, "/db/query?q=SELECT+1&db=a-wal"), 400, "a-wal"),
+        (query("q=SELECT+1&timeout=5"), 400, "timeout=5"),
+        (query("q=SELECT+1&db=a-wal"), 400, "a-wal"),
         (get(&http, "/db/execute"), 405, "POST"),
         (post(&http, "/status", "[]"), 405, "GET"),
         (get(&http, "/db/load"), 405, "POST"),
         (get(&http, "/boot"), 404, "/boot"),
+        (with(&browser, r#"["SELECT 1"]"#), 415, "application/json"),
         (
-            with(&["User-Agent: Mozilla/5.0"], r#"["SELECT 1"]"#),
-            415,
-            "application/json",
-        ),
-        (
-            with(&[json, "Host: evil.example"], "[]"),
+            with(&[JSON, "Host: evil.example"], "[]"),
             403,
             "evil.example",
         ),
-        (
-            with(
-                &[json, "Host: localhost", "Origin: http://evil.example"],
-                "[]",
-            ),
-            403,
-            "evil.example",
-        ),
-        (
-            get(
-                &http,
-                "/db/query?timeout=200ms&q=WITH+RECURSIVE+n(i)+AS+(SELECT+1+UNION+ALL+SELECT+i%2B1+FROM+n)+SELECT+max(i)+FROM+n",
-            ),
-            504,
-            "200ms",
-        ),
+        (with(&other_page, "[]"), 403, "evil.example"),
+        (query(&format!("timeout=200ms&{endless}")), 504, "200ms"),
     ] {
         assert_eq!(answer.status, status, "{answer:?}");
-        assert!(
-            answer.body.starts_with("{\"error\":\"") && answer.body.contains(part),
-            "{answer:?}"
-        );
+        assert!(answer.body.starts_with("{\"error\":\""), "{answer:?}");
+        assert_contains!(answer.body, part);
     }
     let large = "POST /db/execute HTTP/1.1\r\nContent-Type: application/json\r\nContent-Length: 99999999\r\n\r\n";
     assert!(send(&http, large.as_bytes()).starts_with("HTTP/1.1 413 "));
@@ -321,13 +263,7 @@ fn mistakes_get_a_status_and_a_reason() {
     assert!(wide.body.contains("ask for fewer rows"), "{}", wide.status);
 
     // Connections that stop in the middle of a request do not keep others out.
-    let mut silent = Vec::new();
-    for _ in 0..300 {
-        let mut stream = TcpStream::connect(&http).expect("it listens");
-        // The oldest may be gone already.
-        let _ = stream.write_all(b"POST /db/exec");
-        silent.push(stream);
-    }
+    let _silent = crowd(&http, 300, "POST /db/exec");
     assert_eq!(get(&http, "/db/query?q=SELECT+1").status, 200);
 }
 
@@ -337,23 +273,14 @@ fn a_client_that_leaves_ends_its_query() {
     let (_server, http) = start(1);
     let sessions = |count: usize| {
         let line = format!("\ndq_sessions {count}\n");
-        retry(PATIENCE, || {
-            let metrics = get(&http, "/metrics").body;
-            metrics.contains(&line).then_some(()).ok_or(metrics)
-        });
+        let metrics = || get(&http, "/metrics").body;
+        wait_until(PATIENCE, metrics, |metrics| metrics.contains(&line));
     };
     sessions(0);
     let endless =
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n";
     let body = format!("[{endless:?}]");
-    let text = request(
-        "POST",
-        "/db/query",
-        &["Content-Type: application/json"],
-        &body,
-    );
-    let mut stream = TcpStream::connect(&http).expect("it listens");
-    stream.write_all(text.as_bytes()).expect("sent");
+    let stream = begin(&http, &request("POST", "/db/query", &[JSON], &body));
     sessions(1);
     drop(stream);
     sessions(0);
@@ -362,16 +289,9 @@ fn a_client_that_leaves_ends_its_query() {
 #[test]
 fn the_page_lists_slow_statements_without_their_values() {
     needs!(Kind::Ours);
-    let http = free_address().expect("a port");
-    let options = Options::quick(1).with(&["--http", &http, "--slow-statement-ms", "20"]);
-    let server = kit::start(Kind::Ours, options);
+    let (server, http) = start_with(Options::quick(1).with(&["--slow-statement-ms", "20"]));
     let page = get(&http, "/");
-    assert!(
-        page.head
-            .contains("Content-Security-Policy: default-src 'none'"),
-        "{}",
-        page.head
-    );
+    assert_contains!(page.head, "Content-Security-Policy: default-src 'none'");
     assert!(page.body.starts_with("<!doctype html>"), "{}", page.body);
 
     let slow = |name: &str| {
@@ -392,18 +312,12 @@ fn the_page_lists_slow_statements_without_their_values() {
         .and_then(|mut rows| rows.next().map(|row| row.is_some()));
     assert!(rows.expect("read"));
     let query = format!(r#"[["{}", "secret"]]"#, slow("reader"));
-    assert!(
-        post(&http, "/db/query?level=none", &query)
-            .body
-            .contains("1000000")
-    );
+    assert_contains!(post(&http, "/db/query?level=none", &query).body, "1000000");
     let facts = get(&http, "/page.json").body;
     for text in [facts, server.log()] {
-        assert!(text.contains("RECURSIVE reader"), "{text}");
-        assert!(
-            text.contains("RECURSIVE text") && text.contains("RECURSIVE prepared"),
-            "{text}"
-        );
+        for name in ["reader", "text", "prepared"] {
+            assert_contains!(text, &format!("RECURSIVE {name}"));
+        }
         assert!(!text.contains("secret"), "{text}");
     }
 }
@@ -413,35 +327,17 @@ fn http_speaks_tls_where_the_node_does() {
     needs!(Kind::Ours);
     let dir = tempfile::tempdir().expect("a directory");
     let authority = Authority::new();
-    let node = authority.issue(
-        &dir.path().join("node"),
-        &["localhost", "127.0.0.1"],
-        Flaw::None,
-    );
-    let client = authority.issue(
-        &dir.path().join("client"),
-        &["localhost"],
-        Flaw::ClientsOnly,
-    );
-    let stranger = Authority::new().issue(&dir.path().join("other"), &["localhost"], Flaw::None);
-    let (http, metrics) = (
-        free_address().expect("a port"),
-        free_address().expect("a port"),
-    );
-    let options = Options {
-        tls: Some(node),
-        ..Options::quick(1).with(&["--http", &http, "--metrics", &metrics])
-    };
-    let _server = kit::start(Kind::Ours, options);
-    let create = request(
-        "POST",
-        "/db/execute",
-        &["Host: db.example", "Content-Type: application/json"],
-        r#"["CREATE TABLE t (a)"]"#,
-    );
+    let path = |name: &str| dir.path().join(name);
+    let node = authority.issue(&path("node"), &["localhost", "127.0.0.1"], Flaw::None);
+    let client = authority.issue(&path("client"), &["localhost"], Flaw::ClientsOnly);
+    let stranger = Authority::new().issue(&path("other"), &["localhost"], Flaw::None);
+    let metrics = free_address().expect("a port");
+    let (_server, http) = start_with(Options::quick(1).tls(&node).with(&["--metrics", &metrics]));
+    let headers = ["Host: db.example", JSON];
+    let create = request("POST", "/db/execute", &headers, r#"["CREATE TABLE t (a)"]"#);
     let mut secured = client.connect(&http).expect("the certificate is good");
     let answer = parse(&talk(&mut secured, create.as_bytes()));
-    check(&answer, 200, r#"{"results":[{}]}"#);
+    check(&answer, DONE);
     // In TLS 1.3 the client learns of the refusal afterwards.
     if let Ok(mut refused) = stranger.connect(&http) {
         assert_eq!(talk(&mut refused, create.as_bytes()), "");
@@ -477,36 +373,17 @@ const ENDLESS: &str =
 fn greedy_clients_leave_places_for_others() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
-    let json = ["Content-Type: application/json"];
-    check(
-        &post(&http, "/db/execute", r#"["CREATE TABLE t (a)"]"#),
-        200,
-        r#"{"results":[{}]}"#,
-    );
+    create_table(&http);
     // All have the same address, as clients behind a proxy, and as many connections as there are.
-    let endless = request(
-        "POST",
-        "/db/query?timeout=5m",
-        &json,
-        &format!("[{ENDLESS:?}]"),
-    );
-    let writes = request(
-        "POST",
-        "/db/execute?db=other&timeout=5m",
-        &json,
-        &format!("[{:?}]", format!("CREATE TABLE t AS {ENDLESS}")),
-    );
+    let text = |path: &str, sql: &str| request("POST", path, &[JSON], &format!("[{sql:?}]"));
+    let endless = text("/db/query?timeout=5m", ENDLESS);
+    let create = format!("CREATE TABLE t AS {ENDLESS}");
+    let writes = text("/db/execute?db=other&timeout=5m", &create);
     let half = "POST /db/execute HTTP/1.1\r\nContent-Length: 16000000\r\n\r\n[";
     for (count, text) in [(200, half), (40, &endless), (40, &writes), (150, &endless)] {
-        let mut held = Vec::new();
-        for _ in 0..count {
-            let mut stream = TcpStream::connect(&http).expect("it listens");
-            // It may be closed already.
-            let _ = stream.write_all(text.as_bytes());
-            held.push(stream);
-        }
+        let _held = crowd(&http, count, text);
         for _ in 0..3 {
-            check(&get(&http, "/readyz"), 200, "[+]node ok\n[+]leader ok\n");
+            check(&get(&http, "/readyz"), READY);
         }
         // With all connections at work, SQL has to wait until one ends.
         if count < 100 || text == half {
@@ -522,14 +399,8 @@ fn greedy_clients_leave_places_for_others() {
 fn members_without_a_vote_find_the_leader() {
     needs!(Kind::Ours);
     let (first, http) = start(1);
-    check(
-        &post(&http, "/db/execute", r#"["CREATE TABLE t (a)"]"#),
-        200,
-        r#"{"results":[{}]}"#,
-    );
-    let http = free_address().expect("a port");
-    let arguments = ["--http", &http, "--join", first.address()];
-    let member = kit::start(Kind::Ours, Options::quick(2).with(&arguments));
+    create_table(&http);
+    let (member, http) = start_with(Options::quick(2).with(&["--join", first.address()]));
     let cluster = cluster([&first]);
     for role in [Role::Standby, Role::Spare] {
         retry(PATIENCE, || {
@@ -542,21 +413,14 @@ fn members_without_a_vote_find_the_leader() {
             }
         });
         let done = post(&http, "/db/execute", r#"["INSERT INTO t VALUES (1)"]"#);
-        assert!(
-            done.body.contains(r#""rows_affected":1"#),
-            "{role:?}: {done:?}"
-        );
+        assert_contains!(done.body, r#""rows_affected":1"#);
         check(
             &get(&http, "/db/query?q=SELECT+count(*)%3E0+AS+n+FROM+t"),
-            200,
             r#"{"results":[{"columns":["n"],"types":["integer"],"values":[[1]]}]}"#,
         );
-        check(&get(&http, "/readyz"), 200, "[+]node ok\n[+]leader ok\n");
+        check(&get(&http, "/readyz"), READY);
         let nodes = get(&http, "/nodes?nonvoters");
-        assert_eq!(
-            nodes.body.matches("\"api_addr\":\"http").count(),
-            2,
-            "{nodes:?}"
-        );
+        let count = nodes.body.matches("\"api_addr\":\"http").count();
+        assert_eq!(count, 2, "{nodes:?}");
     }
 }

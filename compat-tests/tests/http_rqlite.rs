@@ -1,15 +1,14 @@
 //! rqlite's interface over HTTP, and its clients, which use it unchanged.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use compat_tests::http::{get, parse, post, request, send, start, start_three};
-use compat_tests::kit::{PATIENCE, Sql, build_go, pool, retry};
-use compat_tests::needs;
+use compat_tests::http::{ask, begin, get, parse, post, send, start, start_three};
+use compat_tests::kit::{self, PATIENCE, Sql, build_go, pool, wait_until};
 use compat_tests::program::Run;
 use compat_tests::servers::{Kind, find_in_path, find_in_path_or_skip};
+use compat_tests::{assert_contains, needs, or_return};
 
 /// Runs statements, and returns the answer's content.
 fn run(http: &str, path: &str, json: &str) -> String {
@@ -34,10 +33,8 @@ fn columns_have_the_types_that_they_were_declared_with() {
         for path in ["/db/query", "/db/query?transaction", "/db/request"] {
             assert_eq!(run(http, path, r#"["SELECT * FROM t"]"#), want, "{path}");
         }
-        retry(PATIENCE, || {
-            let found = get(http, "/db/query?level=NONE&q=SELECT+*+FROM+t").body;
-            if found == want { Ok(()) } else { Err(found) }
-        });
+        let local = || get(http, "/db/query?level=NONE&q=SELECT+*+FROM+t").body;
+        wait_until(PATIENCE, local, |found| *found == want);
     }
     // In the transaction that declares them, too.
     let both = r#"["CREATE TABLE u (at DATE)", "INSERT INTO u VALUES ('x') RETURNING at, 1 AS n", "SELECT at FROM u WHERE 0"]"#;
@@ -51,20 +48,11 @@ fn columns_have_the_types_that_they_were_declared_with() {
 fn programs_need_no_content_type_and_other_levels_are_weak() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
-    let send = |path: &str, headers: &[&str], body: &str| {
-        parse(&send(
-            &http,
-            request("POST", path, headers, body).as_bytes(),
-        ))
-    };
+    let send = |path: &str, headers: &[&str], body: &str| ask(&http, "POST", path, headers, body);
     let answer = send("/db/request", &[], r#"["SELECT 1 AS n"]"#);
     let one = r#"{"results":[{"columns":["n"],"types":["integer"],"values":[[1]]}]}"#;
     assert_eq!((answer.status, answer.body.as_str()), (200, one));
-    assert!(
-        answer.head.contains("\r\nX-Rqlite-Version: v"),
-        "{}",
-        answer.head
-    );
+    assert_contains!(answer.head, "\r\nX-Rqlite-Version: v");
     let answer = send("/db/query", &["Content-Type: text/plain"], "SELECT 1 AS n");
     assert_eq!(answer.body, one);
     for parameters in [
@@ -97,10 +85,8 @@ fn changes_of_one_request_are_committed_together() {
     run(&http, "/db/execute", create);
     let before = commits();
     let insert = |n: i64| {
-        format!(
-            "\"INSERT INTO t (b) VALUES ({})\"",
-            if n == 250 { 7 } else { n }
-        )
+        let b = if n == 250 { 7 } else { n };
+        format!("\"INSERT INTO t (b) VALUES ({b})\"")
     };
     let inserts: Vec<String> = (0..500).map(insert).collect();
     let answer = run(&http, "/db/execute", &format!("[{}]", inserts.join(",")));
@@ -136,14 +122,15 @@ fn changes_of_one_request_are_committed_together() {
 
 /// Gets a file. HTTP/1.0 has no chunks, so the content is all that follows the head.
 fn download(http: &str, path: &str) -> (String, Vec<u8>) {
-    let mut stream = TcpStream::connect(http).expect("it listens");
-    write!(stream, "GET {path} HTTP/1.0\r\n\r\n").expect("sent");
+    let mut stream = begin(http, &format!("GET {path} HTTP/1.0\r\n\r\n"));
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).expect("read");
     let end = answer.windows(4).position(|part| part == b"\r\n\r\n");
     let content = answer.split_off(end.expect("a head") + 4);
     (String::from_utf8(answer).expect("text"), content)
 }
+
+const BINARY: &str = "application/octet-stream";
 
 /// Posts a file, as rqlite's shell does.
 fn upload(http: &str, path: &str, kind: &str, content: &[u8]) -> String {
@@ -164,23 +151,19 @@ fn databases_are_sent_and_taken_as_files_and_as_sql() {
     for http in &http {
         let (head, file) = download(http, "/db/backup");
         assert!(
-            head.starts_with("HTTP/1.0 200") && head.contains("application/octet-stream"),
+            head.starts_with("HTTP/1.0 200") && head.contains(BINARY),
             "{head}"
         );
         assert!(file.starts_with(b"SQLite format 3\0") && file.len() > 900_000);
-        let loaded = upload(http, "/db/load?db=file", "application/octet-stream", &file);
+        let loaded = upload(http, "/db/load?db=file", BINARY, &file);
         assert_eq!(loaded, r#"{"results":[]}"#);
         let (_, sql) = download(http, "/db/backup?fmt=sql");
         let text = String::from_utf8_lossy(&sql);
         assert!(text.contains("CREATE TABLE u") && text.ends_with("COMMIT;\n"));
         let dropped = r#"["DROP TABLE IF EXISTS u", "DROP TABLE IF EXISTS t"]"#;
         run(http, "/db/execute?db=sql", dropped);
-        let loaded = upload(
-            http,
-            "/db/load?db=sql",
-            "text/plain",
-            &[&sql[..], b"PRAGMA foreign_keys=ON;"].concat(),
-        );
+        let sql = [&sql[..], b"PRAGMA foreign_keys=ON;"].concat();
+        let loaded = upload(http, "/db/load?db=sql", "text/plain", &sql);
         assert_eq!(loaded, r#"{"results":[{}]}"#);
         for name in ["file", "sql"] {
             let sum = "SELECT sum(length(b)) + (SELECT count(*) FROM u) FROM t";
@@ -192,29 +175,14 @@ fn databases_are_sent_and_taken_as_files_and_as_sql() {
     // All or nothing.
     let (_, mut file) = download(&http[0], "/db/backup");
     file[100 * 4096..101 * 4096].fill(0xee);
-    let loaded = upload(
-        &http[0],
-        "/db/load?db=file",
-        "application/octet-stream",
-        &file,
-    );
-    assert!(loaded.contains("nothing was replaced"), "{loaded}");
-    let loaded = upload(
-        &http[0],
-        "/db/load?db=sql",
-        "text/plain",
-        b"INSERT INTO u VALUES (2);\nINSERT INTO t VALUES (1, 1);",
-    );
-    assert!(
-        loaded.contains("from line 1 on: UNIQUE constraint failed"),
-        "{loaded}"
-    );
+    let loaded = upload(&http[0], "/db/load?db=file", BINARY, &file);
+    assert_contains!(loaded, "nothing was replaced");
+    let twice = b"INSERT INTO u VALUES (2);\nINSERT INTO t VALUES (1, 1);";
+    let loaded = upload(&http[0], "/db/load?db=sql", "text/plain", twice);
+    assert_contains!(loaded, "from line 1 on: UNIQUE constraint failed");
     assert_eq!(pool(&servers, "sql").number("SELECT count(*) FROM u"), 1);
     let loaded = upload(&http[0], "/db/load", "text/plain", b"\nSELECT '\xFC';");
-    assert!(
-        loaded.contains("line 2: byte 0xFC is not UTF-8\"}"),
-        "{loaded}"
-    );
+    assert_contains!(loaded, "line 2: byte 0xFC is not UTF-8\"}");
     for path in ["/db/backup?db=none", "/db/backup?compress"] {
         let (head, _) = download(&http[0], path);
         assert!(head.starts_with("HTTP/1.0 4"), "{path}: {head}");
@@ -232,20 +200,9 @@ fn the_leader_steps_down_and_members_are_removed() {
         "{first}"
     );
     assert_eq!(run(&http[2], "/leader", r#"{"id": "2"}"#), "{}");
-    retry(PATIENCE, || {
-        let found = leader(&http[0]);
-        if found.starts_with(r#"{"id":"2","#) {
-            Ok(())
-        } else {
-            Err(found)
-        }
-    });
-    let remove = |body: &str| {
-        parse(&send(
-            &http[0],
-            request("DELETE", "/remove", &[], body).as_bytes(),
-        ))
-    };
+    let is_second = |found: &String| found.starts_with(r#"{"id":"2","#);
+    wait_until(PATIENCE, || leader(&http[0]), is_second);
+    let remove = |body: &str| ask(&http[0], "DELETE", "/remove", &[], body);
     for wrong in [
         "",
         "{}",
@@ -257,30 +214,20 @@ fn the_leader_steps_down_and_members_are_removed() {
     }
     assert_eq!(remove(r#"{"id": "3"}"#).status, 200);
     // All members are asked twice a second at most.
-    retry(PATIENCE, || {
-        let nodes = get(&http[0], "/nodes?ver=2&nonvoters").body;
-        match nodes.matches("\"addr\"").count() {
-            2 => Ok(()),
-            _ => Err(nodes),
-        }
-    });
+    let nodes = || get(&http[0], "/nodes?ver=2&nonvoters").body;
+    wait_until(PATIENCE, nodes, |all| all.matches("\"addr\"").count() == 2);
 }
 
 /// Runs a client on the HTTP of a follower.
 fn smoke(mut client: Command) {
     let (_servers, http) = start_three();
-    let (succeeds, text) = client.arg(&http[2]).outcome();
-    assert!(succeeds && text.contains("all passed"), "{text}");
+    client.arg(&http[2]).succeeds_with("all passed");
 }
 
 #[test]
 fn rqlites_python_client_works() {
     needs!(Kind::Ours);
-    let Some(python) = std::env::var_os("DQ_PYTHON") else {
-        eprintln!("SKIPPED: DQ_PYTHON names no Python with pyrqlite");
-        return;
-    };
-    let mut client = Command::new(python);
+    let mut client = or_return!(kit::python("pyrqlite"));
     client.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("python/rqlite.py"));
     smoke(client);
 }
@@ -288,11 +235,7 @@ fn rqlites_python_client_works() {
 #[test]
 fn sqlalchemy_works_with_rqlites_dialect() {
     needs!(Kind::Ours);
-    let Some(python) = std::env::var_os("DQ_PYTHON") else {
-        eprintln!("SKIPPED: DQ_PYTHON names no Python with sqlalchemy-rqlite");
-        return;
-    };
-    let mut client = Command::new(python);
+    let mut client = or_return!(kit::python("sqlalchemy-rqlite"));
     client.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("python/rqlite_sqlalchemy.py"));
     smoke(client);
 }
@@ -300,9 +243,7 @@ fn sqlalchemy_works_with_rqlites_dialect() {
 #[test]
 fn rqlites_go_client_and_golang_migrate_work() {
     needs!(Kind::Ours);
-    let Some(go) = find_in_path_or_skip("go") else {
-        return;
-    };
+    let go = or_return!(find_in_path_or_skip("go"));
     let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let program = build_go(&go, "rqlite", &directory).unwrap_or_else(|error| panic!("{error}"));
     smoke(Command::new(program));
@@ -320,15 +261,12 @@ fn rqlites_javascript_client_works() {
     for name in ["package.json", "package-lock.json", "rqlite.cjs"] {
         std::fs::copy(source.join(name), directory.path().join(name)).expect("copied");
     }
-    let installed = Command::new(npm)
+    let (code, _, why) = Command::new(npm)
         .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
         .current_dir(&directory)
-        .output()
-        .expect("npm starts");
-    if !installed.status.success() {
-        let why = String::from_utf8_lossy(&installed.stderr);
-        eprintln!("SKIPPED: npm cannot install the client: {why}");
-        return;
+        .streams();
+    if code != Some(0) {
+        return eprintln!("SKIPPED: npm cannot install the client: {why}");
     }
     let mut client = Command::new(node);
     client.arg(directory.path().join("rqlite.cjs"));

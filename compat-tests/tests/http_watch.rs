@@ -1,13 +1,13 @@
 //! Live queries over HTTP: rows that a client gets again whenever they have changed, as server-sent events.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use compat_tests::http::{Answer, get, parse, post, request, send, start};
-use compat_tests::kit::{self, PATIENCE, add_voters, cluster};
-use compat_tests::needs;
-use compat_tests::servers::{Kind, Server};
+use compat_tests::http::{Answer, ask, begin, get, post, request, send, start, start_three};
+use compat_tests::kit::{self, PATIENCE};
+use compat_tests::servers::Kind;
+use compat_tests::{assert_contains, needs};
 
 /// An open stream of events.
 struct Events(BufReader<TcpStream>);
@@ -17,23 +17,17 @@ type Event = (String, String);
 
 impl Events {
     fn open(http: &str, queries: &str, last: &str) -> Events {
-        let mut stream = TcpStream::connect(http).expect("it listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("set");
         // With HTTP/1.0, the content is not in chunks.
         let request = format!(
             "GET /db/watch?{queries} HTTP/1.0\r\nHost: {http}\r\nLast-Event-ID: {last}\r\n\r\n"
         );
-        stream.write_all(request.as_bytes()).expect("sent");
-        let mut events = Events(BufReader::new(stream));
+        let mut events = Events(BufReader::new(begin(http, &request)));
         let head: Vec<String> = std::iter::from_fn(|| events.line())
             .take_while(|line| !line.is_empty())
             .collect();
         assert!(head[0].ends_with(" 200 OK"), "{head:?}");
-        assert!(
-            head.iter()
-                .any(|line| line == "Content-Type: text/event-stream"),
-            "{head:?}"
-        );
+        let kind = "Content-Type: text/event-stream".to_owned();
+        assert!(head.contains(&kind), "{head:?}");
         events
     }
 
@@ -83,16 +77,13 @@ fn rows(query: usize, column: &str, values: &str) -> String {
 #[test]
 fn a_browser_sees_changes_and_goes_on_at_another_node() {
     needs!(Kind::Ours);
-    let (mut servers, http): (Vec<Server>, Vec<String>) = (1..=3).map(start).unzip();
-    add_voters(&cluster(&servers[..1]), &servers[1..]);
-    execute(
-        &http[0],
+    let (mut servers, http) = start_three();
+    for sql in [
         "CREATE TABLE a (n INTEGER); INSERT INTO a VALUES (1)",
-    );
-    execute(
-        &http[0],
         "CREATE TABLE b (m INTEGER); INSERT INTO b VALUES (2)",
-    );
+    ] {
+        execute(&http[0], sql);
+    }
 
     let queries = "q=SELECT+n+FROM+a&q=SELECT+m+FROM+b";
     let mut events = Events::open(&http[2], queries, "");
@@ -114,11 +105,8 @@ fn a_browser_sees_changes_and_goes_on_at_another_node() {
     events.expect(&rows(0, "n", "[[3]]"));
 
     // Without a majority it ends, too.
-    let mut events = Events::open(
-        &http[1],
-        &format!("{queries}&level=none&freshness=1s"),
-        &last,
-    );
+    let fresh = format!("{queries}&level=none&freshness=1s");
+    let mut events = Events::open(&http[1], &fresh, &last);
     events.expect(&rows(0, "n", "[[3]]"));
     servers.remove(0).kill().expect("killed");
     assert_eq!(events.next(), None);
@@ -129,10 +117,8 @@ fn mistakes_are_refused_and_missing_tables_are_awaited() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
     let check = |answer: &Answer, status: u16, part: &str| {
-        assert!(
-            answer.status == status && answer.body.contains(part),
-            "{answer:?}"
-        );
+        assert_eq!(answer.status, status, "{answer:?}");
+        assert_contains!(answer.body, part);
     };
     let many = "&q=SELECT+1".repeat(17);
     for (query, part) in [
@@ -153,8 +139,8 @@ fn mistakes_are_refused_and_missing_tables_are_awaited() {
     }
     check(&post(&http, "/db/watch?q=SELECT+1", "[]"), 405, "GET");
     let from = ["Host: localhost", "Origin: http://evil.example"];
-    let other = request("GET", "/db/watch?q=SELECT+1", &from, "");
-    check(&parse(&send(&http, other.as_bytes())), 403, "evil.example");
+    let other = ask(&http, "GET", "/db/watch?q=SELECT+1", &from, "");
+    check(&other, 403, "evil.example");
 
     let mut events = Events::open(&http, "q=SELECT+n+FROM+t", "nonsense");
     events.expect(r#"{"query":0,"results":[{"error":"no such table: t"}]}"#);
@@ -173,11 +159,8 @@ fn streams_leave_places_for_others() {
     let mut open = Vec::new();
     let refused = loop {
         // The head comes before the first result.
-        let mut stream = TcpStream::connect(&http).expect("it listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("set");
         let request = format!("GET /db/watch?{endless} HTTP/1.0\r\nHost: {http}\r\n\r\n");
-        stream.write_all(request.as_bytes()).expect("sent");
-        let mut stream = BufReader::new(stream);
+        let mut stream = BufReader::new(begin(&http, &request));
         let mut line = String::new();
         stream.read_line(&mut line).expect("an answer");
         open.push(stream);
@@ -185,7 +168,7 @@ fn streams_leave_places_for_others() {
             break line;
         }
     };
-    assert!(refused.contains(" 503 "), "{refused}");
+    assert_contains!(refused, " 503 ");
     assert!(open.len() > 40, "{}", open.len());
     assert_eq!(get(&http, "/db/query?q=SELECT+1").status, 200);
     drop(open);

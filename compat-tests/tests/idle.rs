@@ -4,6 +4,7 @@
 use std::net::Ipv4Addr;
 
 use compat_tests::hostile::{Vitals, Wire, exec, query, serves};
+use compat_tests::kit::single;
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Server, skip};
 use dq_wire::header::response_type::{RESULT, ROWS};
@@ -58,7 +59,7 @@ fn idle_connections_cost_little_and_delay_no_client() {
     if count < FEWEST {
         return skip("too few files may be open here");
     }
-    let server = Server::start_single(Kind::Ours).expect("starts");
+    let server = single(&[]);
     serves(&server).expect("serves");
     let before = Vitals::of(&server).expect("runs");
 
@@ -90,9 +91,9 @@ fn idle_connections_cost_little_and_delay_no_client() {
                         ),
                     };
                     let sql = format!("INSERT INTO alive VALUES ({number})");
-                    expect(&exec(sql.as_bytes()), RESULT);
-                    expect(&query(b"SELECT max(n) FROM alive"), ROWS);
-                    expect(&exec(b"DELETE FROM alive"), RESULT);
+                    expect(&exec(&sql), RESULT);
+                    expect(&query("SELECT max(n) FROM alive"), ROWS);
+                    expect(&exec("DELETE FROM alive"), RESULT);
                 }
             });
         }

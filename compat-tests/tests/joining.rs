@@ -3,16 +3,15 @@
 //! `DQ_JOIN_MIB` is the amount of data, 128 unless set. Times and memory are printed: run with
 //! `--nocapture` to see them.
 
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use compat_tests::kit::{
-    self, Sql, check_log_is_cut, pool_with, retry, setting, start_as, store, within,
+    self, Sql, check_log_is_cut, pool_with, repeat_during, retry, setting, start_as, store, time,
+    within,
 };
-use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
-use dq_client::{Cluster, Config, Pool};
+use compat_tests::{assert_contains, needs};
+use dq_client::{Cluster, Pool};
 
 /// Returns the peak of the process's memory so far, MiB.
 fn peak_mib(server: &Server) -> u64 {
@@ -55,49 +54,34 @@ fn nodes_that_join_a_cluster_with_data_delay_no_client() {
     }
     retry(Duration::from_secs(120), || check_log_is_cut(&servers[0]));
 
-    let stop = AtomicBool::new(false);
-    let slowest = Mutex::new((Duration::ZERO, 0u64));
-    let mut joined = Vec::new();
-    std::thread::scope(|scope| {
-        for _ in 0..2 {
-            let (pool, stop, slowest) = (pool(&servers), &stop, &slowest);
-            scope.spawn(move || {
-                while !stop.load(Ordering::Relaxed) {
-                    let begin = Instant::now();
-                    pool.run("INSERT INTO small DEFAULT VALUES");
-                    let took = begin.elapsed();
-                    let mut slowest = slowest.lock().expect("no writer panicked");
-                    slowest.0 = slowest.0.max(took);
-                    slowest.1 += 1;
-                    drop(slowest);
-                    std::thread::sleep(Duration::from_millis(5));
-                }
-            });
+    let writers = [(); 2].map(|()| {
+        let pool = pool(&servers);
+        move || {
+            let took = time(|| pool.run("INSERT INTO small DEFAULT VALUES"));
+            std::thread::sleep(Duration::from_millis(5));
+            took
         }
+    });
+    let mut joined = Vec::new();
+    let times = repeat_during(writers, || {
         reset_peak(&servers[0]);
         for id in 2..=3 {
             let server = start(id);
-            let patient = Config::new().request_timeout(Some(Duration::from_secs(600)));
-            let cluster = Cluster::new(patient, store(&servers[..1]));
-            let begin = Instant::now();
-            kit::add_voters(&cluster, std::slice::from_ref(&server));
-            joined.push((begin.elapsed(), peak_mib(&server)));
+            let cluster = Cluster::new(within(600), store(&servers[..1]));
+            let took = time(|| kit::add_voters(&cluster, std::slice::from_ref(&server)));
+            joined.push((took, peak_mib(&server)));
             servers.push(server);
         }
-        stop.store(true, Ordering::Relaxed);
     });
-    let (slowest, writes) = *slowest.lock().expect("no writer panicked");
+    let (writes, slowest) = (times.len(), times.into_iter().max().unwrap_or_default());
     let leader_peak = peak_mib(&servers[0]);
     println!(
         "{mib} MiB: joined in {joined:?} (time, peak MiB); leader's peak {filled_peak} MiB when \
          filled, {leader_peak} MiB meanwhile; {writes} writes meanwhile, the slowest {slowest:?}"
     );
     for server in &servers[1..] {
-        assert!(
-            server.log().contains("arrived"),
-            "it got a snapshot: {}",
-            server.log()
-        );
+        // It got a snapshot.
+        assert_contains!(server.log(), "arrived");
     }
     assert!(writes > 0, "writers went on");
     assert_eq!(elections(&servers), 1, "{}", servers[0].log());

@@ -1,11 +1,12 @@
 //! Transactions that are larger than an entry of the log may be.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use compat_tests::kit::{Sql, cluster, pool, pool_with, retry, start, voters, within};
-use compat_tests::needs;
+use compat_tests::kit::{
+    Sql, cluster, fails_with, pool, pool_with, repeat_during, retry, time, voters, within,
+};
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::{assert_contains, needs};
 use dq_client::Pool;
 
 /// Rows that fill a page each: more than 256 MiB together.
@@ -27,33 +28,17 @@ fn insert() -> String {
 
 /// Writes to another database until the statements are done. Returns the longest time that a write took.
 fn write_beside(servers: &[Server], statements: impl FnOnce()) -> Duration {
-    let is_done = AtomicBool::new(false);
     let other = pool(servers, "other");
     other.run("CREATE TABLE IF NOT EXISTS t (a)");
-    std::thread::scope(|scope| {
-        let writes = scope.spawn(|| {
-            let mut slowest = Duration::ZERO;
-            while !is_done.load(Ordering::Relaxed) {
-                let begin = Instant::now();
-                other.run("INSERT INTO t VALUES (1)");
-                slowest = slowest.max(begin.elapsed());
-            }
-            slowest
-        });
-        statements();
-        is_done.store(true, Ordering::Relaxed);
-        writes.join().expect("every write was done")
-    })
+    let write = || time(|| other.run("INSERT INTO t VALUES (1)"));
+    let times = repeat_during([write], statements);
+    times.into_iter().max().unwrap_or_default()
 }
 
 #[test]
 fn a_transaction_above_256_mib_is_on_all_members_and_vacuum_shrinks() {
     needs!(Kind::Ours);
-    let options = Options {
-        arguments: ["--roles", "off"].map(str::to_owned).to_vec(),
-        ..Options::default()
-    };
-    let servers = voters(&[Kind::Ours; 2], &options);
+    let servers = voters(&[Kind::Ours; 2], &Options::default());
     let large = patient_pool(&servers);
     large.run("CREATE TABLE t (id INTEGER PRIMARY KEY, digits TEXT)");
     let slowest = write_beside(&servers, || {
@@ -82,21 +67,11 @@ fn a_transaction_above_256_mib_is_on_all_members_and_vacuum_shrinks() {
 #[test]
 fn with_a_member_of_c_dqlite_such_a_transaction_fails_alone() {
     needs!(Kind::Ours, Kind::C);
-    let first = start(Kind::Ours, Options::default());
-    let options = Options {
-        id: 2,
-        ..Options::default()
-    };
-    let servers = [first, start(Kind::C, options)];
-    compat_tests::kit::add_voters(&cluster(&servers), &servers[1..]);
+    let servers = voters(&[Kind::Ours, Kind::C], &Options::default());
     let large = patient_pool(&servers[..1]);
     large.run("CREATE TABLE t (id INTEGER PRIMARY KEY, digits TEXT)");
-    let error = large.execute(&insert(), ()).expect_err("it is too large");
-    assert_eq!(error.sqlite_code(), Some(13));
-    assert!(
-        error.to_string().contains("which node 2 cannot take"),
-        "{error}"
-    );
+    let error = fails_with(13, large.execute(&insert(), ()));
+    assert_contains!(error, "which node 2 cannot take");
     assert_eq!(large.number("SELECT count(*) FROM t"), 0);
     large.run("INSERT INTO t VALUES (1, 'small')");
 }

@@ -3,13 +3,13 @@
 //! `DQ_MEMORY_MIB` is that memory, 80 unless set; `DQ_DATA_MIB` is the size of the data, one and a half times the memory
 //! unless set. How long it took is printed: run with `--nocapture` to see it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::{pool_with, setting};
+use compat_tests::kit::{Sql, pool_with, repeat_during, setting, store, time, within};
 use compat_tests::memory_group::MemoryGroup;
 use compat_tests::servers::{DEADLINE, Kind, Options, Server};
-use dq_client::{Cluster, Config, MemStore, Pool, Role};
+use compat_tests::{needs, or_return};
+use dq_client::{Cluster, Pool, Role};
 
 /// Digits of a row, such that one fills a page.
 const DIGITS: usize = 3900;
@@ -31,57 +31,32 @@ const OTHER_MIB: u64 = 3 * 64;
 /// The share for pages, MiB.
 const PAGES_MIB: u64 = 16;
 
-fn config() -> Config {
-    Config::new().request_timeout(Some(Duration::from_secs(600)))
-}
-
 fn pool(server: &Server) -> Pool {
-    pool_with(config(), [server], "large")
+    pool_with(within(600), [server], "large")
 }
 
 fn node(id: u64, group: &MemoryGroup) -> Server {
     let few_entries = ["--snapshot-threshold", "16", "--snapshot-trailing", "16"];
     let pages = format!("{PAGES_MIB}M");
-    let arguments = [
-        "--roles",
-        "off",
-        "--memory",
-        &pages,
-        "--log-memory-kib",
-        "4096",
-    ]
-    .into_iter();
+    let memory = ["--memory", &pages, "--log-memory-kib", "4096"];
     let options = Options {
         id,
-        arguments: arguments.chain(few_entries).map(str::to_owned).collect(),
         memory_group: Some(group.members()),
         // It reads all data at its start.
         deadline: Duration::from_secs(600),
         ..Options::default()
     };
-    Server::start(Kind::Ours, options).expect("it starts")
+    Server::start(Kind::Ours, options.with(&memory).with(&few_entries)).expect("it starts")
 }
 
 /// Reads rows from all over the table, and meanwhile one that is always in memory. Returns the longest time that a read
 /// of either kind took.
 fn read_some(server: &Server, rows: u64) -> [Duration; 2] {
-    let is_done = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        let same_row = scope.spawn(|| {
-            let pool = pool(server);
-            let mut slowest = Duration::ZERO;
-            while !is_done.load(Ordering::Relaxed) {
-                let begin = Instant::now();
-                let found = pool.query("SELECT 7", (), |row| row.get::<i64>(0));
-                assert_eq!(found.expect("it can be read"), [7]);
-                slowest = slowest.max(begin.elapsed());
-            }
-            slowest
-        });
-        let all_over = read_all_over(server, rows);
-        is_done.store(true, Ordering::Relaxed);
-        [all_over, same_row.join().expect("every read was right")]
-    })
+    let pool = pool(server);
+    let same_row = || time(|| assert_eq!(pool.number("SELECT 7"), 7));
+    let mut all_over = Duration::ZERO;
+    let times = repeat_during([same_row], || all_over = read_all_over(server, rows));
+    [all_over, times.into_iter().max().unwrap_or_default()]
 }
 
 fn read_all_over(server: &Server, rows: u64) -> Duration {
@@ -122,30 +97,20 @@ fn sort(server: &Server, group: &MemoryGroup, clients: u64, rows: u64) -> u64 {
 /// Has a node lead, once it has all entries.
 fn lead(cluster: &Cluster<'_>, server: &Server) {
     let deadline = Instant::now() + 5 * DEADLINE;
-    while !cluster
-        .leader()
-        .is_ok_and(|leader| leader.address == server.address())
-    {
-        let transferred = cluster.transfer(Some(server.id()));
-        assert!(
-            Instant::now() < deadline,
-            "{transferred:?}: {}",
-            server.log()
-        );
+    let leads = || cluster.leader().map(|it| it.address == server.address());
+    while !leads().unwrap_or(false) {
+        let moved = cluster.transfer(Some(server.id()));
+        assert!(Instant::now() < deadline, "{moved:?}: {}", server.log());
     }
 }
 
 #[test]
 fn a_node_loads_joins_and_restarts_with_more_data_than_memory() {
-    if !Kind::Ours.available_or_skip() {
-        return;
-    }
+    needs!(Kind::Ours);
     let allowed = setting("DQ_MEMORY_MIB").unwrap_or(80);
     let data = setting("DQ_DATA_MIB").unwrap_or(allowed * 3 / 2);
-    let groups = [(); 2].map(|()| MemoryGroup::new_or_skip(allowed << 20));
-    let [Some(group), Some(other_group)] = groups else {
-        return;
-    };
+    let group = or_return!(MemoryGroup::new_or_skip(allowed << 20));
+    let other_group = or_return!(MemoryGroup::new_or_skip(allowed << 20));
     let mut server = node(1, &group);
     server.wait_leader(server.address()).expect("it leads");
 
@@ -155,9 +120,7 @@ fn a_node_loads_joins_and_restarts_with_more_data_than_memory() {
         println!("{what}: {now:?}, the slowest reads {slowest:?}");
     };
     let filler = pool(&server);
-    filler
-        .execute("CREATE TABLE t (id INTEGER PRIMARY KEY, digits TEXT)", ())
-        .expect("created");
+    filler.run("CREATE TABLE t (id INTEGER PRIMARY KEY, digits TEXT)");
     let batches = (data << 20) / 4096 / BATCH;
     let rows = batches * BATCH;
     for batch in 0..batches {
@@ -175,8 +138,7 @@ fn a_node_loads_joins_and_restarts_with_more_data_than_memory() {
 
     // Before there is another term: a leader sends all entries up to its term's first one in one message.
     let mut joiner = node(2, &other_group);
-    let members = [server.address().to_owned(), joiner.address().to_owned()];
-    let cluster = Cluster::new(config(), MemStore::new(members));
+    let cluster = Cluster::new(within(600), store([&server, &joiner]));
     if let Err(error) = cluster.add(joiner.id(), joiner.address(), Role::Voter) {
         panic!("{error}: {}\n{}", server.log(), joiner.log());
     }
@@ -184,17 +146,14 @@ fn a_node_loads_joins_and_restarts_with_more_data_than_memory() {
     assert!(log.contains("arrived"), "it got a snapshot: {log}");
     lead(&cluster, &joiner);
     took("joined", read_some(&joiner, rows));
-    let changes = joiner.log().matches("leads term").count();
+    let elections = || joiner.log().matches("leads term").count();
+    let before = elections();
     let clients = (allowed / SORT_MIB).min(SORTS_MAX);
     let most = sort(&joiner, &other_group, clients, rows) >> 20;
     let bound = PAGES_MIB + OTHER_MIB + data * 6 / 1000;
     assert!(most <= bound, "{most} MiB of ordinary memory");
     println!("{most} MiB of ordinary memory, {bound} are expected at most");
-    assert_eq!(
-        joiner.log().matches("leads term").count(),
-        changes,
-        "another election"
-    );
+    assert_eq!(elections(), before, "another election");
     took("sorted", read_some(&joiner, rows));
 
     server.kill().expect("killed");

@@ -5,36 +5,25 @@
 //! The ignored tests take gigabytes, or depend on the clock: `cargo test --test limits -- --ignored --test-threads 1`.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use compat_tests::hostile::{HANDSHAKE, Vitals, Wire, encoded, exec, prepare, query};
-use compat_tests::http::{get, post, request, send, talk};
-use compat_tests::kit::{self, PATIENCE, Sql};
-use compat_tests::needs;
+use compat_tests::hostile::{HANDSHAKE, Vitals, Wire, connect_from, exec, open, prepare, query};
+use compat_tests::http::{JSON, get, post, request, send, start_with, talk};
+use compat_tests::kit::{self, PATIENCE, Sql, fails_with, single};
 use compat_tests::servers::{Kind, Options, Server, free_address};
 use compat_tests::small_disk::SmallDisk;
 use compat_tests::tls::{Authority, Flaw};
-use dq_client::{Config, Error, Pool, Role};
+use compat_tests::{assert_contains, needs, or_return};
+use dq_client::{Config, Role};
 use dq_wire::header::response_type::{DB, RESULT, ROWS, STMT};
 use dq_wire::header::{BODY_SIZE_DEFAULT_MAX, Header};
-use dq_wire::{ParamsBuf, Request};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-
-fn ask(pool: &Pool, sql: &str) -> Result<i64, Error> {
-    pool.query_one(sql, ())
-}
 
 /// Returns a query whose request has a body of this many bytes.
 fn query_of(size: u64) -> String {
-    let body = |sql: &str| {
-        let mut message = Vec::new();
-        let params = ParamsBuf::default();
-        let (db, sql, params) = (0, sql.as_bytes(), params.as_params());
-        Request::QuerySql { db, sql, params }.encode(&mut message);
-        (message.len() - Header::SIZE) as u64
-    };
+    let body = |sql: &str| (query(sql).len() - Header::SIZE) as u64;
     let mut sql = "SELECT 7 -- ".to_owned();
     let left = size.checked_sub(body(&sql)).expect("a large request");
     sql.extend(std::iter::repeat_n('x', left as usize));
@@ -44,59 +33,38 @@ fn query_of(size: u64) -> String {
 
 #[test]
 fn each_limit_is_where_the_manual_says() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let pool = kit::pool([&server], "app");
     let mut wire = Wire::open(&server).expect("opens");
-    let columns = |count: usize| {
-        format!(
-            "SELECT count(*) FROM (SELECT {})",
-            vec!["7"; count].join(",")
-        )
-    };
+    let sevens = |count: usize, between: &str| vec!["7"; count].join(between);
+    let body = |more: u64| query_of(BODY_SIZE_DEFAULT_MAX + more);
+    let blob = |size: u64| format!("SELECT length(zeroblob({size}))");
+    let variable = |number: u32| format!("SELECT coalesce(?{number}, 7)");
+    let columns = |count| format!("SELECT count(*) FROM (SELECT {})", sevens(count, ","));
     let like = |length: usize| format!("SELECT 7 WHERE 'x' NOT LIKE '{}'", "y".repeat(length));
-    let arguments = |count: usize| format!("SELECT max({})", vec!["7"; count].join(","));
-    let terms = |count: usize| format!("SELECT {}", vec!["7"; count].join("+"));
+    let arguments = |count| format!("SELECT max({})", sevens(count, ","));
+    let terms = |count| format!("SELECT {}", sevens(count, "+"));
     let compound = |count: usize| vec!["SELECT 7"; count].join(" UNION ");
     for (taken, refused, code, reason) in [
-        (
-            query_of(BODY_SIZE_DEFAULT_MAX),
-            query_of(BODY_SIZE_DEFAULT_MAX + 8),
-            18,
-            "64 MiB at most",
-        ),
-        (
-            "SELECT length(zeroblob(1000000000))".to_owned(),
-            "SELECT length(zeroblob(1000000001))".to_owned(),
-            18,
-            "too big",
-        ),
-        (
-            "SELECT coalesce(?250000, 7)".to_owned(),
-            "SELECT coalesce(?250001, 7)".to_owned(),
-            1,
-            "variable number",
-        ),
+        (body(0), body(8), 18, "64 MiB at most"),
+        (blob(1_000_000_000), blob(1_000_000_001), 18, "too big"),
+        (variable(250_000), variable(250_001), 1, "variable number"),
         (columns(2000), columns(2001), 1, "too many columns"),
         (like(50_000), like(50_001), 1, "pattern too complex"),
         (arguments(1000), arguments(1001), 1, "too many arguments"),
         (terms(1000), terms(1001), 1, "maximum depth 1000"),
         (compound(500), compound(501), 1, "too many terms"),
     ] {
-        let start = &taken[..taken.len().min(60)];
+        println!("{taken:.60}");
         // Over the wire, where parameters without a value are NULL.
-        wire.expect(&query(taken.as_bytes()), ROWS);
-        let error = ask(&pool, &refused).expect_err(start);
-        assert_eq!(error.sqlite_code(), Some(code), "{start}: {error}");
-        assert!(error.to_string().contains(reason), "{start}: {error}");
+        wire.query(&taken);
+        let error = fails_with(code, pool.query_one::<i64>(&refused, ()));
+        assert_contains!(error, reason);
         assert_eq!(pool.number("SELECT 5"), 5);
     }
     let open = |length: usize| Config::new().connect(kit::store([&server]), &"n".repeat(length));
     assert!(open(504).is_ok());
-    let error = open(505).expect_err("too long");
-    assert_eq!(error.sqlite_code(), Some(14), "{error}");
-    assert!(error.to_string().contains("505 bytes"), "{error}");
+    assert_contains!(fails_with(14, open(505)), "505 bytes");
 }
 
 fn open_from(server: &Server, host: u8) -> io::Result<Wire> {
@@ -107,11 +75,8 @@ fn open_from(server: &Server, host: u8) -> io::Result<Wire> {
 
 /// Checks that a node with this limit on open files takes so many connections, and no more.
 fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
-    let options = Options {
-        open_files_max: Some(open_files),
-        ..Options::default().with(arguments)
-    };
-    let server = kit::start(Kind::Ours, options);
+    let options = Options::default().open_files_max(open_files);
+    let server = kit::start(Kind::Ours, options.with(arguments));
     // The connection that has waited for the start may still count.
     let open = |number: usize| {
         // One address has too few ports for all.
@@ -123,7 +88,7 @@ fn check_connections(open_files: u32, arguments: &[&str], count: usize) {
     let reached = format!("limit of {count} connections reached");
     kit::wait_for_log(PATIENCE, &server, &reached);
     for client in &mut clients {
-        client.expect(&query(b"SELECT 1"), ROWS);
+        client.query("SELECT 1");
     }
     clients.pop();
     open(0);
@@ -155,9 +120,7 @@ fn connections_are_no_more_than_65536() {
 
 #[test]
 fn the_list_of_the_members_has_1_mib() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let cluster = kit::cluster([&server]);
     // Abstract sockets with names that are too long for one: nothing is connected to.
     let address = |id: u64, length: usize| format!("@{id:0width$}", width = length - 1);
@@ -169,29 +132,26 @@ fn the_list_of_the_members_has_1_mib() {
         add(id, 3000).expect("added");
         (id, left) = (id + 1, left - 3010);
     }
-    let error = add(id, left - 10 + 1).expect_err("a byte too many");
-    assert_eq!(error.sqlite_code(), Some(1), "{error}");
-    assert!(error.to_string().contains("1 MiB"), "{error}");
+    assert_contains!(fails_with(1, add(id, left - 10 + 1)), "1 MiB");
     add(id, left - 10).expect("it fits");
 }
 
 /// Checks that of the endless statements of clients at these addresses, all but one run, and that one when others end.
 fn check_long_statements(hosts: impl Iterator<Item = u8>, writes: bool) {
-    let (server, http) = with_http();
+    let (server, http) = with_http(&[]);
     let count =
         "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
     let request = if writes {
         // So long a text does not begin on the event loop.
-        exec(format!("CREATE TABLE t AS {count} -- {}", "x".repeat(70_000)).as_bytes())
+        let comment = "x".repeat(70_000);
+        exec(format!("CREATE TABLE t AS {count} -- {comment}"))
     } else {
-        query(count.as_bytes())
+        query(count)
     };
     let begin = |(number, host): (usize, u8)| {
         let mut wire = Wire::connect_from(&server, Ipv4Addr::new(127, 0, 0, host)).expect("open");
-        let name = format!("db{number}");
-        let (name, flags, vfs) = (name.as_bytes(), 0, &b""[..]);
         wire.send(&HANDSHAKE).expect("sent");
-        wire.expect(&encoded(&Request::Open { name, flags, vfs }), DB);
+        wire.expect(&open(format!("db{number}").as_bytes()), DB);
         wire.send(&request).expect("sent");
         wire
     };
@@ -214,14 +174,8 @@ fn long_statements_are_128_of_a_kind_and_64_of_one_address() {
     }
 }
 
-fn with_http() -> (Server, String) {
-    with_http_and(&[])
-}
-
-fn with_http_and(arguments: &[&str]) -> (Server, String) {
-    let http = free_address().expect("a port");
-    let options = Options::default().with(&["--http", &http]).with(arguments);
-    (kit::start(Kind::Ours, options), http)
+fn with_http(arguments: &[&str]) -> (Server, String) {
+    start_with(Options::default().with(arguments))
 }
 
 #[track_caller]
@@ -237,7 +191,7 @@ fn metric(http: &str, name: &str) -> u64 {
 #[test]
 fn pages_beyond_the_memory_are_read_from_the_page_file() {
     needs!(Kind::Ours);
-    let (server, http) = with_http_and(&["--memory", "4M"]);
+    let (server, http) = with_http(&["--memory", "4M"]);
     let pool = kit::pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
     // The log keeps a few replaced pages.
@@ -253,7 +207,7 @@ fn pages_beyond_the_memory_are_read_from_the_page_file() {
 fn entries_beyond_the_memory_of_the_log_are_read_from_the_disk() {
     needs!(Kind::Ours);
     const LIMIT: u64 = 1 << 20;
-    let (server, http) = with_http_and(&["--log-memory-kib", "1024"]);
+    let (server, http) = with_http(&["--log-memory-kib", "1024"]);
     let pool = kit::pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
     let held = || metric(&http, "dq_memory_bytes{part=\"log\"} ");
@@ -272,25 +226,18 @@ fn entries_beyond_the_memory_of_the_log_are_read_from_the_disk() {
     }
     // The metric counts the positions of the entries too.
     kit::wait_for(PATIENCE, "the oldest entries go", || held() <= LIMIT + 4096);
-    let options = Options {
-        id: 2,
-        ..Options::default()
-    };
-    let servers = [server, kit::start(Kind::Ours, options)];
+    let servers = [server, kit::start_as(2, &Options::default())];
     kit::add_voters(&kit::cluster(&servers), &servers[1..]);
     kit::retry(PATIENCE, || kit::cluster(&servers).transfer(Some(2)));
-    let count = "SELECT count(*) FROM t";
-    assert_eq!(
-        kit::pool(&servers[1..], "app").number(count),
-        rows as i64 + 3
-    );
+    let count = kit::pool(&servers[1..], "app").number("SELECT count(*) FROM t");
+    assert_eq!(count, rows as i64 + 3);
     assert_eq!(metric(&http, "dq_snapshot_index "), 0);
 }
 
 #[test]
 fn above_the_memory_of_sqlite_for_all_clients_the_largest_is_closed() {
     needs!(Kind::Ours);
-    let (server, http) = with_http_and(&["--client-memory-mib", "8"]);
+    let (server, http) = with_http(&["--client-memory-mib", "8"]);
     let held = || metric(&http, "dq_memory_bytes{part=\"sqlite\"} ");
     // Half a MiB of parameters.
     let statement = prepare(0, b"SELECT ?9999");
@@ -303,7 +250,7 @@ fn above_the_memory_of_sqlite_for_all_clients_the_largest_is_closed() {
     for _ in 0..((8 << 20) - held()) / each {
         large.expect(&statement, STMT);
     }
-    large.expect(&query(b"SELECT 1"), ROWS);
+    large.query("SELECT 1");
     large.send(&statement).expect("sent");
     assert!(large.is_hung_up());
     small.expect(&statement, STMT);
@@ -312,19 +259,13 @@ fn above_the_memory_of_sqlite_for_all_clients_the_largest_is_closed() {
 #[test]
 fn temporary_tables_beyond_their_memory_need_room_on_the_disk() {
     needs!(Kind::Ours);
-    let Some(disk) = SmallDisk::mount("512m") else {
-        return compat_tests::servers::skip("no file system can be mounted");
-    };
-    let options = Options {
-        parent_dir: Some(disk.path().to_owned()),
-        ..Options::default()
-    };
-    let server = kit::start(Kind::Ours, options);
+    let disk = or_return!(SmallDisk::mount_or_skip("512m"));
+    let server = kit::start(Kind::Ours, Options::default().parent_dir(disk.path()));
     let mut wire = Wire::open(&server).expect("opens");
     let mut failure = |mib: u32| {
         // SQLite's cache has 2 MB of the table.
         let sql = format!("CREATE TEMP TABLE t AS SELECT zeroblob({mib} << 20); DROP TABLE t");
-        let answer = wire.ask(&exec(sql.as_bytes())).expect("answered");
+        let answer = wire.ask(&exec(&sql)).expect("answered");
         answer.failure().map(|(code, _)| code)
     };
     assert_eq!([63, 67].map(&mut failure), [None, Some(13)]);
@@ -336,14 +277,15 @@ fn temporary_tables_beyond_their_memory_need_room_on_the_disk() {
 #[ignore = "takes 6 GB"]
 fn a_row_has_2_gib() {
     needs!(Kind::Ours);
-    let server = kit::start(Kind::Ours, Options::default());
+    let server = single(&[]);
     let mut wire = Wire::open(&server).expect("opens");
     let row = |bytes: u64| {
         let rest = bytes - 2_000_000_000;
-        query(format!("SELECT zeroblob(1e9), zeroblob(1e9), zeroblob({rest})").as_bytes())
+        query(format!(
+            "SELECT zeroblob(1e9), zeroblob(1e9), zeroblob({rest})"
+        ))
     };
-    let refused = wire.ask(&row((2 << 30) + 1)).expect("answered");
-    assert_eq!(refused.failure().map(|(code, _)| code), Some(18));
+    assert_eq!(wire.refusal(&row((2 << 30) + 1)).0, 18);
     assert!(wire.expect(&row(2 << 30), ROWS).body.len() > 2 << 30);
 }
 
@@ -351,19 +293,18 @@ fn a_row_has_2_gib() {
 #[ignore = "takes 1 GB"]
 fn a_transaction_has_256_mib_while_a_member_does_not_answer() {
     needs!(Kind::Ours);
-    let server = kit::start(Kind::Ours, Options::default());
+    let server = single(&[]);
     let silent = free_address().expect("a port");
     let added = kit::cluster([&server]).add(2, &silent, Role::Standby);
     added.expect("a standby need not answer");
     let mut wire = Wire::open(&server).expect("opens");
-    wire.expect(&exec(b"CREATE TABLE t (a)"), RESULT);
+    wire.exec("CREATE TABLE t (a)");
     // The first page and the table's change too.
     let insert = |pages: u32| {
         let bytes = (pages - 2) * 4092 + 1000;
-        exec(format!("INSERT INTO t VALUES (zeroblob({bytes}))").as_bytes())
+        exec(format!("INSERT INTO t VALUES (zeroblob({bytes}))"))
     };
-    let refused = wire.ask(&insert(65_537)).expect("answered").failure();
-    let (code, message) = refused.expect("too large");
+    let (code, message) = wire.refusal(&insert(65_537));
     assert!(code == 13 && message.contains("node 2"), "{code} {message}");
     wire.expect(&insert(65_536), RESULT);
     let pool = kit::pool([&server], "hostile.db");
@@ -374,7 +315,7 @@ fn a_transaction_has_256_mib_while_a_member_does_not_answer() {
 #[ignore = "writes 2 GiB"]
 fn a_file_over_http_has_1_gib() {
     needs!(Kind::Ours);
-    let (server, http) = with_http();
+    let (server, http) = with_http(&[]);
     let folder = tempfile::tempdir().expect("a directory");
     let path = folder.path().join("small.db");
     let made = rusqlite::Connection::open(&path).expect("opens");
@@ -382,12 +323,8 @@ fn a_file_over_http_has_1_gib() {
     let file = std::fs::read(&path).expect("it is there");
     let status = |size: u64| {
         let mut stream = TcpStream::connect(&http).expect("it listens");
-        let head = request(
-            "POST",
-            "/db/load",
-            &["Content-Type: application/octet-stream"],
-            "",
-        );
+        let binary = ["Content-Type: application/octet-stream"];
+        let head = request("POST", "/db/load", &binary, "");
         let head = head.replace("Length: 0", &format!("Length: {size}"));
         // The header of a database tells its pages.
         let body = file.as_slice().chain(io::repeat(0)).take(size);
@@ -402,9 +339,8 @@ fn a_file_over_http_has_1_gib() {
 #[ignore = "depends on the clock"]
 fn head_and_body_over_http_have_30_s_each() {
     needs!(Kind::Ours);
-    let (_server, http) = with_http();
-    let json = ["Content-Type: application/json"];
-    let text = request("POST", "/db/query", &json, r#"["SELECT 1"]"#);
+    let (_server, http) = with_http(&[]);
+    let text = request("POST", "/db/query", &[JSON], r#"["SELECT 1"]"#);
     // The status of the answer, if the request pauses at the end of its head and at the end of its body.
     let status = |pauses: [u64; 2]| {
         let mut stream = TcpStream::connect(&http).expect("it listens");
@@ -432,11 +368,7 @@ fn tls_handshakes_have_their_time_and_their_number() {
     needs!(Kind::Ours);
     let folder = tempfile::tempdir().expect("a directory");
     let files = Authority::new().issue(folder.path(), &["127.0.0.1"], Flaw::None);
-    let options = Options {
-        tls: Some(files.clone()),
-        open_files_max: Some(4096),
-        ..Options::default()
-    };
+    let options = Options::default().tls(&files).open_files_max(4096);
     let server = kit::start(Kind::Ours, options);
     let connect = || TcpStream::connect(server.address()).expect("it listens");
     let [early, late] = [connect(), connect()];
@@ -464,17 +396,11 @@ fn tls_handshakes_have_their_time_and_their_number() {
 #[test]
 fn requests_and_answers_over_http_have_their_sizes() {
     needs!(Kind::Ours);
-    let (_server, http) = with_http();
+    let (_server, http) = with_http(&[]);
     let status = |request: String| send(&http, request.as_bytes())[9..12].to_owned();
     let head = |size: usize| {
-        let with = |more| {
-            request(
-                "GET",
-                &format!("/db/query?q=SELECT+1{}", "+".repeat(more)),
-                &[],
-                "",
-            )
-        };
+        let path = |more| format!("/db/query?q=SELECT+1{}", "+".repeat(more));
+        let with = |more| request("GET", &path(more), &[], "");
         with(size - with(0).len())
     };
     assert_eq!(
@@ -482,9 +408,8 @@ fn requests_and_answers_over_http_have_their_sizes() {
         ["200", "431"]
     );
 
-    let json = ["Content-Type: application/json"];
     let body = format!(r#"["SELECT 1"]{}"#, " ".repeat((16 << 20) - 12));
-    let taken = request("POST", "/db/query", &json, &body);
+    let taken = request("POST", "/db/query", &[JSON], &body);
     let (announced, _) = taken.split_once('[').expect("a body");
     let refused = announced.replace("16777216", "16777217");
     assert_eq!([taken, refused].map(status), ["200", "413"]);
@@ -496,11 +421,8 @@ fn requests_and_answers_over_http_have_their_sizes() {
     assert_eq!([1_000_000, 1_000_001].map(parts), [200, 400]);
 
     let is_refused = |size: usize| {
-        let answer = get(
-            &http,
-            &format!("/db/query?q=SELECT+hex(zeroblob({}))", size / 2),
-        );
-        answer.body.contains("ask for fewer rows")
+        let path = format!("/db/query?q=SELECT+hex(zeroblob({}))", size / 2);
+        get(&http, &path).body.contains("ask for fewer rows")
     };
     assert_eq!([(16 << 20) - 100, 16 << 20].map(is_refused), [false, true]);
 }
@@ -508,16 +430,11 @@ fn requests_and_answers_over_http_have_their_sizes() {
 #[test]
 fn streams_over_http_and_their_queries_have_their_numbers() {
     needs!(Kind::Ours);
-    let (_server, http) = with_http();
+    let (_server, http) = with_http(&[]);
     let mut open = Vec::new();
     let mut watch = |from: u8, queries: usize| {
-        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None);
-        let socket = socket.expect("a socket");
-        let from = SocketAddr::from((Ipv4Addr::new(127, 0, 0, from), 0));
-        socket.bind(&from.into()).expect("on loopback");
-        let to: SocketAddr = http.parse().expect("an address");
-        socket.connect(&to.into()).expect("it listens");
-        let mut stream = TcpStream::from(socket);
+        let socket = connect_from(&http, Ipv4Addr::new(127, 0, 0, from));
+        let mut stream = TcpStream::from(socket.expect("it listens"));
         let path = format!("/db/watch?{}", vec!["q=SELECT+1"; queries].join("&"));
         let text = request("GET", &path, &[], "");
         stream.write_all(text.as_bytes()).expect("sent");

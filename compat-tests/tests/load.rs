@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use compat_tests::load::{self, Plan, Workload};
-use compat_tests::needs;
 use compat_tests::servers::{Kind, Server};
+use compat_tests::{needs, on_both};
 
 fn every_workload_runs(kind: Kind) {
     const BUSY: i32 = 5;
@@ -35,12 +35,6 @@ fn every_workload_runs(kind: Kind) {
     }
 }
 
-#[test]
-fn every_workload_runs_on_c() {
-    every_workload_runs(Kind::C);
-}
-
-#[test]
-fn every_workload_runs_on_dq() {
-    every_workload_runs(Kind::Ours);
+on_both! {
+    every_workload_runs: every_workload_runs_on_c, every_workload_runs_on_dq;
 }

@@ -5,10 +5,9 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use compat_tests::hostile::{Wire, exec, query, serves};
-use compat_tests::kit::start;
-use compat_tests::needs;
-use compat_tests::servers::{Kind, Options};
-use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
+use compat_tests::kit::single;
+use compat_tests::servers::Kind;
+use compat_tests::{assert_contains, needs};
 
 /// A statement that never ends, in many steps.
 const ENDLESS: &str =
@@ -17,19 +16,14 @@ const ENDLESS: &str =
 /// Returns queries that take minutes or more, most of them in a single call of a function. The first one cannot be interrupted.
 fn queries() -> [String; 4] {
     let pattern = |one: char| format!("replace(hex(zeroblob(20000)), '00', '0{one}')");
+    let (like, glob) = (pattern('_'), pattern('?'));
     let last = vec!["'$[#-1]'"; 999].join(", ");
     [
         format!(
             "SELECT json_extract('[' || replace(hex(zeroblob(10000000)), '00', '0,') || '0]', {last})"
         ),
-        format!(
-            "SELECT hex(zeroblob(2000000)) LIKE '%' || {} || '1%'",
-            pattern('_')
-        ),
-        format!(
-            "SELECT hex(zeroblob(2000000)) GLOB '*' || {} || '1*'",
-            pattern('?')
-        ),
+        format!("SELECT hex(zeroblob(2000000)) LIKE '%' || {like} || '1%'"),
+        format!("SELECT hex(zeroblob(2000000)) GLOB '*' || {glob} || '1*'"),
         ENDLESS.to_owned(),
     ]
 }
@@ -44,9 +38,9 @@ fn is_answered(wire: &Wire) -> bool {
 fn other_clients_are_served_and_sigterm_ends_the_node() {
     needs!(Kind::Ours);
     for sql in queries() {
-        let mut server = start(Kind::Ours, Options::default());
+        let mut server = single(&[]);
         let mut busy = Wire::open(&server).expect("opens");
-        busy.send(&query(sql.as_bytes())).expect("sent");
+        busy.send(&query(&sql)).expect("sent");
         for _ in 0..3 {
             serves(&server).unwrap_or_else(|error| panic!("{sql}: {error}"));
         }
@@ -62,7 +56,7 @@ fn other_clients_are_served_and_sigterm_ends_the_node() {
 #[test]
 fn endless_triggers_in_a_transaction_block_their_database_only() {
     needs!(Kind::Ours);
-    let mut server = start(Kind::Ours, Options::default());
+    let mut server = single(&[]);
     let mut busy = Wire::open(&server).expect("opens");
     for sql in [
         "CREATE TABLE r (a)",
@@ -72,11 +66,11 @@ fn endless_triggers_in_a_transaction_block_their_database_only() {
         "PRAGMA recursive_triggers = ON",
         "BEGIN",
     ] {
-        busy.expect(&exec(sql.as_bytes()), RESULT);
+        busy.exec(sql);
     }
-    busy.send(&exec(b"INSERT INTO r VALUES (0)")).expect("sent");
+    busy.send(&exec("INSERT INTO r VALUES (0)")).expect("sent");
     let mut reader = Wire::open(&server).expect("opens");
-    reader.expect(&query(b"SELECT count(*) FROM r"), ROWS);
+    reader.query("SELECT count(*) FROM r");
     assert!(!is_answered(&busy), "it is not long enough");
     server.stop().expect("ends with status 0");
 }
@@ -84,43 +78,38 @@ fn endless_triggers_in_a_transaction_block_their_database_only() {
 #[test]
 fn endless_readers_leave_workers_for_other_clients() {
     needs!(Kind::Ours);
-    let server = start(Kind::Ours, Options::default());
+    let server = single(&[]);
     let mut writer = Wire::open(&server).expect("opens");
-    writer.expect(&exec(b"CREATE TABLE t (a)"), RESULT);
+    writer.exec("CREATE TABLE t (a)");
     let mut readers: Vec<Wire> = (0..24)
         .map(|_| Wire::open(&server).expect("opens"))
         .collect();
     for reader in &mut readers {
-        reader.send(&query(ENDLESS.as_bytes())).expect("sent");
+        reader.send(&query(ENDLESS)).expect("sent");
     }
     // Longer than the event loop allows.
     let long = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 50000)";
     let insert = format!("INSERT INTO t {long} SELECT n FROM c");
-    writer.expect(&exec(insert.as_bytes()), RESULT);
+    writer.exec(&insert);
     let mut other = Wire::connect_from(&server, Ipv4Addr::new(127, 0, 0, 2)).expect("connects");
     other.shake_hands().expect("opens");
     let select = format!("{long} SELECT count(*) FROM c");
-    other.expect(&query(select.as_bytes()), ROWS);
+    other.query(&select);
 }
 
 #[test]
 fn a_statement_over_the_timeout_fails_with_its_name() {
     needs!(Kind::Ours);
-    let options = Options::default().with(&["--statement-timeout", "300"]);
-    let server = start(Kind::Ours, options);
+    let server = single(&["--statement-timeout", "300"]);
     let mut wire = Wire::open(&server).expect("opens");
-    wire.expect(&exec(b"CREATE TABLE t (a)"), RESULT);
+    wire.exec("CREATE TABLE t (a)");
     let endless = format!("INSERT INTO t VALUES (1), (({ENDLESS}))");
-    let [_, like, glob, count] = queries().map(|sql| query(sql.as_bytes()));
-    for request in [like, glob, count, exec(endless.as_bytes())] {
-        let answer = wire.ask(&request).expect("answered");
-        assert_eq!(answer.kind, FAILURE);
-        let (code, text) = answer.failure().expect("a failure");
+    let [_, like, glob, count] = queries().map(query);
+    for request in [like, glob, count, exec(&endless)] {
+        let (code, text) = wire.refusal(&request);
         assert_eq!(code, 9, "{text}");
-        assert!(text.contains("statement timeout of 300 ms"), "{text}");
+        assert_contains!(text, "statement timeout of 300 ms");
     }
-    let answer = wire
-        .ask(&query(b"SELECT count(*) FROM t"))
-        .expect("answered");
+    let answer = wire.query("SELECT count(*) FROM t");
     assert_eq!(answer.body[32..40], 0u64.to_le_bytes(), "{answer:?}");
 }

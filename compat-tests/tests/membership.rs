@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::thread;
 
-use compat_tests::kit::{PATIENCE, Sql, retry, wait_for};
-use compat_tests::needs;
+use compat_tests::kit::{PATIENCE, Sql, retry, wait_for, wait_until};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, free_address};
+use compat_tests::{assert_contains, needs};
 use dq_client::{Cluster, Config, MemStore, Member, Pool, Role};
 use tempfile::TempDir;
 
@@ -80,11 +80,9 @@ impl Machine {
         self.log()
     }
 
+    #[track_caller]
     fn waits_for(&self, part: &str) {
-        retry(PATIENCE, || {
-            let log = self.log();
-            log.contains(part).then_some(()).ok_or((part, log))
-        });
+        wait_until(PATIENCE, || self.log(), |log| log.contains(part));
     }
 }
 
@@ -102,22 +100,24 @@ fn store(machines: &[Machine]) -> MemStore {
     MemStore::new(machines.iter().map(|machine| machine.address.clone()))
 }
 
-fn members(machines: &[Machine]) -> Vec<Member> {
-    let cluster = Cluster::new(Config::new(), store(machines));
-    cluster.members().expect("there is a leader")
+fn cluster(machines: &[Machine]) -> Cluster<'static> {
+    Cluster::new(Config::new(), store(machines))
 }
 
-/// Waits until there are so many voters.
-fn wait_for_voters(machines: &[Machine], count: usize) -> Vec<Member> {
-    retry(PATIENCE, || {
-        let members = members(machines);
-        let voters = members.iter().filter(|m| m.role == Role::Voter).count();
-        if voters == count && members.len() == count {
-            Ok(members)
-        } else {
-            Err(members)
-        }
-    })
+fn members(machines: &[Machine]) -> Vec<Member> {
+    cluster(machines).members().expect("there is a leader")
+}
+
+fn member_at(machines: &[Machine], node: usize) -> Member {
+    let mut members = members(machines).into_iter();
+    let member = members.find(|member| member.address == machines[node].address);
+    member.expect("a member")
+}
+
+/// Waits until there are three members, which all vote.
+fn wait_for_voters(machines: &[Machine]) -> Vec<Member> {
+    let vote = |all: &Vec<Member>| all.iter().map(|m| m.role).eq([Role::Voter; 3]);
+    wait_until(PATIENCE, || members(machines), vote)
 }
 
 fn pool(machines: &[Machine]) -> Pool {
@@ -135,15 +135,13 @@ fn count(machines: &[Machine]) -> i64 {
 
 /// Starts three nodes with the same command line, and creates a table with one row.
 fn three() -> Vec<Machine> {
-    let addresses: Vec<String> = (0..3)
-        .map(|_| free_address().expect("there are ports"))
-        .collect();
+    let addresses = [(); 3].map(|()| free_address().expect("a port"));
     let peers = addresses.join(",");
     let arguments = ["--peers", &peers];
     let machines = addresses.iter().map(|a| Machine::new(a, &arguments));
     let mut machines: Vec<Machine> = machines.collect();
     machines.iter_mut().for_each(Machine::start);
-    wait_for_voters(&machines, 3);
+    wait_for_voters(&machines);
     let pool = pool(&machines);
     pool.run("CREATE TABLE t (a)");
     pool.run("INSERT INTO t VALUES (1)");
@@ -166,7 +164,7 @@ fn equal_nodes_form_a_cluster_and_replace_a_lost_directory() {
         };
         let former = id(&before).expect("it was a member").0;
         wait_for(PATIENCE, "the node is replaced", || {
-            let now = wait_for_voters(&machines, 3);
+            let now = wait_for_voters(&machines);
             id(&now).is_some_and(|(id, role)| id != former && role == Role::Voter)
         });
         assert_eq!(count(&machines), 1);
@@ -193,7 +191,7 @@ fn a_first_node_without_its_directory_begins_no_second_cluster() {
         machines.push(Machine::new(&address, &["--id", id, "--join", &first]));
     }
     machines.iter_mut().for_each(Machine::start);
-    wait_for_voters(&machines, 3);
+    wait_for_voters(&machines);
     pool(&machines).run("CREATE TABLE t (a)");
     for round in 0..4 {
         machines[0].kill();
@@ -201,9 +199,9 @@ fn a_first_node_without_its_directory_begins_no_second_cluster() {
         machines[0].start();
         // Written through any node, read through the first one alone.
         pool(&machines[1..]).run("INSERT INTO t VALUES (1)");
-        let alone = Cluster::new(Config::new(), store(&machines[..1]));
+        let alone = cluster(&machines[..1]);
         let leader = retry(PATIENCE, || alone.leader()).address;
-        let others = Cluster::new(Config::new(), store(&machines[1..]));
+        let others = cluster(&machines[1..]);
         assert_eq!(leader, others.leader().expect("a leader").address);
         assert_eq!(count(&machines[..1]), round + 1);
     }
@@ -218,11 +216,7 @@ fn a_node_whose_id_is_taken_ends_and_says_by_which_member() {
     let id = member.id.to_string();
     let mut second = Machine::new(&address, &["--id", &id, "--join", &machines[0].address]);
     second.start();
-    let log = second.refusal();
-    assert!(
-        log.contains(&member.address) && log.contains("--id"),
-        "{log}"
-    );
+    assert_contains!(second.refusal(), &member.address, "--id");
     // A copy of its directory is refused too.
     let owner = machines.iter().find(|m| m.address == member.address);
     fs::remove_dir_all(second.dir()).expect("it can be removed");
@@ -251,9 +245,7 @@ fn the_address_of_a_member_that_runs_is_not_taken_from_it() {
         let mut copy = Machine::new(&member.address, &[&arguments, more].concat());
         copy.start();
         let log = copy.refusal();
-        for part in [&*member.address, &format!("member {id}"), "--address"] {
-            assert!(log.contains(part), "{part}: {log}");
-        }
+        assert_contains!(log, &member.address, &format!("member {id}"), "--address");
     }
     assert_eq!(members(&machines), before);
 }
@@ -261,33 +253,24 @@ fn the_address_of_a_member_that_runs_is_not_taken_from_it() {
 /// Recovers a cluster of three with the first machine, and starts the others on their directories, before it or after it.
 fn left_out_members_end(are_first: bool) {
     let mut machines = three();
-    let id = |address: &str| {
-        let members = members(&machines);
-        let member = members.iter().find(|member| member.address == address);
-        member.expect("a member").id
-    };
-    let member = format!("{}={}", id(&machines[0].address), machines[0].address);
+    let member = format!("{}={}", member_at(&machines, 0).id, machines[0].address);
     machines.iter_mut().for_each(Machine::kill);
     let mut recover = dq_server(["recover", "--member", &member]);
     recover.arg(machines[0].dir()).succeeds();
     let (survivor, others) = machines.split_at_mut(1);
     if are_first {
         others.iter_mut().for_each(Machine::start);
-        let cluster = Cluster::new(Config::new(), store(others));
+        let cluster = cluster(others);
         retry(PATIENCE, || cluster.leader());
     }
     survivor[0].start();
-    retry(PATIENCE, || {
-        Cluster::new(Config::new(), store(survivor)).leader()
-    });
+    retry(PATIENCE, || cluster(survivor).leader());
     if !are_first {
         others.iter_mut().for_each(Machine::start);
     }
     for other in others.iter_mut() {
         let log = other.refusal();
-        for part in ["data/dq-ended: ", &*survivor[0].address, "empty"] {
-            assert!(log.contains(part), "{part}: {log}");
-        }
+        assert_contains!(log, "data/dq-ended: ", &survivor[0].address, "empty");
     }
     pool(survivor).run("INSERT INTO t VALUES (2)");
     // They know it even if no other node tells them again.
@@ -299,7 +282,7 @@ fn left_out_members_end(are_first: bool) {
         other.lose_directory();
         other.start();
     }
-    wait_for_voters(&machines, 3);
+    wait_for_voters(&machines);
     assert_eq!(count(&machines), 2);
 }
 
@@ -324,30 +307,28 @@ fn first_node_gives_way(writes: bool) {
         machines.push(Machine::new(&address, &["--join", &first]));
     }
     machines.iter_mut().for_each(Machine::start);
-    wait_for_voters(&machines, 3);
+    wait_for_voters(&machines);
     pool(&machines).run("CREATE TABLE t (a)");
     machines.iter_mut().for_each(Machine::kill);
     machines[0].lose_directory();
     machines[0].start();
-    let alone = Cluster::new(Config::new(), store(&machines[..1]));
+    let alone = cluster(&machines[..1]);
     retry(PATIENCE, || alone.leader());
     if writes {
         pool(&machines[..1]).run("CREATE TABLE other (a)");
     }
     machines[1..].iter_mut().for_each(Machine::start);
-    let log = machines[0].refusal();
-    assert!(log.contains(&machines[1].address), "{log}");
+    assert_contains!(machines[0].refusal(), &machines[1].address);
     if writes {
         machines[0].start();
-        let log = machines[0].refusal();
-        assert!(log.contains("data/dq-ended: "), "{log}");
+        assert_contains!(machines[0].refusal(), "data/dq-ended: ");
         machines[0].lose_directory();
     }
     machines[0].start();
     wait_for(PATIENCE, "the first node is a member again", || {
         members(&machines[1..]).len() == 3 && alone.leader().is_ok()
     });
-    wait_for_voters(&machines, 3);
+    wait_for_voters(&machines);
     assert_eq!(count(&machines[..1]), 0);
 }
 
@@ -374,8 +355,7 @@ fn a_cluster_of_its_own_joins_no_other() {
     own.kill();
     own.arguments = vec!["--join".to_owned(), machines[0].address.clone()];
     own.start();
-    let log = own.refusal();
-    assert!(log.contains("a cluster of its own"), "{log}");
+    assert_contains!(own.refusal(), "a cluster of its own");
     assert_eq!(members(&machines).len(), 3);
     // Without --join it continues.
     own.arguments.clear();
@@ -394,7 +374,7 @@ fn a_member_that_moves_is_found_at_its_new_address() {
     wait_for(PATIENCE, "its former address is forgotten", || {
         members(&machines).iter().all(|m| m.address != former)
     });
-    assert_eq!(wait_for_voters(&machines, 3).len(), 3);
+    wait_for_voters(&machines);
     machines[2].waits_for("log complete");
     machines[0].kill();
     assert_eq!(count(&machines[1..]), 1, "it votes at its new address");
@@ -404,12 +384,8 @@ fn a_member_that_moves_is_found_at_its_new_address() {
 fn a_removed_node_stays_out_until_it_is_told_otherwise() {
     needs!(Kind::Ours);
     let mut machines = three();
-    let cluster = Cluster::new(Config::new(), store(&machines[..2]));
-    let address = machines[2].address.clone();
-    let member = members(&machines)
-        .into_iter()
-        .find(|m| m.address == address)
-        .expect("a member");
+    let cluster = cluster(&machines[..2]);
+    let member = member_at(&machines, 2);
     machines[2].kill();
     cluster.remove(member.id).expect("removed");
     machines[2].start();
@@ -418,7 +394,7 @@ fn a_removed_node_stays_out_until_it_is_told_otherwise() {
     machines[2].kill();
     machines[2].arguments.push("--rejoin".to_owned());
     machines[2].start();
-    wait_for_voters(&machines, 3);
+    wait_for_voters(&machines);
     assert_eq!(count(&machines), 1);
 }
 
@@ -429,7 +405,7 @@ fn changes_of_the_members_wait_for_each_other() {
     let added: Vec<u64> = (100..120).collect();
     thread::scope(|scope| {
         for &id in &added {
-            let cluster = Cluster::new(Config::new(), store(&machines));
+            let cluster = cluster(&machines);
             scope.spawn(move || {
                 let address = format!("127.0.0.1:{id}");
                 cluster.add(id, &address, Role::Spare).expect("it is added");

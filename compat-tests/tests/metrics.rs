@@ -1,13 +1,13 @@
 //! Metrics over HTTP: valid text, correct numbers, and misbehaving clients that harm no others.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read, Write};
+use std::io::Read;
 use std::net::TcpStream;
 
-use compat_tests::http::{Answer, get, parse, post, send};
-use compat_tests::kit::{self, Sql, add_voters, cluster, pool, retry};
-use compat_tests::needs;
+use compat_tests::http::{Answer, crowd, get, parse, post, send};
+use compat_tests::kit::{self, Sql, add_voters, cluster, pool, retry, wait_until};
 use compat_tests::servers::{DEADLINE, Kind, Options, Server, free_address};
+use compat_tests::{assert_contains, needs};
 use dq_client::Pool;
 
 /// Starts a server. Returns it with the address of its metrics.
@@ -21,7 +21,7 @@ fn start(id: u64) -> (Server, String) {
 fn scrape(address: &str) -> BTreeMap<String, f64> {
     let Answer { status, head, body } = get(address, "/metrics");
     assert_eq!(status, 200, "{head}");
-    assert!(head.contains("text/plain; version=0.0.4"), "{head}");
+    assert_contains!(head, "text/plain; version=0.0.4");
     let (mut families, mut samples) = (BTreeMap::new(), BTreeMap::new());
     let mut family = String::new();
     for line in body.lines() {
@@ -88,10 +88,7 @@ fn metrics_follow_the_work_of_a_node() {
     }
     let twice = pool.execute("INSERT INTO t VALUES (1)", ());
     assert!(twice.is_err());
-    let counts: Vec<i64> = pool
-        .query("SELECT a FROM t", (), |row| row.get(0))
-        .expect("read");
-    assert_eq!(counts.len(), 3);
+    assert_eq!(pool.rows::<i64>("SELECT a FROM t").len(), 3);
     let asked = |samples: &BTreeMap<String, f64>| samples["dq_requests_total{type=\"query_sql\"}"];
     wait(&metrics, "counted", |samples| {
         asked(samples) > asked(&before)
@@ -216,13 +213,9 @@ fn metrics_show_the_lag_of_members_and_elections() {
     let term = follower["dq_term"];
 
     servers[0].kill().expect("killed");
-    let after = retry(DEADLINE, || {
-        let after = [scrape(&metrics[1]), scrape(&metrics[2])];
-        if after.iter().any(|samples| samples["dq_leading"] == 1.0) {
-            Ok(after)
-        } else {
-            Err(after)
-        }
+    let both = || [scrape(&metrics[1]), scrape(&metrics[2])];
+    let after = wait_until(DEADLINE, both, |both| {
+        both.iter().any(|samples| samples["dq_leading"] == 1.0)
     });
     for samples in after {
         if samples["dq_leading"] == 1.0 {
@@ -265,15 +258,11 @@ fn slow_and_hostile_scrapers_do_not_block_others() {
     // Many that send nothing, or only the beginning, or do not read the answer.
     let mut silent: Vec<TcpStream> = Vec::new();
     for round in 0..20 {
-        for begins in [&b""[..], b"GET /metr", b"GET /metrics HTTP/1.1\r\n\r\n"] {
-            let mut stream = TcpStream::connect(&metrics).expect("it listens");
-            // The oldest may be gone already.
-            let _ = stream.write_all(begins);
-            silent.push(stream);
+        for begins in ["", "GET /metr", "GET /metrics HTTP/1.1\r\n\r\n"] {
+            silent.extend(crowd(&metrics, 1, begins));
         }
         assert_eq!(scrape(&metrics)["dq_leading"], 1.0);
-        let inserted = pool.execute("INSERT INTO t VALUES (?)", (round,));
-        inserted.expect("the node goes on");
+        pool.run_with("INSERT INTO t VALUES (?)", (round,));
     }
     // The oldest connections had to be closed.
     let mut first = &silent[0];

@@ -10,15 +10,13 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use compat_tests::directory;
 use compat_tests::faults::checked::{in_networks, under_faults};
 use compat_tests::faults::wire::Rule;
 use compat_tests::faults::{self, Bed};
-use compat_tests::kit::{PATIENCE, Sql, retry, voters, wait_for};
-use compat_tests::needs;
+use compat_tests::kit::{PATIENCE, Sql, repeat_during, retry, voters};
 use compat_tests::servers::{Kind, Options};
+use compat_tests::{directory, needs};
 use dq_client::Pool;
 use dq_wire::header::request_type;
 use dq_wire::raft_rpc::{Message, MessageKind, Preamble};
@@ -62,7 +60,7 @@ const DATABASES: usize = 2;
 const READERS: usize = 12;
 
 fn give_way(bed: &mut Bed) {
-    lead(bed, 0);
+    bed.lead(0);
     let addresses = bed.addresses();
     let databases: Vec<String> = (0..DATABASES)
         .map(|database| format!("tail-{database}"))
@@ -92,7 +90,7 @@ fn give_way(bed: &mut Bed) {
 
     // Its kernel still has the data for the third node, and must not send it.
     bed.cut_from_all(successor);
-    bed.servers[successor].kill().expect("it can be killed");
+    bed.kill(successor);
     connect_nodes(bed, 0, fellow);
     leader_after(bed, successor);
     for name in &databases {
@@ -116,13 +114,9 @@ fn connect_nodes(bed: &Bed, a: usize, b: usize) {
 /// Cuts node 0 off while it leads, sends it writes, and kills it when it has at least one of them on its disk.
 fn leave_a_tail(bed: &mut Bed, databases: &[String]) {
     let address = &bed.addresses()[..1];
-    let pools: Vec<Pool> = databases
-        .iter()
-        .map(|name| {
-            let config = faults::impatient().pool_size(1 + READERS);
-            faults::connect(&config, address, name)
-        })
-        .collect();
+    let config = faults::impatient().pool_size(1 + READERS);
+    let pool = |name: &String| faults::connect(&config, address, name);
+    let pools: Vec<Pool> = databases.iter().map(pool).collect();
     let connect = |count: usize| -> Vec<_> {
         let all = pools
             .iter()
@@ -135,11 +129,7 @@ fn leave_a_tail(bed: &mut Bed, databases: &[String]) {
     std::thread::scope(|scope| {
         for (number, writer) in writers.iter_mut().enumerate() {
             let sql = insert(&format!("lost-{number}"));
-            scope.spawn(move || {
-                writer
-                    .execute(&sql, ())
-                    .expect_err("no majority can have it");
-            });
+            scope.spawn(move || writer.execute(&sql, ()).expect_err("no majority has it"));
         }
         for reader in &mut readers {
             // Earlier rows may be answered.
@@ -149,7 +139,7 @@ fn leave_a_tail(bed: &mut Bed, databases: &[String]) {
         }
     });
     drop((writers, readers));
-    bed.servers[0].kill().expect("it can be killed");
+    bed.kill(0);
     let there = (0..DATABASES)
         .filter(|&number| on_disk(bed, format!("lost-{number}").as_bytes()))
         .count();
@@ -182,18 +172,6 @@ fn leader_after(bed: &Bed, old: usize) -> usize {
     })
 }
 
-/// Makes a node the leader.
-fn lead(bed: &Bed, node: usize) {
-    wait_for(PATIENCE, "the node leads", || {
-        let leads = bed.leader(PATIENCE) == Some(node);
-        if !leads {
-            // It may fail because another node is elected meanwhile, which then does it.
-            let _ = bed.cluster().transfer(Some(bed.servers[node].id()));
-        }
-        leads
-    });
-}
-
 #[test]
 fn only_unacknowledged_writes_of_a_c_leader_vanish() {
     a_tail_gives_way(C, OURS);
@@ -213,14 +191,9 @@ fn a_process_in_place_of_a_dq_node_gets_no_messages_for_dq() {
     let first = servers[0].address().to_owned();
     let pool = faults::connect(&faults::impatient(), &[first], "kinds");
     pool.run_until_done("CREATE TABLE t (id INTEGER PRIMARY KEY)");
-    let stop = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        // Reads make the leader send numbered heartbeats.
-        scope.spawn(|| {
-            while !stop.load(Ordering::Relaxed) {
-                let _ = pool.query("SELECT id FROM t", (), |row| row.get::<i64>(0));
-            }
-        });
+    // Reads make the leader send numbered heartbeats.
+    let read = || drop(pool.query("SELECT id FROM t", (), |row| row.get::<i64>(0)));
+    repeat_during([read], || {
         servers[2].kill().expect("it can be killed");
         let place = TcpListener::bind(servers[2].address()).expect("the address is free");
         let numbers = loop {
@@ -229,7 +202,6 @@ fn a_process_in_place_of_a_dq_node_gets_no_messages_for_dq() {
                 break numbers;
             }
         };
-        stop.store(true, Ordering::Relaxed);
         assert_eq!(numbers.expect("it sends appends"), [0; 20]);
     });
 }

@@ -5,32 +5,22 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use compat_tests::kit::{self, PATIENCE, Sql, pool, retry, start};
-use compat_tests::needs;
+use compat_tests::kit::{self, PATIENCE, Sql, kill_all, pool, retry, start, start_all, wait_until};
 use compat_tests::program::{Run, dq_server};
-use compat_tests::servers::{
-    DEADLINE, Kind, Options, Server, find_in_path_or_skip, free_address, skip,
-};
+use compat_tests::servers::{DEADLINE, Kind, Options, Server, find_in_path_or_skip, free_address};
 use compat_tests::small_disk::{SmallDisk, fill};
 use compat_tests::tls::{Authority, Files, Flaw};
+use compat_tests::{assert_contains, needs, on_both, or_return};
 use dq_client::Config;
 
-/// Runs `dq-server` with these arguments on a cluster. Returns the exit status and the output.
-fn run(arguments: &str, server: &Server) -> (i32, String) {
-    let mut command = dq_server(arguments.split(' '));
-    let (code, text) = command.args(["--server", server.address()]).ends();
-    (code.expect("no signal"), text)
-}
-
+/// Runs `dq-server` with these arguments on a cluster, and checks its exit status and these words.
 #[track_caller]
 fn expect(arguments: &str, server: &Server, status: i32, words: &[&str]) {
-    let (code, text) = run(arguments, server);
-    assert_eq!(code, status, "{arguments}: {text}");
+    let mut command = dq_server(arguments.split(' '));
+    let (code, text) = command.args(["--server", server.address()]).ends();
+    assert_eq!(code, Some(status), "{arguments}: {text}");
     for word in words {
-        assert!(
-            text.contains(word),
-            "{arguments}: {word:?} is missing in {text}"
-        );
+        assert_contains!(text, word);
     }
 }
 
@@ -48,12 +38,8 @@ fn status_waits_until_a_new_cluster_has_its_voters() {
         Server::start(Kind::Ours, options).expect("it starts")
     };
     let mut servers: Vec<Server> = (1..).zip(addresses).map(node).collect();
-    expect(
-        "status --wait 60",
-        &servers[0],
-        0,
-        &["1 more voter may fail."],
-    );
+    let complete = ["1 more voter may fail."];
+    expect("status --wait 60", &servers[0], 0, &complete);
     expect("status --wait 18446744073709551615", &servers[0], 0, &[]);
     servers[2].stop().expect("it stops");
     expect("status --wait 1", &servers[0], 1, &["start node 3"]);
@@ -93,22 +79,13 @@ fn status_and_member_commands_work(kind: Kind) {
     servers[1].kill().expect("killed");
     let lost = ["The cluster has no majority: start node 2"];
     expect("status", &servers[0], 2, &lost);
-    expect(
-        "member remove 2 --force",
-        &servers[0],
-        1,
-        &["dq-server recover"],
-    );
+    let remedy = ["dq-server recover"];
+    expect("member remove 2 --force", &servers[0], 1, &remedy);
 }
 
-#[test]
-fn status_and_member_commands_work_on_dq() {
-    status_and_member_commands_work(Kind::Ours);
-}
-
-#[test]
-fn status_and_member_commands_work_on_c_dqlite() {
-    status_and_member_commands_work(Kind::C);
+on_both! {
+    status_and_member_commands_work:
+        status_and_member_commands_work_on_c_dqlite, status_and_member_commands_work_on_dq;
 }
 
 #[test]
@@ -126,7 +103,8 @@ fn members_are_replaced_and_moved() {
     let replace = format!("member replace 1 3 {}", servers[2].address());
     let done = ["node 3 is in the place of node 1", servers[2].address()];
     expect(&replace, &servers[1], 0, &done);
-    let (_, text) = run("status", &servers[1]);
+    let (code, text) = dq_server(["status", "--server", servers[1].address()]).ends();
+    assert!(code.is_some(), "a signal has ended it");
     assert!(!text.contains(servers[0].address()), "{text}");
     let unknown = ["node 9 is no member"];
     expect("member replace 2 9", &servers[1], 1, &unknown);
@@ -160,12 +138,7 @@ fn a_node_that_fails_logs_its_last_events_as_json() {
         Err(error) => error.to_string(),
     };
     let events: Vec<&str> = log.lines().filter(|line| line.starts_with('{')).collect();
-    assert!(
-        events
-            .iter()
-            .any(|event| event.contains(r#""level":"debug""#)),
-        "{log}"
-    );
+    assert_contains!(events.join("\n"), r#""level":"debug""#);
     let pool = pool([&first], "db");
     let sound = "SELECT min(json_valid(value) AND value ->> 'time' > '2026' AND value ->> 'message' <> '') \
                  FROM json_each(?)";
@@ -175,10 +148,7 @@ fn a_node_that_fails_logs_its_last_events_as_json() {
         .expect("valid JSON");
     assert_eq!(sound, [1], "{log}");
     let last = events.last().expect("some");
-    assert!(
-        last.contains(r#""level":"error""#) && last.contains("is that of the member"),
-        "{last}"
-    );
+    assert_contains!(last, r#""level":"error""#, "is that of the member");
 }
 
 /// Runs `dq-server` with these arguments, and returns its output.
@@ -256,40 +226,27 @@ fn settings_that_cannot_work_are_named_with_their_value() {
 #[test]
 fn the_guide_is_a_valid_manual_page() {
     needs!(Kind::Ours);
-    let Some(groff) = find_in_path_or_skip("groff") else {
-        return;
-    };
+    let groff = or_return!(find_in_path_or_skip("groff"));
     let dir = tempfile::tempdir().expect("a directory");
     let folder = dir.path().to_str().expect("text");
     let tasks = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/OPERATING.md");
     let reference = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/REFERENCE.md");
     let guides = ["manual", "--guide", tasks, "--guide", reference, folder];
     assert_eq!(output(&guides), "");
-    let shown = Command::new(groff)
-        .args([
-            "-man",
-            "-Kutf8",
-            "-Tutf8",
-            "-wmac",
-            "-wfont",
-            "-wmissing",
-            "-wescape",
-            // Without colours, and each letter once.
-            "-P-cbu",
-        ])
+    let (_, text, complaints) = Command::new(groff)
+        .args(["-man", "-Kutf8", "-Tutf8"])
+        .args(["-wmac", "-wfont", "-wmissing", "-wescape"])
+        // Without colours, and each letter once.
+        .arg("-P-cbu")
         .arg(dir.path().join("dq-server.7"))
-        .output()
-        .expect("it starts");
-    let complaints = String::from_utf8_lossy(&shown.stderr);
+        .streams();
     assert_eq!(complaints, "");
-    let text = String::from_utf8_lossy(&shown.stdout);
-    for part in [
+    assert_contains!(
+        text,
         "dq-server status",
         "the last backup failed",
-        "couldn't lock",
-    ] {
-        assert!(text.contains(part), "{part}");
-    }
+        "couldn't lock"
+    );
 }
 
 /// An operator who knows what `status` says, and the manual.
@@ -344,27 +301,15 @@ impl Operator {
     /// Waits until `status` wants nothing.
     #[track_caller]
     fn is_content(&self) {
-        retry(PATIENCE, || {
-            let text = self.status();
-            let is_well = text.ends_with("\n1 more voter may fail.\n");
-            is_well.then_some(()).ok_or(text)
-        });
-    }
-
-    fn start_again(&mut self, servers: &[usize]) {
-        for &server in servers {
-            self.servers[server].start_again().expect("it starts");
-        }
-        self.is_content();
+        let is_well = |text: &String| text.ends_with("\n1 more voter may fail.\n");
+        wait_until(PATIENCE, || self.status(), is_well);
     }
 }
 
 #[test]
 fn each_symptom_in_the_manual_has_a_way_out() {
     needs!(Kind::Ours);
-    let Some(disk) = SmallDisk::mount("30g") else {
-        return skip("a file system cannot be mounted here");
-    };
+    let disk = or_return!(SmallDisk::mount_or_skip("30g"));
     let folder = tempfile::tempdir().expect("a directory");
     let backups = folder.path().join("backups");
     fs::create_dir(&backups).expect("created");
@@ -377,9 +322,7 @@ fn each_symptom_in_the_manual_has_a_way_out() {
         let backups = backups.to_str().expect("text");
         let options = Options {
             parent_dir: (id == 3).then(|| disk.path().to_owned()),
-            tls: Some(issue(id, Flaw::None)),
-            arguments: Vec::new(),
-            ..Options::quick(id)
+            ..Options::with_roles(id).tls(&issue(id, Flaw::None))
         };
         let options = options.with(&["--backup-every", "1s", "--backup-to", backups]);
         start(Kind::Ours, options.with(join))
@@ -394,12 +337,12 @@ fn each_symptom_in_the_manual_has_a_way_out() {
 
     operator.servers[1].kill().expect("killed");
     operator.reads("start node …");
-    operator.start_again(&[1]);
-    for server in 1..3 {
-        operator.servers[server].kill().expect("killed");
-    }
+    start_all(&mut operator.servers[1..2]);
+    operator.is_content();
+    kill_all(&mut operator.servers[1..3]);
     operator.reads("The cluster has no majority: start node …");
-    operator.start_again(&[1, 2]);
+    start_all(&mut operator.servers[1..3]);
+    operator.is_content();
 
     fs::remove_dir_all(&backups).expect("removed");
     fs::write(&backups, "").expect("written");
@@ -424,10 +367,8 @@ fn a_disk_becomes_full(operator: &mut Operator, disk: &SmallDisk) {
     operator.reads("its disk has … free");
     let ballast = disk.path().join("ballast");
     fill(&ballast);
-    let pool = Config::new()
-        .tls(operator.certificate.config())
-        .connect(kit::store(&operator.servers), "db")
-        .expect("the settings are fine");
+    let config = Config::new().tls(operator.certificate.config());
+    let pool = kit::pool_with(config, &operator.servers, "db");
     pool.run("CREATE TABLE t (a)");
     // Space that the node has set aside is used first.
     for _ in 0..20 {
@@ -440,9 +381,7 @@ fn a_disk_becomes_full(operator: &mut Operator, disk: &SmallDisk) {
 }
 
 fn two_disks_are_lost(operator: &mut Operator, node: &dyn Fn(u64, &[&str]) -> Server) {
-    for server in 1..3 {
-        operator.servers[server].kill().expect("killed");
-    }
+    kill_all(&mut operator.servers[1..3]);
     operator.reads("if the majority is gone for good");
     operator.servers.truncate(1);
     let first = &mut operator.servers[0];

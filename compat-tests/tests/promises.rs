@@ -7,7 +7,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::{self, Sql, pool, voters, wait_for};
+use compat_tests::kit::{self, Sql, kill_all, pool, voters, wait_for, wait_until};
 use compat_tests::needs;
 use compat_tests::servers::{DEADLINE, Kind, Options, Server, probe_leader};
 
@@ -16,10 +16,8 @@ const LATENCY_MS: u32 = 400;
 const PROMISE: Duration = Duration::from_millis(1800);
 
 fn options() -> Options {
-    Options {
-        latency_ms: Some(LATENCY_MS),
-        ..Options::default().with(&["--reads=lease"])
-    }
+    let options = Options::default().with(&["--reads=lease"]);
+    options.latency_ms(LATENCY_MS)
 }
 
 fn promise_file(server: &Server) -> PathBuf {
@@ -48,9 +46,7 @@ fn a_restart_with_a_shorter_timeout_keeps_earlier_leases() {
         None,
         "who led alone has promised nothing"
     );
-    for server in &mut servers {
-        server.kill().expect("killed");
-    }
+    kill_all(&mut servers);
     let followers = &mut servers[1..];
     let mut started = Instant::now();
     for follower in followers.iter_mut() {
@@ -60,11 +56,8 @@ fn a_restart_with_a_shorter_timeout_keeps_earlier_leases() {
         started = Instant::now();
         follower.start_again().expect("starts");
     }
-    let mut leader = String::new();
-    wait_for(DEADLINE, "one of them leads", || {
-        leader = probe_leader(followers[0].address()).unwrap_or_default();
-        !leader.is_empty()
-    });
+    let ask = || probe_leader(followers[0].address()).unwrap_or_default();
+    let leader = wait_until(DEADLINE, ask, |leader| !leader.is_empty());
     let waited = started.elapsed();
     assert!(waited >= PROMISE, "{leader} led after {waited:?}");
     // The lease for this timeout is shorter, and the next start waits only for that.
@@ -78,18 +71,12 @@ fn a_restart_with_a_shorter_timeout_keeps_earlier_leases() {
 #[test]
 fn a_lease_duration_that_cannot_be_saved_is_saved_later() {
     needs!(Kind::Ours);
-    let start = |id| {
-        let options = Options { id, ..options() };
-        kit::start(Kind::Ours, options)
-    };
-    let servers = [start(1), start(2)];
+    let servers = [1, 2].map(|id| kit::start_as(id, &options()));
     // No file can take the place of a folder with content.
     let obstacle = promise_file(&servers[1]);
     fs::create_dir_all(obstacle.join("content")).expect("created");
     kit::add_voters(&kit::cluster(&servers), &servers[1..]);
-    wait_for(DEADLINE, "the failure is in the log", || {
-        servers[1].log().contains("cannot save the lease duration")
-    });
+    kit::wait_for_log(DEADLINE, &servers[1], "cannot save the lease duration");
     fs::remove_dir_all(&obstacle).expect("removed");
     wait_for_promises(&servers[1..]);
 }

@@ -5,34 +5,24 @@
 //! Without it these tests are skipped, with a message.
 
 use std::path::Path;
-use std::process::Command;
 
-use compat_tests::needs;
 use compat_tests::program::Run;
 use compat_tests::servers::{Kind, Server};
+use compat_tests::{kit, needs, on_both, or_return};
 
 fn smoke(kind: Kind) {
-    let Some(python) = std::env::var_os("DQ_PYTHON") else {
-        eprintln!("SKIPPED: DQ_PYTHON names no Python with dqlite-client");
-        return;
-    };
+    let mut command = or_return!(kit::python("dqlite-client"));
     needs!(kind);
     let server = Server::start_single(kind).expect("starts");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/smoke.py");
+    command.arg(script).arg(server.address());
     for round in ["on a fresh server", "on its own leftovers"] {
-        let mut command = Command::new(&python);
-        let (succeeds, text) = command.arg(&script).arg(server.address()).outcome();
+        let (succeeds, text) = command.outcome();
         let is_complete = text.contains("dqlite-client: transactions: ok");
         assert!(succeeds && is_complete, "{round}: {text}{}", server.log());
     }
 }
 
-#[test]
-fn the_python_clients_work_on_c() {
-    smoke(Kind::C);
-}
-
-#[test]
-fn the_python_clients_work_on_dq() {
-    smoke(Kind::Ours);
+on_both! {
+    smoke: the_python_clients_work_on_c, the_python_clients_work_on_dq;
 }

@@ -2,9 +2,9 @@
 //! ended with an error, and no other client is affected.
 
 use compat_tests::hostile::{Answer, DATABASE, MORE, Vitals, Wire, encoded, exec, query, serves};
-use compat_tests::kit::start;
-use compat_tests::needs;
-use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::kit::single;
+use compat_tests::servers::{Kind, Server};
+use compat_tests::{assert_contains, needs};
 use dq_wire::Request;
 use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
 
@@ -22,8 +22,7 @@ const SLACK: u64 = 64 * MIB;
 const ALL: &[u8] = b"SELECT a, b FROM t ORDER BY a";
 
 fn server() -> Server {
-    let options = Options::default().with(&["--old-pages-mib=16"]);
-    let server = start(Kind::Ours, options);
+    let server = single(&["--old-pages-mib=16"]);
     serves(&server).expect("serves");
     server
 }
@@ -40,7 +39,7 @@ fn rewrite(wire: &mut Wire) {
             "UPDATE t SET b = randomblob(64000) WHERE a BETWEEN {first} AND {}",
             first + 31
         );
-        wire.expect(&exec(sql.as_bytes()), RESULT);
+        wire.exec(&sql);
     }
 }
 
@@ -55,7 +54,7 @@ fn read_on(wire: &mut Wire, mut answer: Answer) -> Answer {
 fn is_told(answer: &Answer) {
     let (code, text) = answer.failure().expect("a failure");
     assert_eq!(code, 10, "{text}");
-    assert!(text.contains("too old"), "{text}");
+    assert_contains!(text, "too old");
 }
 
 #[test]
@@ -63,31 +62,28 @@ fn old_pages_are_bounded_and_the_oldest_readers_get_an_error() {
     needs!(Kind::Ours);
     let server = server();
     let mut writer = Wire::open(&server).expect("opens");
-    writer.expect(
-        &exec(b"CREATE TABLE t (a INTEGER PRIMARY KEY, b BLOB)"),
-        RESULT,
-    );
+    writer.exec("CREATE TABLE t (a INTEGER PRIMARY KEY, b BLOB)");
     let fill = format!(
         "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i + 1 < {}) \
          INSERT INTO t SELECT i, randomblob(64000) FROM n",
         rows()
     );
-    writer.expect(&exec(fill.as_bytes()), RESULT);
+    writer.exec(&fill);
     rewrite(&mut writer);
     let before = Vitals::of(&server).expect("runs");
 
     // A stream whose client does not read.
     let mut stream = Wire::open(&server).expect("opens");
-    let first = stream.expect(&query(ALL), ROWS);
+    let first = stream.query(ALL);
     assert!(first.body.ends_with(&MORE));
     // An idle transaction.
     let mut idle = Wire::open(&server).expect("opens");
-    idle.expect(&exec(b"BEGIN"), RESULT);
-    let counted = idle.expect(&query(b"SELECT count(*), sum(length(b)) FROM t"), ROWS);
+    idle.exec("BEGIN");
+    let counted = idle.query("SELECT count(*), sum(length(b)) FROM t");
     // A stream in a transaction.
     let mut both = Wire::open(&server).expect("opens");
-    both.expect(&exec(b"BEGIN"), RESULT);
-    let begun = both.expect(&query(ALL), ROWS);
+    both.exec("BEGIN");
+    let begun = both.query(ALL);
     // A statement on a worker.
     let mut busy = Wire::open(&server).expect("opens");
     let endless = b"SELECT sum(length(x.b) + length(y.b)) FROM t x, t y, t z, t w";
@@ -110,25 +106,17 @@ fn old_pages_are_bounded_and_the_oldest_readers_get_an_error() {
     is_told(&read_on(&mut stream, first));
     is_told(&read_on(&mut both, begun));
     is_told(&busy.answer().expect("answered"));
-    is_told(
-        &idle
-            .ask(&query(b"SELECT count(*) FROM t"))
-            .expect("answered"),
-    );
+    is_told(&idle.expect(&query("SELECT count(*) FROM t"), FAILURE));
     assert!(dump.is_hung_up(), "a dump has no place for a failure");
     // Their transactions have ended, their connections have not.
     for wire in [&mut idle, &mut both] {
-        let (code, text) = wire
-            .ask(&exec(b"COMMIT"))
-            .expect("answered")
-            .failure()
-            .expect("there is nothing to commit");
+        let (code, text) = wire.refusal(&exec("COMMIT"));
         assert_eq!(code, 1, "{text}");
-        let again = wire.expect(&query(b"SELECT count(*), sum(length(b)) FROM t"), ROWS);
+        let again = wire.query("SELECT count(*), sum(length(b)) FROM t");
         assert_eq!(again, counted, "as many rows of the same size");
     }
     for wire in [&mut stream, &mut busy] {
-        let answer = wire.expect(&query(ALL), ROWS);
+        let answer = wire.query(ALL);
         assert_ne!(read_on(wire, answer).kind, FAILURE, "all rows");
     }
     drop((stream, idle, both, busy, dump));
@@ -147,23 +135,23 @@ fn a_reader_that_needs_fewer_old_pages_is_not_ended() {
         "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i < 400) \
          INSERT INTO t SELECT i, randomblob(64000) FROM n",
     ] {
-        writer.expect(&exec(sql.as_bytes()), RESULT);
+        writer.exec(sql);
     }
     let mut stream = Wire::open(&server).expect("opens");
-    let first = stream.expect(&query(ALL), ROWS);
+    let first = stream.query(ALL);
     let mut idle = Wire::open(&server).expect("opens");
-    idle.expect(&exec(b"BEGIN"), RESULT);
-    idle.expect(&query(b"SELECT n FROM counter"), ROWS);
+    idle.exec("BEGIN");
+    idle.query("SELECT n FROM counter");
     // One page, changed more often than the limit has pages: only one copy is kept.
-    let bump = exec(b"UPDATE counter SET n = n + 1");
+    let bump = exec("UPDATE counter SET n = n + 1");
     for _ in 0..(2 * KEPT / 4096) {
         writer.expect(&bump, RESULT);
     }
     let last = read_on(&mut stream, first);
     assert_eq!(last.kind, ROWS, "{:?}", last.failure());
-    let seen = idle.expect(&query(b"SELECT n FROM counter"), ROWS);
+    let seen = idle.query("SELECT n FROM counter");
     assert_eq!(seen.body[24..32], 0u64.to_le_bytes(), "{seen:?}");
-    idle.expect(&exec(b"COMMIT"), RESULT);
+    idle.exec("COMMIT");
     drop((stream, idle));
     serves(&server).expect("serves");
 }

@@ -5,11 +5,13 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use compat_tests::directory::{self, files, without_lock};
-use compat_tests::kit::{self, Sql, add_voters, cluster, lead_again, start, voters};
-use compat_tests::needs;
+use compat_tests::directory::{self, content, files};
+use compat_tests::kit::{
+    self, Sql, add_voters, cluster, kill_all, lead_again, single, start, start_all, voters,
+};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::{assert_contains, needs};
 use dq_client::{NodeStore, Pool, Role, YamlStore};
 
 const ROWS: i64 = 20;
@@ -33,17 +35,35 @@ fn rows(pool: &Pool) -> i64 {
     pool.number("SELECT count(*) FROM t")
 }
 
-/// Runs `dq-server recover`. Returns whether it succeeded, and its output.
-fn recover(dir: &Path, arguments: &[&str]) -> (bool, String) {
-    dq_server(["recover"]).args(arguments).arg(dir).outcome()
+/// Returns the command `dq-server recover`.
+fn recover(dir: &Path, arguments: &[&str]) -> Command {
+    let mut command = dq_server(["recover"]);
+    command.args(arguments).arg(dir);
+    command
+}
+
+/// Returns a node that was stopped with a table, and the argument that makes it the only member.
+fn stopped_with_table() -> (Server, String) {
+    let mut server = single(&[]);
+    pool(&server).run("CREATE TABLE t (a)");
+    server.stop().expect("stops");
+    let member = format!("--member=1={}", server.address());
+    (server, member)
+}
+
+/// Flips a bit in the middle of a file. A second call undoes that.
+fn flip_a_bit(file: &Path) {
+    let mut bytes = fs::read(file).expect("it is there");
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(file, bytes).expect("written");
 }
 
 /// Checks that [`recover`] is refused with this word, and changes nothing.
 fn is_refused(dir: &Path, arguments: &[&str], word: &str) {
-    let before = without_lock(files(dir));
-    let (done, text) = recover(dir, arguments);
-    assert!(!done && text.contains(word), "it says {word:?}: {text}");
-    assert!(without_lock(files(dir)) == before, "nothing was changed");
+    let before = content(dir);
+    recover(dir, arguments).fails_with(word);
+    assert!(content(dir) == before, "nothing was changed");
 }
 
 /// Returns term and index of the last entry, as `check` reports them.
@@ -61,9 +81,7 @@ fn last_entry(server: &Server) -> (u64, u64) {
 fn majority_is_lost(before: Kind, after: Kind) {
     needs!(before, after);
     let mut servers = three(before);
-    for server in &mut servers {
-        server.kill().expect("killed");
-    }
+    kill_all(&mut servers);
     // A follower may lack acknowledged entries; one of the two with the most entries is chosen
     // here.
     let (_, best) = (0..3)
@@ -76,30 +94,18 @@ fn majority_is_lost(before: Kind, after: Kind) {
     let member = format!("--member={}={}", survivor.id(), survivor.address());
 
     let (_, index) = last_entry(&survivor);
-    let untouched = without_lock(files(&dir));
-    let (done, text) = recover(&dir, &["--dry-run", &member]);
-    assert!(done && text.contains(&format!("index {index}")), "{text}");
-    assert!(
-        without_lock(files(&dir)) == untouched,
-        "a dry run changes nothing"
-    );
-    let (done, text) = recover(&dir, &[&member]);
+    let untouched = content(&dir);
+    recover(&dir, &["--dry-run", &member]).succeeds_with(&format!("index {index}"));
+    assert!(content(&dir) == untouched, "a dry run changes nothing");
+    let (done, text) = recover(&dir, &[&member]).outcome();
     assert!(done, "{text}");
-    assert_eq!(
-        text.lines()
-            .filter(|line| line.starts_with("was: "))
-            .count(),
-        3
-    );
+    let former = text.lines().filter(|line| line.starts_with("was: "));
+    assert_eq!(former.count(), 3);
     assert_eq!(last_entry(&survivor).1, index + 1);
 
     survivor.change_kind(after).expect("it is down");
     lead_again(&mut survivor);
-    assert_eq!(
-        rows(&pool(&survivor)),
-        ROWS,
-        "what was acknowledged is there"
-    );
+    assert_eq!(rows(&pool(&survivor)), ROWS, "all acknowledged ones");
     // A normal cluster: it accepts members, and continues without its first ones.
     let more: Vec<Server> = (4..=5).map(|id| start(after, Options::quick(id))).collect();
     add_voters(&cluster([&survivor]), &more);
@@ -127,9 +133,7 @@ fn c_goes_on_with_a_directory_that_dq_has_recovered() {
 fn two_survivors_continue_on_copies_of_the_longer_log() {
     needs!(Kind::Ours);
     let mut servers = three(Kind::Ours);
-    for server in &mut servers {
-        server.kill().expect("killed");
-    }
+    kill_all(&mut servers);
     let rank = |at: &usize| last_entry(&servers[*at]);
     let best = (0..2).max_by_key(rank).expect("two");
     let dir = servers[best].data_dir();
@@ -142,12 +146,9 @@ fn two_survivors_continue_on_copies_of_the_longer_log() {
     };
     let members: Vec<_> = servers[..2].iter().map(member).collect();
     YamlStore::new(&yaml).set(&members).expect("written");
-    let (done, text) = recover(&dir, &["--members", &yaml.to_string_lossy()]);
-    assert!(done, "{text}");
+    recover(&dir, &["--members", &yaml.to_string_lossy()]).succeeds();
     directory::restore(&servers[1 - best].data_dir(), &files(&dir));
-    for server in &mut servers[..2] {
-        server.start_again().expect("it starts");
-    }
+    start_all(&mut servers[..2]);
     let pool = kit::pool(&servers[..2], "kept");
     pool.run("INSERT INTO t VALUES (1000)");
     assert_eq!(rows(&pool), ROWS + 1);
@@ -156,20 +157,16 @@ fn two_survivors_continue_on_copies_of_the_longer_log() {
 #[test]
 fn recovery_refuses_directories_that_it_would_damage() {
     needs!(Kind::Ours);
-    let mut server = Server::start_single(Kind::Ours).expect("starts");
+    let mut server = single(&[]);
     let dir = server.data_dir();
     let member = format!("--member=1={}", server.address());
     let process = format!("process {}", server.pid().expect("it runs"));
-    let (done, text) = recover(&dir, &[&member]);
-    assert!(!done && text.contains(&process), "{text}");
+    recover(&dir, &[&member]).fails_with(&process);
     pool(&server).run("CREATE TABLE t (a)");
     server.stop().expect("stops");
 
-    is_refused(
-        &dir,
-        &["--member=7=127.0.0.1:1"],
-        "node 1, which is not among",
-    );
+    let stranger = "--member=7=127.0.0.1:1";
+    is_refused(&dir, &[stranger], "node 1, which is not among");
     is_refused(&dir, &[&format!("{member}=spare")], "no member is a voter");
     is_refused(&dir, &[&member, &member], "the same id or address");
     is_refused(&dir, &["--members", "/no/such/file"], "no members");
@@ -177,26 +174,19 @@ fn recovery_refuses_directories_that_it_would_damage() {
 
     let empty = tempfile::tempdir().expect("a directory");
     is_refused(empty.path(), &[&member], "never been used");
-    let (done, text) = recover(&empty.path().join("missing"), &[&member]);
-    assert!(!done && text.contains("does not exist"), "{text}");
+    recover(&empty.path().join("missing"), &[&member]).fails_with("does not exist");
 
-    let content = files(&dir);
-    let segment = content
-        .keys()
-        .find(|name| name.starts_with("000"))
-        .expect("one");
-    let mut harmed = content[segment].clone();
-    let middle = harmed.len() / 2;
-    harmed[middle] ^= 1;
-    fs::write(dir.join(segment), harmed).expect("written");
+    let names = directory::names(&dir);
+    let segment = names.iter().find(|name| name.starts_with("000"));
+    let segment = segment.expect("one");
+    flip_a_bit(&dir.join(segment));
     is_refused(&dir, &[&member], segment);
 }
 
 #[test]
 fn a_directory_whose_newest_snapshot_is_damaged_is_refused_too() {
     needs!(Kind::Ours);
-    let arguments = ["--snapshot-threshold=4", "--snapshot-trailing=4"];
-    let mut server = start(Kind::Ours, Options::default().with(&arguments));
+    let mut server = single(&["--snapshot-threshold=4", "--snapshot-trailing=4"]);
     let pool = pool(&server);
     pool.run("CREATE TABLE t (a)");
     for a in 0..10 {
@@ -205,39 +195,26 @@ fn a_directory_whose_newest_snapshot_is_damaged_is_refused_too() {
     drop(pool);
     server.stop().expect("stops");
     let dir = server.data_dir();
-    let content = files(&dir);
-    let index = |name: &&String| name.split('-').nth(2).and_then(|n| n.parse::<u64>().ok());
-    let newest = content
-        .keys()
-        .filter(|name| name.starts_with("snapshot-") && !name.ends_with(".meta"))
-        .max_by_key(index)
-        .expect("there is one");
-    let mut harmed = content[newest].clone();
-    let middle = harmed.len() / 2;
-    harmed[middle] ^= 1;
-    fs::write(dir.join(newest), harmed).expect("written");
+    let newest = &directory::snapshots(&dir).pop().expect("there is one");
+    flip_a_bit(&dir.join(newest));
     let member = format!("--member=1={}", server.address());
     is_refused(&dir, &[&member], newest);
-    fs::write(dir.join(newest), &content[newest]).expect("written");
-    let (done, text) = recover(&dir, &[&member]);
-    assert!(done, "{text}");
+    flip_a_bit(&dir.join(newest));
+    recover(&dir, &[&member]).succeeds();
 }
 
 #[test]
 fn a_log_that_is_known_to_be_incomplete_is_called_so() {
     needs!(Kind::Ours);
-    let mut server = Server::start_single(Kind::Ours).expect("starts");
-    pool(&server).run("CREATE TABLE t (a)");
-    server.stop().expect("stops");
+    let (server, member) = stopped_with_table();
     let dir = server.data_dir();
-    let member = format!("--member=1={}", server.address());
     let files = tempfile::tempdir().expect("a directory");
     let backup = |name: &str| {
         let to = files.path().join(name);
         dq_server(["backup", "--dir"]).args([&dir, &to]).outcome()
     };
     let says = |goal: &str, expected: bool| {
-        let (done, text) = recover(&dir, &["--dry-run", &member]);
+        let (done, text) = recover(&dir, &["--dry-run", &member]).outcome();
         assert!(done, "{text}");
         assert_eq!(text.contains("is incomplete"), expected, "{goal}: {text}");
         let text = directory::check(&server).1;
@@ -258,21 +235,12 @@ fn a_log_that_is_known_to_be_incomplete_is_called_so() {
 /// Compares with C dqlite's own tool, `.reconfigure` of the stock shell, on the same directory.
 #[test]
 fn the_stock_shell_recovers_the_same_members() {
-    let Some(shell) = compat_tests::servers::find_in_path_or_skip("dqlite") else {
-        return;
-    };
-    needs!(Kind::Ours);
-    let mut server = Server::start_single(Kind::Ours).expect("starts");
-    pool(&server).run("CREATE TABLE t (a)");
-    server.stop().expect("stops");
-    let member = format!("--member=1={}", server.address());
-    let (done, text) = recover(
-        &server.data_dir(),
-        &[&member, "--member=9=127.0.0.1:9=spare"],
-    );
-    assert!(done, "{text}");
+    needs!("dqlite", Kind::Ours);
+    let (mut server, member) = stopped_with_table();
+    let members = [&member, "--member=9=127.0.0.1:9=spare"];
+    recover(&server.data_dir(), &members).succeeds();
     lead_again(&mut server);
     let arguments = ["-s", server.address(), "kept", ".cluster"];
-    let text = Command::new(shell).args(arguments).succeeds();
-    assert!(text.contains("127.0.0.1:9|spare"), "{text}");
+    let text = Command::new("dqlite").args(arguments).succeeds();
+    assert_contains!(text, "127.0.0.1:9|spare");
 }

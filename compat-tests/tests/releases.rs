@@ -8,10 +8,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use compat_tests::kit::{Sql, lead_again, pool, start};
-use compat_tests::needs;
+use compat_tests::kit::{Sql, lead_again, pool, single};
 use compat_tests::program::{Run, dq_server, sqlite3};
-use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::servers::{Kind, Server};
+use compat_tests::{assert_contains, needs};
 
 /// The databases of each directory, in the order of the dump.
 const DATABASES: [&str; 2] = ["shop", "other"];
@@ -34,17 +34,14 @@ fn dump(server: &Server) -> String {
 
 /// Opens a directory with this version, writes, and opens it once more.
 fn open(archive: &Path, expected: &str) {
-    let mut server = start(Kind::Ours, Options::default());
+    let mut server = single(&[]);
     server.stop().expect("stopped");
     fs::remove_dir_all(server.data_dir()).expect("removed");
     let parent = server.data_dir().parent().expect("a directory").to_owned();
     let mut tar = Command::new("tar");
     tar.arg("xzf").arg(archive).current_dir(parent).succeeds();
     let checked = dq_server(["check"]).arg(server.data_dir()).succeeds();
-    assert!(
-        checked.contains("last entry: term 2, index 132\n"),
-        "{checked}"
-    );
+    assert_contains!(checked, "last entry: term 2, index 132\n");
 
     lead_again(&mut server);
     assert_eq!(dump(&server), expected, "{}", archive.display());
@@ -56,12 +53,7 @@ fn open(archive: &Path, expected: &str) {
     let other = pool([&server], "other");
     other.run("DELETE FROM t WHERE b = 'new'");
     other.check_integrity();
-    assert_eq!(
-        dump(&server),
-        expected,
-        "{}, after a write",
-        archive.display()
-    );
+    assert_eq!(dump(&server), expected, "{archive:?}, after a write");
 }
 
 #[test]

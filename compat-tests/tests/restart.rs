@@ -4,12 +4,11 @@
 //! form. Times and memory are printed; only a generous bound on the peak is asserted.
 
 use std::hash::{DefaultHasher, Hasher};
-use std::time::Instant;
 
 use compat_tests::directory::names;
-use compat_tests::kit::{Sql, lead_again, pool, setting, start};
+use compat_tests::kit::{Sql, lead_again, pool, setting, single, time};
 use compat_tests::needs;
-use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::servers::{Kind, Server};
 
 /// Amount of data, in MiB, unless `DQ_RESTART_MIB` is set.
 const DEFAULT_MIB: u64 = 64;
@@ -47,13 +46,8 @@ fn restart(server: &mut Server, how: &str, mib: u64) {
     } else {
         server.stop().expect("stopped");
     }
-    let start = Instant::now();
-    lead_again(server);
-    let took = start.elapsed();
-    let (resident, peak) = (
-        server.memory_kib("VmRSS").expect("it runs"),
-        server.memory_kib("VmHWM").expect("it runs"),
-    );
+    let took = time(|| lead_again(server));
+    let [resident, peak] = ["VmRSS", "VmHWM"].map(|name| server.memory_kib(name).expect("it runs"));
     let is_snapshot = |name: &String| name.starts_with("snapshot-") && name.ends_with(".meta");
     let has_snapshot = names(&server.data_dir()).iter().any(is_snapshot);
     let from = if has_snapshot {
@@ -88,7 +82,7 @@ fn a_large_database_in_a_snapshot_survives_a_stop_and_a_kill() {
 fn fill_and_restart(arguments: &[&str]) {
     needs!(Kind::Ours);
     let mib = setting("DQ_RESTART_MIB").unwrap_or(DEFAULT_MIB);
-    let mut server = start(Kind::Ours, Options::default().with(arguments));
+    let mut server = single(arguments);
     let rows = i64::try_from(mib << 20).expect("not that much") / ROW_BYTES;
     {
         let pool = pool([&server], "large");

@@ -6,12 +6,10 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use compat_tests::kit::{self, Sql};
-use compat_tests::needs;
+use compat_tests::kit::{self, Sql, single};
 use compat_tests::program::{Run, dq_server};
-use compat_tests::restored::{self, Way};
-use compat_tests::schemas;
-use compat_tests::servers::{Kind, Server, find_in_path_or_skip};
+use compat_tests::servers::{Kind, Server};
+use compat_tests::{needs, restored, schemas};
 use dq_client::Config;
 
 /// Number of databases that go through one backup.
@@ -34,34 +32,23 @@ fn make(file: &Path, sql: &str) {
 
 #[test]
 fn random_databases_are_the_same_after_a_restore() {
-    needs!(Kind::Ours);
-    if find_in_path_or_skip("sqlite3").is_none() {
-        return;
-    }
+    needs!(Kind::Ours, "sqlite3");
     let first = kit::setting("DQ_SEED").unwrap_or(1);
     let count = kit::setting("DQ_SEEDS").unwrap_or(2 * AT_ONCE);
     for begin in (first..first + count).step_by(AT_ONCE as usize) {
-        let server = Server::start_single(Kind::Ours).expect("starts");
         let dir = tempfile::tempdir().expect("a directory");
         for seed in begin..(begin + AT_ONCE).min(first + count) {
-            make(
-                &dir.path().join(format!("seed {seed}")),
-                &schemas::database(seed),
-            );
+            let file = dir.path().join(format!("seed {seed}"));
+            make(&file, &schemas::database(seed));
         }
-        for way in [Way::Whole, Way::InParts] {
-            restored::check(dir.path(), &server, way);
-        }
+        restored::check_both_ways(dir.path());
     }
 }
 
 #[test]
 fn names_of_databases_at_their_limits_are_restored() {
-    needs!(Kind::Ours);
-    if find_in_path_or_skip("sqlite3").is_none() {
-        return;
-    }
-    let server = Server::start_single(Kind::Ours).expect("starts");
+    needs!(Kind::Ours, "sqlite3");
+    let server = single(&[]);
     let names: [Vec<u8>; 15] = [
         b"app".to_vec(),
         b"App".to_vec(),
@@ -94,7 +81,7 @@ fn names_of_databases_at_their_limits_are_restored() {
     let all = dir.path().join("all");
     restored::back_up(&server, &all);
     assert_eq!(restored::files(&all).len(), names.len());
-    let target = Server::start_single(Kind::Ours).expect("starts");
+    let target = single(&[]);
     let mut restore = dq_server(["restore", "--server", target.address()]);
     restore.arg(&all).succeeds();
     for (number, name) in names.iter().enumerate() {

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use compat_tests::kit::{PATIENCE, Sql, wait_for};
 use compat_tests::needs;
-use compat_tests::servers::{Kind, find_in_path_or_skip, free_address};
+use compat_tests::servers::{Kind, free_address};
 use dq_client::{Config, MemStore};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -33,12 +33,7 @@ fn the_units_system_calls_are_enough_for_a_node() {
     if cfg!(not(target_arch = "x86_64")) || !Path::new("/usr/include/x86_64-linux-gnu").exists() {
         return println!("SKIPPED: the numbers of system calls are those of x86-64");
     }
-    if ["python3", "systemd-analyze"]
-        .into_iter()
-        .any(|program| find_in_path_or_skip(program).is_none())
-    {
-        return;
-    }
+    needs!("python3", "systemd-analyze");
     let dir = tempfile::tempdir().expect("a directory");
     let backups = dir.path().join("backups");
     fs::create_dir(&backups).expect("created");
@@ -48,15 +43,8 @@ fn the_units_system_calls_are_enough_for_a_node() {
     let child = Command::new("python3")
         .args([UNDER_FILTER, UNIT])
         .arg(Kind::Ours.program().expect("it is built"))
-        .args([
-            "run",
-            "--memory",
-            "8M",
-            "--backup-every",
-            "1s",
-            "--address",
-            &address,
-        ])
+        .args(["run", "--memory", "8M", "--backup-every", "1s"])
+        .args(["--address", &address])
         .arg("--dir")
         .arg(dir.path().join("data"))
         .arg("--backup-to")

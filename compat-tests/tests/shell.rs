@@ -9,63 +9,43 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use compat_tests::kit::lead_again;
-use compat_tests::needs;
-use compat_tests::program::sqlite3;
+use compat_tests::program::{Run, sqlite3};
 use compat_tests::servers::{self, Kind, Server};
+use compat_tests::{needs, on_both};
 
 struct Shell {
-    program: PathBuf,
     servers: String,
     dir: PathBuf,
 }
 
-/// The output of one call of the shell.
-struct Outcome {
-    stdout: String,
-    stderr: String,
-    success: bool,
-}
-
 impl Shell {
-    fn run(&self, database: &str, command: &str) -> Outcome {
-        let output = Command::new(&self.program)
-            .args(["-s", &self.servers, database, command])
-            .current_dir(&self.dir)
-            .output()
-            .expect("the shell can be started");
-        Outcome {
-            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-            success: output.status.success(),
-        }
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new("dqlite");
+        command.args(["-s", &self.servers, "demo", line]);
+        command.current_dir(&self.dir);
+        command
     }
 
     #[track_caller]
     fn check(&self, command: &str, want: &str) {
-        let got = self.run("demo", command);
-        assert!(got.success, "{command}: {}", got.stderr);
-        assert_eq!(got.stdout, want, "{command}");
+        assert_eq!(self.command(command).succeeds(), want, "{command}");
     }
 
     #[track_caller]
     fn check_error(&self, command: &str, want: &str) {
-        let got = self.run("demo", command);
-        assert!(!got.success, "{command} gave: {}", got.stdout);
-        let first = got.stderr.lines().next().unwrap_or_default();
+        let (code, printed, said) = self.command(command).streams();
+        assert_ne!(code, Some(0), "{command} gave: {printed}");
+        let first = said.lines().next().unwrap_or_default();
         assert_eq!(first, want, "{command}");
     }
 }
 
 fn scenario(kind: Kind) {
-    needs!(kind);
-    let Some(program) = servers::find_in_path_or_skip("dqlite") else {
-        return;
-    };
+    needs!(kind, "dqlite");
     let mut server = Server::start_single(kind).expect("starts");
     let address = server.address().to_owned();
     let scratch = tempfile::tempdir().expect("a directory");
     let mut shell = Shell {
-        program,
         servers: address.clone(),
         dir: scratch.path().to_owned(),
     };
@@ -112,11 +92,8 @@ fn scenario(kind: Kind) {
 
     // The store file of a Go application in place of a list of servers.
     let store = scratch.path().join("cluster.yaml");
-    fs::write(
-        &store,
-        format!("- Address: {address}\n  ID: 1\n  Role: 0\n"),
-    )
-    .expect("written");
+    let members = format!("- Address: {address}\n  ID: 1\n  Role: 0\n");
+    fs::write(&store, members).expect("written");
     shell.servers = format!("file://{}", store.display());
     shell.check(".leader", &format!("{address}\n"));
     shell.servers = address.clone();
@@ -149,12 +126,6 @@ fn dump(shell: &Shell, address: &str, dir: &Path) {
     }
 }
 
-#[test]
-fn the_stock_shell_works_on_c() {
-    scenario(Kind::C);
-}
-
-#[test]
-fn the_stock_shell_works_on_dq() {
-    scenario(Kind::Ours);
+on_both! {
+    scenario: the_stock_shell_works_on_c, the_stock_shell_works_on_dq;
 }

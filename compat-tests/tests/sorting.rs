@@ -1,11 +1,9 @@
 //! Large sorts and temporary tables take disk space, not memory, and leave no files.
 
-use std::time::Duration;
-
 use compat_tests::directory::names;
+use compat_tests::kit::{Sql, pool_with, single, within};
 use compat_tests::needs;
-use compat_tests::servers::{Kind, Options, Server};
-use dq_client::{Config, MemStore};
+use compat_tests::servers::Kind;
 
 /// Memory limit of the node: 64 MiB of temporary files, SQLite's caches, the program.
 const PEAK_KIB: u64 = 200 << 10;
@@ -13,12 +11,8 @@ const PEAK_KIB: u64 = 200 << 10;
 #[test]
 fn large_sorts_use_temporary_files_instead_of_memory() {
     needs!(Kind::Ours);
-    let server = Server::start(Kind::Ours, Options::default()).expect("started");
-    server.wait_leader(server.address()).expect("it leads");
-    let pool = Config::new()
-        .request_timeout(Some(Duration::from_secs(120)))
-        .connect(MemStore::new([server.address()]), "sorts")
-        .expect("the settings are fine");
+    let server = single(&[]);
+    let pool = pool_with(within(120), [&server], "sorts");
     let rows = |count: u64| {
         format!(
             "WITH RECURSIVE c(x) AS (VALUES(1) UNION ALL SELECT x + 1 FROM c WHERE x < {count}) \
@@ -31,35 +25,16 @@ fn large_sorts_use_temporary_files_instead_of_memory() {
         "threads = 4",
         "cache_size = -1000000",
     ] {
-        let ignored = pool.query(&format!("PRAGMA {setting}"), (), |row| row.get::<i64>(0));
-        assert!(ignored.expect(setting).is_empty());
+        let rows: Vec<i64> = pool.rows(&format!("PRAGMA {setting}"));
+        assert!(rows.is_empty(), "{setting}");
     }
-    for (sql, expected) in [
-        (
-            format!(
-                "SELECT length(r) FROM ({} ORDER BY r) LIMIT 1",
-                rows(400_000)
-            ),
-            1000,
-        ),
-        (
-            format!(
-                "SELECT count(*) FROM (SELECT DISTINCT r FROM ({}))",
-                rows(120_000)
-            ),
-            120_000,
-        ),
-        (
-            format!(
-                "SELECT sum(n) FROM (SELECT count(*) n FROM ({}) GROUP BY r)",
-                rows(400_000)
-            ),
-            400_000,
-        ),
-    ] {
-        let found = pool.query(&sql, (), |row| row.get::<i64>(0));
-        assert_eq!(found.expect("sorted"), [expected]);
-    }
+    let (many, fewer) = (rows(400_000), rows(120_000));
+    let sorted = format!("SELECT length(r) FROM ({many} ORDER BY r) LIMIT 1");
+    assert_eq!(pool.number(&sorted), 1000);
+    let distinct = format!("SELECT count(*) FROM (SELECT DISTINCT r FROM ({fewer}))");
+    assert_eq!(pool.number(&distinct), 120_000);
+    let grouped = format!("SELECT sum(n) FROM (SELECT count(*) n FROM ({many}) GROUP BY r)");
+    assert_eq!(pool.number(&grouped), 400_000);
     let peak = server.memory_kib("VmHWM").expect("it runs");
     println!("peak {} MiB for a sort of 400 MB", peak >> 10);
     assert!(peak < PEAK_KIB, "peak {peak} KiB");

@@ -21,10 +21,10 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use common::Value;
-use compat_tests::needs;
-use compat_tests::restored;
-use compat_tests::servers::{Kind, Options, Server};
-use dq_client::{Config, Connection, MemStore, ValueRef};
+use compat_tests::kit::{pool, single};
+use compat_tests::servers::Kind;
+use compat_tests::{needs, restored};
+use dq_client::{Connection, ValueRef};
 use sqllogictest::{Condition, DB, DBOutput, DefaultColumnType, Record, Runner};
 use stock::Stock;
 
@@ -195,13 +195,10 @@ fn plain_sqlite_has_the_recorded_results() {
 #[test]
 fn dq_has_the_same_results_as_plain_sqlite() {
     needs!(Kind::Ours);
-    let server = Server::start(Kind::Ours, Options::default()).expect("a node starts");
-    server.wait_leader(server.address()).expect("it leads");
+    let server = single(&[]);
     let mut failures = Vec::new();
     for file in files() {
-        let pool = Config::new()
-            .connect(MemStore::new([server.address()]), &name_of(&file))
-            .expect("the server is there");
+        let pool = pool([&server], &name_of(&file));
         let mut runner =
             Runner::new(|| async { Ok(Ours(pool.get().expect("the database opens"))) });
         if let Err(error) = runner.run_file(&file) {
@@ -260,15 +257,12 @@ fn dq_and_plain_sqlite_agree_on_a_folder_of_files() {
     needs!(Kind::Ours);
     let files = files_below(Path::new(&folder));
     assert!(!files.is_empty(), "no files in {}", folder.display());
-    let server = Server::start(Kind::Ours, Options::default()).expect("a node starts");
-    server.wait_leader(server.address()).expect("it leads");
+    let server = single(&[]);
     let mut count = 0;
     for (number, file) in files.iter().enumerate() {
         let dir = tempfile::tempdir().expect("a folder can be made");
         let mut plain = OnFile(Stock::open(&dir.path().join("stock.db")));
-        let store = MemStore::new([server.address()]);
-        let pool = Config::new().connect(store, &format!("slt-{number}"));
-        let connection = pool.and_then(|pool| pool.get());
+        let connection = pool([&server], &format!("slt-{number}")).get();
         let mut ours = Ours(connection.expect("the database opens"));
         for (place, sql) in statements_of(file) {
             let text = |output: Output| match output {

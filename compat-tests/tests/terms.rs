@@ -1,10 +1,11 @@
 //! One raft message with a term at its limit, from a non-member or in a member's name: the cluster accepts writes, also
 //! after a restart of all its nodes, and new nodes can join.
 
-use std::time::Duration;
-
 use compat_tests::hostile::Wire;
-use compat_tests::kit::{self, PATIENCE, add_voters, retry, store, voters};
+use compat_tests::kit::{
+    self, PATIENCE, add_voters, kill_all, retry, start_all, store, voters, within,
+};
+use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
 use dq_client::{Cluster, Config};
 use dq_wire::raft_rpc::{self, Message, RequestVote};
@@ -23,20 +24,16 @@ fn join(servers: &mut Vec<Server>) {
     add_voters(&cluster, &servers[servers.len() - 1..]);
 }
 
-fn cluster(kinds: &[Kind]) -> Option<Vec<Server>> {
-    if !kinds.iter().all(|kind| kind.available_or_skip()) {
-        return None;
-    }
+fn cluster(kinds: &[Kind]) -> Vec<Server> {
     let servers = voters(kinds, &Options::quick(1));
     writes(&servers, "at first");
-    Some(servers)
+    servers
 }
 
 /// Waits until a transaction succeeds.
 fn writes(servers: &[Server], when: &str) {
-    let config = Config::new().request_timeout(Some(Duration::from_secs(5)));
     retry(PATIENCE, || {
-        let pool = config.clone().connect(store(servers), "terms");
+        let pool = within(5).connect(store(servers), "terms");
         let done = pool.and_then(|pool| {
             pool.execute("CREATE TABLE IF NOT EXISTS t (a)", ())?;
             pool.execute("INSERT INTO t VALUES (1)", ())
@@ -46,12 +43,8 @@ fn writes(servers: &[Server], when: &str) {
 }
 
 fn restart(servers: &mut [Server]) {
-    for server in servers.iter_mut() {
-        server.kill().expect("it can be killed");
-    }
-    for server in servers.iter_mut() {
-        server.start_again().expect("it starts after a crash");
-    }
+    kill_all(servers);
+    start_all(servers);
 }
 
 /// Asks a node to vote in this term, although it has a leader.
@@ -76,9 +69,8 @@ fn ask_for_vote(server: &Server, from: u64, term: u64) {
 
 #[test]
 fn a_vote_request_for_any_term_stops_no_cluster() {
-    let Some(mut servers) = cluster(&[OURS; 3]) else {
-        return;
-    };
+    needs!(OURS);
+    let mut servers = cluster(&[OURS; 3]);
     for from in [STRANGER, 3] {
         for term in [(1 << 62) - 1, u64::MAX >> 1, u64::MAX - 1, u64::MAX] {
             ask_for_vote(&servers[0], from, term);
@@ -94,9 +86,8 @@ fn a_vote_request_for_any_term_stops_no_cluster() {
 
 /// C dqlite adopts the term of a non-member's message; dq has to follow it there.
 fn follows_c_dqlite(kinds: &[Kind]) {
-    let Some(mut servers) = cluster(kinds) else {
-        return;
-    };
+    needs!(kinds);
+    let mut servers = cluster(kinds);
     let c_nodes = servers.iter().filter(|server| server.kind() == C);
     for server in c_nodes {
         ask_for_vote(server, STRANGER, (1 << 62) - 1);

@@ -1,12 +1,11 @@
 //! Writers that keep others waiting: open transactions that their clients have forgotten, rows that are not read. The
 //! others learn whose they are, and get their turn.
 
-use compat_tests::hostile::{Wire, exec, query};
-use compat_tests::kit::{PATIENCE, Sql, pool, start, wait_for_log};
-use compat_tests::needs;
+use compat_tests::hostile::{Wire, exec};
+use compat_tests::kit::{PATIENCE, Sql, pool, single, start, wait_for_log};
 use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::{assert_contains, needs};
 use dq_client::{Connection, ErrorKind};
-use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
 
 /// Returns a node with these timeouts, in ms, and a connection whose transaction has written a row.
 fn with_open_transaction(busy: u32, idle: u32) -> (Server, Connection) {
@@ -40,12 +39,9 @@ fn a_forgotten_transaction_gives_way_to_another_writer() {
         }
         let commit = holder.execute("COMMIT", ());
         commit.expect_err("the transaction is gone");
-        let rows: String = other
-            .query_one("SELECT group_concat(a) FROM t", ())
-            .expect("read");
-        assert_eq!(rows, "other");
-        let log = server.log();
-        assert!(log.contains("closed the connection of 127.0.0.1:"), "{log}");
+        let rows = other.query_one::<String>("SELECT group_concat(a) FROM t", ());
+        assert_eq!(rows.expect("read"), "other");
+        assert_contains!(server.log(), "closed the connection of 127.0.0.1:");
     }
 }
 
@@ -76,7 +72,7 @@ fn a_refused_writer_learns_whose_transaction_is_open() {
         message.starts_with("database is locked: 127.0.0.1:"),
         "{message}"
     );
-    assert!(message.contains(" has a transaction open, "), "{message}");
+    assert_contains!(message, " has a transaction open, ");
     holder.execute("COMMIT", ()).expect("still open");
 }
 
@@ -89,13 +85,13 @@ fn rows_that_are_not_read_give_way_to_another_writer() {
         options.busy_timeout_ms = Some(busy);
         let server = start(Kind::Ours, options);
         let mut reader = Wire::open(&server).expect("opens");
-        reader.expect(&exec(b"CREATE TABLE t (a)"), RESULT);
+        reader.exec("CREATE TABLE t (a)");
         // More rows than sockets hold.
         let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20000) \
             INSERT INTO t SELECT hex(zeroblob(500)) FROM n RETURNING a";
-        reader.expect(&query(rows.as_bytes()), ROWS);
+        reader.query(rows);
         let mut other = Wire::open(&server).expect("opens");
-        let answer = other.ask(&exec(b"INSERT INTO t VALUES ('other')"));
+        let answer = other.ask(&exec("INSERT INTO t VALUES ('other')"));
         let answer = answer.expect("answered");
         let message = answer.failure().map(|(_, message)| message);
         if busy == 300 {
@@ -105,11 +101,7 @@ fn rows_that_are_not_read_give_way_to_another_writer() {
         } else {
             assert_eq!(message, None);
             assert!(reader.is_hung_up());
-            let log = server.log();
-            assert!(
-                log.contains("it did not read the rows of its statement"),
-                "{log}"
-            );
+            assert_contains!(server.log(), "it did not read the rows of its statement");
         }
     }
 }
@@ -117,7 +109,7 @@ fn rows_that_are_not_read_give_way_to_another_writer() {
 #[test]
 fn a_commit_that_fails_leaves_no_transaction_open() {
     needs!(Kind::Ours);
-    let server = start(Kind::Ours, Options::default());
+    let server = single(&[]);
     let pool = pool([&server], "hostile.db");
     pool.run(
         "CREATE TABLE parent (id INTEGER PRIMARY KEY); \
@@ -127,11 +119,8 @@ fn a_commit_that_fails_leaves_no_transaction_open() {
             INSERT INTO child VALUES (new.parent); SELECT RAISE(IGNORE); END",
     );
     let mut wire = Wire::open(&server).expect("opens");
-    wire.expect(
-        &exec(b"INSERT INTO orphan VALUES (9) RETURNING parent"),
-        FAILURE,
-    );
-    wire.expect(&exec(b"INSERT INTO parent VALUES (1)"), RESULT);
+    wire.refusal(&exec("INSERT INTO orphan VALUES (9) RETURNING parent"));
+    wire.exec("INSERT INTO parent VALUES (1)");
     drop(wire);
     pool.run("INSERT INTO parent VALUES (2)");
     assert_eq!(pool.number("SELECT count(*) FROM parent"), 2);

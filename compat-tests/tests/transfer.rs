@@ -2,12 +2,12 @@
 //! stays the same, as the `sqlite3` shell reads it.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use compat_tests::directory;
-use compat_tests::kit::{Sql, pool, start};
-use compat_tests::needs;
+use compat_tests::kit::{Sql, pool, single};
 use compat_tests::program::{Run, dq_server, sqlite3};
-use compat_tests::servers::{Kind, Options, Server, find_in_path_or_skip};
+use compat_tests::servers::{Kind, Server, find_in_path_or_skip};
+use compat_tests::{directory, needs, or_return};
 use tempfile::TempDir;
 
 /// A schema with every kind of object, and values for which the protocol has no type.
@@ -57,11 +57,6 @@ fn content(file: &Path) -> String {
     sqlite3(file, pragmas) + &lines.join("\n")
 }
 
-/// Runs `dq-server`. Returns whether it succeeded, and its output.
-fn run(arguments: &[&str]) -> (bool, String) {
-    dq_server(arguments).outcome()
-}
-
 struct Files {
     dir: TempDir,
 }
@@ -71,18 +66,16 @@ impl Files {
         self.dir.path().join(name)
     }
 
-    fn import(&self, server: &Server, database: &str, name: &str) -> (bool, String) {
-        let file = self.path(name);
-        let file = file.to_string_lossy();
-        let to = ["import", "--server", server.address()];
-        run(&[&to[..], &["--database", database, &file]].concat())
+    fn import(&self, server: &Server, database: &str, name: &str) -> Command {
+        let mut command = dq_server(["import", "--server", server.address()]);
+        command.args(["--database", database]).arg(self.path(name));
+        command
     }
 
-    fn export(&self, from: &[&str], database: &str, name: &str) -> (bool, String) {
-        let file = self.path(name);
-        let file = file.to_string_lossy();
-        let arguments = ["export", "--database", database, "--out", &file];
-        run(&[&arguments, from].concat())
+    fn export(&self, from: &[&str], database: &str, name: &str) -> Command {
+        let mut command = dq_server(["export", "--database", database, "--out"]);
+        command.arg(self.path(name)).args(from);
+        command
     }
 }
 
@@ -94,40 +87,39 @@ fn files() -> Option<Files> {
 
 #[test]
 fn imported_databases_are_exported_unchanged() {
-    let Some(files) = files() else {
-        return;
-    };
-    let arguments = ["--snapshot-threshold=4", "--snapshot-trailing=4"];
-    let mut server = start(Kind::Ours, Options::default().with(&arguments));
+    let files = or_return!(files());
+    let mut server = single(&["--snapshot-threshold=4", "--snapshot-trailing=4"]);
     sqlite3(&files.path("made"), SCHEMA);
     let made = content(&files.path("made"));
-    let (done, text) = files.import(&server, "db", "made");
-    assert!(done && text.contains("tables, "), "{text}");
+    files
+        .import(&server, "db", "made")
+        .succeeds_with("tables, ");
     // Over itself, it is the same again.
     let file = files.path("made");
     let restore = ["restore", "--replace", "--database", "db", "--server"];
-    let (done, text) = run(&[&restore, &[server.address(), &file.to_string_lossy()][..]].concat());
-    assert!(done, "{text}");
+    dq_server(restore)
+        .arg(server.address())
+        .arg(file)
+        .succeeds();
 
     let online = ["--server", server.address()];
-    let (done, text) = files.export(&online, "db", "online");
-    assert!(done, "{text}");
+    files.export(&online, "db", "online").succeeds();
     assert_eq!(content(&files.path("online")), made);
     // A file without a WAL, which opens on a read-only disk.
     assert_eq!(
         sqlite3(&files.path("online"), "PRAGMA journal_mode"),
         "delete\n"
     );
-    let (done, text) = files.export(&online, "db", "online");
-    assert!(!done && text.contains("exists already"), "{text}");
-    let (done, text) = files.export(&online, "other", "none");
+    files
+        .export(&online, "db", "online")
+        .fails_with("exists already");
+    let (done, text) = files.export(&online, "other", "none").outcome();
     assert!(!done && !files.path("none").exists(), "{text}");
 
     let dir = server.data_dir();
     let offline = ["--dir", &dir.to_string_lossy()];
-    let (done, text) = files.export(&offline, "db", "running");
     let process = format!("process {}", server.pid().expect("it runs"));
-    assert!(!done && text.contains(&process), "{text}");
+    files.export(&offline, "db", "running").fails_with(&process);
     // In a snapshot, and in entries after it.
     let pool = pool([&server], "db");
     for a in 0..6 {
@@ -140,8 +132,7 @@ fn imported_databases_are_exported_unchanged() {
             server.stop().expect("stops")
         }
         let before = directory::files(&dir);
-        let (done, text) = files.export(&offline, "db", name);
-        assert!(done, "{text}");
+        files.export(&offline, "db", name).succeeds();
         assert!(directory::files(&dir) == before, "it only reads");
         server.start_again().expect("it starts");
     }
@@ -152,46 +143,40 @@ fn imported_databases_are_exported_unchanged() {
     sqlite3(&files.path("crashed"), inserted);
     assert_eq!(content(&files.path("crashed")), made);
     server.stop().expect("stops");
-    let (done, text) = files.export(&offline, "other", "none");
-    assert!(!done && text.contains("there are: db"), "{text}");
+    files
+        .export(&offline, "other", "none")
+        .fails_with("there are: db");
 }
 
 #[test]
 fn c_servers_are_exported_from_and_imported_into_as_well() {
-    let Some(files) = files() else {
-        return;
-    };
+    let files = or_return!(files());
     needs!(Kind::C);
     let mut server = Server::start_single(Kind::C).expect("starts");
     sqlite3(&files.path("made"), SCHEMA);
-    let (done, text) = files.import(&server, "db", "made");
+    let online = ["--server", server.address()];
+    let (done, text) = files.import(&server, "db", "made").outcome();
     assert!(done, "{text}");
     let made = content(&files.path("made"));
-    let (done, text) = files.export(&["--server", server.address()], "db", "online");
-    assert!(done, "{text}");
+    files.export(&online, "db", "online").succeeds();
     assert_eq!(content(&files.path("online")), made);
-    let (done, text) = files.export(&["--server", server.address()], "none", "none");
+    let (done, text) = files.export(&online, "none", "none").outcome();
     assert!(!done && !files.path("none").exists(), "{text}");
     server.kill().expect("killed");
     let dir = server.data_dir();
-    let (done, text) = files.export(&["--dir", &dir.to_string_lossy()], "db", "crashed");
-    assert!(done, "{text}");
+    let offline = ["--dir", &dir.to_string_lossy()];
+    files.export(&offline, "db", "crashed").succeeds();
     assert_eq!(content(&files.path("crashed")), made);
 }
 
 #[test]
 fn an_import_that_fails_leaves_nothing_behind() {
-    let Some(files) = files() else {
-        return;
-    };
-    let server = Server::start_single(Kind::Ours).expect("starts");
+    let files = or_return!(files());
+    let server = single(&[]);
     let pool = pool([&server], "db");
     let tables = || pool.number("SELECT count(*) FROM sqlite_schema");
-    std::fs::write(
-        files.path("text"),
-        "no database at all, but long enough".repeat(40),
-    )
-    .expect("written");
+    let text = "no database at all, but long enough".repeat(40);
+    std::fs::write(files.path("text"), text).expect("written");
     for (name, sql, why) in [
         ("text", "", "not a database"),
         ("missing", "", "unable to open"),
@@ -207,18 +192,17 @@ fn an_import_that_fails_leaves_nothing_behind() {
         if !sql.is_empty() {
             sqlite3(&files.path(name), sql);
         }
-        let (done, text) = files.import(&server, "db", name);
-        assert!(!done && text.contains(why), "{name}: {text}");
+        files.import(&server, "db", name).fails_with(why);
         assert_eq!(tables(), 0, "{name}");
     }
     pool.run("CREATE TABLE mine (a)");
     sqlite3(&files.path("good"), "CREATE TABLE other (a)");
-    let (done, text) = files.import(&server, "db", "good");
-    assert!(!done && text.contains("is not empty"), "{text}");
+    files
+        .import(&server, "db", "good")
+        .fails_with("is not empty");
     assert_eq!(tables(), 1);
     let delete = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
     pool.run(delete);
-    let (done, text) = files.import(&server, "db", "good");
-    assert!(done, "{text}");
+    files.import(&server, "db", "good").succeeds();
     assert_eq!(tables(), 1);
 }

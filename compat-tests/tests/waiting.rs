@@ -1,6 +1,6 @@
 //! Nodes without a leader: their logs name the reason, and what is missing.
 
-use compat_tests::kit::{self, voters, wait_for, wait_for_log};
+use compat_tests::kit::{self, kill_all, voters, wait_for, wait_for_log};
 use compat_tests::needs;
 use compat_tests::servers::{DEADLINE, Kind, Options};
 
@@ -8,9 +8,7 @@ use compat_tests::servers::{DEADLINE, Kind, Options};
 fn a_node_without_a_majority_names_the_missing_ones() {
     needs!(Kind::Ours);
     let mut servers = voters(&[Kind::Ours; 3], &Options::quick(1));
-    for server in &mut servers[1..] {
-        server.kill().expect("killed");
-    }
+    kill_all(&mut servers[1..]);
     let (second, third) = (servers[1].address(), servers[2].address());
     let want = format!(
         "no leader: 2 of 3 voters are needed; node 2 at {second} and node 3 at {third} do not answer"
@@ -28,20 +26,13 @@ fn a_running_node_that_was_removed_says_so() {
     needs!(Kind::Ours);
     let servers = voters(&[Kind::Ours; 3], &Options::quick(1));
     kit::cluster(&servers[..2]).remove(3).expect("removed");
-    wait_for_log(
-        DEADLINE,
-        &servers[2],
-        "removed from its cluster: node 1 at ",
-    );
+    let want = "removed from its cluster: node 1 at ";
+    wait_for_log(DEADLINE, &servers[2], want);
 }
 
 #[test]
 fn a_node_that_was_never_added_says_so() {
     needs!(Kind::Ours);
-    let options = Options {
-        id: 2,
-        ..Options::default()
-    };
-    let server = kit::start(Kind::Ours, options);
+    let server = kit::start_as(2, &Options::default());
     wait_for_log(DEADLINE, &server, "no cluster yet: waiting to be added");
 }

@@ -183,16 +183,14 @@ mod tests {
         }
     }
 
-    fn compare_with(past: &Past, c: &Exchange, ours: &Exchange) -> Comparison {
-        compare("c-1.11.1", past, c, ours)
-    }
+    const OLD: &str = "c-1.11.1";
 
     #[test]
     fn equal_answers_are_the_same_and_others_are_not() {
         let past = Past::default();
         let (one, two) = (exchange(&[result(1)]), exchange(&[result(2)]));
-        assert_eq!(compare_with(&past, &one, &one), Comparison::Same);
-        assert_eq!(compare_with(&past, &one, &two), Comparison::Different);
+        assert_eq!(compare(OLD, &past, &one, &one), Comparison::Same);
+        assert_eq!(compare(OLD, &past, &one, &two), Comparison::Different);
     }
 
     #[test]
@@ -203,7 +201,7 @@ mod tests {
             "rows yielded when none expected for EXEC request",
         )]);
         let past = Past::default();
-        assert_eq!(compare_with(&past, &c, &ours), Comparison::Known(0));
+        assert_eq!(compare(OLD, &past, &c, &ours), Comparison::Known(0));
         assert_eq!(compare("c-1.18.6", &past, &c, &ours), Comparison::Different);
     }
 
@@ -211,13 +209,13 @@ mod tests {
     fn a_count_of_zero_is_explained_by_a_refused_write_only() {
         let (c, ours) = (exchange(&[result(0)]), exchange(&[result(3)]));
         let mut past = Past::default();
-        assert_eq!(compare_with(&past, &c, &ours), Comparison::Different);
+        assert_eq!(compare(OLD, &past, &c, &ours), Comparison::Different);
         past.note(&exchange(&[failure(5, "database is locked")]));
         assert!(matches!(
-            compare_with(&past, &c, &ours),
+            compare(OLD, &past, &c, &ours),
             Comparison::Known(_)
         ));
         past.note(&exchange(&[result(1)]));
-        assert_eq!(compare_with(&past, &c, &ours), Comparison::Different);
+        assert_eq!(compare(OLD, &past, &c, &ours), Comparison::Different);
     }
 }

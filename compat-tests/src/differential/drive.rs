@@ -24,17 +24,12 @@ pub(super) struct Exchange {
     pub(super) answer: Vec<Frame>,
 }
 
+/// The answers to a program, up to its end or to an error: the server closes a connection, or does not answer.
+pub(super) type Played = (Vec<Exchange>, Option<io::Error>);
+
 /// Runs a program on a fresh database, with up to `pipeline` requests sent before their answers are
 /// read.
-///
-/// # Errors
-/// The server closes a connection, or does not answer; with the exchanges until then.
-pub(super) fn play(
-    address: &str,
-    database: &str,
-    ops: &[Op],
-    pipeline: usize,
-) -> Result<Vec<Exchange>, (io::Error, Vec<Exchange>)> {
+pub(super) fn play(address: &str, database: &str, ops: &[Op], pipeline: usize) -> Played {
     let mut player = Player {
         connections: Vec::new(),
         statements: BTreeMap::new(),
@@ -42,10 +37,8 @@ pub(super) fn play(
         pending: Vec::new(),
         done: Vec::with_capacity(ops.len()),
     };
-    match player.run(address, database, ops) {
-        Ok(()) => Ok(player.done),
-        Err(error) => Err((error, player.done)),
-    }
+    let error = player.run(address, database, ops).err();
+    (player.done, error)
 }
 
 struct Player {

@@ -103,10 +103,7 @@ impl Builder<'_> {
     pub(super) fn text(&mut self, columns: &[Column], depth: usize) -> String {
         if depth == 0 {
             return match self.rng.below(2) {
-                0 => {
-                    let value = random_value(self.rng, Kind::Text);
-                    self.value(value)
-                }
+                0 => self.value_for(Kind::Text),
                 _ => self.column_of(columns, &[Kind::Text, Kind::Date]),
             };
         }

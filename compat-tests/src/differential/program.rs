@@ -2,6 +2,7 @@
 
 use dq_wire::Value;
 
+use super::expression::random_value;
 use super::schema::{Kind, Schema};
 use super::statement::{Statement, Statements};
 use crate::conformance::text::{quote, show_values};
@@ -65,10 +66,8 @@ pub(super) fn generate(seed: u64, length: usize) -> Vec<Op> {
         let ends = sessions[connection].in_transaction && statements.rng.percent(75);
         if burst == 0 && ends {
             let ask = end_of_transaction(&mut statements, &mut sessions[connection]);
-            ops.push(Op {
-                connection,
-                ask: Ask::Request(ask),
-            });
+            let ask = Ask::Request(ask);
+            ops.push(Op { connection, ask });
         }
         if burst == 0 {
             connection = statements.rng.below(CONNECTIONS);
@@ -175,7 +174,7 @@ fn run_prepared(statements: &mut Statements<'_>, session: &mut Session) -> Ask {
     let (name, reads, count) = *statements.rng.pick(&session.prepared);
     // An integer or NULL suits any column. But not the largest integer: as a real its digits differ
     // between versions, and after the largest row id SQLite draws them at random.
-    let values = (0..count).map(|_| match statements.any_value(Kind::Integer) {
+    let values = (0..count).map(|_| match random_value(statements.rng, Kind::Integer) {
         Value::Integer(n) if n.unsigned_abs() < 1 << 40 => Value::Integer(n),
         _ => Value::Null,
     });

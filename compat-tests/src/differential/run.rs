@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::differences::{Comparison, DIFFERENCES, Past, compare};
-use super::drive::{Exchange, play};
+use super::drive::{Exchange, Played, play};
 use super::program::{CONNECTIONS, Op, generate};
 use super::shrink::shrink;
 use crate::conformance::answer::show;
@@ -129,9 +129,7 @@ pub fn run(
                     }
                 };
                 let (ops, how) = shrink(ops.clone(), how, |fewer| {
-                    let played = bench
-                        .play_all(std::slice::from_ref(&fewer.to_vec()))
-                        .remove(0);
+                    let played = bench.play_all(&[fewer.to_vec()]).remove(0);
                     Ok::<_, String>(bench.compare(played, None)?.err())
                 })?;
                 return Err(report(seed, ops.len(), target, &how));
@@ -142,9 +140,6 @@ pub fn run(
     }
     Ok(summary)
 }
-
-/// The answers to a program, up to its end or to an error.
-type Played = (Vec<Exchange>, Option<io::Error>);
 
 /// The difference between two runs of a program.
 struct Finding {
@@ -186,7 +181,7 @@ impl Bench<'_> {
                 })
                 .collect();
             let join = |thread: thread::ScopedJoinHandle<'_, _>| {
-                split(thread.join().expect("playing does not panic"))
+                thread.join().expect("playing does not panic")
             };
             threads
                 .into_iter()
@@ -248,11 +243,7 @@ impl Bench<'_> {
 
     /// Compares a program once more, on a C server that was killed and started again.
     fn play_afresh(&mut self, ops: &[Op]) -> Result<Result<(), Finding>, String> {
-        self.c.kill().map_err(|error| error.to_string())?;
-        let started = self.c.start_again();
-        started
-            .and_then(|()| self.c.wait_leader(self.c.address()))
-            .map_err(|error| error.to_string())?;
+        restart(self.c)?;
         let played = self.play_all(&[ops.to_vec()]).remove(0);
         self.compare(played, None)
     }
@@ -261,31 +252,25 @@ impl Bench<'_> {
     fn revive(&mut self) -> Result<String, String> {
         let mut deaths = String::new();
         for server in [&mut *self.c, &mut *self.ours] {
-            let mut restart = |server: &mut Server| -> io::Result<()> {
-                if let Some(status) = server.exit_status()? {
-                    let log = server.log();
-                    let tail: Vec<_> = log.lines().rev().take(8).collect();
-                    deaths.push_str(&format!("\n# {:?} ended with {status}:", server.kind()));
-                    for line in tail.into_iter().rev() {
-                        deaths.push_str(&format!("\n#   {line}"));
-                    }
-                    server.kill()?;
-                    server.start_again()?;
-                    server.wait_leader(server.address())?;
+            if let Some(status) = server.exit_status().map_err(|error| error.to_string())? {
+                let log = server.log();
+                let tail: Vec<_> = log.lines().rev().take(8).collect();
+                deaths.push_str(&format!("\n# {:?} ended with {status}:", server.kind()));
+                for line in tail.into_iter().rev() {
+                    deaths.push_str(&format!("\n#   {line}"));
                 }
-                Ok(())
-            };
-            restart(server).map_err(|error| error.to_string())?;
+                restart(server)?;
+            }
         }
         Ok(deaths)
     }
 }
 
-fn split(played: Result<Vec<Exchange>, (io::Error, Vec<Exchange>)>) -> Played {
-    match played {
-        Ok(exchanges) => (exchanges, None),
-        Err((error, exchanges)) => (exchanges, Some(error)),
-    }
+/// Kills a server, starts it again, and waits until it leads.
+fn restart(server: &mut Server) -> Result<(), String> {
+    let started = server.kill().and_then(|()| server.start_again());
+    let leads = started.and_then(|()| server.wait_leader(server.address()));
+    leads.map_err(|error| error.to_string())
 }
 
 /// Returns a finding as a conformance case with dq's answers, and C's answer to the last request.

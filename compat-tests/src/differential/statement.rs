@@ -2,7 +2,7 @@
 
 use dq_wire::Value;
 
-use super::expression::{Builder, random_value};
+use super::expression::Builder;
 use super::schema::{Column, Kind, Schema, Table};
 use crate::rng::Rng;
 
@@ -46,11 +46,13 @@ impl Statements<'_> {
     }
 
     fn table(&mut self) -> Option<Table> {
-        if self.schema.tables.is_empty() {
-            None
-        } else {
-            Some(self.rng.pick(&self.schema.tables).clone())
-        }
+        pick(self.rng, &self.schema.tables)
+    }
+
+    /// Returns the name of a table, which does not exist if there is none.
+    fn table_name(&mut self) -> String {
+        let name = self.table().map(|table| table.name);
+        name.unwrap_or("nothing".to_owned())
     }
 
     /// Returns a statement that creates, alters or drops something.
@@ -103,10 +105,7 @@ impl Statements<'_> {
                     table.name
                 ))
             }
-            13 => match self.schema.indexes.pop() {
-                Some(name) => Statement::plain(format!("drop index {name}")),
-                None => Statement::plain("drop index nothing"),
-            },
+            13 => drop_last("index", &mut self.schema.indexes),
             14 | 15 => {
                 let name = self.schema.new_name("v");
                 self.schema.views.push(name.clone());
@@ -116,15 +115,9 @@ impl Statements<'_> {
                     table.name
                 ))
             }
-            16 => match self.schema.views.pop() {
-                Some(name) => Statement::plain(format!("drop view {name}")),
-                None => Statement::plain("drop view nothing"),
-            },
+            16 => drop_last("view", &mut self.schema.views),
             17 => self.create_trigger(&table),
-            18 => match self.schema.triggers.pop() {
-                Some(name) => Statement::plain(format!("drop trigger {name}")),
-                None => Statement::plain("drop trigger nothing"),
-            },
+            18 => drop_last("trigger", &mut self.schema.triggers),
             // IF (NOT) EXISTS is left out: whether such a statement waits for the write lock does
             // not depend on SQLite.
             _ => Statement::plain("drop trigger nothing"),
@@ -302,7 +295,6 @@ impl Statements<'_> {
             _ => "update",
         };
         let computed = self.rng.percent(40);
-        let table = table.clone();
         self.build(|b| {
             let value = match column.kind {
                 // A sum could become a real of many digits.
@@ -312,7 +304,7 @@ impl Statements<'_> {
                 Kind::Text if computed => b.text(&table.columns, 1),
                 kind => b.value_for(kind),
             };
-            let condition = row_condition(b, &table);
+            let condition = row_condition(b, table);
             format!(
                 "{verb} {} set {} = {value} where {condition}",
                 table.name, column.name
@@ -322,12 +314,11 @@ impl Statements<'_> {
 
     fn delete(&mut self, table: &Table) -> Statement {
         let all = self.rng.percent(5);
-        let table = table.clone();
         self.build(|b| {
             if all {
                 format!("delete from {}", table.name)
             } else {
-                let condition = row_condition(b, &table);
+                let condition = row_condition(b, table);
                 format!("delete from {} where {condition}", table.name)
             }
         })
@@ -339,11 +330,7 @@ impl Statements<'_> {
             return Statement::plain("select 1 as x, null, 'a', x'00', 0.5");
         };
         let other = self.table().unwrap_or_else(|| table.clone());
-        let view = if self.schema.views.is_empty() {
-            None
-        } else {
-            Some(self.rng.pick(&self.schema.views).clone())
-        };
+        let view = pick(self.rng, &self.schema.views);
         let choice = self.rng.below(16);
         let width = 1 + self.rng.below(4);
         let limit = self.rng.below(25);
@@ -433,9 +420,7 @@ impl Statements<'_> {
 
     /// Returns a pragma with rows.
     pub(super) fn get_pragma(&mut self) -> Statement {
-        let table = self
-            .table()
-            .map_or("nothing".to_owned(), |table| table.name);
+        let table = self.table_name();
         Statement::plain(match self.rng.below(8) {
             0 => "pragma user_version".to_owned(),
             1 => "pragma application_id".to_owned(),
@@ -452,9 +437,7 @@ impl Statements<'_> {
 
     /// Returns a statement that fails: a query, or a change.
     pub(super) fn mistake(&mut self, query: bool) -> Statement {
-        let table = self
-            .table()
-            .map_or("nothing".to_owned(), |table| table.name);
+        let table = self.table_name();
         Statement::plain(match self.rng.below(if query { 5 } else { 10 }) {
             0 => "selct 1".to_owned(),
             1 => "select * from nope".to_owned(),
@@ -468,11 +451,16 @@ impl Statements<'_> {
             _ => "drop table nope".to_owned(),
         })
     }
+}
 
-    /// Returns a value of this kind for a statement that accepts any.
-    pub(super) fn any_value(&mut self, kind: Kind) -> Value {
-        random_value(self.rng, kind)
-    }
+fn pick<T: Clone>(rng: &mut Rng, items: &[T]) -> Option<T> {
+    (!items.is_empty()).then(|| rng.pick(items).clone())
+}
+
+/// Returns a statement that drops the newest object of a kind, or one that does not exist.
+fn drop_last(kind: &str, names: &mut Vec<String>) -> Statement {
+    let name = names.pop().unwrap_or("nothing".to_owned());
+    Statement::plain(format!("drop {kind} {name}"))
 }
 
 /// Returns a condition that usually holds for a few rows.
@@ -507,10 +495,7 @@ fn names(columns: &[Column]) -> String {
 
 /// Names the expressions: SQLite does not guarantee the names of others.
 fn aliased(list: &[String]) -> String {
-    let aliased: Vec<_> = list
-        .iter()
-        .enumerate()
-        .map(|(at, expression)| format!("{expression} as e{at}"))
-        .collect();
+    let alias = |(at, expression)| format!("{expression} as e{at}");
+    let aliased: Vec<_> = list.iter().enumerate().map(alias).collect();
     aliased.join(", ")
 }

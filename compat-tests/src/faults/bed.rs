@@ -11,12 +11,10 @@ use dq_client::{Cluster, Config, MemStore, Pool, RetryPolicy, Role};
 use super::content;
 use super::namespace::{self, Namespace};
 use super::wire::{Rule, Wire};
-use crate::kit::retry;
+use crate::kit::{PATIENCE, retry, wait_for};
 use crate::servers::{Kind, Options, Server, probe_leader};
 use crate::small_disk::{self, SmallDisk};
 
-/// Longest time for the cluster to recover after all faults have ended.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 9000;
 /// Default latency setting of nodes: an election timeout of 300 ms.
 pub(super) const LATENCY_MS: u32 = 20;
@@ -63,13 +61,8 @@ impl Bed {
     /// # Panics
     /// As [`Bed::start_kinds`].
     pub fn start(voters: usize, others: usize, arguments: &[&str], seed: u64) -> Bed {
-        Bed::start_kinds(
-            &vec![Kind::Ours; voters],
-            others,
-            (arguments, &[]),
-            LATENCY_MS,
-            seed,
-        )
+        let kinds = vec![Kind::Ours; voters];
+        Bed::start_kinds(&kinds, others, (arguments, &[]), LATENCY_MS, seed)
     }
 
     /// Starts voters of these kinds, and reserves places for `others` more of dq. The arguments are those for
@@ -112,10 +105,8 @@ impl Bed {
         bed.arguments
             .extend(["--busy-timeout-ms", "1000"].map(str::to_owned));
         bed.start_node(voters[0], None);
-        let first = bed.servers[0].address().to_owned();
-        bed.servers[0]
-            .wait_leader(&first)
-            .expect("the first one leads");
+        let first = &bed.servers[0];
+        first.wait_leader(first.address()).expect("it leads");
         for (voter, kind) in voters.iter().enumerate().skip(1) {
             // The last one gets a small disk, which can be filled.
             if voter == voters.len() - 1 {
@@ -162,6 +153,11 @@ impl Bed {
         self.cluster()
             .add(server.id(), server.address(), Role::Voter)
             .expect("it becomes a voter");
+    }
+
+    /// Kills a node.
+    pub fn kill(&mut self, node: usize) {
+        self.servers[node].kill().expect("it can be killed");
     }
 
     /// Restarts a node that was killed.
@@ -240,6 +236,13 @@ impl Bed {
             .collect()
     }
 
+    /// Returns the addresses of all nodes but one.
+    pub fn addresses_without(&self, node: usize) -> Vec<String> {
+        let mut addresses = self.addresses();
+        addresses.remove(node);
+        addresses
+    }
+
     /// Returns a client for changes of the members, which finds the leader.
     pub fn cluster(&self) -> Cluster<'static> {
         Cluster::new(Config::new(), MemStore::new(self.addresses()))
@@ -281,15 +284,25 @@ impl Bed {
                 }
             }
             let most = self.servers.len() / 2;
-            let found = self
-                .servers
-                .iter()
-                .position(|server| votes.get(server.address()) > Some(&most));
+            let is_named = |server: &Server| votes.get(server.address()) > Some(&most);
+            let found = self.servers.iter().position(is_named);
             if found.is_some() || Instant::now() > deadline {
                 return found;
             }
             std::thread::sleep(Duration::from_millis(20));
         }
+    }
+
+    /// Makes a node the leader.
+    pub fn lead(&self, node: usize) {
+        wait_for(PATIENCE, "the node leads", || {
+            let leads = self.leader(PATIENCE).expect("there is a leader") == node;
+            if !leads {
+                // It may fail because another node is elected meanwhile, which then does it.
+                let _ = self.cluster().transfer(Some(self.servers[node].id()));
+            }
+            leads
+        });
     }
 
     /// Waits until all nodes have the same pages of a database, and runs SQLite's integrity check on them.
@@ -315,10 +328,8 @@ impl Bed {
                 };
             }
             if Instant::now() > deadline {
-                let sizes: Vec<_> = dumps
-                    .iter()
-                    .map(|dump| dump.as_ref().map(Vec::len))
-                    .collect();
+                let size = |dump: &Option<Vec<u8>>| dump.as_ref().map(Vec::len);
+                let sizes: Vec<_> = dumps.iter().map(size).collect();
                 return Err(format!("the databases differ; bytes: {sizes:?}"));
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -343,7 +354,7 @@ impl Bed {
 }
 
 /// A rule that drops all packets.
-pub(super) const CUT: Rule = Rule {
+pub const CUT: Rule = Rule {
     cut: true,
     loss_percent: 0,
     delay_us: 0,

@@ -5,10 +5,12 @@ use std::process::Command;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use super::namespace::on_own_thread;
 use super::run::{Report, Settings, possible, run};
-use crate::kit::{build_go, setting};
+use crate::kit::{Need, build_go, setting};
 use crate::program::Run;
 use crate::servers::{Kind, find_in_path_or_skip};
+use crate::{needs, or_return};
 
 /// Directory for histories and the checker.
 pub const SCRATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tmp");
@@ -56,20 +58,20 @@ pub fn check(checker: &Path, history: &Path) -> (Option<i32>, String) {
 /// If `act` does.
 pub fn in_networks(kinds: &[Kind], act: impl FnOnce() + Send) -> bool {
     let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
+    in_networks_beside_others(kinds, act)
+}
+
+/// As [`in_networks`], for a scenario that leaves the processor to others.
+pub fn in_networks_beside_others(kinds: &[Kind], act: impl FnOnce() + Send) -> bool {
     if let Err(why) = possible() {
         // Not a failure even in CI: some machines do not permit it, with any software installed.
         eprintln!("SKIPPED: {why}");
         return false;
     }
-    if !kinds.iter().all(|kind| kind.available_or_skip()) {
+    if !kinds.is_met() {
         return false;
     }
-    std::thread::scope(|scope| {
-        scope
-            .spawn(act)
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    });
+    on_own_thread(act);
     true
 }
 
@@ -79,13 +81,9 @@ pub fn in_networks(kinds: &[Kind], act: impl FnOnce() + Send) -> bool {
 /// # Panics
 /// If an invariant is violated.
 pub fn under_faults(nodes: &[Kind], replacing: bool, reads: &str, seconds: u64, seed: u64) {
-    let (Some(checker), Some(shell), Some(_)) = (
-        checker(),
-        find_in_path_or_skip("dqlite"),
-        find_in_path_or_skip("sqlite3"),
-    ) else {
-        return;
-    };
+    let checker = or_return!(checker());
+    let shell = or_return!(find_in_path_or_skip("dqlite"));
+    needs!("sqlite3");
     let reads = &std::env::var("DQ_FAULTS_READS").unwrap_or_else(|_| reads.to_owned());
     let seed = setting("DQ_FAULTS_SEED").unwrap_or(seed);
     let nodes = &kinds_from_environment().unwrap_or_else(|| nodes.to_vec());
@@ -101,9 +99,8 @@ pub fn under_faults(nodes: &[Kind], replacing: bool, reads: &str, seconds: u64, 
         // Runs with C dqlite are short.
         pace: if nodes.contains(&Kind::C) { 2 } else { 1 },
         seed,
-        clients: 32,
         rate: setting("DQ_FAULTS_RATE").unwrap_or(2500) as f64,
-        shell: Some(shell),
+        shell,
         history: history.clone(),
     };
     let mut report = None;
@@ -114,17 +111,9 @@ pub fn under_faults(nodes: &[Kind], replacing: bool, reads: &str, seconds: u64, 
     print_report(&report);
     let (code, text) = check(checker, &history);
     println!("{text}");
-    assert!(
-        report.violations.is_empty(),
-        "seed {seed}: {:#?}",
-        report.violations
-    );
-    assert_eq!(
-        code,
-        Some(0),
-        "seed {seed}: {} is not linearizable",
-        history.display()
-    );
+    let (violations, file) = (&report.violations, history.display());
+    assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
+    assert_eq!(code, Some(0), "seed {seed}: {file} is not linearizable");
     assert!(!report.faults.is_empty(), "there was no fault at all");
     if replacing {
         let enough = 2 * nodes.len();

@@ -34,5 +34,5 @@ mod seen;
 mod shell;
 pub mod wire;
 
-pub use bed::{Bed, connect, impatient};
-pub use run::{Report, Settings, possible, run};
+pub use bed::{Bed, CUT, connect, impatient};
+pub use run::possible;

@@ -37,31 +37,26 @@ impl Namespace {
     pub fn new(number: u8) -> io::Result<(Namespace, File)> {
         // On a thread of its own, since a thread that has changed its namespace cannot return to
         // the old one.
-        std::thread::scope(|scope| {
-            scope
-                .spawn(|| {
-                    unshare(CloneFlags::CLONE_NEWNET)?;
-                    let handle = Arc::new(File::open("/proc/thread-self/ns/net")?);
-                    let device = open_tun("wire")?;
-                    let address = format!("{}/24", address(number));
-                    let mtu = MTU.to_string();
-                    ip(&["link", "set", "lo", "up"])?;
-                    ip(&["address", "add", &address, "dev", "wire"])?;
-                    let up = [
-                        "link",
-                        "set",
-                        "wire",
-                        "mtu",
-                        &mtu,
-                        "txqueuelen",
-                        "10000",
-                        "up",
-                    ];
-                    ip(&up)?;
-                    Ok((Namespace { handle }, device))
-                })
-                .join()
-                .expect("setting up a namespace does not panic")
+        on_own_thread(|| {
+            unshare(CloneFlags::CLONE_NEWNET)?;
+            let handle = Arc::new(File::open("/proc/thread-self/ns/net")?);
+            let device = open_tun("wire")?;
+            let address = format!("{}/24", address(number));
+            let mtu = MTU.to_string();
+            ip(&["link", "set", "lo", "up"])?;
+            ip(&["address", "add", &address, "dev", "wire"])?;
+            let up = [
+                "link",
+                "set",
+                "wire",
+                "mtu",
+                &mtu,
+                "txqueuelen",
+                "10000",
+                "up",
+            ];
+            ip(&up)?;
+            Ok((Namespace { handle }, device))
         })
     }
 
@@ -79,16 +74,17 @@ impl Namespace {
     /// # Panics
     /// If `act` does, or the kernel refuses.
     pub fn within<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
-        std::thread::scope(|scope| {
-            scope
-                .spawn(|| {
-                    self.enter().expect("a namespace of ours can be entered");
-                    act()
-                })
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        on_own_thread(|| {
+            self.enter().expect("a namespace of ours can be entered");
+            act()
         })
     }
+}
+
+/// Runs `act` on a thread of its own, and passes a panic on.
+pub(super) fn on_own_thread<T: Send>(act: impl FnOnce() -> T + Send) -> T {
+    let ended = std::thread::scope(|scope| scope.spawn(act).join());
+    ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Creates a TUN device in the namespace of the calling thread, for plain IP packets and without

@@ -8,61 +8,62 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::bed::{Bed, CUT, LATENCY_MS, PATIENCE};
+use super::bed::{Bed, CUT, LATENCY_MS};
 use super::history::{Counts, History, Told};
 use super::load::{self, DATABASE, Load, MONEY};
 use super::namespace::Namespace;
 use super::plan::{Fault, Step, Target, plan};
 use super::seen::Seen;
 use super::wire::Rule;
-use crate::kit::retry;
+use crate::kit::{PATIENCE, StopOnDrop, kill_all, retry};
 use crate::rng::Rng;
 use crate::servers::Kind;
 
+/// Number of clients with `dq-client`.
+const CLIENTS: usize = 32;
+
 /// Settings of a run.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub(super) struct Settings {
     /// The kinds of the nodes, all of them voters; at least 3.
-    pub nodes: Vec<Kind>,
+    pub(super) nodes: Vec<Kind>,
     /// True to replace a node by one of the other kind, in the same directory, after or during each fault; all of them
     /// in turn, and then again.
-    pub replacing: bool,
+    pub(super) replacing: bool,
     /// The mode of reads of dq nodes: `quorum`, `lease`.
-    pub reads: String,
+    pub(super) reads: String,
     /// Duration of the faults.
-    pub length: Duration,
+    pub(super) length: Duration,
     /// Speed of the faults, as a factor.
-    pub pace: u32,
+    pub(super) pace: u32,
     /// Seed of faults and requests.
-    pub seed: u64,
-    /// Number of clients with `dq-client`.
-    pub clients: usize,
+    pub(super) seed: u64,
     /// Requests per second of all clients together.
-    pub rate: f64,
-    /// The stock shell, if it is one of the clients.
-    pub shell: Option<PathBuf>,
+    pub(super) rate: f64,
+    /// The stock shell, which is one more client.
+    pub(super) shell: PathBuf,
     /// File for the history.
-    pub history: PathBuf,
+    pub(super) history: PathBuf,
 }
 
 /// The results of a run.
 #[derive(Debug)]
-pub struct Report {
+pub(super) struct Report {
     /// Violated invariants; empty if all is well.
-    pub violations: Vec<String>,
+    pub(super) violations: Vec<String>,
     /// The operations.
-    pub counts: Counts,
+    pub(super) counts: Counts,
     /// Time for which clients made requests.
-    pub lasted: Duration,
-    pub faults: Vec<Step>,
+    pub(super) lasted: Duration,
+    pub(super) faults: Vec<Step>,
     /// Number of nodes that were replaced by one of the other kind.
-    pub replaced: usize,
+    pub(super) replaced: usize,
     /// Unexpected ends of C dqlite nodes.
-    pub c_ended: Vec<String>,
+    pub(super) c_ended: Vec<String>,
     /// Old answers of C dqlite.
-    pub stale: u64,
+    pub(super) stale: u64,
     /// Packets carried and dropped between nodes and clients.
-    pub packets: (u64, u64),
+    pub(super) packets: (u64, u64),
 }
 
 /// Checks that a run is possible here.
@@ -82,20 +83,11 @@ pub fn possible() -> io::Result<()> {
 ///
 /// # Panics
 /// If the cluster cannot be started, or does not recover after the faults.
-pub fn run(settings: &Settings) -> Report {
+pub(super) fn run(settings: &Settings) -> Report {
     let mut rng = Rng::new(settings.seed ^ 0x5eed);
-    let arguments = [
-        "--roles",
-        "off",
-        "--reads",
-        &settings.reads,
-        // So often that nodes which come back find the log cut off and need a snapshot.
-        "--snapshot-threshold",
-        "256",
-        "--snapshot-trailing",
-        "256",
-    ];
+    // So often that nodes which come back find the log cut off and need a snapshot.
     let c_arguments = ["--snapshot-threshold", "256", "--snapshot-trailing", "256"];
+    let arguments = [["--roles", "off", "--reads", &settings.reads], c_arguments].concat();
     let arguments = (&arguments[..], &c_arguments[..]);
     let mut bed = Bed::start_kinds(&settings.nodes, 0, arguments, LATENCY_MS, rng.word());
     let addresses = bed.addresses();
@@ -106,14 +98,12 @@ pub fn run(settings: &Settings) -> Report {
     let mut replaced = 0;
     let seen = std::thread::scope(|scope| {
         let mut threads = Vec::new();
-        for process in 0..settings.clients {
+        for process in 0..CLIENTS {
             let (load, seed) = (&load, rng.word());
             threads.push(scope.spawn(move || load.client(process, seed)));
         }
-        if let Some(program) = &settings.shell {
-            let (load, seed) = (&load, rng.word());
-            threads.push(scope.spawn(move || load.shell(settings.clients, program, seed)));
-        }
+        let (load, seed) = (&load, rng.word());
+        threads.push(scope.spawn(move || load.shell(CLIENTS, &settings.shell, seed)));
         // The clients have to be stopped in any case, or this would wait for them for ever.
         let stop = StopOnDrop(&load.stop);
         let count = settings.nodes.len();
@@ -188,19 +178,11 @@ fn load_of(settings: &Settings, addresses: Vec<String>) -> Load {
         stop: AtomicBool::new(false),
         proves: proves.collect(),
         addresses,
-        rate: settings.rate / settings.clients as f64,
+        rate: settings.rate / CLIENTS as f64,
         next: AtomicI64::new(1),
         lately: Mutex::new(Vec::new()),
         transfers_seen: AtomicI64::new(0),
         transfers_done: AtomicI64::new(0),
-    }
-}
-
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
     }
 }
 
@@ -218,16 +200,8 @@ fn inflict(bed: &mut Bed, step: &Step, at: Duration, meanwhile: impl FnOnce(&mut
         leader + 1
     );
     match step.fault {
-        Fault::Kill(target) => {
-            bed.servers[number(target)]
-                .kill()
-                .expect("it can be killed");
-        }
-        Fault::KillAll => {
-            for server in &mut bed.servers {
-                server.kill().expect("it can be killed");
-            }
-        }
+        Fault::Kill(target) => bed.kill(number(target)),
+        Fault::KillAll => kill_all(&mut bed.servers),
         Fault::Freeze(target) => bed.servers[number(target)]
             .pause()
             .expect("it can be frozen"),
@@ -332,9 +306,7 @@ fn query(addresses: &[String], sql: &str) -> Vec<i64> {
 
 /// Checks that acknowledged elements are there and refused ones are not, and the sum of the accounts.
 fn check_content(addresses: &[String], elements: &[(i64, Told)], violations: &mut Vec<String>) {
-    let there: BTreeSet<i64> = query(addresses, "SELECT id FROM elements")
-        .into_iter()
-        .collect();
+    let there = BTreeSet::from_iter(query(addresses, "SELECT id FROM elements"));
     let wrong = |told: Told, want: bool| -> Vec<i64> {
         let of_kind = elements.iter().filter(|(_, t)| *t == told);
         of_kind

@@ -23,10 +23,7 @@ impl Load {
             let element = self.next.fetch_add(1, Ordering::Relaxed);
             let invoked = self.history.now();
             let sql = format!("INSERT INTO elements VALUES ({element})");
-            let told = match self.call(program, &sql) {
-                Some(_) => Told::Ok,
-                None => Told::Unknown,
-            };
+            let told = self.call(program, &sql).map_or(Told::Unknown, |_| Told::Ok);
             self.note(element, told, &mut seen);
             let mut operation = Operation {
                 process,
@@ -45,20 +42,13 @@ impl Load {
             // It does not say which node has answered.
             operation.old = !self.addresses.iter().all(|address| self.proves(address));
             operation.invoked = self.history.now();
-            let answer = self.call(
-                program,
-                &format!("SELECT id FROM elements WHERE id = {element}"),
-            );
+            let sql = format!("SELECT id FROM elements WHERE id = {element}");
+            let answer = self.call(program, &sql);
             operation.returned = self.history.now();
             operation.key = element;
-            let there = answer
-                .as_ref()
-                .is_some_and(|text| text.trim() == element.to_string());
+            operation.told = answer.as_ref().map_or(Told::Fail, |_| Told::Ok);
+            let there = answer.is_some_and(|text| text.trim() == element.to_string());
             operation.action = Action::Has(there);
-            operation.told = match answer {
-                Some(_) => Told::Ok,
-                None => Told::Fail,
-            };
             operation.old |= !self.addresses.iter().all(|address| self.proves(address));
             if operation.told == Told::Ok && !there {
                 seen.missing(element, "the shell", operation.old);

@@ -9,15 +9,14 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use dq_wire::header::response_type::{FAILURE, RESULT, ROWS};
 use dq_wire::request::Request;
 use dq_wire::{ParamsBuf, ValueRef};
 use socket2::{Domain, Socket, Type};
 
 use crate::conformance::Frame;
+use crate::kit::PATIENCE;
 use crate::servers::Server;
-
-/// Longest time for an answer, or for a return to normal, on a loaded machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Pause between two checks of a condition that can only be polled.
 const POLL: Duration = Duration::from_millis(20);
@@ -47,11 +46,8 @@ impl Answer {
             return None;
         }
         let (code, text) = self.body.split_first_chunk::<8>()?;
-        let text: Vec<u8> = text.iter().copied().take_while(|&byte| byte != 0).collect();
-        Some((
-            u64::from_le_bytes(*code),
-            String::from_utf8_lossy(&text).into_owned(),
-        ))
+        let text = String::from_utf8_lossy(text.split(|&byte| byte == 0).next()?);
+        Some((u64::from_le_bytes(*code), text.into_owned()))
     }
 }
 
@@ -76,11 +72,7 @@ impl Wire {
     /// # Errors
     /// The server does not accept.
     pub fn connect_from(server: &Server, source: Ipv4Addr) -> io::Result<Wire> {
-        let target: SocketAddr = server.address().parse().map_err(io::Error::other)?;
-        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-        socket.bind(&SocketAddr::from((source, 0)).into())?;
-        socket.connect(&target.into())?;
-        Wire::over(socket.into())
+        Wire::over(connect_from(server.address(), source)?.into())
     }
 
     fn over(stream: TcpStream) -> io::Result<Wire> {
@@ -106,7 +98,7 @@ impl Wire {
     /// The server does not answer with DB.
     pub fn shake_hands(&mut self) -> io::Result<()> {
         self.send(&HANDSHAKE)?;
-        self.send(&open())?;
+        self.send(&open(DATABASE))?;
         match self.answer()? {
             Answer { kind: 4, .. } => Ok(()),
             other => Err(io::Error::other(format!("OPEN: {other:?}"))),
@@ -191,6 +183,24 @@ impl Wire {
         answer
     }
 
+    /// Runs statements, which have to succeed.
+    #[track_caller]
+    pub fn exec(&mut self, sql: impl AsRef<[u8]>) -> Answer {
+        self.expect(&exec(sql), RESULT)
+    }
+
+    /// Runs a query, which has to succeed, and returns its first rows.
+    #[track_caller]
+    pub fn query(&mut self, sql: impl AsRef<[u8]>) -> Answer {
+        self.expect(&query(sql), ROWS)
+    }
+
+    /// Sends one request, which has to fail, and returns the code and the text.
+    #[track_caller]
+    pub fn refusal(&mut self, request: &[u8]) -> (u64, String) {
+        self.expect(request, FAILURE).failure().expect("a code")
+    }
+
     /// Reads until the server closes. Returns true if it does so in time.
     pub fn is_hung_up(&mut self) -> bool {
         let mut scratch = [0; 4096];
@@ -217,6 +227,15 @@ impl Wire {
     }
 }
 
+/// Connects to `target` from an address of this machine.
+pub fn connect_from(target: &str, source: Ipv4Addr) -> io::Result<Socket> {
+    let target: SocketAddr = target.parse().map_err(io::Error::other)?;
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.bind(&SocketAddr::from((source, 0)).into())?;
+    socket.connect(&target.into())?;
+    Ok(socket)
+}
+
 /// Returns a request as bytes.
 pub fn encoded(request: &Request<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -224,13 +243,10 @@ pub fn encoded(request: &Request<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Returns OPEN of [`DATABASE`].
-fn open() -> Vec<u8> {
-    encoded(&Request::Open {
-        name: DATABASE,
-        flags: 0,
-        vfs: b"",
-    })
+/// Returns OPEN.
+pub fn open(name: &[u8]) -> Vec<u8> {
+    let (flags, vfs) = (0, &b""[..]);
+    encoded(&Request::Open { name, flags, vfs })
 }
 
 /// Returns PREPARE.
@@ -239,15 +255,15 @@ pub fn prepare(schema: u8, sql: &[u8]) -> Vec<u8> {
 }
 
 /// Returns EXEC_SQL without parameters. The text ends at its first zero byte.
-pub fn exec(sql: &[u8]) -> Vec<u8> {
-    let (db, none) = (0, ParamsBuf::default());
+pub fn exec(sql: impl AsRef<[u8]>) -> Vec<u8> {
+    let (db, sql, none) = (0, sql.as_ref(), ParamsBuf::default());
     let params = none.as_params();
     encoded(&Request::ExecSql { db, sql, params })
 }
 
 /// Returns QUERY_SQL without parameters.
-pub fn query(sql: &[u8]) -> Vec<u8> {
-    query_with(sql, &[])
+pub fn query(sql: impl AsRef<[u8]>) -> Vec<u8> {
+    query_with(sql.as_ref(), &[])
 }
 
 /// Returns QUERY_SQL.
@@ -333,10 +349,10 @@ impl Vitals {
 pub fn serves(server: &Server) -> io::Result<()> {
     let mut wire = Wire::open(server)?;
     for request in [
-        exec(b"CREATE TABLE IF NOT EXISTS alive (n)"),
-        exec(b"INSERT INTO alive VALUES (1)"),
-        query(b"SELECT count(*) FROM alive"),
-        exec(b"DELETE FROM alive"),
+        exec("CREATE TABLE IF NOT EXISTS alive (n)"),
+        exec("INSERT INTO alive VALUES (1)"),
+        query("SELECT count(*) FROM alive"),
+        exec("DELETE FROM alive"),
     ] {
         let answer = wire.ask(&request)?;
         if !matches!(answer.kind, 6 | 7) {

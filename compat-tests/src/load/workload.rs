@@ -60,12 +60,8 @@ impl FromStr for Workload {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Workload, String> {
-        let find = || {
-            Workload::ALL
-                .into_iter()
-                .find(|workload| workload.name() == name)
-        };
-        find().ok_or_else(|| format!("unknown workload {name:?}"))
+        let found = Workload::ALL.into_iter().find(|it| it.name() == name);
+        found.ok_or_else(|| format!("unknown workload {name:?}"))
     }
 }
 

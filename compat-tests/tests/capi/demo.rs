@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use compat_tests::or_return;
+use compat_tests::program::Run;
 use compat_tests::servers::{find_in_path_or_skip, free_address};
 use nix::sys::signal::Signal;
 
@@ -9,25 +11,16 @@ use crate::stock::{Demo, Library, Programs, command};
 
 #[test]
 fn the_stock_demo_shell_and_benchmark_run_on_one_node() {
-    let (Some(programs), Some(benchmark)) = (
-        Programs::find_or_skip(Library::Ours),
-        find_in_path_or_skip("dqlite-benchmark"),
-    ) else {
-        return;
-    };
+    let programs = or_return!(Programs::find_or_skip(Library::Ours));
+    let benchmark = or_return!(find_in_path_or_skip("dqlite-benchmark"));
     let scratch = tempfile::tempdir().expect("a directory");
     let mut node = Demo::start(&programs, scratch.path().join("1"), None);
     node.wait("PUT", "key", "value", "done");
     node.wait("GET", "key", "", "value");
     node.wait("GET", "other", "", "Error: sql: no rows in result set");
-    assert_eq!(
-        programs.shell(&node.db, ".leader"),
-        format!("{}\n", node.db)
-    );
-    assert_eq!(
-        programs.shell(&node.db, "SELECT * FROM model"),
-        "key|value\n"
-    );
+    let shell = |line: &str| programs.shell(&node.db, line);
+    assert_eq!(shell(".leader"), format!("{}\n", node.db));
+    assert_eq!(shell("SELECT * FROM model"), "key|value\n");
     node.end(Signal::SIGTERM);
     node.start_again();
     node.wait("GET", "key", "", "value");
@@ -35,14 +28,11 @@ fn the_stock_demo_shell_and_benchmark_run_on_one_node() {
     let dir = scratch.path().join("benchmark");
     fs::create_dir(&dir).expect("a new directory");
     let address = free_address().expect("a free port");
-    let output = command(&benchmark, Library::Ours)
+    command(&benchmark, Library::Ours)
         .args(["--db", &address, "--cluster", &address])
         .args(["--driver", "--duration", "2", "-w", "kvreadwrite", "--dir"])
         .arg(&dir)
-        .output()
-        .expect("the benchmark starts");
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{text}");
+        .succeeds();
     let results = dir.join(&address).join("results");
     let files = fs::read_dir(&results).expect("results").count();
     assert!(files >= 2, "{files} files of results");
@@ -50,9 +40,7 @@ fn the_stock_demo_shell_and_benchmark_run_on_one_node() {
 
 #[test]
 fn three_stock_demos_form_a_cluster_that_survives_its_leaders() {
-    let Some(programs) = Programs::find_or_skip(Library::Ours) else {
-        return;
-    };
+    let programs = or_return!(Programs::find_or_skip(Library::Ours));
     let scratch = tempfile::tempdir().expect("a directory");
     let dir = |n: usize| scratch.path().join(n.to_string());
     let mut nodes = vec![Demo::start(&programs, dir(1), None)];

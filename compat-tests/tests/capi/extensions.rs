@@ -2,7 +2,10 @@
 
 use std::process::Command;
 
-use crate::interface::{compile_shared, run};
+use compat_tests::or_return;
+use compat_tests::program::Run;
+
+use crate::interface::compile_shared;
 use crate::{library, library_on_system_sqlite};
 
 /// The program's files.
@@ -14,22 +17,18 @@ pub(crate) const SHARED: [&str; 3] = ["-DSHARED", "-Wl,--no-as-needed", "-lsqlit
 #[test]
 fn a_node_takes_a_weight_a_log_function_and_an_sqlite_extension() {
     let scratch = tempfile::tempdir().expect("a directory");
-    let Some(program) = compile_shared(scratch.path(), &SOURCES, library(), &[]) else {
-        return;
-    };
+    let program = or_return!(compile_shared(scratch.path(), &SOURCES, library(), &[]));
     let data = tempfile::tempdir().expect("a directory");
-    run(Command::new(program).arg(data.path()).arg("own"));
+    Command::new(program).arg(data.path()).arg("own").succeeds();
 }
 
 #[test]
 fn the_programs_own_sqlite_is_shared_in_either_threading_mode() {
     let scratch = tempfile::tempdir().expect("a directory");
     let library = library_on_system_sqlite();
-    let Some(program) = compile_shared(scratch.path(), &SOURCES, library, &SHARED) else {
-        return;
-    };
+    let program = or_return!(compile_shared(scratch.path(), &SOURCES, library, &SHARED));
     for mode in ["shared", "single"] {
         let data = tempfile::tempdir().expect("a directory");
-        run(Command::new(&program).arg(data.path()).arg(mode));
+        Command::new(&program).arg(data.path()).arg(mode).succeeds();
     }
 }

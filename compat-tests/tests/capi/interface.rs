@@ -7,77 +7,53 @@ use std::process::{Command, Stdio};
 
 use compat_tests::program::Run;
 use compat_tests::servers::{find_in_path_or_skip, skip};
+use compat_tests::{assert_contains, needs, or_return};
 use dq_client::{MemStore, Pool};
 
 use crate::{library, library_on_system_sqlite, repository};
 
-/// Runs a program, which has to succeed, and returns its output.
-pub(crate) fn run(command: &mut Command) -> String {
-    command.succeeds()
-}
-
-fn interface() -> BTreeSet<String> {
+/// Checks that a library exports the interface and nothing else. `option` selects its table of symbols for `nm`.
+#[track_caller]
+fn check_symbols(option: &str, file: &Path) {
+    let mut nm = Command::new("nm");
+    let table = nm.args([option, "--defined-only"]).arg(file).succeeds();
+    let name = |line| str::split_whitespace(line).nth(2);
+    let exported: BTreeSet<&str> = table.lines().filter_map(name).collect();
     let list = fs::read_to_string(repository().join("crates/dq-capi/api.txt"));
-    let list = list.expect("the list of symbols is there");
-    list.lines().map(str::to_owned).collect()
+    assert_eq!(exported, list.expect("it is there").lines().collect());
 }
 
-/// Returns the third column of nm's output.
-fn symbols(nm: &mut Command) -> BTreeSet<String> {
-    run(nm)
-        .lines()
-        .filter_map(|line| line.split_whitespace().nth(2))
-        .map(str::to_owned)
-        .collect()
+fn dynamic_section(file: &Path) -> String {
+    Command::new("readelf").arg("-d").arg(file).succeeds()
 }
 
 #[test]
 fn the_shared_library_exports_the_interface_and_nothing_else() {
-    let Some(nm) = find_in_path_or_skip("nm") else {
-        return;
-    };
-    let file = library().join("lib/libdqlite.so.0");
-    let exported = symbols(Command::new(nm).args(["-D", "--defined-only"]).arg(file));
-    assert_eq!(exported, interface());
+    needs!("nm");
+    check_symbols("-D", &library().join("lib/libdqlite.so.0"));
 }
 
 #[test]
 fn the_static_library_hides_its_sqlite() {
-    let Some(nm) = find_in_path_or_skip("nm") else {
-        return;
-    };
-    let file = library().join("lib/libdqlite.a");
-    let exported = symbols(Command::new(nm).args(["-g", "--defined-only"]).arg(file));
-    assert_eq!(exported, interface());
+    needs!("nm");
+    check_symbols("-g", &library().join("lib/libdqlite.a"));
 }
 
 #[test]
 fn the_library_on_the_systems_sqlite_has_the_same_interface() {
-    let (Some(nm), Some(readelf)) = (find_in_path_or_skip("nm"), find_in_path_or_skip("readelf"))
-    else {
-        return;
-    };
+    needs!("nm", "readelf");
     let lib = library_on_system_sqlite().join("lib");
-    for (option, file) in [("-D", "libdqlite.so.0"), ("-g", "libdqlite.a")] {
-        let file = lib.join(file);
-        let exported = symbols(Command::new(&nm).args([option, "--defined-only"]).arg(file));
-        assert_eq!(exported, interface());
-    }
-    let text = run(Command::new(readelf)
-        .arg("-d")
-        .arg(lib.join("libdqlite.so.0")));
-    assert!(text.contains("[libsqlite3.so.0]"), "{text}");
+    check_symbols("-D", &lib.join("libdqlite.so.0"));
+    check_symbols("-g", &lib.join("libdqlite.a"));
+    let text = dynamic_section(&lib.join("libdqlite.so.0"));
+    assert_contains!(text, "[libsqlite3.so.0]");
 }
 
 #[test]
 fn the_library_is_known_by_the_name_that_programs_ask_for() {
-    let Some(readelf) = find_in_path_or_skip("readelf") else {
-        return;
-    };
-    let file = library().join("lib/libdqlite.so");
-    let text = run(Command::new(readelf).arg("-d").arg(file));
-    assert!(text.contains("Library soname: [libdqlite.so.0]"), "{text}");
-    assert!(text.contains("NODELETE"), "{text}");
+    needs!("readelf");
+    let text = dynamic_section(&library().join("lib/libdqlite.so"));
+    assert_contains!(text, "Library soname: [libdqlite.so.0]", "NODELETE");
     assert!(!text.contains("libsqlite3"), "{text}");
 }
 
@@ -86,12 +62,8 @@ pub(crate) fn compiler(name: &str, scratch: &Path) -> Option<PathBuf> {
     let compiler = find_in_path_or_skip(name)?;
     let probe = scratch.join("probe.c");
     fs::write(&probe, "#include <sqlite3.h>\n").expect("written");
-    let probed = Command::new(&compiler)
-        .arg("-fsyntax-only")
-        .arg(&probe)
-        .output()
-        .expect("the compiler runs");
-    if !probed.status.success() {
+    let mut probing = Command::new(&compiler);
+    if !probing.arg("-fsyntax-only").arg(&probe).outcome().0 {
         skip("no sqlite3.h");
         return None;
     }
@@ -112,12 +84,13 @@ fn the_header_compiles_without_a_warning_in_c_and_cxx() {
         let Some(compiler) = compiler(name, scratch.path()) else {
             continue;
         };
-        run(Command::new(compiler)
+        Command::new(compiler)
             .args(["-Wall", "-Wextra", "-Werror", "-fsyntax-only"])
             .args(arguments)
             .arg("-I")
             .arg(library().join("include"))
-            .arg(&source));
+            .arg(&source)
+            .succeeds();
     }
 }
 
@@ -132,14 +105,15 @@ pub(crate) fn compile(
     let compiler = compiler("gcc", scratch)?;
     let program = scratch.join(sources[0]).with_extension("");
     let dir = repository().join("compat-tests/c");
-    run(Command::new(compiler)
+    Command::new(compiler)
         .args(["-std=gnu11", "-g", "-Wall", "-Wextra", "-Werror", "-I"])
         .arg(library.join("include"))
         .args(sources.iter().map(|source| dir.join(source)))
         .args(linking)
         .arg("-lpthread")
         .arg("-o")
-        .arg(&program));
+        .arg(&program)
+        .succeeds();
     Some(program)
 }
 
@@ -159,11 +133,12 @@ pub(crate) fn compile_shared(
 /// Runs a program with a directory of its own, and more arguments.
 fn run_in_directory(program: &Path, arguments: &[&str]) {
     let data = tempfile::tempdir().expect("a directory");
-    run(Command::new(program)
+    Command::new(program)
         .arg(data.path())
         .args(arguments)
         // Counting allocations takes an allocator that keeps no freed memory.
-        .env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0"));
+        .env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
+        .succeeds();
 }
 
 /// Compiles a program for the shared library and runs it.
@@ -205,9 +180,7 @@ fn a_c_program_can_be_linked_with_the_static_library() {
     let archive = library().join("lib/libdqlite.a").display().to_string();
     for position in ["-pie", "-no-pie"] {
         let linking = [position, &*archive, "-ldl", "-lm"];
-        let Some(program) = compile(scratch.path(), &["capi.c"], library(), &linking) else {
-            return;
-        };
+        let program = or_return!(compile(scratch.path(), &["capi.c"], library(), &linking));
         run_in_directory(&program, &[]);
     }
 }
@@ -225,20 +198,15 @@ fn a_program_at_fixed_addresses_finds_the_librarys_data() {
 #[test]
 fn the_environment_switches_logs_on() {
     let scratch = tempfile::tempdir().expect("a directory");
-    let Some(program) = compile_shared(scratch.path(), &["clients.c"], library(), &[]) else {
-        return;
-    };
+    let program = compile_shared(scratch.path(), &["clients.c"], library(), &[]);
+    let program = or_return!(program);
     // Info and above, nothing, everything.
     for (value, prints, debugs) in [("2", true, false), ("0", false, false), ("1", true, true)] {
         let data = tempfile::tempdir().expect("a directory");
-        let output = Command::new(&program)
-            .arg(data.path())
-            .arg("1")
-            .env("LIBDQLITE_TRACE", value)
-            .output()
-            .expect("it runs");
-        let text = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{text}");
+        let mut command = Command::new(&program);
+        command.arg(data.path()).arg("1");
+        let (code, _, text) = command.env("LIBDQLITE_TRACE", value).streams();
+        assert_eq!(code, Some(0), "{text}");
         assert!(
             text.lines().all(|line| line.starts_with("LIBDQLITE[")),
             "{text}"
@@ -262,9 +230,7 @@ fn the_program_of_the_manual_serves_clients() {
     let source = scratch.path().join("program.c");
     fs::write(&source, text).expect("written");
     let source = source.to_str().expect("text");
-    let Some(program) = compile_shared(scratch.path(), &[source], library(), &[]) else {
-        return;
-    };
+    let program = or_return!(compile_shared(scratch.path(), &[source], library(), &[]));
     let node = Command::new(program)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())

@@ -16,31 +16,27 @@
 use std::path::Path;
 use std::process::Command;
 
-use compat_tests::servers::find_in_path_or_skip;
+use compat_tests::program::Run;
+use compat_tests::{needs, or_return};
 
 use crate::extensions::{SHARED, SOURCES};
-use crate::interface::{compile_shared, run};
+use crate::interface::compile_shared;
 use crate::{library, library_on_system_sqlite};
 
 /// Compiles a program for a library and runs it under valgrind, with a directory and an argument.
 fn check(sources: &[&str], library: &Path, options: &[&str], argument: &str) {
-    let Some(valgrind) = find_in_path_or_skip("valgrind") else {
-        return;
-    };
+    needs!("valgrind");
     let scratch = tempfile::tempdir().expect("a directory");
-    let Some(program) = compile_shared(scratch.path(), sources, library, options) else {
-        return;
-    };
+    let program = or_return!(compile_shared(scratch.path(), sources, library, options));
     let data = tempfile::tempdir().expect("a directory");
-    run(Command::new(valgrind)
+    Command::new("valgrind")
         .args(["--quiet", "--error-exitcode=9", "--leak-check=full"])
-        .args([
-            "--show-leak-kinds=definite",
-            "--errors-for-leak-kinds=definite",
-        ])
+        .arg("--show-leak-kinds=definite")
+        .arg("--errors-for-leak-kinds=definite")
         .arg(program)
         .arg(data.path())
-        .arg(argument));
+        .arg(argument)
+        .succeeds();
 }
 
 #[test]

@@ -4,26 +4,19 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use compat_tests::servers::{find_in_path_or_skip, skip};
+use compat_tests::needs;
+use compat_tests::program::Run;
+use compat_tests::servers::skip;
 
-use crate::interface::run;
 use crate::{build, repository};
 
 #[test]
 fn debians_programs_run_on_the_packages() {
-    for program in ["dpkg-deb", "apt-get", "dqlite-demo", "unshare"] {
-        if find_in_path_or_skip(program).is_none() {
-            return;
-        }
-    }
+    needs!("dpkg-deb", "apt-get", "dqlite-demo", "unshare");
     let namespaces = ["-m", "-n", "--pid", "--fork", "--kill-child"];
-    let allowed = Command::new("unshare")
-        .args(namespaces)
-        .arg("true")
-        .output();
-    if !allowed.expect("unshare runs").status.success() {
-        skip("a file system of its own takes root");
-        return;
+    let mut unshare = Command::new("unshare");
+    if !unshare.args(namespaces).arg("true").outcome().0 {
+        return skip("a file system of its own takes root");
     }
     let out = build("build-deb", &[], "deb");
     let packages: Vec<PathBuf> = fs::read_dir(out)
@@ -33,11 +26,12 @@ fn debians_programs_run_on_the_packages() {
         .collect();
     assert_eq!(packages.len(), 3, "{packages:?}");
     let scratch = tempfile::tempdir().expect("a directory");
-    let text = run(Command::new("unshare")
+    let text = Command::new("unshare")
         .args(namespaces)
         .arg("sh")
         .arg(repository().join("compat-tests/tests/capi/package.sh"))
         .arg(scratch.path())
-        .args(&packages));
+        .args(&packages)
+        .succeeds();
     assert!(text.ends_with("installed\n"), "{text}");
 }

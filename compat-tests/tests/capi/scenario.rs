@@ -2,13 +2,11 @@
 //! has to be the same, except for ports and ids.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::thread;
 
 use compat_tests::directory::names;
-use compat_tests::program::Run;
-use compat_tests::servers::find_in_path_or_skip;
+use compat_tests::needs;
+use compat_tests::program::sqlite3;
 use nix::sys::signal::Signal;
 
 use crate::stock::{Demo, Library, Programs, Said};
@@ -23,12 +21,10 @@ const ROWS: usize = 3 + 2000 + 1;
 
 #[test]
 fn demo_and_shell_print_the_same_as_on_debians_library() {
-    let Some(sqlite) = find_in_path_or_skip("sqlite3") else {
-        return;
-    };
+    needs!("sqlite3");
     let play = |library| {
         let programs = Programs::find_or_skip(library)?;
-        Some(Session::new(programs, sqlite.clone()).play())
+        Some(Session::new(programs).play())
     };
     let (ours, debians) = thread::scope(|scope| {
         let ours = scope.spawn(|| play(Library::Ours));
@@ -60,17 +56,15 @@ fn demo_and_shell_print_the_same_as_on_debians_library() {
 
 struct Session {
     programs: Programs,
-    sqlite: PathBuf,
     scratch: tempfile::TempDir,
     nodes: Vec<Demo>,
     transcript: Vec<String>,
 }
 
 impl Session {
-    fn new(programs: Programs, sqlite: PathBuf) -> Session {
+    fn new(programs: Programs) -> Session {
         Session {
             programs,
-            sqlite,
             scratch: tempfile::tempdir().expect("a directory"),
             nodes: Vec::new(),
             transcript: Vec::new(),
@@ -150,13 +144,10 @@ impl Session {
 
     /// Returns the leader's position in the list of nodes.
     fn leader(&self) -> usize {
-        let known = |said: &str| self.nodes.iter().any(|node| node.db == said.trim_end());
-        let said = self.programs.wait(&self.servers(), ".leader", known);
-        let leads = |node: &Demo| node.db == said.trim_end();
-        self.nodes
-            .iter()
-            .position(leads)
-            .expect("it is one of them")
+        let find = |said: &str| self.nodes.iter().position(|it| it.db == said.trim_end());
+        let is_known = |said: &str| find(said).is_some();
+        let said = self.programs.wait(&self.servers(), ".leader", is_known);
+        find(&said).expect("it is one of them")
     }
 
     fn keys(&mut self) {
@@ -213,16 +204,9 @@ impl Session {
             .ask(dir.path(), &self.servers(), &format!(".dump {leader} demo"));
         assert_eq!(said.code, Some(0), "{said:?}");
         let names = names(dir.path());
-        let rows = self.sqlite(
-            dir.path(),
-            "PRAGMA integrity_check; SELECT count(*) FROM model",
-        );
+        let sql = "PRAGMA integrity_check; SELECT count(*) FROM model";
+        let rows = sqlite3(&dir.path().join("demo"), sql);
         self.note(".dump", &format!("{names:?} {rows:?}"));
-    }
-
-    fn sqlite(&self, dir: &Path, sql: &str) -> String {
-        let mut shell = Command::new(&self.sqlite);
-        shell.arg(dir.join("demo")).arg(sql).succeeds()
     }
 
     /// Removes the third node, and adds another one in its place.

@@ -8,15 +8,13 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use compat_tests::kit::wait_for;
+use compat_tests::kit::{PATIENCE, wait_for};
+use compat_tests::program::Run;
 use compat_tests::servers::{find_in_path_or_skip, free_address};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::library;
-
-/// Longest time for any step, including an election on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Pause between two checks.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -37,6 +35,20 @@ pub(crate) fn command(program: &Path, library_of: Library) -> Command {
         Library::Debians => command.env_remove("LD_LIBRARY_PATH"),
     };
     command
+}
+
+/// Repeats `ask` until its answer is wanted, and returns that answer.
+#[track_caller]
+fn wait(what: &str, ask: impl Fn() -> String, wanted: impl Fn(&str) -> bool) -> String {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let answer = ask();
+        if wanted(&answer) {
+            return answer;
+        }
+        assert!(Instant::now() < end, "{what}: {answer:?}");
+        thread::sleep(PAUSE);
+    }
 }
 
 /// The programs of a cluster.
@@ -67,17 +79,12 @@ impl Programs {
 
     /// Runs the shell with one line, in a working directory.
     pub(crate) fn ask(&self, dir: &Path, servers: &str, line: &str) -> Said {
-        let output = command(&self.shell, self.library)
+        let (code, out, errors) = command(&self.shell, self.library)
             .current_dir(dir)
             .args(["-s", servers, "demo", line])
-            .output()
-            .expect("the shell starts");
-        let errors = String::from_utf8_lossy(&output.stderr);
-        Said {
-            out: String::from_utf8_lossy(&output.stdout).into_owned(),
-            error: errors.lines().next().unwrap_or_default().to_owned(),
-            code: output.status.code(),
-        }
+            .streams();
+        let error = errors.lines().next().unwrap_or_default().to_owned();
+        Said { out, error, code }
     }
 
     /// Returns the shell's output.
@@ -88,15 +95,7 @@ impl Programs {
     /// Waits until the shell's output is as wanted.
     #[track_caller]
     pub(crate) fn wait(&self, servers: &str, line: &str, wanted: impl Fn(&str) -> bool) -> String {
-        let end = Instant::now() + PATIENCE;
-        loop {
-            let said = self.shell(servers, line);
-            if wanted(&said) {
-                return said;
-            }
-            assert!(Instant::now() < end, "{line}: {said}");
-            thread::sleep(PAUSE);
-        }
+        wait(line, || self.shell(servers, line), wanted)
     }
 
     /// Waits until so many members are voters.
@@ -120,10 +119,7 @@ pub(crate) struct Demo {
 impl Demo {
     pub(crate) fn start(programs: &Programs, dir: PathBuf, join: Option<&str>) -> Demo {
         fs::create_dir(&dir).expect("a new directory");
-        let (db, api) = (
-            free_address().expect("a free port"),
-            free_address().expect("a free port"),
-        );
+        let [db, api] = [(); 2].map(|()| free_address().expect("a free port"));
         let child = spawn(programs, &dir, &db, &api, join);
         Demo {
             programs: programs.clone(),
@@ -177,15 +173,8 @@ impl Demo {
 
     #[track_caller]
     pub(crate) fn wait(&self, method: &str, key: &str, body: &str, want: &str) {
-        let end = Instant::now() + PATIENCE;
-        loop {
-            let got = self.request(method, key, body);
-            if got == want {
-                return;
-            }
-            assert!(Instant::now() < end, "{method} {key}: {got:?}");
-            thread::sleep(PAUSE);
-        }
+        let ask = || self.request(method, key, body);
+        wait(&format!("{method} {key}"), ask, |got| got == want);
     }
 }
 

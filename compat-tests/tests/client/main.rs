@@ -8,11 +8,11 @@ use std::thread;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use compat_tests::kit::{self, Sql, sort};
-use compat_tests::on_both;
+use compat_tests::kit::{self, Sql, fails_with, failure, sort};
 use compat_tests::servers::{Kind, Server};
+use compat_tests::{on_both, or_return};
 use dq_client::{
-    Config, ErrorKind, MigrateError, Migration, Outcome, Pool, RetryPolicy, TxMode, Value,
+    Config, ErrorKind, MigrateError, Migration, Outcome, Pool, RetryPolicy, Session, TxMode, Value,
     ValueRef, named, params,
 };
 use serde::Deserialize;
@@ -35,9 +35,7 @@ fn config() -> Config {
 }
 
 fn statements_and_values(kind: Kind) {
-    let Some((_server, pool)) = connected(kind) else {
-        return;
-    };
+    let (_server, pool) = or_return!(connected(kind));
     let done = pool.run("CREATE TABLE t (id INTEGER PRIMARY KEY, v, d DATETIME, b BOOLEAN)");
     assert_eq!((done.last_insert_id, done.rows_affected), (0, 0));
 
@@ -49,11 +47,8 @@ fn statements_and_values(kind: Kind) {
             (index as i64 + 1, 1)
         );
     }
-    let got = pool
-        .query("SELECT v FROM t ORDER BY id", (), |row| {
-            row.get::<Value>("v")
-        })
-        .expect("read");
+    let by_name = |row: &dq_client::Row<'_>| row.get::<Value>("v");
+    let got = pool.query("SELECT v FROM t ORDER BY id", (), by_name);
     let want = [
         Value::Integer(7),
         Value::Text("text".to_owned()),
@@ -64,7 +59,7 @@ fn statements_and_values(kind: Kind) {
         Value::Integer(i64::MIN),
         Value::Text(String::new()),
     ];
-    assert_eq!(got, want);
+    assert_eq!(got.expect("read"), want);
 
     pool.run_with(
         "INSERT INTO t (id, d, b) VALUES (100, ?, ?)",
@@ -87,9 +82,7 @@ fn statements_and_values(kind: Kind) {
 
 /// The client counts and numbers parameters itself, before it sends anything.
 fn parameters_are_numbered_as_the_server_numbers_them(kind: Kind) {
-    let Some((_server, pool)) = connected(kind) else {
-        return;
-    };
+    let (_server, pool) = or_return!(connected(kind));
     let mut connection = pool.get().expect("a connection");
     for (sql, indexes) in [
         ("SELECT ?, ?, '?', \"?\" -- ?", &[1, 2][..]),
@@ -122,9 +115,7 @@ struct Note {
 dq_client::from_row!(Note);
 
 fn rows_become_structs(kind: Kind) {
-    let Some((_server, pool)) = connected(kind) else {
-        return;
-    };
+    let (_server, pool) = or_return!(connected(kind));
     pool.run("CREATE TABLE note (id INTEGER PRIMARY KEY, text TEXT, done BOOLEAN, due DATETIME)");
     let due = DateTime::from_timestamp_millis(1_600_000_000_123);
     let insert = "INSERT INTO note VALUES (:id, :text, :done, :due)";
@@ -163,9 +154,7 @@ fn rows_become_structs(kind: Kind) {
 }
 
 fn migrations_are_applied_once(kind: Kind) {
-    let Some(server) = kit::node(kind) else {
-        return;
-    };
+    let server = or_return!(kit::node(kind));
     // The client's own examples; twice would be an error.
     let folder = "../crates/dq-client/tests/migrations";
     let mut migrations = Migration::read_dir(folder).expect("read");
@@ -183,8 +172,8 @@ fn migrations_are_applied_once(kind: Kind) {
     assert_eq!(counts.iter().sum::<usize>(), 2, "{counts:?}");
 
     let pool = pool(&server);
-    let notes = || pool.query_one::<i64>("SELECT count(*) FROM note", ());
-    assert_eq!(notes().expect("counted"), 1);
+    let notes = || pool.number("SELECT count(*) FROM note");
+    assert_eq!(notes(), 1);
     // The good part of one that fails is undone, and so is what cannot be undone refused.
     for sql in ["DELETE FROM note; SELEC", "DELETE FROM note; COMMIT"] {
         migrations.truncate(2);
@@ -194,7 +183,7 @@ fn migrations_are_applied_once(kind: Kind) {
         });
         let error = pool.migrate(&migrations).expect_err(sql);
         assert!(matches!(&error, MigrateError::Failed { name, .. } if name == "0003_bad"));
-        assert_eq!(notes().expect("counted"), 1, "{error}");
+        assert_eq!(notes(), 1, "{error}");
     }
     migrations[2].sql = "-- Nothing yet.".into();
     assert_eq!(pool.migrate(&migrations).expect("migrated"), 1);
@@ -211,34 +200,23 @@ fn migrations_are_applied_once(kind: Kind) {
 }
 
 fn errors_are_sorted(kind: Kind) {
-    let Some((_server, pool)) = connected(kind) else {
-        return;
-    };
+    let (_server, pool) = or_return!(connected(kind));
     pool.run("CREATE TABLE t (a INTEGER PRIMARY KEY)");
     pool.run("INSERT INTO t VALUES (1)");
 
-    let error = pool
-        .execute("INSERT INTO t VALUES (1)", ())
-        .expect_err("a duplicate");
-    assert_eq!(error.kind(), ErrorKind::Constraint);
-    assert_eq!(error.sqlite_code(), Some(1555));
+    let error = fails_with(1555, pool.execute("INSERT INTO t VALUES (1)", ()));
+    assert_eq!(sort(&error), (ErrorKind::Constraint, Outcome::NotDone));
     assert_eq!(error.message(), "UNIQUE constraint failed: t.a");
-    assert_eq!(error.outcome(), Outcome::NotDone);
 
     let error = pool.execute("SELEC", ()).expect_err("a syntax error");
     assert_eq!(sort(&error), (ErrorKind::Sql, Outcome::NotDone));
-    let error = pool
-        .execute("INSERT INTO t VALUES (2); SELEC", ())
-        .expect_err("half done");
-    assert_eq!(sort(&error), (ErrorKind::Sql, Outcome::Unknown));
+    let half_done = pool.execute("INSERT INTO t VALUES (2); SELEC", ());
+    assert_eq!(failure(half_done), (ErrorKind::Sql, Outcome::Unknown));
 
-    let error = pool.query("SELECT a FROM t", (), |row| row.get::<String>(0));
-    let error = error.expect_err("not a text");
-    assert_eq!(sort(&error), (ErrorKind::Type, Outcome::Done));
-    let error = pool
-        .execute("INSERT INTO t VALUES ('a\0b')", ())
-        .expect_err("NUL in the text");
-    assert_eq!(error.kind(), ErrorKind::Type);
+    let no_text = pool.query("SELECT a FROM t", (), |row| row.get::<String>(0));
+    assert_eq!(failure(no_text), (ErrorKind::Type, Outcome::Done));
+    let with_nul = pool.execute("INSERT INTO t VALUES ('a\0b')", ());
+    assert_eq!(failure(with_nul).0, ErrorKind::Type);
 
     let mut connection = pool.get().expect("a connection");
     let mut insert = connection
@@ -246,19 +224,12 @@ fn errors_are_sorted(kind: Kind) {
         .expect("prepared");
     let error = insert.execute(()).expect_err("no value");
     assert_eq!(sort(&error), (ErrorKind::Type, Outcome::NotDone));
-    assert_eq!(
-        insert
-            .execute([5])
-            .expect("the statement is still good")
-            .last_insert_id,
-        5
-    );
+    let done = insert.execute([5]).expect("the statement is still good");
+    assert_eq!(done.last_insert_id, 5);
 }
 
 fn large_results_stream(kind: Kind) {
-    let Some((_server, pool)) = connected(kind) else {
-        return;
-    };
+    let (_server, pool) = or_return!(connected(kind));
     let mut connection = pool.get().expect("a connection");
     let numbers = |count: u32| {
         format!(
@@ -284,10 +255,8 @@ fn large_results_stream(kind: Kind) {
     assert!(rows.next().expect("a row").is_some());
     drop(rows);
     assert!(!connection.is_closed());
-    let one = connection
-        .query_row("SELECT 1", (), |row| row.get::<i64>(0))
-        .expect("a row");
-    assert_eq!(one, Some(1));
+    let one = connection.query_row("SELECT 1", (), |row| row.get::<i64>(0));
+    assert_eq!(one.expect("a row"), Some(1));
 
     let blob = vec![7u8; 3 << 20];
     let length = connection
@@ -300,17 +269,17 @@ fn large_results_stream(kind: Kind) {
 }
 
 fn transactions_commit_or_roll_back(kind: Kind) {
-    let Some((_server, pool)) = connected(kind) else {
-        return;
-    };
+    let (_server, pool) = or_return!(connected(kind));
     pool.run("CREATE TABLE t (a)");
     let count = || pool.number("SELECT count(*) FROM t");
+    let insert = |session: &mut Session, value: i64| {
+        let sql = format!("INSERT INTO t VALUES ({value})");
+        session.execute(&sql, ()).expect("inserted");
+    };
 
     let mut connection = pool.get().expect("a connection");
     let mut transaction = connection.begin(TxMode::Deferred).expect("begun");
-    transaction
-        .execute("INSERT INTO t VALUES (1)", ())
-        .expect("inserted");
+    insert(&mut transaction, 1);
     let error = transaction.begin(TxMode::Deferred).expect_err("nested");
     assert_eq!(error.kind(), ErrorKind::Sql);
     assert_eq!(count(), 0, "not visible to others before COMMIT");
@@ -318,9 +287,7 @@ fn transactions_commit_or_roll_back(kind: Kind) {
     assert_eq!(count(), 1);
 
     let mut transaction = connection.begin(TxMode::Immediate).expect("begun");
-    transaction
-        .execute("INSERT INTO t VALUES (2)", ())
-        .expect("inserted");
+    insert(&mut transaction, 2);
     drop(transaction);
     assert_eq!(count(), 1, "dropped is rolled back");
     drop(connection);
@@ -328,9 +295,7 @@ fn transactions_commit_or_roll_back(kind: Kind) {
     // A transaction opened behind the pool's back does not leak into the next use.
     let mut connection = pool.get().expect("a connection");
     connection.execute("BEGIN IMMEDIATE", ()).expect("begun");
-    connection
-        .execute("INSERT INTO t VALUES (3)", ())
-        .expect("inserted");
+    insert(&mut connection, 3);
     drop(connection);
     pool.run("INSERT INTO t VALUES (4)");
     assert_eq!(count(), 2);
@@ -339,19 +304,14 @@ fn transactions_commit_or_roll_back(kind: Kind) {
         tx.execute("INSERT INTO t VALUES (5)", ())?;
         tx.execute("INSERT INTO absent VALUES (5)", ()).map(|_| ())
     });
-    assert_eq!(
-        failed.expect_err("no such table").outcome(),
-        Outcome::NotDone
-    );
+    assert_eq!(failure(failed).1, Outcome::NotDone);
     assert_eq!(count(), 2);
 }
 
 fn competing_transactions_all_succeed(kind: Kind) {
     const THREADS: u32 = 4;
     const ROUNDS: u32 = 10;
-    let Some((_server, pool)) = connected(kind) else {
-        return;
-    };
+    let (_server, pool) = or_return!(connected(kind));
     pool.run("CREATE TABLE account (balance INTEGER)");
     pool.run("INSERT INTO account VALUES (0)");
     let attempts = AtomicU32::new(0);
@@ -381,9 +341,7 @@ fn competing_transactions_all_succeed(kind: Kind) {
 }
 
 fn prepared_statements_are_kept(kind: Kind) {
-    let Some((_server, pool)) = connected(kind) else {
-        return;
-    };
+    let (_server, pool) = or_return!(connected(kind));
     let mut connection = pool.get().expect("a connection");
     connection
         .execute("CREATE TABLE t (a, b)", ())
@@ -405,23 +363,15 @@ fn prepared_statements_are_kept(kind: Kind) {
     // Without the cache each use prepares and finalizes; the server does not run out of ids.
     for _ in 0..200 {
         let mut statement = connection.prepare("SELECT 1").expect("prepared");
-        assert!(
-            statement
-                .query(())
-                .expect("rows")
-                .next()
-                .expect("a row")
-                .is_some()
-        );
+        let mut rows = statement.query(()).expect("rows");
+        assert!(rows.next().expect("a row").is_some());
     }
 }
 
 /// (Old nodes of C dqlite do not replicate such a change.)
 #[test]
 fn a_returned_row_is_committed() {
-    let Some((_server, pool)) = connected(Kind::Ours) else {
-        return;
-    };
+    let (_server, pool) = or_return!(connected(Kind::Ours));
     pool.run("CREATE TABLE t (a INTEGER PRIMARY KEY)");
     let sql = "INSERT INTO t VALUES (?) RETURNING a, typeof(a)";
     let row: (i64, String) = pool.query_one(sql, [5]).expect("inserted");
@@ -434,9 +384,7 @@ fn a_returned_row_is_committed() {
 /// often too old for this argument.)
 #[test]
 fn a_read_that_writes_comes_to_an_end() {
-    let Some((_server, pool)) = connected(Kind::Ours) else {
-        return;
-    };
+    let (_server, pool) = or_return!(connected(Kind::Ours));
     for sql in [
         "CREATE TABLE t (a INTEGER PRIMARY KEY, b)",
         "CREATE INDEX i ON t (b)",
@@ -445,10 +393,8 @@ fn a_read_that_writes_comes_to_an_end() {
     ] {
         pool.run(sql);
     }
-    let count = pool.query("SELECT stat FROM sqlite_stat1", (), |row| {
-        row.get::<String>(0)
-    });
-    assert_eq!(count.expect("read"), ["3 1"]);
+    let statistics: Vec<String> = pool.rows("SELECT stat FROM sqlite_stat1");
+    assert_eq!(statistics, ["3 1"]);
 }
 
 on_both! {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use compat_tests::kit::{self, Sql, sort, voters};
+use compat_tests::kit::{self, Sql, failure, voters};
 use compat_tests::servers::{Kind, Options};
-use compat_tests::{needs, on_both};
+use compat_tests::{needs, on_both, or_return};
 use dq_client::{
     Cluster, ErrorKind, FileStore, MemStore, NodeStore, Outcome, RetryPolicy, Role, YamlStore,
 };
@@ -12,9 +12,7 @@ use dq_client::{
 use crate::{config, connected};
 
 fn the_pool_survives_a_restart(kind: Kind) {
-    let Some((mut server, pool)) = connected(kind) else {
-        return;
-    };
+    let (mut server, pool) = or_return!(connected(kind));
     pool.run("CREATE TABLE t (a)");
     for round in 1..=3i64 {
         if round % 2 == 0 {
@@ -36,9 +34,7 @@ fn the_pool_survives_a_restart(kind: Kind) {
 }
 
 fn the_cluster_is_told_and_changed(kind: Kind) {
-    let Some(server) = kit::node(kind) else {
-        return;
-    };
+    let server = or_return!(kit::node(kind));
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("cluster.yaml");
     MemStore::new([server.address()])
@@ -50,11 +46,8 @@ fn the_cluster_is_told_and_changed(kind: Kind) {
     assert_eq!((leader.id, leader.address.as_str()), (1, server.address()));
     let members = cluster.members().expect("members");
     assert_eq!(members.len(), 1);
-    assert_eq!(
-        YamlStore::new(&path).get().expect("read"),
-        members,
-        "the store is up to date"
-    );
+    let stored = YamlStore::new(&path).get().expect("read");
+    assert_eq!(stored, members, "the store is up to date");
 
     cluster.set_weight(server.address(), 9).expect("set");
     let metadata = cluster.describe(server.address()).expect("described");
@@ -63,10 +56,8 @@ fn the_cluster_is_told_and_changed(kind: Kind) {
     cluster
         .add(2, "127.0.0.1:1", Role::Spare)
         .expect("a spare need not be reachable");
-    let error = cluster
-        .add(2, "127.0.0.1:2", Role::Spare)
-        .expect_err("the id is in use");
-    assert_eq!(error.kind(), ErrorKind::Sql);
+    let same_id = cluster.add(2, "127.0.0.1:2", Role::Spare);
+    assert_eq!(failure(same_id).0, ErrorKind::Sql);
     let members = cluster.members().expect("members");
     assert_eq!((members[1].id, members[1].role), (2, Role::Spare));
     cluster.remove(2).expect("removed");
@@ -81,20 +72,13 @@ fn the_cluster_is_told_and_changed(kind: Kind) {
     assert_eq!(files[1].name, "dumped-wal");
     assert_eq!(&files[0].data[..15], b"SQLite format 3");
     assert_eq!(files[0].data.len() % 4096, 0);
-    let again = pool
-        .cluster()
-        .dump_from(server.address(), "dumped")
-        .expect("dumped");
-    assert_eq!(files, again);
+    let again = pool.cluster().dump_from(server.address(), "dumped");
+    assert_eq!(files, again.expect("dumped"));
 }
 
 fn leadership_is_followed(kind: Kind) {
     needs!(kind);
-    let options = Options {
-        latency_ms: Some(10),
-        ..Options::default()
-    };
-    let mut servers = voters(&[kind; 3], &options);
+    let mut servers = voters(&[kind; 3], &Options::default().latency_ms(10));
     let cluster = Cluster::new(config(), MemStore::new([servers[0].address()]));
     assert_eq!(cluster.members().expect("members").len(), 3);
 
@@ -105,10 +89,8 @@ fn leadership_is_followed(kind: Kind) {
     let mut session = pool.get().expect("a connection");
     cluster.transfer(Some(2)).expect("transferred");
     assert_eq!(cluster.leader().expect("a leader").id, 2);
-    let error = session
-        .execute("INSERT INTO t VALUES (1)", ())
-        .expect_err("the old leader");
-    assert_eq!(sort(&error), (ErrorKind::NotLeader, Outcome::NotDone));
+    let on_old = session.execute("INSERT INTO t VALUES (1)", ());
+    assert_eq!(failure(on_old), (ErrorKind::NotLeader, Outcome::NotDone));
     drop(session);
     pool.run("INSERT INTO t VALUES (2)");
 
@@ -117,8 +99,7 @@ fn leadership_is_followed(kind: Kind) {
         tx.execute("INSERT INTO t VALUES (3)", ())
     });
     assert_eq!(done.expect("a third leader was found").rows_affected, 1);
-    let rows = pool.query("SELECT a FROM t ORDER BY a", (), |row| row.get::<i64>(0));
-    assert_eq!(rows.expect("read"), [2, 3]);
+    assert_eq!(pool.rows::<i64>("SELECT a FROM t ORDER BY a"), [2, 3]);
 }
 
 on_both! {

@@ -3,7 +3,7 @@
 use std::fs;
 
 use compat_tests::needs;
-use compat_tests::servers::{Kind, find_in_path_or_skip};
+use compat_tests::servers::Kind;
 
 use crate::commands::in_order;
 use crate::pages::{OPERATING, section};
@@ -14,13 +14,7 @@ const STATUS: &str = "dq-server status --server 10.0.0.1:9000 --tls-cert app1.cr
 
 #[test]
 fn the_certificates_of_the_manual_admit_nodes_and_clients() {
-    needs!(Kind::Ours);
-    if ["openssl", "dqlite", "curl"]
-        .into_iter()
-        .any(|name| find_in_path_or_skip(name).is_none())
-    {
-        return;
-    }
+    needs!(Kind::Ours, "openssl", "dqlite", "curl");
     let mut site = Site::new(shares::certificates());
     one_for_all(&mut site);
     one_for_each(&mut site);
@@ -45,11 +39,8 @@ fn one_for_each(site: &mut Site) {
     site.expect("dq-server cert client app1", &[], &[]);
     for machine in 1..=3 {
         let own = format!("node{machine} 10.0.0.{machine}");
-        site.expect(
-            "dq-server cert node node1 10.0.0.1",
-            &[("node1 10.0.0.1", &own)],
-            &[],
-        );
+        let cert = "dq-server cert node node1 10.0.0.1";
+        site.expect(cert, &[("node1 10.0.0.1", &own)], &[]);
         site.start(machine, &run(), &[("node1", &format!("node{machine}"))]);
     }
     site.expect(STATUS, &[], &["1 more voter may fail."]);
@@ -68,11 +59,8 @@ fn https(site: &mut Site) {
     site.aside("rm node1.crt node1.key", "");
     // 127.0.0.1 would become the first address once more.
     let other = ("127.0.0.1", "10.0.0.9");
-    site.expect(
-        "dq-server cert node node1 10.0.0.1 127.0.0.1",
-        &[other],
-        &[],
-    );
+    let cert = "dq-server cert node node1 10.0.0.1 127.0.0.1";
+    site.expect(cert, &[other], &[]);
     site.start(1, &run(), &[("--dir", "--http 10.0.0.9:4001 --dir")]);
     let curl = "curl --cert app1.crt --key app1.key --cacert ca.crt";
     site.aside(

@@ -4,8 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use compat_tests::needs;
+use compat_tests::program::Run;
 use compat_tests::servers::{Kind, find_in_path_or_skip, skip};
+use compat_tests::{kit, needs, or_return};
 
 use crate::pages::{CLIENTS, program};
 use crate::shares;
@@ -13,10 +14,7 @@ use crate::site::Site;
 
 #[test]
 fn the_first_steps_and_a_program_in_each_language() {
-    needs!(Kind::Ours);
-    if find_in_path_or_skip("dqlite").is_none() {
-        return;
-    }
+    needs!(Kind::Ours, "dqlite");
     let mut site = Site::new(shares::first_steps());
     let run = "target/release/dq-server run --address 127.0.0.1:900";
     site.start(1, &format!("{run}1 --dir /tmp/dq-1"), &[]);
@@ -49,14 +47,6 @@ fn the_first_steps_and_a_program_in_each_language() {
     site.check_all_are_used();
 }
 
-#[track_caller]
-fn expect_note(command: &mut Command, note: &str) {
-    let output = command.output().expect("it starts");
-    let text = [output.stdout, output.stderr].concat();
-    let text = String::from_utf8_lossy(&text);
-    assert!(output.status.success() && text.contains(note), "{text}");
-}
-
 /// The program in Rust, which a process of this test runs: it gets the address from its environment.
 mod documented_program {
     include!("client.rs");
@@ -76,16 +66,14 @@ fn rust_program(site: &Site) {
         .args(["--exact", "first_steps::documented_program::runs"])
         .args(["--ignored", "--nocapture"])
         .env("DQ_SERVER", site.here(1, "127.0.0.1:9001"));
-    expect_note(&mut command, "from Rust");
+    command.succeeds_with("from Rust");
 }
 
 /// Runs the program in Go with Debian's packages.
 fn go_program(site: &Site) {
     const PACKAGES: &str = "/usr/share/gocode";
     let packages = Path::new(PACKAGES).join("src/github.com/canonical/go-dqlite");
-    let Some(go) = find_in_path_or_skip("go") else {
-        return;
-    };
+    let go = or_return!(find_in_path_or_skip("go"));
     if !packages.is_dir() {
         return skip("no golang-github-canonical-go-dqlite-dev");
     }
@@ -94,14 +82,11 @@ fn go_program(site: &Site) {
     let mut command = Command::new(go);
     let command = command.arg("run").arg(file).current_dir(&site.root);
     let command = command.env("GO111MODULE", "off").env("GOPATH", PACKAGES);
-    expect_note(command, "from Go");
+    command.succeeds_with("from Go");
 }
 
 fn python_program(site: &Site) {
-    let Some(python) = std::env::var_os("DQ_PYTHON") else {
-        eprintln!("SKIPPED: DQ_PYTHON names no Python with dqlite-client");
-        return;
-    };
+    let mut python = or_return!(kit::python("dqlite-client"));
     let text = site.here(1, program(CLIENTS, "python"));
-    expect_note(Command::new(python).args(["-c", &text]), "from Python");
+    python.args(["-c", &text]).succeeds_with("from Python");
 }

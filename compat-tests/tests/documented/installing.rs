@@ -2,6 +2,8 @@
 
 use std::sync::{Mutex, PoisonError};
 
+use compat_tests::or_return;
+
 use crate::machine::Machine;
 use crate::pages::{CLIENTS, README, program};
 use crate::steps::{Step, aside, documented};
@@ -15,9 +17,7 @@ fn follow(steps: &[Step]) {
     // Different builds have the same names in `target`.
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    let Some(machine) = Machine::boot() else {
-        return;
-    };
+    let machine = or_return!(Machine::boot());
     let programs = [
         ("NODE_IN_RUST", program(README, "rust")),
         ("CLIENT_IN_RUST", program(CLIENTS, "rust")),

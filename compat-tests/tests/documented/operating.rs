@@ -2,9 +2,10 @@
 
 use std::fs;
 
-use compat_tests::kit::{PATIENCE, retry};
+use compat_tests::directory::names;
+use compat_tests::kit::{PATIENCE, wait_until};
 use compat_tests::needs;
-use compat_tests::servers::{Kind, find_in_path_or_skip};
+use compat_tests::servers::Kind;
 use dq_client::{MemStore, Pool};
 
 use crate::pages::{CLIENTS, REFERENCE, program, section};
@@ -15,13 +16,7 @@ const CUSTOMERS: &str = r#"dq-server sql --server 10.0.0.1:9000 --database app -
 
 #[test]
 fn the_tasks_of_an_operator() {
-    needs!(Kind::Ours);
-    if ["curl", "sqlite3"]
-        .into_iter()
-        .any(|name| find_in_path_or_skip(name).is_none())
-    {
-        return;
-    }
+    needs!(Kind::Ours, "curl", "sqlite3");
     let mut site = Site::new(shares::operating());
     let settings = section(REFERENCE, "Configuration file");
     let settings = settings
@@ -36,11 +31,8 @@ fn the_tasks_of_an_operator() {
         site.start(machine, PEERS, &[]);
     }
     let server = [("dq-server", "DQ_SERVER=10.0.0.1:9000 dq-server")];
-    site.expect(
-        "dq-server status --wait 60",
-        &server,
-        &["1 more voter may fail."],
-    );
+    let wait = "dq-server status --wait 60";
+    site.expect(wait, &server, &["1 more voter may fail."]);
 
     sql(&site);
     statements(&site);
@@ -107,11 +99,8 @@ fn files(site: &Site) {
         &format!("sqlite3 :memory: \"{schema}\" .dump >books.sql"),
         "",
     );
-    site.expect(
-        "sqlite3 FILE < DUMP",
-        &[("FILE", "books.db"), ("DUMP", "books.sql")],
-        &[],
-    );
+    let files = [("FILE", "books.db"), ("DUMP", "books.sql")];
+    site.expect("sqlite3 FILE < DUMP", &files, &[]);
     site.aside(
         "dq-server import --server 10.0.0.1:9000 --database books books.db",
         "",
@@ -123,16 +112,9 @@ fn files(site: &Site) {
 }
 
 fn help(site: &Site) {
-    site.expect(
-        "dq-server help COMMAND",
-        &[("COMMAND", "run")],
-        &["--peers"],
-    );
-    site.expect(
-        "dq-server completions SHELL",
-        &[("SHELL", "bash")],
-        &["--peers"],
-    );
+    let option = ["--peers"];
+    site.expect("dq-server help COMMAND", &[("COMMAND", "run")], &option);
+    site.expect("dq-server completions SHELL", &[("SHELL", "bash")], &option);
     site.expect("dq-server manual DIR", &[("DIR", "pages")], &[]);
     site.aside("cat pages/dq-server-run.1", "peers");
 }
@@ -212,14 +194,9 @@ fn regular_backups(site: &mut Site) {
         site.start(machine, run, &[]);
         site.expect(STATUS, &[], &["1 more voter may fail."]);
     }
-    retry(PATIENCE, || {
-        let made = fs::read_dir(site.root.path().join("mnt")).expect("it is there");
-        let names: Vec<_> = made
-            .map(|entry| entry.expect("it can be read").file_name())
-            .collect();
-        let is_complete = |name: &std::ffi::OsString| !name.to_string_lossy().contains('.');
-        names.iter().any(is_complete).then_some(()).ok_or(names)
-    });
+    let made = || names(&site.root.path().join("mnt"));
+    let is_complete = |name: &String| !name.contains('.');
+    wait_until(PATIENCE, made, |names| names.iter().any(is_complete));
 }
 
 /// Makes a cluster of one node out of a directory.

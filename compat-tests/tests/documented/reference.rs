@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::process::Command;
 
-use compat_tests::needs;
+use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::Kind;
+use compat_tests::{needs, restored};
 
 use crate::commands::names;
 use crate::pages::{OPERATING, REFERENCE, manual, repository, section};
@@ -21,9 +21,7 @@ fn options() -> &'static str {
 #[test]
 fn the_options_of_the_reference_are_those_of_the_program() {
     needs!(Kind::Ours);
-    let program = Kind::Ours.program().expect("it is built");
-    let output = Command::new(program).args(["manual", "--options"]).output();
-    let printed = String::from_utf8(output.expect("it starts").stdout).expect("text");
+    let printed = dq_server(["manual", "--options"]).succeeds();
     assert!(
         options() == printed.trim(),
         "docs/REFERENCE.md: put the output of `dq-server manual --options` between the markers"
@@ -53,18 +51,10 @@ fn the_options_of_the_reference_are_those_of_the_program() {
 
 /// Returns the sources of the crates in one text, with each literal on one line.
 fn sources() -> String {
-    let mut folders = vec![repository().join("crates")];
-    let mut text = String::new();
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).expect("it can be listed") {
-            let path = entry.expect("it can be read").path();
-            if path.is_dir() {
-                folders.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
-                text += &fs::read_to_string(path).expect("it can be read");
-            }
-        }
-    }
+    let files = restored::files(&repository().join("crates")).into_values();
+    let files = files.filter(|path| path.extension() == Some("rs".as_ref()));
+    let read = |path| fs::read_to_string(path).expect("it can be read");
+    let text: String = files.map(read).collect();
     let mut lines = text.split("\\\n");
     let first = lines.next().unwrap_or_default().to_owned();
     lines.fold(first, |text, line| text + line.trim_start())
@@ -95,20 +85,14 @@ fn the_messages_of_the_reference_are_in_the_source() {
 #[test]
 fn commands_that_the_manual_names_have_the_named_options() {
     needs!(Kind::Ours);
-    let program = Kind::Ours.program().expect("it is built");
     let names: BTreeSet<String> = manual().iter().flat_map(|text| names(text)).collect();
     assert!(names.len() > 20, "{names:?}");
     for name in &names {
         let words = name.split(' ').skip(1);
         let (options, command): (Vec<&str>, Vec<&str>) =
             words.partition(|word| word.starts_with('-'));
-        let output = Command::new(&program).arg("help").args(command).output();
-        let output = output.expect("it starts");
-        let help = String::from_utf8_lossy(&output.stdout);
+        let help = dq_server(["help"]).args(command).succeeds();
         let is_listed = |option: &&str| help.split_whitespace().any(|word| word == *option);
-        assert!(
-            output.status.success() && options.iter().all(is_listed),
-            "{name}"
-        );
+        assert!(options.iter().all(is_listed), "{name}");
     }
 }

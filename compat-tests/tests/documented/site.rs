@@ -9,7 +9,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use compat_tests::kit::{PATIENCE, retry};
+use compat_tests::kit::{PATIENCE, retry, wait_until};
+use compat_tests::program::Run;
 use compat_tests::servers::Kind;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -91,15 +92,11 @@ impl Site {
     pub(crate) fn expect(&self, command: &str, values: &[(&str, &str)], words: &[&str]) -> String {
         let words: Vec<String> = words.iter().map(|word| self.here(1, word)).collect();
         retry(PATIENCE, || {
-            let output = self.shell(&self.command(1, command, values)).output();
-            let output = output.expect("there is a shell");
-            let text = [output.stdout, output.stderr].concat();
-            let text = String::from_utf8_lossy(&text).into_owned();
-            let is_right = words.iter().all(|word| text.contains(word));
-            if output.status.success() && is_right {
+            let (code, text) = self.shell(&self.command(1, command, values)).ends();
+            if code == Some(0) && words.iter().all(|word| text.contains(word)) {
                 Ok(text)
             } else {
-                Err(format!("{command}: {}: {text}", output.status))
+                Err(format!("{command}: {code:?}: {text}"))
             }
         })
     }
@@ -107,15 +104,11 @@ impl Site {
     /// Runs a command of the test's own, until it succeeds and prints this. Returns its output.
     #[track_caller]
     pub(crate) fn aside(&self, command: &str, words: &str) -> String {
-        retry(PATIENCE, || {
-            let output = self
-                .shell(&self.here(1, command))
-                .output()
-                .expect("there is a shell");
-            let text = String::from_utf8_lossy(&output.stdout).into_owned();
-            let is_right = output.status.success() && text.contains(words);
-            is_right.then_some(text).ok_or(output)
-        })
+        let run = || self.shell(&self.here(1, command)).streams();
+        let (_, text, _) = wait_until(PATIENCE, run, |(code, text, _)| {
+            *code == Some(0) && text.contains(words)
+        });
+        text
     }
 
     /// Starts a node on a machine by a documented command, with the machine's own address.
@@ -139,11 +132,8 @@ impl Site {
         let mut node = self.nodes.remove(&machine).expect("it runs");
         let pid = Pid::from_raw(node.id().cast_signed());
         kill(pid, Signal::SIGTERM).expect("it runs");
-        assert!(
-            node.wait().expect("it ends").success(),
-            "{}",
-            self.log(machine)
-        );
+        let ended = node.wait().expect("it ends");
+        assert!(ended.success(), "{}", self.log(machine));
     }
 
     fn log(&self, machine: u8) -> String {

@@ -3,6 +3,8 @@
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use compat_tests::program::Run;
+
 /// A command that has to succeed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Step {
@@ -77,17 +79,12 @@ impl Step {
         }
         let text = format!("{} {text} {}", self.before, self.after);
         let began = Instant::now();
-        let output = as_typed(shell)
-            .arg(&text)
-            .output()
-            .expect("there is a shell");
-        let printed = [output.stdout, output.stderr].concat();
-        let printed = String::from_utf8_lossy(&printed);
-        let is_right = output.status.success() && printed.contains(self.output);
+        let (code, printed) = as_typed(shell).arg(&text).ends();
+        let wanted = self.output;
+        let is_right = code == Some(0) && printed.contains(wanted);
         assert!(
             is_right,
-            "{text}: {}, expected {:?}:\n{printed}",
-            output.status, self.output
+            "{text}: {code:?}, expected {wanted:?}:\n{printed}"
         );
         println!("{:4} s  {}", began.elapsed().as_secs(), text.trim());
     }

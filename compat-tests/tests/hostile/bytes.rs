@@ -3,26 +3,31 @@
 use compat_tests::conformance::request::encode;
 use compat_tests::hostile::{Answer, HANDSHAKE, MORE, Wire, encoded, exec, prepare, query, serves};
 use compat_tests::rng::Rng;
+use compat_tests::servers::Server;
 use dq_wire::header::response_type::{EMPTY, ROWS};
 use dq_wire::{Request, raft_rpc};
 
 use crate::{SLACK, STREAM, senders, under_attack};
+
+/// Sends bytes, and then no more. Returns whether the server hangs up, which it may do before their end.
+fn hangs_up_after(server: &Server, bytes: &[u8]) -> bool {
+    let mut wire = Wire::connect(server).expect("connects");
+    let _ = wire.send(bytes);
+    let _ = wire.end_sending();
+    wire.is_hung_up()
+}
 
 #[test]
 fn noise_is_ignored_or_closes_the_connection() {
     under_attack(&[], SLACK, |server, _| {
         let mut random = Rng::new(7);
         for round in 0..200 {
-            let mut wire = Wire::connect(server).expect("connects");
             let size = random.below(300);
             let mut noise = random.bytes(size);
             if round % 2 == 0 {
                 noise.splice(..0, HANDSHAKE);
             }
-            // The server may have hung up already.
-            let _ = wire.send(&noise);
-            let _ = wire.end_sending();
-            assert!(wire.is_hung_up(), "round {round}");
+            assert!(hangs_up_after(server, &noise), "round {round}");
         }
     });
 }
@@ -114,26 +119,21 @@ fn a_false_peer_is_disconnected_and_cannot_stop_the_leader() {
         raft_rpc::encode_connect(&mut hello, 99, b"127.0.0.1:1");
         let mut random = Rng::new(99);
         for round in 0..100 {
-            let mut wire = Wire::connect(server).expect("connects");
             let mut bytes = hello.clone();
             let size = random.below(500);
             bytes.extend(random.bytes(size));
-            let _ = wire.send(&bytes);
-            let _ = wire.end_sending();
-            assert!(wire.is_hung_up(), "round {round}");
+            assert!(hangs_up_after(server, &bytes), "round {round}");
         }
         // Each message type with headers of every size, all zero (term 0), then all ones.
         for kind in 0..=8u8 {
             for words in [0u64, 1, 4, 5, 8, 1 << 17, 1 << 28, u64::MAX / 8] {
                 for fill in [0u8, 0xff] {
-                    let mut wire = Wire::connect(server).expect("connects");
                     let mut bytes = hello.clone();
                     bytes.extend([kind, 0, 0, 0, 0, 0, 0, 0]);
                     bytes.extend((words * 8).to_le_bytes());
                     bytes.extend(vec![fill; (words.min(64) * 8) as usize]);
-                    let _ = wire.send(&bytes);
-                    let _ = wire.end_sending();
-                    assert!(wire.is_hung_up(), "type {kind}, {words} words of {fill}");
+                    let hangs_up = hangs_up_after(server, &bytes);
+                    assert!(hangs_up, "type {kind}, {words} words of {fill}");
                 }
             }
         }
@@ -156,8 +156,7 @@ fn a_storm_of_interrupts_ends_the_rows_and_each_is_answered() {
         let interrupt = encoded(&Request::Interrupt { db: 0 });
         let mut wire = Wire::open(server).expect("opens");
         for round in 0..10 {
-            wire.send(&query(STREAM)).expect("sent");
-            assert_eq!(wire.answer().expect("answered").kind, ROWS);
+            wire.query(STREAM);
             wire.send(&interrupt.repeat(1000)).expect("sent");
             let mut empties = 0;
             while empties < 1000 {
@@ -169,7 +168,7 @@ fn a_storm_of_interrupts_ends_the_rows_and_each_is_answered() {
                     other => panic!("round {round}: {other:?} after {empties}"),
                 }
             }
-            wire.expect(&query(b"SELECT 1"), ROWS);
+            wire.query("SELECT 1");
         }
     });
 }
@@ -226,7 +225,7 @@ fn every_malformed_text_is_answered_and_the_connection_goes_on() {
             }
         }
         // A zero byte ends the text; the rest is read as the next field, and refused.
-        let mut zeros = query(b"SELECT 1, 2, 3, 4, 5, 6");
+        let mut zeros = query("SELECT 1, 2, 3, 4, 5, 6");
         zeros[8 + 8 + 10] = 0;
         wire.send(&zeros).expect("sent");
         match wire.answer() {
@@ -236,6 +235,6 @@ fn every_malformed_text_is_answered_and_the_connection_goes_on() {
             ),
             Err(_) => wire = Wire::open(server).expect("opens"),
         }
-        wire.expect(&query(b"SELECT 1"), ROWS);
+        wire.query("SELECT 1");
     });
 }

@@ -3,27 +3,24 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use compat_tests::hostile::{Vitals, Wire, exec, query, serves};
+use compat_tests::hostile::{Vitals, Wire, exec, serves};
 use compat_tests::kit::start;
 use compat_tests::load::process::Usage;
 use compat_tests::needs;
-use compat_tests::servers::{Kind, Options};
-use dq_wire::header::response_type::{RESULT, ROWS};
+use compat_tests::servers::{Kind, Options, Server};
+use dq_wire::header::response_type::RESULT;
 
 use crate::SLACK;
 
-/// Returns the settings of a server that can open few files.
-fn few_files() -> Options {
-    Options {
-        open_files_max: Some(128),
-        ..Options::default()
-    }
+/// Starts a server that can open few files.
+fn with_few_files() -> Server {
+    start(Kind::Ours, Options::default().open_files_max(128))
 }
 
 #[test]
 fn without_free_descriptors_clients_continue_and_nothing_spins() {
     needs!(Kind::Ours);
-    let server = start(Kind::Ours, few_files());
+    let server = with_few_files();
     serves(&server).expect("serves");
     let before = Vitals::of(&server).expect("runs");
     let mut inside = Wire::open(&server).expect("opens");
@@ -31,7 +28,7 @@ fn without_free_descriptors_clients_continue_and_nothing_spins() {
     let crowd: Vec<_> = crowd.collect();
     let cpu = || Usage::of(&server.pid().into_iter().collect::<Vec<_>>()).cpu_us;
     // Enough to close segments of the log and open new ones.
-    let row = exec(b"INSERT INTO alive SELECT randomblob(1000000)");
+    let row = exec("INSERT INTO alive SELECT randomblob(1000000)");
     for _ in 0..40 {
         inside.expect(&row, RESULT);
     }
@@ -39,7 +36,7 @@ fn without_free_descriptors_clients_continue_and_nothing_spins() {
     std::thread::sleep(Duration::from_secs(1)); // What it uses in a second is what is measured.
     let used = cpu() - start;
     assert!(used < 500_000, "{used} us of processor time in a second");
-    inside.expect(&exec(b"DELETE FROM alive"), RESULT);
+    inside.exec("DELETE FROM alive");
     drop(crowd);
     drop(inside);
     before.returns(&server, 4 * SLACK).expect("nothing remains");
@@ -48,7 +45,7 @@ fn without_free_descriptors_clients_continue_and_nothing_spins() {
 #[test]
 fn silent_connections_make_room_for_clients() {
     needs!(Kind::Ours);
-    let server = start(Kind::Ours, few_files());
+    let server = with_few_files();
     let mut inside = Wire::open(&server).expect("opens");
     let early = Wire::connect(&server).expect("connects");
     let other = Ipv4Addr::new(127, 0, 0, 2);
@@ -56,7 +53,7 @@ fn silent_connections_make_room_for_clients() {
         .map(|_| Wire::connect_from(&server, other).expect("connects"))
         .collect();
     serves(&server).expect("serves a new client at once");
-    inside.expect(&query(b"SELECT 1"), ROWS);
+    inside.query("SELECT 1");
     assert!(
         !early.is_closed().expect("asked"),
         "an address with few silent ones keeps them"

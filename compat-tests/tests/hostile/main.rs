@@ -7,9 +7,9 @@ mod memory;
 mod time;
 
 use compat_tests::hostile::{Vitals, Wire, serves};
-use compat_tests::kit::start;
+use compat_tests::kit::single;
 use compat_tests::needs;
-use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::servers::{Kind, Server};
 
 const MIB: u64 = 1 << 20;
 
@@ -32,7 +32,7 @@ const STREAM: &[u8] = b"WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FR
 /// former resources, which `attack` gets too, with an allowance of `slack` bytes.
 fn under_attack(arguments: &[&str], slack: u64, attack: impl FnOnce(&Server, Vitals)) {
     needs!(Kind::Ours);
-    let server = start(Kind::Ours, Options::default().with(arguments));
+    let server = single(arguments);
     serves(&server).expect("serves");
     let before = Vitals::of(&server).expect("runs");
     attack(&server, before);

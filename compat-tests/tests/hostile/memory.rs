@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use compat_tests::hostile::{
-    DATABASE, HANDSHAKE, PATIENCE, Vitals, Wire, encoded, exec, prepare, query, query_with, serves,
+    DATABASE, HANDSHAKE, Vitals, Wire, encoded, exec, prepare, query, query_with, serves,
 };
-use compat_tests::kit::wait_for;
+use compat_tests::kit::{PATIENCE, wait_for};
 use compat_tests::servers::Server;
-use dq_wire::header::response_type::{DB, RESULT, ROWS, STMT};
+use dq_wire::header::response_type::{DB, ROWS, STMT};
 use dq_wire::{Request, ValueRef};
 
 use crate::{MIB, SLACK, STREAM, senders, under_attack};
@@ -46,12 +46,11 @@ fn prepared_statements_are_bounded_by_the_memory_they_take() {
 fn memory_of_unread_rows_goes_back_when_their_clients_leave() {
     under_attack(&[], SLACK, |server, before| {
         let mut writer = Wire::open(server).expect("opens");
-        let fill = exec(
-            b"CREATE TABLE large AS WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c \
+        writer.exec(
+            "CREATE TABLE large AS WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c \
         WHERE n < 20) SELECT randomblob(600000) AS a FROM c",
         );
-        writer.expect(&fill, RESULT);
-        let lazy = senders(server, 200, &query(b"SELECT a FROM large"));
+        let lazy = senders(server, 200, &query("SELECT a FROM large"));
         // An answer has come, so the statement is at its next row.
         for wire in &lazy {
             wire.is_readable();
@@ -81,19 +80,14 @@ fn the_memory_of_a_huge_value_is_freed_while_its_client_stays() {
 fn a_row_that_is_too_large_is_refused_and_changes_nothing() {
     under_attack(&[], SLACK, |server, _| {
         let mut wire = Wire::open(server).expect("opens");
-        let huge = b"zeroblob(900000000), zeroblob(900000000), zeroblob(900000000)";
-        let refused = Some((18, "string or blob too big".to_owned()));
-        let select = wire.ask(&query(&[b"SELECT ", &huge[..]].concat()));
-        assert_eq!(select.expect("answered").failure(), refused);
-        let insert = [b"INSERT INTO alive VALUES (5) RETURNING ", &huge[..]].concat();
-        let insert = wire.ask(&query(&insert)).expect("answered");
-        assert_eq!(insert.failure(), refused);
-        let count = wire.ask(&query(b"SELECT count(*) AS c FROM alive"));
-        let count = count.expect("answered");
-        assert_eq!(count.kind, ROWS);
+        let huge = "zeroblob(900000000), zeroblob(900000000), zeroblob(900000000)";
+        let refused = (18, "string or blob too big".to_owned());
+        assert_eq!(wire.refusal(&query(format!("SELECT {huge}"))), refused);
+        let insert = format!("INSERT INTO alive VALUES (5) RETURNING {huge}");
+        assert_eq!(wire.refusal(&query(insert)), refused);
+        let count = wire.query("SELECT count(*) AS c FROM alive");
         assert_eq!(count.body[24..32], [0; 8], "{count:?}");
-        let too_big = wire.ask(&query(b"SELECT zeroblob(2000000000)"));
-        assert_eq!(too_big.expect("answered").failure(), refused);
+        assert_eq!(wire.refusal(&query("SELECT zeroblob(2000000000)")), refused);
     });
 }
 
@@ -119,12 +113,12 @@ fn a_client_that_never_reads_its_answers_is_not_read_either() {
         let quiet = Duration::from_secs(1);
         let mut clients = Vec::new();
         for request in [
-            query(b"SELECT zeroblob(10000)"),
-            query(b"SELECT 1"),
+            query("SELECT zeroblob(10000)"),
+            query("SELECT 1"),
             encoded(&Request::Dump { name: DATABASE }),
             encoded(&Request::Leader),
             encoded(&Request::Cluster { format: 1 }),
-            exec(b"SELECT no such column"),
+            exec("SELECT no such column"),
         ] {
             let mut wire = Wire::open(server).expect("opens");
             let count = wire
@@ -149,7 +143,7 @@ fn half_sent_requests_over_the_bound_are_refused_largest_first() {
         let request = query_with(b"SELECT length(?)", &[ValueRef::Blob(&blob)]);
         let (most, rest) = request.split_at(request.len() - 1000);
         // A small one that is sent in part before all others, and completed after them.
-        let small = query(b"SELECT 1");
+        let small = query("SELECT 1");
         let mut patient = Wire::open(server).expect("opens");
         patient.send(&small[..20]).expect("sent");
         let mut senders = senders(server, 20, most);
@@ -202,7 +196,7 @@ fn large_answers_are_bounded_together(sql: &[u8]) {
             assert!(wire.is_readable() || wire.is_hung_up(), "no answer");
         }
         check_peak(server, before);
-        reader.expect(&query(b"SELECT 1"), ROWS);
+        reader.query("SELECT 1");
     });
 }
 
@@ -219,7 +213,7 @@ fn large_answers_are_bounded_also_if_their_statements_begin_small() {
 #[test]
 fn large_answers_are_bounded_also_if_their_clients_leave() {
     under_attack(&["--client-memory-mib=32"], 2 * SLACK, |server, before| {
-        let mut waiting = senders(server, 20, &query(b"SELECT zeroblob(40000000)"));
+        let mut waiting = senders(server, 20, &query("SELECT zeroblob(40000000)"));
         assert!(waiting[5].is_readable() || waiting[5].is_hung_up());
         drop(waiting);
         before.returns(server, 2 * SLACK).expect("all have ended");

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use compat_tests::hostile::{PATIENCE, Vitals, Wire, exec, query, serves};
-use compat_tests::kit::{start, voters};
+use compat_tests::hostile::{Vitals, Wire, exec, query, serves};
+use compat_tests::kit::{PATIENCE, single, voters};
 use compat_tests::needs;
 use compat_tests::servers::{Kind, Options};
 use dq_wire::header::response_type::{RESULT, ROWS};
@@ -21,7 +21,7 @@ fn an_endless_read_delays_no_client_and_ends_with_its_own() {
         drop(busy);
         // This one needs a worker.
         let mut wire = Wire::open(server).expect("opens");
-        wire.expect(&query(SLOW), ROWS);
+        wire.query(SLOW);
     });
 }
 
@@ -40,7 +40,7 @@ fn a_client_that_ends_its_sending_side_gets_its_answer() {
 #[test]
 fn a_stop_does_not_wait_for_an_endless_read() {
     needs!(Kind::Ours);
-    let mut server = start(Kind::Ours, Options::default());
+    let mut server = single(&[]);
     let mut wire = Wire::open(&server).expect("opens");
     wire.send(&query(ENDLESS)).expect("sent");
     serves(&server).expect("serves");
@@ -57,20 +57,16 @@ fn a_text_of_a_hundred_thousand_statements_is_run_to_its_end() {
         let mut text = b"SAVEPOINT a;RELEASE a;".repeat(50_000);
         text.extend(b"INSERT INTO alive VALUES (77);");
         text.extend(padding);
-        wire.expect(&exec(&text), RESULT);
-        let cleared = wire.ask(&exec(b"DELETE FROM alive WHERE n = 77"));
-        assert_eq!(cleared.expect("answered").body[8..16], 1u64.to_le_bytes());
+        wire.exec(&text);
+        let cleared = wire.exec("DELETE FROM alive WHERE n = 77");
+        assert_eq!(cleared.body[8..16], 1u64.to_le_bytes());
     });
 }
 
 #[test]
 fn long_statements_neither_depose_a_leader_nor_delay_clients() {
     needs!(Kind::Ours);
-    let options = Options {
-        latency_ms: Some(100),
-        ..Options::default()
-    };
-    let mut servers = voters(&[Kind::Ours; 3], &options);
+    let mut servers = voters(&[Kind::Ours; 3], &Options::default().latency_ms(100));
     let leader = &servers[0];
     serves(leader).expect("serves");
     let before = Vitals::of(leader).expect("runs");
@@ -82,16 +78,16 @@ fn long_statements_neither_depose_a_leader_nor_delay_clients() {
         )
     };
     let mut reads = Wire::open(leader).expect("opens");
-    reads.send(&query(count("").as_bytes())).expect("sent");
+    reads.send(&query(count(""))).expect("sent");
     let mut writes = Wire::open(leader).expect("opens");
-    writes.expect(&exec(b"CREATE TABLE sums (n)"), RESULT);
+    writes.exec("CREATE TABLE sums (n)");
     let insert = count("INSERT INTO sums");
-    writes.send(&exec(insert.as_bytes())).expect("sent");
+    writes.send(&exec(&insert)).expect("sent");
     let mut others = Wire::open(leader).expect("opens");
     let mut served = 0;
     reads.set_patience(Duration::from_millis(1)).expect("set");
     while !reads.is_readable() {
-        others.expect(&query(b"SELECT count(*) FROM alive"), ROWS);
+        others.query("SELECT count(*) FROM alive");
         served += 1;
     }
     assert!(served > 10, "{served} others were served");
@@ -113,7 +109,7 @@ fn long_statements_neither_depose_a_leader_nor_delay_clients() {
     let endless = senders(leader, 4, &query(ENDLESS));
     serves(leader).expect("serves");
     drop(endless);
-    others.expect(&query(SLOW), ROWS);
+    others.query(SLOW);
     drop((reads, writes));
     before.returns(leader, SLACK).expect("nothing remains");
     others.send(&query(ENDLESS)).expect("sent");

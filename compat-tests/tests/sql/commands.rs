@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use compat_tests::kit;
 use compat_tests::servers::Kind;
+use compat_tests::{assert_contains, kit, or_return};
 
 use crate::{Outcome, beside_sqlite3, run, shell};
 
@@ -72,9 +72,7 @@ SELECT 'the end';
 
 #[test]
 fn settings_work_as_in_sqlite3() {
-    let Some((sqlite3, server)) = beside_sqlite3(Kind::Ours) else {
-        return;
-    };
+    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("out put");
     let script = SETTINGS.replace("FILE", &format!("'{}'", file.display()));
@@ -94,9 +92,7 @@ fn settings_work_as_in_sqlite3() {
 
 #[test]
 fn the_shell_goes_on_with_another_database_and_stops_on_request() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let script = "CREATE TABLE first(a);\n.open other\nCREATE TABLE second(a);\n.tables\nBEGIN;\n.open first\nCOMMIT;\n\
                   .bail on\nnothing;\nSELECT 'never';\n";
     let (code, printed, said) = run(&mut shell(&server, "app"), script);
@@ -114,9 +110,7 @@ fn the_shell_goes_on_with_another_database_and_stops_on_request() {
 
 #[test]
 fn a_dump_is_read_back_by_both_shells() {
-    let Some((sqlite3, server)) = beside_sqlite3(Kind::Ours) else {
-        return;
-    };
+    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
     let silent: Outcome = (0, String::new(), String::new());
     let make = "CREATE TABLE user1(x); CREATE TABLE user2(x); CREATE INDEX i2 ON user2(x); CREATE TABLE item(x);
         INSERT INTO user1 VALUES('a'||char(13,10)||'b'),(char(13)),('it''s \\r'||char(13)),('x'||char(10)||'.quit'),
@@ -128,16 +122,11 @@ fn a_dump_is_read_back_by_both_shells() {
         ("", "i2\nitem\nuser1\nuser2\n"),
         (" user%", "i2\nuser1\nuser2\n"),
     ] {
-        let dump = run(
-            shell(&server, "first").args(["-c", &format!(".dump{patterns}")]),
-            "",
-        );
+        let command = format!(".dump{patterns}");
+        let dump = run(shell(&server, "first").args(["-c", &command]), "");
         assert_eq!((dump.0, dump.2.as_str()), (0, ""));
-        let want = run(
-            &mut shell(&server, "first"),
-            "SELECT typeof(x), hex(x) FROM user1;",
-        )
-        .1 + names;
+        let values = "SELECT typeof(x), hex(x) FROM user1;";
+        let want = run(&mut shell(&server, "first"), values).1 + names;
         let script = format!("{}{query}", dump.1);
         let loaded = run(Command::new(&sqlite3).arg(":memory:"), &script);
         assert_eq!(loaded, (0, want.clone(), String::new()));
@@ -150,14 +139,12 @@ fn a_dump_is_read_back_by_both_shells() {
     }
     let (code, printed, said) = run(shell(&server, "first").args(["-c", ".dump --nope"]), "");
     assert_eq!((code, printed.as_str()), (1, ""));
-    assert!(said.contains("no option --nope"), "{said}");
+    assert_contains!(said, "no option --nope");
 }
 
 #[test]
 fn a_dump_has_rows_of_virtual_tables_and_ends_comments() {
-    let Some((sqlite3, server)) = beside_sqlite3(Kind::Ours) else {
-        return;
-    };
+    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
     let make = "CREATE VIRTUAL TABLE note USING fts5(text); INSERT INTO note VALUES('hello world');
         CREATE VIRTUAL TABLE note_old USING fts5(text); CREATE TABLE note_tag(a);
         CREATE VIEW v AS SELECT 1 -- comment\n; CREATE INDEX i ON note_tag(a) /* not closed";
@@ -173,17 +160,11 @@ fn a_dump_has_rows_of_virtual_tables_and_ends_comments() {
 
 #[test]
 fn errors_within_a_long_transaction_have_their_lines() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let mut script = "CREATE TABLE t(a UNIQUE);\nBEGIN;\n".to_owned();
     for number in 3..=5000 {
         // Two lines are the same as the ones before.
-        let value = if number == 777 || number == 4000 {
-            number - 1
-        } else {
-            number
-        };
+        let value = number - i32::from(number == 777 || number == 4000);
         script += &format!("INSERT INTO t VALUES({value});\n");
     }
     script += "COMMIT;\nSELECT count(*) FROM t;\n";

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use compat_tests::kit;
 use compat_tests::servers::Kind;
+use compat_tests::{assert_contains, kit, or_return};
 
 use crate::{beside_sqlite3, run, shell};
 
@@ -21,8 +21,8 @@ fn latin(text: &str) -> Vec<u8> {
     bytes.collect::<Result<_, _>>().expect("a Latin text")
 }
 
-fn with_mark(mark: &[u8], text: &[u8]) -> Vec<u8> {
-    [mark, text].concat()
+fn with_mark(text: &str) -> String {
+    format!("\u{feff}{text}")
 }
 
 /// The same table, saved in other ways, and the options that it takes.
@@ -39,12 +39,8 @@ fn forms() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("no end of the last line", short.into(), ""),
         ("CR LF", CLEAN.replace('\n', "\r\n").into(), ""),
         ("CR", CLEAN.replace('\n', "\r").into(), ""),
-        (
-            "a byte order mark",
-            with_mark(b"\xEF\xBB\xBF", CLEAN.as_bytes()),
-            "",
-        ),
-        ("UTF-16", with_mark(b"\xFF\xFE", &utf16(CLEAN)), ""),
+        ("a byte order mark", with_mark(CLEAN).into(), ""),
+        ("UTF-16", utf16(&with_mark(CLEAN)), ""),
         ("UTF-16 without a mark", utf16(CLEAN), "--encoding utf-16le"),
         ("Windows-1252", latin(CLEAN), "--encoding windows-1252"),
         ("semicolons", semicolons.into(), "--separator ;"),
@@ -64,18 +60,13 @@ fn forms() -> Vec<(&'static str, Vec<u8>, &'static str)> {
 fn judge(sqlite3: &Path, file: &Path, query: &str) -> String {
     let import = format!(".import --csv '{}' t", file.display());
     let mut command = Command::new(sqlite3);
-    run(
-        command.args([":memory:", &import, ".mode quote", query]),
-        "",
-    )
-    .1
+    command.args([":memory:", &import, ".mode quote", query]);
+    run(&mut command, "").1
 }
 
 #[test]
 fn a_table_is_the_same_however_it_was_saved() {
-    let Some((sqlite3, server)) = beside_sqlite3(Kind::Ours) else {
-        return;
-    };
+    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("a table.csv");
     fs::write(&file, CLEAN).expect("written");
@@ -93,9 +84,7 @@ fn a_table_is_the_same_however_it_was_saved() {
 
 #[test]
 fn names_and_values_of_columns_are_those_of_sqlite3() {
-    let Some((sqlite3, server)) = beside_sqlite3(Kind::Ours) else {
-        return;
-    };
+    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("names.csv");
     let query = "SELECT group_concat(name) FROM pragma_table_info('t'); SELECT * FROM t";
@@ -116,80 +105,51 @@ fn names_and_values_of_columns_are_those_of_sqlite3() {
 
 #[test]
 fn a_file_that_can_be_read_in_two_ways_is_refused_with_the_option_that_decides() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("doubtful.csv");
+    let (semicolon, comma, tab) = ("--separator ';'", "--separator ','", "--separator '\\t'");
+    let (no_quotes, skip) = ("--no-quotes", "--skip 1");
+    let (one_value, all_rows) = ("line 1 is one value", "line 1 and the rows behind it");
     for (content, reason, option, rows) in [
-        (
-            &b"a;b\n1;2\n"[..],
-            "line 1 is one value",
-            "--separator ';'",
-            "1|2",
-        ),
-        (
-            b"a;b\n1;2\n",
-            "line 1 is one value",
-            "--separator ','",
-            "1;2",
-        ),
+        (&b"a;b\n1;2\n"[..], one_value, semicolon, "1|2"),
+        (b"a;b\n1;2\n", one_value, comma, "1;2"),
         (
             b"a,b\n1,\"2\n3,4\n",
             "line 2, column 3",
-            "--no-quotes",
+            no_quotes,
             "1|\"2\n3|4",
         ),
         (
             b"a,b\n1,\"2\"3\n",
             "line 2, column 6",
-            "--no-quotes",
+            no_quotes,
             "1|\"2\"3",
         ),
         (b"a,b\n1, \"2\"\n", "line 2, column 4", "--trim", "1|2"),
         (
             b"\"a\";\"b\"\n\"1\";\"2\"\n",
             "line 1, column 4",
-            "--separator ';'",
+            semicolon,
             "1|2",
         ),
-        (
-            b"a;b,c\n1;2,5\n",
-            "line 1 and the rows behind it",
-            "--separator ';'",
-            "1|2,5",
-        ),
-        (
-            b"a;b,c\n1;2,5\n",
-            "line 1 and the rows behind it",
-            "--separator ','",
-            "1;2|5",
-        ),
-        (
-            b"a\tb,c\n1\t2\n",
-            "line 1 and the rows behind it",
-            "--separator '\\t'",
-            "1|2",
-        ),
+        (b"a;b,c\n1;2,5\n", all_rows, semicolon, "1|2,5"),
+        (b"a;b,c\n1;2,5\n", all_rows, comma, "1;2|5"),
+        (b"a\tb,c\n1\t2\n", all_rows, tab, "1|2"),
         (
             b"a,b\n1,\"2\n3,\"4\"\n",
             "a quote in line 2 is not closed",
-            "--no-quotes",
+            no_quotes,
             "1|\"2\n3|\"4\"",
         ),
         (b"a,b\n1\n", "line 2 has 1 fields", "--fill", "1|"),
         (
             b"T,,\na,b,c\n1,2,3\n",
             "line 1 has names for",
-            "--skip 1",
+            skip,
             "1|2|3",
         ),
-        (
-            b"Title\na,b\n1,2\n",
-            "line 2 has 2 fields",
-            "--skip 1",
-            "1|2",
-        ),
+        (b"Title\na,b\n1,2\n", "line 2 has 2 fields", skip, "1|2"),
         (
             b"a\n1\n2 \xFC\n",
             "line 3, column 3",
@@ -217,9 +177,7 @@ fn a_file_that_can_be_read_in_two_ways_is_refused_with_the_option_that_decides()
 
 #[test]
 fn a_row_that_its_table_refuses_is_named_by_its_line() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("twice.csv");
     // Rows are sent in several parts, of which the last one is not full.
@@ -249,9 +207,7 @@ fn a_row_that_its_table_refuses_is_named_by_its_line() {
 
 #[test]
 fn rows_end_as_the_shell_was_told() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let file = tempfile::NamedTempFile::new().expect("a file");
     fs::write(&file, "a,b;1,2;3,4;\n").expect("written");
     let path = file.path().display();
@@ -265,9 +221,7 @@ fn rows_end_as_the_shell_was_told() {
 
 #[test]
 fn errors_name_causes_that_sqlite_does_not() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     for (sql, cause) in [
         ("-- From a web page.\nSELECT\u{a0}1", "a no-break space"),
         ("SELECT \u{2018}a\u{2019}", "a typographic quote"),
@@ -280,9 +234,7 @@ fn errors_name_causes_that_sqlite_does_not() {
 
 #[test]
 fn sql_files_are_read_however_they_were_saved() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("a.sql");
     let text = "-- Größe\nCREATE TABLE t(a);\nCREATE TRIGGER r AFTER INSERT ON t BEGIN SELECT 1; SELECT 2; END;\n\
@@ -291,12 +243,8 @@ fn sql_files_are_read_however_they_were_saved() {
         ("clean", text.into(), &[][..]),
         ("CR LF", text.replace('\n', "\r\n").into(), &[]),
         ("CR", text.replace('\n', "\r").into(), &[]),
-        (
-            "a byte order mark",
-            with_mark(b"\xEF\xBB\xBF", text.as_bytes()),
-            &[],
-        ),
-        ("UTF-16", with_mark(b"\xFF\xFE", &utf16(text)), &[]),
+        ("a byte order mark", with_mark(text).into(), &[]),
+        ("UTF-16", utf16(&with_mark(text)), &[]),
         (
             "files with marks, joined",
             format!("\u{feff}.bail on\n{text}")
@@ -314,8 +262,5 @@ fn sql_files_are_read_however_they_were_saved() {
     fs::write(&file, latin(text)).expect("written");
     let (code, printed, said) = run(shell(&server, "sql").arg("-f").arg(&file), "");
     assert_eq!((code, printed.as_str()), (1, ""));
-    assert!(
-        said.contains("a.sql:1: byte 0xF6") && said.contains("--encoding windows-1252"),
-        "{said}"
-    );
+    assert_contains!(said, "a.sql:1: byte 0xF6", "--encoding windows-1252");
 }

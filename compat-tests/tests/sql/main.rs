@@ -4,10 +4,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use compat_tests::kit::{self, Sql, pool, voters};
-use compat_tests::needs;
-use compat_tests::program::dq_server;
+use compat_tests::kit::{self, Sql, pool, single, voters};
+use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{self, Kind, Options, Server};
+use compat_tests::{assert_contains, needs, on_both, or_return};
 use dq_client::TxMode;
 
 mod commands;
@@ -87,9 +87,7 @@ SELECT count(*)
 
 fn the_same_is_printed(kind: Kind) {
     needs!(Kind::Ours);
-    let Some((sqlite3, server)) = beside_sqlite3(kind) else {
-        return;
-    };
+    let (sqlite3, server) = or_return!(beside_sqlite3(kind));
     let want = run(Command::new(&sqlite3).arg(":memory:"), SCRIPT);
     let got = run(&mut shell(&server, "same"), SCRIPT);
     assert_eq!(got, (0, want.1, String::new()));
@@ -101,7 +99,7 @@ fn the_same_is_printed(kind: Kind) {
     let places = said.lines().filter_map(|line| line.split(": ").next());
     let places: Vec<&str> = places.collect();
     assert_eq!(places, ["stdin:2", "stdin:3", "stdin:6"], "{said}");
-    assert!(said.contains("no such column: nope"), "{said}");
+    assert_contains!(said, "no such column: nope");
     let once = ["--bail", "-c", "BEGIN; DELETE FROM item; x; SELECT 1"];
     let (code, printed, said) = run(shell(&server, "same").args(once), "");
     assert_eq!((code, printed.as_str()), (1, ""), "{said}");
@@ -112,9 +110,7 @@ fn the_same_is_printed(kind: Kind) {
 
 #[test]
 fn a_transaction_that_does_not_begin_is_skipped() {
-    let Some(server) = kit::node(Kind::Ours) else {
-        return;
-    };
+    let server = or_return!(kit::node(Kind::Ours));
     let pool = pool([&server], "busy");
     pool.run("CREATE TABLE t (a)");
     let mut session = pool.get().expect("a session");
@@ -123,36 +119,25 @@ fn a_transaction_that_does_not_begin_is_skipped() {
     let (code, printed, said) = run(&mut shell(&server, "busy"), script);
     assert_eq!((code, printed.as_str()), (1, "0\n"), "{said}");
     let said: Vec<&str> = said.lines().collect();
-    assert!(
-        said[0].starts_with("stdin:1: database is locked"),
-        "{said:?}"
-    );
-    assert!(
-        said[1].starts_with("stdin:2: the transaction is lost"),
-        "{said:?}"
-    );
-    assert!(
-        said[2].starts_with("stdin:3: nothing was committed"),
-        "{said:?}"
-    );
+    let begins = [
+        "stdin:1: database is locked",
+        "stdin:2: the transaction is lost",
+        "stdin:3: nothing was committed",
+    ];
+    for (line, begin) in begins.iter().enumerate() {
+        assert!(said[line].starts_with(begin), "{said:?}");
+    }
     drop(writer);
 }
 
-#[test]
-fn a_cluster_of_dq_prints_what_sqlite3_prints() {
-    the_same_is_printed(Kind::Ours);
-}
-
-#[test]
-fn a_cluster_of_c_dqlite_prints_what_sqlite3_prints() {
-    the_same_is_printed(Kind::C);
+on_both! {
+    the_same_is_printed:
+        a_cluster_of_c_dqlite_prints_what_sqlite3_prints, a_cluster_of_dq_prints_what_sqlite3_prints;
 }
 
 #[test]
 fn a_dump_and_an_import_carry_everything_over() {
-    let Some((sqlite3, server)) = beside_sqlite3(Kind::Ours) else {
-        return;
-    };
+    let (sqlite3, server) = or_return!(beside_sqlite3(Kind::Ours));
     let dir = tempfile::tempdir().expect("a directory");
     let csv = dir.path().join("a file.csv");
     std::fs::write(&csv, "id,\"the name\"\n1,\"a\nb\"\n2,c\n").expect("written");
@@ -163,9 +148,9 @@ fn a_dump_and_an_import_carry_everything_over() {
     );
     let (code, printed, said) = run(&mut shell(&server, "first"), &script);
     assert_eq!((code, printed.as_str()), (1, "4|2\n0\n"), "{said}");
-    assert!(
-        said.contains("line 1 has 2 fields, and table three 3 columns; nothing was imported"),
-        "{said}"
+    assert_contains!(
+        said,
+        "line 1 has 2 fields, and table three 3 columns; nothing was imported"
     );
 
     let more = "CREATE TABLE odd(\"a b\" INTEGER PRIMARY KEY AUTOINCREMENT, x, twice AS (x || x), y BOOLEAN);
@@ -198,17 +183,9 @@ fn a_dump_and_an_import_carry_everything_over() {
 #[test]
 fn the_shell_follows_the_leader_only_between_transactions() {
     needs!(Kind::Ours);
-    let options = Options {
-        latency_ms: Some(20),
-        ..Options::default()
-    };
-    let servers = voters(&[Kind::Ours; 3], &options);
-    let lead = |id: &str| {
-        let mut command = Command::new(Kind::Ours.program().expect("it is built"));
-        let arguments = ["member", "lead", id, "--server", servers[0].address()];
-        let (code, printed, said) = run(command.args(arguments), "");
-        assert_eq!(code, 0, "{printed}{said}");
-    };
+    let servers = voters(&[Kind::Ours; 3], &Options::quick(1));
+    let first = servers[0].address();
+    let lead = |id: &str| dq_server(["member", "lead", id, "--server", first]).succeeds();
     let mut child = spawn(&mut shell(&servers[0], "followed"));
     let mut input = child.stdin.take().expect("it is piped");
     let mut output = BufReader::new(child.stdout.take().expect("it is piped")).lines();
@@ -238,20 +215,15 @@ fn the_shell_follows_the_leader_only_between_transactions() {
 
 #[test]
 fn a_statement_of_several_lines_has_a_prompt_for_each() {
-    needs!(Kind::Ours);
-    let (Some(script), Some(server)) = (
-        servers::find_in_path_or_skip("script"),
-        kit::node(Kind::Ours),
-    ) else {
-        return;
-    };
+    needs!(Kind::Ours, "script");
+    let server = single(&[]);
     let program = Kind::Ours.program().expect("it is built");
     let shell = format!(
         "stty columns 30; {} sql --server {} --database lines",
         program.display(),
         server.address()
     );
-    let mut command = Command::new(script);
+    let mut command = Command::new("script");
     let home = tempfile::tempdir().expect("a directory");
     // It gives the shell a terminal.
     command.args(["-qec", &shell, "/dev/null"]);
@@ -259,7 +231,5 @@ fn a_statement_of_several_lines_has_a_prompt_for_each() {
     let typed = "SELECT 6 *\n7 AS answer,\n'one two three four five' AS words;\n.quit\n";
     let (code, printed, _) = run(&mut command, typed);
     assert_eq!(code, 0, "{printed}");
-    for part in ["lines> ", "  ...> ", "| 42     | one two three f"] {
-        assert!(printed.contains(part), "{part}: {printed}");
-    }
+    assert_contains!(printed, "lines> ", "  ...> ", "| 42     | one two three f");
 }

@@ -5,16 +5,25 @@ use std::path::Path;
 use std::process::Command;
 
 use compat_tests::kit::{self, PATIENCE, Sql};
-use compat_tests::needs;
 use compat_tests::program::Run;
-use compat_tests::servers::{Kind, Server, find_in_path_or_skip};
+use compat_tests::servers::{Kind, Options, Server, find_in_path_or_skip};
 use compat_tests::tls::{Authority, Files, Flaw};
+use compat_tests::{assert_contains, needs};
 use dq_client::{Cluster, Config, MemStore, Role};
 use dq_wire::raft_rpc::encode_connect;
 use tempfile::TempDir;
 
 use crate::handshakes::ends;
-use crate::{config, is_alive, pool, refusal, single, wait_for, with_tls};
+use crate::{certificate, config, is_alive, is_refused, pool, single, wait_for};
+
+const DISTRUSTED: &str = "does not trust our certificate";
+
+/// Checks that a node refuses a certificate as its own.
+#[track_caller]
+fn does_not_start(files: &Files, arguments: &[&str]) {
+    let started = Server::start(Kind::Ours, Options::default().tls(files).with(arguments));
+    assert_contains!(started.expect_err("it is of no use"), "do not vouch for it");
+}
 
 #[test]
 fn a_clients_certificate_is_not_taken_for_a_nodes() {
@@ -41,21 +50,15 @@ fn a_clients_certificate_is_not_taken_for_a_nodes() {
     };
     connect_as_node(&client);
     let log = server.log();
-    assert!(log.contains("its certificate is a client's"), "{log}");
+    assert_contains!(log, "its certificate is a client's");
     assert!(!log.contains("closed a node's connection"), "{log}");
     connect_as_node(&node);
     let log = server.log();
-    assert!(log.contains("closed a node's connection"), "{log}");
+    assert_contains!(log, "closed a node's connection");
     cluster.remove(2).expect("removed");
 
-    let refuses = |files: &Files, arguments: &[&str]| {
-        let options = with_tls(files).with(arguments);
-        let error = Server::start(Kind::Ours, options).expect_err("no node has such a certificate");
-        let error = error.to_string();
-        assert!(error.contains("do not vouch for it"), "{error}");
-    };
-    refuses(&client, &[]);
-    refuses(&node, &["--tls-node-name", "node.example"]);
+    does_not_start(&client, &[]);
+    does_not_start(&node, &["--tls-node-name", "node.example"]);
 }
 
 #[test]
@@ -67,51 +70,42 @@ fn clients_without_a_trusted_certificate_are_refused() {
     let good = ours.issue(&path("good"), &["127.0.0.1"], Flaw::None);
     let server = single(&good);
 
-    let told = refusal(Config::new(), &server);
-    assert!(told.contains("with TLS only"), "{told}");
+    is_refused(Config::new(), &server, "with TLS only");
 
+    let trusting = |files: &Files| Config::new().tls(files.config());
     let foreign = other.issue(&path("foreign"), &["127.0.0.1"], Flaw::None);
-    let told = refusal(Config::new().tls(foreign.config()), &server);
-    assert!(told.contains("none of the known authorities"), "{told}");
+    is_refused(trusting(&foreign), &server, "none of the known authorities");
 
     // These trust the server, but the server does not trust them.
     let believing = |mut files: Files| {
         files.ca.clone_from(&good.ca);
-        Config::new().tls(files.config())
+        trusting(&files)
     };
-    let told = refusal(believing(foreign), &server);
-    assert!(told.contains("does not trust our certificate"), "{told}");
+    is_refused(believing(foreign), &server, DISTRUSTED);
     let expired = ours.issue(&path("expired"), &["127.0.0.1"], Flaw::Expired);
-    let told = refusal(believing(expired.clone()), &server);
-    assert!(told.contains("finds our certificate expired"), "{told}");
+    is_refused(
+        believing(expired.clone()),
+        &server,
+        "finds our certificate expired",
+    );
     let servers_only = ours.issue(&path("servers"), &["127.0.0.1"], Flaw::ServersOnly);
-    let told = refusal(believing(servers_only.clone()), &server);
-    assert!(told.contains("does not trust our certificate"), "{told}");
+    is_refused(believing(servers_only.clone()), &server, DISTRUSTED);
 
     // The server's certificate is for another host, and not for the name in the client's own either.
     let elsewhere = ours.issue(&path("elsewhere"), &["node.example"], Flaw::None);
     let misplaced = single(&elsewhere);
-    let told = refusal(Config::new().tls(good.config()), &misplaced);
-    assert!(told.contains("for another name"), "{told}");
+    is_refused(trusting(&good), &misplaced, "for another name");
     // But sides that share a certificate need no host names.
     is_alive(&elsewhere, &misplaced);
 
     let plain = Server::start_single(Kind::Ours).expect("starts");
-    let told = refusal(Config::new().tls(good.config()), &plain);
-    assert!(told.contains("does the other side talk TLS?"), "{told}");
+    is_refused(trusting(&good), &plain, "does the other side talk TLS?");
 
     is_alive(&good, &server);
-    let log = server.log();
-    assert!(
-        log.contains("is refused: a connection without TLS"),
-        "{log}"
-    );
+    assert_contains!(server.log(), "is refused: a connection without TLS");
 
     for flawed in [expired, servers_only] {
-        let error =
-            Server::start(Kind::Ours, with_tls(&flawed)).expect_err("such a node is of no use");
-        let error = error.to_string();
-        assert!(error.contains("do not vouch for it"), "{error}");
+        does_not_start(&flawed, &[]);
     }
 }
 
@@ -156,20 +150,19 @@ fn a_running_node_takes_new_certificates_if_they_are_valid() {
     });
     is_alive(&new_client, &server);
     assert!(server.log().contains("read again"));
-    let told = refusal(config(&old_client), &server);
-    assert!(told.contains("none of the known authorities"), "{told}");
+    is_refused(
+        config(&old_client),
+        &server,
+        "none of the known authorities",
+    );
     // Existing connections stay.
-    before
-        .execute("INSERT INTO t DEFAULT VALUES", ())
-        .expect("still served");
+    before.run("INSERT INTO t DEFAULT VALUES");
 }
 
 #[test]
 fn sighup_reads_certificates_again_and_ends_no_node() {
     needs!(Kind::Ours);
-    let dir = TempDir::new().expect("a directory");
-    let authority = Authority::new();
-    let files = authority.issue(&dir.path().join("server"), &["127.0.0.1"], Flaw::None);
+    let (_dir, files) = certificate();
     let mut server = single(&files);
     let logs = |server: &Server, text: &str, count: usize| {
         wait_for(text, || server.log().matches(text).count() == count);
@@ -218,11 +211,10 @@ fn one_self_signed_certificate_serves_all_while_it_is_valid() {
         ca: files.ca.clone(),
         ..other
     };
-    let told = refusal(config(&believing), &server);
-    assert!(told.contains("does not trust our certificate"), "{told}");
+    is_refused(config(&believing), &server, DISTRUSTED);
     let expired = Files::self_signed(&dir.path().join("expired"), "cluster", Flaw::Expired);
     let error = expired.config().check_node().expect_err("it is over");
-    assert!(error.to_string().contains("not valid now"), "{error}");
+    assert_contains!(error, "not valid now");
 }
 
 /// Returns the commands in a section of docs/OPERATING.md, by numbered step.
@@ -232,28 +224,22 @@ fn documented_steps(section: &str) -> Vec<String> {
         .split_once(&format!("### {section}\n"))
         .expect("it is there");
     let section = rest.split("\n## ").next().expect("some text");
-    let steps = section
-        .split('\n')
-        .fold(Vec::<String>::new(), |mut steps, line| {
-            if line.starts_with(|c: char| c.is_ascii_digit()) {
-                steps.push(String::new());
-            }
-            if let (Some(step), Some(command)) = (steps.last_mut(), line.strip_prefix("       ")) {
-                step.push_str(command);
-                step.push('\n');
-            }
-            steps
-        });
+    let mut steps = Vec::<String>::new();
+    for line in section.lines() {
+        if line.starts_with(|c: char| c.is_ascii_digit()) {
+            steps.push(String::new());
+        }
+        if let (Some(step), Some(command)) = (steps.last_mut(), line.strip_prefix("       ")) {
+            *step += &format!("{command}\n");
+        }
+    }
     assert!(steps.iter().all(|step| !step.is_empty()));
     steps
 }
 
 #[test]
 fn the_documented_steps_give_certificates_to_a_node_and_its_clients() {
-    needs!(Kind::Ours);
-    if find_in_path_or_skip("dqlite").is_none() {
-        return;
-    }
+    needs!(Kind::Ours, "dqlite");
     let dir = TempDir::new().expect("a directory");
     let steps = documented_steps("Issue certificates");
     let [authority, node, client, start, connect] = &steps[..] else {
@@ -286,9 +272,6 @@ fn the_documented_steps_give_certificates_to_a_node_and_its_clients() {
     let server = single(&files);
     let text = run(connect, server.address());
     assert!(text.contains("leads") && text.contains("42"), "{text}");
-    kit::wait_for_log(
-        PATIENCE,
-        &server,
-        "node1.crt: a certificate expires in 5 days",
-    );
+    let warning = "node1.crt: a certificate expires in 5 days";
+    kit::wait_for_log(PATIENCE, &server, warning);
 }

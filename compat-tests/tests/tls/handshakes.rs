@@ -5,13 +5,12 @@ use std::net::{Ipv4Addr, Shutdown, TcpStream};
 
 use compat_tests::hostile::Wire;
 use compat_tests::kit::{PATIENCE, start};
-use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server};
-use compat_tests::tls::{Authority, Files, Flaw, Secured};
+use compat_tests::tls::{Files, Secured};
+use compat_tests::{assert_contains, needs};
 use dq_wire::header::PROTOCOL_V1;
-use tempfile::TempDir;
 
-use crate::{count_voters, is_alive, single, voters, wait_for, with_tls};
+use crate::{certificate, count_voters, is_alive, single, voters, wait_for};
 
 fn raw(server: &Server) -> TcpStream {
     let stream = TcpStream::connect(server.address()).expect("connects");
@@ -30,8 +29,7 @@ pub(crate) fn ends(mut stream: TcpStream) {
 #[test]
 fn unfinished_handshakes_end_in_time_and_make_room_for_others() {
     needs!(Kind::Ours);
-    let dir = TempDir::new().expect("a directory");
-    let files = Authority::new().issue(dir.path(), &["127.0.0.1"], Flaw::None);
+    let (_dir, files) = certificate();
     let server = small(&files);
     let half: Vec<TcpStream> = (0..100)
         .map(|_| {
@@ -42,16 +40,12 @@ fn unfinished_handshakes_end_in_time_and_make_room_for_others() {
         .collect();
     is_alive(&files, &server);
     half.into_iter().for_each(ends);
-    let log = server.log();
-    assert!(log.contains("too many handshakes"), "{log}");
+    assert_contains!(server.log(), "too many handshakes");
 }
 
 /// Starts a server with room for 64 connections, of which 32 may be TLS handshakes.
 fn small(files: &Files) -> Server {
-    let options = Options {
-        open_files_max: Some(128),
-        ..with_tls(files)
-    };
+    let options = Options::default().tls(files).open_files_max(128);
     start(Kind::Ours, options)
 }
 
@@ -99,8 +93,7 @@ impl<F> Write for Interrupted<'_, F> {
 #[test]
 fn silent_handshakes_of_one_address_end_no_others() {
     needs!(Kind::Ours);
-    let dir = TempDir::new().expect("a directory");
-    let files = Authority::new().issue(dir.path(), &["127.0.0.1"], Flaw::None);
+    let (_dir, files) = certificate();
     let server = small(&files);
     let stream = raw(&server);
     let mut silent = flood(&server, OTHER, 32);
@@ -121,8 +114,7 @@ fn silent_handshakes_of_one_address_end_no_others() {
 #[test]
 fn silent_handshakes_make_room_when_all_connections_are_taken() {
     needs!(Kind::Ours);
-    let dir = TempDir::new().expect("a directory");
-    let files = Authority::new().issue(dir.path(), &["127.0.0.1"], Flaw::None);
+    let (_dir, files) = certificate();
     let server = small(&files);
     let mut clients: Vec<Secured> = (0..48)
         .map(|_| files.connect(server.address()).expect("connects"))
@@ -137,8 +129,7 @@ fn silent_handshakes_make_room_when_all_connections_are_taken() {
 #[test]
 fn hostile_tls_connections_harm_no_other_client() {
     needs!(Kind::Ours);
-    let dir = TempDir::new().expect("a directory");
-    let files = Authority::new().issue(dir.path(), &["127.0.0.1"], Flaw::None);
+    let (_dir, files) = certificate();
     let server = single(&files);
     // Garbage: from the first byte, behind a record's header, and a record of zeros.
     for garbage in [
@@ -156,14 +147,8 @@ fn hostile_tls_connections_harm_no_other_client() {
 
     // An accepted client that then sends unencrypted records.
     let secured = files.connect(server.address()).expect("connects");
-    (&secured.stream)
-        .write_all(
-            &[23, 3, 3, 0, 32]
-                .into_iter()
-                .chain([7; 32])
-                .collect::<Vec<u8>>(),
-        )
-        .expect("sent");
+    let record = [&[23, 3, 3, 0, 32][..], &[7; 32]].concat();
+    (&secured.stream).write_all(&record).expect("sent");
     ends(secured.stream);
 
     // A truncated record, and the end.

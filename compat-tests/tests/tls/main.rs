@@ -8,10 +8,10 @@ use std::io::{self, Read, Write};
 
 use compat_tests::conformance::Frame;
 use compat_tests::kit::{self, PATIENCE, Sql, start};
-use compat_tests::needs;
 use compat_tests::servers::{Kind, Options, Server, free_address};
 use compat_tests::tls::{Authority, Files, Flaw};
-use dq_client::{Cluster, Config, MemStore, Pool, Role};
+use compat_tests::{assert_contains, needs};
+use dq_client::{Cluster, Config, Pool, Role};
 use dq_wire::header::PROTOCOL_V1;
 use dq_wire::{Request, Response};
 use tempfile::TempDir;
@@ -29,14 +29,14 @@ fn pool<'s>(files: &Files, servers: impl IntoIterator<Item = &'s Server>) -> Poo
 
 /// Starts node 1, which leads.
 fn single(files: &Files) -> Server {
-    start(Kind::Ours, with_tls(files))
+    start(Kind::Ours, Options::default().tls(files))
 }
 
-fn with_tls(files: &Files) -> Options {
-    Options {
-        tls: Some(files.clone()),
-        ..Options::default()
-    }
+/// Returns a certificate for this machine from an authority of its own, with its directory.
+fn certificate() -> (TempDir, Files) {
+    let dir = TempDir::new().expect("a directory");
+    let files = Authority::new().issue(dir.path(), &["127.0.0.1"], Flaw::None);
+    (dir, files)
 }
 
 /// Returns the number of voters that this very node knows.
@@ -50,31 +50,24 @@ fn count_voters(mut stream: impl Read + Write) -> io::Result<usize> {
     Request::Cluster { format: 1 }.encode(&mut bytes);
     stream.write_all(&bytes)?;
     match Frame::read(stream)?.response().map_err(io::Error::other)? {
-        Response::Servers { list } => Ok(list
-            .iter()
-            .filter(|server| server.role == Role::Voter)
-            .count()),
+        Response::Servers { list } => Ok(list.iter().filter(|it| it.role == Role::Voter).count()),
         other => Err(io::Error::other(format!("{other:?}"))),
     }
 }
 
 fn is_alive(files: &Files, server: &Server) {
-    let pool = pool(files, [server]);
-    let one = pool.query("SELECT 1", (), |row| row.get::<i64>(0));
-    assert_eq!(one.expect("served"), [1]);
+    assert_eq!(pool(files, [server]).number("SELECT 1"), 1);
 }
 
 fn wait_for(what: &str, holds: impl FnMut() -> bool) {
     kit::wait_for(PATIENCE, what, holds);
 }
 
-/// Returns the error for a client with these settings.
-fn refusal(config: Config, server: &Server) -> String {
-    let cluster = Cluster::new(config, MemStore::new([server.address()]));
-    let error = cluster
-        .describe(server.address())
-        .expect_err("it is not let in");
-    error.to_string()
+/// Checks that a client with these settings is not let in, and told why.
+#[track_caller]
+fn is_refused(config: Config, server: &Server, why: &str) {
+    let answer = Cluster::new(config, kit::store([server])).describe(server.address());
+    assert_contains!(answer.expect_err("it is not let in"), why);
 }
 
 #[test]
@@ -85,24 +78,14 @@ fn a_cluster_with_tls_survives_its_leader_and_sends_snapshots() {
     let names = ["127.0.0.1", "node.example"];
     let files = |name: &str| authority.issue(&dir.path().join(name), &names, Flaw::None);
     let client = authority.issue(&dir.path().join("client"), &[], Flaw::ClientsOnly);
-    let node = |id: u64, join: Option<&Server>| {
-        let options = Options {
-            arguments: Vec::new(),
-            tls: Some(files(&format!("node{id}"))),
-            ..Options::quick(id)
-        };
-        let options = options.with(&[
-            "--snapshot-threshold=16",
-            "--snapshot-trailing=16",
-            "--tls-node-name=node.example",
-        ]);
-        let join = join.map(|first| ["--join", first.address()]);
-        start(
-            Kind::Ours,
-            options.with(join.as_ref().map_or(&[], |join| join)),
-        )
+    let node = |id: u64, join: &[&str]| {
+        let options = Options::with_roles(id)
+            .tls(&files(&format!("node{id}")))
+            .with(&["--snapshot-threshold=16", "--snapshot-trailing=16"])
+            .with(&["--tls-node-name=node.example"]);
+        start(Kind::Ours, options.with(join))
     };
-    let mut servers = vec![node(1, None)];
+    let mut servers = vec![node(1, &[])];
     let filler = pool(&client, &servers);
     filler.run("CREATE TABLE t (id INTEGER PRIMARY KEY, body BLOB)");
     for _ in 0..40 {
@@ -111,15 +94,11 @@ fn a_cluster_with_tls_survives_its_leader_and_sends_snapshots() {
     // More than a TLS record can hold, in either direction.
     let large = vec![0x5a_u8; 3 << 20];
     filler.run_with("INSERT INTO t (body) VALUES (?)", (large.clone(),));
-    let bodies = filler.query("SELECT body FROM t ORDER BY id", (), |row| {
-        row.get::<Vec<u8>>(0)
-    });
-    let bodies = bodies.expect("read");
+    let bodies: Vec<Vec<u8>> = filler.rows("SELECT body FROM t ORDER BY id");
     assert_eq!(bodies.len(), 41);
     assert!(bodies.last() == Some(&large), "it came back as it went");
     // The beginning of the log is gone, so they need a snapshot.
-    servers.push(node(2, Some(&servers[0])));
-    servers.push(node(3, Some(&servers[0])));
+    servers.extend([2, 3].map(|id| node(id, &["--join", servers[0].address()])));
     // All nodes have to know: one that only has the change in its log uses the configuration before it.
     wait_for("three nodes vote", || {
         servers
@@ -138,13 +117,9 @@ fn a_cluster_with_tls_survives_its_leader_and_sends_snapshots() {
         .position(|server| server.address() == leader.address)
         .expect("one of ours");
     servers[index].kill().expect("killed");
-    wait_for("another leads and takes writes", || {
-        first
-            .execute("INSERT INTO t (body) VALUES (zeroblob(1))", ())
-            .is_ok()
-    });
-    let count = first.query("SELECT count(*) FROM t", (), |row| row.get::<i64>(0));
-    assert!(count.expect("read") >= vec![42], "nothing is lost");
+    first.run_until_done("INSERT INTO t (body) VALUES (zeroblob(1))");
+    let count = first.number("SELECT count(*) FROM t");
+    assert!(count >= 42, "nothing is lost");
     servers[index].start_again().expect("it comes back");
     wait_for("it is a follower", || {
         servers[index]
@@ -165,14 +140,9 @@ fn a_node_that_others_can_reach_without_tls_warns() {
             ..Options::default()
         };
         let server = Server::start(Kind::Ours, options).expect("starts");
-        wait_for("it says where it listens", || {
-            server.log().contains("listening on")
-        });
+        kit::wait_for_log(PATIENCE, &server, "listening on");
         let log = server.log();
-        assert_eq!(
-            log.contains("can read and erase all databases"),
-            warns,
-            "{log}"
-        );
+        let has_warned = log.contains("can read and erase all databases");
+        assert_eq!(has_warned, warns, "{log}");
     }
 }

@@ -7,33 +7,22 @@
 
 mod statements;
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use compat_tests::faults::{self, Bed};
-use compat_tests::kit::{self, PATIENCE, Sql, retry};
-use compat_tests::servers::{Kind, Server, find_in_path_or_skip};
-use dq_client::{Config, MemStore, Member, Pool, Role, TxMode};
+use compat_tests::kit::{self, PATIENCE, Sql, StopOnDrop, kill_all, repeat_during, retry};
+use compat_tests::needs;
+use compat_tests::servers::{Kind, Server};
+use dq_client::{MemStore, Member, Pool, Role, TxMode};
 
 const DATABASE: &str = "app";
 
 /// Runs a scenario on a thread of its own, since it stays in another network, or reports that it is
 /// skipped.
 fn in_networks(scenario: impl FnOnce() + Send) {
-    if let Err(why) = faults::possible() {
-        eprintln!("SKIPPED: {why}");
-        return;
-    }
-    if !Kind::Ours.available_or_skip() || find_in_path_or_skip("sqlite3").is_none() {
-        return;
-    }
-    std::thread::scope(|scope| {
-        scope
-            .spawn(scenario)
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    });
+    needs!("sqlite3");
+    faults::checked::in_networks_beside_others(&[Kind::Ours], scenario);
 }
 
 fn bed(voters: usize, others: usize) -> Bed {
@@ -68,9 +57,8 @@ fn wait_for_members(bed: &Bed, want: &[u64]) {
     retry(PATIENCE, || {
         let members = bed.cluster().members().map_err(|error| error.to_string())?;
         let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
-        (ids == want)
-            .then_some(())
-            .ok_or(format!("{ids:?}, not {want:?}"))
+        let other = format!("{ids:?}, not {want:?}");
+        (ids == want).then_some(()).ok_or(other)
     });
 }
 
@@ -118,21 +106,10 @@ fn a_deposed_leader_gives_no_stale_reads() {
             for round in 1..=5 {
                 let old = leader(&bed);
                 // Clients that stay with the old leader in any case.
-                let stay: Vec<Pool> = (0..4)
-                    .map(|_| pool_of(&[bed.servers[old].address().to_owned()]))
-                    .collect();
-                let mut stay: Vec<_> = stay
-                    .iter()
-                    .map(|pool| pool.get().expect("it leads"))
-                    .collect();
+                let stay = [(); 4].map(|()| pool_of(&bed.addresses()[old..=old]));
+                let mut stay = stay.each_ref().map(|pool| pool.get().expect("it leads"));
                 bed.cut_from_nodes(old, true, round % 2 == 0);
-                let others: Vec<String> = bed
-                    .addresses()
-                    .into_iter()
-                    .enumerate()
-                    .filter_map(|(node, address)| (node != old).then_some(address))
-                    .collect();
-                let pool = pool_of(&others);
+                let pool = pool_of(&bed.addresses_without(old));
                 let done = AtomicI64::new(round - 1);
                 let stop = AtomicBool::new(false);
                 std::thread::scope(|scope| {
@@ -149,20 +126,15 @@ fn a_deposed_leader_gives_no_stale_reads() {
                             }
                         });
                     }
-                    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                        pool.run_until_done(&format!("UPDATE t SET value = {round}"));
-                    }));
+                    let _stop = StopOnDrop(&stop);
+                    pool.run_until_done(&format!("UPDATE t SET value = {round}"));
                     done.store(round, Ordering::SeqCst);
                     // A few more reads of the old leader's clients after that.
                     std::thread::sleep(Duration::from_millis(300));
-                    stop.store(true, Ordering::SeqCst);
-                    result.expect("the majority takes a write");
                 });
                 bed.heal();
-                assert_eq!(
-                    ask(&pool_of(&bed.addresses()), "SELECT value FROM t"),
-                    round
-                );
+                let value = ask(&pool_of(&bed.addresses()), "SELECT value FROM t");
+                assert_eq!(value, round);
             }
         });
     }
@@ -199,12 +171,7 @@ fn a_snapshot_takes_a_failed_membership_change_back() {
         let result = alone.add(fourth.id(), fourth.address(), Role::Spare);
         assert!(result.is_err(), "no other node has agreed");
 
-        let others: Vec<String> = bed.addresses()[..3]
-            .iter()
-            .filter(|address| *address != bed.servers[old].address())
-            .cloned()
-            .collect();
-        let pool = pool_of(&others);
+        let pool = pool_of(&bed.addresses_without(old)[..2]);
         for id in 0..200 {
             pool.run_until_done(&format!(
                 "INSERT OR REPLACE INTO t VALUES ({id}, randomblob(3000))"
@@ -219,7 +186,7 @@ fn a_snapshot_takes_a_failed_membership_change_back() {
         bed.servers.truncate(3);
         bed.check_equal(DATABASE).expect("it catches up");
         // The state on its disk is the same.
-        bed.servers[old].kill().expect("it can be killed");
+        bed.kill(old);
         bed.start_again(old);
         bed.check_equal(DATABASE).expect("it catches up");
         wait_for_members(&bed, &[1, 2, 3]);
@@ -234,7 +201,7 @@ fn nodes_are_added_and_removed_while_another_is_down() {
     in_networks(|| {
         let (mut bed, pool) = bed_with_table(3, 1);
         let dead = (leader(&bed) + 1) % 3;
-        bed.servers[dead].kill().expect("it can be killed");
+        bed.kill(dead);
         let fourth = bed.start_another();
         bed.add(fourth);
         pool.run("INSERT INTO t VALUES (1)");
@@ -246,9 +213,7 @@ fn nodes_are_added_and_removed_while_another_is_down() {
         wait_for_members(&bed, &left);
         // The new one counts: without one of the old ones it is needed.
         let old = (0..3).find(|&node| node != dead && node != leader(&bed));
-        bed.servers[old.expect("one is left")]
-            .kill()
-            .expect("it can be killed");
+        bed.kill(old.expect("one is left"));
         pool.run_until_done("INSERT OR REPLACE INTO t VALUES (3)");
         assert_eq!(ask(&pool, "SELECT count(*) FROM t"), 3);
     });
@@ -261,7 +226,7 @@ fn a_member_removed_while_it_was_off_harms_no_cluster() {
     in_networks(|| {
         let (mut bed, pool) = bed_with_table(3, 0);
         let old = leader(&bed);
-        bed.servers[old].kill().expect("it can be killed");
+        bed.kill(old);
         pool.run_until_done("INSERT OR REPLACE INTO t VALUES (1)");
         let id = bed.servers[old].id();
         retry(PATIENCE, || bed.cluster().remove(id));
@@ -297,10 +262,10 @@ fn a_cluster_that_shrinks_to_one_goes_on_alone() {
         for node in (0..3).filter(|&node| node != last) {
             let id = bed.servers[node].id();
             bed.cluster().remove(id).expect("it is removed");
-            bed.servers[node].kill().expect("it can be killed");
+            bed.kill(node);
             pool.run_with("INSERT INTO t VALUES (?)", (id as i64,));
         }
-        bed.servers[last].kill().expect("it can be killed");
+        bed.kill(last);
         bed.start_again(last);
         pool.run_until_done("INSERT OR REPLACE INTO t VALUES (100)");
         assert_eq!(ask(&pool, "SELECT count(*) FROM t"), 3);
@@ -315,9 +280,7 @@ fn two_of_three_nodes_find_a_leader_after_all_went_down() {
         let (mut bed, pool) = bed_with_table(3, 0);
         for id in 1..=3 {
             let old = leader(&bed);
-            for server in &mut bed.servers {
-                server.kill().expect("it can be killed");
-            }
+            kill_all(&mut bed.servers);
             for node in (0..3).filter(|&node| node != old) {
                 bed.start_again(node);
             }
@@ -337,9 +300,9 @@ fn a_node_that_comes_back_with_an_older_term_helps_to_elect() {
         let (mut bed, pool) = bed_with_table(4, 0);
         let first = leader(&bed);
         let follower = (first + 1) % 4;
-        bed.servers[follower].kill().expect("it can be killed");
+        bed.kill(follower);
         pool.run("INSERT INTO t VALUES (1)");
-        bed.servers[first].kill().expect("it can be killed");
+        bed.kill(first);
         // Several election timeouts, in which two of four cannot elect a leader.
         std::thread::sleep(Duration::from_secs(2));
         assert_eq!(bed.leader(Duration::ZERO), None);
@@ -361,24 +324,17 @@ fn transfers_under_writers_keep_every_acknowledged_row() {
         pool.run_until_done(
             "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY AUTOINCREMENT, token INTEGER)",
         );
-        let stop = AtomicBool::new(false);
-        let next = AtomicI64::new(1);
-        let told: Mutex<Vec<(i64, i64)>> = Mutex::new(Vec::new());
-        let mut moved = 0;
-        std::thread::scope(|scope| {
-            for _ in 0..4 {
-                let (pool, stop, next, told) = (pool_of(&bed.addresses()), &stop, &next, &told);
-                scope.spawn(move || {
-                    while !stop.load(Ordering::SeqCst) {
-                        let token = next.fetch_add(1, Ordering::SeqCst);
-                        if let Ok(done) = pool.execute("INSERT INTO t (token) VALUES (?)", (token,))
-                        {
-                            let mut told = told.lock().expect("no writer panics");
-                            told.push((done.last_insert_id, token));
-                        }
-                    }
-                });
+        let next = &AtomicI64::new(1);
+        let writers = [(); 4].map(|()| {
+            let pool = pool_of(&bed.addresses());
+            move || {
+                let token = next.fetch_add(1, Ordering::SeqCst);
+                let done = pool.execute("INSERT INTO t (token) VALUES (?)", (token,));
+                Some((done.ok()?.last_insert_id, token))
             }
+        });
+        let mut moved = 0;
+        let told = repeat_during(writers, || {
             for _ in 0..20 {
                 let Some(now) = bed.leader(PATIENCE) else {
                     break;
@@ -393,35 +349,22 @@ fn transfers_under_writers_keep_every_acknowledged_row() {
                     let mut voters = members.iter().filter(|m| m.role == Role::Voter);
                     voters.any(|m| m.id == third)
                 };
-                retry(PATIENCE, || {
-                    let promoted = cluster.assign(third, Role::Voter);
-                    promoted.or_else(|error| {
-                        if cluster.members().is_ok_and(is_voter) {
-                            Ok(())
-                        } else {
-                            Err(error)
-                        }
-                    })
+                retry(PATIENCE, || match cluster.assign(third, Role::Voter) {
+                    Err(_) if cluster.members().is_ok_and(is_voter) => Ok(()),
+                    promoted => promoted,
                 });
                 if cluster.transfer(Some(to.id())).is_ok() {
                     moved += 1;
                 }
             }
-            stop.store(true, Ordering::SeqCst);
         });
         assert!(moved >= 15, "only {moved} of 20 transfers were done");
         let members = bed.cluster().members().expect("there is a leader");
         assert!(members.iter().all(|member| member.role == Role::Voter));
         // One that repeats requests: this connection is to a node that has led at some time.
-        let patient = Config::new()
-            .connect(MemStore::new(bed.addresses()), DATABASE)
-            .expect("there is a leader");
-        let rows: Vec<(i64, i64)> = patient
-            .query("SELECT id, token FROM t ORDER BY id", (), |row| {
-                Ok((row.get(0)?, row.get(1)?))
-            })
-            .expect("there is a leader");
-        let told = told.into_inner().expect("no writer panics");
+        let patient = kit::pool(&bed.servers, DATABASE);
+        let rows: Vec<(i64, i64)> = patient.rows("SELECT id, token FROM t ORDER BY id");
+        let told: Vec<(i64, i64)> = told.into_iter().flatten().collect();
         assert!(!told.is_empty());
         for pair in told {
             assert!(rows.binary_search(&pair).is_ok(), "{pair:?} is not there");
@@ -438,31 +381,18 @@ fn a_node_that_was_cut_off_for_a_while_serves_as_before() {
         let (bed, pool) = bed_with_table(3, 0);
         let node = (leader(&bed) + 1) % 3;
         bed.cut_from_nodes(node, false, true);
-        bed.wire.set(0, node + 1, cut());
+        bed.wire.set(0, node + 1, faults::CUT);
         for id in 0..100 {
             pool.run_until_done(&format!("INSERT OR REPLACE INTO t VALUES ({id})"));
         }
         bed.heal();
         bed.check_equal(DATABASE).expect("it catches up");
-        kit::wait_for(PATIENCE, "it leads", || {
-            let leads = leader(&bed) == node;
-            if !leads {
-                let _ = bed.cluster().transfer(Some(bed.servers[node].id()));
-            }
-            leads
-        });
+        bed.lead(node);
         for id in 100..200 {
             pool.run_until_done(&format!("INSERT OR REPLACE INTO t VALUES ({id})"));
         }
         assert_eq!(ask(&pool, "SELECT count(*) FROM t"), 200);
     });
-}
-
-fn cut() -> faults::wire::Rule {
-    faults::wire::Rule {
-        cut: true,
-        ..faults::wire::Rule::default()
-    }
 }
 
 /// Keeps the table correct: each test in it has to exist.

@@ -1,29 +1,29 @@
 //! Reports about writers, readers and large values.
 
-use compat_tests::faults;
-use compat_tests::kit::{PATIENCE, Sql, start};
-use compat_tests::needs;
-use compat_tests::servers::{Kind, Options, Server};
-use dq_client::{MemStore, Outcome, TxMode};
+use compat_tests::kit::{PATIENCE, Sql, pool_with, single};
+use compat_tests::servers::Kind;
+use compat_tests::{faults, needs};
+use dq_client::{Config, Outcome, TxMode};
 
 use crate::{DATABASE, ask, pool_of};
+
+/// Returns the settings of a client that waits long, and repeats nothing.
+fn patient() -> Config {
+    faults::impatient().request_timeout(Some(PATIENCE))
+}
 
 /// canonical/dqlite#321: many writers at once, and some never got their turn: "context deadline
 /// exceeded", "database is locked".
 #[test]
 fn each_of_many_concurrent_writers_gets_its_turn() {
     needs!(Kind::Ours);
-    let server = Server::start_single(Kind::Ours).expect("starts");
+    let server = single(&[]);
     let addresses = [server.address().to_owned()];
     let setup = pool_of(&addresses);
     setup.run("CREATE TABLE t (writer INTEGER, n INTEGER)");
     std::thread::scope(|scope| {
         for writer in 0..100 {
-            let pool = faults::impatient()
-                .pool_size(1)
-                .request_timeout(Some(PATIENCE))
-                .connect(MemStore::new(&addresses), DATABASE)
-                .expect("the settings are fine");
+            let pool = pool_with(patient().pool_size(1), [&server], DATABASE);
             scope.spawn(move || {
                 for n in 0..20 {
                     pool.run_with("INSERT INTO t VALUES (?, ?)", (writer, n));
@@ -40,8 +40,7 @@ fn each_of_many_concurrent_writers_gets_its_turn() {
 #[test]
 fn a_long_reader_delays_no_writer_and_keeps_its_snapshot() {
     needs!(Kind::Ours);
-    let options = Options::default().with(&["--snapshot-threshold", "50"]);
-    let server = start(Kind::Ours, options);
+    let server = single(&["--snapshot-threshold", "50"]);
     let addresses = [server.address().to_owned()];
     let (writer, reader) = (pool_of(&addresses), pool_of(&addresses));
     writer.run("CREATE TABLE t (id INTEGER PRIMARY KEY, body BLOB)");
@@ -69,7 +68,7 @@ fn a_long_reader_delays_no_writer_and_keeps_its_snapshot() {
 #[test]
 fn an_empty_text_ends_nothing() {
     needs!(Kind::Ours);
-    let mut server = Server::start_single(Kind::Ours).expect("starts");
+    let mut server = single(&[]);
     let pool = pool_of(&[server.address().to_owned()]);
     for text in [
         "",
@@ -97,11 +96,8 @@ fn an_empty_text_ends_nothing() {
 #[test]
 fn values_of_twenty_megabytes_are_stored() {
     needs!(Kind::Ours);
-    let server = Server::start_single(Kind::Ours).expect("starts");
-    let pool = faults::impatient()
-        .request_timeout(Some(PATIENCE))
-        .connect(MemStore::new([server.address()]), DATABASE)
-        .expect("the settings are fine");
+    let server = single(&[]);
+    let pool = pool_with(patient(), [&server], DATABASE);
     pool.run("CREATE TABLE t (body BLOB)");
     pool.run_with("INSERT INTO t VALUES (?)", (vec![7u8; 20 << 20],));
     assert_eq!(ask(&pool, "SELECT length(body) FROM t"), 20 << 20);
@@ -117,7 +113,7 @@ fn values_of_twenty_megabytes_are_stored() {
 #[test]
 fn more_than_255_parameters_all_count() {
     needs!(Kind::Ours);
-    let server = Server::start_single(Kind::Ours).expect("starts");
+    let server = single(&[]);
     let pool = pool_of(&[server.address().to_owned()]);
     pool.run("CREATE TABLE t (id INTEGER PRIMARY KEY)");
     for count in [255usize, 256, 257, 1000, 32766] {
@@ -127,13 +123,8 @@ fn more_than_255_parameters_all_count() {
         pool.run_with(&format!("INSERT INTO t VALUES {marks}"), &values);
         assert_eq!(ask(&pool, "SELECT count(*) FROM t"), count as i64);
         let marks = vec!["?"; count].join(", ");
-        let found = pool
-            .query(
-                &format!("SELECT id FROM t WHERE id IN ({marks})"),
-                &values,
-                |row| row.get::<i64>(0),
-            )
-            .expect("read");
-        assert_eq!(found.len(), count);
+        let sql = format!("SELECT id FROM t WHERE id IN ({marks})");
+        let found = pool.query(&sql, &values, |row| row.get::<i64>(0));
+        assert_eq!(found.expect("read").len(), count);
     }
 }

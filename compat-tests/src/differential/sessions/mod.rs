@@ -82,23 +82,18 @@ impl Add for Counts {
 /// # Errors
 /// The first difference, with the steps that lead to it; or the server does not answer.
 pub fn compare(address: &str, seed: u64) -> Result<Counts, String> {
-    let mut runs = 0;
-    let mut run = |program: &Program| {
-        runs += 1;
-        compare_once(address, &format!("session-{seed}-{runs}"), program)
-    };
     let Program { connections, steps } = Program::new(seed);
-    match run(&Program {
-        connections,
-        steps: steps.clone(),
-    })? {
+    let mut runs = 0;
+    let mut run = |steps: &[Step]| {
+        runs += 1;
+        let steps = steps.to_vec();
+        let program = Program { connections, steps };
+        compare_once(address, &format!("session-{seed}-{runs}"), &program)
+    };
+    match run(&steps)? {
         Ok(counts) => Ok(counts),
         Err(how) => {
-            let shows = |fewer: &[Step]| {
-                let steps = fewer.to_vec();
-                Ok::<_, String>(run(&Program { connections, steps })?.err())
-            };
-            let (left, how) = shrink(steps, how, shows)?;
+            let (left, how) = shrink(steps, how, |fewer| run(fewer).map(Result::err))?;
             let left: Vec<_> = left.iter().map(Step::to_string).collect();
             Err(format!("seed {seed}:\n{}\n{how}", left.join("\n")))
         }
