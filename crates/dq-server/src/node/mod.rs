@@ -147,7 +147,6 @@ impl Node {
         self.now = now;
         self.raft.driver.start(now);
         self.drive();
-        self.raft.watch_leader(self.now, self.settings.id);
     }
 
     /// Advances the node by one input at time `now`, in milliseconds, which never goes back.
@@ -239,9 +238,7 @@ impl Node {
         }
         self.raft.store_lease(self.now, &mut self.out);
         self.raft.members.cluster.report(&mut self.out);
-        self.raft.watch_leader(self.now, self.settings.id);
         self.watch_members();
-        self.ask_for_vote();
     }
 
     /// Ends what takes too much memory, and lets those go on that have waited for it.

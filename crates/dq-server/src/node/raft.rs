@@ -144,6 +144,8 @@ impl Node {
         self.snapshot_if_due();
         self.note_vote();
         self.count_leader();
+        self.raft.watch_leader(self.now, self.settings.id);
+        self.ask_for_vote();
     }
 
     fn effect(&mut self, effect: Effect) {

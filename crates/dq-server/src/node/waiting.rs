@@ -85,7 +85,7 @@ impl Waiting {
 }
 
 impl Raft {
-    /// Notes whether there is a leader; called at the end of each turn.
+    /// Notes whether there is a leader; called after raft's effects.
     pub(super) fn watch_leader(&mut self, now: u64, id: u64) {
         let leader = self.driver.leader_id();
         // A removed node gets no more messages from its leader, and does not stand for election.
