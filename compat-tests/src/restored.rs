@@ -2,10 +2,13 @@
 //! have to be the same in SQLite's own dump.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
+
+use dq_wire::disk::checksum::checksum;
 
 use crate::kit;
 use crate::program::{Run, dq_server};
@@ -135,12 +138,20 @@ pub fn check_directory(data: &Path) {
     let dir = tempfile::tempdir().expect("a directory");
     let all = dir.path().join("all");
     let (succeeds, text) = dq_server(["backup", "--dir"]).args([data, &all]).outcome();
-    if succeeds {
-        check_both_ways(&all);
-    } else {
+    if !succeeds {
         assert!(is_excused(data, &all, &text), "backup --dir: {text}");
+    } else if is_new(&all) {
+        check_both_ways(&all);
     }
     CHECKS.set(false);
+}
+
+/// Returns whether this process sees a backup with these files for the first time: members of a cluster have the same.
+fn is_new(backup: &Path) -> bool {
+    static SEEN: Mutex<BTreeSet<Vec<(PathBuf, u32)>>> = Mutex::new(BTreeSet::new());
+    let summed = |(name, file)| (name, checksum(&fs::read(file).expect("it is there")));
+    let sums = files(backup).into_iter().map(summed).collect();
+    SEEN.lock().expect("no holder panics").insert(sums)
 }
 
 /// Returns whether the directory is the cause of a failed backup: some tests leave it empty, incomplete or damaged.
