@@ -75,7 +75,7 @@ impl Namespace {
     /// If `act` does, or the kernel refuses.
     pub fn within<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
         on_own_thread(|| {
-            self.enter().expect("a namespace of ours can be entered");
+            self.enter().expect("the namespace can be entered");
             act()
         })
     }
