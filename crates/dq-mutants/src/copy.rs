@@ -37,6 +37,8 @@ pub fn build(scratch: &Path) -> Result<PathBuf, String> {
     // The whole workspace decides the features of dependencies, so that other builds of it share them.
     cargo.args(["test", "--workspace", "--test", "mutants", "--no-run"]);
     cargo.args(["--locked", "--message-format=json-render-diagnostics"]);
+    // The cases spend too little time in the fuzzers' crate to pay for its optimisation.
+    cargo.arg("--config=profile.dev.package.dq-fuzz.opt-level=0");
     if !cfg!(debug_assertions) {
         cargo.arg("--release");
     }

@@ -64,6 +64,13 @@ fn busy(plan: &mut Plan) {
     plan.overlaps = 0;
 }
 
+/// Leaves time for the steps of an operator. Busy clients would add nothing but work in so long a run.
+fn slow_operators(plan: &mut Plan) {
+    plan.fault_interval = 30_000 * MS;
+    plan.chaos = 60_000 * MS;
+    plan.think = 100 * MS;
+}
+
 /// Takes a snapshot after so many entries, and keeps so many before it.
 fn snapshots(plan: &mut Plan, threshold: u64, trailing: u64) {
     plan.snapshot_threshold = threshold;
@@ -415,13 +422,11 @@ found! {
         plan.faults = vec![Fault::SameAddress];
     };
     members_that_return_after_a_recovery: LeftOutStay within 10, |plan| {
-        plan.fault_interval = 30_000 * MS;
-        plan.chaos = 60_000 * MS;
+        slow_operators(plan);
         plan.faults = vec![Fault::LeftOut];
     };
     a_second_cluster_that_goes_on: AloneGoesOn within 10, |plan| {
-        plan.fault_interval = 30_000 * MS;
-        plan.chaos = 60_000 * MS;
+        slow_operators(plan);
         plan.faults = vec![Fault::FirstAlone];
     };
     an_entry_forgotten_before_it_is_applied: EvictAboveApplied within 20, |plan| {
