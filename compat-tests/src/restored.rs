@@ -20,15 +20,6 @@ const SETTINGS: &str = "SELECT * FROM pragma_user_version, pragma_application_id
 /// Header values that only a copy of the pages keeps.
 const EXACT: &str = "SELECT * FROM pragma_encoding, pragma_auto_vacuum";
 
-/// How a backup is restored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
-    /// As it is by default.
-    Whole,
-    /// With SQL, as for a cluster whose leader runs C dqlite.
-    InParts,
-}
-
 /// Backs up all databases of a running server, which has to succeed.
 #[track_caller]
 pub fn back_up(server: &Server, to: &Path) {
@@ -54,77 +45,99 @@ pub fn files(folder: &Path) -> BTreeMap<PathBuf, PathBuf> {
     found
 }
 
-/// Returns the lines of SQLite's dump of a file, after its settings.
-///
-/// # Panics
-/// If `sqlite3` fails.
-#[track_caller]
-fn dump(file: &Path, way: Way) -> Vec<String> {
-    let exact = if way == Way::Whole { EXACT } else { "" };
-    // SQLite opens no path of more than 512 bytes.
-    let dir = tempfile::tempdir().expect("a directory");
-    let copy = dir.path().join("copy");
-    fs::copy(file, &copy).expect("copied");
-    let commands = [SETTINGS, exact, ".dump --preserve-rowids"];
-    let text = Command::new("sqlite3").arg(copy).args(commands).succeeds();
-    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    if way == Way::InParts {
-        // There is one table for each kind of statistics that the SQLite which wrote the file supports.
-        lines.retain(|line| line != "ANALYZE sqlite_schema;");
-    }
-    // VACUUM moves virtual tables behind others, and leaves out an empty list of the highest row ids.
-    lines.retain(|line| line != "DELETE FROM sqlite_sequence;");
-    lines.sort();
-    lines
+/// SQLite's dump of a file.
+struct Dump {
+    /// The row of [`EXACT`].
+    exact: String,
+    /// The settings and the statements, sorted.
+    lines: Vec<String>,
 }
 
-/// Checks that all databases of a backup can be restored into a cluster.
-///
-/// # Panics
-/// If a command fails, or a database is different then.
-#[track_caller]
-pub fn check(backup: &Path, target: &Server, way: Way) {
-    let mut restore = dq_server(["restore", "--replace", "--server", target.address()]);
-    let in_parts = (way == Way::InParts).then_some("--in-parts");
-    restore.args(in_parts).arg(backup).succeeds();
-    let dir = tempfile::tempdir().expect("a directory");
-    let again = dir.path().join("again");
-    back_up(target, &again);
-    let restored = files(&again);
-    for (name, file) in files(backup) {
-        // SQLite has left these beside a file with a WAL.
-        let text = name.to_string_lossy();
-        let is_companion = text.ends_with("-shm") || text.ends_with("-wal");
-        if is_companion && !restored.contains_key(&name) {
-            continue;
-        }
-        let copy = restored.get(&name);
-        let copy = copy.unwrap_or_else(|| panic!("{name:?} is missing: {restored:?}"));
-        let (before, after) = (dump(&file, way), dump(copy, way));
-        let pairs = before.iter().zip(&after);
+impl Dump {
+    /// Runs `sqlite3`, which has to succeed.
+    #[track_caller]
+    fn of(file: &Path) -> Dump {
+        // SQLite opens no path of more than 512 bytes.
+        let dir = tempfile::tempdir().expect("a directory");
+        let copy = dir.path().join("copy");
+        fs::copy(file, &copy).expect("copied");
+        let commands = [EXACT, SETTINGS, ".dump --preserve-rowids"];
+        let text = Command::new("sqlite3").arg(copy).args(commands).succeeds();
+        let mut lines = text.lines().map(str::to_owned);
+        let exact = lines.next().expect("a row");
+        // VACUUM moves virtual tables behind others, and leaves out an empty list of the highest row ids.
+        let lines = lines.filter(|line| line != "DELETE FROM sqlite_sequence;");
+        let mut lines: Vec<String> = lines.collect();
+        lines.sort();
+        Dump { exact, lines }
+    }
+
+    /// Leaves out the line that stands once for each kind of statistics that the file's writer supports.
+    fn without_statistics(mut self) -> Dump {
+        self.lines.retain(|line| line != "ANALYZE sqlite_schema;");
+        self
+    }
+
+    #[track_caller]
+    fn assert_same_lines(&self, copy: &Dump, what: &str) {
+        let (before, after) = (&self.lines, &copy.lines);
+        let pairs = before.iter().zip(after);
         let same = pairs.take_while(|(before, after)| before == after).count();
         assert!(
             before == after,
-            "{name:?}, restored {way:?}, differs in line {same}: {:?} was {:?}",
+            "{what} differs in line {same}: {:?} was {:?}",
             after.get(same),
             before.get(same)
         );
     }
 }
 
-/// As [`check`], in both ways, into a new cluster.
+/// Restores a backup into a cluster, backs that up into the folder `to`, and returns its files.
+#[track_caller]
+fn copy(backup: &Path, target: &Server, options: &[&str], to: &Path) -> BTreeMap<PathBuf, PathBuf> {
+    let mut restore = dq_server(["restore", "--replace", "--server", target.address()]);
+    restore.args(options).arg(backup).succeeds();
+    back_up(target, to);
+    files(to)
+}
+
+/// Checks that all databases of a backup can be restored into a new cluster: whole, and with SQL, as for a leader that
+/// runs C dqlite.
+///
+/// # Panics
+/// If a command fails, or a database is different then.
 #[track_caller]
 pub fn check_both_ways(backup: &Path) {
     let target = kit::single(&[]);
-    for way in [Way::Whole, Way::InParts] {
-        check(backup, &target, way);
+    let dir = tempfile::tempdir().expect("a directory");
+    let whole = copy(backup, &target, &[], &dir.path().join("whole"));
+    let in_parts = copy(backup, &target, &["--in-parts"], &dir.path().join("parts"));
+    for (name, file) in files(backup) {
+        // SQLite has left these beside a file with a WAL.
+        let text = name.to_string_lossy();
+        let is_companion = text.ends_with("-shm") || text.ends_with("-wal");
+        let (copy, made) = match (whole.get(&name), in_parts.get(&name)) {
+            (Some(copy), Some(made)) => (copy, made),
+            (None, None) if is_companion => continue,
+            _ => panic!("{name:?} is missing: {whole:?}, {in_parts:?}"),
+        };
+        let before = Dump::of(&file);
+        // The same bytes have the same dump.
+        if fs::read(&file).expect("it is there") != fs::read(copy).expect("it is there") {
+            let after = Dump::of(copy);
+            assert_eq!(after.exact, before.exact, "{name:?}, restored whole,");
+            before.assert_same_lines(&after, &format!("{name:?}, restored whole,"));
+        }
+        let after = Dump::of(made).without_statistics();
+        let what = format!("{name:?}, restored in parts,");
+        before.without_statistics().assert_same_lines(&after, &what);
     }
 }
 
 /// Checks that the databases in a directory can be restored after a backup, if `DQ_CHECK_BACKUPS` is set.
 ///
 /// # Panics
-/// As [`check`], or if the backup of a sound directory fails.
+/// As [`check_both_ways`], or if the backup of a sound directory fails.
 #[track_caller]
 pub fn check_directory(data: &Path) {
     thread_local! {
@@ -172,7 +185,7 @@ fn is_excused(data: &Path, backup: &Path, message: &str) -> bool {
 /// Backs up all databases of a running server, and checks that they can be restored.
 ///
 /// # Panics
-/// As [`check`].
+/// As [`check_both_ways`].
 #[track_caller]
 pub fn check_all(server: &Server) {
     let databases = kit::cluster([server]).databases();

@@ -440,8 +440,8 @@ fn contents<'a>(
     databases
         .filter(|(_, version)| version.page_count() > 1)
         .map(|(name, version)| {
-            let pages = version.pages().flat_map(|page| page.as_ref());
-            (name.clone(), pages.copied().collect())
+            let pages: Vec<&[u8]> = version.pages().map(|page| page.as_ref()).collect();
+            (name.clone(), pages.concat())
         })
         .collect()
 }
