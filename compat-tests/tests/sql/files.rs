@@ -264,3 +264,43 @@ fn sql_files_are_read_however_they_were_saved() {
     assert_eq!((code, printed.as_str()), (1, ""));
     assert_contains!(said, "a.sql:1: byte 0xF6", "--encoding windows-1252");
 }
+
+#[test]
+fn an_import_that_fails_leaves_the_transaction_as_it_was_or_says_that_it_is_lost() {
+    let server = or_return!(kit::node(Kind::Ours));
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::write(dir.path().join("f"), "1\n2\n").expect("written");
+    // Returns the messages of a script, and the rows of `mark` that it has committed.
+    let play = |database: &str, column: &str, script: &str| {
+        let script = format!(
+            "PRAGMA foreign_keys = ON;\nCREATE TABLE mark (m PRIMARY KEY);\nCREATE TABLE t (a INTEGER {column});\n{script}"
+        );
+        let (code, _, said) = run(shell(&server, database).current_dir(&dir), &script);
+        assert_eq!(code, 1, "{said}");
+        let rows = "SELECT m FROM mark UNION ALL SELECT a FROM t;";
+        (said, run(&mut shell(&server, database), rows).1)
+    };
+    let import =
+        "INSERT INTO mark VALUES ('before');\n.import f t\nINSERT INTO mark VALUES ('then');\n";
+
+    let (said, rows) = play(
+        "commit",
+        "REFERENCES mark DEFERRABLE INITIALLY DEFERRED",
+        import,
+    );
+    assert_eq!(
+        said,
+        "stdin:5: FOREIGN KEY constraint failed (code 787); nothing was imported\n"
+    );
+    assert_eq!(rows, "before\nthen\n");
+
+    let within = format!("BEGIN;\n{import}RELEASE \".import\";\nCOMMIT;\n");
+    let (said, rows) = play("row", "CHECK (a < 2)", &within);
+    assert_contains!(said, "nothing was imported\nstdin:8: no such savepoint");
+    assert_eq!(rows, "before\nthen\n");
+
+    let within = format!("INSERT INTO t VALUES (2);\nBEGIN;\n{import}COMMIT;\n");
+    let (said, rows) = play("all", "UNIQUE ON CONFLICT ROLLBACK", &within);
+    assert_contains!(said, "nothing was imported; the transaction is lost");
+    assert_eq!(rows, "2\n");
+}

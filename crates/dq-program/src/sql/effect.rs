@@ -1,12 +1,14 @@
 //! What the words of a statement tell about its rows, and about its transaction.
 
+use dq_wire::sql::{Lexeme, lexemes};
+
 use super::splitter::words;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Transaction {
     None,
-    /// Open, with the savepoint that began it, if one did.
-    Open(Option<String>),
+    /// Open, with its savepoints if one of them began it: the release of that one commits.
+    Open(Vec<String>),
     Lost,
 }
 
@@ -19,6 +21,7 @@ pub(super) enum Effect {
     RollsBack,
     Savepoint(String),
     Release(String),
+    RollsBackTo(String),
 }
 
 /// The effect of a statement, as far as its words tell. SQLite decides whether there are columns.
@@ -57,68 +60,130 @@ impl Effect {
     pub(super) fn of(sql: &str) -> Effect {
         let mut words = words(sql).map(str::to_ascii_uppercase);
         let first = words.next().unwrap_or_default();
-        // Names of savepoints may be quoted, and are compared without regard to case.
-        let name = || {
-            let text = sql.trim_end_matches(|c: char| c == ';' || c.is_whitespace());
-            let name = text.rsplit(char::is_whitespace).next().unwrap_or_default();
-            name.trim_matches(['"', '\'', '`', '[', ']'])
-                .to_ascii_lowercase()
-        };
         match first.as_str() {
             "BEGIN" => Effect::Begins,
             "COMMIT" | "END" => Effect::Commits,
             "ROLLBACK" if words.all(|word| word != "TO") => Effect::RollsBack,
-            "SAVEPOINT" => Effect::Savepoint(name()),
-            "RELEASE" => Effect::Release(name()),
+            "ROLLBACK" => Effect::RollsBackTo(last_name(sql)),
+            "SAVEPOINT" => Effect::Savepoint(last_name(sql)),
+            "RELEASE" => Effect::Release(last_name(sql)),
             _ => Effect::None,
         }
     }
 
     /// Returns the transaction after the statement has succeeded.
     pub(super) fn on(self, before: Transaction) -> Transaction {
-        match (self, before) {
-            (Effect::Begins, _) => Transaction::Open(None),
-            (Effect::Commits | Effect::RollsBack, _) => Transaction::None,
-            (Effect::Savepoint(name), Transaction::None) => Transaction::Open(Some(name)),
-            (Effect::Release(name), Transaction::Open(Some(first))) if name == first => {
-                Transaction::None
+        let mut names = match (&self, before) {
+            (Effect::Begins, _) => return Transaction::Open(Vec::new()),
+            (Effect::Commits | Effect::RollsBack, _) => return Transaction::None,
+            (Effect::Savepoint(_), Transaction::None) => Vec::new(),
+            (_, Transaction::Open(names)) if !names.is_empty() => names,
+            (_, before) => return before,
+        };
+        // A name may be used again, and then means the newest savepoint.
+        let newest = |name: &String| names.iter().rposition(|other| other == name);
+        match self {
+            Effect::Savepoint(name) => names.push(name),
+            Effect::Release(name) => names.truncate(newest(&name).unwrap_or(usize::MAX)),
+            Effect::RollsBackTo(name) => {
+                names.truncate(newest(&name).map_or(usize::MAX, |at| at + 1))
             }
-            (_, before) => before,
+            Effect::None | Effect::Begins | Effect::Commits | Effect::RollsBack => {}
+        }
+        if names.is_empty() {
+            Transaction::None
+        } else {
+            Transaction::Open(names)
         }
     }
 }
 
+/// Returns the name at the end of a statement as SQLite compares it: without quotes, and in lower case.
+fn last_name(sql: &str) -> String {
+    let mut name = String::new();
+    let mut before = Lexeme::Space;
+    for (lexeme, place) in lexemes(sql.as_bytes()) {
+        let text = &sql[place];
+        match lexeme {
+            Lexeme::Word => text.clone_into(&mut name),
+            Lexeme::Quote(end) => {
+                let inner = text[1..].strip_suffix(end).unwrap_or(&text[1..]);
+                let is_doubled = before == lexeme;
+                name = if is_doubled {
+                    name + end + inner
+                } else {
+                    inner.to_owned()
+                };
+            }
+            Lexeme::Space | Lexeme::Comment(_) | Lexeme::Other(_) => {}
+        }
+        before = lexeme;
+    }
+    name.to_ascii_lowercase()
+}
+
 #[cfg(test)]
 mod tests {
+    use dq_vfs::{Access, Db, Version, Vfs, Write};
+
     use super::*;
 
-    /// Returns whether a transaction is open after these statements.
-    fn is_open(statements: &[&str]) -> bool {
+    const STATEMENTS: [&str; 14] = [
+        "/* a */ begin immediate;",
+        "COMMIT;",
+        "ROLLBACK TRANSACTION",
+        "SAVEPOINT \"A\";",
+        "SAVEPOINT [b a]",
+        "SAVEPOINT \"b\"\"a\" /* c */",
+        "RELEASE a -- b\n;",
+        "RELEASE SAVEPOINT'b a'",
+        "RELEASE `b\"a`",
+        "ROLLBACK TO a",
+        "ROLLBACK TRANSACTION TO SAVEPOINT \"B A\"",
+        "END",
+        "SELECT 'begin'",
+        "CREATE TEMP TRIGGER IF NOT EXISTS t AFTER INSERT ON u BEGIN SELECT 1; END;",
+    ];
+
+    fn succeeds(db: &mut Db, sql: &str) -> bool {
+        let prepared = db.prepare(sql.as_bytes()).expect(sql);
+        prepared.stmt.expect("a statement").step().is_ok()
+    }
+
+    /// Tries all ways to go on behind these statements with `more` that succeed, and returns their number.
+    fn compare(db: &mut Db, before: &mut Vec<&'static str>, more: usize) -> usize {
+        succeeds(db, "ROLLBACK");
+        if !before.iter().all(|sql| succeeds(db, sql)) {
+            return 0;
+        }
         let after = |before, sql: &&str| Effect::of(sql).on(before);
-        statements.iter().fold(Transaction::None, after) != Transaction::None
+        let transaction = before.iter().fold(Transaction::None, after);
+        assert_eq!(
+            transaction == Transaction::None,
+            db.autocommit(),
+            "{before:?}"
+        );
+        let mut count = 1;
+        let is_over = !before.is_empty() && db.autocommit();
+        for sql in STATEMENTS.iter().filter(|_| more > 0 && !is_over) {
+            before.push(sql);
+            count += compare(db, before, more - 1);
+            before.pop();
+        }
+        count
     }
 
     #[test]
-    fn transactions_are_followed_through_their_statements() {
-        for statements in [
-            &["/* a */ begin immediate;"][..],
-            &["BEGIN", "SAVEPOINT a", "ROLLBACK TO a", "RELEASE a"],
-        ] {
-            assert!(is_open(statements), "{statements:?}");
-        }
-        for statements in [
-            &["BEGIN", "SAVEPOINT a", "COMMIT;"][..],
-            &["BEGIN", "ROLLBACK TRANSACTION"],
-            &[
-                "SAVEPOINT \"A\";",
-                "SAVEPOINT b",
-                "RELEASE b",
-                "RELEASE a ;",
-            ],
-            &["CREATE TRIGGER t AFTER INSERT ON u BEGIN SELECT 1; END;"],
-        ] {
-            assert!(!is_open(statements), "{statements:?}");
-        }
+    fn a_transaction_is_open_when_it_is_for_sqlite() {
+        let vfs = Vfs::register().expect("SQLite starts");
+        let pin = Version::empty(1);
+        let mut db = Db::open(&vfs, b"d", pin.clone()).expect("it opens");
+        db.grant(Access {
+            pin,
+            write: Write::Slot { head: 1 },
+        });
+        assert!(succeeds(&mut db, "CREATE TEMP TABLE u (a)"));
+        assert!(compare(&mut db, &mut Vec::new(), 5) > 10_000);
     }
 
     #[test]

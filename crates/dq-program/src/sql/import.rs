@@ -89,27 +89,34 @@ impl<W: Write> Shell<'_, W> {
         let text = source::text(opened, import.encoding.or(self.encoding));
         let mut rows = Reader::new(text, import.format, ROW_BYTES_MAX);
         // If this fails, an open transaction of the user stays as it was.
-        let [begin, undo, end] = if self.link.is_in_transaction() {
-            [
-                "SAVEPOINT \".import\"",
-                "ROLLBACK TO \".import\"",
-                "RELEASE \".import\"",
-            ]
+        let within = self.link.is_in_transaction();
+        let [begin, end] = if within {
+            ["SAVEPOINT \".import\"", "RELEASE \".import\""]
         } else {
-            ["BEGIN IMMEDIATE", "ROLLBACK", "COMMIT"]
+            ["BEGIN IMMEDIATE", "COMMIT"]
         };
         self.link.run(begin, |_| Ok(()))?;
-        if let Err(refusal) = self.load(&mut rows, (schema, table), import) {
-            // If this fails, the session has ended, and the transaction with it.
-            let _ = self.link.run(undo, |_| Ok(()));
-            return Err(wrong(match refusal {
-                Refusal::Problem(problem) => format!("{problem}; nothing was imported"),
-                Refusal::Decide(problem, advice) => {
-                    format!("{problem}; nothing was imported: {advice}")
-                }
-            }));
+        let refusal = match self.load(&mut rows, (schema, table), import) {
+            Ok(()) => match self.link.run(end, |_| Ok(())) {
+                // A deferred foreign key refuses the commit, and leaves the transaction open.
+                Err(problem) if self.link.has_open_transaction() => problem.into(),
+                ended => return ended,
+            },
+            Err(refusal) => refusal,
+        };
+        let mut text = match refusal {
+            Refusal::Problem(problem) => format!("{problem}; nothing was imported"),
+            Refusal::Decide(problem, advice) => {
+                format!("{problem}; nothing was imported: {advice}")
+            }
+        };
+        if !within {
+            // If this fails, the transaction has ended already.
+            let _ = self.link.run("ROLLBACK", |_| Ok(()));
+        } else if let Err(lost) = self.link.undo(".import") {
+            text = format!("{text}; {lost}");
         }
-        self.link.run(end, |_| Ok(()))
+        Err(wrong(text))
     }
 
     fn load(

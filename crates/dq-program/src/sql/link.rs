@@ -119,13 +119,23 @@ impl Link {
         let Err(error) = session.execute(&text, ()) else {
             return Ok(true);
         };
-        let undone = session.execute("ROLLBACK TO \".queue\"; RELEASE \".queue\"", ());
-        if undone.is_ok() {
-            return Ok(false);
+        match self.undo(".queue") {
+            Ok(()) => Ok(false),
+            Err(lost) => Err(Problem::Statement(format!("{}; {lost}", explain(&error)))),
         }
-        // SQLite has rolled back the whole transaction, or the session has ended.
+    }
+
+    /// Goes back to a savepoint of the shell's own, and releases it.
+    ///
+    /// # Errors
+    /// The transaction is lost: SQLite has rolled all of it back, or the session has ended.
+    pub(super) fn undo(&mut self, savepoint: &str) -> Result<(), Problem> {
+        let sql = format!("ROLLBACK TO \"{savepoint}\"; RELEASE \"{savepoint}\"");
+        if self.session()?.execute(&sql, ()).is_ok() {
+            return Ok(());
+        }
         self.transaction = Transaction::Lost;
-        Err(Problem::Statement(format!("{}; {LOST}", explain(&error))))
+        Err(Problem::Statement(LOST.to_owned()))
     }
 
     pub(crate) fn is_in_transaction(&self) -> bool {
