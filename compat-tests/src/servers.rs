@@ -14,10 +14,12 @@
 //!   not a timeout.
 //! - Dropping a `Server` kills the process and removes the directory.
 
-use std::ffi::{OsStr, OsString};
+mod probe;
+mod programs;
+
+use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
@@ -30,82 +32,15 @@ use tempfile::TempDir;
 
 pub use crate::ports::free_address;
 use crate::{restored, tls};
+use probe::ask_leader;
+pub use probe::probe_leader;
+pub use programs::{Kind, find_in_path, find_in_path_or_skip, skip};
 
 /// Longest time for a node to listen, to answer, or to stop after SIGTERM.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Pause between two checks of a condition that can only be polled.
 const POLL: Duration = Duration::from_millis(10);
-
-/// The implementation that a server runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// A C library: Debian's `libdqlite.so.0`, or the one that `DQLITE_LIB` names.
-    C,
-    /// dq: the program `dq-server`, found by [`Kind::program`].
-    Ours,
-}
-
-impl Kind {
-    /// Returns the program that runs a node of this kind.
-    ///
-    /// `c-node` is built with this package. `dq-server` is the one that `DQ_SERVER` names, else the one in the build
-    /// directory of the running test: its own profile first, then release, then debug. `None` if there is none.
-    pub fn program(self) -> Option<PathBuf> {
-        match self {
-            Kind::C => built_program("c-node"),
-            Kind::Ours => match std::env::var_os("DQ_SERVER") {
-                Some(path) => Some(PathBuf::from(path)),
-                None => built_program("dq-server"),
-            },
-        }
-    }
-
-    /// Returns whether a test of this kind can run here; if not, reports that on stderr.
-    ///
-    /// # Panics
-    /// If `CI` is set and the program is missing: nothing may be skipped silently there.
-    pub fn available_or_skip(self) -> bool {
-        if self.program().is_some() {
-            return true;
-        }
-        skip(&format!(
-            "no program for servers of kind {self:?}; build dq-server or set DQ_SERVER"
-        ));
-        false
-    }
-}
-
-/// Reports on stderr that a test is skipped, and the reason.
-///
-/// # Panics
-/// If `CI` is set.
-pub fn skip(why: &str) {
-    assert!(
-        std::env::var_os("CI").is_none(),
-        "may not be skipped in CI: {why}"
-    );
-    eprintln!("SKIPPED: {why}");
-}
-
-/// Looks for a binary of this build: `target/<profile>/deps/test-…` or `target/<profile>/tool`.
-fn built_program(name: &str) -> Option<PathBuf> {
-    let exe = std::env::current_exe().ok()?;
-    let dir = exe.parent()?;
-    let profile_dir = if dir.ends_with("deps") {
-        dir.parent()?
-    } else {
-        dir
-    };
-    let target = profile_dir.parent()?;
-    [
-        profile_dir.join(name),
-        target.join("release").join(name),
-        target.join("debug").join(name),
-    ]
-    .into_iter()
-    .find(|path| path.is_file())
-}
 
 /// Settings of a node; `Default` is node 1 with the library's own defaults.
 #[derive(Debug, Clone)]
@@ -532,58 +467,4 @@ impl Drop for Server {
             restored::check_directory(&self.data_dir());
         }
     }
-}
-
-/// Asks the node at `address` for the leader; returns an empty text if it knows none.
-///
-/// Written out by hand on purpose: readiness must not depend on the client under test.
-///
-/// # Errors
-/// The node is not reachable or does not answer with SERVER.
-pub fn probe_leader(address: &str) -> io::Result<String> {
-    let stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(Duration::from_secs(2)))?;
-    ask_leader(stream)
-}
-
-fn ask_leader(mut stream: impl Read + Write) -> io::Result<String> {
-    const VERSION_AND_LEADER: [u8; 24] = [
-        1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
-    ];
-    const SERVER: u8 = 1;
-    stream.write_all(&VERSION_AND_LEADER)?;
-    let mut header = [0; 8];
-    stream.read_exact(&mut header)?;
-    let [w0, w1, w2, w3, kind, ..] = header;
-    let words = u32::from_le_bytes([w0, w1, w2, w3]);
-    if kind != SERVER || !(2..=256).contains(&words) {
-        return Err(io::Error::other(format!(
-            "not a SERVER response: {header:?}"
-        )));
-    }
-    let mut body = vec![0; words as usize * 8];
-    stream.read_exact(&mut body)?;
-    let address = body[8..].split(|&byte| byte == 0).next();
-    Ok(String::from_utf8_lossy(address.unwrap_or_default()).into_owned())
-}
-
-/// Finds the program `name` along PATH.
-pub fn find_in_path(name: impl AsRef<Path>) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    std::env::split_paths(&path)
-        .map(|dir| dir.join(name.as_ref()))
-        .find(|file| file.is_file())
-}
-
-/// Finds the program `name` along PATH, or returns `None` after reporting that a test is skipped.
-///
-/// # Panics
-/// If it is missing and `CI` is set.
-pub fn find_in_path_or_skip(name: impl AsRef<OsStr>) -> Option<PathBuf> {
-    let name = name.as_ref();
-    let found = find_in_path(name);
-    if found.is_none() {
-        skip(&format!("no program {} in PATH", name.to_string_lossy()));
-    }
-    found
 }

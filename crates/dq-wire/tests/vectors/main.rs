@@ -3,16 +3,12 @@
 //! An example is a fenced block with the info string `hex name=...`; `#` begins a comment. Each has
 //! exactly one check here: an example without a test fails, and so does a test without an example.
 
+mod disk;
+
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use dq_wire::codec::DecodeError;
-use dq_wire::disk::fsm_snapshot::{
-    DatabaseHead, DatabaseImage, decode_snapshot, encode_database_head, encode_snapshot_head,
-};
-use dq_wire::disk::metadata::Metadata;
-use dq_wire::disk::segment::{Batches, SEGMENT_HEAD, encode_batch_head};
-use dq_wire::disk::snapshot_meta::SnapshotMetaFile;
 use dq_wire::raft_rpc::{
     AppendEntries, AppendEntriesResult, InstallSnapshot, Message, Preamble, RequestVote,
     RequestVoteResult, TimeoutNow, encode_connect,
@@ -223,7 +219,7 @@ fn entry_header(term: u64, kind: EntryKind, size: u32) -> EntryHeader {
 
 #[test]
 fn every_request_of_the_client_protocol_is_as_documented() {
-    let mut examples = Examples::load(include_str!("../../../proto-spec/client.md"));
+    let mut examples = Examples::load(include_str!("../../../../proto-spec/client.md"));
     examples.0.retain(|name, _| name.starts_with("request-"));
     use ValueRef::{Boolean, Integer, Null, Text};
     let name = b"test.db";
@@ -274,7 +270,7 @@ fn every_request_of_the_client_protocol_is_as_documented() {
 
 #[test]
 fn every_response_of_the_client_protocol_is_as_documented() {
-    let mut examples = Examples::load(include_str!("../../../proto-spec/client.md"));
+    let mut examples = Examples::load(include_str!("../../../../proto-spec/client.md"));
     examples.0.retain(|name, _| name.starts_with("response-"));
     let (code, message) = (10250, b"not leader");
     examples.response("failure", &Response::Failure { code, message });
@@ -346,7 +342,7 @@ fn every_response_of_the_client_protocol_is_as_documented() {
 
 #[test]
 fn the_first_word_parameters_and_rows_are_as_documented() {
-    let mut examples = Examples::load(include_str!("../../../proto-spec/client.md"));
+    let mut examples = Examples::load(include_str!("../../../../proto-spec/client.md"));
     examples
         .0
         .retain(|name, _| !name.starts_with("request-") && !name.starts_with("response-"));
@@ -407,7 +403,7 @@ fn the_first_word_parameters_and_rows_are_as_documented() {
 
 #[test]
 fn every_message_between_nodes_is_as_documented() {
-    let mut examples = Examples::load(include_str!("../../../proto-spec/peer.md"));
+    let mut examples = Examples::load(include_str!("../../../../proto-spec/peer.md"));
 
     let connect = examples.take("connect");
     let mut out = Vec::new();
@@ -500,131 +496,4 @@ fn every_message_between_nodes_is_as_documented() {
     };
     examples.message("timeout-now", 0, &Message::TimeoutNow(timeout));
     examples.finish();
-}
-
-#[test]
-fn every_file_and_entry_is_as_documented() {
-    let mut examples = Examples::load(include_str!("../../../proto-spec/disk.md"));
-    let one = configuration(&[(1, "1", Role::Voter)]);
-
-    let metadata = Metadata {
-        version: 1,
-        term: 1,
-        voted_for: 0,
-    };
-    let encode = |metadata: &Metadata| metadata.encode().to_vec();
-    examples.both_ways("metadata", &metadata, Metadata::decode, encode);
-    let meta = SnapshotMetaFile {
-        configuration_index: 1,
-        configuration: one.clone(),
-    };
-    let (decode, encode) = (SnapshotMetaFile::decode, SnapshotMetaFile::encode);
-    examples.both_ways("snapshot-meta", &meta, decode, encode);
-    let three = configuration(&[
-        (1, "a:1", Role::Voter),
-        (2, "b:2", Role::Standby),
-        (3, "c:30", Role::Spare),
-    ]);
-    let (decode, encode) = (Configuration::decode, encode_configuration);
-    examples.both_ways("configuration", &three, decode, encode);
-    let garbage = examples.take("configuration-garbage");
-    assert_eq!(Configuration::decode(&garbage), Ok(one.clone()));
-
-    segments(&mut examples, &one);
-    snapshots_and_commands(&mut examples);
-    assert_eq!(examples.take("barrier"), BARRIER_PAYLOAD);
-    examples.finish();
-}
-
-fn segments(examples: &mut Examples, one: &Configuration) {
-    let bootstrap = examples.take("segment-bootstrap");
-    let mut batches = Batches::new(&bootstrap).unwrap();
-    let batch = batches.next().unwrap().unwrap();
-    assert_eq!(batches.next(), None);
-    let [entry] = &batch.entries[..] else {
-        panic!("the first segment has one entry");
-    };
-    assert_eq!(entry.header, entry_header(1, EntryKind::Change, 24));
-    let first = Configuration::decode(&bootstrap[entry.data.clone()]);
-    assert_eq!(first.as_ref(), Ok(one));
-    let data = encode_configuration(one);
-    let mut out = SEGMENT_HEAD.to_vec();
-    encode_batch_head(&mut out, &[entry.header], [&data[..]]);
-    assert_eq!([out, data].concat(), bootstrap);
-
-    let open = examples.take("segment-open");
-    let mut batches = Batches::new(&open).unwrap();
-    let batch = batches.next().unwrap().unwrap();
-    let torn = batches.next();
-    assert!(matches!(torn, Some(Err(DecodeError::Malformed { .. }))));
-    assert!(batches.rest_is_zero());
-    let [barrier, command] = &batch.entries[..] else {
-        panic!("the batch has two entries");
-    };
-    assert_eq!(open[barrier.data.clone()], BARRIER_PAYLOAD);
-    assert_eq!(
-        Command::decode(&open[command.data.clone()]),
-        Ok(Command::Undo { tx_id: 9 })
-    );
-    let mut out = SEGMENT_HEAD.to_vec();
-    let pieces = [&open[barrier.data.clone()], &open[command.data.clone()]];
-    encode_batch_head(&mut out, &[barrier.header, command.header], pieces);
-    out.extend(pieces.concat());
-    assert_eq!(out, open[..batches.offset()]);
-}
-
-fn snapshots_and_commands(examples: &mut Examples) {
-    let snapshot = examples.take("fsm-snapshot");
-    let image = |name| DatabaseImage {
-        name,
-        main: &[],
-        wal: &[],
-    };
-    assert_eq!(
-        decode_snapshot(&snapshot),
-        Ok(vec![image(b"one"), image(b"two")])
-    );
-    let mut out = Vec::new();
-    encode_snapshot_head(&mut out, 2);
-    for name in [b"one", b"two"] {
-        let head = DatabaseHead {
-            name,
-            main_size: 0,
-            wal_size: 0,
-        };
-        encode_database_head(&mut out, &head);
-    }
-    assert_eq!(out, snapshot);
-
-    let head = examples.take("command-frames-head");
-    assert_eq!(encode_frames_header(b"test.db", 0, [1, 5]), head);
-    let command = [head, vec![7; PAGE_SIZE], vec![8; PAGE_SIZE]].concat();
-    let Ok(Command::Frames(frames)) = Command::decode(&command) else {
-        panic!("not frames");
-    };
-    assert_eq!(
-        (frames.name, frames.tx_id, frames.truncate),
-        (&b"test.db"[..], 0, 0)
-    );
-    let pages = frames.pages().map(|(number, page)| (number, page[0]));
-    assert_eq!(pages.collect::<Vec<_>>(), [(1, 7), (5, 8)]);
-
-    let head = examples.take("command-piece-head");
-    assert_eq!(encode_piece_header(b"test.db", 0, (2, false), [7]), head);
-    let command = [head, vec![9; PAGE_SIZE]].concat();
-    let Ok(Command::Piece(piece)) = Command::decode(&command) else {
-        panic!("not a piece of a transaction");
-    };
-    assert_eq!((piece.number, piece.last), (2, false));
-    assert_eq!(piece.frames.pages().next(), Some((7, &[9; PAGE_SIZE][..])));
-
-    let name = b"test.db";
-    for (example, want) in [
-        ("command-open", Command::Open { name }),
-        ("command-undo", Command::Undo { tx_id: 9 }),
-        ("command-checkpoint", Command::Checkpoint { name }),
-    ] {
-        let bytes = examples.take(example);
-        assert_eq!(Command::decode(&bytes), Ok(want), "{example}");
-    }
 }

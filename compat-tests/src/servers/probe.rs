@@ -1,0 +1,38 @@
+//! The request for the leader, by which a node is known to be ready.
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+/// Asks the node at `address` for the leader; returns an empty text if it knows none.
+///
+/// Written out by hand on purpose: readiness must not depend on the client under test.
+///
+/// # Errors
+/// The node is not reachable or does not answer with SERVER.
+pub fn probe_leader(address: &str) -> io::Result<String> {
+    let stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(Duration::from_secs(2)))?;
+    ask_leader(stream)
+}
+
+pub(super) fn ask_leader(mut stream: impl Read + Write) -> io::Result<String> {
+    const VERSION_AND_LEADER: [u8; 24] = [
+        1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
+    ];
+    const SERVER: u8 = 1;
+    stream.write_all(&VERSION_AND_LEADER)?;
+    let mut header = [0; 8];
+    stream.read_exact(&mut header)?;
+    let [w0, w1, w2, w3, kind, ..] = header;
+    let words = u32::from_le_bytes([w0, w1, w2, w3]);
+    if kind != SERVER || !(2..=256).contains(&words) {
+        return Err(io::Error::other(format!(
+            "not a SERVER response: {header:?}"
+        )));
+    }
+    let mut body = vec![0; words as usize * 8];
+    stream.read_exact(&mut body)?;
+    let address = body[8..].split(|&byte| byte == 0).next();
+    Ok(String::from_utf8_lossy(address.unwrap_or_default()).into_owned())
+}

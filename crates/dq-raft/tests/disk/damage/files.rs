@@ -1,0 +1,183 @@
+//! Snapshots, metadata and other files beside the segments.
+
+use super::*;
+
+#[test]
+fn unfinished_files_are_removed_and_unknown_ones_left_alone() {
+    let mut files = log(&[1; 8], &[4, 8]);
+    add_snapshot(&mut files, 4, 1);
+    add_snapshot(&mut files, 5, 1);
+    add_snapshot(&mut files, 6, 1);
+    files.remove("snapshot-1-5-1");
+    files.remove("snapshot-1-6-1.meta");
+    for name in [
+        "tmp-snapshot-1-7-1",
+        "tmp-x",
+        "cluster.yaml",
+        "1-2",
+        "open-x",
+        "open-01",
+    ] {
+        files.insert(name.into(), b"x".to_vec());
+    }
+    files.insert(format!("{:016}-{}", 9, u64::MAX), b"x".to_vec());
+    let (recovered, disk, _) = start(&files).unwrap();
+    assert_eq!(recovered.snapshot.unwrap().index, 4);
+    let left = disk.files();
+    let gone = files.keys().filter(|name| !left.contains_key(*name));
+    let gone: Vec<&String> = gone.collect();
+    assert_eq!(
+        gone,
+        [
+            "snapshot-1-5-1.meta",
+            "snapshot-1-6-1",
+            "tmp-snapshot-1-7-1",
+            "tmp-x"
+        ]
+    );
+}
+
+#[test]
+fn an_incomplete_snapshot_that_the_log_needs_is_named() {
+    let mut files = log(&[1; 8], &[4, 8]);
+    files.remove(&closed(1, 4));
+    add_snapshot(&mut files, 4, 1);
+    assert_eq!(starts_with(&files), span(5, 8));
+    for (lost, alone) in [
+        ("snapshot-1-4-1", "snapshot-1-4-1.meta"),
+        ("snapshot-1-4-1.meta", "snapshot-1-4-1"),
+    ] {
+        let mut files = files.clone();
+        files.remove(lost);
+        let (_, detail) = refusal(&files);
+        assert!(
+            detail.ends_with(&format!("lost a file: {alone} is alone")),
+            "{detail}"
+        );
+    }
+    // Data without its `.meta` file, and no log: no crash leaves that, so the file stays.
+    let mut files = Files::new();
+    add_snapshot(&mut files, 4, 1);
+    files.insert("metadata1".into(), metadata(1, 1, 0));
+    assert_eq!(start(&files).unwrap().0.snapshot.unwrap().index, 4);
+    files.remove("snapshot-1-4-1.meta");
+    assert_eq!(refusal(&files).0, "snapshot-1-4-1.meta");
+    // Members without data: an installation was cut short.
+    add_snapshot(&mut files, 4, 1);
+    files.remove("snapshot-1-4-1");
+    assert_eq!(start(&files).unwrap().0.snapshot, None);
+}
+
+#[test]
+fn only_the_newest_snapshot_counts_and_must_be_whole() {
+    let mut files = log(&[1; 8], &[4, 8]);
+    add_snapshot(&mut files, 4, 1);
+    add_snapshot(&mut files, 6, 1);
+    assert_eq!(start(&files).unwrap().0.snapshot.unwrap().index, 6);
+    files.get_mut("snapshot-1-4-1.meta").unwrap()[20] ^= 1;
+    assert_eq!(start(&files).unwrap().0.snapshot.unwrap().index, 6);
+    files.get_mut("snapshot-1-6-1.meta").unwrap()[20] ^= 1;
+    assert_eq!(refusal(&files).0, "snapshot-1-6-1.meta");
+}
+
+#[test]
+fn every_state_of_the_metadata_files_is_known() {
+    let good = log(&[1; 2], &[]);
+    let with = |one: Option<&[u8]>, two: Option<&[u8]>| {
+        let mut files = good.clone();
+        files.remove("metadata1");
+        for (name, content) in [("metadata1", one), ("metadata2", two)] {
+            if let Some(content) = content {
+                files.insert(name.into(), content.to_vec());
+            }
+        }
+        files
+    };
+    let terms = |files: &Files| {
+        let recovered = start(files).unwrap().0;
+        (recovered.term, recovered.vote)
+    };
+    let (old, new) = (metadata(3, 7, 1), metadata(4, 8, 2));
+    assert_eq!(terms(&with(Some(&old), Some(&new))), (8, 2));
+    assert_eq!(terms(&with(Some(&metadata(5, 9, 0)), Some(&new))), (9, 0));
+    // The first write of the second file was torn. Later ones find both files there, so a vote is lost.
+    let first = metadata(1, 7, 1);
+    assert_eq!(terms(&with(Some(&first), None)), (7, 1));
+    let cut = (0..32).map(|size| new[..size].to_vec());
+    for torn in cut.chain([vec![0; 32]]) {
+        assert_eq!(terms(&with(Some(&first), Some(&torn))), (7, 1));
+        assert_eq!(refusal(&with(Some(&old), Some(&torn))).0, "metadata2");
+        assert_eq!(refusal(&with(Some(&torn), Some(&new))).0, "metadata1");
+    }
+    assert_eq!(refusal(&with(Some(&old), None)).0, "metadata2");
+    assert_eq!(
+        refusal(&with(None, Some(&new))).1,
+        "metadata1 is missing or empty, although metadata2 holds version 4: the newest vote may be lost"
+    );
+    let longer = [&new[..], &[0]].concat();
+    let (file, detail) = refusal(&with(Some(&old), Some(&longer)));
+    assert_eq!(file, "metadata2");
+    assert_eq!(detail, "metadata2 has size 33 instead of 32");
+    // Two that were not written one after the other: one of them is damaged.
+    for (one, two, file) in [
+        ((3, 7, 1), (3, 8, 2), "metadata2"),
+        ((4, 7, 1), (3, 8, 2), "metadata1"),
+        ((1, 7, 1), (4, 8, 2), "metadata1"),
+        ((7, 7, 1), (4, 8, 2), "metadata1"),
+        ((3, 9, 1), (4, 8, 2), "metadata1"),
+        ((5, 7, 1), (4, 8, 2), "metadata1"),
+        ((3, 7, 1), (4, 7, 2), "metadata1"),
+        ((3, 7, 1), (4, 7, 0), "metadata1"),
+    ] {
+        let [one, two] = [one, two].map(|(version, term, vote)| metadata(version, term, vote));
+        assert_eq!(refusal(&with(Some(&one), Some(&two))).0, file);
+    }
+    let voted = with(Some(&metadata(3, 7, 0)), Some(&metadata(4, 7, 2)));
+    assert_eq!(terms(&voted), (7, 2));
+    let mut other = new.clone();
+    other[0] = 2;
+    assert_eq!(
+        refusal(&with(Some(&old), Some(&other))).1,
+        "decode content of metadata2: bad format version 2"
+    );
+    refusal(&with(Some(&old), Some(&metadata(0, 1, 1))));
+    // Losing both would forget votes: entries prove that there were some.
+    assert_eq!(refusal(&with(None, None)).0, "metadata1");
+}
+
+#[test]
+fn a_snapshot_with_the_highest_index_is_found_again() {
+    // Peers may send indexes below 1 << 62, and entries may follow.
+    let index = (1 << 62) + 1;
+    let mut files = log(&[1; 2], &[]);
+    files.remove("open-1");
+    add_snapshot(&mut files, index, 1);
+    let (recovered, ..) = start(&files).unwrap();
+    assert_eq!(recovered.snapshot.unwrap().index, index);
+}
+
+#[test]
+fn metadata_that_leave_no_room_to_count_on_are_refused() {
+    for (version, term) in [(u64::MAX, 9), (1 << 63, 9), (3, u64::MAX), (3, 15 << 60)] {
+        let mut files = log(&[1; 2], &[]);
+        files.insert("metadata1".into(), metadata(version, term, 0));
+        let (file, detail) = refusal(&files);
+        assert_eq!(file, "metadata1", "{detail}");
+    }
+    let mut files = log(&[1; 2], &[]);
+    files.insert("metadata1".into(), metadata((1 << 62) - 1, 9, 0));
+    files.insert("metadata2".into(), metadata(1 << 62, 9, 0));
+    let (_, disk, mut writer) = start(&files).unwrap();
+    write(&mut writer, 1, [hard_state(11, 0)]);
+    assert_eq!(disk.files()["metadata1"], metadata((1 << 62) + 1, 11, 0));
+}
+
+#[test]
+fn writing_goes_on_in_the_older_metadata_file() {
+    let mut files = log(&[1; 2], &[]);
+    files.insert("metadata2".into(), metadata(2, 10, 3));
+    let (_, disk, mut writer) = start(&files).unwrap();
+    write(&mut writer, 1, [hard_state(11, 0)]);
+    assert_eq!(disk.files()["metadata1"], metadata(3, 11, 0));
+    assert_eq!(disk.files()["metadata2"], metadata(2, 10, 3));
+}

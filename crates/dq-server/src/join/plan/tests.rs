@@ -1,0 +1,226 @@
+//! Tests of the steps by which a node joins.
+
+use dq_wire::{Role, Server};
+
+use super::*;
+
+const A: &str = "10.0.0.1:9000";
+const B: &str = "10.0.0.2:9000";
+const C: &str = "10.0.0.3:9000";
+
+fn us(id: u64, address: &str, members: &[(u64, &str)]) -> Us {
+    let servers = members.iter().map(|(id, address)| Server {
+        id: *id,
+        address: (*address).to_owned(),
+        role: Role::Voter,
+    });
+    Us {
+        id,
+        address: address.to_owned(),
+        members: Configuration {
+            servers: servers.collect(),
+        },
+        cluster: None,
+        rejoin: false,
+    }
+}
+
+fn found(members: &[(u64, &str)]) -> Found {
+    let members = members.iter().map(|(id, address)| Member {
+        id: *id,
+        address: (*address).to_owned(),
+        role: Role::Voter,
+    });
+    Found {
+        members: members.collect(),
+        cluster: None,
+    }
+}
+
+fn refusal(step: Step) -> String {
+    match step {
+        Step::Refuse(why) | Step::Wait(why) => why,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Returns the step of a node that answers at its own address, and beside which `others` run.
+fn step(us: &Us, found: &Found, others: &[&str]) -> Step {
+    next_step(us, found, false, |address| match address {
+        _ if others.contains(&address) => Answers::AnotherNode,
+        _ if address == us.address => Answers::ThisNode,
+        _ => Answers::NoAnswer,
+    })
+}
+
+#[test]
+fn a_new_node_is_added_and_a_member_goes_on() {
+    let cluster = found(&[(1, A), (2, B)]);
+    assert_eq!(step(&us(3, C, &[]), &cluster, &[A, B]), Step::Add);
+    assert_eq!(step(&us(2, B, &[]), &cluster, &[A]), Step::Done);
+    let member = us(2, B, &[(1, A), (2, B)]);
+    assert_eq!(step(&member, &cluster, &[A]), Step::Done);
+}
+
+#[test]
+fn a_new_id_at_a_members_address_takes_its_place() {
+    let cluster = found(&[(1, A), (2, B)]);
+    let new = us(77, B, &[]);
+    assert_eq!(step(&new, &cluster, &[A]), Step::Replace { former: 2 });
+    // The node does not reach its own address, as behind some routers: the member may run, and gets time to show it.
+    let step = |has_waited| next_step(&new, &cluster, has_waited, |_| Answers::NoAnswer);
+    assert!(matches!(step(false), Step::Wait(_)));
+    assert_eq!(step(true), Step::Replace { former: 2 });
+}
+
+#[test]
+fn the_address_of_a_node_that_runs_is_refused_once_it_had_time_to_end() {
+    let cluster = found(&[(1, A), (2, B)]);
+    let copies = [us(77, B, &[]), us(2, B, &[]), us(2, B, &[(1, A), (2, B)])];
+    for us in &copies {
+        let step = |has_waited| next_step(us, &cluster, has_waited, |_| Answers::AnotherNode);
+        assert!(matches!(step(false), Step::Wait(_)));
+        let Step::Refuse(why) = step(true) else {
+            panic!("{us:?} goes on");
+        };
+        for part in [B, "member 2", "--address", "stop it first"] {
+            assert!(why.contains(part), "{part}: {why}");
+        }
+    }
+    let why = refusal(step(&us(3, C, &[]), &cluster, &[C]));
+    assert!(why.contains(C) && why.contains("--address"), "{why}");
+}
+
+#[test]
+fn an_id_that_is_taken_is_refused_by_its_address() {
+    let cluster = found(&[(1, A), (2, B)]);
+    for others in [&[B][..], &[]] {
+        let why = refusal(step(&us(2, C, &[]), &cluster, others));
+        assert!(why.contains(B) && why.contains("--id"), "{why}");
+    }
+}
+
+#[test]
+fn a_member_that_moved_is_told_from_a_copy() {
+    let cluster = found(&[(1, A), (2, B)]);
+    let moved = us(2, C, &[(1, A), (2, B)]);
+    assert_eq!(step(&moved, &cluster, &[A]), Step::Move);
+    // Both names lead here.
+    let both = next_step(&moved, &cluster, false, |_| Answers::ThisNode);
+    assert_eq!(both, Step::Move);
+    let why = refusal(step(&moved, &cluster, &[A, B]));
+    assert!(why.contains("copy"), "{why}");
+}
+
+#[test]
+fn members_that_a_recovery_has_left_out_learn_of_their_end() {
+    let all = [(1, A), (2, B), (3, C)];
+    let former = ClusterId::new([7 << 16, 9]);
+    let heard = |members: &[(u64, &str)], cluster, leader| Heard {
+        members: found(members).members,
+        cluster,
+        leader,
+    };
+    let mut node = us(2, B, &all);
+    for (ours, unrelated) in [(Some(former), ClusterId::new([5 << 16, 9])), (None, former)] {
+        node.cluster = ours;
+        let recovered = Some(ClusterId::after_recovery(ours, 5));
+        let why = left_behind(&node, &heard(&[(1, A)], recovered, 1)).expect("a reason");
+        assert!(
+            why.contains("node 1 at 10.0.0.1:9000") && why.contains("empty"),
+            "{why}"
+        );
+        for same in [ours, None, Some(unrelated)] {
+            assert_eq!(left_behind(&node, &heard(&all, same, 1)), None);
+        }
+        assert_eq!(
+            left_behind(&us(2, B, &[]), &heard(&[(1, A)], recovered, 1)),
+            None
+        );
+    }
+    for former in [None, Some(former)] {
+        // A node without the identity was left out before it had learnt it, or was added since.
+        let recovered = Some(ClusterId::after_recovery(former, 5));
+        assert_eq!(meet(None, recovered), Meeting::Doubtful);
+        assert!(left_behind(&node, &heard(&[(1, A)], recovered, 1)).is_some());
+        assert_eq!(left_behind(&node, &heard(&all, recovered, 1)), None);
+    }
+    let removed = heard(&[(1, A)], Some(former), 1);
+    assert_eq!(left_behind(&node, &removed), None);
+}
+
+#[test]
+fn a_node_alone_gives_way_to_the_cluster_that_has_it_as_a_member() {
+    let mut alone = us(9, A, &[(9, A)]);
+    let mut cluster = found(&[(1, A), (2, B), (3, C)]);
+    cluster.cluster = Some(ClusterId([2, 2]));
+    let Claim::Renew(why) = claimed(&alone, true, &cluster) else {
+        panic!("it keeps an empty cluster");
+    };
+    assert!(why.contains(B) && why.contains(C), "{why}");
+    alone.cluster = Some(ClusterId([1, 1]));
+    let Claim::End(why) = claimed(&alone, false, &cluster) else {
+        panic!("both take writes");
+    };
+    assert!(why.contains("member 1") && why.contains("export"), "{why}");
+    // A client has added it by mistake.
+    cluster.members[0].role = Role::Spare;
+    assert_eq!(claimed(&alone, false, &cluster), Claim::Ignore);
+    let others = found(&[(2, B), (3, C)]);
+    assert_eq!(claimed(&alone, true, &others), Claim::Ignore);
+    let member = us(1, A, &[(1, A), (4, C)]);
+    assert_eq!(claimed(&member, true, &cluster), Claim::Ignore);
+    let own = found(&[(1, A)]);
+    assert_eq!(claimed(&alone, false, &own), Claim::Ignore);
+}
+
+#[test]
+fn a_removed_node_stays_out_until_it_is_told_otherwise() {
+    let cluster = found(&[(1, A), (2, B)]);
+    // Its log may end before the entry of its removal, or with it, and members may have been replaced since.
+    for members in [&[(1, A), (2, B), (3, C)][..], &[(1, A), (2, B)], &[(9, A)]] {
+        let mut removed = us(3, C, members);
+        let why = refusal(step(&removed, &cluster, &[A, B]));
+        assert!(why.contains("--rejoin"), "{why}");
+        removed.rejoin = true;
+        assert_eq!(step(&removed, &cluster, &[A, B]), Step::Add);
+    }
+}
+
+#[test]
+fn a_directory_with_a_cluster_of_its_own_joins_no_other() {
+    let cluster = found(&[(1, A), (2, B)]);
+    let own = step(&us(3, C, &[(3, C)]), &cluster, &[A, B]);
+    assert!(matches!(own, Step::Refuse(_)));
+    let why = refusal(own);
+    assert!(why.contains("node 3 at 10.0.0.3:9000"), "{why}");
+    // The same id at another address: members do not tell the clusters apart, identities do.
+    let mut other = us(1, C, &[(1, C), (2, B)]);
+    other.cluster = Some(ClusterId([1, 1]));
+    let mut cluster = cluster;
+    cluster.cluster = Some(ClusterId([2, 2]));
+    // Its own cluster needs it, even if only the other one answers.
+    let stays = step(&other, &cluster, &[]);
+    assert!(matches!(stays, Step::Wait(_)), "{stays:?}");
+    cluster.cluster = other.cluster;
+    assert_eq!(step(&other, &cluster, &[]), Step::Move);
+}
+
+#[test]
+fn a_loopback_address_is_not_told_to_other_machines() {
+    let local = us(3, "127.0.0.1:9003", &[]);
+    let why = refusal(step(&local, &found(&[(1, A)]), &[A]));
+    assert!(why.contains("--address"), "{why}");
+    let beside = found(&[(1, "127.0.0.1:9001")]);
+    assert_eq!(step(&local, &beside, &[]), Step::Add);
+    assert_eq!(is_loopback("[::1]:9000"), Some(true));
+    assert_eq!(is_loopback("db1.example:9000"), None);
+}
+
+#[test]
+fn one_of_equal_nodes_begins_the_cluster() {
+    let all = [B, A, C].map(str::to_owned);
+    let first: Vec<bool> = all.iter().map(|us| begins(us, &all)).collect();
+    assert_eq!(first, [false, true, false]);
+    assert!(begins(A, &[]));
+}
