@@ -29,8 +29,10 @@ pub(crate) struct Conn {
     address: String,
     stream: Stream,
     protocol: Protocol,
-    /// Encoded requests, sent together with the next one.
+    /// Bytes to send; kept to save allocations.
     out: Vec<u8>,
+    /// Statements whose FINALIZE is sent with the next request.
+    to_finalize: Vec<u32>,
     broken: bool,
     /// An error of the stream that the next call returns.
     lost: Option<io::Error>,
@@ -141,6 +143,7 @@ impl Conn {
             stream,
             protocol,
             out,
+            to_finalize: Vec::new(),
             broken: false,
             lost: None,
             interrupt: Arc::new(Interrupt(Mutex::new(state))),
@@ -184,21 +187,24 @@ impl Conn {
         self.interrupt.lock().user += 1;
     }
 
-    /// Queues a request whose response is ignored. It is sent with the next one.
-    pub(crate) fn queue_ignored(&mut self, request: &Request<'_>) {
-        self.protocol.send_ignored(request, &mut self.out);
+    /// Finalizes a statement with the next request. The server may have closed it already, so the response is
+    /// ignored.
+    pub(crate) fn finalize_later(&mut self, stmt: u32) {
+        self.to_finalize.push(stmt);
     }
 
-    /// Queues a request. [`Conn::flush`] sends it, [`Conn::receive`] returns its response.
-    pub(crate) fn queue(&mut self, request: &Request<'_>) {
-        self.protocol.send(request, &mut self.out);
-    }
-
-    /// Sends all queued requests.
-    pub(crate) fn flush(&mut self) -> Result<()> {
+    /// Sends a request. [`Conn::receive`] returns its response.
+    pub(crate) fn send(&mut self, request: &Request<'_>) -> Result<()> {
+        // The rest of an abandoned response would be taken for the response to this request.
+        self.broken |= self.protocol.owes_reply();
         if self.broken {
             return Err(Error::new(ErrorKind::Closed, "the connection is broken"));
         }
+        for stmt in self.to_finalize.drain(..) {
+            let finalize = Request::Finalize { db: 0, stmt };
+            self.protocol.send_ignored(&finalize, &mut self.out);
+        }
+        self.protocol.send(request, &mut self.out);
         let mut state = self.interrupt.lock();
         let mut sent = 0;
         while sent < self.out.len() {
@@ -212,13 +218,14 @@ impl Conn {
                 Err(error) => error,
             };
             self.broken = true;
-            // The server carries out complete requests only, but one of several may have been sent in full.
-            let outcome = if sent == 0 {
+            let error = Error::io(&self.address, error);
+            // After a timeout, TLS may still hold the request, and send it when the connection is closed.
+            let outcome = if sent == 0 && error.kind() != ErrorKind::Timeout {
                 Outcome::NotDone
             } else {
                 Outcome::Unknown
             };
-            return Err(Error::io(&self.address, error).with_outcome(outcome));
+            return Err(error.with_outcome(outcome));
         }
         self.out.clear();
         state.busy = true;
@@ -232,12 +239,9 @@ impl Conn {
     /// The server's FAILURE, classified by [`Error::failure`]. Other errors break the connection, and the
     /// outcome is unknown, since the request has been sent.
     pub(crate) fn receive(&mut self) -> Result<Reply<'_>> {
-        if self.broken {
-            return Err(Error::new(ErrorKind::Closed, "the connection is broken"));
-        }
         if let Err(error) = self.fill() {
             self.broken = true;
-            if dq_tls::is_tls(self.protocol.unread()) {
+            if is_tls_alert(self.protocol.unread()) {
                 let address = &self.address;
                 let message = format!("{address}: the server talks TLS, and this client does not");
                 return Err(Error::new(ErrorKind::Protocol, message));
@@ -254,7 +258,8 @@ impl Conn {
             Ok(Some(reply)) => reply,
             Ok(None) => {
                 self.broken = true;
-                return Err(Error::new(ErrorKind::Protocol, "the response vanished"));
+                let error = Error::new(ErrorKind::Protocol, "the response vanished");
+                return Err(error.with_outcome(Outcome::Unknown));
             }
             Err(error) => {
                 self.broken = true;
@@ -275,20 +280,39 @@ impl Conn {
 
     /// Reads until a complete response has been received.
     fn fill(&mut self) -> Result<()> {
-        let context = |error| Error::io(&self.address, error);
-        if let Some(error) = self.lost.take() {
-            return Err(context(error));
+        if self.broken {
+            return Err(Error::new(ErrorKind::Closed, "the connection is broken"));
         }
-        while !self.protocol.is_ready()? {
-            fill_once(|into| self.stream.read(into), &mut self.protocol).map_err(context)?;
+        if let Some(error) = self.lost.take() {
+            return Err(Error::io(&self.address, error));
+        }
+        while !self.has_reply()? {
+            let read = fill_once(|into| self.stream.read(into), &mut self.protocol);
+            read.map_err(|error| Error::io(&self.address, error))?;
         }
         Ok(())
+    }
+
+    /// Returns whether the next message of the response has been received.
+    fn has_reply(&mut self) -> Result<bool> {
+        self.note_interrupt();
+        Ok(self.protocol.is_ready()?)
+    }
+
+    /// Adds an INTERRUPT that a handle has sent to the outstanding requests. Its response cannot have been read
+    /// before: the handle sends it with the lock held.
+    fn note_interrupt(&mut self) {
+        let state = self.interrupt.lock();
+        if state.busy && state.sent {
+            self.protocol.interrupted();
+        }
     }
 
     /// Takes what has arrived of the next response. Does not block.
     #[cfg(feature = "tokio")]
     pub(crate) fn arrived(&mut self) -> Arrived {
         loop {
+            self.note_interrupt();
             match self.protocol.is_whole() {
                 Ok(None) => {}
                 Ok(Some(true)) => return Arrived::Whole,
@@ -317,23 +341,23 @@ impl Conn {
         &self.stream
     }
 
-    /// Returns whether a response is missing.
-    pub(crate) fn is_busy(&self) -> bool {
-        self.interrupt.lock().busy
+    /// Returns whether the connection works and expects nothing, so that it can go to another user.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.broken && self.protocol.is_idle() && self.protocol.unread().is_empty()
     }
 
-    /// Sends a request with all queued ones, and waits for its first response.
+    /// Sends a request, and waits for the first message of its response.
     pub(crate) fn call(&mut self, request: &Request<'_>) -> Result<Reply<'_>> {
-        self.queue(request);
-        self.flush()?;
+        self.send(request)?;
         self.receive()
     }
 
-    /// Ends a response that has been received in part: sends INTERRUPT and skips up to `limit` remaining
-    /// bytes. If there are more, the connection stays broken, since some servers do not stop an interrupted
-    /// query and would send all of its rows.
+    /// Abandons all outstanding requests: sends INTERRUPT and skips up to `limit` bytes of their responses. If
+    /// there are more, the connection is broken, since some servers do not stop an interrupted query and would
+    /// send all of its rows.
     pub(crate) fn cut_short(&mut self, limit: usize) {
-        if self.broken {
+        self.broken |= self.lost.is_some();
+        if self.broken || self.protocol.is_idle() {
             return;
         }
         self.broken = true;
@@ -363,6 +387,12 @@ impl Drop for Conn {
     fn drop(&mut self) {
         self.stream.close();
     }
+}
+
+/// Returns whether these bytes begin a TLS alert, with which a TLS server answers plain text. No response begins so:
+/// it would be a WELCOME of more than 500 KB.
+fn is_tls_alert(bytes: &[u8]) -> bool {
+    matches!(bytes, [21, 3, 1..=4, 0, 2, ..])
 }
 
 /// Gives the protocol the data of one read. The end of the stream is an error.

@@ -8,6 +8,8 @@
 
 use std::fmt;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -75,6 +77,8 @@ pub struct Error {
     kind: ErrorKind,
     code: Option<i32>,
     outcome: Outcome,
+    /// Set when the transaction of the failed statement has been rolled back.
+    rolled_back: Option<Arc<AtomicBool>>,
     message: String,
     source: Option<io::Error>,
 }
@@ -91,9 +95,15 @@ impl Error {
         self.code
     }
 
-    /// Returns whether the statement was carried out.
+    /// Returns whether the statement was carried out, by any attempt of the call.
+    ///
+    /// For a statement of an asynchronous transaction, this becomes [`Outcome::NotDone`] when the transaction is rolled
+    /// back.
     pub fn outcome(&self) -> Outcome {
-        self.outcome
+        match &self.rolled_back {
+            Some(rolled_back) if rolled_back.load(Ordering::Relaxed) => Outcome::NotDone,
+            _ => self.outcome,
+        }
     }
 
     /// Returns the message without the code. For errors of the server, it is the server's message.
@@ -108,6 +118,7 @@ impl Error {
             kind,
             code: None,
             outcome: Outcome::NotDone,
+            rolled_back: None,
             message: message.into(),
             source: None,
         }
@@ -149,7 +160,15 @@ impl Error {
     }
 
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Error {
-        self.outcome = outcome;
+        (self.outcome, self.rolled_back) = (outcome, None);
+        self
+    }
+
+    /// Ties the outcome to that of the statement's transaction. The application may wrap this error in a type of its
+    /// own, where the pool cannot correct it after the rollback.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn in_transaction(mut self, rolled_back: &Arc<AtomicBool>) -> Error {
+        self.rolled_back = Some(Arc::clone(rolled_back));
         self
     }
 

@@ -9,7 +9,7 @@
 //!
 //! A session is usable if the server has not closed its connection, which the socket's state shows.
 //! After a second without use, the server must also confirm that it still leads. A session goes back
-//! to the pool only if it has no open transaction and no error has ended it.
+//! to the pool only if it expects no response, has no open transaction, and no error has ended it.
 //!
 //! [`Pool::execute`], [`Pool::query`] and [`Pool::transaction`] retry statements that were certainly
 //! not carried out (see [`RetryPolicy`]). If the outcome of a write is unknown, the caller decides.
@@ -28,7 +28,7 @@ use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::leader::{self, Connector};
 use crate::params::Params;
-use crate::retry::{Attempts, RetryPolicy, Verdict};
+use crate::retry::{Attempts, Failed, RetryPolicy};
 use crate::row::{FromRow, Row};
 use crate::session::{Done, Session, no_row};
 use crate::sql::Script;
@@ -234,7 +234,7 @@ impl Pool {
     ///
     /// # Errors
     /// The error of the last attempt. Errors returned by `f` have the outcome [`Outcome::NotDone`], since
-    /// the transaction is rolled back.
+    /// the transaction is rolled back, unless an earlier attempt may have committed.
     pub fn transaction<T>(
         &self,
         policy: RetryPolicy,
@@ -316,15 +316,9 @@ impl Pool {
     ) -> Result<T> {
         let mut attempts = Attempts::new(policy);
         loop {
-            let error = match attempt() {
+            match attempt() {
                 Ok(value) => return Ok(value),
-                Err(Failed::ForGood(error)) => return Err(error),
-                Err(Failed::PerhapsForNow(error)) => error,
-            };
-            log::debug!("{error}");
-            match attempts.pause_after(Verdict::from(&error)) {
-                Some(pause) => thread::sleep(pause),
-                None => return Err(error),
+                Err(failed) => thread::sleep(attempts.failed(failed)?),
             }
         }
     }
@@ -455,18 +449,4 @@ impl fmt::Debug for Pool {
 pub(crate) fn all_in_use(pool_size: usize) -> Error {
     let message = format!("all {pool_size} connections are in use");
     Error::new(ErrorKind::Timeout, message)
-}
-
-/// The error of a failed attempt.
-enum Failed {
-    /// The error's kind and outcome decide whether to retry.
-    PerhapsForNow(Error),
-    /// Not retried, whatever the error's kind.
-    ForGood(Error),
-}
-
-impl From<Error> for Failed {
-    fn from(error: Error) -> Failed {
-        Failed::PerhapsForNow(error)
-    }
 }

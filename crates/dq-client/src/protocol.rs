@@ -4,17 +4,16 @@
 //!             send(request, out)                     spare() / filled(n)
 //!   caller ─────────────────────────> bytes ... bytes ─────────────────> caller
 //!                    │                                      │
-//!                    └── expected: queue of responses <─────┘  is_ready(), reply()
+//!                    └── queue of outstanding requests <────┘  is_ready(), reply()
 //! ```
 //!
 //! The server answers requests in order, so the expected responses are a queue, with one element per
 //! request that has not been answered completely. If a response does not match the front of the queue,
 //! the connection cannot be used any more.
 //!
-//! Two responses have more than one message. A query is answered with ROWS messages, of which the last
-//! is marked. An INTERRUPT, which may be sent before a response is complete, is answered with EMPTY:
-//! after the rest of that response, or instead of it. [`Protocol::interrupted`] allows for that;
-//! [`Protocol::drain`] skips everything up to the EMPTY.
+//! Every request has an element, also an INTERRUPT and those whose responses nobody wants, and only its
+//! own response removes it. A query is answered with ROWS messages, of which the last is marked. An
+//! INTERRUPT is answered with EMPTY: after the rest of the response before it, or in place of remaining rows.
 //!
 //! The receive buffer grows with the data received, not by the size in a header. A message above the
 //! size limit is refused as soon as its header has been received.
@@ -34,17 +33,32 @@ const READ_SIZE: usize = 16 * 1024;
 /// Maximum size of a receive buffer that is kept for the next response.
 const BUFFER_KEPT_MAX: usize = 1 << 20;
 
-/// A response that the server has yet to send.
+/// A request whose response is not complete yet.
+#[derive(Debug, Clone, Copy)]
+struct Outstanding {
+    expected: Expected,
+    /// The response is returned to the caller. Otherwise it is checked and skipped.
+    is_wanted: bool,
+}
+
+/// The messages that answer a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Expected {
     /// One message of this type, or FAILURE.
     One(u8),
     /// ROWS up to the last batch, or FAILURE.
     Rows,
-    /// One message of any type, which is skipped.
-    Ignored,
-    /// All messages up to an EMPTY, which are skipped.
-    Interrupted,
+    /// The EMPTY that answers an INTERRUPT.
+    Interrupt,
+}
+
+/// A complete message at the front of the buffer, matched to the front of the queue.
+struct Message {
+    header: Header,
+    body: Range<usize>,
+    is_wanted: bool,
+    /// The number of requests whose responses end with it.
+    completes: usize,
 }
 
 /// A response, and whether more of them follow.
@@ -59,13 +73,11 @@ pub struct Reply<'a> {
 /// The protocol state of one connection.
 #[derive(Debug, Default)]
 pub struct Protocol {
-    expected: VecDeque<Expected>,
+    outstanding: VecDeque<Outstanding>,
     /// Received bytes are `buffer[start..end]`; the rest is free.
     buffer: Vec<u8>,
     start: usize,
     end: usize,
-    /// An INTERRUPT was sent while the response at the front of `expected` was incomplete.
-    interrupted: bool,
 }
 
 impl Protocol {
@@ -79,43 +91,54 @@ impl Protocol {
     /// Appends a request to `out`, and expects its response.
     ///
     /// # Panics
-    /// For INTERRUPT, which is not queued ([`Protocol::interrupted`]), and for CONNECT, which ends the
+    /// For INTERRUPT, which the caller sends itself ([`Protocol::interrupted`]), and for CONNECT, which ends the
     /// protocol.
     pub fn send(&mut self, request: &Request<'_>, out: &mut Vec<u8>) {
-        self.expected.push_back(expected(request));
+        self.expect(expected(request), true);
         request.encode(out);
     }
 
     /// Appends a request to `out`, and skips its response.
     ///
     /// # Panics
-    /// As [`Protocol::send`], and for queries, whose responses may have several messages.
+    /// As [`Protocol::send`].
     pub fn send_ignored(&mut self, request: &Request<'_>, out: &mut Vec<u8>) {
-        assert!(
-            matches!(expected(request), Expected::One(_)),
-            "answered with one message"
-        );
-        self.expected.push_back(Expected::Ignored);
+        self.expect(expected(request), false);
         request.encode(out);
     }
 
-    /// Records that an INTERRUPT was sent after the last request. An EMPTY then follows the response to that
+    /// Records that one INTERRUPT was sent after the last request. An EMPTY then follows the response to that
     /// request, or ends it early.
     pub fn interrupted(&mut self) {
-        self.interrupted = true;
+        if self.outstanding.back().map(|last| last.expected) != Some(Expected::Interrupt) {
+            self.expect(Expected::Interrupt, false);
+        }
     }
 
-    /// Records that an INTERRUPT was sent, and skips all messages up to the EMPTY that answers it. After that,
+    /// As [`Protocol::interrupted`], and skips the responses to all outstanding requests. After the last one,
     /// [`Protocol::is_idle`] returns true.
     pub fn drain(&mut self) {
-        self.interrupted = false;
-        self.expected.clear();
-        self.expected.push_back(Expected::Interrupted);
+        self.interrupted();
+        for request in &mut self.outstanding {
+            request.is_wanted = false;
+        }
+    }
+
+    fn expect(&mut self, expected: Expected, is_wanted: bool) {
+        self.outstanding.push_back(Outstanding {
+            expected,
+            is_wanted,
+        });
     }
 
     /// Returns whether no response is expected.
     pub fn is_idle(&self) -> bool {
-        self.expected.is_empty()
+        self.outstanding.is_empty()
+    }
+
+    /// Returns whether [`Protocol::reply`] has yet to return the end of a response.
+    pub(crate) fn owes_reply(&self) -> bool {
+        self.outstanding.iter().any(|request| request.is_wanted)
     }
 
     /// Returns free space for received bytes, never empty. Call [`Protocol::filled`] with the number of bytes
@@ -166,37 +189,16 @@ impl Protocol {
     /// # Errors
     /// The server sent an unexpected message, or one above the size limit.
     pub fn is_ready(&mut self) -> Result<bool, DecodeError> {
-        while let Some((header, size)) = self.message()? {
-            match self.expected.front() {
-                Some(Expected::Ignored) => {
-                    self.expected.pop_front();
-                }
-                Some(Expected::Interrupted) => {
-                    if header.kind == response_type::EMPTY {
-                        self.expected.pop_front();
-                    }
-                }
-                Some(Expected::One(_) | Expected::Rows) => return Ok(true),
-                None => return Err(unexpected("unsolicited response")),
-            }
-            self.start += Header::SIZE + size;
-        }
-        Ok(false)
+        Ok(self.next()?.is_some())
     }
 
     /// Returns whether the next response is a success of which all has been received; `None` if not even its first
     /// message has.
     #[cfg(feature = "tokio")]
     pub(crate) fn is_whole(&mut self) -> Result<Option<bool>, DecodeError> {
-        let Some((header, range, expected)) = self.next()? else {
-            return Ok(None);
-        };
-        let body = &self.buffer[range];
-        Ok(Some(match expected {
-            Expected::One(kind) => header.kind == kind,
-            Expected::Rows => header.kind == response_type::ROWS && !ends_in_part(body),
-            Expected::Ignored | Expected::Interrupted => false,
-        }))
+        let is_whole =
+            |next: Message| next.completes > 0 && next.header.kind != response_type::FAILURE;
+        Ok(self.next()?.map(is_whole))
     }
 
     /// Returns the next response, or `None` if it is not complete yet.
@@ -204,51 +206,60 @@ impl Protocol {
     /// # Errors
     /// As [`Protocol::is_ready`]. Also if the response does not match the request, or cannot be decoded.
     pub fn reply(&mut self) -> Result<Option<Reply<'_>>, DecodeError> {
-        let Some((header, range, expected)) = self.next()? else {
+        let Some(message) = self.next()? else {
             return Ok(None);
         };
-        let body = &self.buffer[range.clone()];
-        let is_last = match expected {
-            _ if header.kind == response_type::FAILURE => true,
-            Expected::Rows if self.interrupted && header.kind == response_type::EMPTY => {
-                self.interrupted = false;
-                true
-            }
-            Expected::One(kind) if header.kind == kind => true,
-            Expected::Rows if header.kind == response_type::ROWS => !ends_in_part(body),
-            _ => return Err(unexpected("response type")),
-        };
-        let response = Response::decode(&header, body)?;
-        if is_last {
-            self.expected.pop_front();
-            if std::mem::take(&mut self.interrupted) {
-                self.expected.push_front(Expected::Interrupted);
-            }
-        }
-        self.start = range.end;
+        self.consume(&message);
+        let response = Response::decode(&message.header, &self.buffer[message.body])?;
+        let is_last = message.completes > 0;
         Ok(Some(Reply { response, is_last }))
     }
 
-    /// Returns the header of the next response, the place of its body, and what is expected of it; `None` if it is not
-    /// complete.
-    fn next(&mut self) -> Result<Option<(Header, Range<usize>, Expected)>, DecodeError> {
-        if !self.is_ready()? {
-            return Ok(None);
+    /// Skips the messages that nobody wants, and returns the next one; `None` if it is not complete.
+    fn next(&mut self) -> Result<Option<Message>, DecodeError> {
+        loop {
+            match self.message()? {
+                Some(message) if !message.is_wanted => self.consume(&message),
+                next => return Ok(next),
+            }
         }
-        let start = self.start + Header::SIZE;
-        let next = self.message()?.zip(self.expected.front());
-        Ok(next.map(|((header, size), expected)| (header, start..start + size, *expected)))
     }
 
-    /// Returns the header and body size of the first message, if it is complete.
-    fn message(&self) -> Result<Option<(Header, usize)>, DecodeError> {
-        let received = &self.buffer[self.start..self.end];
+    fn consume(&mut self, message: &Message) {
+        self.outstanding.drain(..message.completes);
+        self.start = message.body.end;
+    }
+
+    /// Returns the first message, if it is complete.
+    fn message(&self) -> Result<Option<Message>, DecodeError> {
+        let received = self.unread();
         if received.len() < Header::SIZE {
             return Ok(None);
         }
         let header = Header::decode(received)?;
         let size = header.checked_body_size(RESPONSE_SIZE_MAX)?;
-        Ok((received.len() - Header::SIZE >= size).then_some((header, size)))
+        let Some(body) = received[Header::SIZE..].get(..size) else {
+            return Ok(None);
+        };
+        let Some(request) = self.outstanding.front() else {
+            return Err(unexpected("unsolicited response"));
+        };
+        let following = self.outstanding.get(1).map(|next| next.expected);
+        let completes = match (request.expected, header.kind) {
+            (Expected::Interrupt, response_type::EMPTY) => 1,
+            (Expected::One(_) | Expected::Rows, response_type::FAILURE) => 1,
+            (Expected::One(expected), kind) if kind == expected => 1,
+            (Expected::Rows, response_type::ROWS) => usize::from(!ends_in_part(body)),
+            (Expected::Rows, response_type::EMPTY) if following == Some(Expected::Interrupt) => 2,
+            _ => return Err(unexpected("response type")),
+        };
+        let start = self.start + Header::SIZE;
+        Ok(Some(Message {
+            header,
+            body: start..start + size,
+            is_wanted: request.is_wanted,
+            completes,
+        }))
     }
 }
 

@@ -1,8 +1,8 @@
-//! Repeating failed calls.
+//! Retries, and the outcome of a call that took several attempts. The blocking and the asynchronous pool share both.
 
 use std::time::{Duration, Instant};
 
-use crate::error::{Error, ErrorKind, Outcome};
+use crate::error::{Error, ErrorKind, Outcome, Result};
 
 /// The default of [`RetryPolicy::locked_max`]. A server that lets writers wait has let the call wait as long as it is set to.
 const LOCKED_MAX: Duration = Duration::from_secs(5);
@@ -50,7 +50,7 @@ impl RetryPolicy {
         }
     }
 
-    /// Also retries calls whose outcome is unknown.
+    /// Also retries calls whose outcome is unknown. If the retries fail too, the outcome stays unknown.
     pub fn idempotent(mut self) -> RetryPolicy {
         self.idempotent = true;
         self
@@ -65,12 +65,12 @@ impl RetryPolicy {
 
 /// What the error of an attempt says about the next one.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Verdict {
+struct Verdict {
     /// A retry can succeed, on another connection or later.
-    pub(crate) is_transient: bool,
+    is_transient: bool,
     /// Another transaction has held a lock.
-    pub(crate) is_locked: bool,
-    pub(crate) outcome: Outcome,
+    is_locked: bool,
+    outcome: Outcome,
 }
 
 impl From<&Error> for Verdict {
@@ -83,11 +83,27 @@ impl From<&Error> for Verdict {
     }
 }
 
+/// The error of a failed attempt.
+pub(crate) enum Failed {
+    /// The error's kind and outcome decide whether to retry.
+    PerhapsForNow(Error),
+    /// Not retried, whatever the error's kind.
+    ForGood(Error),
+}
+
+impl From<Error> for Failed {
+    fn from(error: Error) -> Failed {
+        Failed::PerhapsForNow(error)
+    }
+}
+
 /// The attempts at one call.
 pub(crate) struct Attempts {
     policy: RetryPolicy,
     failed: u32,
     began: Instant,
+    /// The error of an earlier attempt that may have taken effect.
+    effective: Option<Error>,
 }
 
 impl Attempts {
@@ -96,11 +112,55 @@ impl Attempts {
             policy,
             failed: 0,
             began: Instant::now(),
+            effective: None,
         }
     }
 
-    /// Notes a failed attempt. Returns the pause before the next one, or `None` if the call is not to be retried.
-    pub(crate) fn pause_after(&mut self, verdict: Verdict) -> Option<Duration> {
+    /// Notes a failed attempt, and returns the pause before the next one.
+    ///
+    /// # Errors
+    /// The call is not retried. The error has the outcome of all its attempts together.
+    pub(crate) fn failed(&mut self, failed: Failed) -> Result<Duration> {
+        let (pause, error) = match failed {
+            Failed::PerhapsForNow(error) => (self.pause_after(Verdict::from(&error)), error),
+            Failed::ForGood(error) => (None, error),
+        };
+        let error = match self.effective.as_ref().map(Error::outcome) {
+            Some(earlier) if error.outcome() != Outcome::Done => error.with_outcome(earlier),
+            _ => error,
+        };
+        let Some(pause) = pause else {
+            return Err(error);
+        };
+        log::debug!("{error}");
+        if error.outcome() != Outcome::NotDone {
+            self.effective = Some(error);
+        }
+        Ok(pause)
+    }
+
+    /// As [`Attempts::failed`], for an attempt without effect whose error has a type of the application.
+    ///
+    /// # Errors
+    /// The call is not retried. If an earlier attempt may have taken effect, this is its error, since the
+    /// application's cannot say so.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn rolled_back<E: From<Error>>(
+        &mut self,
+        error: E,
+        is_transient: bool,
+    ) -> Result<Duration, E> {
+        let verdict = Verdict {
+            is_transient,
+            is_locked: false,
+            outcome: Outcome::NotDone,
+        };
+        let pause = self.pause_after(verdict);
+        pause.ok_or_else(|| self.effective.take().map_or(error, E::from))
+    }
+
+    /// Counts a failed attempt. Returns the pause before the next one, or `None` if the call is not to be retried.
+    fn pause_after(&mut self, verdict: Verdict) -> Option<Duration> {
         self.failed += 1;
         let is_harmless = verdict.outcome == Outcome::NotDone || self.policy.idempotent;
         let has_waited = verdict.is_locked && self.began.elapsed() >= self.policy.locked_max;

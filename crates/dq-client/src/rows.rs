@@ -169,7 +169,7 @@ impl Drop for Rows<'_> {
             return;
         }
         if !self.session.writes() {
-            self.session.conn().cut_short(SKIP_MAX);
+            self.session.cut_short();
         } else if let Err(error) = self.finish() {
             self.session.miss(error);
         }
@@ -282,8 +282,9 @@ impl Batch {
         }
         self.body.clear();
         self.body.extend_from_slice(body);
-        rows.end()
-            .ok_or_else(|| Error::new(ErrorKind::Protocol, "rows without an end"))
+        rows.end().ok_or_else(|| {
+            Error::new(ErrorKind::Protocol, "rows without an end").with_outcome(Outcome::Unknown)
+        })
     }
 
     pub(crate) fn value(&self, row: usize, column: usize) -> ValueRef<'_> {

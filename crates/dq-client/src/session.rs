@@ -261,13 +261,10 @@ impl Session {
         &mut self.conn
     }
 
-    /// Returns whether the session can go back to the pool: it works, no transaction is open, and its settings are the
-    /// pool's.
+    /// Returns whether the session can go back to the pool: it expects no response, no transaction is open, and its
+    /// settings are the pool's.
     pub(crate) fn is_reusable(&self) -> bool {
-        !self.conn.is_broken()
-            && !self.conn.is_busy()
-            && self.transaction.is_none()
-            && !self.is_private
+        self.conn.is_idle() && self.transaction.is_none() && !self.is_private
     }
 
     /// Keeps the session from going back to the pool, since its settings will differ.
@@ -317,7 +314,7 @@ impl Session {
         self.scratch.clear();
         encode_params(&mut self.scratch, values, schema);
         let params = WireParams::decode(&self.scratch, schema)?;
-        self.conn.queue(&match call {
+        self.conn.send(&match call {
             Call::ExecSql(sql) => Request::ExecSql { db: 0, sql, params },
             Call::QuerySql(sql) => Request::QuerySql { db: 0, sql, params },
             Call::Exec(stmt) => Request::Exec {
@@ -330,8 +327,7 @@ impl Session {
                 stmt,
                 params,
             },
-        });
-        self.conn.flush()
+        })
     }
 
     /// Waits for the end of a statement of the program that returns no rows.

@@ -111,22 +111,14 @@ impl Drop for Statement<'_> {
     fn drop(&mut self) {
         let inner = std::mem::take(&mut self.inner);
         if !self.keep {
-            finalize(self.session, inner.id);
+            self.session.conn().finalize_later(inner.id);
             return;
         }
         let list = &mut self.session.cached.list;
         list.push(inner);
         if list.len() > CACHED_MAX {
             let oldest = list.remove(0);
-            finalize(self.session, oldest.id);
+            self.session.conn().finalize_later(oldest.id);
         }
     }
-}
-
-/// Finalizes a statement with the next request. The server may have closed it already, so its response is
-/// ignored.
-fn finalize(session: &mut Session, id: u32) {
-    session
-        .conn()
-        .queue_ignored(&Request::Finalize { db: 0, stmt: id });
 }

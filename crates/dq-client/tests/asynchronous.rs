@@ -11,7 +11,7 @@ use dq_client::{AsyncPool, Config, Error, ErrorKind, Outcome, RetryPolicy};
 use dq_wire::Request;
 use tokio::time::timeout;
 
-use fake::{Action, FakeServer, LEADERSHIP_LOST, NOT_LEADER, config, refuse, sort};
+use fake::{Action, FakeServer, LEADERSHIP_LOST, NOT_LEADER, config, lost_then, refuse, sort};
 
 const SOON: Duration = Duration::from_millis(50);
 
@@ -273,4 +273,75 @@ async fn a_call_that_may_be_done_twice_is_repeated() {
     assert_eq!(once.outcome(), Outcome::Unknown);
     let twice = pool.idempotent().execute("INSERT", ()).await;
     twice.expect("repeated");
+}
+
+#[tokio::test]
+async fn failed_retry_keeps_an_unknown_outcome() {
+    let server = lost_then("INSERT", refuse(19, "UNIQUE"));
+    let error = pool(&server).await.idempotent().execute("INSERT", ()).await;
+    let want = (ErrorKind::Constraint, Outcome::Unknown);
+    assert_eq!(sort(&error.expect_err("fails")), want);
+
+    // The second run of the function finds the row that the first has committed.
+    let mut commits = 0;
+    let server = FakeServer::start(move |request| match fake::sql(request)? {
+        b"COMMIT" => {
+            commits += 1;
+            Some(Action::Close)
+        }
+        b"INSERT" if commits > 0 => Some(refuse(19, "UNIQUE")),
+        _ => None,
+    });
+    let pool = pool(&server).await.idempotent();
+    let error = pool.transaction(async |tx| tx.execute("INSERT", ()).await);
+    assert_eq!(error.await.expect_err("fails").outcome(), Outcome::Unknown);
+    assert_eq!(server.count("INSERT"), 2);
+}
+
+#[tokio::test]
+async fn failed_reconnect_keeps_an_unknown_outcome() {
+    let mut is_down = false;
+    let server = FakeServer::start(move |request| {
+        is_down |= fake::sql(request).is_some();
+        is_down.then_some(Action::Close)
+    });
+    let config = config().acquire_timeout(Duration::from_secs(1));
+    let pool = AsyncPool::from(server.connect(config)).idempotent();
+    let error = pool.execute("INSERT", ()).await.expect_err("no leader");
+    assert_eq!(sort(&error), (ErrorKind::NoLeader, Outcome::Unknown));
+}
+
+#[tokio::test]
+async fn row_error_has_the_outcome_of_its_transaction() {
+    let server = FakeServer::start(|_| None);
+    let pool = pool(&server).await;
+    let sql = "INSERT RETURNING n";
+    let rolled_back = pool.transaction(async |tx| tx.query_one::<String>(sql, ()).await);
+    let error = rolled_back.await.expect_err("not a string");
+    assert_eq!(sort(&error), (ErrorKind::Type, Outcome::NotDone));
+
+    let committed =
+        pool.transaction(async |tx| Ok::<_, Error>(tx.query_one::<String>(sql, ()).await));
+    let error = committed.await.expect("committed").expect_err("ignored");
+    assert_eq!(sort(&error), (ErrorKind::Type, Outcome::Done));
+}
+
+#[test]
+fn dropped_call_does_not_leave_its_failure_to_the_rollback() {
+    // The only blocking thread is busy, so the future is dropped between the failure's arrival and its reading.
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.max_blocking_threads(1).enable_all().build();
+    runtime.expect("a runtime").block_on(async {
+        let server = FakeServer::at("fail", refuse(1, "no such table"));
+        let pool = pool(&server).await;
+        let tx = pool.begin().await.expect("begun");
+        let (release, busy) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || busy.recv());
+        let failing = timeout(SOON, tx.execute("fail", ())).await;
+        failing.expect_err("it waits for the thread");
+        drop((release, tx));
+        assert_eq!(pool.query_one::<i64>("SELECT 1", ()).await.ok(), Some(1));
+        let want = ["BEGIN IMMEDIATE", "fail", "ROLLBACK", "SELECT 1"];
+        assert_eq!(server.statements(), want);
+    });
 }

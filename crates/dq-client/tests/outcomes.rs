@@ -6,9 +6,9 @@ mod fake;
 use dq_client::{
     ConversionError, ErrorKind, FromRow, Outcome, Pool, Result, RetryPolicy, Row, TxMode,
 };
-use dq_wire::{Request, RowsEnd};
+use dq_wire::{Request, RowsEnd, header::response_type};
 
-use fake::{Action, FakeServer, config, failure, refuse, rows, sort};
+use fake::{Action, FakeServer, config, failure, lost_then, refuse, rows, sort};
 
 const SQLITE_ERROR: u64 = 1;
 const CONSTRAINT: u64 = 19;
@@ -261,4 +261,69 @@ fn a_handle_does_not_interrupt_the_next_user_of_a_connection() {
     new.close();
     let next = connection.query("SELECT all", ()).map(drop);
     assert!(next.is_err() && connection.is_closed());
+}
+
+#[test]
+fn failed_retry_keeps_an_unknown_outcome() {
+    for then in [refuse(CONSTRAINT, "UNIQUE"), refuse(5, "locked")] {
+        let server = lost_then("INSERT", then.clone());
+        let config = config().retry(RetryPolicy::attempts(3).idempotent());
+        let error = server.connect(config).execute("INSERT", ());
+        assert_eq!(error.expect_err("fails").outcome(), Outcome::Unknown);
+
+        let server = lost_then("COMMIT", then);
+        let policy = RetryPolicy::attempts(3).idempotent();
+        let error = pool(&server).transaction(policy, |tx| tx.execute("INSERT", ()));
+        assert_eq!(error.expect_err("fails").outcome(), Outcome::Unknown);
+    }
+}
+
+#[test]
+fn truncated_response_is_not_taken_for_tls() {
+    // In little-endian order, these sizes begin as TLS records do.
+    for words in [0x0315u32, 0x0316, 0x03_0315, 0x03_0316] {
+        let header = [words.to_le_bytes(), [response_type::ROWS, 0, 0, 0]].concat();
+        let server = FakeServer::at("INSERT RETURNING n", Action::SendAndClose(header));
+        let error = pool(&server).query_one::<i64>("INSERT RETURNING n", ());
+        let error = error.expect_err("truncated");
+        assert_eq!(sort(&error), (ErrorKind::Io, Outcome::Unknown), "{words}");
+    }
+    let alert = Action::SendAndClose(vec![21, 3, 3, 0, 2, 2, 50]);
+    let server = FakeServer::start(move |_| Some(alert.clone()));
+    let cluster = dq_client::Cluster::new(config(), server.store());
+    let error = cluster.leader_at(&server.address).expect_err("an alert");
+    assert!(error.message().contains("talks TLS"), "{error}");
+}
+
+#[test]
+fn forgotten_rows_are_not_read_by_the_next_statement() {
+    let bytes = [rows(&[1], RowsEnd::Part), rows(&[2], RowsEnd::Done)].concat();
+    let server = FakeServer::at("SELECT two", Action::Send(bytes));
+    let mut connection = pool(&server).get().expect("a connection");
+    std::mem::forget(connection.query("SELECT two", ()).expect("rows"));
+    let next = connection.query_one::<i64>("SELECT 1", ());
+    let error = next.expect_err("a response is outstanding");
+    assert_eq!(sort(&error), (ErrorKind::Closed, Outcome::NotDone));
+}
+
+#[test]
+fn refused_begin_keeps_an_open_transaction_out_of_the_pool() {
+    let server = failing(false);
+    let pool = pool(&server);
+    let mut connection = pool.get().expect("a connection");
+    connection.execute("BEGIN", ()).expect("begun");
+    connection.begin(TxMode::Immediate).expect_err("nested");
+    drop(connection);
+    pool.execute("INSERT", ()).expect("executed");
+    assert_eq!(server.opened(), 2);
+}
+
+#[test]
+fn transaction_that_was_committed_in_part_is_unknown() {
+    let server = FakeServer::at("fail", refuse(CONSTRAINT, "UNIQUE"));
+    let done = pool(&server).transaction(RetryPolicy::default(), |tx| {
+        tx.execute("INSERT; COMMIT; BEGIN", ())?;
+        tx.execute("fail", ())
+    });
+    assert_eq!(done.expect_err("fails").outcome(), Outcome::Unknown);
 }

@@ -1,17 +1,17 @@
 //! A connection that tasks can share.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
-use tokio::sync::Mutex;
-
-use super::exchange::{Text, exchange};
+use super::exchange::{Commit, RollBack, Text, exchange};
 use super::work::{self, Held};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Outcome, Result};
+use crate::lock;
 use crate::params::Params;
 use crate::row::FromRow;
 use crate::rows::Rows;
-use crate::session::{Done, Session, no_row};
+use crate::session::{Done, InterruptHandle, Session, no_row};
+use crate::sql::Script;
 
 /// A connection of an [`AsyncPool`](crate::AsyncPool), or the transaction that
 /// [`AsyncPool::transaction`](crate::AsyncPool::transaction) runs on one.
@@ -26,17 +26,37 @@ pub struct AsyncConnection {
 
 #[derive(Debug)]
 struct Shared {
+    /// Held while a statement runs.
+    turn: tokio::sync::Mutex<()>,
+    state: Mutex<State>,
+    handle: InterruptHandle,
+    /// For the errors of a transaction's statements; see [`Error::in_transaction`].
+    rolled_back: Arc<AtomicBool>,
+}
+
+#[derive(Debug)]
+struct State {
     /// `None` while a statement runs, and after the connection has ended.
-    held: Mutex<Option<Held>>,
+    held: Option<Held>,
+    has_ended: bool,
+    /// The outcome of the transaction if it ends now.
+    outcome: Outcome,
     /// A statement has failed for a transient reason.
-    has_transient_failure: AtomicBool,
+    has_transient_failure: bool,
 }
 
 impl AsyncConnection {
-    pub(super) fn new(held: Held) -> AsyncConnection {
+    pub(super) fn new(mut held: Held) -> AsyncConnection {
         let shared = Shared {
-            held: Mutex::new(Some(held)),
-            has_transient_failure: AtomicBool::new(false),
+            turn: tokio::sync::Mutex::default(),
+            handle: held.session().interrupt_handle(),
+            state: Mutex::new(State {
+                held: Some(held),
+                has_ended: false,
+                outcome: Outcome::NotDone,
+                has_transient_failure: false,
+            }),
+            rolled_back: Arc::default(),
         };
         AsyncConnection {
             shared: Arc::new(shared),
@@ -78,8 +98,9 @@ impl AsyncConnection {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<T>> + Send {
-        let row = self.query_optional(sql, params);
-        async { row.await?.ok_or_else(no_row) }
+        self.text(Text::query(sql, params, |session| {
+            Rows::begin(session)?.only()?.ok_or_else(no_row)
+        }))
     }
 
     /// Runs one statement that returns at most one row.
@@ -104,41 +125,82 @@ impl AsyncConnection {
         &self,
         f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.keep(|held| work::run(move || Ok(held), f)).await
-    }
-
-    /// Passes the connection to `f`, which returns it.
-    async fn keep<T, F>(&self, f: impl FnOnce(Held) -> F) -> Result<T>
-    where
-        F: Future<Output = Result<(Held, Result<T>)>>,
-    {
-        let mut slot = self.shared.held.lock().await;
-        let held = slot.take().ok_or_else(gone)?;
-        let result = f(held).await.and_then(|(held, result)| {
-            *slot = Some(held);
-            result
-        });
-        if result.as_ref().is_err_and(Error::is_transient) {
-            self.shared
-                .has_transient_failure
-                .store(true, Ordering::Relaxed);
-        }
-        result
-    }
-
-    /// Takes the connection away from all clones.
-    pub(super) async fn take(&self) -> Result<Held> {
-        self.shared.held.lock().await.take().ok_or_else(gone)
-    }
-
-    /// Returns whether a statement has failed for a transient reason.
-    pub(super) fn has_transient_failure(&self) -> bool {
-        self.shared.has_transient_failure.load(Ordering::Relaxed)
+        self.keep(false, |held| work::run(move || Ok(held), f))
+            .await
     }
 
     async fn text<T: Send + 'static>(&self, text: Result<Text<T>>) -> Result<T> {
         let text = text?;
-        self.keep(|held| exchange(held, text)).await
+        let commits = Script::new(text.sql()).effect().commits;
+        self.keep(commits, |held| exchange(held, text)).await
+    }
+
+    /// Passes the connection to `f`, which returns it. `commits`: it runs a COMMIT statement.
+    async fn keep<T, F>(&self, commits: bool, f: impl FnOnce(Held) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<(Held, Result<T>)>>,
+    {
+        let _turn = self.shared.turn.lock().await;
+        let (mut held, result) = f(self.take(commits)?).await?;
+        let mut state = lock(&self.shared.state);
+        state.outcome = held.session().outcome_of_rollback();
+        state.has_transient_failure |= result.as_ref().is_err_and(Error::is_transient);
+        if !state.has_ended {
+            state.held = Some(held);
+        }
+        result.map_err(|error| error.in_transaction(&self.shared.rolled_back))
+    }
+
+    /// Takes the connection for a request; the caller has the turn.
+    fn take(&self, commits: bool) -> Result<Held> {
+        let mut state = lock(&self.shared.state);
+        let held = state.held.take().ok_or_else(gone)?;
+        if commits && state.outcome == Outcome::NotDone {
+            // The future may be dropped before the response arrives.
+            state.outcome = Outcome::Unknown;
+        }
+        Ok(held)
+    }
+
+    /// Commits the transaction, and releases the connection.
+    pub(super) async fn commit(&self) -> Result<()> {
+        let _turn = self.shared.turn.lock().await;
+        let held = self.take(true);
+        let held = held.map_err(|error| error.with_outcome(lock(&self.shared.state).outcome))?;
+        let (_, result) = exchange(held, Commit).await?;
+        lock(&self.shared.state).outcome = match &result {
+            Ok(()) => Outcome::Done,
+            Err(error) => error.outcome(),
+        };
+        result
+    }
+
+    /// Rolls the transaction back, and releases the connection. Returns the transaction's outcome.
+    pub(super) async fn roll_back(&self) -> Outcome {
+        let _turn = self.shared.turn.lock().await;
+        if let Ok(held) = self.take(false) {
+            // If this fails, the connection is closed, which rolls back as well.
+            let _ = exchange(held, RollBack).await;
+        }
+        lock(&self.shared.state).outcome
+    }
+
+    /// Takes the connection away from all clones, without waiting. An open transaction is rolled back.
+    pub(super) fn end(&self) {
+        let mut state = lock(&self.shared.state);
+        state.has_ended = true;
+        if state.outcome == Outcome::NotDone {
+            self.shared.rolled_back.store(true, Ordering::Relaxed);
+        }
+        if state.held.take().is_none() && self.shared.turn.try_lock().is_err() {
+            // The statement of a clone has the connection, and its future may never be polled again.
+            self.shared.handle.close();
+        }
+    }
+
+    /// Returns whether a statement has failed for a transient reason.
+    pub(super) fn has_transient_failure(&self) -> bool {
+        lock(&self.shared.state).has_transient_failure
     }
 }
 

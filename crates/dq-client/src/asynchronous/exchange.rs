@@ -3,7 +3,7 @@
 //! ```text
 //!   send ── the task waits for the socket ── finish, on the task's thread
 //!     │                │ dropped               └── on one that may block, if more than one message follows, or an error
-//!     │                └── a thread interrupts the request, and returns the connection
+//!     │                └── a thread interrupts the request, and returns the connection (`Held`)
 //!     └── on a thread that may block, if sending may have to wait
 //! ```
 
@@ -165,11 +165,11 @@ impl Exchange for Commit {
     }
 }
 
-/// The end of a transaction without effect. Returns the outcome.
+/// The end of a transaction without effect.
 pub(super) struct RollBack;
 
 impl Exchange for RollBack {
-    type Output = Outcome;
+    type Output = ();
 
     fn is_short(&self, _: &Session) -> bool {
         false
@@ -179,8 +179,9 @@ impl Exchange for RollBack {
         Ok(())
     }
 
-    fn finish(&self, session: &mut Session) -> Result<Outcome> {
-        Ok(session.roll_back())
+    fn finish(&self, session: &mut Session) -> Result<()> {
+        session.roll_back();
+        Ok(())
     }
 }
 
@@ -198,59 +199,40 @@ pub(super) async fn exchange<X: Exchange>(
     if let Err(error) = request.send(held.session()) {
         return Ok((held, Err(error)));
     }
-    let mut waiting = Waiting(Some(held));
-    let is_whole = waiting.answer().await;
-    let mut held = waiting.end();
-    if !is_whole {
-        return work::run(move || Ok(held), move |session| request.finish(session)).await;
+    if !wait_for_response(&mut held).await {
+        let finished = work::run(move || Ok(held), move |session| request.finish(session)).await;
+        // The request has been sent.
+        return finished.map_err(|error| error.with_outcome(Outcome::Unknown));
     }
     let result = request.finish(held.session());
     Ok((held, result))
 }
 
-/// A connection whose request is not answered. Dropping it interrupts the request.
-struct Waiting(Option<Held>);
-
-impl Waiting {
-    fn end(&mut self) -> Held {
-        self.0.take().expect("it is there until the end")
+/// Waits for the first message of the response. Returns whether taking the response cannot block.
+async fn wait_for_response(held: &mut Held) -> bool {
+    let limit = held.session().request_timeout();
+    let conn = held.session().conn();
+    match conn.arrived() {
+        Arrived::Part => {}
+        arrived => return arrived == Arrived::Whole,
     }
-
-    /// Waits for the answer. Returns whether taking it cannot block.
-    async fn answer(&mut self) -> bool {
-        let held = self.0.as_mut().expect("it is there until the end");
-        let limit = held.request_timeout();
-        let conn = held.session().conn();
+    let Some(source) = Source::of(conn.stream()) else {
+        return false;
+    };
+    loop {
+        match tokio::time::timeout(limit.unwrap_or(Duration::MAX), source.readable()).await {
+            Ok(Ok(())) => {}
+            // The runtime is shutting down.
+            Ok(Err(_)) => return false,
+            Err(_) => {
+                conn.lose(io::ErrorKind::TimedOut.into());
+                return false;
+            }
+        }
         match conn.arrived() {
             Arrived::Part => {}
             arrived => return arrived == Arrived::Whole,
         }
-        let Some(source) = Source::of(conn.stream()) else {
-            return false;
-        };
-        loop {
-            match tokio::time::timeout(limit.unwrap_or(Duration::MAX), source.readable()).await {
-                Ok(Ok(())) => {}
-                // The runtime is shutting down.
-                Ok(Err(_)) => return false,
-                Err(_) => {
-                    conn.lose(io::ErrorKind::TimedOut.into());
-                    return false;
-                }
-            }
-            match conn.arrived() {
-                Arrived::Part => {}
-                arrived => return arrived == Arrived::Whole,
-            }
-        }
-    }
-}
-
-impl Drop for Waiting {
-    fn drop(&mut self) {
-        let Some(held) = self.0.take() else { return };
-        // If there is no thread, the connection is closed, since its request is not answered.
-        work::spawn_cancel(move || held.cancel());
     }
 }
 

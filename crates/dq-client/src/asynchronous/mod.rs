@@ -17,13 +17,13 @@ use crate::error::Result;
 use crate::migrate::{MigrateError, Migration};
 use crate::params::Params;
 use crate::pool::{Pool, all_in_use};
-use crate::retry::{Attempts, Verdict};
+use crate::retry::{Attempts, Failed};
 use crate::row::FromRow;
 use crate::rows::Rows;
 use crate::session::{Done, Session, no_row};
 use crate::store::NodeStore;
 pub use connection::AsyncConnection;
-use exchange::{Text, exchange};
+use exchange::{Exchange, Text, exchange};
 pub use transaction::AsyncTransaction;
 use work::{Held, blocking};
 
@@ -264,16 +264,18 @@ impl AsyncPool {
         self.pool.check_text(text.sql())?;
         let mut attempts = Attempts::new(self.pool.policy(text.sql()));
         loop {
-            let (held, result) = exchange(self.held().await?, text.clone()).await?;
-            drop(held);
-            let error = match result {
-                Ok(value) => return Ok(value),
-                Err(error) => error,
-            };
-            match attempts.pause_after(Verdict::from(&error)) {
-                Some(pause) => tokio::time::sleep(pause).await,
-                None => return Err(error),
+            match self.attempt(text.clone()).await {
+                Ok((_, value)) => return Ok(value),
+                Err(failed) => tokio::time::sleep(attempts.failed(failed)?).await,
             }
         }
+    }
+
+    /// Runs a request once, on a connection of the pool.
+    async fn attempt<X: Exchange>(&self, request: X) -> Result<(Held, X::Output), Failed> {
+        // The pool has already tried to connect until its time limit.
+        let held = self.held().await.map_err(Failed::ForGood)?;
+        let (held, result) = exchange(held, request).await.map_err(Failed::ForGood)?;
+        Ok((held, result?))
     }
 }

@@ -4,21 +4,18 @@ use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::pin;
 
-use tokio::runtime::Handle;
-
-use super::exchange::{Begin, Commit, Exchange, RollBack, exchange};
+use super::exchange::Begin;
 use super::{AsyncConnection, AsyncPool};
 use crate::error::{Error, ErrorKind, Outcome, Result};
-use crate::retry::{Attempts, Verdict};
+use crate::retry::{Attempts, Failed};
 use crate::transaction::inside::{self, Inside};
 
 /// An open transaction of an [`AsyncPool`]. It dereferences to its connection, which runs its statements.
 ///
-/// Dropping it without [`AsyncTransaction::commit`] rolls it back.
+/// Dropping it without [`AsyncTransaction::commit`] rolls it back, whether or not the runtime runs again.
 #[derive(Debug)]
 pub struct AsyncTransaction {
     connection: AsyncConnection,
-    has_ended: bool,
 }
 
 impl AsyncTransaction {
@@ -27,20 +24,12 @@ impl AsyncTransaction {
     /// # Errors
     /// The transaction has ended in any case. The error's [outcome](Error::outcome) says whether it was committed.
     pub async fn commit(self) -> Result<()> {
-        self.end(Commit).await
+        self.connection.commit().await
     }
 
     /// Rolls the transaction back, and returns when that is done.
     pub async fn rollback(self) {
-        // If this fails, the connection is closed, which rolls back as well.
-        let _ = self.end(RollBack).await;
-    }
-
-    async fn end<X: Exchange>(mut self, how: X) -> Result<X::Output> {
-        let held = self.connection.take().await?;
-        // The future of the exchange ends the transaction, even if it is dropped.
-        self.has_ended = true;
-        exchange(held, how).await?.1
+        self.connection.roll_back().await;
     }
 }
 
@@ -54,13 +43,7 @@ impl Deref for AsyncTransaction {
 
 impl Drop for AsyncTransaction {
     fn drop(&mut self) {
-        // Without a runtime, the connection is closed when its last handle is dropped.
-        if !self.has_ended
-            && let Ok(runtime) = Handle::try_current()
-        {
-            let connection = self.connection.clone();
-            runtime.spawn(async move { exchange(connection.take().await?, RollBack).await });
-        }
+        self.connection.end();
     }
 }
 
@@ -86,13 +69,9 @@ impl AsyncPool {
         inside::check(self.pool.identity(), || true)?;
         let mut attempts = Attempts::new(self.pool.transaction_policy());
         loop {
-            let error = match self.open().await? {
+            match self.open().await {
                 Ok(transaction) => return Ok(transaction),
-                Err(error) => error,
-            };
-            match attempts.pause_after(Verdict::from(&error)) {
-                Some(pause) => tokio::time::sleep(pause).await,
-                None => return Err(error),
+                Err(failed) => tokio::time::sleep(attempts.failed(failed)?).await,
             }
         }
     }
@@ -104,7 +83,8 @@ impl AsyncPool {
     /// out and one of its statements failed for a transient reason. So `f` may run more than once.
     ///
     /// # Errors
-    /// The error of `f`, or that of the last attempt.
+    /// The error of `f`, or that of the last attempt. If an [idempotent](AsyncPool::idempotent) pool has retried after
+    /// a commit with an unknown outcome and `f` then fails, it is the error of that commit.
     pub async fn transaction<T, E, F>(
         &self,
         mut f: impl FnMut(AsyncConnection) -> F,
@@ -116,62 +96,52 @@ impl AsyncPool {
         inside::check(self.pool.identity(), || true)?;
         let mut attempts = Attempts::new(self.pool.transaction_policy());
         loop {
-            let failure = match self.attempt(&mut f).await {
+            let pause = match self.attempt_transaction(&mut f).await {
                 Ok(value) => return Ok(value),
-                Err(failure) => failure,
+                Err(Failure::Client(failed)) => attempts.failed(failed)?,
+                Err(Failure::Function {
+                    error,
+                    is_transient,
+                }) => attempts.rolled_back(error, is_transient)?,
             };
-            match attempts.pause_after(failure.verdict) {
-                Some(pause) => tokio::time::sleep(pause).await,
-                None => return Err(failure.error),
-            }
+            tokio::time::sleep(pause).await;
         }
     }
 
-    /// Begins a transaction. The outer error means that no connection was available.
-    async fn open(&self) -> Result<Result<AsyncTransaction>> {
-        let (held, begun) = exchange(self.held().await?, Begin).await?;
-        Ok(begun.map(|()| AsyncTransaction {
-            connection: AsyncConnection::new(held),
-            has_ended: false,
-        }))
+    /// Tries once to begin a transaction.
+    async fn open(&self) -> Result<AsyncTransaction, Failed> {
+        let (held, ()) = self.attempt(Begin).await?;
+        let connection = AsyncConnection::new(held);
+        Ok(AsyncTransaction { connection })
     }
 
     /// Runs one attempt at a transaction.
-    async fn attempt<T, E, F>(
+    async fn attempt_transaction<T, E, F>(
         &self,
         f: &mut impl FnMut(AsyncConnection) -> F,
     ) -> Result<T, Failure<E>>
     where
-        E: From<Error>,
         F: Future<Output = Result<T, E>>,
     {
-        let transaction = self.open().await.map_err(Failure::for_good)??;
-        let tx = transaction.connection.clone();
+        let transaction = self.open().await.map_err(Failure::Client)?;
         let pool = self.pool.identity();
-        let mut future = pin!(f(tx.clone()));
+        let mut future = pin!(f(transaction.connection.clone()));
         let result = poll_fn(|context| {
             let _inside = Inside::enter(pool);
             future.as_mut().poll(context)
         });
         match result.await {
-            Ok(value) => {
-                transaction.commit().await?;
-                Ok(value)
-            }
-            Err(error) => {
-                // If this fails, the connection is closed, which rolls back as well.
-                let outcome = transaction.end(RollBack).await;
-                let outcome = outcome.unwrap_or(Outcome::NotDone);
-                if outcome != Outcome::NotDone {
-                    return Err(committed_inside(outcome).into());
-                }
-                let verdict = Verdict {
-                    is_transient: tx.has_transient_failure(),
-                    is_locked: false,
-                    outcome,
-                };
-                Err(Failure { error, verdict })
-            }
+            Ok(value) => match transaction.connection.commit().await {
+                Ok(()) => Ok(value),
+                Err(error) => Err(Failure::Client(error.into())),
+            },
+            Err(error) => Err(match transaction.connection.roll_back().await {
+                Outcome::NotDone => Failure::Function {
+                    error,
+                    is_transient: transaction.has_transient_failure(),
+                },
+                outcome => Failure::Client(committed_inside(outcome).into()),
+            }),
         }
     }
 }
@@ -184,25 +154,11 @@ fn committed_inside(outcome: Outcome) -> Error {
 }
 
 /// The error of a failed attempt at a transaction.
-struct Failure<E> {
-    error: E,
-    verdict: Verdict,
-}
-
-impl<E: From<Error>> Failure<E> {
-    /// Creates a failure that is not retried: the pool has already tried to connect until its time limit.
-    fn for_good(error: Error) -> Failure<E> {
-        let mut failure = Failure::from(error);
-        failure.verdict.is_transient = false;
-        failure
-    }
-}
-
-impl<E: From<Error>> From<Error> for Failure<E> {
-    fn from(error: Error) -> Failure<E> {
-        Failure {
-            verdict: Verdict::from(&error),
-            error: error.into(),
-        }
-    }
+enum Failure<E> {
+    Client(Failed),
+    /// The application's function has failed, and the transaction is rolled back.
+    Function {
+        error: E,
+        is_transient: bool,
+    },
 }

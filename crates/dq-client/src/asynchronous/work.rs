@@ -7,8 +7,7 @@
 //! ```
 //!
 //! The connection belongs to the thread until the function has returned, whether or not the future still
-//! exists. So it is in a known state before its next use: the transaction of cancelled work is rolled
-//! back, and the connection goes back to the pool.
+//! exists. Wherever it is dropped, [`Held`] cleans up before the next user gets it.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
@@ -29,41 +28,51 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Interval between INTERRUPTs. One that arrives before the request has no effect.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// A connection and its permit. The connection is dropped first, so that it is back in the pool when
-/// the next task gets the permit.
+/// A connection and its permit.
+///
+/// Dropping it is the one way in which a connection leaves a task, finished or cancelled. If a response is outstanding
+/// or a transaction is open, a new thread cleans up, so that this does not depend on the runtime being driven.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct Held(Option<Lease>);
+
+/// The connection is dropped first, so that it is back in the pool when the next task gets the permit.
+#[derive(Debug)]
+struct Lease {
     connection: Connection,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Held {
     pub(super) fn new(connection: Connection, permit: OwnedSemaphorePermit) -> Held {
-        Held {
+        Held(Some(Lease {
             connection,
             _permit: permit,
+        }))
+    }
+
+    pub(super) fn session(&mut self) -> &mut Connection {
+        let lease = self.0.as_mut().expect("it is there until the drop");
+        &mut lease.connection
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        if let Some(lease) = self.0.take_if(|lease| lease.connection.needs_reset()) {
+            // Without a thread the connection is dropped as it is, and the pool closes it.
+            spawn_cancel(move || lease.reset());
         }
     }
+}
 
-    pub(super) fn session(&mut self) -> &mut Session {
-        &mut self.connection
-    }
-
-    /// Returns the time without progress after which a request fails.
-    pub(super) fn request_timeout(&self) -> Option<Duration> {
-        self.connection.request_timeout()
-    }
-
-    /// Interrupts the request that is not answered. If it has not ended after [`GRACE`], the connection is closed.
-    pub(super) fn cancel(mut self) {
-        let limit = self.request_timeout();
-        self.connection.cancel(GRACE, limit);
-        self.end();
-    }
-
-    /// Rolls an open transaction back, and returns the connection to its pool.
-    fn end(mut self) {
-        self.connection.abandon_transaction();
+impl Lease {
+    /// Abandons outstanding requests, rolls back, and returns the connection to its pool. It is closed instead if the
+    /// server does not respond within [`GRACE`].
+    fn reset(mut self) {
+        if self.connection.needs_reset() {
+            let limit = self.connection.request_timeout();
+            self.connection.reset(GRACE, limit);
+        }
         if self.connection.is_closed() {
             // It was ended on purpose, so the pool's other sessions stay.
             self.connection.close();
@@ -83,14 +92,14 @@ pub(super) async fn run<T: Send + 'static>(
     let mut cancel = CancelOnDrop(Some(Arc::clone(&progress)));
     let thread = blocking(move || {
         let mut held = get()?;
-        if let Some(running) = progress.begin(held.connection.interrupt_handle()) {
-            let result = work(&mut held.connection);
+        if let Some(running) = progress.begin(held.session().interrupt_handle()) {
+            let result = work(held.session());
             drop(running);
             if !lock(&progress.state).is_cancelled {
                 return Ok((held, result));
             }
         }
-        held.end();
+        held.0.take().into_iter().for_each(Lease::reset);
         Err(Error::new(ErrorKind::Closed, "the call was cancelled"))
     });
     let result = thread.await;
@@ -186,7 +195,7 @@ impl Drop for CancelOnDrop {
 }
 
 /// Cancels on a new thread: sending may block, and all threads of the runtime may be busy with such work.
-pub(super) fn spawn_cancel(cancel: impl FnOnce() + Send + 'static) {
+fn spawn_cancel(cancel: impl FnOnce() + Send + 'static) {
     let thread = thread::Builder::new().name("dq-client-cancel".to_owned());
     if let Err(error) = thread.spawn(cancel) {
         log::warn!("a cancelled statement is not interrupted: {error}");

@@ -154,6 +154,20 @@ fn draining_skips_everything_up_to_the_empty() {
 }
 
 #[test]
+fn draining_does_not_take_an_earlier_empty_for_the_interrupts() {
+    let mut protocol = protocol_with(&[]);
+    protocol.send_ignored(&Request::Finalize { db: 0, stmt: 0 }, &mut Vec::new());
+    protocol.send(&query(), &mut Vec::new());
+    protocol.drain();
+    for message in [encoded(&Response::Empty), rows(RowsEnd::Done)] {
+        no_reply(&mut protocol, &message);
+        assert!(!protocol.is_idle());
+    }
+    no_reply(&mut protocol, &encoded(&Response::Empty));
+    assert!(protocol.is_idle());
+}
+
+#[test]
 fn an_interrupted_answer_ends_as_usual_and_an_empty_is_skipped() {
     let mut protocol = protocol_with(&[query()]);
     protocol.interrupted();

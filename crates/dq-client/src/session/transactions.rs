@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::Session;
 use crate::error::{Error, ErrorKind, Outcome, Result};
-#[cfg(feature = "tokio")]
 use crate::rows::SKIP_MAX;
 use crate::transaction::TxMode;
 
@@ -92,6 +91,9 @@ impl Session {
         self.unseen = None;
         self.receive_result().map(drop).map_err(|error| {
             self.transaction.end();
+            // "cannot start a transaction within a transaction": a statement has begun one, and it stays open.
+            self.transaction
+                .found(error.sqlite_code() == Some(SQLITE_ERROR));
             error.with_outcome(Outcome::NotDone)
         })
     }
@@ -102,26 +104,41 @@ impl Session {
         self.transaction.is_doubtful()
     }
 
-    /// Ends a request whose answer is not wanted any more. Its time without progress is limited to `grace`, and that of
-    /// later ones to `limit`.
-    #[cfg(feature = "tokio")]
-    pub(crate) fn cancel(&mut self, grace: Duration, limit: Option<Duration>) {
-        if self.conn.set_timeout(Some(grace)).is_ok() {
+    /// Abandons the outstanding requests, and skips their responses.
+    pub(crate) fn cut_short(&mut self) {
+        if !self.conn.is_idle() {
             self.conn.cut_short(SKIP_MAX);
+            // A skipped response may have been a failure that ended the transaction.
+            self.transaction.failed();
         }
-        if self.conn.is_busy() || self.conn.set_timeout(limit).is_err() {
-            self.conn.mark_broken();
-        }
-        let cancelled = Error::new(ErrorKind::Closed, "the call was cancelled");
-        self.fail(cancelled.with_outcome(Outcome::Unknown));
     }
 
-    /// Rolls back a transaction whose owner is gone.
+    /// Returns whether [`Session::reset`] has work to do.
     #[cfg(feature = "tokio")]
-    pub(crate) fn abandon_transaction(&mut self) {
+    pub(crate) fn needs_reset(&self) -> bool {
+        !self.is_closed() && (!self.conn.is_idle() || self.transaction.is_guarded())
+    }
+
+    /// Cleans up after a user who is gone: abandons its requests and rolls its transaction back. The time without
+    /// progress is limited to `grace` meanwhile, and to `limit` afterwards.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn reset(&mut self, grace: Duration, limit: Option<Duration>) {
+        if self.conn.set_timeout(Some(grace)).is_err() {
+            self.conn.mark_broken();
+        }
+        self.cut_short();
         if self.transaction.is_guarded() {
             self.roll_back();
         }
+        if self.conn.set_timeout(limit).is_err() {
+            self.conn.mark_broken();
+        }
+    }
+
+    /// Returns the outcome that the open transaction has if it is rolled back now.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn outcome_of_rollback(&self) -> Outcome {
+        self.transaction.outcome()
     }
 
     /// Commits the transaction that [`Session::begin`] has begun.
@@ -134,8 +151,7 @@ impl Session {
             };
         }
         if let Some(error) = self.unseen.take() {
-            self.roll_back();
-            return Err(error.with_outcome(Outcome::NotDone));
+            return Err(error.with_outcome(self.roll_back()));
         }
         let sent = self.send_commit();
         self.finish_commit(sent)

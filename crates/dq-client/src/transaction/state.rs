@@ -20,6 +20,8 @@ pub(crate) struct State {
     stage: Stage,
     /// The transaction is a [`Transaction`](super::Transaction), which ends by its methods.
     is_guarded: bool,
+    /// A text in the guarded transaction has tried to commit it, and to begin another one.
+    is_split: bool,
     running: Effect,
 }
 
@@ -64,6 +66,7 @@ impl State {
             Stage::None | Stage::Open | Stage::Doubtful { .. } => {}
         }
         self.running = effect;
+        self.is_split |= self.is_guarded && effect.commits && effect.begins;
         Admission::Granted
     }
 
@@ -121,6 +124,7 @@ impl State {
     /// Notes that the program has begun a transaction that [`State::end`] ends.
     pub(crate) fn begin(&mut self) {
         (self.stage, self.is_guarded) = (Stage::Open, true);
+        self.running = Effect::default();
     }
 
     /// Returns the outcome of the program's transaction if it is known to have ended.
@@ -134,6 +138,7 @@ impl State {
     /// Returns the outcome of the program's transaction if it is not open any more.
     pub(crate) fn outcome(&self) -> Outcome {
         match self.stage {
+            _ if self.is_split => Outcome::Unknown,
             Stage::Ended(outcome) | Stage::Doubtful { outcome, .. } => outcome,
             Stage::None | Stage::Open => Outcome::NotDone,
         }
@@ -141,7 +146,7 @@ impl State {
 
     /// Notes that no transaction is open, and that the program knows.
     pub(crate) fn end(&mut self) {
-        (self.stage, self.is_guarded) = (Stage::None, false);
+        (self.stage, self.is_guarded, self.is_split) = (Stage::None, false, false);
     }
 
     /// Returns whether the program has a transaction that [`State::end`] ends.

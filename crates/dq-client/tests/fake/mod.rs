@@ -136,6 +136,15 @@ impl FakeServer {
     }
 }
 
+/// Starts a server that closes the connection at the first statement with this text, and reacts with `then` to later ones.
+#[allow(dead_code, reason = "not every test file uses it")]
+pub(crate) fn lost_then(text: &'static str, then: Action) -> FakeServer {
+    let mut first = Some(Action::Close);
+    FakeServer::start(move |request| {
+        (sql(request)? == text.as_bytes()).then(|| first.take().unwrap_or(then.clone()))
+    })
+}
+
 /// Returns the text of an EXEC_SQL or QUERY_SQL.
 pub(crate) fn sql<'a>(request: &Request<'a>) -> Option<&'a [u8]> {
     match request {
