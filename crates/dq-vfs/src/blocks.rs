@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
 
 /// Returns the size of a file's file system, and what it has left for unprivileged processes, in bytes.
 pub(crate) fn file_system(file: &File) -> io::Result<(u64, u64)> {
@@ -27,11 +28,12 @@ pub(crate) fn file_system(file: &File) -> io::Result<(u64, u64)> {
 #[cfg(not(target_os = "macos"))]
 pub(crate) fn allocate(file: &File, offset: usize, size: usize) -> io::Result<()> {
     loop {
-        let (offset, size) = (offset as libc::off_t, size as libc::off_t);
         // SAFETY: the descriptor is open.
-        match unsafe { libc::posix_fallocate(file.as_raw_fd(), offset, size) } {
+        match unsafe { libc::posix_fallocate(file.as_raw_fd(), offset as _, size as _) } {
             0 => return Ok(()),
             libc::EINTR => {}
+            // glibc falls back to writing by itself, but musl does not.
+            libc::EOPNOTSUPP => return write_zeros(file, offset, size),
             error => return Err(io::Error::from_raw_os_error(error)),
         }
     }
@@ -40,7 +42,11 @@ pub(crate) fn allocate(file: &File, offset: usize, size: usize) -> io::Result<()
 /// Allocates the blocks of a part of a file that has no content yet. macOS has blocks only for what is written.
 #[cfg(target_os = "macos")]
 pub(crate) fn allocate(file: &File, offset: usize, size: usize) -> io::Result<()> {
-    std::os::unix::fs::FileExt::write_all_at(file, &vec![0; size], offset as u64)
+    write_zeros(file, offset, size)
+}
+
+fn write_zeros(file: &File, offset: usize, size: usize) -> io::Result<()> {
+    file.write_all_at(&vec![0; size], offset as u64)
 }
 
 /// Frees the blocks of a part of a file, which then reads as zeros. Returns whether that was possible.

@@ -59,11 +59,17 @@
 //!
 //! This crate does not choose versions, queue writers, or deal with raft or disks.
 
+#[cfg(not(target_pointer_width = "64"))]
+compile_error!(
+    "dq needs a 64-bit target: it maps databases and their page file into the address space"
+);
+
 mod blocks;
 mod bus_error;
 mod connection;
 mod ffi;
 mod file_view;
+mod kernel_page;
 mod page;
 mod page_file;
 mod partial;

@@ -29,7 +29,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::AtomicU32;
 
 use crate::PAGE_SIZE;
-use crate::{blocks, bus_error, slab, write_back};
+use crate::{blocks, bus_error, kernel_page, slab, write_back};
 
 /// Number of bytes for which disk blocks are allocated and freed together.
 const SLAB_SIZE: usize = 1 << 20;
@@ -64,17 +64,20 @@ pub(crate) fn contains(address: usize) -> bool {
 
 /// Returns whether reading this page may block on the disk.
 pub(crate) fn is_on_disk(page: NonNull<u8>) -> bool {
+    let address = page.as_ptr() as usize;
     let mut found = 0;
-    // SAFETY: pages of the file are mapped, and `found` has room for the result of one page.
-    contains(page.as_ptr() as usize)
-        && unsafe { libc::mincore(page.as_ptr().cast(), PAGE_SIZE, &mut found) } == 0
+    // SAFETY: pages of the file are mapped, and `found` has room for the result of one kernel page.
+    contains(address)
+        && unsafe { libc::mincore(kernel_page::start_of(address) as _, 1, &mut found) } == 0
         && found & 1 == 0
 }
 
-/// Advises the kernel on the use of a page of the file. Errors are ignored, since the advice is optional.
+/// Advises the kernel on the use of a page of the file, and of its neighbours in the same kernel page. Errors are ignored,
+/// since the advice is optional.
 pub(crate) fn advise(page: NonNull<u8>, advice: libc::c_int) {
-    // SAFETY: the page is alive and so mapped, and none of the advice given here changes its content.
-    unsafe { libc::madvise(page.as_ptr().cast(), PAGE_SIZE, advice) };
+    let start = kernel_page::start_of(page.as_ptr() as usize);
+    // SAFETY: the page is alive and so mapped, and none of the advice given here changes any content.
+    unsafe { libc::madvise(start as _, kernel_page::size(), advice) };
 }
 
 impl Mapping {

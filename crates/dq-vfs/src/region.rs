@@ -28,6 +28,7 @@ impl Region {
             unsafe { region.0.as_ptr().write_bytes(0, REGION_SIZE) };
             return Some(region);
         }
+        // A mapping of its own, so that `discard` affects no other region where kernel pages are larger than a region.
         // SAFETY: an anonymous mapping at an address of the kernel's choice.
         let address = unsafe {
             libc::mmap(

@@ -14,8 +14,9 @@
 //!
 //! A freed page is first *hot*: still resident, and the next one to be allocated. When there are too many
 //! hot pages, most of them become *cold*: their memory is returned by `madvise(MADV_DONTNEED)`, one call
-//! per run of adjacent pages, and only the address range is kept. A slab with only cold pages goes back to
-//! the [address space](crate::space).
+//! per run of adjacent pages, and only the address range is kept. Where [kernel pages](crate::kernel_page) are larger
+//! than database pages, a kernel page is returned once all database pages in it are cold. A slab with only cold pages
+//! goes back to the [address space](crate::space).
 //!
 //! The number of slabs may be [limited](limit_page_memory). Pages beyond the limit are stored in a
 //! [file](crate::page_file), unless the disk is full.
@@ -38,7 +39,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::page_file::{self, PageFile};
 use crate::space::{SLAB_SIZE, Space};
-use crate::{PAGE_SIZE, reclaim};
+use crate::{PAGE_SIZE, kernel_page, reclaim};
 
 /// Number of pages in a slab that hold data; the last one holds the reference counts.
 const SLAB_PAGES: usize = SLAB_SIZE / PAGE_SIZE - 1;
@@ -273,7 +274,7 @@ impl Pool {
         let slot = slab
             .first_cold()
             .expect("the slab is listed as having cold pages");
-        slab.cold[slot / 64] &= !(1 << (slot % 64));
+        slab.set_cold(slot, false);
         if slab.first_cold().is_none() {
             self.with_cold.remove(&base);
         }
@@ -313,14 +314,39 @@ impl Pool {
         self.hot.drain(..excess.min(COOLED_AT_ONCE)).collect()
     }
 
-    /// Records that the memory of these pages of one slab was returned. Returns whether the slab is now empty; then the pool
-    /// has forgotten it.
-    fn cooled(&mut self, base: usize, pages: &[usize]) -> bool {
+    /// Prepares to return the memory of `pages`, which are sorted, belong to one slab and were just taken from the hot list.
+    /// Returns the database pages of all kernel pages that they leave unused, in order. Cold ones among them cannot be
+    /// allocated until they are passed to [`Pool::cooled`].
+    fn reserve_kernel_pages(&mut self, base: usize, pages: &[usize]) -> Vec<usize> {
+        let slab = self.slabs.get_mut(&base);
+        let slab = slab.expect("every page lies in a slab");
+        let mut unused = Vec::new();
+        let same_kernel_page = |one: &usize, next: &usize| (one ^ next) < kernel_page::size();
+        for cooling in pages.chunk_by(same_kernel_page) {
+            let start = kernel_page::start_of(cooling[0]);
+            let neighbours = (start..start + kernel_page::size()).step_by(PAGE_SIZE);
+            let slot = |address: usize| (address - base) / PAGE_SIZE;
+            // The slot with the reference counts is never cold.
+            let is_free = |address| cooling.contains(&address) || slab.is_cold(slot(address));
+            if neighbours.clone().all(is_free) {
+                for address in neighbours {
+                    slab.set_cold(slot(address), false);
+                    unused.push(address);
+                }
+            }
+        }
+        if slab.first_cold().is_none() {
+            self.with_cold.remove(&base);
+        }
+        unused
+    }
+
+    /// Marks these pages of one slab as cold. Returns whether the slab is now empty; then the pool has forgotten it.
+    fn cooled<'a>(&mut self, base: usize, pages: impl Iterator<Item = &'a usize>) -> bool {
         let slab = self.slabs.get_mut(&base);
         let slab = slab.expect("every page lies in a slab");
         for address in pages {
-            let slot = (address - base) / PAGE_SIZE;
-            slab.cold[slot / 64] |= 1 << (slot % 64);
+            slab.set_cold((address - base) / PAGE_SIZE, true);
         }
         let is_empty = slab.cold == Slab::ALL_COLD;
         if is_empty {
@@ -347,16 +373,17 @@ fn cool() {
         }
         pages.sort_unstable();
         for pages in pages.chunk_by(|one, next| slab_of(*one) == slab_of(*next)) {
-            for run in pages.chunk_by(|one, next| one + PAGE_SIZE == *next) {
-                // SAFETY: these pages lie in a slab of the pool, one after the other, and are neither live nor free to be
-                // allocated.
-                unsafe { return_memory(run[0], run.len()) };
-            }
             let slab = slab_of(pages[0]);
-            let is_empty = pool().cooled(slab, pages);
+            let reserved = pool().reserve_kernel_pages(slab, pages);
+            for run in reserved.chunk_by(|one, next| one + PAGE_SIZE == *next) {
+                // SAFETY: these are whole kernel pages of a slab, whose database pages are neither live nor free to be
+                // allocated.
+                unsafe { return_memory(run[0], run.len() * PAGE_SIZE) };
+            }
+            let is_empty = pool().cooled(slab, pages.iter().chain(&reserved));
             if is_empty {
-                // SAFETY: the last page of a slab has the counts of its pages, and none of these is in use.
-                unsafe { return_memory(slab + SLAB_PAGES * PAGE_SIZE, 1) };
+                // SAFETY: the pool has forgotten the slab, so neither its pages nor their counts are in use.
+                unsafe { return_memory(slab, SLAB_SIZE) };
                 let unused = pool().space.give_back(slab);
                 // Unmapped without the lock.
                 drop(unused);
@@ -365,14 +392,13 @@ fn cool() {
     }
 }
 
-/// Returns the memory of adjacent pages to the operating system. They are zeros when they are used again.
+/// Returns memory to the operating system. It reads as zeros when it is used again.
 ///
 /// # Safety
-/// The pages are mapped, and nothing refers to their content.
-unsafe fn return_memory(first: usize, count: usize) {
-    let first = first as *mut libc::c_void;
+/// The range consists of whole kernel pages, it is mapped, and nothing refers to its content.
+unsafe fn return_memory(start: usize, size: usize) {
     // SAFETY: guaranteed by the caller.
-    unsafe { libc::madvise(first, count * PAGE_SIZE, libc::MADV_DONTNEED) };
+    unsafe { libc::madvise(start as *mut libc::c_void, size, libc::MADV_DONTNEED) };
 }
 
 /// Returns the address of the slab with this page.
@@ -391,6 +417,15 @@ fn complaint(directory: &Path, slabs_max: usize, error: &io::Error) -> String {
 
 impl Slab {
     const ALL_COLD: [u64; 4] = [u64::MAX, u64::MAX, u64::MAX, u64::MAX >> 1];
+
+    fn is_cold(&self, slot: usize) -> bool {
+        self.cold[slot / 64] & (1 << (slot % 64)) != 0
+    }
+
+    fn set_cold(&mut self, slot: usize, is_cold: bool) {
+        let word = &mut self.cold[slot / 64];
+        *word = *word & !(1 << (slot % 64)) | u64::from(is_cold) << (slot % 64);
+    }
 
     fn first_cold(&self) -> Option<usize> {
         let word = self.cold.iter().position(|word| *word != 0)?;

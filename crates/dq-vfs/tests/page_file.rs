@@ -94,7 +94,9 @@ fn pages_beyond_the_limit_lie_in_a_file() {
 /// Makes the kernel drop the pages of a version that are in the file.
 fn page_out(version: &Version) {
     for page in version.pages() {
-        let address = page.bytes().as_ptr().cast_mut().cast();
+        // SAFETY: it has no preconditions.
+        let kernel_page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+        let address = (page.bytes().as_ptr().addr() & !(kernel_page - 1)) as *mut libc::c_void;
         // SAFETY: these pages are mapped. For a shared mapping, this only drops the kernel's cache; anonymous memory
         // is at most swapped out.
         unsafe { libc::madvise(address, PAGE_SIZE, libc::MADV_PAGEOUT) };
