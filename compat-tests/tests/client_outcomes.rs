@@ -114,6 +114,80 @@ fn a_migration_that_harms_what_it_does_not_name_is_refused() {
     assert_eq!(pool.number("SELECT count(*) FROM player"), 0);
 }
 
+/// Each migration either is refused with the line to add, or leaves this number of players.
+fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
+    let server = or_return!(kit::node(kind));
+    let cache = "DROP TABLE IF EXISTS cache; CREATE TABLE cache (key);";
+    let copy = "CREATE TABLE new (id INTEGER PRIMARY KEY, name); INSERT INTO new SELECT id, name FROM team;";
+    let swap = "DROP TABLE main.\"TEAM\"; ALTER TABLE new RENAME TO [team];";
+    let reset =
+        "DROP TABLE IF EXISTS team; CREATE TABLE IF NOT EXISTS team (id INTEGER PRIMARY KEY);";
+    let delete = "DELETE FROM team;";
+    let trigger =
+        "CREATE TABLE log (a); CREATE TRIGGER t AFTER INSERT ON log BEGIN DELETE FROM team; END;";
+    let cases = [
+        (format!("{cache} {delete}"), Some(0)),
+        (
+            format!("{cache} {delete} INSERT INTO team (name) VALUES ('south')"),
+            Some(0),
+        ),
+        ("DROP TABLE team".to_owned(), Some(0)),
+        (format!("{copy} {swap}"), Some(2)),
+        (
+            format!("UPDATE team SET name = 'x'; {cache} {copy} {swap}"),
+            Some(2),
+        ),
+        (
+            format!("{copy} {swap} DELETE FROM player WHERE name = 'a'"),
+            Some(1),
+        ),
+        (
+            format!(
+                "PRAGMA legacy_alter_table = ON; ALTER TABLE team RENAME TO old; \
+                 CREATE TABLE team (id INTEGER PRIMARY KEY); INSERT INTO team SELECT id FROM old; DROP TABLE old; {cache}"
+            ),
+            Some(2),
+        ),
+        (
+            format!("{reset} DROP TABLE player; CREATE TABLE player (name)"),
+            Some(0),
+        ),
+        (format!("{copy} {swap} {delete}"), None),
+        (format!("{delete} {copy} {swap}"), None),
+        (
+            format!("{copy} {swap} REPLACE INTO team VALUES (1, 'x')"),
+            None,
+        ),
+        (format!("{copy} {swap} WITH a AS (SELECT 1) {delete}"), None),
+        (
+            format!("{copy} {swap} {trigger} INSERT INTO log VALUES (1)"),
+            None,
+        ),
+        (format!("{reset} INSERT INTO team VALUES (1)"), None),
+        (format!("{copy} DROP TABLE team"), None),
+        (
+            format!("PRAGMA foreign_keys = OFF; {reset} INSERT INTO team VALUES (1)"),
+            Some(2),
+        ),
+        (
+            format!("PRAGMA foreign_keys = ON; {reset} INSERT INTO team VALUES (1)"),
+            Some(0),
+        ),
+    ];
+    for (number, (sql, players)) in cases.into_iter().enumerate() {
+        let pool = teams(&server, &format!("game{number}"));
+        match (pool.migrate(&[migration("1", &sql)]), players) {
+            (Ok(1), Some(_)) => {}
+            (Err(error), None) if error.to_string().contains("`PRAGMA foreign_keys = OFF;`") => {
+                assert_eq!(pool.number("SELECT count(colour) FROM team"), 1, "{sql}");
+            }
+            (result, _) => panic!("{sql}: {result:?}"),
+        }
+        let left = pool.number("SELECT count(*) FROM player");
+        assert_eq!(left, players.unwrap_or(2), "{sql}");
+    }
+}
+
 #[test]
 fn a_migration_waits_for_that_of_another_program() {
     let server = or_return!(kit::node(Kind::Ours));
@@ -136,6 +210,7 @@ fn a_pool_refuses_a_text_whose_writes_would_not_be_committed() {
     let pool = teams(&server, "game");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     for sql in [
+        "BEGIN",
         "BEGIN; DELETE FROM player",
         "SAVEPOINT a; DELETE FROM player;",
     ] {
@@ -265,6 +340,7 @@ fn a_text_with_a_nul_is_read_as_bytes_only() {
 }
 
 on_both! {
+    migrations_neither_lose_children_nor_skip_cascades: migration_cascades_on_c, migration_cascades_on_ours;
     rebuilding_a_table_keeps_the_rows_that_refer_to_it: rebuilding_a_table_on_c, rebuilding_a_table_on_ours;
     a_transaction_that_sqlite_has_rolled_back_does_not_go_on: rolled_back_on_c, rolled_back_on_ours;
 }

@@ -23,6 +23,7 @@ pub struct Config {
     pub(crate) backoff_max: Duration,
     pub(crate) probes: usize,
     pub(crate) pool_size: usize,
+    is_pool_size_set: bool,
     pub(crate) idle_timeout: Duration,
     pub(crate) refresh_interval: Duration,
     pub(crate) retry: RetryPolicy,
@@ -43,6 +44,7 @@ impl Default for Config {
             backoff_max: Duration::from_secs(1),
             probes: 10,
             pool_size: 8,
+            is_pool_size_set: false,
             idle_timeout: Duration::from_secs(60),
             refresh_interval: Duration::from_secs(30),
             retry: RetryPolicy::default(),
@@ -120,10 +122,20 @@ impl Config {
         self
     }
 
-    /// Sets the maximum number of connections of a pool, at least 1. Default: 8.
+    /// Sets the maximum number of connections of a pool, at least 1. Default: 8; 64 for the pools of an embedded node.
     pub fn pool_size(mut self, size: usize) -> Config {
-        self.pool_size = size.max(1);
+        (self.pool_size, self.is_pool_size_set) = (size.max(1), true);
         self
+    }
+
+    /// Sets the pool size, unless the application has set one.
+    #[doc(hidden)]
+    pub fn or_pool_size(self, size: usize) -> Config {
+        if self.is_pool_size_set {
+            self
+        } else {
+            self.pool_size(size)
+        }
     }
 
     /// Sets the time after which an idle connection is not used again. Default: 60 s.

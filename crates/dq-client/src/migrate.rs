@@ -5,6 +5,7 @@
 //! that start at the same time apply each migration once, and one with an unknown outcome can be
 //! retried: if its row exists, it has been applied.
 
+mod foreign_keys;
 mod plan;
 
 use std::borrow::Cow;
@@ -18,6 +19,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::pool::Pool;
 use crate::retry::RetryPolicy;
 use crate::session::Session;
+use crate::sql::words;
 use plan::Plan;
 
 /// Number of attempts to get the write lock while other programs apply migrations, about one per
@@ -34,10 +36,15 @@ pub struct Migration {
     pub name: Cow<'static, str>,
     /// Any number of statements. They run in one transaction, which BEGIN and COMMIT may enclose.
     ///
-    /// `PRAGMA foreign_keys = OFF` before the other statements holds for the whole migration; the foreign keys are then
-    /// checked before it is committed. The same is done unasked for a migration that drops or renames a table and makes
-    /// another one of that name, unless it begins with `PRAGMA foreign_keys = ON`. Statements that have no effect within a
-    /// transaction are refused.
+    /// `PRAGMA foreign_keys = OFF` or `ON` before the other statements holds for the whole migration. When they are switched
+    /// off, no `ON DELETE` or `ON UPDATE` action runs, and the foreign keys are checked before the commit.
+    ///
+    /// Without that line, foreign keys stay on, unless the migration rebuilds a table that others refer to: copies its rows,
+    /// drops it, and gives its name to another. If the migration may also rely on an action, or it is unclear whether a
+    /// `DROP TABLE` is meant to cascade, it is refused before it runs, with the line to add. Adding that as the first line does
+    /// not count as a change of an applied migration.
+    ///
+    /// Statements that have no effect within a transaction are refused, and so is the "down" section of another tool's file.
     pub sql: Cow<'static, str>,
 }
 
@@ -45,16 +52,24 @@ impl Migration {
     /// Reads the files in `folder` whose names end in `.sql`. The migrations' names are without that ending.
     /// They are sorted by the number that a name begins with, then by name.
     ///
+    /// Files that undo migrations are left out: `NAME.down.sql` of sqlx and golang-migrate, and those of similar tools.
+    ///
     /// # Errors
-    /// The folder or a file cannot be read.
+    /// The folder or a file cannot be read, or it keeps its migrations in subdirectories, as Diesel and Prisma do.
     pub fn read_dir(folder: impl AsRef<Path>) -> Result<Vec<Migration>> {
         let folder = folder.as_ref();
         let failed = |path: &Path, error| Error::io(&path.display().to_string(), error);
         let mut migrations = Vec::new();
+        let mut nested = None;
         for entry in fs::read_dir(folder).map_err(|error| failed(folder, error))? {
             let path = entry.map_err(|error| failed(folder, error))?.path();
             let name = path.file_name().and_then(|name| name.to_str());
-            if let Some(name) = name.and_then(|name| name.strip_suffix(".sql")) {
+            if ["up.sql", "migration.sql"]
+                .iter()
+                .any(|file| path.join(file).exists())
+            {
+                nested = Some(path);
+            } else if let Some(name) = name.and_then(|name| name.strip_suffix(".sql")) {
                 let sql = fs::read_to_string(&path).map_err(|error| failed(&path, error))?;
                 migrations.push(Migration {
                     name: name.to_owned().into(),
@@ -62,17 +77,56 @@ impl Migration {
                 });
             }
         }
+        if let Some(path) = nested.filter(|_| migrations.is_empty()) {
+            let message = format!(
+                "{}: migrations in subdirectories are not read: make each one a file NAME.sql",
+                path.display()
+            );
+            return Err(Error::new(ErrorKind::Io, message));
+        }
+        let all = migrations.clone();
+        migrations.retain(|migration| !undoes(&migration.name, &all));
         migrations.sort_by(|a, b| order(&a.name).cmp(&order(&b.name)));
         Ok(migrations)
     }
 
-    /// Returns the SHA-256 of the text in hexadecimal. `\r\n` counts as `\n`, since git may convert it.
     fn checksum(&self) -> String {
-        let text = self.sql.replace("\r\n", "\n");
-        let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-        let bytes = digest.as_ref().iter();
-        bytes.map(|byte| format!("{byte:02x}")).collect()
+        checksum(&self.sql)
     }
+
+    /// Returns whether this is the migration that was applied with this checksum. It may have got a first line about
+    /// foreign keys since, without which other databases refuse it.
+    fn has_checksum(&self, applied: &str) -> bool {
+        let rest = self.sql.split_once('\n').filter(|(first, _)| {
+            let words: Vec<String> = words(first).collect();
+            words.len() == 5 && words[..2] == ["pragma", "foreign_keys"]
+        });
+        self.checksum() == applied || rest.is_some_and(|(_, rest)| checksum(rest) == applied)
+    }
+}
+
+/// Returns the SHA-256 of a text in hexadecimal. `\r\n` counts as `\n`, since git may convert it.
+fn checksum(sql: &str) -> String {
+    let text = sql.replace("\r\n", "\n");
+    let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+    let bytes = digest.as_ref().iter();
+    bytes.map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Returns whether the file with this name undoes a migration, by the conventions of other tools.
+fn undoes(name: &str, others: &[Migration]) -> bool {
+    let name = name.to_ascii_lowercase();
+    let exists = |other: String| {
+        others
+            .iter()
+            .any(|one| one.name.eq_ignore_ascii_case(&other))
+    };
+    // sqlx and golang-migrate, Postgrator, yoyo.
+    let mut parts = name.split('.').skip(1);
+    parts.any(|part| matches!(part, "down" | "undo" | "rollback"))
+        // `1_a_down` next to `1_a_up`; Flyway's `U1__a` next to `V1__a`.
+        || name.strip_suffix("down").is_some_and(|stem| exists(format!("{stem}up")))
+        || name.strip_prefix('u').is_some_and(|rest| rest.contains("__") && exists(format!("v{rest}")))
 }
 
 /// Returns the sort key of a migration: `2_b` comes before `10_a`.
@@ -200,7 +254,13 @@ impl Pool {
         let prepare = |session: &mut Session| {
             // The migration's settings end with the connection, however the migration ends.
             session.make_private();
-            checks.set(switches_off(session, &plan.before)?);
+            let is_this = |(name, _): &(String, String)| *name == migration.name;
+            match switches_off(session, plan, &migration.sql) {
+                Ok(is_off) => checks.set(is_off),
+                // Another program has just applied it, and changed the schema by which it was judged.
+                Err(_) if !session.is_closed() && applied(session)?.iter().any(is_this) => {}
+                Err(error) => return Err(error),
+            }
             Ok(())
         };
         let policy = RetryPolicy {
@@ -237,12 +297,14 @@ impl Pool {
 }
 
 /// Runs the settings of a migration. Returns whether they have switched off foreign keys.
-fn switches_off(session: &mut Session, settings: &str) -> Result<bool> {
-    if settings.is_empty() {
-        return Ok(false);
-    }
+fn switches_off(session: &mut Session, plan: &Plan, sql: &str) -> Result<bool> {
     let before: bool = session.query_one("PRAGMA foreign_keys", ())?;
-    session.execute_batch(settings)?;
+    if !plan.before.is_empty() {
+        session.execute_batch(&plan.before)?;
+    }
+    if before && !plan.sets_foreign_keys && foreign_keys::must_be_off(session, sql)? {
+        session.execute_batch("PRAGMA foreign_keys = OFF")?;
+    }
     let after: bool = session.query_one("PRAGMA foreign_keys", ())?;
     Ok(before && !after)
 }
@@ -275,14 +337,19 @@ fn pending<'m>(
     migrations: &'m [Migration],
     applied: &[(String, String)],
 ) -> Result<&'m [Migration], MigrateError> {
-    for (migration, (name, checksum)) in migrations.iter().zip(applied) {
+    // Earlier releases read the files that undo migrations, too, and recorded them.
+    let is_listed = |name: &str| migrations.iter().any(|migration| migration.name == name);
+    let applied: Vec<_> = (applied.iter())
+        .filter(|(name, _)| !undoes(name, migrations) || is_listed(name))
+        .collect();
+    for (migration, (name, checksum)) in migrations.iter().zip(&applied) {
         if migration.name != *name {
             return Err(MigrateError::OutOfOrder {
                 name: migration.name.clone().into_owned(),
                 applied: name.clone(),
             });
         }
-        if migration.checksum() != *checksum {
+        if !migration.has_checksum(checksum) {
             let name = name.clone();
             return Err(MigrateError::Changed { name });
         }
@@ -323,6 +390,43 @@ mod tests {
         assert!(
             matches!(error, MigrateError::OutOfOrder { name, applied } if name == "b" && applied == "c")
         );
+    }
+
+    #[test]
+    fn added_foreign_keys_line_is_not_a_change() {
+        let applied = [row(&migration("a", "DROP TABLE t"))];
+        let added = [migration("a", "PRAGMA foreign_keys = OFF;\r\nDROP TABLE t")];
+        assert_eq!(pending(&added, &applied).expect("the same"), []);
+        let more = "PRAGMA foreign_keys = OFF; DROP TABLE u;\nDROP TABLE t";
+        pending(&[migration("a", more)], &applied).expect_err("changed");
+    }
+
+    #[test]
+    fn down_files_are_left_out() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let up = ["1_a.up", "2_b_up", "3_mark_down", "4.do.c", "V5__d"];
+        let down = ["1_a.down", "2_b_down", "4.undo.c", "U5__d"];
+        for name in up.iter().chain(&down) {
+            fs::write(dir.path().join(format!("{name}.sql")), name).expect("written");
+        }
+        let read = Migration::read_dir(dir.path()).expect("read");
+        let mut names: Vec<&str> = read.iter().map(|one| &*one.name).collect();
+        names.sort_unstable();
+        assert_eq!(names, up);
+
+        // An earlier release has applied one.
+        let all = [migration("1.up", ""), migration("2.up", "")];
+        let applied = [row(&migration("1.down", "")), row(&all[0])];
+        assert_eq!(pending(&all, &applied).expect("it fits"), &all[1..]);
+    }
+
+    #[test]
+    fn subdirectories_of_other_tools_are_refused() {
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::create_dir(dir.path().join("1_a")).expect("created");
+        fs::write(dir.path().join("1_a/up.sql"), "").expect("written");
+        let error = Migration::read_dir(dir.path()).expect_err("nothing to read");
+        assert!(error.message().contains("subdirectories"), "{error}");
     }
 
     #[test]

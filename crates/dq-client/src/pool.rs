@@ -154,10 +154,9 @@ impl Pool {
     ///
     /// # Errors
     /// As [`Session::execute`]. Statements that were not carried out are retried as [`Config::retry`] says. A text that
-    /// begins a transaction and writes in it has to end it, too.
+    /// begins a transaction has to end it, too: the next call may get another connection.
     pub fn execute(&self, sql: &str, params: impl Params) -> Result<Done> {
-        self.check_text(sql)?;
-        self.retry(self.retry, || {
+        self.retry(self.admit(sql)?, || {
             let mut connection = self.get().map_err(Failed::ForGood)?;
             Ok(connection.execute(sql, &params)?)
         })
@@ -186,8 +185,7 @@ impl Pool {
         params: impl Params,
         mut f: impl FnMut(&Row<'_>) -> Result<T>,
     ) -> Result<Vec<T>> {
-        self.check_text(sql)?;
-        self.retry(self.policy(sql), || {
+        self.retry(self.admit(sql)?, || {
             let mut connection = self.get().map_err(Failed::ForGood)?;
             let rows = connection.query(sql, &params)?;
             let mut results = Vec::new();
@@ -218,8 +216,7 @@ impl Pool {
     /// # Errors
     /// As [`Session::query_optional`]. Retried like [`Pool::query`].
     pub fn query_optional<T: FromRow>(&self, sql: &str, params: impl Params) -> Result<Option<T>> {
-        self.check_text(sql)?;
-        self.retry(self.policy(sql), || {
+        self.retry(self.admit(sql)?, || {
             let mut connection = self.get().map_err(Failed::ForGood)?;
             Ok(connection.query_optional(sql, &params)?)
         })
@@ -281,13 +278,6 @@ impl Pool {
         &self.inner.connector.config
     }
 
-    /// Returns the retry policy for a query: reads may be repeated even if their outcome is unknown.
-    pub(crate) fn policy(&self, sql: &str) -> RetryPolicy {
-        let mut policy = self.retry;
-        policy.idempotent |= Script::new(sql).is_read_only();
-        policy
-    }
-
     /// Returns the retry policy for a transaction.
     #[cfg(feature = "tokio")]
     pub(crate) fn transaction_policy(&self) -> RetryPolicy {
@@ -299,14 +289,20 @@ impl Pool {
         Arc::as_ptr(&self.inner).addr()
     }
 
-    /// Refuses a statement that would wait for the transaction in whose function it is called, and a text whose writes
-    /// would be rolled back when its connection returns.
-    pub(crate) fn check_text(&self, sql: &str) -> Result<()> {
-        if sql.contains(';') && Script::new(sql).leaves_writes_open() {
-            let message = "the text writes in a transaction that it does not end: add COMMIT, or use `transaction`";
+    /// Refuses a statement that would wait for the transaction in whose function it is called, and a text whose
+    /// transaction would be rolled back when its connection returns. Returns the text's retry policy: reads may be
+    /// repeated even if their outcome is unknown.
+    pub(crate) fn admit(&self, sql: &str) -> Result<RetryPolicy> {
+        let script = Script::new(sql);
+        if script.leaves_transaction_open() {
+            let message = "a transaction cannot span several calls of a pool: use `transaction` or `begin`, or end it \
+                           with COMMIT in the same call";
             return Err(Error::new(ErrorKind::Sql, message));
         }
-        inside::check(self.identity(), || Script::new(sql).effect().writes)
+        inside::check(self.identity(), || script.takes_write_lock())?;
+        let mut policy = self.retry;
+        policy.idempotent |= script.is_read_only();
+        Ok(policy)
     }
 
     fn retry<T>(

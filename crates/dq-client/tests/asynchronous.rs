@@ -226,6 +226,9 @@ async fn a_call_that_would_wait_for_its_own_transaction_fails_at_once() {
     let done = pool.transaction(async |tx| {
         let refused = [
             pool.execute("INSERT", ()).await.expect_err("it waits"),
+            pool.execute("PRAGMA user_version = 1", ())
+                .await
+                .expect_err("it waits"),
             pool.begin().await.expect_err("it waits"),
             pool.transaction(async |tx| tx.execute("INSERT", ()).await)
                 .await
@@ -236,7 +239,14 @@ async fn a_call_that_would_wait_for_its_own_transaction_fails_at_once() {
             assert_eq!(error.outcome(), Outcome::NotDone);
         }
         // Readers do not wait, and other databases have other locks.
-        let _: i64 = pool.query_one("SELECT 1", ()).await?;
+        for sql in [
+            "SELECT 1",
+            "PRAGMA user_version",
+            "PRAGMA table_info(t)",
+            "EXPLAIN DELETE FROM t",
+        ] {
+            let _: i64 = pool.query_one(sql, ()).await?;
+        }
         other.execute("INSERT other", ()).await?;
         tx.execute("INSERT", ()).await
     });

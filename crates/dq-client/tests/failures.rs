@@ -199,7 +199,8 @@ fn a_connection_is_given_up_only_after_texts_that_leave_a_transaction_open() {
             _ => None,
         });
         let pool = pool(&server);
-        assert_eq!(pool.execute(sql, ()).is_err(), fails, "{sql}");
+        let done = pool.get().expect("a connection").execute(sql, ());
+        assert_eq!(done.is_err(), fails, "{sql}");
         pool.execute("SELECT", ()).expect("executed");
         assert_eq!(server.opened(), connections, "{sql}");
     }

@@ -261,8 +261,7 @@ impl AsyncPool {
     /// Runs a function with `sql` and its values, and retries it as the blocking pool does.
     async fn text<T: Send + 'static>(&self, text: Result<Text<T>>) -> Result<T> {
         let text = text?;
-        self.pool.check_text(text.sql())?;
-        let mut attempts = Attempts::new(self.pool.policy(text.sql()));
+        let mut attempts = Attempts::new(self.pool.admit(text.sql())?);
         loop {
             match self.attempt(text.clone()).await {
                 Ok((_, value)) => return Ok(value),

@@ -12,8 +12,8 @@
 //!   PRAGMA foreign_keys = ON;      left out: the connection is closed after the migration
 //! ```
 //!
-//! Foreign keys are off by default in SQLite's shell, and on in a node. So a script that rebuilds a table need not have
-//! that first line, and gets it here.
+//! Foreign keys are off by default in SQLite's shell, and on in a node, so many scripts that rebuild a table lack that first
+//! line. `foreign_keys.rs` decides about those.
 //!
 //! A statement that has no effect in a transaction, or fails there, is refused in any other place.
 
@@ -23,6 +23,17 @@ use crate::sql::{Kind, Script, Statement, pragma, words};
 /// Settings that have no effect in a transaction.
 const SETTINGS: [&str; 2] = ["foreign_keys", "auto_vacuum"];
 
+/// Comments, without spaces and in lower case, with which other tools begin the part of a file that undoes the rest:
+/// goose, sql-migrate, dbmate, tern, Play and MyBatis.
+const DOWN_MARKERS: [&str; 6] = [
+    "--+goosedown",
+    "--+migratedown",
+    "--migrate:down",
+    "----createabove/dropbelow",
+    "--!downs",
+    "--//@undo",
+];
+
 /// The statements of a migration, as SQL texts.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Plan {
@@ -30,6 +41,8 @@ pub(super) struct Plan {
     pub(super) before: String,
     /// All that the transaction contains.
     pub(super) within: String,
+    /// The migration says whether foreign keys are on.
+    pub(super) sets_foreign_keys: bool,
 }
 
 impl Plan {
@@ -40,14 +53,19 @@ impl Plan {
     pub(super) fn of(sql: &str) -> Result<Plan> {
         let script = Script::new(sql);
         let all = script.statements();
+        if let Some(line) = down_marker(sql)
+            && all.last().is_some_and(|last| script.line_of(last) > line)
+        {
+            let why = "the statements after this comment undo the migration, and would run too: remove them";
+            return Err(Error::new(ErrorKind::Sql, why).at_line(line));
+        }
         let is_pragma = |statement: &&Statement<'_>| pragma(statement.text).is_some();
         let first = all.iter().take_while(is_pragma).count();
         let last = all.len() - all[first..].iter().rev().take_while(is_pragma).count();
         let mut plan = Plan::default();
-        if rebuilds_table(all) {
-            plan.before.push_str("PRAGMA foreign_keys=OFF;");
-        }
         for statement in &all[..first] {
+            plan.sets_foreign_keys |= pragma(statement.text).as_deref() == Some("foreign_keys")
+                && words(statement.text).nth(2).is_some();
             if is_setting(statement) {
                 append(&mut plan.before, statement)
             } else {
@@ -88,26 +106,15 @@ fn is_setting(statement: &Statement<'_>) -> bool {
     pragma(statement.text).is_some_and(|name| SETTINGS.contains(&name.as_str()))
 }
 
-/// Returns whether a table is dropped or renamed, and another one gets its name.
-fn rebuilds_table(statements: &[Statement<'_>]) -> bool {
-    let mut gone: Vec<String> = Vec::new();
-    for statement in statements {
-        let words: Vec<String> = words(statement.text).take(6).collect();
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let (old, new) = match words[..] {
-            ["drop", "table", "if", "exists", old] | ["drop", "table", old] => (Some(old), None),
-            ["create", "table", "if", "not", "exists", new] | ["create", "table", new, ..] => {
-                (None, Some(new))
-            }
-            ["alter", "table", old, "rename", "to", new] => (Some(old), Some(new)),
-            _ => continue,
-        };
-        if new.is_some_and(|new| gone.iter().any(|old| old == new)) {
-            return true;
+/// Returns the number of the first line that is one of [`DOWN_MARKERS`].
+fn down_marker(sql: &str) -> Option<usize> {
+    let is_marker = |line: &str| {
+        line.trim_start().starts_with("--") && {
+            let line = line.replace([' ', '\t'], "").to_ascii_lowercase();
+            DOWN_MARKERS.iter().any(|marker| line.starts_with(marker))
         }
-        gone.extend(old.map(str::to_owned));
-    }
-    false
+    };
+    sql.lines().position(is_marker).map(|index| index + 1)
 }
 
 /// Returns the reason for which a statement cannot be in the transaction.
@@ -142,6 +149,7 @@ mod tests {
         for (sql, before, within) in [
             ("", "", ""),
             ("SELECT 1", "", "SELECT 1;"),
+            ("SELECT 1;\n-- migrate:down\n", "", "SELECT 1;"),
             (
                 "PRAGMA legacy_alter_table=ON; PRAGMA foreign_keys=OFF; BEGIN EXCLUSIVE; DROP TABLE t; END; \
                  PRAGMA user_version=2; PRAGMA foreign_keys=ON",
@@ -166,25 +174,6 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_rebuilt_if_its_name_returns() {
-        let rebuilds = |sql| rebuilds_table(Script::new(sql).statements());
-        for sql in [
-            "DROP TABLE main.\"T\"; ALTER TABLE n RENAME TO [t]",
-            "ALTER TABLE t RENAME TO old; CREATE TABLE t(a)",
-            "drop table if exists t; create table if not exists t (a)",
-        ] {
-            assert!(rebuilds(sql), "{sql}");
-        }
-        for sql in [
-            "CREATE TABLE t (a); DROP TABLE t; CREATE TABLE u (a)",
-            "ALTER TABLE t RENAME a TO b; CREATE TABLE IF NOT EXISTS t (b)",
-            "DROP INDEX t; CREATE TABLE t (a)",
-        ] {
-            assert!(!rebuilds(sql), "{sql}");
-        }
-    }
-
-    #[test]
     fn statements_without_effect_are_refused_with_their_line() {
         for (sql, line) in [
             ("DROP TABLE t;\nPRAGMA foreign_keys=OFF;\nDROP TABLE u", 2),
@@ -196,6 +185,8 @@ mod tests {
                 1,
             ),
             ("/* a\n */ vacuum", 2),
+            ("-- +goose Up\nSELECT 1;\n-- +goose Down\nDROP TABLE t;", 3),
+            ("SELECT 1;\r\n-- migrate:down\r\nDROP TABLE t;", 2),
             ("CREATE TABLE t (a);\nATTACH '' AS b", 2),
         ] {
             let why = plan(sql).expect_err(sql);

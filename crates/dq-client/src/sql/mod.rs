@@ -107,11 +107,10 @@ impl<'a> Script<'a> {
         matches!(self.statements[..], [statement] if statement.kind == Kind::Select)
     }
 
-    /// Returns whether the text writes in a transaction that it begins and does not end.
-    pub(crate) fn leaves_writes_open(&self) -> bool {
+    /// Returns whether the text begins a transaction that it does not end.
+    pub(crate) fn leaves_transaction_open(&self) -> bool {
         // The open transaction, with the name of its savepoint if that has begun it.
         let mut open: Option<Option<String>> = None;
-        let mut has_written = false;
         for statement in &self.statements {
             let savepoint = || words(statement.text).last();
             match statement.kind {
@@ -119,12 +118,23 @@ impl<'a> Script<'a> {
                 Kind::Savepoint if open.is_none() => open = Some(savepoint()),
                 Kind::Release if open == Some(savepoint()) => open = None,
                 Kind::Commit | Kind::Rollback => open = None,
-                Kind::Other => has_written = true,
-                Kind::Select | Kind::Savepoint | Kind::Release => {}
+                Kind::Select | Kind::Savepoint | Kind::Release | Kind::Other => {}
             }
-            has_written &= open.is_some();
         }
-        has_written
+        open.is_some()
+    }
+
+    /// Returns whether a statement is expected to take the write lock. EXPLAIN does not, and only SQLite knows whether a
+    /// PRAGMA without an assignment does.
+    pub(crate) fn takes_write_lock(&self) -> bool {
+        self.statements.iter().any(|statement| {
+            let mut words = words(statement.text);
+            match words.next().as_deref() {
+                Some("explain") => false,
+                Some("pragma") => words.any(|word| word == "="),
+                _ => statement.kind != Kind::Select,
+            }
+        })
     }
 
     /// Returns the effect of the whole text.
@@ -162,8 +172,20 @@ pub(crate) fn words(statement: &str) -> impl Iterator<Item = String> {
         if ahead.next().is_some() && ahead.text() == "." && ahead.next().is_some() {
             tokens = ahead;
         }
-        let quotes = ['"', '\'', '`', '[', ']'];
-        Some(tokens.text().trim_matches(quotes).to_ascii_lowercase())
+        let word = match tokens.text().split_at_checked(1) {
+            Some(("[", name)) => name.strip_suffix(']').unwrap_or(name).to_owned(),
+            Some((quote @ ("\"" | "'" | "`"), name)) => {
+                let mut name = name.to_owned();
+                // A name with a doubled quote is several tokens.
+                while tokens.since_last()[tokens.text().len()..].starts_with(quote) {
+                    tokens.next()?;
+                    name.push_str(&tokens.text()[1..]);
+                }
+                name.strip_suffix(quote).unwrap_or(&name).to_owned()
+            }
+            _ => tokens.text().to_owned(),
+        };
+        Some(word.to_ascii_lowercase())
     })
 }
 
@@ -339,10 +361,12 @@ mod tests {
     }
 
     #[test]
-    fn writes_without_a_commit_are_found() {
+    fn transactions_that_stay_open_are_found() {
         for (sql, want) in [
             ("DELETE FROM t; DELETE FROM u", false),
-            ("DELETE FROM t; BEGIN; SELECT 1", false),
+            ("DELETE FROM t; BEGIN; SELECT 1", true),
+            ("BEGIN", true),
+            ("SAVEPOINT a", true),
             ("BEGIN; DELETE FROM t; END", false),
             ("SAVEPOINT a; DELETE FROM t; RELEASE SAVEPOINT \"A\"", false),
             ("SAVEPOINT a; SAVEPOINT b; DELETE FROM t; RELEASE a", false),
@@ -351,7 +375,7 @@ mod tests {
             ("BEGIN; SAVEPOINT a; DELETE FROM t; RELEASE a", true),
             ("SAVEPOINT a; SAVEPOINT b; DELETE FROM t; RELEASE b", true),
         ] {
-            assert_eq!(Script::new(sql).leaves_writes_open(), want, "{sql}");
+            assert_eq!(Script::new(sql).leaves_transaction_open(), want, "{sql}");
         }
     }
 
@@ -371,6 +395,12 @@ mod tests {
             (7, "COMMIT -- b"),
         ];
         assert_eq!(found, want);
+    }
+
+    #[test]
+    fn words_are_unquoted() {
+        let words: Vec<String> = words(r#"DROP main."A""b" [c"] 'd' größe"#).collect();
+        assert_eq!(words, ["drop", "a\"b", "c\"", "d", "größe"]);
     }
 
     #[test]

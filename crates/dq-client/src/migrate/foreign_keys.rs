@@ -1,0 +1,237 @@
+//! Whether a migration that does not set `PRAGMA foreign_keys` has to run with foreign keys off.
+//!
+//! With foreign keys on, dropping the old copy of a rebuilt table deletes the rows that refer to it. With foreign keys off,
+//! no `ON DELETE` or `ON UPDATE` action runs. The setting cannot change within a transaction, so a migration that may need
+//! both is refused. The decision depends on the statements and the schema, never on the rows: what passes on an empty
+//! database passes in production.
+
+use std::collections::BTreeSet;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::session::Session;
+use crate::sql::{Script, words};
+
+/// What matters about the schema. Names are in lower case.
+#[derive(Debug, Default)]
+struct Schema {
+    keys: Vec<ForeignKey>,
+    /// Tables and views whose writes may have other effects than the statement shows: by a trigger, or by
+    /// `ON CONFLICT REPLACE`.
+    indirect: BTreeSet<String>,
+}
+
+#[derive(Debug)]
+struct ForeignKey {
+    child: String,
+    parent: String,
+    /// Deleting a parent row changes its children.
+    on_delete: bool,
+    /// Updating a parent's key changes its children.
+    on_update: bool,
+}
+
+/// A statement, as far as foreign keys are concerned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step<'w> {
+    Create(&'w str),
+    AddColumn(&'w str),
+    Rename(&'w str, &'w str),
+    Drop(&'w str),
+    Trigger,
+    /// INSERT, UPDATE or DELETE on a table; `None` if the table is not known.
+    Write(Option<&'w str>),
+    Other,
+}
+
+/// Returns whether the migration rebuilds a table that others refer to, and has to run with foreign keys off.
+///
+/// # Errors
+/// The schema cannot be read, or the migration has to say what it means.
+pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
+    let script = Script::new(sql);
+    let statements = script.statements();
+    let may_rebuild = |text| matches!(words(text).next().as_deref(), Some("drop" | "alter"));
+    if !statements.iter().any(|one| may_rebuild(one.text)) {
+        return Ok(false);
+    }
+    let mut schema = Schema::read(session)?;
+    let owned: Vec<Vec<String>> = (statements.iter())
+        .map(|one| words(one.text).collect())
+        .collect();
+    let words: Vec<Vec<&str>> = (owned.iter())
+        .map(|words| words.iter().map(String::as_str).collect())
+        .collect();
+    let steps: Vec<Step<'_>> = words.iter().map(|words| Step::of(words)).collect();
+    let line = |at: usize| script.line_of(&statements[at]);
+    let is_copied = |table: &str, before: usize| {
+        (0..before).any(|at| {
+            let mut query = words[at].iter().skip_while(|word| **word != "select");
+            matches!(steps[at], Step::Create(_) | Step::Write(_))
+                && query.any(|word| *word == table)
+        })
+    };
+    let is_created = |table: &str, after: usize| {
+        let creates = |step: &Step<'_>| matches!(step, Step::Create(new) | Step::Rename(_, new) if *new == table);
+        steps[after + 1..].iter().any(creates)
+    };
+
+    // The first statement that needs foreign keys off, and the first that needs them on.
+    let (mut rebuild, mut action) = (None, None);
+    for (at, step) in steps.iter().enumerate() {
+        match *step {
+            Step::Drop(table) if schema.children(table).next().is_some() => {
+                let is_discarded = |child: &str| {
+                    steps[at..].contains(&Step::Drop(child)) && !is_copied(child, steps.len())
+                };
+                let cascades =
+                    (schema.children(table)).any(|key| key.on_delete && !is_discarded(&key.child));
+                let was_replaced = |(at, step): (usize, &Step<'_>)| matches!(step, Step::Rename(old, new) if *new == table && is_created(old, at));
+                let is_replaced =
+                    is_created(table, at) || steps[..at].iter().enumerate().any(was_replaced);
+                match (is_replaced, is_copied(table, at)) {
+                    (true, false) | (false, true) if cascades => {
+                        let doubt = format!(
+                            "dropping table {table} deletes or changes the rows that refer to it, but it may be \
+                             part of a rebuild"
+                        );
+                        return Err(undecided(&doubt).at_line(line(at)));
+                    }
+                    (true, _) => rebuild = rebuild.or(Some((at, table))),
+                    (false, _) if cascades => action = action.or(Some(at)),
+                    (false, _) => {}
+                }
+            }
+            Step::Rename(table, _)
+                if schema.children(table).next().is_some() && is_created(table, at) =>
+            {
+                rebuild = rebuild.or(Some((at, table)));
+            }
+            Step::Write(table) if schema.may_run_action(table, &words[at]) => {
+                action = action.or(Some(at));
+            }
+            _ => {}
+        }
+        schema.apply(*step, &words[at]);
+    }
+    if let (Some((at, table)), Some(action)) = (rebuild, action) {
+        let doubt = format!(
+            "rebuilding table {table} needs foreign keys off, but line {} may rely on an ON DELETE or ON UPDATE \
+             action. Make two migrations, or choose",
+            line(action)
+        );
+        return Err(undecided(&doubt).at_line(line(at)));
+    }
+    Ok(rebuild.is_some())
+}
+
+fn undecided(doubt: &str) -> Error {
+    let message = format!(
+        "{doubt}: add the first line `PRAGMA foreign_keys = OFF;` to keep the referring rows as they are, or \
+         `PRAGMA foreign_keys = ON;` to run the actions"
+    );
+    Error::new(ErrorKind::Sql, message)
+}
+
+impl<'w> Step<'w> {
+    fn of(words: &[&'w str]) -> Step<'w> {
+        match *words {
+            ["drop", "table", "if", "exists", table, ..] | ["drop", "table", table, ..] => {
+                Step::Drop(table)
+            }
+            ["create", "table", "if", "not", "exists", table, ..]
+            | ["create", "table", table, ..]
+            | ["create", _, "table", "if", "not", "exists", table, ..]
+            | ["create", _, "table", table, ..] => Step::Create(table),
+            ["create", "trigger", ..] | ["create", _, "trigger", ..] => Step::Trigger,
+            ["alter", "table", old, "rename", "to", new] => Step::Rename(old, new),
+            ["alter", "table", table, "add", ..] => Step::AddColumn(table),
+            ["insert", "or", _, "into", table, ..]
+            | ["insert" | "replace", "into", table, ..]
+            | ["update", "or", _, table, ..]
+            | ["update", table, ..]
+            | ["delete", "from", table, ..] => Step::Write(Some(table)),
+            ["with", ..] => Step::Write(None),
+            _ => Step::Other,
+        }
+    }
+}
+
+impl Schema {
+    fn read(session: &mut Session) -> Result<Schema> {
+        let sql = "SELECT lower(t.name), lower(k.\"table\"), \
+                   k.on_delete NOT IN ('NO ACTION', 'RESTRICT'), k.on_update NOT IN ('NO ACTION', 'RESTRICT') \
+                   FROM sqlite_master AS t, pragma_foreign_key_list(t.name) AS k WHERE t.type = 'table'";
+        let key = |(child, parent, on_delete, on_update)| ForeignKey {
+            child,
+            parent,
+            on_delete,
+            on_update,
+        };
+        let keys = session.query(sql, ())?.collect()?;
+        let sql = "SELECT lower(tbl_name) FROM sqlite_master \
+                   WHERE type = 'trigger' OR type = 'table' AND sql LIKE '%conflict%replace%'";
+        let indirect: Vec<String> = session.query(sql, ())?.collect()?;
+        Ok(Schema {
+            keys: keys.into_iter().map(key).collect(),
+            indirect: indirect.into_iter().collect(),
+        })
+    }
+
+    /// Returns the foreign keys of other tables that refer to this one.
+    fn children(&self, table: &str) -> impl Iterator<Item = &ForeignKey> {
+        (self.keys.iter()).filter(move |key| key.parent == table && key.child != table)
+    }
+
+    /// Returns whether a write to this table may run a foreign key's action.
+    fn may_run_action(&self, table: Option<&str>, words: &[&str]) -> bool {
+        let Some(table) = table.filter(|table| !self.indirect.contains(*table)) else {
+            return self.keys.iter().any(|key| key.on_delete || key.on_update);
+        };
+        let deletes = matches!(words, ["delete" | "replace", ..] | [_, "or", "replace", ..]);
+        let updates = words.contains(&"update");
+        let acts = |key: &ForeignKey| key.on_delete && deletes || key.on_update && updates;
+        self.keys.iter().any(|key| key.parent == table && acts(key))
+    }
+
+    /// Follows a statement. In doubt, it assumes more foreign keys and actions than there are.
+    fn apply(&mut self, step: Step<'_>, words: &[&str]) {
+        let after = |keyword: &'static str| {
+            let pairs = words.windows(2).filter(move |pair| pair[0] == keyword);
+            pairs.map(|pair| pair[1].to_owned())
+        };
+        match step {
+            Step::Create(table) | Step::AddColumn(table) => {
+                let has_action = |event: &str| {
+                    (words.windows(2))
+                        .any(|pair| matches!(pair, [on, "cascade" | "set"] if *on == event))
+                };
+                self.keys
+                    .extend(after("references").map(|parent| ForeignKey {
+                        child: table.to_owned(),
+                        parent,
+                        on_delete: has_action("delete"),
+                        on_update: has_action("update"),
+                    }));
+                if after("conflict").any(|resolution| resolution == "replace") {
+                    self.indirect.insert(table.to_owned());
+                }
+            }
+            Step::Rename(old, new) => {
+                let names =
+                    (self.keys.iter_mut()).flat_map(|key| [&mut key.child, &mut key.parent]);
+                for name in names.filter(|name| *name == old) {
+                    *name = new.to_owned();
+                }
+                if self.indirect.remove(old) {
+                    self.indirect.insert(new.to_owned());
+                }
+            }
+            Step::Drop(table) => {
+                self.keys.retain(|key| key.child != table);
+                self.indirect.remove(table);
+            }
+            Step::Trigger => self.indirect.extend(after("on")),
+            Step::Write(_) | Step::Other => {}
+        }
+    }
+}
