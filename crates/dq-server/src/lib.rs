@@ -99,6 +99,7 @@ pub use asynchronous::{AsyncReader, Database};
 pub use dq_client;
 pub use dq_raft::ReadMode;
 pub use dq_tls::{TlsConfig, TlsError};
+pub use dq_vfs::{Extension, ExtensionInit};
 #[doc(hidden)]
 pub use handle::page_memory;
 pub use handle::{BOOTSTRAP_ID, FILES_RESERVED, Node, NodeBuilder, StartError, StopError};
@@ -107,6 +108,8 @@ pub use io::listener::{BindAddr, BoundSocket, UnixPeers};
 pub use io::meter::Meter;
 pub use metrics::Metrics;
 pub use node::Status;
+#[cfg(feature = "tokio")]
+pub use reader::WatchStream;
 pub use reader::{Changes, Interrupter, Reader, Watch};
 pub use roles::RoleTargets;
 

@@ -80,6 +80,7 @@ pub(crate) fn is_query(text: &[u8]) -> bool {
 
 /// Returns false for statements that may change the connection's state, by their first word: PRAGMA, ATTACH, BEGIN.
 pub fn leaves_no_trace(text: &[u8]) -> bool {
+    let text = behind_blank(text);
     begins_with(text, &["SELECT", "WITH", "VALUES", "EXPLAIN"]) && behind_pragma(text).is_none()
 }
 

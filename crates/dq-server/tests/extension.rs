@@ -4,8 +4,8 @@ use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dq_client::{MemStore, Pool};
+use dq_server::Extension;
 use dq_server::Node;
-use dq_vfs::Extension;
 use rusqlite::ffi;
 
 /// Number of calls of `counted()`.

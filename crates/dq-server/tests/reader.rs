@@ -222,3 +222,68 @@ fn another_thread_ends_a_query() {
     assert!(limited.query_one::<i64>("SELECT 1", ()).is_err());
     assert_eq!(reader.query_one::<i64>("SELECT 1", ()).expect("it runs"), 1);
 }
+
+#[test]
+fn node_that_was_never_confirmed_is_not_fresh() {
+    let peers = [(); 3].map(|()| common::address());
+    let dir = tempfile::tempdir().expect("a directory");
+    let last = peers.iter().max().expect("three");
+    let builder = dq_server::Node::builder(dir.path()).address(last);
+    let node = builder.peers(&peers).start().expect("it starts");
+    let reader = node.reader("d").expect("it runs");
+    // Longer than the machine has been up.
+    let reader = reader.at_most(Duration::from_secs(1 << 40));
+    let reader = reader.timeout(Duration::from_millis(100));
+    let read = reader.query_one::<i64>("SELECT 1", ());
+    assert_eq!(read.expect_err("no leader").kind(), ErrorKind::NoLeader);
+    let watched = reader
+        .watch("SELECT 1", ())
+        .expect("valid")
+        .wait::<i64>(PATIENCE);
+    assert_eq!(watched.expect_err("no leader").kind(), ErrorKind::NoLeader);
+}
+
+#[test]
+fn readers_and_watches_follow_schema_changes() {
+    let (node, _dir, pool) = alone();
+    let tables =
+        "CREATE TABLE note (id); CREATE TABLE tag (tag_id, name); CREATE VIEW v AS SELECT 0;
+                  INSERT INTO note VALUES (1); INSERT INTO tag VALUES (1, 'x')";
+    execute(&pool, tables);
+    let reader = node.reader("d").expect("it runs");
+    // SQLite itself notices none of these: preparing fails, or the statement reads no table.
+    for (sql, change, want) in [
+        (
+            "SELECT count(*) FROM note JOIN tag USING (tag_id)",
+            "ALTER TABLE note ADD COLUMN tag_id DEFAULT 1",
+            1,
+        ),
+        (
+            "SELECT count(*) FROM (SELECT * FROM note UNION ALL SELECT *, 0 FROM tag)",
+            "ALTER TABLE note ADD COLUMN third",
+            2,
+        ),
+        (
+            "SELECT * FROM v",
+            "DROP VIEW v; CREATE VIEW v AS SELECT 3",
+            3,
+        ),
+    ] {
+        let mut watch = reader.watch(sql, ()).expect("valid");
+        assert_ne!(watch.wait(PATIENCE).ok(), Some(Some(vec![want])), "{sql}");
+        execute(&pool, change);
+        assert_eq!(reader.query_one::<i64>(sql, ()).expect(sql), want);
+        assert_eq!(watch.wait(PATIENCE).expect(sql), Some(vec![want]));
+    }
+}
+
+#[test]
+fn client_settings_keep_the_nodes_pool_size() {
+    let config = dq_client::Config::new().acquire_timeout(Duration::from_secs(2));
+    for (config, size) in [(config.clone(), 64), (config.pool_size(8), 8)] {
+        let (node, _dir, _) = alone_with(|node| node.client(config));
+        let pool = node.pool("d");
+        let held: Vec<_> = std::iter::from_fn(|| pool.get().ok()).collect();
+        assert_eq!(held.len(), size);
+    }
+}

@@ -3,11 +3,15 @@
 
 mod common;
 
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
-use dq_client::{Cluster, Config, FromRow, MemStore, Outcome, Result, Role, Row};
+use dq_client::{Cluster, Config, ErrorKind, FromRow, MemStore, Outcome, Result, Role, Row};
 use dq_server::{AsyncReader, Node};
+use futures_core::Stream;
 use tempfile::TempDir;
 
 const BY_KEY: &str = "SELECT n FROM number WHERE n = ?";
@@ -221,4 +225,68 @@ async fn the_programs_connections_to_its_own_node_need_no_socket() {
     }
     let count = db.read().query_one("SELECT count(*) FROM number", ());
     assert_eq!(count.await.ok(), Some(100_200));
+}
+
+#[tokio::test]
+async fn row_panic_reaches_the_task_once() {
+    static CALLS: AtomicU32 = AtomicU32::new(0);
+    struct Panics;
+    impl FromRow for Panics {
+        fn from_row(_: &Row<'_>) -> Result<Panics> {
+            CALLS.fetch_add(1, Ordering::Relaxed);
+            panic!("on purpose")
+        }
+    }
+
+    let (node, _dir) = common::alone_async().await;
+    let db = node.database("d").expect("it opens");
+    for (way, calls) in ["watch", "read", "leader"].into_iter().zip(1..) {
+        let task_db = db.clone();
+        let task = tokio::spawn(async move {
+            match way {
+                "watch" => task_db.watch("SELECT 1", ())?.next::<Panics>().await,
+                "read" => task_db.read().query("SELECT 1", ()).await,
+                _ => task_db.leader().query("SELECT 1", ()).await,
+            }
+        });
+        let ended = tokio::time::timeout(common::PATIENCE, task).await;
+        assert!(ended.expect(way).is_err_and(|error| error.is_panic()));
+        assert_eq!(CALLS.load(Ordering::Relaxed), calls, "{way}");
+    }
+    assert_eq!(db.read().query_one("SELECT 2", ()).await.ok(), Some(2));
+    assert_eq!(db.leader().query_one("SELECT 3", ()).await.ok(), Some(3));
+}
+
+#[tokio::test]
+async fn watch_stream_has_each_result_and_ends_with_the_node() {
+    async fn next<S: Stream + Unpin>(stream: &mut S) -> Option<S::Item> {
+        poll_fn(|context| Pin::new(&mut *stream).poll_next(context)).await
+    }
+
+    let (node, _dir) = common::alone_async().await;
+    let db = node.database("d").expect("it opens");
+    let watch = db.watch("SELECT n FROM t", ()).expect("valid");
+    let mut stream = watch.into_stream::<i64>();
+    next(&mut stream)
+        .await
+        .expect("an item")
+        .expect_err("no table");
+    db.execute("CREATE TABLE t AS SELECT 7 AS n", ())
+        .await
+        .expect("created");
+    assert_eq!(
+        next(&mut stream).await.expect("an item").expect("rows"),
+        [7]
+    );
+
+    let endless = "WITH c (n) AS (SELECT 1 UNION ALL SELECT n FROM c) SELECT count(*) FROM c";
+    let mut running = db.watch(endless, ()).expect("valid");
+    let running = tokio::spawn(async move { running.next::<i64>().await });
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    node.stop_async().await.expect("stopped");
+    let last = next(&mut stream).await.expect("an item");
+    for result in [last, running.await.expect("no panic")] {
+        assert_eq!(result.expect_err("stopped").kind(), ErrorKind::Closed);
+    }
+    assert!(next(&mut stream).await.is_none());
 }

@@ -167,9 +167,19 @@ fn limits_refuse_with_a_reason() {
     let error = watch.wait::<Vec<u8>>(PATIENCE).expect_err("too large");
     assert!(error.message().contains("16 MiB"), "{error}");
     assert!(watch.wait::<Vec<u8>>(MOMENT).expect("no news").is_none());
-    let write = reader.watch("DELETE FROM sqlite_schema", ());
-    let error = write.expect("tried later").wait::<i64>(PATIENCE);
-    assert!(error.is_err());
+    for sql in [
+        "DELETE FROM sqlite_schema",
+        "DELETE FROM missing",
+        "CREATE TABLE t (a)",
+        "BEGIN",
+        "PRAGMA foreign_keys = OFF",
+        "SELECT 1; SELECT 2",
+        "SELECT FROM",
+        "",
+    ] {
+        let error = reader.watch(sql, ()).expect_err(sql);
+        assert_eq!(error.kind(), ErrorKind::Sql, "{sql}: {error}");
+    }
     let error = reader
         .watch("SELECT ?", ())
         .expect_err("a value is missing");
@@ -258,4 +268,42 @@ async fn tasks_watch_too_and_lose_nothing_with_a_future() {
     node.stop_async().await.expect("it stops");
     let ended = waiting.await.expect("no panic");
     assert_eq!(ended.expect_err("it has").kind(), ErrorKind::Closed);
+}
+
+#[test]
+fn page_count_watch_follows_the_size() {
+    let (node, _dir, pool) = alone();
+    execute(&pool, "CREATE TABLE t (b)");
+    let reader = node.reader("d").expect("it runs");
+    for (sql, change) in [
+        (
+            "SELECT page_count FROM pragma_page_count",
+            "INSERT INTO t VALUES (zeroblob(100000))",
+        ),
+        ("PRAGMA freelist_count", "DELETE FROM t"),
+    ] {
+        let mut watch = reader.watch(sql, ()).expect("valid");
+        let before = next(&mut watch);
+        execute(&pool, change);
+        let now: i64 = reader.query_one(sql, ()).expect("read");
+        assert_ne!(before, [now]);
+        assert_eq!(next(&mut watch), [now]);
+    }
+}
+
+#[test]
+fn rate_limited_watch_notices_the_stop() {
+    let (node, _dir, pool) = alone();
+    execute(&pool, "CREATE TABLE counter (n INTEGER)");
+    let watch = node.reader("d").expect("it runs").local().watch(TOTAL, ());
+    let mut watch = watch.expect("valid").at_most_every(PATIENCE * 10);
+    follow(&mut watch, 0);
+    execute(&pool, "INSERT INTO counter VALUES (1)");
+    let began = Instant::now();
+    let waiting = thread::spawn(move || watch.wait::<i64>(PATIENCE));
+    thread::sleep(MOMENT);
+    node.stop().expect("it stops");
+    let ended = waiting.join().expect("no panic");
+    assert_eq!(ended.expect_err("it has").kind(), ErrorKind::Closed);
+    assert!(began.elapsed() < PATIENCE, "only its timeout has woken it");
 }

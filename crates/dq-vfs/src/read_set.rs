@@ -43,6 +43,11 @@ impl ReadSet {
         (!self.is_over.get()).then_some(pages)
     }
 
+    /// Notes a read of something that any transaction may change, such as the number of pages.
+    pub(crate) fn note_all(&self) {
+        self.is_over.set(true);
+    }
+
     #[inline]
     pub(crate) fn note(&self, page_no: PageNo) {
         if self.is_on.get() && self.last.replace(page_no.0) != page_no.0 {

@@ -175,6 +175,12 @@ impl Version {
         version
     }
 
+    /// Returns a value that two versions of a database share only if they have the same schema.
+    pub fn schema_id(&self) -> (u64, u32) {
+        let cookie = self.page(PageNo(1)).map_or(0, |page| page.be32(40));
+        (self.history, cookie)
+    }
+
     /// Returns a number that two versions share only if one of them is the result of valid transactions on the other one.
     ///
     /// SQLite recognises a schema by its cookie, which counts the changes. Schemas of different histories may have the same.

@@ -8,7 +8,7 @@ use axum::routing::{get, put};
 use axum::{Json, Router};
 use dq_client::{ErrorKind, Outcome, from_row, named};
 use dq_server::Database;
-use futures_util::{Stream, stream};
+use futures_util::{Stream, TryStreamExt};
 use serde::{Deserialize, Serialize};
 
 /// Returns the service's routes.
@@ -71,12 +71,10 @@ async fn events(
     Query(filter): Query<Filter>,
 ) -> Result<Sse<impl Stream<Item = dq_client::Result<Event>>>, Failure> {
     let (sql, values) = filter.query();
-    let events = stream::try_unfold(db.watch(sql, values)?, async |mut watch| {
-        // An error ends the connection, as when the node stops. The browser opens another.
-        let notes: Vec<Note> = watch.next().await?;
-        let event = Event::default().json_data(notes);
-        Ok(Some((event.expect("notes are JSON"), watch)))
-    });
+    // An error ends the connection, as when the node stops. The browser opens another.
+    let results = db.watch(sql, values)?.into_stream::<Note>();
+    let event = |notes| Event::default().json_data(notes).expect("notes are JSON");
+    let events = results.map_ok(event);
     Ok(Sse::new(events).keep_alive(KeepAlive::default()))
 }
 

@@ -100,9 +100,9 @@ impl NodeBuilder {
     }
 
     /// Sets the settings of the connections that [`Node::pool`](crate::Node::pool) opens: pool size, time limits,
-    /// retries. TLS is that of the node. Unless set, a pool opens up to 64 connections, as it needs them.
+    /// retries. TLS is that of the node. Unless the pool size is set, a pool opens up to 64 connections.
     pub fn client(mut self, client: dq_client::Config) -> NodeBuilder {
-        self.client = client;
+        self.client = client.or_pool_size(POOL_SIZE);
         self
     }
 

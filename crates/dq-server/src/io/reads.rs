@@ -13,7 +13,7 @@ use dq_vfs::Version;
 use super::clock::now_micros;
 use super::watches::{Bell, Confirmation, WatchId, Watched, Watches};
 use crate::node::reads::{NoReadIndex, ReadId};
-use crate::reader::shared::{Database, Found, Seat, Shared, WatchCounts};
+use crate::reader::shared::{Database, Found, Seat, Shared, WatchCounts, push_live};
 
 /// Takes the node's answer, for which a read waits.
 #[derive(Debug)]
@@ -131,7 +131,6 @@ impl Reads {
         // Connections that are idle in a database without a reader are closed with it.
         self.databases
             .retain(|known, database| *known == name || database.is_in_use());
-        self.seats.retain(|seat| Arc::strong_count(seat) > 1);
         let new = |name: &Bytes| Arc::new(Database::new(name.clone(), newest()));
         let database = self.databases.entry(name);
         let database = database.or_insert_with_key(new);
@@ -164,7 +163,9 @@ impl Reads {
     pub(crate) fn watch(&mut self, name: Bytes, waker: Arc<AtomicWaker>) {
         // It may have changed since the program looked.
         waker.wake();
-        self.watching.push((name, waker));
+        push_live(&mut self.watching, (name, waker), |(_, waker)| {
+            Arc::strong_count(waker) > 1
+        });
     }
 
     /// Rings when the result of a query may have changed.
@@ -218,6 +219,8 @@ impl Reads {
     }
 
     fn look(&mut self, which: impl Fn(&Seat) -> bool) -> Vec<OldRead> {
+        // Forget the connections that have been closed.
+        self.seats.retain(|seat| Arc::strong_count(seat) > 1);
         let mut found = Vec::new();
         for seat in self.seats.iter().filter(|seat| which(seat)) {
             let Some(database) = self.databases.get(seat.database()) else {
@@ -293,8 +296,5 @@ impl Reads {
 impl Drop for Reads {
     fn drop(&mut self) {
         self.shared.stop("");
-        for (_, waker) in &self.watching {
-            waker.wake();
-        }
     }
 }

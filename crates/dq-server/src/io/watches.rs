@@ -29,11 +29,11 @@ pub type WatchId = u64;
 #[derive(Debug, Default)]
 pub struct Alarm {
     /// Wakes the program, also for other reasons.
-    pub waker: AtomicWaker,
+    pub waker: Arc<AtomicWaker>,
     has_rung: AtomicBool,
 }
 
-/// The event loop's side of an alarm. Dropping it wakes the program, which then notices the end of the node.
+/// The event loop's side of an alarm. Dropping it wakes the program.
 #[derive(Debug)]
 pub struct Bell(pub Arc<Alarm>);
 

@@ -41,6 +41,7 @@ pub struct Changes {
 impl Changes {
     pub(super) fn new(shared: Arc<Shared>, database: Arc<Database>) -> Changes {
         let waker = Arc::new(AtomicWaker::new());
+        shared.wake_on_stop(&waker);
         let seen = database.number();
         let watch = Mail::Changes(database.name.clone(), waker.clone());
         shared.mailbox.send(watch);

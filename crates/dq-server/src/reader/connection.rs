@@ -29,6 +29,9 @@ const MEMORY_MAX: usize = 1 << 20;
 const ERROR: u64 = 1;
 const READ_ONLY: u64 = 8;
 
+/// The message for SQL after the first statement.
+const TAIL: &str = "nonempty statement tail";
+
 /// A read below this time may take place on the thread of a task. Tokio advises 10 to 100 µs between two points at
 /// which a task yields.
 const SHORT: Duration = Duration::from_micros(100);
@@ -57,6 +60,10 @@ pub(super) struct Connection {
     counted: usize,
     /// A statement may have changed the connection's state in a way that the next read would notice.
     is_spoilt: bool,
+    /// The [schema](Version::schema_id) of the version that was read last.
+    schema: (u64, u32),
+    /// SQLite still holds an earlier schema.
+    has_old_schema: bool,
 }
 
 /// What a query has read.
@@ -81,7 +88,9 @@ struct Prepared {
 impl Connection {
     /// Opens a connection to a database.
     pub(super) fn open(shared: &Arc<Shared>, database: &Database) -> Result<Connection> {
-        let db = Db::open(&shared.vfs, &database.name, database.newest()).map_err(of_sqlite)?;
+        let version = database.newest();
+        let schema = version.schema_id();
+        let db = Db::open(&shared.vfs, &database.name, version).map_err(of_sqlite)?;
         let seat = Arc::new(Seat::new(database.name.clone(), db.interrupt_handle()));
         shared.mailbox.send(Mail::Seat(seat.clone()));
         Ok(Connection {
@@ -91,6 +100,8 @@ impl Connection {
             shared: shared.clone(),
             counted: 0,
             is_spoilt: false,
+            schema,
+            has_old_schema: false,
         })
     }
 
@@ -116,7 +127,7 @@ impl Connection {
         pace: Pace,
         take: Take<'_>,
     ) -> (Outcome, Noted) {
-        let version = self.seat.begin(database);
+        let version = self.pin(database);
         self.db.grant_noted(version.clone(), PAGES_MAX);
         let outcome = self.finish(sql, params, pace, take);
         let pages = self.db.take_noted();
@@ -163,11 +174,35 @@ impl Connection {
         }
     }
 
+    /// Refuses a statement that no change of the database can turn into a query with rows.
+    pub(super) fn check_watchable(&mut self, database: &Database, sql: &str) -> Result<()> {
+        self.begin(database);
+        let prepared = self.prepare(sql).map(|one| one.stmt.column_count());
+        self.end();
+        let text = sql.as_bytes();
+        let is_query = sql::leaves_no_trace(text) || sql::is_query(text);
+        match prepared {
+            Ok(0) => Err(Error::failure(ERROR, b"only a query can be watched")),
+            Err(error) if !is_query || is_permanent(&error) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     fn begin(&mut self, database: &Database) {
-        self.db.grant(Access {
-            pin: self.seat.begin(database),
-            write: Write::None,
-        });
+        let (pin, write) = (self.pin(database), Write::None);
+        self.db.grant(Access { pin, write });
+    }
+
+    /// Returns the newest version for a read, and drops what was prepared for another schema. SQLite notices a change only
+    /// when a statement opens the database: not when preparing fails, nor for a view of constants.
+    fn pin(&mut self, database: &Database) -> Version {
+        let version = self.seat.begin(database);
+        let schema = version.schema_id();
+        if std::mem::replace(&mut self.schema, schema) != schema {
+            self.statements.clear();
+            self.has_old_schema = true;
+        }
+        version
     }
 
     fn end(&mut self) {
@@ -227,12 +262,19 @@ impl Connection {
         }
         // Even if the text is refused: SQLite carries out some PRAGMAs while it prepares them.
         self.is_spoilt |= !sql::leaves_no_trace(text);
+        if self.has_old_schema {
+            let reset = self.db.prepare(b"PRAGMA writable_schema = RESET");
+            if let Some(mut reset) = reset.map_err(of_sqlite)?.stmt {
+                reset.step().map_err(of_sqlite)?;
+            }
+            self.has_old_schema = false;
+        }
         let prepared = self.db.prepare(text).map_err(of_sqlite)?;
         let Some(stmt) = prepared.stmt else {
             return Err(Error::failure(0, b"empty statement"));
         };
         if !sql::is_blank(&text[prepared.tail..]) {
-            return Err(Error::failure(ERROR, b"nonempty statement tail"));
+            return Err(Error::failure(ERROR, TAIL.as_bytes()));
         }
         if !stmt.readonly() {
             return Err(read_only());
@@ -325,6 +367,16 @@ pub(super) fn too_long() -> Error {
 #[cfg(feature = "tokio")]
 pub(crate) fn is_too_long(error: &Error) -> bool {
     error.sqlite_code().map(i64::from) == Some(INTERRUPTED.cast_signed())
+}
+
+/// Returns whether preparing a statement fails like this whatever the schema is. SQLite has no code for syntax errors.
+fn is_permanent(error: &Error) -> bool {
+    let message = error.message();
+    error.sqlite_code() == read_only().sqlite_code()
+        || error.kind() == ErrorKind::Type
+        || [TAIL, "incomplete input"].contains(&message)
+        || message.ends_with(": syntax error")
+        || message.starts_with("unrecognized token")
 }
 
 fn read_only() -> Error {

@@ -66,8 +66,15 @@ impl Interrupter {
 impl Running<'_> {
     /// Notes the end of the query. Returns whether its connection was interrupted, and cannot be used again.
     pub(super) fn end(self) -> bool {
+        let interrupter = self.interrupter;
+        drop(self);
+        lock(&interrupter.0).interrupted
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
         let mut state = lock(&self.interrupter.0);
         state.running.retain(|(number, _)| *number != self.number);
-        state.interrupted
     }
 }

@@ -4,7 +4,11 @@
 //! that future again and again, and a query that restarted each time might never end.
 
 use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Poll, ready};
+use std::thread;
 use std::time::Duration;
 
 use dq_client::{Result, local};
@@ -18,7 +22,10 @@ use crate::io::threads::lock;
 /// Time for which a result waits to be taken. It grows old meanwhile, and keeps a version of the database alive.
 const KEPT: Duration = Duration::from_secs(10);
 
-type Slot = Mutex<Option<Result<Box<dyn Any + Send>>>>;
+/// The result of a query or its panic; an error if the runtime has not run it.
+type Finished = Result<thread::Result<Box<dyn Any + Send>>>;
+
+type Slot = Mutex<Option<Finished>>;
 
 /// A query under way, or its result. Dropping it ends the query.
 pub(super) struct LongRun {
@@ -36,7 +43,12 @@ impl LongRun {
         let (sender, done) = oneshot::channel();
         let task = tokio::spawn(async move {
             let _ending = ending;
-            let result = local::blocking(move || Box::new(query(&reader)) as Box<dyn Any + Send>);
+            let result = local::blocking(move || {
+                // A panic is for the task that waits for the result, not for this one.
+                catch_unwind(AssertUnwindSafe(|| {
+                    Box::new(query(&reader)) as Box<dyn Any + Send>
+                }))
+            });
             let slot = Arc::new(Mutex::new(Some(result.await)));
             if sender.send(Arc::downgrade(&slot)).is_ok() {
                 tokio::time::sleep(KEPT).await;
@@ -46,12 +58,10 @@ impl LongRun {
         LongRun { done, task }
     }
 
-    /// Waits for the result, which is returned once. `None` if it is gone, or of another type.
-    pub(super) async fn result<R: 'static>(&mut self) -> Option<Result<R>> {
-        let slot = (&mut self.done).await.ok()?.upgrade()?;
-        let result = lock(&slot).take()?;
-        let result = result.map(|any| any.downcast().ok().map(|result| *result));
-        result.transpose()
+    /// Polls for the result or panic of the query, which is returned once. `None` if it is gone.
+    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Finished>> {
+        let slot = ready!(Pin::new(&mut self.done).poll(context)).ok();
+        Poll::Ready(slot.and_then(|slot| lock(&*slot.upgrade()?).take()))
     }
 }
 

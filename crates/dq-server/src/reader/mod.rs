@@ -34,6 +34,8 @@ pub(crate) use interrupter::EndOnDrop;
 pub use interrupter::Interrupter;
 use leader::Members;
 use shared::{Database, Shared};
+#[cfg(feature = "tokio")]
+pub use stream::WatchStream;
 pub use watch::Watch;
 
 use crate::io::mailbox::Mail;
@@ -46,6 +48,8 @@ mod leader;
 #[cfg(feature = "tokio")]
 mod long_run;
 pub(crate) mod shared;
+#[cfg(feature = "tokio")]
+mod stream;
 mod sum;
 mod watch;
 
@@ -293,7 +297,8 @@ impl Reader {
     ///
     /// # Errors
     /// `Type`: the number of parameters is wrong. `Busy`: the node has 10,000 watches. `Closed`: the node has stopped.
-    /// Errors of the query itself are results of the watch.
+    /// `Sql`: the statement can never return rows here, as it writes, has a syntax error, or is not a single query. Other
+    /// errors of the query, such as a missing table, are results of the watch.
     pub fn watch(&self, sql: &str, params: impl Params) -> Result<Watch> {
         Watch::new(self, sql, &params)
     }

@@ -10,10 +10,11 @@
 //! whether they are free.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, TryLockError};
+use std::sync::{Arc, Mutex, OnceLock, TryLockError, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::RecvTimeoutError;
 use dq_client::{Error, ErrorKind, Result};
@@ -33,10 +34,12 @@ pub struct Shared {
     pub(super) vfs: Arc<Vfs>,
     /// Reads that begin before this time are confirmed at once, as the node leads; ms.
     confirmed_until: AtomicU64,
-    /// Everything that was acknowledged before this time is applied here; µs.
+    /// Everything that was acknowledged before this time is applied here; µs. 0 until the first confirmation.
     confirmed_at: AtomicU64,
     /// Set when the node has stopped: the error that ended it, or an empty text.
     stopped: OnceLock<String>,
+    /// The wakers of all watches and `Changes`, whatever they are waiting for.
+    woken_by_stop: Mutex<Vec<Weak<AtomicWaker>>>,
     next_read: AtomicU64,
     /// Bytes that SQLite holds for connections of readers.
     pub(crate) memory: AtomicUsize,
@@ -114,6 +117,7 @@ impl Shared {
             confirmed_until: AtomicU64::new(0),
             confirmed_at: AtomicU64::new(0),
             stopped: OnceLock::new(),
+            woken_by_stop: Mutex::default(),
             next_read: AtomicU64::new(PROGRAM_READS),
             memory: AtomicUsize::new(0),
             unsupported_at: AtomicU64::new(0),
@@ -138,6 +142,20 @@ impl Shared {
     /// Notes that the node has stopped, with the error that ended it, or an empty text. The first call counts.
     pub fn stop(&self, why: &str) {
         let _ = self.stopped.set(why.to_owned());
+        let wakers = std::mem::take(&mut *lock(&self.woken_by_stop));
+        for waker in wakers.iter().filter_map(Weak::upgrade) {
+            waker.wake();
+        }
+    }
+
+    /// Wakes this when the node stops, as long as the program keeps it.
+    pub(super) fn wake_on_stop(&self, waker: &Arc<AtomicWaker>) {
+        let is_live = |waker: &Weak<AtomicWaker>| waker.strong_count() > 0;
+        push_live(
+            &mut lock(&self.woken_by_stop),
+            Arc::downgrade(waker),
+            is_live,
+        );
     }
 
     /// Returns the error of a node that has stopped.
@@ -159,12 +177,13 @@ impl Shared {
         place.fetch_max(at, Ordering::Release);
     }
 
-    /// Returns a time before which everything that was acknowledged is applied here, µs.
-    pub(super) fn confirmed_at(&self, now: u64) -> u64 {
+    /// Returns a time before which everything that was acknowledged is applied here, µs. `None` if no leader has ever
+    /// confirmed one.
+    pub(super) fn confirmed_at(&self, now: u64) -> Option<u64> {
         if self.confirmed_until.load(Ordering::Acquire) > now / 1000 {
-            now
+            Some(now)
         } else {
-            self.confirmed_at.load(Ordering::Acquire)
+            Some(self.confirmed_at.load(Ordering::Acquire)).filter(|at| *at != 0)
         }
     }
 
@@ -219,7 +238,7 @@ impl Shared {
         // Both are checked before the version is taken: it can only be newer then.
         let leads = self.confirmed_until.load(Ordering::Acquire) > now / 1000;
         let oldest = now.saturating_sub(age);
-        if leads || age > 0 && self.confirmed_at.load(Ordering::Acquire) >= oldest {
+        if leads || age > 0 && self.confirmed_at(now) >= Some(oldest) {
             return None;
         }
         let id = self.next_read();
@@ -238,6 +257,16 @@ impl Shared {
     pub fn next_read(&self) -> ReadId {
         self.next_read.fetch_add(1, Ordering::Relaxed)
     }
+}
+
+/// Appends to a list whose elements die without notice. Dead ones are removed before the list grows, in amortized constant
+/// time.
+pub(crate) fn push_live<T>(list: &mut Vec<T>, new: T, is_live: impl FnMut(&T) -> bool) {
+    if list.len() == list.capacity() {
+        list.retain(is_live);
+        list.reserve(list.len());
+    }
+    list.push(new);
 }
 
 /// A request to confirm that the data here are new enough. Dropping it withdraws the request.

@@ -48,7 +48,7 @@ const BURST: u64 = 1_000;
 /// does not wake by itself.
 ///
 /// An error of SQLite is a result like others: after `no such table`, the rows follow when there is one. So are rows
-/// that cannot be converted.
+/// that cannot be converted. With the feature `tokio`, `into_stream` makes it a `Stream`.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -121,6 +121,8 @@ impl Watch {
 
         let values = local::owned(sql, params)?;
         reader.shared.check_running()?;
+        reader
+            .with_connection(|connection| connection.check_watchable(&reader.database, sql))??;
         let counts = &reader.shared.watches;
         if counts.open.fetch_add(1, Ordering::Relaxed) >= WATCHES_MAX {
             counts.open.fetch_sub(1, Ordering::Relaxed);
@@ -134,12 +136,13 @@ impl Watch {
             Freshness::AtMost(Duration::ZERO) => Some(CONFIRM),
             Freshness::AtMost(age) => Some(age.max(CONFIRM_MIN)),
         };
-        let sql = sql.to_owned();
+        let (sql, alarm) = (sql.to_owned(), Arc::<Alarm>::default());
+        reader.shared.wake_on_stop(&alarm.waker);
         Ok(Watch {
             reader: reader.clone(),
             query: Arc::new(Query { sql, values }),
             id: NEXT.fetch_add(1, Ordering::Relaxed),
-            alarm: Arc::default(),
+            alarm,
             is_due: true,
             not_before: 0,
             rested_at: 0,
@@ -172,6 +175,9 @@ impl Watch {
     /// `NoLeader`: for 10 s, no leader has confirmed that the rows are the newest; with [`Reader::at_most`], for the time
     /// given there, at least 1 s; with [`Reader::local`], never. Also on a node that was removed from its cluster. When there
     /// is a leader again, the rows are returned even if they are the same.
+    ///
+    /// # Panics
+    /// If the conversion of a row panics.
     #[cfg(feature = "tokio")]
     pub async fn next<T: FromRow + Send + 'static>(&mut self) -> Result<Vec<T>> {
         loop {
@@ -200,9 +206,22 @@ impl Watch {
             let rows = move |reader: &Reader| query.rows::<T>(reader);
             self.long_run = Some(LongRun::start(&self.reader, rows));
         }
-        let result = self.long_run.as_mut()?.result().await;
+        let (long_run, shared) = (self.long_run.as_mut()?, &self.reader.shared);
+        let finished = std::future::poll_fn(|context| {
+            self.alarm.waker.register(context.waker());
+            match shared.check_running() {
+                Ok(()) => long_run.poll(context),
+                Err(stopped) => Some(Err(stopped)).into(),
+            }
+        });
+        let finished = finished.await;
         self.long_run = None;
-        result
+        match finished? {
+            // The type differs if an earlier call has begun the run for other rows.
+            Ok(Ok(result)) => result.downcast().ok().map(|result| Ok(*result)),
+            Ok(Err(panic)) => std::panic::resume_unwind(panic),
+            Err(error) => Some(Err(error)),
+        }
     }
 
     /// As [`Watch::next`], on a thread that may block. Returns `None` if there is nothing new in this time.
@@ -288,13 +307,13 @@ impl Watch {
         let confirmed_at = shared.confirmed_at(now);
         let mut wake_at = u64::MAX;
         if let Some(age) = self.age {
-            let ask_at = confirmed_at + age / 2;
+            let ask_at = confirmed_at.map_or(0, |at| at + age / 2);
             if self.question.is_none() && (!self.is_confirmed || now >= ask_at) {
                 self.question = Some(self.ask(now, age));
             }
             match &self.question {
                 None => wake_at = ask_at,
-                Some(question) if confirmed_at >= question.since => {
+                Some(question) if confirmed_at >= Some(question.since) => {
                     self.question = None;
                     self.is_confirmed = true;
                     return self.advance();
@@ -333,12 +352,12 @@ impl Watch {
             // The first half of the time is over.
             _ => Question {
                 asked_at: now,
-                since: confirmed_at + 1,
+                since: confirmed_at.map_or(0, |at| at + 1),
                 until: now + age / 2,
                 limit: Duration::from_micros(age),
             },
         };
-        if confirmed_at < question.since {
+        if confirmed_at < Some(question.since) {
             let bell = Bell(self.alarm.clone());
             shared.mailbox.send(Mail::Confirm(self.id, bell));
         }

@@ -63,6 +63,13 @@ pub(super) unsafe extern "C" fn authorize(
     if action == sqlite::SQLITE_PRAGMA && argument.is_some() && first.is_some_and(is_like) {
         shared.like.are_replaced.set(true);
     }
+    // Also reached through `pragma_page_count` and views of it, which prepare the PRAGMA each time they are read.
+    let is_size = |name: &[u8]| {
+        name.eq_ignore_ascii_case(b"page_count") || name.eq_ignore_ascii_case(b"freelist_count")
+    };
+    if action == sqlite::SQLITE_PRAGMA && first.is_some_and(is_size) {
+        shared.reads.note_all();
+    }
     let allowed = match action {
         sqlite::SQLITE_ATTACH => may_attach(shared, first),
         // Clients' statements are prepared only afterwards.
