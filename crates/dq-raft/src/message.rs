@@ -8,6 +8,7 @@ use bytes::Bytes;
 use dq_wire::EntryHeader;
 use dq_wire::raft_rpc;
 
+use crate::log::cache::EntryId;
 use crate::types::{LogEntry, Payload, SnapshotMeta};
 
 /// Bit 31 of the sequence number's word: the release bit.
@@ -74,6 +75,17 @@ impl AppendEntries {
     /// Returns the index of the last entry here, or of the one before.
     pub fn end(&self) -> u64 {
         self.prev_index + self.entries.len() as u64
+    }
+
+    /// Returns index and term of that entry.
+    pub(crate) fn last(&self) -> EntryId {
+        EntryId {
+            index: self.end(),
+            term: self
+                .entries
+                .last()
+                .map_or(self.prev_term, |entry| entry.term),
+        }
     }
 }
 

@@ -134,6 +134,8 @@ struct CatchUp {
     started: u64,
     /// When a snapshot to the server last made progress in it, or when it began, ms. Its time is limited from there.
     progress: u64,
+    /// Any other valid change cancels this one.
+    preemptible: bool,
 }
 
 fn check_address(address: &str) -> Result<(), ChangeError> {
@@ -217,6 +219,7 @@ impl Driver {
         if role != Role::Voter || self.matched(id) == Some(self.last_index()) {
             return self.begin(self.with_role(id, role));
         }
+        self.preempt();
         let token = self.take_token();
         let catch_up = CatchUp {
             id,
@@ -224,6 +227,7 @@ impl Driver {
             target: self.last_index(),
             started: self.clock.now(),
             progress: self.clock.now(),
+            preemptible: false,
         };
         self.change = Some(Change {
             token,
@@ -231,6 +235,37 @@ impl Driver {
         });
         self.drain();
         Ok(token)
+    }
+
+    /// As [`Driver::assign`], for changes that nobody waits for. While the server catches up, any other valid change
+    /// cancels this one with [`ChangeError::Busy`].
+    ///
+    /// # Errors
+    /// As for [`Driver::add`].
+    pub fn assign_preemptibly(
+        &mut self,
+        now_ms: u64,
+        id: u64,
+        role: Role,
+    ) -> Result<ChangeToken, ChangeError> {
+        let token = self.assign(now_ms, id, role)?;
+        if let Some(change) = &mut self.change
+            && let Stage::CatchingUp(catch_up) = &mut change.stage
+        {
+            catch_up.preemptible = true;
+        }
+        Ok(token)
+    }
+
+    fn is_preemptible(&self) -> bool {
+        let stage = self.change.as_ref().map(|change| change.stage);
+        matches!(stage, Some(Stage::CatchingUp(catch_up)) if catch_up.preemptible)
+    }
+
+    fn preempt(&mut self) {
+        if self.is_preemptible() {
+            self.fail_change(ChangeError::Busy);
+        }
     }
 
     /// Removes a server.
@@ -374,12 +409,14 @@ impl Driver {
         if self.leadership.is_none() || self.transferring() {
             return Err(ChangeError::NotLeader);
         }
-        let changing = self.change.is_some() || self.membership.is_changing();
+        let occupied = self.change.is_some() && !self.is_preemptible();
+        let changing = occupied || self.membership.is_changing();
         let busy = changing || !self.raw.raft.commit_to_current_term();
         if busy { Err(ChangeError::Busy) } else { Ok(()) }
     }
 
     fn begin(&mut self, configuration: Configuration) -> Result<ChangeToken, ChangeError> {
+        self.preempt();
         let token = self.take_token();
         let result = self.append_change(token, configuration);
         self.drain();

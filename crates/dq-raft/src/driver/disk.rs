@@ -10,8 +10,12 @@
 //!                                                             └ fails ─▶ step down, if the disk hangs
 //! ```
 //!
+//! A leader whose disk hangs needs proof that the others are better off: its whole log was committed without it, so enough
+//! voters to elect a successor have stored it, and it has waited three times as long as they took. Their own reports would
+//! not do, since disks that stall together notice it at slightly different times, and no election finishes on them.
+//!
 //! Voters report their disks with each answer ([`Features::disk_unfit`](crate::message::Features)). Those that cannot say
-//! it count as fit, after those that do. A leader without a fit voter goes on: another one would fare no better.
+//! it count as fit, after those that do. A leader without a fit voter stays.
 
 use super::{Driver, Pending};
 use crate::membership::voters;
@@ -38,6 +42,9 @@ pub(super) struct DiskState {
     full_since: Option<u64>,
     /// When work was last reported durable, ms.
     progress: u64,
+    /// The last entry that the other voters have committed before this leader had stored it, and the time from which that
+    /// proves their disks to be faster, ms.
+    overtaken: (u64, u64),
     /// No transfer for its sake begins before then, ms.
     next_transfer: u64,
     /// The transfer under way is for its sake.
@@ -66,8 +73,35 @@ impl Driver {
         }
     }
 
+    /// Returns whether a follower has told this leader that its disk is full or does not answer.
+    pub fn reports_disk_trouble(&self, id: u64) -> bool {
+        self.peers
+            .get(&id)
+            .is_some_and(|peer| peer.features.disk_unfit)
+    }
+
     pub(super) fn note_disk_progress(&mut self) {
         self.disk.progress = self.clock.now();
+    }
+
+    /// Notes whether the other voters have committed the whole log before this leader has stored it.
+    pub(super) fn note_faster_disks(&mut self) {
+        let (now, last) = (self.clock.now(), self.last_index());
+        if let Some(newest) = self.pending.back()
+            && self.commit_index() == last
+            && self.disk.overtaken.0 != last
+        {
+            // An equally slow disk may take twice as long, if it had just begun other work.
+            self.disk.overtaken = (last, now + 2 * (now - newest.since));
+        }
+    }
+
+    /// Returns the time from which this disk hangs while those of a majority are known to work, ms.
+    fn hangs_alone_from(&self) -> u64 {
+        match self.disk.overtaken {
+            (index, from) if index == self.last_index() => self.hangs_from().max(from),
+            _ => u64::MAX,
+        }
     }
 
     /// Returns the time from which a disk without progress counts as hanging, ms.
@@ -90,7 +124,9 @@ impl Driver {
         }
         let full = self.disk.full_since;
         let full = full.map_or(u64::MAX, |since| since + self.patience());
-        self.hangs_from().min(full).max(self.disk.next_transfer)
+        self.hangs_alone_from()
+            .min(full)
+            .max(self.disk.next_transfer)
     }
 
     /// Transfers leadership if it is time, to a voter whose disk is fit.
@@ -103,6 +139,9 @@ impl Driver {
             return;
         };
         self.disk.next_transfer = now + self.patience();
+        if trouble == DiskTrouble::Hangs && now < self.hangs_alone_from() {
+            return;
+        }
         let Some(target) = self.fit_voter() else {
             return;
         };
@@ -121,7 +160,7 @@ impl Driver {
     /// Ends the leadership if its transfer has failed while the disk hangs.
     pub(super) fn transfer_failed(&mut self) {
         let is_needed = std::mem::take(&mut self.disk.transferring)
-            && self.disk_trouble() == Some(DiskTrouble::Hangs);
+            && self.hangs_alone_from() <= self.clock.now();
         if let Some(leadership) = self.leadership.filter(|_| is_needed) {
             ::log::error!(
                 "node {}: disk does not answer, giving up leadership",
@@ -131,7 +170,8 @@ impl Driver {
         }
     }
 
-    /// Returns the best voter for a leader with a fit disk, among those heard of lately.
+    /// Returns the best voter for a leader with a fit disk, among those heard of lately that have stored every
+    /// committed entry.
     fn fit_voter(&self) -> Option<u64> {
         let since = self.clock.now();
         let since = since.saturating_sub(self.options.election_timeout_ms);
@@ -140,7 +180,8 @@ impl Driver {
             let features = self.peers.get(&id)?.features;
             let heard = self.contacts.get(&id).is_some_and(|at| *at >= since);
             let matched = self.matched(id)?;
-            (heard && !features.disk_unfit).then_some((features.pieces, matched, id))
+            let is_fit = heard && !features.disk_unfit && matched >= self.commit_index();
+            is_fit.then_some((features.pieces, matched, id))
         });
         fit.max().map(|(.., id)| id)
     }

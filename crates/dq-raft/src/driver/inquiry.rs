@@ -9,12 +9,13 @@
 //! answer is about a time after this node's start. A configuration in a message need not be: messages wait for the
 //! stream that carries them, and the process before this one may have got a vote meanwhile.
 //!
-//! Without a vote, the node is new, or as good as new. With a vote, or without an answer, it has [lost its
-//! log](super::lost_log).
+//! Without a vote, the node is new, unless [the log shows otherwise](super::stale_configuration). With a vote, or
+//! without an answer, it has [lost its log](super::lost_log).
 
 use dq_wire::{Configuration, Role};
 
 use super::{Driver, Effect};
+use crate::log::cache::EntryId;
 use crate::message::{Message, PeerId};
 
 /// The state of the question.
@@ -126,6 +127,14 @@ impl Driver {
         let own = members.map(|members| members.server(self.options.id));
         if own.is_some_and(|own| own.is_none_or(|server| server.role != Role::Voter)) {
             self.has_lost_nothing();
+            self.joined_at = match &*held {
+                Message::AppendEntries(append) => Some(append.last()),
+                Message::InstallSnapshot { meta, .. } => Some(EntryId {
+                    index: meta.index,
+                    term: meta.term,
+                }),
+                _ => None,
+            };
         }
         // It was checked when it arrived.
         let _ = self.dispatch(&leader, *held);

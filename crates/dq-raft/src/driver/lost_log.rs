@@ -65,7 +65,7 @@ impl LostLog {
 }
 
 /// Returns the rank of a log in elections: by term, then by index.
-fn rank(entry: EntryId) -> (u64, u64) {
+pub(super) fn rank(entry: EntryId) -> (u64, u64) {
     (entry.term, entry.index)
 }
 
@@ -99,20 +99,24 @@ impl Driver {
         }
         if lost.shown_in < append.term {
             lost.shown_in = append.term;
-            let end = EntryId {
-                index: append.end(),
-                term: append
-                    .entries
-                    .last()
-                    .map_or(append.prev_term, |entry| entry.term),
-            };
-            if lost.goal.is_none_or(|goal| rank(goal) < rank(end)) {
-                lost.goal = Some(end);
-                lost.is_stored = true;
-                self.store_goal(Some(end));
-            }
+            self.catch_up_to(Some(append.last()));
         }
         true
+    }
+
+    /// Keeps this node from voting and standing until its log has reached `goal`, or any later goal that it has already.
+    /// With `None`, the next leader sets the goal. The file is written before any entry that arrives with this input.
+    pub(super) fn catch_up_to(&mut self, goal: Option<EntryId>) {
+        let lost = self.lost_log.get_or_insert_default();
+        let is_later = goal.map(rank) > lost.goal.map(rank);
+        if is_later {
+            lost.goal = goal;
+        }
+        if is_later || !lost.is_stored {
+            lost.is_stored = true;
+            let goal = lost.goal.unwrap_or_default();
+            self.store_goal(Some(goal));
+        }
     }
 
     /// Returns whether this node has a vote in the newest configuration, that of an append included.
@@ -163,12 +167,8 @@ impl Driver {
     /// node's vote.
     pub(super) fn note_loss_before(&mut self, meta: &SnapshotMeta) {
         let others = voters(&meta.configuration).filter(|id| *id != self.options.id);
-        if let Some(lost) = &mut self.lost_log
-            && !lost.is_stored
-            && others.count() > 1
-        {
-            lost.is_stored = true;
-            self.store_goal(Some(EntryId::default()));
+        if self.lost_log.is_some() && others.count() > 1 {
+            self.catch_up_to(None);
         }
     }
 

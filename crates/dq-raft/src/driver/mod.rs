@@ -48,6 +48,7 @@ mod read_index;
 mod ready;
 mod receive;
 mod snapshots;
+mod stale_configuration;
 mod start;
 mod status;
 mod time;
@@ -243,6 +244,8 @@ pub struct Driver {
     /// Set while the log may be one that this node has lost, and is being sent again.
     lost_log: Option<lost_log::LostLog>,
     inquiry: inquiry::Inquiry,
+    /// The end of the leader's log when it told this node, which had no log, that it has no vote.
+    joined_at: Option<EntryId>,
 }
 
 impl Driver {

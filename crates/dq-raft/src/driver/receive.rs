@@ -150,6 +150,7 @@ impl Driver {
         }
         let log = &self.raw.raft.raft_log;
         let matches = log.match_term(append.prev_index, append.prev_term);
+        self.check_append_for_stale_configuration(&append, matches);
         self.step(message);
         self.echo_append(from, &append, matches);
         Ok(())
@@ -209,6 +210,7 @@ impl Driver {
             }
         }
         self.forget_installed_snapshot(from);
+        self.note_faster_disks();
     }
 
     /// Has appends reach the first entry of the term while a follower runs C dqlite. Before a follower has answered,
@@ -255,7 +257,11 @@ impl Driver {
         if self.is_bound() {
             return; // whatever its flags: raft-rs would obey one that disrupts
         }
-        if self.has_lost_log() {
+        let last = EntryId {
+            index: request.last_index,
+            term: request.last_term,
+        };
+        if self.has_lost_log() || self.is_from_before_joining(last) {
             return;
         }
         let raft = &self.raw.raft;
@@ -321,6 +327,7 @@ impl Driver {
         self.step(message);
         if self.raw.raft.snap().is_some() {
             self.note_loss_before(&meta);
+            self.check_snapshot_for_stale_configuration(term, &meta);
             self.incoming_snapshot = Some(meta);
         } else {
             self.effects.push(Effect::Discard(meta));

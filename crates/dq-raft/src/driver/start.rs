@@ -105,6 +105,7 @@ impl Driver {
             reads_max: 0,
             lost_log: lost_log::LostLog::at_start(lost_log, has_log),
             inquiry: inquiry::Inquiry::default(),
+            joined_at: None,
         };
         driver.pin_timeout();
         Ok(driver)

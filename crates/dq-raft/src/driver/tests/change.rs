@@ -266,3 +266,17 @@ fn a_voter_of_the_change_before_the_last_stands() {
     }
     Bench::new(log).until_pre_candidate();
 }
+
+#[test]
+fn a_preemptible_promotion_yields_to_valid_changes_only() {
+    let servers = configuration(&[(1, Role::Voter), (2, Role::Standby)]);
+    let mut bench = Bench::sole_leader(&servers, &[1]);
+    let stuck = bench.begin(|driver, now| driver.assign_preemptibly(now, 2, Role::Voter));
+    let unknown = bench.input(|driver, now| driver.remove(now, 9));
+    assert_eq!(unknown, Err(ChangeError::BadId));
+    assert_eq!(bench.driver.promoting(), Some(2));
+    let removal = bench.begin(|driver, now| driver.remove(now, 2));
+    bench.durable();
+    assert!(bench.others.contains(&done(stuck, Err(ChangeError::Busy))));
+    assert!(bench.others.contains(&done(removal, Ok(()))));
+}

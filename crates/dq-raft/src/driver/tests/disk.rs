@@ -92,6 +92,39 @@ fn a_leader_goes_on_while_no_other_disk_is_fit() {
 }
 
 #[test]
+fn a_leader_stays_unless_a_majority_stores_what_it_cannot() {
+    // Followers that answer heartbeats and report no trouble, but store nothing; or only one of them does.
+    for stores in [[false, false], [true, false]] {
+        let mut bench = Bench::leader_of_three(&[1]);
+        pass(&mut bench, 100, [true; 2]);
+        let before = bench.propose(1) - 1;
+        for _ in 0..3 * LONG / 20 {
+            bench.pass(20);
+            for (to, message) in bench.sent() {
+                let Message::AppendEntries(append) = message else {
+                    panic!("{message:?}");
+                };
+                let has = if stores[to as usize - 2] {
+                    append.end()
+                } else {
+                    before
+                };
+                bench.receive(to, result(append.term, 0, has, of_disk(true)));
+            }
+        }
+        assert_eq!(bench.driver.disk_trouble(), Some(DiskTrouble::Hangs));
+        assert!(leads(&bench));
+        // Disks that stall together may finish in any order.
+        assert_eq!(pass(&mut bench, 3 * LONG, [true; 2]), None);
+        assert_eq!(
+            pass(&mut bench, 4 * LONG, [true; 2]),
+            Some(3),
+            "this one is worse"
+        );
+    }
+}
+
+#[test]
 fn much_work_for_the_disk_takes_its_time() {
     let mut bench = Bench::leader_of_three(&[1]);
     bench.propose_payload(payload(vec![0; 32 << 20]));

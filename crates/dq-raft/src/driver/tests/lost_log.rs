@@ -4,7 +4,7 @@ use super::bench::*;
 use crate::driver::{Driver, RaftRole};
 use crate::kit::*;
 use crate::message::Message;
-use crate::types::{DiskOp, Recovered};
+use crate::types::{DiskOp, LogEntry, Recovered};
 use dq_wire::Role;
 
 /// Returns node 1 without a log, in a cluster in which it has a vote.
@@ -120,21 +120,84 @@ fn a_goal_that_is_reached_is_forgotten_at_the_start() {
     assert_eq!(goals(&bench), [None]);
 }
 
+/// Lets several election timeouts pass without a message. Returns whether the node has stood for election.
+fn stands(bench: &mut Bench) -> bool {
+    (0..100).any(|_| {
+        bench.durable();
+        bench.pass(options(1).election_timeout_ms / 10);
+        bench.driver.role() != RaftRole::Follower
+    })
+}
+
+/// Returns node 1 without a log, after a leader of term 5 with 9 entries has told it that it is a standby.
+fn told_standby() -> Bench {
+    let driver = Driver::new(options(1), Recovered::default()).expect("valid");
+    let mut bench = Bench::of(driver.with_inquiry());
+    bench.receive(2, append(5, (9, 5), 9, &[]));
+    assert_eq!(bench.driver.inquiry().map(|leader| leader.id), Some(2));
+    let standby = configuration(&[(1, Role::Standby), (2, Role::Voter)]);
+    assert!(bench.driver.answered(bench.now, 2, Some(&standby)));
+    bench.take();
+    bench.durable();
+    bench
+}
+
 #[test]
-fn a_sole_voter_that_follows_a_leader_does_not_elect_itself() {
+fn a_sole_voter_that_hears_a_later_leader_catches_up_first() {
     // Its log is the beginning of a longer one, which a leader of term 5 sends again.
     let mut bench = Bench::new(log(&voters(1), &[]));
     assert_eq!(bench.driver.role(), RaftRole::Leader);
     bench.receive(2, append(5, (9, 4), 9, &[]));
-    assert_eq!(bench.driver.role(), RaftRole::Follower);
+    assert_eq!(goals(&bench), [Some((4, 9))]);
+    assert!(!stands(&mut bench));
+}
+
+#[test]
+fn a_sole_voter_by_the_leaders_resignation_stands() {
+    let mut bench = Bench::new(log(&voters(2), &[1]));
+    let resigns = LogEntry::change(3, 2, &voters(1));
+    bench.receive(2, append_entries(2, (2, 1), 2, vec![resigns]));
     bench.durable();
-    bench.driver.tick(bench.now + 1);
-    assert_eq!(bench.driver.role(), RaftRole::Follower);
-    // Without a leader it has to stand.
+    bench.receive(2, append(2, (3, 2), 3, &[]));
+    assert!(stands(&mut bench));
+    assert_eq!(goals(&bench), []);
+}
+
+#[test]
+fn a_former_voter_does_not_stand_on_half_a_log() {
+    for early in [voters(1), voters(2)] {
+        let mut bench = told_standby();
+        bench.receive(
+            2,
+            append_entries(5, (0, 0), 3, log(&early, &[1, 1]).entries),
+        );
+        assert!(!stands(&mut bench));
+        let mut again = log(&early, &[1, 1]);
+        again.lost_log = goals(&bench).last().copied().flatten();
+        assert!(!stands(&mut Bench::new(again)), "after a restart");
+    }
+}
+
+#[test]
+fn a_former_voter_does_not_stand_on_an_old_snapshot() {
+    for early in [voters(1), voters(2)] {
+        let mut bench = told_standby();
+        bench.receive(2, install(5, &snapshot(4, 1, &early)));
+        assert!(!stands(&mut bench));
+        assert_eq!(goals(&bench), [Some((0, 0))]);
+    }
+}
+
+#[test]
+fn a_new_node_votes_only_for_logs_from_after_it_joined() {
+    let mut bench = told_standby();
+    let others = configuration(&[(2, Role::Voter), (3, Role::Voter)]);
+    bench.receive(2, append_entries(5, (0, 0), 2, log(&others, &[1]).entries));
+    bench.durable();
     bench.pass(3 * options(1).election_timeout_ms);
-    bench.durable();
-    bench.pass(options(1).election_timeout_ms);
-    assert_eq!(bench.driver.role(), RaftRole::Leader);
+    assert!(!votes(&mut bench, 6, (4, 1)));
+    assert!(votes(&mut bench, 6, (10, 5)));
+    assert_eq!(goals(&bench), [], "joining writes no file");
 }
 
 #[test]
