@@ -2,16 +2,20 @@
 //! copied or of another cluster, ids that are in use, machines that move.
 
 use std::fs::{self, File};
-use std::io::Write;
-use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 use std::thread;
+use std::time::Duration;
 
+use compat_tests::directory::{self, content};
 use compat_tests::kit::{PATIENCE, Sql, retry, wait_for, wait_until};
 use compat_tests::program::{Run, dq_server};
 use compat_tests::servers::{Kind, free_address};
-use compat_tests::{assert_contains, needs};
+use compat_tests::{assert_contains, http, needs};
 use dq_client::{Cluster, Config, MemStore, Member, Pool, Role};
+use dq_wire::raft_rpc::Greeting;
 use tempfile::TempDir;
 
 /// A node as an operator runs it: a command line, and a directory.
@@ -19,6 +23,8 @@ struct Machine {
     root: TempDir,
     address: String,
     arguments: Vec<String>,
+    /// A file in place of /etc/hosts.
+    hosts: Option<PathBuf>,
     child: Option<Child>,
 }
 
@@ -28,6 +34,7 @@ impl Machine {
             root: TempDir::new().expect("there is room"),
             address: address.to_owned(),
             arguments: arguments.iter().map(|word| (*word).to_owned()).collect(),
+            hosts: None,
             child: None,
         }
     }
@@ -41,11 +48,18 @@ impl Machine {
         let log = self.root.path().join("log");
         let log = File::options().create(true).append(true).open(log);
         let log = log.expect("the log can be written");
-        let child = dq_server(["run", "--network-latency-ms", "20", "--address"])
-            .arg(&self.address)
-            .arg("--dir")
-            .arg(self.dir())
-            .args(&self.arguments)
+        let mut command = dq_server([
+            "run",
+            "--network-latency-ms",
+            "20",
+            "--address",
+            &self.address,
+        ]);
+        command.arg("--dir").arg(self.dir()).args(&self.arguments);
+        if let Some(hosts) = &self.hosts {
+            command = with_hosts(hosts, &command);
+        }
+        let child = command
             .env("RUST_LOG", "info")
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a second handle"))
@@ -298,6 +312,282 @@ fn members_that_lead_without_the_recovered_one_end_when_it_starts() {
     left_out_members_end(true);
 }
 
+/// Returns `recover` for a stopped machine as the only member.
+fn recover_alone(machine: &Machine, id: u64) -> Command {
+    let mut recover = dq_server(["recover", "--member", &format!("{id}={}", machine.address)]);
+    recover.arg(machine.dir());
+    recover
+}
+
+fn status(machines: &[Machine]) -> Command {
+    let addresses: Vec<&str> = machines
+        .iter()
+        .map(|machine| &machine.address[..])
+        .collect();
+    dq_server(["status", "--server", &addresses.join(",")])
+}
+
+#[test]
+fn recovering_a_former_member_does_not_end_the_cluster() {
+    needs!(Kind::Ours);
+    let mut machines = three();
+    let id = member_at(&machines, 2).id;
+    machines[2].kill();
+    let before = content(&machines[2].dir());
+    recover_alone(&machines[2], id).fails_with(&format!("member remove {id}"));
+    assert!(content(&machines[2].dir()) == before, "nothing was changed");
+    let (healthy, staging) = machines.split_at_mut(2);
+    retry(PATIENCE, || cluster(healthy).remove(id));
+    recover_alone(&staging[0], id).succeeds();
+    staging[0].start();
+    pool(staging).run("DELETE FROM t");
+    // Their --peers still name that machine.
+    for node in 0..2 {
+        healthy[node].kill();
+        healthy[node].start();
+        wait_until(PATIENCE, || status(healthy).outcome(), |(fine, _)| *fine);
+    }
+    assert_eq!((count(healthy), count(staging)), (1, 0));
+}
+
+#[test]
+fn a_mistaken_recovery_is_undone_by_deleting_the_marker() {
+    needs!(Kind::Ours);
+    let mut machines = three();
+    let id = member_at(&machines, 2).id;
+    machines[2].kill();
+    retry(PATIENCE, || {
+        pool(&machines[..2]).execute("INSERT OR IGNORE INTO t (rowid) VALUES (2)", ())
+    });
+    recover_alone(&machines[2], id).arg("--force").succeeds();
+    machines[2].start();
+    for machine in &mut machines[..2] {
+        assert_contains!(machine.refusal(), "data/dq-ended: ", "delete this file");
+    }
+    machines[2].kill();
+    for machine in &mut machines[..2] {
+        fs::remove_file(machine.dir().join("dq-ended")).expect("it is there");
+        machine.start();
+    }
+    assert_eq!(count(&machines[..2]), 2);
+}
+
+#[test]
+fn a_left_out_id_can_be_used_again_and_lead() {
+    needs!(Kind::Ours);
+    let mut machines = three();
+    let [kept, left_out] = [0, 1].map(|node| member_at(&machines, node).id);
+    machines.iter_mut().for_each(Machine::kill);
+    recover_alone(&machines[0], kept).succeeds();
+    let joining = |via: &Machine, more: &[&str]| {
+        let address = free_address().expect("a port");
+        let mut machine = Machine::new(&address, &[&["--join", &via.address], more].concat());
+        machine.start();
+        machine
+    };
+    machines.truncate(1);
+    machines[0].arguments.clear();
+    machines[0].start();
+    for _ in 0..2 {
+        machines.push(joining(&machines[0], &[]));
+    }
+    wait_for_voters(&machines);
+    machines[0].kill();
+    machines.push(joining(&machines[1], &["--id", &left_out.to_string()]));
+    retry(PATIENCE, || {
+        cluster(&machines[1..]).transfer(Some(left_out))
+    });
+    // The others forget the messages that they have kept for the first node.
+    for node in 1..3 {
+        machines[node].kill();
+        machines[node].start();
+        wait_for(PATIENCE, "it follows again", || {
+            cluster(&machines)
+                .leader_at(&machines[node].address)
+                .is_ok_and(|leader| leader.is_some())
+        });
+    }
+    // The first node has not heard of the new member, and gets the log from it alone.
+    machines[0].start();
+    let (client, address) = (cluster(&machines), &machines[0].address);
+    wait_for(PATIENCE, "the first node catches up", || {
+        let members = client.members_at(address).unwrap_or_default();
+        members.iter().any(|member| member.id == left_out)
+    });
+}
+
+#[test]
+fn a_copy_of_a_sole_voter_is_refused_before_it_leads() {
+    needs!(Kind::Ours);
+    let first = free_address().expect("a port");
+    let standby = Machine::new(&free_address().expect("a port"), &["--join", &first]);
+    let mut machines = vec![Machine::new(&first, &[]), standby];
+    machines.iter_mut().for_each(Machine::start);
+    let roles = || {
+        members(&machines)
+            .iter()
+            .map(|m| m.role)
+            .collect::<Vec<_>>()
+    };
+    wait_until(PATIENCE, roles, |roles| {
+        *roles == [Role::Voter, Role::Standby]
+    });
+    pool(&machines).run("CREATE TABLE t (a)");
+    machines[0].kill();
+    let mut copy = Machine::new(&free_address().expect("a port"), &[]);
+    fs::create_dir(copy.dir()).expect("it can be made");
+    directory::restore(&copy.dir(), &directory::files(&machines[0].dir()));
+    machines[0].start();
+    pool(&machines).run("INSERT INTO t VALUES (1)");
+    copy.start();
+    let log = copy.refusal();
+    assert_contains!(log, &first, "a copy");
+    assert!(!log.contains("leader of term"), "{log}");
+    pool(&machines).run("INSERT INTO t VALUES (2)");
+    // This also shows that a standby counts as following.
+    status(&machines)
+        .args(["--wait", "30"])
+        .succeeds_with("follows node");
+}
+
+#[test]
+fn status_names_recover_when_a_majority_has_lost_its_data() {
+    needs!(Kind::Ours);
+    let mut machines = three();
+    machines.iter_mut().for_each(Machine::kill);
+    machines[1..].iter_mut().for_each(Machine::lose_directory);
+    machines.iter_mut().for_each(Machine::start);
+    let is_up = |text: &String| text.matches("in an empty directory").count() == 2;
+    let text = wait_until(PATIENCE, || status(&machines).outcome().1, is_up);
+    assert_contains!(text, "no majority", "`dq-server recover`");
+}
+
+#[test]
+fn readyz_sync_waits_until_the_node_has_the_data() {
+    needs!(Kind::Ours);
+    let mut machines = three();
+    let sql = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) \
+               SELECT randomblob(1000) FROM n";
+    pool(&machines).run(sql);
+    let address = free_address().expect("a port");
+    machines[2].kill();
+    machines[2].lose_directory();
+    machines[2]
+        .arguments
+        .extend(["--http".to_owned(), address.clone()]);
+    machines[2].start();
+    retry(PATIENCE, || TcpStream::connect(&address));
+    let ready = || http::get(&address, "/readyz?sync&timeout=0");
+    assert_contains!(
+        wait_until(PATIENCE, ready, |ready| ready.status == 200).body,
+        "[+]sync ok"
+    );
+    let rows = http::get(
+        &address,
+        "/db/query?db=demo&level=none&q=SELECT+count(*)+FROM+t",
+    );
+    assert_contains!(rows.body, "[[5001]]");
+}
+
+#[test]
+fn a_stream_for_another_node_or_cluster_is_closed() {
+    needs!(Kind::Ours);
+    let machines = three();
+    let [sender, receiver] = [0, 1].map(|node| member_at(&machines, node));
+    let identity = || {
+        cluster(&machines)
+            .identity_at(&receiver.address)
+            .expect("it answers")
+    };
+    let ours = wait_until(PATIENCE, identity, Option::is_some);
+    let other = ours.map(|[high, low]| [high, !low]);
+    for (cluster, to, is_closed) in [
+        (ours, receiver.id, false),
+        (ours, sender.id, true),
+        (other, receiver.id, true),
+    ] {
+        let dialled = receiver.address.as_bytes();
+        let mut hello = Vec::new();
+        Greeting {
+            cluster,
+            to,
+            dialled,
+        }
+        .encode_connect(&mut hello, sender.id, sender.address.as_bytes());
+        let mut stream = TcpStream::connect(&receiver.address).expect("it listens");
+        stream.write_all(&hello).expect("sent");
+        let wait = if is_closed {
+            PATIENCE
+        } else {
+            Duration::from_millis(300)
+        };
+        stream.set_read_timeout(Some(wait)).expect("set");
+        assert_eq!(
+            stream.read(&mut [0]).is_ok(),
+            is_closed,
+            "{cluster:?} to {to}"
+        );
+    }
+}
+
+/// Returns a command that resolves names with this file in place of /etc/hosts.
+fn with_hosts(hosts: &Path, command: &Command) -> Command {
+    let mut wrapper = Command::new("unshare");
+    wrapper.args([
+        "--mount",
+        "sh",
+        "-c",
+        r#"mount --bind "$0" /etc/hosts && exec "$@""#,
+    ]);
+    wrapper
+        .arg(hosts)
+        .arg(command.get_program())
+        .args(command.get_args());
+    wrapper
+}
+
+#[test]
+fn a_name_with_several_addresses_works_except_in_peers() {
+    needs!(Kind::Ours);
+    let root = TempDir::new().expect("there is room");
+    let hosts = root.path().join("hosts");
+    fs::write(&hosts, "127.0.0.1 db\n127.0.0.2 db\n127.0.0.3 db\n").expect("written");
+    if !with_hosts(&hosts, &Command::new("true"))
+        .output()
+        .is_ok_and(|ran| ran.status.success())
+    {
+        return eprintln!("SKIPPED: a mount namespace needs root and unshare");
+    }
+    let first = free_address().expect("a port");
+    let all = first.replace("127.0.0.1", "db");
+    let machine = |host, arguments: &[&str]| {
+        let mut machine = Machine::new(&first.replace("127.0.0.1", host), arguments);
+        machine.hosts = Some(hosts.clone());
+        machine.start();
+        machine
+    };
+    assert_contains!(
+        machine("127.0.0.1", &["--peers", &all]).refusal(),
+        "several addresses",
+        "--join"
+    );
+    // The first address is the joining node's own, and the second one leads to a node without a cluster.
+    let _idle = machine("127.0.0.2", &["--id", "7"]);
+    let founder = [machine("127.0.0.3", &[])];
+    let _joining = machine("127.0.0.1", &["--join", &all]);
+    wait_until(PATIENCE, || members(&founder), |members| members.len() == 2);
+    let sql = dq_server([
+        "sql",
+        "--server",
+        &all,
+        "--database",
+        "demo",
+        "-c",
+        "SELECT 6 * 7",
+    ]);
+    with_hosts(&hosts, &sql).succeeds_with("42");
+}
+
 /// Starts a first node alone, which knows no other one and has lost its directory; the others follow.
 fn first_node_gives_way(writes: bool) {
     let first = free_address().expect("a port");
@@ -330,6 +620,11 @@ fn first_node_gives_way(writes: bool) {
     });
     wait_for_voters(&machines);
     assert_eq!(count(&machines[..1]), 0);
+    let is_kept = |name: &String| name.starts_with("aside-") && name.ends_with("metadata1");
+    assert_eq!(
+        directory::names(&machines[0].dir()).iter().any(is_kept),
+        !writes
+    );
 }
 
 #[test]

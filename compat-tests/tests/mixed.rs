@@ -8,7 +8,7 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use compat_tests::faults::checked::{in_networks, under_faults};
@@ -18,6 +18,7 @@ use compat_tests::kit::{PATIENCE, Sql, repeat_during, retry, voters};
 use compat_tests::servers::{Kind, Options};
 use compat_tests::{directory, needs};
 use dq_client::Pool;
+use dq_wire::Response;
 use dq_wire::header::request_type;
 use dq_wire::raft_rpc::{Message, MessageKind, Preamble};
 
@@ -213,6 +214,12 @@ fn numbers_of_appends(mut stream: TcpStream, count: usize) -> io::Result<Option<
     let mut start = [0; 16];
     stream.read_exact(&mut start)?;
     if start[12] != request_type::CONNECT {
+        // The response of C dqlite. Without one, the leader would open no stream.
+        let (code, message) = (1005, b"unrecognized schema version");
+        let mut refusal = Vec::new();
+        Response::Failure { code, message }.encode(&mut refusal);
+        stream.read_exact(&mut [0; 8])?;
+        stream.write_all(&refusal)?;
         return Ok(None);
     }
     let words = u32::from_le_bytes([start[8], start[9], start[10], start[11]]);

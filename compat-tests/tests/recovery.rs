@@ -2,6 +2,7 @@
 //! dqlite or dq, under either program.
 
 use std::fs;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::process::Command;
 
@@ -146,7 +147,11 @@ fn two_survivors_continue_on_copies_of_the_longer_log() {
     };
     let members: Vec<_> = servers[..2].iter().map(member).collect();
     YamlStore::new(&yaml).set(&members).expect("written");
-    recover(&dir, &["--members", &yaml.to_string_lossy()]).succeeds();
+    let text = recover(&dir, &["--members", &yaml.to_string_lossy()]).succeeds();
+    assert!(
+        text.contains("copy this directory") && !text.contains("empty"),
+        "{text}"
+    );
     directory::restore(&servers[1 - best].data_dir(), &files(&dir));
     start_all(&mut servers[..2]);
     let pool = kit::pool(&servers[..2], "kept");
@@ -181,6 +186,24 @@ fn recovery_refuses_directories_that_it_would_damage() {
     let segment = segment.expect("one");
     flip_a_bit(&dir.join(segment));
     is_refused(&dir, &[&member], segment);
+}
+
+#[test]
+fn recovery_by_root_keeps_the_owner_of_the_files() {
+    needs!(Kind::Ours);
+    let (server, member) = stopped_with_table();
+    let dir = server.data_dir();
+    fs::remove_file(dir.join("dqlite-lock")).expect("removed");
+    for name in directory::names(&dir) {
+        if chown(dir.join(name), Some(4242), Some(4243)).is_err() {
+            return eprintln!("SKIPPED: only root can give files away");
+        }
+    }
+    recover(&dir, &[&member]).succeeds();
+    for name in directory::names(&dir) {
+        let file = fs::metadata(dir.join(&name)).expect("it is there");
+        assert_eq!((file.uid(), file.gid()), (4242, 4243), "{name}");
+    }
 }
 
 #[test]

@@ -137,6 +137,7 @@ fn print_report(report: &Report) {
         report.packets.0,
         report.packets.1,
     );
+    println!("longest pause of writes: {:?}", report.longest_pause);
     println!(
         "C dqlite: {} answers were old; ended by itself {} times {:#?}",
         report.stale,

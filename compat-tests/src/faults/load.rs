@@ -23,6 +23,7 @@ use dq_client::{Config, Connection, Error, Outcome, Pool, RetryPolicy};
 
 use super::bed::{connect, impatient};
 use super::history::{Action, History, Operation, Told};
+use super::pauses::Pauses;
 use super::seen::Seen;
 use crate::rng::Rng;
 use crate::servers::Kind;
@@ -41,6 +42,7 @@ const REGISTERS_FOR_NS: u64 = 2_000_000_000;
 pub(crate) struct Load {
     pub(crate) history: History,
     pub(crate) stop: AtomicBool,
+    pub(crate) pauses: Pauses,
     pub(crate) addresses: Vec<String>,
     /// Requests per second of each client.
     pub(crate) rate: f64,
@@ -200,6 +202,7 @@ impl Load {
     pub(super) fn note(&self, element: i64, told: Told, seen: &mut Seen) {
         seen.elements.push((element, told));
         if told == Told::Ok {
+            self.pauses.note_write();
             let mut lately = self.lately.lock().unwrap_or_else(PoisonError::into_inner);
             if lately.len() >= 32 {
                 lately.remove(0);

@@ -3,7 +3,7 @@
 //! runs full, and nodes of C dqlite and dq replace each other.
 //!
 //! ```text
-//!   dq-client, the `dqlite` shell             (one namespace)
+//!   dq-client, HTTP, the `dqlite` shell       (one namespace)
 //!        │  every request and answer ──> history (JSON lines) ──> linearize, in Go
 //!        │
 //!       wire   a thread that carries packets between the namespaces, or not
@@ -16,7 +16,8 @@
 //! The checks: the history of each register and of each element of the set is linearizable; acknowledged writes are
 //! there in the end, and refused ones are not; the sum of the bank's accounts is the same in every read, and each
 //! transfer is counted once; after the faults the cluster accepts writes, all nodes have the same pages, and these pass
-//! SQLite's integrity check; no dq process has ended on its own. Answers of C dqlite may be of an earlier moment, see
+//! SQLite's integrity check; no dq process has ended on its own; without C dqlite, writes never pause for much longer than an
+//! election while a majority is connected. Answers of C dqlite may be of an earlier moment, see
 //! `load`.
 //!
 //! A seed gives the same faults and the same requests at the same times, but not the same run, which depends on
@@ -26,8 +27,10 @@ mod bed;
 pub mod checked;
 pub mod content;
 pub mod history;
+mod http;
 mod load;
 pub mod namespace;
+mod pauses;
 pub mod plan;
 mod run;
 mod seen;

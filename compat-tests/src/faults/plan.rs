@@ -50,6 +50,11 @@ pub enum Fault {
 }
 
 impl Fault {
+    /// Returns whether a majority of the nodes runs and is connected well enough to take writes.
+    pub fn spares_majority(self) -> bool {
+        !matches!(self, Fault::KillAll | Fault::Lossy(_))
+    }
+
     /// Returns whether a node can be stopped and started during the fault: all nodes run, and clients reach all.
     pub fn lets_nodes_start(self) -> bool {
         matches!(

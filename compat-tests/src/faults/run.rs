@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 
 use super::bed::{Bed, CUT, LATENCY_MS};
 use super::history::{Counts, History, Told};
+use super::http;
 use super::load::{self, DATABASE, Load, MONEY};
 use super::namespace::Namespace;
+use super::pauses::{PAUSE_MAX, Pauses};
 use super::plan::{Fault, Step, Target, plan};
 use super::seen::Seen;
 use super::wire::Rule;
@@ -55,6 +57,8 @@ pub(super) struct Report {
     pub(super) counts: Counts,
     /// Time for which clients made requests.
     pub(super) lasted: Duration,
+    /// The longest time without a write while a majority was connected; zero with C dqlite.
+    pub(super) longest_pause: Duration,
     pub(super) faults: Vec<Step>,
     /// Number of nodes that were replaced by one of the other kind.
     pub(super) replaced: usize,
@@ -87,7 +91,16 @@ pub(super) fn run(settings: &Settings) -> Report {
     let mut rng = Rng::new(settings.seed ^ 0x5eed);
     // So often that nodes which come back find the log cut off and need a snapshot.
     let c_arguments = ["--snapshot-threshold", "256", "--snapshot-trailing", "256"];
-    let arguments = [["--roles", "off", "--reads", &settings.reads], c_arguments].concat();
+    let http_address = format!("0.0.0.0:{}", http::PORT);
+    let arguments = [
+        ["--roles", "off", "--reads", &settings.reads],
+        ["--http", &http_address, "--http-sql", "on"],
+        c_arguments,
+    ]
+    .concat();
+    // C dqlite has no HTTP, and may end by itself.
+    let is_all_dq = !settings.replacing && !settings.nodes.contains(&Kind::C);
+    let (mut longest_pause, mut pauses) = (Duration::ZERO, Vec::new());
     let arguments = (&arguments[..], &c_arguments[..]);
     let mut bed = Bed::start_kinds(&settings.nodes, 0, arguments, LATENCY_MS, rng.word());
     let addresses = bed.addresses();
@@ -104,6 +117,10 @@ pub(super) fn run(settings: &Settings) -> Report {
         }
         let (load, seed) = (&load, rng.word());
         threads.push(scope.spawn(move || load.shell(CLIENTS, &settings.shell, seed)));
+        for node in (0..settings.nodes.len()).filter(|_| is_all_dq) {
+            let seed = rng.word();
+            threads.push(scope.spawn(move || load.http_client(CLIENTS + 1 + node, node, seed)));
+        }
         // The clients have to be stopped in any case, or this would wait for them for ever.
         let stop = StopOnDrop(&load.stop);
         let count = settings.nodes.len();
@@ -123,12 +140,26 @@ pub(super) fn run(settings: &Settings) -> Report {
             };
             let during = settings.replacing && step.fault.lets_nodes_start() && sooner;
             let after = settings.replacing && !during;
+            let must_write = is_all_dq && step.fault.spares_majority();
             if inflict(&mut bed, &step, start.elapsed(), |bed| {
                 if during {
                     replace(bed);
                 }
+                if must_write {
+                    // The end of the fault must not hide that the majority has not taken over.
+                    std::thread::sleep(step.lasting);
+                    load.pauses.await_write();
+                }
             }) {
                 faults.push(step);
+            }
+            if must_write {
+                let pause = load.pauses.take_longest();
+                longest_pause = longest_pause.max(pause);
+                pauses
+                    .extend((pause > PAUSE_MAX).then(|| format!("no write for {pause:?}, {step}")));
+            } else {
+                load.pauses.restart();
             }
             bed.revive();
             if after {
@@ -145,7 +176,7 @@ pub(super) fn run(settings: &Settings) -> Report {
     });
     let lasted = start.elapsed();
 
-    let mut violations = seen.violations;
+    let mut violations = [seen.violations, pauses].concat();
     check_content(&load.addresses, &seen.elements, &mut violations);
     let done = load.transfers_done.load(Ordering::SeqCst);
     let possible = done..=done + seen.transfers_unknown;
@@ -159,6 +190,7 @@ pub(super) fn run(settings: &Settings) -> Report {
         violations,
         counts: load.history.finish().expect("the history can be written"),
         lasted,
+        longest_pause,
         faults,
         replaced,
         c_ended: bed.c_ended,
@@ -176,6 +208,7 @@ fn load_of(settings: &Settings, addresses: Vec<String>) -> Load {
     Load {
         history: History::create(&settings.history).expect("the history can be made"),
         stop: AtomicBool::new(false),
+        pauses: Pauses::default(),
         proves: proves.collect(),
         addresses,
         rate: settings.rate / CLIENTS as f64,

@@ -214,4 +214,15 @@ fn recovery(site: &mut Site) {
     let run = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --http 127.0.0.1:4001";
     site.start(1, run, &[]);
     site.expect(CUSTOMERS, &[], &["first"]);
+
+    // A member that was left out is refused, until the recovery is undone.
+    let dir = site.here(2, "/var/lib/dq");
+    let start = format!("! timeout 20 dq-server run --address 10.0.0.2:9000 --dir {dir} 2>&1");
+    site.aside(&start, "dq-ended");
+    site.stop(1);
+    site.expect("rm /var/lib/dq/dq-ended", &[("/var/lib/dq", &dir)], &[]);
+    site.start(2, PEERS, &[]);
+    site.aside("dq-server health --address 10.0.0.2:9000", "answers");
+    site.stop(2);
+    site.start(1, run, &[]);
 }

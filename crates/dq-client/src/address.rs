@@ -8,6 +8,9 @@
 //! @name                                           abstract Unix socket (Linux)
 //! ```
 //!
+//! A name with several addresses, such as a headless service of Kubernetes, stands for all nodes behind it: see
+//! [`endpoints`].
+//!
 //! With TLS, TCP connections are encrypted. Abstract sockets do not leave the machine, and are not.
 //!
 //! If a server disappears without closing its connections, a blocking client could wait for many
@@ -59,7 +62,10 @@ impl Network {
         if let Some(name) = address.strip_prefix('@') {
             return connect_abstract(name);
         }
-        let resolved = resolve(address)?;
+        let (address, resolved) = match pinned(address) {
+            Some((name, endpoint)) => (name, vec![endpoint]),
+            None => (address, resolve(address)?),
+        };
         let deadline = deadline(timeout);
         let socket = connect_any(&resolved, deadline)?;
         set_options(&socket, address)?;
@@ -192,6 +198,36 @@ fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
+/// Returns one address for each node that `address` may stand for.
+///
+/// Usually that is `address` itself. If it is a name with several IP addresses of one family, the results have the form
+/// `db:9000 (10.0.0.1:9000)`. Clients connect to the IP address, and still check certificates against the name.
+pub fn endpoints(address: &str) -> Vec<String> {
+    let is_name = !address.starts_with('@') && pinned(address).is_none();
+    let resolved = is_name.then(|| resolve(address).ok()).flatten();
+    pin_each(address, resolved.unwrap_or_default())
+}
+
+fn pin_each(name: &str, mut resolved: Vec<SocketAddr>) -> Vec<String> {
+    resolved.sort_unstable();
+    resolved.dedup();
+    let v4 = resolved.iter().filter(|address| address.is_ipv4()).count();
+    // One address of each family is one machine.
+    if v4 <= 1 && resolved.len() - v4 <= 1 {
+        return vec![name.to_owned()];
+    }
+    resolved
+        .iter()
+        .map(|endpoint| format!("{name} ({endpoint})"))
+        .collect()
+}
+
+/// Splits a result of [`endpoints`] into the name and the IP address.
+fn pinned(address: &str) -> Option<(&str, SocketAddr)> {
+    let (name, endpoint) = address.strip_suffix(')')?.rsplit_once(" (")?;
+    Some((name, endpoint.parse().ok()?))
+}
+
 /// Connects a TCP socket to an address as `Network::connect` does.
 ///
 /// # Errors
@@ -282,6 +318,26 @@ mod tests {
             assert_eq!(resolve(host).expect("resolves"), [want]);
         }
         assert!(resolve("127.0.0.1:99999").is_err());
+    }
+
+    #[test]
+    fn a_name_with_several_addresses_has_an_endpoint_for_each() {
+        let of = |all: &[&str]| {
+            pin_each(
+                "db:1",
+                all.iter().map(|a| a.parse().expect("an address")).collect(),
+            )
+        };
+        assert_eq!(of(&[]), ["db:1"]);
+        assert_eq!(of(&["10.0.0.1:1", "[fd00::1]:1", "10.0.0.1:1"]), ["db:1"]);
+        assert_eq!(
+            of(&["10.0.0.2:1", "10.0.0.1:1"]),
+            ["db:1 (10.0.0.1:1)", "db:1 (10.0.0.2:1)"]
+        );
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+        let endpoint = format!("db.invalid:1 ({})", listener.local_addr().expect("bound"));
+        assert_eq!(endpoints(&endpoint), [endpoint.as_str()]);
+        Network::connect(&endpoint, TIMEOUT, None).expect("the name is not resolved again");
     }
 
     #[test]

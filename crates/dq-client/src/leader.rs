@@ -32,11 +32,12 @@ use std::time::{Duration, Instant};
 
 use dq_wire::{Request, Response};
 
+use crate::address::endpoints;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::lock;
-use crate::store::{Member, NodeStore};
+use crate::store::{MemStore, Member, NodeStore};
 
 /// The leader, as reported by a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,7 +169,7 @@ fn search(config: &Config, mut members: Vec<Member>, deadline: Instant) -> Resul
                     let Some(address) = lock(&queue).pop_front() else {
                         break;
                     };
-                    let result = probe(&config, &address);
+                    let result = probe_name(&config, &address, deadline);
                     // Fails if the search has ended; the connection is not needed then.
                     let _ = sender.send((address, result));
                 }
@@ -197,6 +198,19 @@ fn search(config: &Config, mut members: Vec<Member>, deadline: Instant) -> Resul
     decided.store(true, Ordering::Relaxed);
     let message = format!("no leader: {}", reasons.join("; "));
     Err(Error::new(ErrorKind::NoLeader, message))
+}
+
+/// Asks the member at `address`, or all that it stands for if it is a name with several IP addresses.
+fn probe_name(config: &Config, address: &str, deadline: Instant) -> Result<Conn> {
+    // The node in this process must be reachable without a name server.
+    let mut direct = config.entrance.is_some().then(|| probe(config, address));
+    if let Some(found) = direct.take_if(|direct| direct.is_ok()) {
+        return found;
+    }
+    match endpoints(address) {
+        all if all.len() > 1 => search(config, MemStore::new(all).get()?, deadline),
+        _ => direct.unwrap_or_else(|| probe(config, address)),
+    }
 }
 
 /// Asks one member, and then the leader that it reports.

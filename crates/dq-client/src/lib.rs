@@ -157,7 +157,7 @@ mod value;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 #[doc(hidden)]
-pub use address::connect_tcp;
+pub use address::{connect_tcp, endpoints};
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncConnection, AsyncPool, AsyncTransaction};
 pub use cluster::Cluster;

@@ -7,15 +7,19 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::Args;
-use dq_client::{NodeStore, YamlStore};
+use dq_client::{Cluster, MemStore, NodeStore, YamlStore, connect_tcp};
 use dq_raft::log::data_dir::check_members;
-use dq_raft::log::{identity, recover::analyze, succession};
+use dq_raft::log::identity::{self, ClusterId};
+use dq_raft::log::{recover::analyze, succession};
 use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
 use dq_server::internals::clock;
+use dq_server::internals::plan::{Heard, objection_to_recovery};
 use dq_server::internals::snapshot;
 use dq_wire::disk::names::LOCK_FILE;
 use dq_wire::{Configuration, Role, Server};
 
+use crate::status::{PATIENCE, quick};
+use crate::tls::Tls;
 use crate::{Result, check};
 
 #[derive(Debug, Args)]
@@ -36,6 +40,11 @@ pub(crate) struct Recover {
     /// Report the change without making it.
     #[arg(long)]
     dry_run: bool,
+    /// Keep a member's address although the other members still run. They stop for good when they meet the recovered node.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    tls: Tls,
 }
 
 /// A member as written on the command line.
@@ -64,7 +73,9 @@ impl Recover {
     pub(crate) fn run(&self) -> Result<()> {
         let wanted = self.wanted()?;
         let path = self.dir.display();
-        let dir = DataDir::open(&self.dir).map_err(|error| locked(&error, &self.dir))?;
+        let dir =
+            DataDir::look(&self.dir).and_then(|disk| DataDir::with_disk(disk.keeping_owner()));
+        let dir = dir.map_err(|error| locked(&error, &self.dir))?;
         let options = RecoverOptions::default();
         let analysis = analyze(dir.disk(), &options).map_err(|error| damaged(&error, &self.dir))?;
         if analysis.recovered.term == 0 {
@@ -104,17 +115,73 @@ impl Recover {
             }
         }
         io::stdout().write_all(text.as_bytes())?;
+        if !self.force {
+            self.check_majority_is_lost(&old, ClusterId::read(dir.disk())?, &wanted)?;
+        }
         if self.dry_run {
             return Ok(writeln!(io::stdout(), "nothing was changed")?);
         }
         let (index, term) = succession::replace_members(&dir, &wanted, clock::seed(), &options)
             .map_err(|error| damaged(&error, &self.dir))?;
+        // A voter without the log would wait for a leader, which needs its vote.
+        let next = match wanted.servers.len() {
+            1 => "start this node, and then add others with --join",
+            _ => "copy this directory for each other member, and start each with its --id",
+        };
         writeln!(
             io::stdout(),
-            "done: the members are entry {index}, term {term}; the other members start on copies of \
-             this directory, or on empty ones"
+            "done: the members are entry {index}, term {term}; {next}"
         )?;
         Ok(())
+    }
+
+    /// Refuses members at addresses that a running cluster still dials: its nodes would take the recovery for the end of
+    /// their cluster.
+    fn check_majority_is_lost(
+        &self,
+        old: &Configuration,
+        identity: Option<ClusterId>,
+        wanted: &Configuration,
+    ) -> Result<()> {
+        let client = Cluster::new(quick(self.tls.client()?), MemStore::new([""; 0]));
+        let is_wanted = |address: &str| {
+            wanted
+                .servers
+                .iter()
+                .any(|server| server.address == address)
+        };
+        let keeps_address = old.servers.iter().any(|server| is_wanted(&server.address));
+        let ask = |address: &str| match Heard::ask(&client, address) {
+            Ok(heard) => Ok(Some(heard)),
+            // A node that listens may lead, whatever keeps it from answering.
+            Err(error)
+                if keeps_address
+                    && !is_wanted(address)
+                    && connect_tcp(address, PATIENCE).is_ok() =>
+            {
+                Err(format!(
+                    "{address} accepts connections, but does not tell whether it has a leader ({error}): stop that node, or \
+                 give --tls-cert, --tls-key and --tls-ca if it needs them"
+                ))
+            }
+            Err(_) => Ok(None),
+        };
+        let heard: Result<Vec<Heard>, String> = std::thread::scope(|scope| {
+            let asked: Vec<_> = (old.servers.iter())
+                .map(|server| scope.spawn(|| ask(&server.address)))
+                .collect();
+            asked
+                .into_iter()
+                .filter_map(|one| one.join().ok()?.transpose())
+                .collect()
+        });
+        let objection = heard.map_or_else(Some, |heard| {
+            objection_to_recovery(identity, wanted, &heard)
+        });
+        match objection {
+            Some(why) => bail!("{why}; --force recovers all the same (nothing was changed)"),
+            None => Ok(()),
+        }
     }
 
     fn wanted(&self) -> Result<Configuration> {

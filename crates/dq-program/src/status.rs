@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Role};
+use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Role, endpoints};
 
 use crate::Result;
 
@@ -15,7 +15,7 @@ mod command;
 mod notes;
 mod output;
 
-pub(crate) use command::{SEARCH, Status, Target, quick};
+pub(crate) use command::{PATIENCE, SEARCH, Status, Target, quick};
 pub(crate) use output::Json;
 
 /// A member's answer.
@@ -39,10 +39,10 @@ pub(crate) struct Seen {
 impl Seen {
     fn ask(cluster: &Cluster<'_>, member: Member) -> Seen {
         let (state, node) = match cluster.leader_at(&member.address) {
-            Ok(leader) => (
-                State::Answers(leader.map(|leader| leader.id)),
-                cluster.status_at(&member.address).ok().flatten(),
-            ),
+            Ok(leader) => {
+                let node = cluster.status_at(&member.address).ok().flatten();
+                Seen::interpret(&member, leader.map(|leader| leader.id), node)
+            }
             Err(error) => (State::Silent(error.to_string()), None),
         };
         Seen {
@@ -50,6 +50,37 @@ impl Seen {
             state,
             node,
         }
+    }
+
+    /// Returns the state of a member, from the responses to LEADER and STATUS at its address.
+    fn interpret(
+        member: &Member,
+        leader: Option<u64>,
+        node: Option<NodeStatus>,
+    ) -> (State, Option<NodeStatus>) {
+        let report = node.as_ref().map(|node| &node.report);
+        if let Some(other) = report
+            .and_then(|report| report.id)
+            .filter(|id| *id != member.id)
+        {
+            let why = match node {
+                Some(NodeStatus { last_index: 0, .. }) => {
+                    format!("node {other} runs there, in an empty directory")
+                }
+                _ => format!("its address leads to node {other}"),
+            };
+            return (State::Silent(why), None);
+        }
+        // Only voters name the leader to clients.
+        let follows = report.and_then(|report| report.follows);
+        let follows = follows.filter(|id| *id != 0 && member.role == Role::Standby);
+        (State::Answers(leader.or(follows)), node)
+    }
+
+    /// Returns whether this is a standby that cannot say whom it follows: C dqlite, or an earlier release.
+    fn hides_leader(&self) -> bool {
+        let tells = |node: &NodeStatus| node.report.follows.is_some();
+        self.member.role == Role::Standby && !self.node.as_ref().is_some_and(tells)
     }
 
     fn host(&self) -> Option<&HostReport> {
@@ -90,13 +121,19 @@ impl Report {
     pub(crate) fn of(cluster: &Cluster<'_>, servers: &[String]) -> Result<Report> {
         let mut members = cluster.members().unwrap_or_default();
         let mut reasons = Vec::new();
-        for address in servers {
-            if members.is_empty() {
+        for name in servers {
+            if !members.is_empty() {
+                break;
+            }
+            for address in &endpoints(name) {
                 match cluster.members_at(address) {
                     Ok(found) if found.is_empty() => {
                         reasons.push(format!("{address}: {NO_CLUSTER}"));
                     }
-                    Ok(found) => members = found,
+                    Ok(found) => {
+                        members = found;
+                        break;
+                    }
                     Err(error) => reasons.push(format!("{address}: {error}")),
                 }
             }
@@ -165,7 +202,8 @@ impl Report {
     /// does not reach it.
     fn acknowledges(&self, seen: &Seen) -> bool {
         let leader = self.leader();
-        let knows_leader = leader.is_none() || seen.state == State::Answers(leader);
+        let knows_leader =
+            leader.is_none() || seen.state == State::Answers(leader) || seen.hides_leader();
         knows_leader && !self.is_unwell(seen)
     }
 
@@ -382,6 +420,43 @@ pub(crate) mod tests {
         let text = expired.verdict();
         assert_has(&text, "give node 3 at 10.0.0.3:9000 a new certificate");
         assert!(!text.contains("start"), "{text}");
+    }
+
+    /// Replaces a member's answers: it names no leader to clients, and has this status.
+    fn answers(seen: &mut Seen, change: impl Fn(&mut NodeStatus)) {
+        let mut node = seen.node.take().expect("it answers");
+        change(&mut node);
+        (seen.state, seen.node) = Seen::interpret(&seen.member, None, Some(node));
+    }
+
+    #[test]
+    fn a_standby_reports_its_leader_in_its_status() {
+        for (follows, is_settled, text) in [
+            (Some(1), true, "follows node 1"),
+            (Some(0), false, "knows no leader"),
+            (None, true, "answers"),
+        ] {
+            let mut report = report("vvvb", Some(1));
+            answers(&mut report.0[3], |node| node.report.follows = follows);
+            assert_eq!(report.is_settled(), is_settled, "{follows:?}");
+            assert_has(&report.to_string(), &format!("3  {text}\n"));
+        }
+    }
+
+    #[test]
+    fn voters_in_empty_directories_are_no_majority() {
+        for keeps_id in [true, false] {
+            let mut report = report("vvv", None);
+            for seen in &mut report.0[1..] {
+                let id = if keeps_id { seen.member.id } else { 77 };
+                answers(seen, |node| {
+                    (node.report.id, node.last_index, node.has_no_vote) = (Some(id), 0, true)
+                });
+            }
+            let text = report.verdict();
+            assert!(text.starts_with("The cluster has no majority"), "{text}");
+            assert_has(&text, "`dq-server recover`");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +21,8 @@ use crate::disk::{Cause, Disk, DiskError, Listed, Operation, libc_errno};
 pub struct FsDisk {
     directory: Arc<PathBuf>,
     view: Option<View>,
+    /// User and group that new files are given to.
+    owner: Option<(u32, u32)>,
 }
 
 /// Makes memory of the first bytes of a file, which stay on the disk until they are looked at.
@@ -54,6 +56,7 @@ impl FsDisk {
         Ok(FsDisk {
             directory: Arc::new(path.canonicalize()?),
             view: None,
+            owner: None,
         })
     }
 
@@ -62,6 +65,16 @@ impl FsDisk {
         FsDisk {
             view: Some(view),
             ..self.clone()
+        }
+    }
+
+    /// As this disk, but new files get the owner of the log, if there is one. For tools that root runs on the directory
+    /// of a service.
+    pub fn keeping_owner(self) -> FsDisk {
+        let log = std::fs::metadata(self.directory.join("metadata1"));
+        FsDisk {
+            owner: log.ok().map(|log| (log.uid(), log.gid())),
+            ..self
         }
     }
 
@@ -138,10 +151,24 @@ impl Disk for FsDisk {
     }
 
     fn create(&self, name: &str) -> Result<FsFile, DiskError> {
-        self.open_with(Operation::Create, name, OpenOptions::new().create_new(true))
+        let created =
+            self.open_with(Operation::Create, name, OpenOptions::new().create_new(true))?;
+        if let Some((user, group)) = self.owner {
+            let failed = |e: io::Error| error(Operation::Create, name, &e);
+            if created.file.metadata().map_err(failed)?.uid() != user {
+                fchown(&created.file, Some(user), Some(group)).map_err(failed)?;
+            }
+        }
+        Ok(created)
     }
 
     fn lock(&self, name: &str) -> Result<FsFile, DiskError> {
+        if self.owner.is_some()
+            && let Err(error) = self.create(name)
+            && error.cause != Cause::Os(libc_errno::EEXIST)
+        {
+            return Err(error);
+        }
         let file = self.open_with(Operation::Lock, name, OpenOptions::new().create(true))?;
         locked(file)
     }

@@ -21,6 +21,7 @@ use crate::io::lease;
 use crate::io::snapshot;
 use crate::node::replay::Databases;
 use crate::node::{Node, Start};
+use crate::offline;
 
 /// The node that a directory should belong to.
 #[derive(Debug)]
@@ -62,12 +63,18 @@ impl Boot<'_> {
     /// Those of [`StartError`] that are about directories.
     pub fn load<D: Disk>(self, dir: &DataDir<D>) -> Result<Loaded<D>, StartError> {
         let (disk, id) = (dir.disk(), self.raft.id);
+        let now = self.recover.now_nanos;
+        let mut is_set_aside =
+            succession::finish_setting_aside(disk, now).map_err(StartError::disk)?;
         if let Some(why) = succession::end(disk).map_err(StartError::disk)? {
-            return Err(StartError::Foreign(format!("{ENDED_FILE}: {why}")));
+            is_set_aside = offline::set_aside_if_unused(disk, id, now).map_err(StartError::disk)?;
+            if !is_set_aside {
+                return Err(StartError::Foreign(format!("{ENDED_FILE}: {why}")));
+            }
         }
-        if succession::renew(disk).map_err(StartError::disk)? {
-            log::info!(
-                "node {id}: begins with an empty log, to join the cluster that has it as a member"
+        if is_set_aside {
+            log::warn!(
+                "node {id}: joins the cluster that has it as a member; its own log is kept in the files aside-*"
             );
         }
         let recorded = identity::read(disk).map_err(StartError::disk)?;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use dq_raft::disk::Disk;
 use dq_raft::log::recover::analyze;
-use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions, SnapshotError};
+use dq_raft::log::{identity, succession};
+use dq_raft::{DataDir, DiskError, OpenError, RecoverError, RecoverOptions, SnapshotError};
 use dq_vfs::Vfs;
 
 use crate::handle::load;
@@ -64,6 +65,42 @@ pub fn read(dir: &Path, vfs: &Arc<Vfs>) -> Result<Contents, ReadError> {
 /// See [`ReadError`].
 pub fn databases_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Databases, ReadError> {
     Ok(read_at(disk, last, vfs)?.databases)
+}
+
+/// Sets the log aside if the node `id` is its only member and it holds no database. Returns whether it did.
+///
+/// This is how a node gives up a cluster that it has begun by mistake. It is decided on the stopped directory, because
+/// a running node may acknowledge a write at any moment.
+///
+/// # Errors
+/// The disk's. A log that cannot be read stays where it is.
+pub fn set_aside_if_unused<D: Disk>(disk: &D, id: u64, now_nanos: u64) -> Result<bool, DiskError> {
+    let is_unused = || {
+        let recovered = analyze(disk, &RecoverOptions::default()).ok()?.recovered;
+        let members = identity::configuration(&recovered)?;
+        members
+            .servers
+            .iter()
+            .map(|server| server.id)
+            .eq([id])
+            .then_some(())?;
+        let (mut databases, snapshot_index) = match &recovered.snapshot {
+            None => (Databases::new(), 0),
+            Some(meta) => (snapshot::load_snapshot(disk, meta).ok()?, meta.index),
+        };
+        let entries = recovered.entries.iter();
+        replay::replay(
+            entries.filter(|entry| entry.index > snapshot_index),
+            &mut databases,
+        )
+        .ok()?;
+        Some(databases.iter().all(|(_, version)| version.holds_nothing()))
+    };
+    if is_unused() != Some(true) {
+        return Ok(false);
+    }
+    succession::set_log_aside(disk, now_nanos)?;
+    Ok(true)
 }
 
 fn read_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Contents, ReadError> {

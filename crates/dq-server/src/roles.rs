@@ -13,7 +13,8 @@
 //! have a majority; if the absent one lost its vote, both of the others would be needed, and its return after the
 //! loss of one of them would not help.
 //!
-//! Promoted first is the member whose domain has fewest of the wanted role; then the one with the lower weight; then
+//! Promoted first is the member with the fewest setbacks, so one that cannot catch up does not keep the others from the
+//! role; then the one whose domain has fewest of the wanted role; then the one with the lower weight; then
 //! the one with the more senior role; then the first in the configuration. Demotion uses the reverse order. Below
 //! three members only the leader votes: two voters survive fewer failures than one.
 
@@ -49,6 +50,8 @@ pub(crate) struct MemberView {
     pub domain: u64,
     /// The weight; lighter members are preferred.
     pub weight: u64,
+    /// Recent promotions that have failed, and one more while the member lags or has trouble with its disk.
+    pub setbacks: u32,
 }
 
 /// A change of one member's role, with the reason.
@@ -107,9 +110,9 @@ pub(crate) fn next_change(
     if voters == voters_wanted && members.len() >= 3 {
         let in_domain = |domain| online(Role::Voter).filter(|m| m.domain == domain).count();
         let crowded = online(Role::Voter).any(|m| in_domain(m.domain) > 1);
-        let missing = members
-            .iter()
-            .filter(|m| m.online && m.role != Role::Voter && in_domain(m.domain) == 0);
+        let missing = members.iter().filter(|m| {
+            m.online && m.setbacks == 0 && m.role != Role::Voter && in_domain(m.domain) == 0
+        });
         if let (true, Some(member)) = (crowded, best(missing, members, Role::Voter)) {
             return change(member, Role::Voter, "no voter in its failure domain");
         }
@@ -134,12 +137,17 @@ pub(crate) fn next_change(
 }
 
 /// Returns a member's place in the order in which members are promoted to `wanted`.
-fn rank(member: &MemberView, members: &[MemberView], wanted: Role) -> (usize, u64, u64) {
+fn rank(member: &MemberView, members: &[MemberView], wanted: Role) -> (u32, usize, u64, u64) {
     let beside = members
         .iter()
         .filter(|m| m.role == wanted && m.online && m.domain == member.domain)
         .count();
-    (beside, member.weight, member.role.to_wire())
+    (
+        member.setbacks,
+        beside,
+        member.weight,
+        member.role.to_wire(),
+    )
 }
 
 fn best<'a>(
@@ -163,7 +171,8 @@ fn worst<'a>(
 mod tests {
     use super::*;
 
-    /// Parses `1:v 2:b,d1,w2 3:s,off`: id, role (v voter, b standby, s spare), domain, weight, offline.
+    /// Parses `1:v 2:b,d1,w2 3:s,off`: id, role (v voter, b standby, s spare), domain, weight, setbacks (f),
+    /// offline.
     fn members(text: &str) -> Vec<MemberView> {
         let member = |word: &str| {
             let (id, rest) = word.split_once(':').expect("id:role");
@@ -180,11 +189,13 @@ mod tests {
                 online: true,
                 domain: 0,
                 weight: 0,
+                setbacks: 0,
             };
             for part in parts {
                 match part.split_at(1) {
                     ("d", n) => view.domain = n.parse().expect("a number"),
                     ("w", n) => view.weight = n.parse().expect("a number"),
+                    ("f", n) => view.setbacks = n.parse().expect("a number"),
                     _ => view.online = false,
                 }
             }
@@ -256,6 +267,14 @@ mod tests {
         check(3, 1, 1, "1:v 2:v 3:b,off", "");
         check(3, 1, 1, "1:v 2:v 3:b,d1 4:b,d2,off", "3:v");
         check(3, 1, 1, "1:v 2:v 3:v 4:b,off 5:s", "4:s 5:b");
+    }
+
+    #[test]
+    fn members_with_setbacks_are_promoted_last() {
+        check(3, 3, 1, "1:v 2:v 3:v,off 4:b,f1 5:b", "3:s 5:v");
+        check(3, 3, 1, "1:v 2:v 3:v,off 4:b,f2 5:s,f1", "3:s 5:v");
+        check(3, 3, 1, "1:v 2:v 3:v,off 4:b,f1", "3:s 4:v");
+        check(3, 1, 1, "1:v,d1 2:v,d1 3:v,d2 4:b,d3,f1", "");
     }
 
     #[test]

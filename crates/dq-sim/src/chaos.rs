@@ -125,7 +125,7 @@ impl World {
         }
     }
 
-    fn leader(&self) -> Option<usize> {
+    pub(crate) fn leader(&self) -> Option<usize> {
         self.members().iter().position(|slot| {
             let c = slot.c.as_ref().map(|c| c.node.role == RaftRole::Leader);
             let ours = slot.process.as_ref();
@@ -305,6 +305,12 @@ impl World {
             Fault::SameAddress => return self.start_at_address_of(node),
             Fault::FirstAlone => return self.start_first_alone(),
             Fault::LeftOut => return self.recover_alone(),
+            Fault::HalfLog => return self.refill_first_node(),
+            Fault::RecoverBeside => return self.stop_for_recovery(node),
+            Fault::CopyOfSoleVoter => return self.start_copy(0),
+            Fault::StaleNames => self.restart_with_stale_names(),
+            Fault::AllDisksSlow => return self.stall_all_disks(),
+            Fault::StuckStandby => return self.strand_standby(),
             _ => return false,
         }
         true
@@ -370,6 +376,8 @@ impl World {
         // time.
         self.plan.slow_reading = 0;
         self.end_guest();
+        self.end_recovery_beside();
+        self.trials = Default::default();
         for node in 0..self.plan.nodes {
             let slot = &mut self.nodes[node];
             if std::mem::take(&mut slot.away_until) > self.now {

@@ -54,6 +54,21 @@ pub(crate) async fn admin(client: Client, shape: Shape, think: u64) {
     client.shared.borrow_mut().verified = true;
 }
 
+/// Writes more log than a leader sends in one message, and leaves a small database.
+pub(crate) async fn write_early_log(client: &Client) {
+    const WRITE: &str = "CREATE TABLE IF NOT EXISTS ballast (id INTEGER PRIMARY KEY, data); \
+                         REPLACE INTO ballast VALUES (1, randomblob(200000))";
+    let ballast = client.with_database("ballast");
+    let mut left = 8;
+    while left > 0 && ballast.ready().await {
+        match ballast.exec(WRITE, &[]).await {
+            Ok(_) => left -= 1,
+            Err(_) => ballast.close(),
+        }
+    }
+    ballast.close();
+}
+
 /// Creates the tables: with one text, or, if its statements together take longer than a client
 /// waits, one after the other, so that each attempt leaves less for the next.
 async fn make_tables(client: &Client) {

@@ -152,7 +152,12 @@ impl Command<'_> {
     }
 
     /// Returns the search for the node's cluster, which asks these members too.
-    fn search(self, members: Configuration, cluster: Option<ClusterId>) -> Option<Search> {
+    fn search(
+        self,
+        members: Configuration,
+        cluster: Option<ClusterId>,
+        is_catching_up: bool,
+    ) -> Option<Search> {
         let known = members.servers.iter().map(|server| server.address.clone());
         let mut targets: Vec<String> = self.asks?.into_iter().chain(known).collect();
         targets.retain(|address| *address != self.us.address);
@@ -165,6 +170,7 @@ impl Command<'_> {
                 members,
                 cluster,
                 rejoin: false,
+                is_catching_up,
             },
             targets,
             may_begin: self.may_begin,
@@ -213,7 +219,11 @@ impl Process {
         let stored = BTreeMap::from([(hard_state.0, loaded.writer.last_index())]);
         let settings = command.settings();
         let fresh = (!plan.c_library).then_some(command.fresh);
-        let search = command.search(loaded.members.clone(), loaded.cluster);
+        let search = command.search(
+            loaded.members.clone(),
+            loaded.cluster,
+            loaded.driver.has_lost_log(),
+        );
         let (machine, writer) = loaded.machine(settings, vfs.clone(), fresh);
         Ok(Process {
             machine,

@@ -105,6 +105,10 @@ pub struct Plan {
     /// All nodes are started with `--peers` and the addresses of all. Otherwise the others join, and node 1 knows no
     /// address: it begins a cluster unless another node contacts it first.
     pub peers: bool,
+    /// The first node writes more log than fits into one message before the others are added.
+    pub early_log: bool,
+    /// Questions of a thousand for a node's cluster that get no answer; as many answers are late.
+    pub lost_questions: u64,
 }
 
 /// Bounds on the memory of nodes.
@@ -166,6 +170,7 @@ impl Plan {
         let peers = rng.aside(4).chance(500);
         let program_reads = rng.aside(5).chance(300);
         let c_library = rng.aside(6).chance(350);
+        let lost_questions = *rng.aside(7).pick(&[0, 0, 0, 300]);
         let nodes = *rng.pick(&[1, 3, 3, 3, 3, 5]);
         let mode = match *rng.pick(&[ReadMode::Quorum, ReadMode::Quorum, ReadMode::Lease]) {
             _ if c_library => ReadMode::Lease,
@@ -247,6 +252,8 @@ impl Plan {
             roles: false,
             c_library,
             peers,
+            early_log: false,
+            lost_questions,
         };
         let mut others = rng.aside(6);
         plan.choose_programs(&mut others);
@@ -276,12 +283,32 @@ impl Plan {
     }
 
     /// Adds an operator's mistake, half as frequent as all other faults together.
-    fn add_mistake(&mut self, mistake: Fault) {
+    pub fn add_mistake(&mut self, mistake: Fault) {
         match mistake {
             // A lease relies on clocks that do not jump.
             Fault::OtherOptions => self.faults.retain(|fault| *fault != Fault::ClockJump),
             Fault::LongAbsence => return self.leave_roles_to_leader(),
-            Fault::FirstAlone | Fault::LeftOut => {
+            Fault::StuckStandby => {
+                self.leave_roles_to_leader();
+                (self.nodes, self.faults) = (5, vec![mistake]);
+                return;
+            }
+            Fault::HalfLog => {
+                (self.early_log, self.peers, self.limits) = (true, true, Limits::default());
+                (self.snapshot_threshold, self.snapshot_trailing) = (1 << 20, 1 << 20);
+                self.faults = vec![mistake];
+                return;
+            }
+            Fault::CopyOfSoleVoter => {
+                (self.standbys, self.faults) = (true, vec![mistake]);
+                return;
+            }
+            Fault::AllDisksSlow => {
+                (self.faults, self.retuned) = (vec![mistake], false);
+                self.lost_questions = 0;
+                return self.last_for(60 * SECOND);
+            }
+            Fault::FirstAlone | Fault::LeftOut | Fault::RecoverBeside => {
                 self.program_reads = false;
                 self.faults = vec![mistake];
                 self.fault_interval = 30 * SECOND;
@@ -301,6 +328,7 @@ impl Plan {
     /// Lets machines come and go while the leader assigns the roles. A machine counts as missing after some seconds.
     fn leave_roles_to_leader(&mut self) {
         self.roles = true;
+        self.lost_questions = 0;
         self.faults = vec![Fault::LongAbsence];
         self.fault_interval = 20 * SECOND;
         self.last_for(200 * SECOND);
@@ -350,6 +378,7 @@ impl Plan {
     pub fn spare_majority(&mut self) {
         self.last_for(3 * (4 * SECOND + 28 * self.election_ms * MS));
         self.spares_majority = true;
+        self.lost_questions = 0;
     }
 
     /// Lets the disk of the leader be full, or not answer, for longer than the others need to take writes again.

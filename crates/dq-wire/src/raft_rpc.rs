@@ -31,10 +31,10 @@
 
 use std::fmt;
 
-use crate::codec::{DecodeError, Reader, WORD, put_u64};
+use crate::codec::{DecodeError, Reader, WORD, put_text, put_u64};
 use crate::configuration::Configuration;
 use crate::entry::{EntryHeader, decode_batch_header, encode_batch_header};
-use crate::header::PROTOCOL_V1;
+use crate::header::{Header, PROTOCOL_V1};
 use crate::request::Request;
 
 /// Largest header, in bytes.
@@ -469,6 +469,47 @@ impl Message {
 pub fn encode_connect(out: &mut Vec<u8>, id: u64, address: &[u8]) {
     put_u64(out, PROTOCOL_V1);
     Request::Connect { id, address }.encode(out);
+}
+
+/// What a node of dq appends to its CONNECT, so that the receiver can refuse a stream that is not meant for it. C dqlite
+/// and earlier releases ignore it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Greeting<'a> {
+    /// The identity of the sender's cluster, if it knows one.
+    pub cluster: Option<[u64; 2]>,
+    /// The id of the node that the sender wants to reach.
+    pub to: u64,
+    /// The address that the sender has dialled, before name resolution.
+    pub dialled: &'a [u8],
+}
+
+impl<'a> Greeting<'a> {
+    /// The first word of a greeting.
+    const MARK: u64 = u64::from_le_bytes(*b"dq-peer1");
+
+    /// As [`encode_connect`], with this greeting at the end of the request.
+    pub fn encode_connect(&self, out: &mut Vec<u8>, id: u64, address: &[u8]) {
+        let header_at = out.len() + WORD;
+        encode_connect(out, id, address);
+        let [high, low] = self.cluster.unwrap_or_default();
+        put_words(out, &[Greeting::MARK, high, low, self.to]);
+        put_text(out, self.dialled);
+        let words = (out.len() - header_at - Header::SIZE) / WORD;
+        out[header_at..header_at + 4].copy_from_slice(&(words as u32).to_le_bytes());
+    }
+
+    /// Returns the greeting in the body of a CONNECT, if it has one.
+    pub fn decode(body: &'a [u8]) -> Option<Greeting<'a>> {
+        let mut r = Reader::new(body);
+        let (_id, _address) = (r.u64().ok()?, r.text().ok()?);
+        r.u64().ok().filter(|mark| *mark == Greeting::MARK)?;
+        let cluster = [r.u64().ok()?, r.u64().ok()?];
+        Some(Greeting {
+            cluster: (cluster != [0, 0]).then_some(cluster),
+            to: r.u64().ok()?,
+            dialled: r.text().ok()?,
+        })
+    }
 }
 
 fn put_words(out: &mut Vec<u8>, words: &[u64]) {

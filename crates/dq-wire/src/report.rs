@@ -32,6 +32,15 @@ pub struct NodeReport {
     /// The number of first nodes that have not joined yet the cluster which this node has begun.
     #[prost(uint64, tag = "6")]
     pub members_awaited: u64,
+    /// The node's own id; absent from earlier releases, like the next two.
+    #[prost(uint64, optional, tag = "7")]
+    pub id: Option<u64>,
+    /// The address that the node advertises.
+    #[prost(string, optional, tag = "8")]
+    pub address: Option<String>,
+    /// The id of the leader that the node follows, or 0. Unlike the response to LEADER, it is also set on a standby.
+    #[prost(uint64, optional, tag = "9")]
+    pub follows: Option<u64>,
 }
 
 /// Numbers of requests by duration: those up to 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000 and 5000 ms, and

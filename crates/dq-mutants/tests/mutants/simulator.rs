@@ -62,6 +62,7 @@ fn busy(plan: &mut Plan) {
     plan.pipelines = 0;
     plan.program_reads = false;
     plan.overlaps = 0;
+    plan.lost_questions = 0;
 }
 
 /// Leaves time for the steps of an operator. Busy clients would add nothing but work in so long a run.
@@ -428,6 +429,42 @@ found! {
     a_second_cluster_that_goes_on: AloneGoesOn within 10, |plan| {
         slow_operators(plan);
         plan.faults = vec![Fault::FirstAlone];
+    };
+    a_first_node_that_leads_half_a_log: StandOnHalfLog within 10, |plan| {
+        plan.add_mistake(Fault::HalfLog);
+    };
+    a_former_member_that_ends_the_cluster: BelieveFormerMember within 20, |plan| {
+        slow_operators(plan);
+        plan.nodes = 5;
+        plan.faults = vec![Fault::RecoverBeside];
+    };
+    a_recovery_beside_a_majority: RecoverBesideMajority within 10, |plan| {
+        slow_operators(plan);
+        plan.faults = vec![Fault::RecoverBeside];
+    };
+    a_copy_that_leads_beside_its_original: CopyLeads within 10, |plan| {
+        plan.add_mistake(Fault::CopyOfSoleVoter);
+    };
+    writes_that_are_set_aside_unasked: SetAsideWrites within 20, |plan| {
+        slow_operators(plan);
+        plan.faults = vec![Fault::FirstAlone];
+    };
+    a_stream_to_the_wrong_member: AnyAddressee within 10, |plan| {
+        plan.fault_interval = 2000 * MS;
+        plan.faults = vec![Fault::StaleNames];
+    };
+    a_stream_without_an_identity_check: UncheckedStream within 40, |plan| {
+        slow_operators(plan);
+        plan.lost_questions = 800;
+        plan.faults = vec![Fault::LeftOut];
+    };
+    a_leader_that_yields_to_equally_slow_disks: YieldToSlowDisks within 10, |plan| {
+        plan.think = 100 * MS;
+        plan.add_mistake(Fault::AllDisksSlow);
+    };
+    a_standby_that_is_promoted_for_ever: PromoteSameStandby within 10, |plan| {
+        plan.think = 500 * MS;
+        plan.add_mistake(Fault::StuckStandby);
     };
     an_entry_forgotten_before_it_is_applied: EvictAboveApplied within 20, |plan| {
         plan.think = MS;

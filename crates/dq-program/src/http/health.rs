@@ -1,7 +1,7 @@
 //! The state of the node and of the cluster: `/metrics`, `/livez`, `/readyz`, `/status`, `/nodes` and `/leader`.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dq_client::{Cluster, Role};
 use dq_server::{Meter, Metrics};
@@ -20,6 +20,10 @@ const METRICS_FRESH: Duration = Duration::from_millis(10);
 
 /// Time for which the same state of the cluster is sent, for which all members are asked.
 const REPORT_FRESH: Duration = Duration::from_millis(500);
+
+/// Time that `/readyz?sync` waits for the node to catch up, unless `timeout` is given, and between two looks.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+const SYNC_POLL: Duration = Duration::from_millis(20);
 
 /// Answers questions about the state.
 pub(super) struct Health {
@@ -95,7 +99,8 @@ impl Health {
         Ok(text(StatusCode::OK, "[+]node ok\n"))
     }
 
-    /// Tells a load balancer whether the node can serve: it needs a leader, unless `noleader` is given.
+    /// Tells a load balancer whether the node can serve: it needs a leader, unless `noleader` is given. With `sync`
+    /// it also needs the data.
     pub(super) async fn readyz(&self, parameters: &Parameters) -> Result<Answer, Failure> {
         let metrics = self.read().await?;
         let status = &metrics.status;
@@ -103,11 +108,56 @@ impl Health {
             return Ok(text(StatusCode::OK, "[+]node ok\n"));
         }
         if status.leading || status.leader.is_some() || self.is_spare().await {
-            return Ok(text(StatusCode::OK, "[+]node ok\n[+]leader ok\n"));
+            let (code, sync) = match parameters.has("sync") {
+                false => (StatusCode::OK, String::new()),
+                true => match self
+                    .catch_up(parameters.duration("timeout")?.unwrap_or(SYNC_TIMEOUT))
+                    .await
+                {
+                    Ok(()) => (StatusCode::OK, "[+]sync ok\n".to_owned()),
+                    Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("[-]sync {why}\n")),
+                },
+            };
+            return Ok(text(code, format!("[+]node ok\n[+]leader ok\n{sync}")));
         }
         let why = status.waits_because.as_deref().unwrap_or("not known yet");
         let lines = format!("[+]node ok\n[-]leader does not exist: {why}\n");
         Ok(text(StatusCode::SERVICE_UNAVAILABLE, lines))
+    }
+
+    /// Waits until the node has applied all that the leader has in its log now.
+    async fn catch_up(&self, timeout: Duration) -> Result<(), String> {
+        let began = Instant::now();
+        let status = || async {
+            let metrics = self.read().await.map_err(|_| "the node does not answer")?;
+            Ok::<_, &str>(metrics.status.clone())
+        };
+        let own = status().await?;
+        let (_, leader) = own
+            .leader
+            .ok_or("the node gets no data: it is a spare, or has not joined yet")?;
+        let cluster = self.cluster.clone();
+        let asked = spawn_blocking(move || {
+            cluster
+                .status_at(&leader)
+                .map_err(|error| error.to_string())
+        })
+        .await;
+        let goal = match asked.map_err(|error| error.to_string())?? {
+            Some(leader) => leader.last_index,
+            // C dqlite does not tell, but sends all that a follower lacks at once.
+            None => own.last_index.max(1),
+        };
+        loop {
+            let applied = status().await?.applied_index;
+            if applied >= goal {
+                return Ok(());
+            }
+            if began.elapsed() >= timeout {
+                return Err(format!("the node has applied {applied} of {goal} entries"));
+            }
+            tokio::time::sleep(SYNC_POLL).await;
+        }
     }
 
     /// Returns whether the node is a spare, which gets no messages of a leader, but finds it for its clients.

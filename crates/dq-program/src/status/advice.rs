@@ -46,8 +46,15 @@ impl Report {
         let mut steps: Vec<String> = self.0.iter().filter_map(|seen| self.remedy(seen)).collect();
         let is_gone = |seen: &&Seen| !has_expired(seen);
         let gone: Vec<String> = self.silent().filter(is_gone).map(name).collect();
+        // Voters without their logs wait for a leader, which cannot be elected without them.
+        let lacks_log = |seen: &Seen| {
+            seen.member.role == Role::Voter
+                && seen.node.as_ref().is_some_and(|node| node.has_no_vote)
+        };
+        let is_stuck = self.leader().is_none() && self.0.iter().any(lacks_log);
         match (self.spared(), gone.is_empty()) {
             (None, false) => steps.push(self.way_out()),
+            (None, true) if is_stuck => steps.push(self.way_out()),
             (Some(_), false) => steps.push(format!(
                 "start {}; what is gone for good is removed with `dq-server member remove ID`",
                 gone.join(", ")

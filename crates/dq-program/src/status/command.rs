@@ -14,7 +14,7 @@ use crate::tls::Tls;
 use super::{Json, Report};
 
 /// Time that a node may take to connect, and to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Time that commands which need a leader search for it: an election is over by then.
 pub(crate) const SEARCH: Duration = Duration::from_secs(15);

@@ -33,7 +33,9 @@ impl fmt::Display for Report {
             match &seen.state {
                 State::Answers(_) if leader == Some(*id) => write!(f, "leads")?,
                 State::Answers(Some(other)) => write!(f, "follows node {other}")?,
-                State::Answers(None) if *role == Role::Spare => write!(f, "answers")?,
+                State::Answers(None) if *role == Role::Spare || seen.hides_leader() => {
+                    write!(f, "answers")?
+                }
                 State::Answers(None) => write!(f, "knows no leader")?,
                 State::Silent(why) => write!(f, "does not answer: {why}")?,
             }

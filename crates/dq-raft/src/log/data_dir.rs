@@ -72,7 +72,7 @@ impl DataDir<FsDisk> {
     pub fn open_to_read(path: &Path) -> Result<DataDir<FsDisk>, OpenError> {
         let disk = match DataDir::look(path) {
             Err(OpenError::NotWritable { .. }) => look_to_read(path)?,
-            disk => return DataDir::with_disk(disk?),
+            disk => return DataDir::with_disk(disk?.keeping_owner()),
         };
         let lock = match disk.lock_to_read(LOCK_FILE) {
             Ok(lock) => Some(lock),

@@ -4,11 +4,7 @@
 //! come back, and they have a majority among themselves: nothing in raft ends them. In the same way, a node whose
 //! directory was lost may begin a cluster of its own if it starts before the others. C dqlite ignores the files here.
 //!
-//! | file | written | effect |
-//! |---|---|---|
-//! | `dq-left-out` | by a recovery | none of these nodes leads this one |
-//! | `dq-ended` | by a node that learns that its cluster goes on without it | no node starts on the directory |
-//! | `dq-renew` | by a node that is alone in an empty cluster, and is a member of another one | the next start begins with an empty log |
+//! The table in `docs/DESIGN.md` says when each of them is written, and what it does.
 
 use std::collections::BTreeSet;
 
@@ -16,9 +12,10 @@ use dq_wire::Configuration;
 use dq_wire::disk::names::FileName;
 
 use super::data_dir::DataDir;
-use super::identity::{self, ClusterId};
+use super::identity::{self, CLUSTER_FILE, ClusterId};
+use super::lost::LOST_LOG_FILE;
 use super::recover::{RecoverError, RecoverOptions, analyze};
-use crate::disk::{self, Disk, DiskError};
+use crate::disk::{self, Disk, DiskError, Listed};
 
 /// The file with the reason why no node starts on the directory.
 pub const ENDED_FILE: &str = "dq-ended";
@@ -26,7 +23,8 @@ pub const ENDED_FILE: &str = "dq-ended";
 /// The file with the ids of the members that a recovery has left out, one a line.
 const LEFT_OUT_FILE: &str = "dq-left-out";
 
-/// The file that has the next start begin with an empty log.
+/// The file that says that the log is being set aside, so that a start after a crash completes it. Earlier releases
+/// wrote it while the node was running.
 const RENEW_FILE: &str = "dq-renew";
 
 /// Returns a small text file; `None` without one. What cannot be read as text is replaced.
@@ -64,25 +62,28 @@ pub fn left_out<D: Disk>(disk: &D) -> Result<BTreeSet<u64>, DiskError> {
     Ok(text.lines().filter_map(|id| id.parse().ok()).collect())
 }
 
-/// Has the next start begin with an empty log.
+/// Sets the log aside, with its metadata, its snapshots and all that describes its cluster. The files get the prefix
+/// `aside-NANOS-`, and the node starts as on an empty directory, with its id.
 ///
 /// # Errors
-/// The disk's.
-pub fn renew_at_next_start<D: Disk>(disk: &D) -> Result<(), DiskError> {
-    disk::replace(disk, RENEW_FILE, b"\n")
+/// The disk's. [`finish_setting_aside`] completes the work.
+pub fn set_log_aside<D: Disk>(disk: &D, now_nanos: u64) -> Result<(), DiskError> {
+    disk::replace(disk, RENEW_FILE, b"\n")?;
+    finish_setting_aside(disk, now_nanos).map(drop)
 }
 
-/// Removes the log, its metadata and its snapshots if that was [asked for](renew_at_next_start). Returns whether it was.
+/// Completes [`set_log_aside`] if it has begun. Returns whether it had.
 ///
 /// # Errors
-/// The disk's. The next start goes on.
-pub fn renew<D: Disk>(disk: &D) -> Result<bool, DiskError> {
+/// The disk's. The next start continues.
+pub fn finish_setting_aside<D: Disk>(disk: &D, now_nanos: u64) -> Result<bool, DiskError> {
     if read(disk, RENEW_FILE)?.is_none() {
         return Ok(false);
     }
-    for file in disk.list()? {
-        if FileName::parse(&file.name).is_some() {
-            disk.remove(&file.name)?;
+    let markers = [CLUSTER_FILE, ENDED_FILE, LEFT_OUT_FILE, LOST_LOG_FILE];
+    for Listed { name, .. } in disk.list()? {
+        if FileName::parse(&name).is_some() || markers.contains(&name.as_str()) {
+            disk.rename(&name, &format!("aside-{now_nanos}-{name}"))?;
         }
     }
     disk.sync_directory()?;
@@ -114,6 +115,7 @@ pub fn replace_members<D: Disk>(
     let entry = dir.force_configuration(members, options)?;
     let cluster = ClusterId::after_recovery(ClusterId::read(disk)?, random);
     cluster.write(disk)?;
+    disk::remove_durably(disk, RENEW_FILE)?;
     disk::remove_durably(disk, ENDED_FILE)?;
     Ok(entry)
 }
@@ -151,17 +153,28 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_renewed_once_and_keeps_what_is_not_the_log() {
+    fn the_renew_marker_sets_the_log_aside_and_deletes_nothing() {
         let disk = SimDisk::new();
         let dir = DataDir::with_disk(disk.clone()).unwrap();
         let options = RecoverOptions::default();
         dir.bootstrap(1, "1", &options).unwrap();
         identity::write(&disk, 1).unwrap();
-        assert_eq!(renew(&disk), Ok(false));
-        renew_at_next_start(&disk).unwrap();
-        assert_eq!(renew(&disk), Ok(true));
-        assert_eq!(renew(&disk), Ok(false));
-        let names: Vec<String> = disk.files().into_keys().collect();
-        assert_eq!(names, ["dq-node", "dqlite-lock"]);
+        ClusterId([1, 2]).write(&disk).unwrap();
+        let before = disk.files();
+        assert_eq!(finish_setting_aside(&disk, 7), Ok(false));
+        disk::replace(&disk, RENEW_FILE, b"\n").unwrap();
+        assert_eq!(finish_setting_aside(&disk, 7), Ok(true));
+        assert_eq!(finish_setting_aside(&disk, 8), Ok(false));
+        let mut after = disk.files();
+        for (name, content) in before {
+            let stays = ["dq-node", "dqlite-lock"].contains(&name.as_str());
+            let name = if stays {
+                name
+            } else {
+                format!("aside-7-{name}")
+            };
+            assert_eq!(after.remove(&name), Some(content), "{name}");
+        }
+        assert!(after.is_empty(), "{:?}", after.keys());
     }
 }

@@ -66,6 +66,7 @@ struct Prepared {
 
 impl NodeBuilder {
     /// Starts the node. It is of use when it is [ready](Node::wait_ready); a sole voter is when this returns.
+    /// A member of a cluster first asks the other members whether it may take part, and waits 2 s for those that are silent.
     ///
     /// # Errors
     /// See [`StartError`]; nothing of the node is left running.
@@ -96,12 +97,23 @@ impl NodeBuilder {
         self.search.founding = self.founding();
         self.identify()?;
         let address = socket.local_addr().clone();
-        let listener = socket.listen(self.unix_peers);
-        let listener = listener.map_err(|source| StartError::Bind {
-            address: address.to_string(),
-            source,
-        })?;
-        let prepared = self.prepare()?;
+        let listen = |socket: BoundSocket| {
+            socket
+                .listen(self.unix_peers)
+                .map_err(|source| StartError::Bind {
+                    address: address.to_string(),
+                    source,
+                })
+        };
+        let (listener, prepared) = if self.identity {
+            // Until the checks have passed, connections are refused: nodes that start together must not wait for each other.
+            let prepared = self.prepare()?;
+            let client = self.with_tls(Config::new());
+            join::check_before_start(&prepared.candidate, client).map_err(StartError::Foreign)?;
+            (listen(socket)?, prepared)
+        } else {
+            (listen(socket)?, self.prepare()?)
+        };
         self.run(prepared, listener, address)
     }
 
@@ -177,6 +189,7 @@ impl NodeBuilder {
             address,
             members: loaded.members.clone(),
             cluster: loaded.cluster,
+            is_catching_up: loaded.driver.has_lost_log(),
             process: clock::seed(),
             disk: dir.disk().clone(),
             dir: self.dir.clone(),

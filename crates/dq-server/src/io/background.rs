@@ -271,7 +271,7 @@ impl Sending<'_> {
         let head = messages::encode(&Message::InstallSnapshot { term, meta }, size)
             .ok_or_else(|| io::Error::other("larger than peers accept"))?;
         log::info!("sending a snapshot of {size} bytes to node {}", self.to);
-        let mut stream = way.introduce(address)?;
+        let mut stream = way.introduce(self.to, address)?;
         stream.limit(PROGRESS, STALL)?;
         for piece in head {
             stream.write_all(&piece)?;

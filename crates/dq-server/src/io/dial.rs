@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dq_client::signals::{Uninterrupted, repeat_interrupted};
+use dq_raft::log::identity::ClusterId;
 use dq_tls::{Connection, Session, TlsConfig};
 use dq_wire::header::PROTOCOL_V1;
-use dq_wire::raft_rpc::encode_connect;
+use dq_wire::raft_rpc::Greeting;
 use socket2::{Domain, Socket, Type};
 
 use super::listener::{abstract_address, watch_peer};
@@ -51,8 +52,10 @@ impl Dial for PlainDialer {
 pub(crate) struct Connector {
     dialer: Arc<dyn Dial>,
     tls: Option<TlsConfig>,
-    /// The first bytes that this node sends on a stream for raft.
-    hello: Vec<u8>,
+    /// This node's id and address.
+    us: (u64, String),
+    /// The identity of this node's cluster, once known.
+    pub(super) cluster: Option<ClusterId>,
 }
 
 impl Connector {
@@ -63,9 +66,12 @@ impl Connector {
         dialer: Arc<dyn Dial>,
         tls: Option<TlsConfig>,
     ) -> Self {
-        let mut hello = Vec::new();
-        encode_connect(&mut hello, id, address.as_bytes());
-        Connector { dialer, tls, hello }
+        Connector {
+            dialer,
+            tls,
+            us: (id, address.to_owned()),
+            cluster: None,
+        }
     }
 
     /// Opens a stream. Its reads and writes block for at most `timeout` each, and so does this function altogether.
@@ -98,11 +104,19 @@ impl Connector {
         Ok(link)
     }
 
-    /// Opens a stream and sends the node's id and address: raft messages follow on it.
-    pub(crate) fn introduce(&self, address: &str) -> io::Result<Link> {
+    /// Opens a stream for raft messages to node `to`. Any other node that the address leads to closes it, and so does a
+    /// node of another cluster.
+    pub(crate) fn introduce(&self, to: u64, address: &str) -> io::Result<Link> {
         let mut link = self.open(address, DIAL_TIMEOUT)?;
         watch_peer(&link.stream);
-        link.write_all(&self.hello)?;
+        let greeting = Greeting {
+            cluster: self.cluster.map(|cluster| cluster.0),
+            to,
+            dialled: address.as_bytes(),
+        };
+        let mut hello = Vec::new();
+        greeting.encode_connect(&mut hello, self.us.0, self.us.1.as_bytes());
+        link.write_all(&hello)?;
         Ok(link)
     }
 }

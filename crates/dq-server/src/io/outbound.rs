@@ -61,9 +61,18 @@ struct Peer<S> {
 
 #[derive(Debug)]
 enum State<S> {
-    Idle { retry_at: u64 },
-    Dialling { attempt: u64 },
-    Connected { stream: S, since: u64 },
+    Idle {
+        retry_at: u64,
+    },
+    Dialling {
+        attempt: u64,
+    },
+    /// `for_message` is set if a message has waited for the stream.
+    Connected {
+        stream: S,
+        since: u64,
+        for_message: bool,
+    },
 }
 
 impl<S> Peer<S> {
@@ -184,16 +193,27 @@ impl<S> Outbound<S> {
         let Some(peer) = self.peers.get_mut(&id) else {
             return VecDeque::new();
         };
-        peer.state = State::Connected { stream, since: now };
+        peer.state = State::Connected {
+            stream,
+            since: now,
+            for_message: !peer.waiting.is_empty(),
+        };
         std::mem::take(&mut peer.waiting)
     }
 
     /// Notes that a dial has failed or a stream has ended. Returns the stream.
     pub fn ended(&mut self, now: u64, id: u64) -> Option<S> {
         let peer = self.peers.get_mut(&id)?;
-        if let State::Connected { since, .. } = peer.state {
-            peer.reopen_until = now + self.reopen_ms;
-            if now >= since + PAUSE_MS_MAX {
+        if let State::Connected {
+            since, for_message, ..
+        } = peer.state
+        {
+            let has_lasted = now >= since + PAUSE_MS_MAX;
+            // The successor at a former member's address closes each stream at once, and must not be dialled for ever.
+            if has_lasted || for_message {
+                peer.reopen_until = now + self.reopen_ms;
+            }
+            if has_lasted {
                 peer.pause_ms = self.pause_ms.0;
             }
         }
@@ -282,6 +302,19 @@ mod tests {
         }
         let last = now - 5000;
         assert!((600 - 120..600).contains(&last), "for {last} ms");
+    }
+
+    #[test]
+    fn a_peer_that_closes_each_stream_is_left_alone_without_messages() {
+        let mut streams = Outbound::new(30);
+        let mut now = 1000;
+        streams.wait(now, 2, "b", heartbeat());
+        while streams.deadline().is_some() {
+            now += pause(&mut streams, now);
+            streams.connected(now, 2, ());
+            streams.ended(now, 2);
+            assert!(now <= 1600);
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use dq_raft::log::identity::ClusterId;
 use mio::event::Event;
 use mio::{Registry, Token};
 
-use super::dial::{Connector, Link};
+use super::dial::{Connector, DIAL_TIMEOUT, Link};
 use super::listener::Stream;
 use super::mailbox::{Mail, Mailbox};
 use super::outbound::{Dial, Outbound};
@@ -34,7 +34,6 @@ pub(crate) struct Peers {
     mailbox: Mailbox,
     streams: Outbound<Connection>,
     tokens: BTreeMap<ConnId, u64>,
-    cluster: Option<ClusterId>,
     /// Takes addresses of nodes that make this one doubt its own cluster; `None` if it has no identity.
     doubts: Option<Sender<String>>,
     /// The TLS error of each peer that was logged last.
@@ -56,7 +55,6 @@ impl Peers {
             mailbox,
             streams: Outbound::new(heartbeat_ms),
             tokens: BTreeMap::new(),
-            cluster: None,
             doubts: None,
             complaints: BTreeMap::new(),
         }
@@ -64,7 +62,7 @@ impl Peers {
 
     /// Sets the identity of the cluster: streams to nodes of other clusters are not opened.
     pub(crate) fn set_cluster(&mut self, id: ClusterId) {
-        self.cluster = Some(id);
+        self.way.cluster = Some(id);
     }
 
     /// Sets what examines nodes that belong to another cluster, or take this one for a member of theirs.
@@ -124,26 +122,10 @@ impl Peers {
 
     fn dial(&mut self, now: u64, dial: Dial) {
         let (peer, address, way) = (dial.peer, dial.address, self.way.clone());
-        let (mailbox, ours) = (self.mailbox.clone(), self.cluster);
-        let doubts = self.doubts.clone();
+        let (mailbox, doubts) = (self.mailbox.clone(), self.doubts.clone());
         // A dial may take as long as the application's function likes; a stream that arrives too late is closed.
         let spawned = threads::spawn(&format!("dq-dial-{peer}"), &self.mailbox, move || {
-            let theirs = if ours.is_some() || doubts.is_some() {
-                poll::cluster_at(&way, &address)
-            } else {
-                None
-            };
-            let meeting = plan::meet(ours, theirs);
-            if let Some(doubts) = doubts.filter(|_| meeting != Meeting::Same) {
-                // This node meets the others again.
-                let _ = doubts.try_send(address.clone());
-            }
-            // The other node learns from the greeting that it is a member here.
-            let stream = way.introduce(&address);
-            let stream = stream.and_then(|stream| match meeting {
-                Meeting::Foreign => Err(poll::foreign()),
-                Meeting::Same | Meeting::Doubtful => Ok(stream),
-            });
+            let stream = open(&way, peer, &address, doubts.as_ref());
             mailbox.send(Mail::Dialled(peer, dial.attempt, stream));
         });
         if let Err(error) = spawned {
@@ -260,6 +242,33 @@ impl Peers {
     }
 }
 
+/// Opens the stream to a peer, unless it belongs to another cluster or does not say which.
+///
+/// The peer checks the greeting on the stream itself. The question before it is how this node learns that it is the one in
+/// the wrong, and protects peers of earlier releases, which read no greeting.
+fn open(
+    way: &Connector,
+    peer: u64,
+    address: &str,
+    doubts: Option<&Sender<String>>,
+) -> io::Result<Link> {
+    let mut meeting = Meeting::Same;
+    if way.cluster.is_some() || doubts.is_some() {
+        let answer = poll::cluster_of(&mut way.open_as_client(address, DIAL_TIMEOUT)?);
+        meeting = plan::meet_asked(way.cluster, answer)?;
+    }
+    if let Some(doubts) = doubts.filter(|_| meeting != Meeting::Same) {
+        // This node meets the others again.
+        let _ = doubts.try_send(address.to_owned());
+    }
+    // Even a node of another cluster learns from the greeting that it is a member here.
+    let link = way.introduce(peer, address);
+    match meeting {
+        Meeting::Foreign => Err(poll::foreign()),
+        Meeting::Same | Meeting::Doubtful => link,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::io::Read;
@@ -340,6 +349,17 @@ mod tests {
         stream.read_to_end(&mut said).expect("read");
         let messages = said.windows(6).filter(|bytes| bytes == b"append");
         assert_eq!(messages.count(), 1);
+    }
+
+    #[test]
+    fn a_peer_that_does_not_tell_its_cluster_gets_no_stream() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("free");
+        let address = listener.local_addr().expect("bound").to_string();
+        let mut bench = Bench::new();
+        bench.peers.set_cluster(ClusterId::new([1, 2]));
+        bench.send(0, &address, false);
+        drop(listener.accept().expect("the question"));
+        assert!(!bench.dialled(0));
     }
 
     #[test]

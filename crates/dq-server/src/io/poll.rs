@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use dq_raft::log::identity::ClusterId;
 use dq_wire::header::{Header, is_identity};
-use dq_wire::{Request, Response, Server};
+use dq_wire::{NodeReport, Request, Response, Rows, Server, ValueRef};
 
 use super::dial::{Connector, Link};
 use super::mailbox::Mailbox;
@@ -34,12 +34,13 @@ pub(crate) fn start(way: Connector, mailbox: Mailbox, members: Vec<(u64, String)
     }
 }
 
-/// Returns the identity of the cluster that the node at `address` belongs to. `None` if it has none, as C dqlite, or does
-/// not answer.
-pub(super) fn cluster_at(way: &Connector, address: &str) -> Option<ClusterId> {
+/// Asks a node for the identity of its cluster. `None` if it answers that it has none, as C dqlite does.
+///
+/// # Errors
+/// There is no answer, which says nothing about the identity.
+pub(super) fn cluster_of(stream: &mut Link) -> io::Result<Option<ClusterId>> {
     let mut cluster = None;
-    let mut stream = way.open_as_client(address, PATIENCE).ok()?;
-    let asked = converse(&mut stream, &[Request::Identity], |response| {
+    converse(stream, &[Request::Identity], |response| {
         if let Response::Metadata {
             failure_domain: high,
             weight: low,
@@ -49,8 +50,8 @@ pub(super) fn cluster_at(way: &Connector, address: &str) -> Option<ClusterId> {
             cluster = Some(ClusterId([high, low]));
         }
         Ok(())
-    });
-    cluster.filter(|_| asked.is_ok())
+    })?;
+    Ok(cluster)
 }
 
 /// The error for a node that belongs to another cluster.
@@ -60,7 +61,7 @@ pub(super) fn foreign() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// Asks the node at `address` for its metadata, its leader and its members, and whether it knows STATUS.
+/// Asks the node at `address` for its metadata, its leader, its members, its cluster and its id.
 fn ask(way: &Connector, address: &str) -> io::Result<Answer> {
     let mut answer = Answer::default();
     let mut stream = way.open_as_client(address, PATIENCE)?;
@@ -92,13 +93,28 @@ fn ask(way: &Connector, address: &str) -> io::Result<Answer> {
         }
         Ok(())
     })?;
+    answer.cluster = cluster_of(&mut stream)?;
     // Others refuse it, each in its own way.
     let known = converse(&mut stream, &[Request::Status], |response| {
-        answer.reads_pieces = matches!(response, Response::Rows(_));
+        if let Response::Rows(rows) = response {
+            answer.reads_pieces = true;
+            answer.id = report_in(rows).and_then(|report| report.id);
+        }
         Ok(())
     });
     answer.reads_pieces &= known.is_ok();
     Ok(answer)
+}
+
+/// Returns the report in a response to STATUS; early releases have none.
+fn report_in(mut rows: Rows<'_>) -> Option<NodeReport> {
+    let column = rows.columns().iter().position(|name| *name == b"report")?;
+    let mut row = Vec::new();
+    rows.next_row(&mut row).ok()?;
+    match row.get(column)? {
+        ValueRef::Blob(bytes) => NodeReport::read(bytes).ok(),
+        _ => None,
+    }
 }
 
 /// Sends requests together on a stream that speaks the client protocol, and gives their responses to `take` in turn.

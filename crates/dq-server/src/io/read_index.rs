@@ -95,7 +95,8 @@ fn answer(queue: &Receiver<Question>, way: &Connector, patience: Duration, mailb
         };
         let index = match answer {
             Ok((index, line)) => {
-                open = Some(line);
+                // The leader's name may have led to another node, so it is resolved again.
+                open = (index != Err(NoReadIndex::Later)).then_some(line);
                 index
             }
             Err(error) => {
@@ -114,12 +115,10 @@ impl Line {
         cluster: Option<ClusterId>,
         patience: Duration,
     ) -> io::Result<Line> {
-        if cluster.is_some()
-            && plan::meet(cluster, poll::cluster_at(way, &address)) != Meeting::Same
-        {
+        let mut link = way.open_as_client(&address, patience)?;
+        if cluster.is_some() && plan::meet(cluster, poll::cluster_of(&mut link)?) != Meeting::Same {
             return Err(poll::foreign());
         }
-        let link = way.open_as_client(&address, patience)?;
         Ok(Line { address, link })
     }
 

@@ -2,20 +2,20 @@
 //!
 //! ```text
 //!   ask all addresses that are known (--join, --peers, the members in the directory)
-//!     ├─ the cluster has gone on without this node ──▶ end
 //!     ├─ a cluster answers ──▶ ask its leader ──▶ plan: add, replace, move, wait, refuse
 //!     ├─ all peers answer, none has a cluster ──▶ the first of them begins one
 //!     └─ else ──▶ say who does not answer, and ask again
 //! ```
 //!
-//! [`plan`] decides; this module sends the requests, on a thread of its own. Raft does not depend on it: a node that is
-//! a member already takes part meanwhile.
+//! [`plan`] decides; this module sends the requests, on a thread of its own. A node that is a member
+//! already takes part in raft meanwhile, once it has passed [`check_before_start`].
 //!
 //! Nodes may start in any order, so a cluster may appear when this node has found none, or has found another. The thread
 //! stays for that. It looks again when this node meets one of another cluster, or one that takes it for a member.
 
 #[doc(hidden)]
 pub mod plan;
+mod probe;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -24,7 +24,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, select};
-use dq_client::{Cluster, Config, MemStore, Member, Role};
+use dq_client::{Config, Member, Role, endpoints};
 use dq_raft::FsDisk;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::log::succession::{self, ENDED_FILE};
@@ -33,13 +33,12 @@ use dq_wire::Configuration;
 use crate::handle::ready::Founding;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::threads;
-use plan::{Answers, Claim, Found, Heard, Step, Us, next_step};
+use plan::{Heard, Step, Us, next_step};
+pub(crate) use probe::check_before_start;
+use probe::{PATIENCE, Probe};
 
 /// Time between two rounds of requests.
 const ROUND: Duration = Duration::from_secs(1);
-
-/// Time that a node may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Time that a node which knows of no other waits before it begins a cluster: members of an older cluster, which know
 /// this node by its address, dial it once a second.
@@ -83,11 +82,38 @@ pub(crate) struct Candidate {
     pub(crate) address: String,
     pub(crate) members: Configuration,
     pub(crate) cluster: Option<ClusterId>,
+    /// Its log is known to be incomplete.
+    pub(crate) is_catching_up: bool,
     /// The number that STATUS reports as this process's.
     pub(crate) process: u64,
     /// The directory, and its path.
     pub(crate) disk: FsDisk,
     pub(crate) dir: PathBuf,
+}
+
+impl Candidate {
+    fn describe(&self, rejoin: bool) -> Us {
+        Us {
+            id: self.id,
+            address: self.address.clone(),
+            members: self.members.clone(),
+            cluster: self.cluster,
+            rejoin,
+            is_catching_up: self.is_catching_up,
+        }
+    }
+
+    /// Records in the directory why the node must not run, so that a later start is refused even if nobody answers.
+    /// Returns the message for the operator.
+    fn end(&self, why: &str) -> String {
+        if let Err(error) = succession::set_end(&self.disk, why) {
+            log::warn!(
+                "node {}: cannot write dq-ended, the reason of its end: {error}",
+                self.id
+            );
+        }
+        format!("{}: {why}", self.dir.join(ENDED_FILE).display())
+    }
 }
 
 /// Starts the thread, with a search if the node `searches`. It ends when the sender is dropped. `doubts` are addresses
@@ -104,17 +130,8 @@ pub(crate) fn start(
     doubts: Receiver<String>,
 ) -> std::io::Result<Sender<()>> {
     let events = mailbox.clone();
-    let us = Us {
-        id: node.id,
-        address: node.address.clone(),
-        members: node.members.clone(),
-        cluster: node.cluster,
-        rejoin: search.rejoin,
-    };
-    // This node may have had another address before.
-    let servers = us.members.servers.iter();
-    let known = servers.filter(|server| server.id != us.id);
-    let known = known.map(|server| server.address.clone());
+    let us = node.describe(search.rejoin);
+    let known = us.other_members().cloned();
     let others = |addresses: Vec<String>| {
         let others = addresses.into_iter().filter(|other| *other != us.address);
         others.collect::<Vec<_>>()
@@ -126,14 +143,10 @@ pub(crate) fn start(
         founding: search.founding,
         is_peer,
         peers: search.peers.map(others),
+        probe: Probe::new(client, &node),
         us,
         node,
         claimant: None,
-        client: client
-            .dial_timeout(PATIENCE)
-            .attempt_timeout(PATIENCE)
-            .acquire_timeout(PATIENCE)
-            .request_timeout(Some(Duration::from_secs(30))),
         mailbox,
         searches,
         began: Instant::now(),
@@ -168,7 +181,7 @@ struct Joiner {
     founding: Founding,
     /// The last node that took this one for a member while it had no cluster.
     claimant: Option<String>,
-    client: Config,
+    probe: Probe,
     mailbox: Mailbox,
     /// The node is not a member yet.
     searches: bool,
@@ -211,28 +224,48 @@ impl Joiner {
     /// node waits.
     fn round(&mut self) -> Result<bool, String> {
         let peers = self.peers.iter().flatten();
-        let asked = self.targets.iter().chain(peers).chain(&self.claimant);
-        let asked: BTreeSet<&str> = asked.map(String::as_str).collect();
+        let asked: BTreeSet<&str> = self
+            .targets
+            .iter()
+            .chain(peers)
+            .map(String::as_str)
+            .collect();
         let asked = Vec::from_iter(asked);
         // Without a thread to ask it, a node counts as silent until the next round.
-        let answers = threads::map("dq-join", &asked, |address| self.hear(address));
-        let mut heard = answers.iter().flatten();
-        if let Some(why) = heard.find_map(|heard| plan::left_behind(&self.us, heard)) {
-            self.end(&why);
-            return Ok(true);
-        }
-        let silent: Vec<&str> = (asked.iter().zip(&answers))
+        let answers = threads::map("dq-join", &asked, |name| {
+            let heard = threads::map("dq-join", &endpoints(name), |address| {
+                self.probe.hear(address)
+            });
+            let heard: Vec<Heard> = heard.into_iter().flatten().collect();
+            (!heard.is_empty()).then_some(heard)
+        });
+        let mut silent: Vec<&str> = (asked.iter().zip(&answers))
             .filter(|(_, answer)| answer.is_none())
             .map(|(address, _)| *address)
             .collect();
-        let members = answers.iter().flatten().flat_map(|heard| &heard.members);
-        let members: Vec<Member> = members.cloned().collect();
+        let mut heard: Vec<Heard> = answers.into_iter().flatten().flatten().collect();
+        if let Some(claimant) = self
+            .claimant
+            .as_deref()
+            .filter(|claimant| !asked.contains(claimant))
+        {
+            match self.probe.hear(claimant) {
+                // Nobody has asked this node to join that cluster, unless it has a member here.
+                Some(answer) => heard.extend(answer.lists(&self.us.address).then_some(answer)),
+                None => silent.push(claimant),
+            }
+        }
+        let members = plan::members_to_ask(&self.us, &heard);
         if !members.is_empty() {
             return self.approach(members);
         }
         if !self.us.members.servers.is_empty() {
             // None of the other members answers; raft waits for them, and the node logs that.
             return Ok(self.targets.is_empty());
+        }
+        if let Some(why) = self.ambiguous_peer() {
+            self.mailbox.send(Mail::Refused(why));
+            return Ok(true);
         }
         if !silent.is_empty() {
             let here = loopback_name(&self.us.address).map(|ip| {
@@ -255,6 +288,30 @@ impl Joiner {
         self.begin()
     }
 
+    /// Returns why `--peers` cannot begin a cluster, if a name in it stands for several nodes. The nodes could not agree
+    /// on the first one, nor tell whether all have answered.
+    fn ambiguous_peer(&self) -> Option<String> {
+        let own = self.is_peer.then_some(&self.us.address);
+        let name = self.peers.as_ref()?.iter().chain(own).find(|name| {
+            let endpoints = endpoints(name);
+            // One machine may have several addresses too.
+            let processes = || {
+                let statuses =
+                    threads::map("dq-join", &endpoints, |address| self.probe.status(address));
+                statuses
+                    .into_iter()
+                    .flatten()
+                    .map(|status| status.process)
+                    .collect::<BTreeSet<_>>()
+            };
+            endpoints.len() > 1 && (!self.is_peer || processes().len() > 1)
+        })?;
+        Some(format!(
+            "--peers {name} stands for several addresses: list each node by its own --address; a name for all nodes \
+             works with --join, once there is a cluster"
+        ))
+    }
+
     /// Checks that it is this node's turn to begin a cluster, when none of the nodes that were asked has one.
     fn check_begins(&self, asked: &[&str]) -> Result<(), String> {
         let Some(peers) = &self.peers else {
@@ -266,7 +323,14 @@ impl Joiner {
                 _ => format!("{} has no cluster yet: waits for one", asked.join(", ")),
             });
         };
-        if !plan::begins(&self.us.address, peers) {
+        // Without this node in the list, all nodes compare the same addresses only if each is listed by its own.
+        let is_own_address = |peer: &String| {
+            let status = self.probe.status(peer);
+            status.is_some_and(|status| status.report.address.is_none_or(|own| own == *peer))
+        };
+        if !plan::begins(&self.us.address, peers)
+            || !self.is_peer && !peers.iter().all(is_own_address)
+        {
             return Err(if self.is_peer {
                 "waits for the first of the peers to begin the cluster".to_owned()
             } else {
@@ -281,53 +345,16 @@ impl Joiner {
         Ok(())
     }
 
-    /// Asks a node what it knows; `None` if it does not answer.
-    fn hear(&self, address: &str) -> Option<Heard> {
-        let cluster = self.cluster(Vec::new()).timeout(Some(PATIENCE));
-        let mut heard = Heard {
-            members: cluster.members_at(address).ok()?,
-            ..Heard::default()
-        };
-        // Only a node with a log can be left behind.
-        if !heard.members.is_empty() && !self.us.members.servers.is_empty() {
-            heard.cluster = cluster.identity_at(address).ok()?.map(ClusterId);
-            let leader = cluster.leader_at(address).ok()?;
-            heard.leader = leader.map_or(0, |leader| leader.id);
-        }
-        Some(heard)
-    }
-
-    fn cluster(&self, members: Vec<Member>) -> Cluster<'static> {
-        let addresses = members.into_iter().map(|member| member.address);
-        Cluster::new(self.client.clone(), MemStore::new(addresses))
-    }
-
-    /// Returns the cluster with these members, as its leader describes it.
-    fn find(cluster: &Cluster<'_>) -> dq_client::Result<Found> {
-        let members = cluster.members()?;
-        let leader = cluster.leader()?;
-        let cluster = cluster.identity_at(&leader.address)?.map(ClusterId);
-        Ok(Found { members, cluster })
-    }
-
-    /// Returns what answers at an address.
-    fn at(&self, address: &str) -> Answers {
-        let cluster = self.cluster(Vec::new()).timeout(Some(PATIENCE));
-        match cluster.status_at(address) {
-            Err(_) => Answers::NoAnswer,
-            Ok(Some(status)) if status.process == Some(self.node.process) => Answers::ThisNode,
-            Ok(_) => Answers::AnotherNode,
-        }
-    }
-
     /// Takes the next step towards joining the cluster with these members.
     fn approach(&self, members: Vec<Member>) -> Result<bool, String> {
-        let cluster = self.cluster(members);
+        let cluster = self.probe.cluster(members);
         let text = |error: dq_client::Error| error.to_string();
-        let found = Joiner::find(&cluster).map_err(text)?;
+        let found = probe::find(&cluster).map_err(text)?;
         let Us { id, address, .. } = &self.us;
         let has_waited = self.began.elapsed() >= LINGER;
-        match next_step(&self.us, &found, has_waited, |address| self.at(address)) {
+        match next_step(&self.us, &found, has_waited, |address| {
+            self.probe.at(address)
+        }) {
             Step::Done => {
                 if let Some(id) = found.cluster {
                     self.mailbox.send(Mail::Cluster(id));
@@ -380,55 +407,41 @@ impl Joiner {
             self.claimant = Some(address);
             return;
         }
-        (self.us.members, self.us.cluster) = (known.members, known.cluster);
-        let Some(heard) = self.hear(&address) else {
+        let us = Us {
+            members: known.members,
+            cluster: known.cluster,
+            is_catching_up: known.is_catching_up,
+            ..self.us.clone()
+        };
+        let Some(heard) = self.probe.hear(&address) else {
             return;
         };
-        if let Some(why) = plan::left_behind(&self.us, &heard) {
-            return self.end(&why);
-        }
-        // Without a leader they take no writes.
-        let is_other =
-            |member: &Member| member.id != self.us.id && member.address != self.us.address;
-        let others = heard.members.into_iter().filter(is_other).collect();
-        let Ok(found) = Joiner::find(&self.cluster(others)) else {
-            return;
+        let why = if us.is_alone() {
+            let is_other = |member: &Member| member.address != us.address;
+            let others = heard.members.into_iter().filter(is_other).collect();
+            // Without a leader they take no writes.
+            let found = probe::find(&self.probe.cluster(others)).ok();
+            found.and_then(|found| plan::claimed(&us, known.is_empty, &found))
+        } else {
+            // The other members may know better, so they are asked before the node ends.
+            plan::left_behind(&us, &[heard])
+                .and_then(|_| plan::left_behind(&us, &self.probe.hear_members(&us)))
         };
-        match plan::claimed(&self.us, known.is_empty, &found) {
-            Claim::Ignore => {}
-            Claim::End(why) => self.end(&why),
-            Claim::Renew(why) => {
-                if let Err(error) = succession::renew_at_next_start(&self.node.disk) {
-                    let id = self.us.id;
-                    return log::warn!("node {id}: cannot join the cluster at {address}: {error}");
-                }
-                self.mailbox.send(Mail::Refused(why));
-            }
+        if let Some(why) = why {
+            self.mailbox.send(Mail::Refused(self.node.end(&why)));
         }
     }
 
     /// Learns the identity of the cluster that has added this node, which was waiting for that.
     fn learn(&self, address: &str) {
-        let cluster = self.cluster(Vec::new()).timeout(Some(PATIENCE));
         let us = |member: &Member| member.id == self.us.id && member.address == self.us.address;
-        if cluster
-            .members_at(address)
-            .is_ok_and(|members| members.iter().any(us))
-            && let Ok(Some(id)) = cluster.identity_at(address)
-        {
-            self.mailbox.send(Mail::Cluster(ClusterId(id)));
+        let heard = self
+            .probe
+            .hear(address)
+            .filter(|heard| heard.members.iter().any(us));
+        if let Some(id) = heard.and_then(|heard| heard.cluster) {
+            self.mailbox.send(Mail::Cluster(id));
         }
-    }
-
-    /// Ends the node. Its directory says why, so that a later start does not begin where this one ends.
-    fn end(&self, why: &str) {
-        if let Err(error) = succession::set_end(&self.node.disk, why) {
-            let id = self.us.id;
-            log::warn!("node {id}: cannot write dq-ended, the reason of its end: {error}");
-        }
-        let file = self.node.dir.join(ENDED_FILE);
-        self.mailbox
-            .send(Mail::Refused(format!("{}: {why}", file.display())));
     }
 
     /// Logs a reason to wait: from a second after the start on, when it has changed, and once a minute.

@@ -1,5 +1,7 @@
-//! The plan by which a node becomes a member, as a function of its directory and of other nodes' answers.
+//! The plan by which a node becomes a member, as a function of its directory and of other nodes' answers. The rules are
+//! in `docs/DESIGN.md`, under "Identity and recovery".
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use dq_client::{Member, Role};
@@ -19,6 +21,26 @@ pub struct Us {
     pub cluster: Option<ClusterId>,
     /// Join again after a removal.
     pub rejoin: bool,
+    /// Its log is incomplete, so `members` may be those of long ago.
+    pub is_catching_up: bool,
+}
+
+impl Us {
+    /// Returns whether this node is known to be the only member of its cluster.
+    pub fn is_alone(&self) -> bool {
+        let ids = self.members.servers.iter().map(|server| server.id);
+        !self.is_catching_up && ids.eq([self.id])
+    }
+
+    /// Returns the addresses of the other members.
+    pub fn other_members(&self) -> impl Iterator<Item = &String> {
+        let others = self
+            .members
+            .servers
+            .iter()
+            .filter(|server| server.id != self.id);
+        others.map(|server| &server.address)
+    }
 }
 
 /// A cluster, as its leader describes it.
@@ -31,6 +53,8 @@ pub struct Found {
 /// A node, as it describes itself.
 #[derive(Debug, Clone, Default)]
 pub struct Heard {
+    /// The address at which it was asked.
+    pub address: String,
     /// The members that it knows.
     pub members: Vec<Member>,
     /// The identity of its cluster.
@@ -39,12 +63,22 @@ pub struct Heard {
     pub leader: u64,
 }
 
+impl Heard {
+    /// Returns whether one of the members that it knows has this address.
+    pub fn lists(&self, address: &str) -> bool {
+        self.members.iter().any(|member| member.address == address)
+    }
+}
+
 /// The process that answers at an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answers {
     NoAnswer,
     ThisNode,
+    /// Another process with this node's id, or one that does not tell its id.
     AnotherNode,
+    /// A node with another id.
+    AnotherId,
 }
 
 /// The next step.
@@ -81,15 +115,25 @@ pub fn next_step(us: &Us, found: &Found, has_waited: bool, at: impl Fn(&str) -> 
     }
     if let Some(why) = foreign(us, found) {
         // A member of a cluster with other members stays in it, even if another cluster answers.
-        return match us.members.servers.len() {
-            1 => Step::Refuse(why),
-            _ => Step::Wait(why),
+        // So does a node whose former member was recovered on its own, and is still among its --peers.
+        let is_offshoot =
+            (us.cluster.zip(found.cluster)).is_some_and(|(ours, theirs)| theirs.succeeds(ours));
+        return if us.is_alone() && !is_offshoot {
+            Step::Refuse(why)
+        } else {
+            Step::Wait(why)
         };
     }
     let Us { id, address, .. } = us;
     let here = at(address);
     let neighbour = found.members.iter().find(|m| m.address == *address);
-    if here == Answers::AnotherNode {
+    if here == Answers::AnotherId && neighbour.is_some_and(|member| member.id == *id) {
+        // Names lag behind after a restart with other IP addresses, and that is no reason for a member to stop.
+        return Step::Wait(format!(
+            "{address} leads to another node, so the members cannot reach this one: if that lasts, correct the name"
+        ));
+    }
+    if matches!(here, Answers::AnotherNode | Answers::AnotherId) {
         let why = occupied(address, neighbour);
         return if has_waited {
             Step::Refuse(why)
@@ -154,12 +198,44 @@ fn elsewhere(us: &Us, former: &str, there: Answers) -> Step {
             "id {id} is that of the member at {former}, which does not answer: give this node another --id; if it \
              takes that member's place, remove the member first"
         )),
-        (true, Answers::AnotherNode) => Step::Refuse(format!(
-            "node {id} runs at {former} already, and this directory is a copy of its own: stop that node, or start \
-             this one in an empty directory without --id"
-        )),
+        (true, Answers::AnotherNode) => Step::Refuse(copied(id, former)),
         (true, _) => Step::Move,
     }
+}
+
+fn copied(id: u64, address: &str) -> String {
+    format!(
+        "node {id} runs at {address} already, and this directory is a copy of its own: stop that node, or start this \
+         one in an empty directory without --id"
+    )
+}
+
+/// Returns the addresses at which the original would run if this node were a copy, and that have to be checked before
+/// raft starts.
+///
+/// Only a sole voter needs that: it leads at once, in a term that the original uses too. Any other copy needs votes, and
+/// does not get them.
+pub fn addresses_of_original(us: &Us, heard: &[Heard]) -> BTreeSet<String> {
+    let servers = &us.members.servers;
+    let voters = servers.iter().filter(|server| server.role == Role::Voter);
+    if servers.len() < 2 || !voters.map(|server| server.id).eq([us.id]) {
+        return BTreeSet::new();
+    }
+    let ours = heard.iter().filter(|heard| heard.cluster == us.cluster);
+    let told = ours
+        .flat_map(|heard| &heard.members)
+        .filter(|member| member.id == us.id);
+    let known = us.members.server(us.id).map(|server| &server.address);
+    let all = told
+        .map(|member| &member.address)
+        .chain(known)
+        .chain([&us.address]);
+    all.cloned().collect()
+}
+
+/// Returns why this node must not start, if `address` is one of [`addresses_of_original`] and `there` answers at it.
+pub fn objection_as_copy(us: &Us, address: &str, there: Answers) -> Option<String> {
+    (there == Answers::AnotherNode).then(|| copied(us.id, address))
 }
 
 /// What a node learns from the identity of another one's cluster, before it opens a stream to it.
@@ -182,12 +258,50 @@ pub fn meet(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Meeting {
     }
 }
 
-/// Returns why the cluster of `us` has gone on without it, if another node tells that: an operator has given it other
-/// members, as the majority was lost.
+/// As [`meet`], with the result of asking the other node.
 ///
-/// Raft does not notice. The members that were left out still have a majority among themselves.
-pub fn left_behind(us: &Us, other: &Heard) -> Option<String> {
-    let theirs = other.cluster.filter(|_| !us.members.servers.is_empty())?;
+/// # Errors
+/// It has not answered. That says nothing about its identity, so there is no stream.
+pub fn meet_asked<E>(
+    ours: Option<ClusterId>,
+    answer: Result<Option<ClusterId>, E>,
+) -> Result<Meeting, E> {
+    answer.map(|theirs| meet(ours, theirs))
+}
+
+/// Returns why the cluster of `us` has gone on without it: an operator has given it other members, as the majority was
+/// lost. Raft does not notice that, and the members that were left out still have a majority among themselves.
+///
+/// A recovery of any copy of a directory makes a later identity, so only a current member is believed.
+pub fn left_behind(us: &Us, heard: &[Heard]) -> Option<String> {
+    let is_member = |other: &Heard| {
+        let address = &other.address;
+        // This node may have missed the member's removal.
+        let knows_better = |third: &Heard| {
+            third.cluster == us.cluster && third.leader != 0 && !third.lists(address)
+        };
+        // A node that does not claim the address was reached through a stale name.
+        us.other_members().any(|member| member == address)
+            && other.lists(address)
+            && !heard.iter().any(knows_better)
+    };
+    let mut witnesses = heard
+        .iter()
+        .filter(|other| !us.is_catching_up && is_member(other));
+    let witness = witnesses.find(|other| has_later_identity(us, other))?;
+    Some(format!(
+        "the cluster was recovered, and goes on without the data in this directory, as {}: move the directory aside, and \
+         start node {} in an empty one; if that recovery was a mistake, stop those nodes and delete this file",
+        list(&witness.members),
+        us.id
+    ))
+}
+
+/// Returns whether another node's cluster is a recovery of this node's.
+fn has_later_identity(us: &Us, other: &Heard) -> bool {
+    let Some(theirs) = other.cluster else {
+        return false;
+    };
     // The identity does not tell which cluster was recovered, as that had none, or the node did not know it yet. So a
     // common member has to tell it, and there has to be a leader: a member that lags knows an old list.
     let may_be_ours = theirs.is_after_recovery() && other.leader != 0 && {
@@ -197,73 +311,91 @@ pub fn left_behind(us: &Us, other: &Heard) -> Option<String> {
             known.is_some_and(|known| known.address == member.address)
         })
     };
-    let is_later = match us.cluster {
+    match us.cluster {
         Some(ours) if theirs.is_first_after_recovery() && !ours.is_first_after_recovery() => {
             may_be_ours
         }
         Some(ours) => theirs.succeeds(ours),
         // A node that joined after the recovery may not know the identity yet.
         None => may_be_ours && other.members.iter().all(|member| member.id != us.id),
-    };
-    is_later.then(|| {
+    }
+}
+
+/// Returns why a node that is alone in its cluster has to end, if `found`, a cluster with a leader, has a member at its
+/// address. Usually the directory of that cluster's first node was lost, and the node started before the others did: it
+/// found no cluster, and began one. Both would take writes.
+///
+/// A cluster that has this node as a spare has never had its log: if this node has data, then that is the mistake.
+pub fn claimed(us: &Us, is_empty: bool, found: &Found) -> Option<String> {
+    // Ids prove nothing, since most clusters have a node 1.
+    let listed = found
+        .members
+        .iter()
+        .find(|member| member.address == us.address)?;
+    // None are left if the leader has just removed itself, and left the cluster to this node.
+    let others = list(found.members.iter().filter(|member| *member != listed));
+    let replaces =
+        (us.cluster.zip(found.cluster)).is_some_and(|(ours, theirs)| ours.succeeds(theirs));
+    let is_mistaken = replaces || listed.role == Role::Spare && !is_empty;
+    (us.is_alone() && !others.is_empty() && !is_mistaken).then(|| {
         format!(
-            "the cluster was recovered, and goes on without the data in this directory, as {}: move the directory \
-             aside, and start node {} in an empty one",
-            list(&other.members),
-            us.id
+            "{others} have {} as member {id} of their cluster, and this directory has another one, or an old copy. If it \
+             has no databases, start the node again, and it joins them. Otherwise export them if they are needed, and \
+             start it in an empty directory; or remove member {id} there, and delete this file",
+            us.address,
+            id = listed.id
         )
     })
 }
 
-/// What a node does that is alone in its cluster, and that another cluster has as a member.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Claim {
-    /// It goes on.
-    Ignore,
-    /// It ends, for this reason, and joins that cluster at its next start: its own is empty.
-    Renew(String),
-    /// It ends, for this reason, and an operator has to decide.
-    End(String),
+/// Returns why a directory of this `cluster` must not be recovered with the `wanted` members: the cluster still has a
+/// leader, or the voters to elect one, and a member at one of these addresses. Its nodes would end when they meet it.
+pub fn objection_to_recovery(
+    cluster: Option<ClusterId>,
+    wanted: &Configuration,
+    heard: &[Heard],
+) -> Option<String> {
+    let is_ours = |heard: &&Heard| {
+        !heard.members.is_empty() && meet(cluster, heard.cluster) != Meeting::Foreign
+    };
+    let ours: Vec<&Heard> = heard.iter().filter(is_ours).collect();
+    let leads = |heard: &&&Heard| {
+        (heard.members.iter()).any(|m| m.id == heard.leader && m.address == heard.address)
+    };
+    let has_majority = |heard: &&&Heard| {
+        let voters = heard
+            .members
+            .iter()
+            .filter(|member| member.role == Role::Voter);
+        let running = voters
+            .clone()
+            .filter(|voter| ours.iter().any(|other| other.address == voter.address));
+        2 * running.count() > voters.count()
+    };
+    let best_informed = (ours.iter().find(leads))
+        .or_else(|| ours.iter().find(|heard| heard.leader != 0))
+        .or_else(|| ours.iter().find(has_majority))?;
+    let is_wanted = |member: &&Member| {
+        wanted
+            .servers
+            .iter()
+            .any(|server| server.address == member.address)
+    };
+    let Member { id, address, .. } = best_informed.members.iter().find(is_wanted)?;
+    Some(format!(
+        "the cluster at {} still has a majority, and {address} as member {id}; its nodes would stop for good: use another \
+         address, or run `dq-server member remove {id}` there first",
+        best_informed.address
+    ))
 }
 
-/// Returns what to do about another cluster, which has a leader. Usually the directory of its first node was lost, and
-/// that node started before the others did: it found no cluster, and began one. Both would take writes.
-///
-/// A cluster that has this node as a spare has never had its log: then that is the mistake.
-pub fn claimed(us: &Us, is_empty: bool, found: &Found) -> Claim {
-    let is_alone = us.members.servers.len() == 1 && us.members.server(us.id).is_some();
-    let mut members = found.members.iter();
-    let listed = members.find(|member| member.id == us.id || member.address == us.address);
-    let Some(listed) = listed.filter(|_| is_alone) else {
-        return Claim::Ignore;
-    };
-    let others = found.members.iter().filter(|member| *member != listed);
-    let others = list(others);
-    if others.is_empty() {
-        // The leader that has just removed itself, and left the cluster to this node.
-        return Claim::Ignore;
-    }
-    let who = format!(
-        "{others} have {} as member {} of their cluster",
-        us.address, listed.id
-    );
-    if is_empty {
-        return Claim::Renew(format!(
-            "{who}, and this node has begun another one, which is empty: start it again, and it joins them"
-        ));
-    }
-    let replaces = us
-        .cluster
-        .zip(found.cluster)
-        .is_some_and(|(ours, theirs)| ours.succeeds(theirs));
-    if replaces || listed.role == Role::Spare {
-        return Claim::Ignore;
-    }
-    Claim::End(format!(
-        "{who}, and this directory has another one, or an old copy: export its databases if they are needed, and start \
-         this node in an empty directory; or remove member {} there, and this file",
-        listed.id
-    ))
+/// Returns the members that these nodes know. If any node is of this one's cluster, the others are ignored: `--peers`
+/// may name machines that have long been put to other uses.
+pub fn members_to_ask(us: &Us, heard: &[Heard]) -> Vec<Member> {
+    let is_ours = |heard: &Heard| us.cluster.is_some() && heard.cluster == us.cluster;
+    let has_ours = heard.iter().any(is_ours);
+    let heard = heard.iter().filter(|heard| !has_ours || is_ours(heard));
+    heard.flat_map(|heard| heard.members.clone()).collect()
 }
 
 /// Returns members as text.
@@ -283,8 +415,7 @@ fn foreign(us: &Us, found: &Found) -> Option<String> {
         // Without identities the members decide: clusters that have one in common are the same. So are those of which
         // all members were replaced, but a cluster of this node alone is its own.
         _ => {
-            us.members.servers.len() > 1
-                || us.members.server(us.id).is_none()
+            !us.is_alone()
                 || us.members.servers.iter().any(|server| {
                     let mut members = found.members.iter();
                     members.any(|member| member.id == server.id && member.address == server.address)
@@ -294,7 +425,7 @@ fn foreign(us: &Us, found: &Found) -> Option<String> {
     if same {
         return None;
     }
-    let [alone] = &us.members.servers[..] else {
+    let Some(alone) = us.members.server(us.id).filter(|_| us.is_alone()) else {
         return Some(format!(
             "{} belong to another cluster than this node: if they should belong to this one, start them in empty \
              directories",

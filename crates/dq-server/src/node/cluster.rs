@@ -1,14 +1,18 @@
 //! This node's cluster: its identity, its beginning, and this node's address in it.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dq_raft::log::identity::ClusterId;
 use dq_vfs::Version;
 use dq_wire::Configuration;
+use dq_wire::raft_rpc::Greeting;
 
 use super::{Node, Output, Raft};
 use crate::config::Settings;
-use crate::node::session::Conn;
+use crate::join::plan::{Meeting, meet};
+
+/// Most nodes of which a refusal or a greeting is remembered; anyone who can connect may invent ids.
+const REMEMBERED_MAX: usize = 64;
 
 /// The members and the cluster that a node knows.
 #[derive(Debug, Clone)]
@@ -19,6 +23,8 @@ pub struct Membership {
     pub cluster: Option<ClusterId>,
     /// No database has been written.
     pub is_empty: bool,
+    /// The log is incomplete, so the members may be those of long ago.
+    pub is_catching_up: bool,
 }
 
 /// The identity of this node's cluster, as far as known.
@@ -31,11 +37,13 @@ pub(super) struct Identity {
     unstored: bool,
     /// A node that took this one for a member of its cluster, while this one had none.
     claimed_by: Option<(u64, String)>,
-    /// The address of the last such node, also of one that met this node alone in a cluster.
-    claimant: Option<String>,
+    /// The address of a node that the host should examine: it claims this node, or is a member with another identity.
+    pub(super) claimant: Option<String>,
+    /// The clusters of the nodes that have greeted this one while it had no log, by their ids.
+    greeted: BTreeMap<u64, ClusterId>,
     /// Members that a recovery has left out. They may still run, and lead.
     left_out: BTreeSet<u64>,
-    /// Those that have tried to, and that the log names.
+    /// Nodes whose refusal has been logged.
     refused: BTreeSet<u64>,
 }
 
@@ -85,6 +93,7 @@ impl Node {
             members: self.raft.driver.configuration().clone(),
             cluster: self.cluster_id(),
             is_empty: self.is_blank(),
+            is_catching_up: self.raft.driver.has_lost_log(),
         }
     }
 
@@ -130,45 +139,83 @@ impl Node {
         Ok(())
     }
 
-    /// Returns whether another node may send raft messages on the stream that it has opened. Otherwise the stream ends.
-    pub(super) fn admits(&mut self, conn: &mut Conn, id: u64, address: &str) -> bool {
-        let members = self.raft.driver.configuration();
-        let is_stranger = members.server(id).is_none();
-        let is_first = members.servers.len() == 1 && members.server(self.settings.id).is_some();
-        // The first node of a cluster that gets a lost log again is alone in its first entries.
-        let is_alone = is_first && !self.raft.driver.has_lost_log();
+    /// Returns whether node `id` at `address` may send raft messages on the stream that it has opened. C dqlite and earlier
+    /// releases send no greeting.
+    pub(super) fn admits(
+        &mut self,
+        id: u64,
+        address: &str,
+        greeting: Option<Greeting<'_>>,
+    ) -> bool {
+        let (us, driver) = (&self.settings, &self.raft.driver);
+        let members = driver.configuration();
+        let member = members.server(id);
+        // The first node of a cluster is also alone in its early entries, while it catches up.
+        let is_alone =
+            members.servers.iter().map(|server| server.id).eq([us.id]) && !driver.has_lost_log();
         let cluster = &mut self.raft.members.cluster;
-        if !is_stranger {
+        let theirs = greeting
+            .and_then(|greeting| greeting.cluster)
+            .map(ClusterId);
+        // An id may be used again after a recovery. The identity tells, or else the configuration.
+        let is_left_out = cluster.left_out.contains(&id)
+            && (theirs.is_none() || theirs != cluster.known)
+            && member.is_none_or(|member| member.address != address);
+        let means_us = greeting.is_none_or(|g| g.to == us.id || g.dialled == us.address.as_bytes());
+        if member.is_none() && means_us && !is_left_out {
+            if members.servers.is_empty() || is_alone {
+                cluster.claimant = Some(address.to_owned());
+            }
+            if driver.last_index() == 0 {
+                cluster.claimed_by = Some((id, address.to_owned()));
+            }
+        }
+        let why = if let Some(Greeting { to, dialled, .. }) = greeting.filter(|g| g.to != us.id) {
+            format!(
+                "it expects node {to} at {:?}, and has reached this one; if that lasts, correct the name or replace node {to}",
+                String::from_utf8_lossy(dialled)
+            )
+        } else if is_left_out {
+            "the recovery of this cluster has left it out: stop it".to_owned()
+        } else if meet(cluster.known, theirs) == Meeting::Foreign {
+            "it belongs to another cluster: stop it, or remove this address from its members"
+                .to_owned()
+        } else if member.is_none() && is_alone && cluster.fresh.is_some() {
+            // Entries of two clusters may have the same index and term, and raft would take them for the same.
+            "this node has a cluster of its own".to_owned()
+        } else {
+            cluster.refused.remove(&id);
+            let learns =
+                cluster.known.is_none() && cluster.fresh.is_some() && driver.last_index() == 0;
+            if learns && cluster.greeted.len() < REMEMBERED_MAX {
+                cluster.greeted.extend(theirs.map(|theirs| (id, theirs)));
+            }
             return true;
+        };
+        let is_news = cluster.refused.len() < REMEMBERED_MAX && cluster.refused.insert(id);
+        let level = if is_news {
+            log::Level::Warn
+        } else {
+            log::Level::Debug
+        };
+        log::log!(
+            level,
+            "node {}: refused node {id} at {address}: {why}",
+            us.id
+        );
+        false
+    }
+
+    /// Takes the identity of the leader from which this node gets its first entries. The search would learn it too, but
+    /// only if the nodes that it asks are still there.
+    pub(super) fn adopt_leaders_cluster(&mut self) {
+        let (greeted, driver) = (&mut self.raft.members.cluster.greeted, &self.raft.driver);
+        if !greeted.is_empty() && driver.last_index() > 0 {
+            let theirs = std::mem::take(greeted).remove(&driver.leader_id());
+            if let Some(theirs) = theirs {
+                self.join_cluster(theirs);
+            }
         }
-        if cluster.left_out.contains(&id) {
-            // Its log would replace what this node has acknowledged since.
-            let is_news = cluster.refused.insert(id);
-            log::log!(
-                if is_news {
-                    log::Level::Warn
-                } else {
-                    log::Level::Debug
-                },
-                "node {}: refused node {id} at {address}, which the recovery of this cluster has left out: stop it",
-                self.settings.id
-            );
-            self.hang_up(conn);
-            return false;
-        }
-        if members.servers.is_empty() || is_alone {
-            cluster.claimant = Some(address.to_owned());
-        }
-        if self.raft.driver.last_index() == 0 {
-            cluster.claimed_by = Some((id, address.to_owned()));
-        }
-        // Entries of two clusters may have the same index and term, so that raft takes them for the same. The search looks
-        // which cluster is to go on; nodes without one follow.
-        let follows = !is_alone || cluster.fresh.is_none();
-        if !follows {
-            self.hang_up(conn);
-        }
-        follows
     }
 
     /// Gives a cluster its identity as soon as it has something that another cluster must not replace: a database, or

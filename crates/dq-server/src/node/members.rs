@@ -17,6 +17,7 @@ use super::waiting::Waiting;
 use super::{Leadership, Node, Output};
 use crate::config::Settings;
 use crate::error::NOT_LEADER;
+use crate::join::plan::{Meeting, meet};
 
 /// Time that a change may take while others wait for it, ms. C dqlite refuses these at once.
 const CHANGE_WAIT_MS: u64 = 1_000;
@@ -71,21 +72,43 @@ impl Node {
 
     /// Takes in the answers of members.
     pub(super) fn polled(&mut self, answers: &[Polled]) {
-        if let [Polled { id, answer }] = answers {
+        let mut genuine = answers.to_vec();
+        for Polled { id, answer } in &mut genuine {
+            // A name may lead to another node, and an address may have passed to another cluster.
+            let theirs = answer.as_ref().and_then(|answer| answer.cluster);
+            let meeting = meet(self.cluster_id(), theirs);
+            if meeting != Meeting::Same {
+                let member = self.raft.driver.configuration().server(*id);
+                if let Some(member) = member {
+                    self.raft.members.cluster.claimant = Some(member.address.clone());
+                }
+            }
+            answer.take_if(|answer| {
+                meeting == Meeting::Foreign || answer.id.is_some_and(|own| own != *id)
+            });
+        }
+        if let [Polled { id, answer }] = &genuine[..] {
             let members = answer.as_ref().map(|answer| &answer.members);
             // A node without a log asks no other question.
             if self.raft.driver.answered(self.now, *id, members) {
                 return self.drive();
             }
         }
-        for Polled { id, answer } in answers {
+        for Polled { id, answer } in &genuine {
             if let Some(answer) = answer {
                 self.raft.driver.found_pieces(*id, answer.reads_pieces);
             }
         }
-        self.raft.members.roles.polled(answers);
+        self.raft.members.roles.polled(&genuine);
         self.adjust_roles();
-        self.raft.explain_waiting(self.now, &self.settings, answers);
+        // A member that has lost its directory answers with a new id, which is worth telling.
+        for (genuine, polled) in genuine.iter_mut().zip(answers) {
+            if (polled.answer.as_ref()).is_some_and(|answer| answer.members.servers.is_empty()) {
+                genuine.clone_from(polled);
+            }
+        }
+        self.raft
+            .explain_waiting(self.now, &self.settings, &genuine);
     }
 
     /// Makes sessions runnable whose change waits for another one, which has ended.
@@ -211,7 +234,7 @@ impl Node {
             &mut self.raft.members.roles,
             self.raft.driver.configuration(),
         );
-        roles.change_done(self.settings.id, members, token, result);
+        roles.change_done(self.now, self.settings.id, members, token, result);
         let waits = |_: &Node, conn: &Conn| match conn.state() {
             Some(State::AwaitingRaft(Question::Membership(awaited))) => *awaited == token,
             _ => false,

@@ -110,6 +110,9 @@ impl Node {
     /// Returns what this node tells about itself. What later releases add stands there, not in a column of STATUS.
     fn report(&self) -> NodeReport {
         let mut report = NodeReport::default();
+        report.id = Some(self.settings.id);
+        report.address = Some(self.settings.address.clone());
+        report.follows = Some(self.raft.driver.leader_id());
         report.host = self.settings.host.clone();
         let counters = self.counters();
         let mut requests = RequestReport::default();

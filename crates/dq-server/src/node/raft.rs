@@ -140,6 +140,7 @@ impl Node {
             }
         }
         self.raft.effects.running = false;
+        self.adopt_leaders_cluster();
         self.name_cluster(false);
         self.snapshot_if_due();
         self.note_vote();

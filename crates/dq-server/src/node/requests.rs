@@ -369,7 +369,7 @@ impl Node {
             WireRequest::Finalize { db, stmt } => self.finalize(conn, db, stmt),
             WireRequest::Interrupt { .. } => self.answer(conn, &Response::Empty),
             WireRequest::Connect { id: peer, address } => {
-                self.connect(conn, is_first, peer, address);
+                self.connect(conn, is_first, peer, address, body);
             }
             WireRequest::Add { .. }
             | WireRequest::Move { .. }

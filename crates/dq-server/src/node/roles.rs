@@ -2,10 +2,12 @@
 //!
 //! Spares get no messages from raft, so the leader polls every member over the client protocol, each second. A member
 //! that misses three polls counts as absent. One change is made at a time, and logged when it is committed. Role
-//! management pauses while a client manages the members.
+//! management pauses while a client manages the members, and a promotion that waits for its member to catch up yields
+//! to any other change.
 
 use std::collections::BTreeMap;
 
+use dq_raft::log::identity::ClusterId;
 use dq_raft::{ChangeError, ChangeToken};
 use dq_wire::{Configuration, Server};
 
@@ -21,6 +23,9 @@ const MISSES: u32 = 3;
 /// Time for which role management pauses after a client's change of the members, ms.
 const SILENCE_MS: u64 = 5_000;
 
+/// Time for which failed promotions count against a member, from the last one, ms.
+const FAILURES_REMEMBERED_MS: u64 = 600_000;
+
 /// The result of polling a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Polled {
@@ -33,6 +38,10 @@ pub struct Polled {
 /// A member's view of itself and its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Answer {
+    /// The id of the node that has answered; C dqlite and earlier releases do not tell.
+    pub id: Option<u64>,
+    /// The identity of its cluster, if it has one.
+    pub cluster: Option<ClusterId>,
     /// The member's failure domain.
     pub failure_domain: u64,
     /// The member's weight.
@@ -61,12 +70,22 @@ struct Known {
     domain: u64,
     weight: u64,
     misses: u32,
+    /// Promotions for which the member did not catch up, and the time at which they are forgotten.
+    failures: (u32, u64),
+}
+
+impl Known {
+    fn failures(&self, now: u64) -> u32 {
+        let (count, until) = self.failures;
+        if now < until { count } else { 0 }
+    }
 }
 
 impl RoleManager {
-    /// Logs the result of a change that role management has made.
+    /// Logs the result of a change that role management has made, and remembers a failed promotion.
     pub(super) fn change_done(
         &mut self,
+        now: u64,
         id: u64,
         members: &Configuration,
         token: Option<ChangeToken>,
@@ -76,9 +95,17 @@ impl RoleManager {
         let Some((_, change)) = self.changing.take_if(ours) else {
             return;
         };
+        if let Some(known) = self.members.get_mut(&change.id)
+            && result == Err(ChangeError::NoConnection)
+        {
+            known.failures = (known.failures(now) + 1, now + FAILURES_REMEMBERED_MS);
+        }
         let (member, role, why) = (members.name(change.id), change.role, change.why);
         match result {
             Ok(()) => log::info!("node {id}: {member} is a {role} now: {why}"),
+            Err(ChangeError::Busy) => {
+                log::info!("node {id}: the promotion of {member} yields to another change")
+            }
             Err(error) => log::warn!("node {id}: cannot make {member} a {role}: {error}"),
         }
     }
@@ -98,6 +125,7 @@ impl RoleManager {
                         domain: answer.failure_domain,
                         weight: answer.weight,
                         misses: 0,
+                        ..*known
                     };
                 }
                 None => known.misses = known.misses.saturating_add(1),
@@ -144,16 +172,20 @@ impl Node {
                 None if server.id == self.settings.id => Known {
                     domain: self.settings.failure_domain,
                     weight: self.raft.members.weight,
-                    misses: 0,
+                    ..Known::default()
                 },
                 None => return None,
             };
+            let leader = self.leadership.leader.as_ref();
+            let struggles = self.raft.driver.reports_disk_trouble(server.id)
+                || leader.is_some_and(|leader| leader.contacts.is_behind(server.id));
             Some(MemberView {
                 id: server.id,
                 role: server.role,
                 online: known.misses < MISSES,
                 domain: known.domain,
                 weight: known.weight,
+                setbacks: known.failures(self.now) + u32::from(struggles),
             })
         };
         let Some(views) = members.servers.iter().map(view).collect::<Option<Vec<_>>>() else {
@@ -162,7 +194,16 @@ impl Node {
         let Some(change) = next_change(&views, self.settings.id, &targets) else {
             return;
         };
-        match self.raft.driver.assign(self.now, change.id, change.role) {
+        let is_same =
+            |(_, other): (_, RoleChange)| (other.id, other.role) == (change.id, change.role);
+        if self.raft.members.roles.changing.is_some_and(is_same) {
+            return;
+        }
+        match self
+            .raft
+            .driver
+            .assign_preemptibly(self.now, change.id, change.role)
+        {
             Ok(token) => self.raft.members.roles.changing = Some((token, change)),
             // Another change is under way; the next poll takes its result into account.
             Err(ChangeError::Busy) => {}

@@ -5,6 +5,7 @@
 //! all others at once.
 
 use dq_raft::{Message, PeerId, SnapshotMeta};
+use dq_wire::raft_rpc::Greeting;
 
 use super::messages::{self, Received};
 use super::replay::Databases;
@@ -228,8 +229,15 @@ impl Node {
         }
     }
 
-    /// Makes the connection one of another node. It has to be the first request.
-    pub(super) fn connect(&mut self, conn: &mut Conn, is_first: bool, peer: u64, address: &[u8]) {
+    /// Makes the connection one of another node. It has to be the first request; `body` is the whole of it.
+    pub(super) fn connect(
+        &mut self,
+        conn: &mut Conn,
+        is_first: bool,
+        peer: u64,
+        address: &[u8],
+        body: &[u8],
+    ) {
         let address = String::from_utf8_lossy(address).into_owned();
         if !is_first || peer == 0 || address.len() > ADDRESS_BYTES_MAX {
             return self.hang_up(conn);
@@ -239,8 +247,8 @@ impl Node {
                 .log_client_as_node(self.now, self.settings.id, peer, &address);
             return self.hang_up(conn);
         }
-        if !self.admits(conn, peer, &address) {
-            return;
+        if !self.admits(peer, &address, Greeting::decode(body)) {
+            return self.hang_up(conn);
         }
         log::debug!(
             "node {}: peer {peer} at {address} connected",

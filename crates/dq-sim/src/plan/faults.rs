@@ -81,10 +81,23 @@ pub enum Fault {
     FirstAlone,
     /// The cluster is recovered with one member, and then the others come back on their directories.
     LeftOut,
+    /// The first node loses its directory, often after its vote. The network fails when it has got back a part of the
+    /// log, from the time when it was alone.
+    HalfLog,
+    /// A member is stopped and recovered as a cluster of its own, while the others run.
+    RecoverBeside,
+    /// A copy of the only voter's directory is started at another address.
+    CopyOfSoleVoter,
+    /// All nodes restart, and their names lead to each other for a while.
+    StaleNames,
+    /// All disks take longer for each piece of work than a leader waits for its own.
+    AllDisksSlow,
+    /// A voter goes away while the disk of the first standby hangs.
+    StuckStandby,
 }
 
-/// Mistakes of operators.
-pub const PEOPLE: [Fault; 10] = [
+/// Mistakes of operators, and other situations that need a plan of their own.
+pub const PEOPLE: [Fault; 16] = [
     Fault::LostDirectory,
     Fault::OldDirectory,
     Fault::ExchangedDirectories,
@@ -95,6 +108,12 @@ pub const PEOPLE: [Fault; 10] = [
     Fault::SameAddress,
     Fault::FirstAlone,
     Fault::LeftOut,
+    Fault::HalfLog,
+    Fault::RecoverBeside,
+    Fault::CopyOfSoleVoter,
+    Fault::StaleNames,
+    Fault::AllDisksSlow,
+    Fault::StuckStandby,
 ];
 
 /// All kinds that plans choose with the same probability, without damage to disks.

@@ -46,8 +46,12 @@ impl World {
         } else {
             Shape::Voters
         };
-        self.spawn(MAIN, 10 * SECOND, |client| {
-            members::admin(client, shape, think)
+        let early_log = self.plan.early_log;
+        self.spawn(MAIN, 10 * SECOND, |client| async move {
+            if early_log {
+                members::write_early_log(&client).await;
+            }
+            members::admin(client, shape, think).await;
         });
     }
 

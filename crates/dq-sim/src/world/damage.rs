@@ -41,10 +41,14 @@ pub(crate) enum Damage {
     Exchanged(usize),
     /// The cluster has gone on without this node, which does not know it yet.
     LeftOut,
+    /// The operator wants to recover this directory on its own, and has not got past the refusal yet.
+    ToBeRecovered,
+    /// The node runs as a cluster of its own until this time.
+    Recovered(u64),
 }
 
 /// Added to the id of a node that is replaced.
-const NEXT_ID: u64 = 10;
+pub(super) const NEXT_ID: u64 = 10;
 
 const WRITES: [Aim; 4] = [
     |operation, _| operation == Operation::Write,

@@ -19,7 +19,9 @@ impl World {
     pub(super) fn disk_time(&mut self, node: usize) -> u64 {
         let (shortest, longest) = self.plan.disk;
         let time = self.rng.between(shortest, longest);
-        if self.nodes[node].slow_until > self.now {
+        if let Some(stall) = self.trials.stall(self.now) {
+            time + stall
+        } else if self.nodes[node].slow_until > self.now {
             time * 100
         } else {
             time

@@ -27,6 +27,7 @@ mod one_follower;
 mod people;
 mod phases;
 pub(crate) mod reads;
+mod safeguards;
 mod search;
 mod streams;
 mod two_clusters;
@@ -42,6 +43,7 @@ use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
 use dq_raft::c_node::Program;
+use dq_raft::log::identity::ClusterId;
 use dq_raft::rng::{Rng, mix};
 use dq_raft::sim_disk::{Loss, SimDisk};
 use dq_raft::{Message, SnapshotMeta};
@@ -114,6 +116,8 @@ pub(crate) enum Later {
     CSendSnapshot(u64, String, u64),
     SendSnapshot(u64, String, u64, SnapshotMeta),
     Dialled(u64, u64),
+    /// The answer to the question before a stream arrives late: peer, attempt, and the peer's cluster at that time.
+    Answered(u64, u64, Option<ClusterId>),
     /// A bound on leases is stored.
     Lease(u64),
     /// It asks other nodes for its cluster.
@@ -241,6 +245,8 @@ pub(crate) struct World {
     phase_since: u64,
     /// A leader that reaches one follower only.
     pub(crate) confiding: Option<one_follower::Confiding>,
+    /// Situations under way in which a safeguard must do no harm.
+    pub(crate) trials: safeguards::Trials,
     /// A leader has served since the faults ended.
     led: bool,
     /// Counts of answers and of committed entries, each with the time of its last growth.
@@ -311,6 +317,7 @@ impl World {
             hash: seed,
             phase_since: 0,
             confiding: None,
+            trials: Default::default(),
             led: false,
             progress: [(0, 0); 2],
             majority_since: 0,
@@ -455,6 +462,7 @@ impl World {
                 self.send_snapshot(node, to, &address, term, meta);
             }
             Later::Dialled(to, attempt) => self.dialled(node, to, attempt),
+            Later::Answered(to, attempt, theirs) => self.connect(node, to, attempt, Some(theirs)),
             Later::Lease(bound_ms) => self.lease_due(node, bound_ms),
             Later::Search => self.search(node),
             Later::Space => self.look_for_space(node),

@@ -1,7 +1,5 @@
 //! Lives of nodes: starts, turns, outputs, deaths.
 
-use dq_raft::log::identity::ClusterId;
-
 use super::people::FOREVER;
 use super::reads::Readers;
 use super::*;
@@ -84,6 +82,9 @@ impl World {
             return self.fail(format!(
                 "node {node} starts on the directory of node {other}"
             ));
+        }
+        if !self.passes_start_checks(node, &process) {
+            return;
         }
         let driver = process.machine.driver();
         let cluster = self.nodes[node].cluster;
@@ -341,6 +342,7 @@ impl World {
             let why = format!("has applied {applied}, its disk is certain of {certain}");
             self.fail_at(node, &why);
         }
+        self.cut_if_half_filled(node, process.machine.driver().last_index());
         let cluster = self.nodes[node].cluster;
         if cluster != 0 {
             // Other clusters may hear this one's terms.

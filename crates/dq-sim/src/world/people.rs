@@ -9,7 +9,6 @@
 //! The *guest* is a process outside the cluster, at an address that no member has. There is one at a time, behind the
 //! members in [`World::nodes`].
 
-use dq_raft::log::identity::ClusterId;
 use dq_raft::{DataDir, DiskOp, Persist, RaftRole, ReadMode, RecoverError};
 use dq_server::StartError;
 use dq_server::internals::node::{self, Polled};
@@ -215,13 +214,20 @@ impl World {
 
     /// Starts a second process with the id of a member, on a copy of its directory, or on none.
     pub(crate) fn start_twice(&mut self, node: usize) -> bool {
-        let id = self.nodes[node].us.id;
-        let invited = if self.rng.chance(500) {
-            self.invite((id, GUEST_ADDRESS), self.nodes[node].disk.fork(), 0, true)
-        } else {
-            // Node 1 begins a cluster of its own.
-            self.invite((id, GUEST_ADDRESS), SimDisk::new(), 1, true)
-        };
+        if self.rng.chance(500) {
+            return self.start_copy(node);
+        }
+        // Node 1 begins a cluster of its own.
+        self.start_with_id_of(node, SimDisk::new(), 1)
+    }
+
+    /// Starts a second process on a copy of a member's directory.
+    pub(crate) fn start_copy(&mut self, node: usize) -> bool {
+        self.start_with_id_of(node, self.nodes[node].disk.fork(), 0)
+    }
+
+    fn start_with_id_of(&mut self, node: usize, disk: SimDisk, cluster: usize) -> bool {
+        let invited = self.invite((self.nodes[node].us.id, GUEST_ADDRESS), disk, cluster, true);
         if invited {
             let later = self.rng.between(1, 20 * self.plan.election_ms) * MS;
             self.after(later, Event::Relief(Relief::Guest));
@@ -311,6 +317,8 @@ impl World {
             (Some(process), _) => {
                 let driver = process.machine.driver();
                 node::Answer {
+                    id: Some(slot.us.id),
+                    cluster: process.machine.cluster_id(),
                     leader: driver.leader_id(),
                     members: driver.configuration().clone(),
                     reads_pieces: true,
@@ -331,7 +339,7 @@ impl World {
     pub(super) fn ask_members(&mut self, node: usize, members: &[(u64, String)]) {
         let mut answers = Vec::new();
         for (id, address) in members {
-            let there = self.reachable_at(node, address);
+            let there = self.resolve(node, address);
             let answer = there.filter(|there| self.nodes[*there].paused_until <= self.now);
             answers.push(Polled {
                 id: *id,

@@ -31,6 +31,8 @@ impl World {
             }
             Phase::Chaos => {
                 self.look_for_progress();
+                self.look_at_trials();
+                self.continue_recovery_beside();
                 if age >= self.plan.chaos {
                     self.heal();
                     self.enter(Phase::Healing);

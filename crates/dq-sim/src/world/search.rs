@@ -4,13 +4,15 @@
 //! A client adds the members here, so a node that would request that waits.
 
 use dq_client::Member;
-use dq_raft::log::identity::ClusterId;
 use dq_raft::log::succession;
+use dq_server::internals::offline;
 use dq_server::internals::plan::{
-    Answers, Claim, Found, Heard, Step, Us, begins, claimed, left_behind, next_step,
+    Answers, Found, Heard, Step, Us, addresses_of_original, begins, claimed, left_behind,
+    members_to_ask, next_step, objection_as_copy,
 };
 
 use super::*;
+use crate::node::Search;
 
 /// Time between two rounds of questions.
 const ROUND: u64 = SECOND;
@@ -31,8 +33,6 @@ enum Decision {
     Refuse(String),
     /// It removes this member, whose address it has.
     Replace(u64),
-    /// It ends, and its directory says why.
-    End(String),
 }
 
 impl World {
@@ -82,13 +82,54 @@ impl World {
                 }
                 self.later_after(ROUND, node, Later::Search);
             }
-            Decision::End(why) => self.end_for_good(node, &why),
         }
+    }
+
+    /// Returns whether the network loses or delays a question that `node` asks now; `salt` tells questions apart. It takes
+    /// no number from the generator, so plans without such questions run as they would without this.
+    pub(super) fn is_question_hit(&self, node: usize, salt: u64) -> bool {
+        let roll = mix(self.seed ^ mix(self.now) ^ mix(salt << 8 | node as u64)) % 1000;
+        roll < self.plan.lost_questions && self.shared.borrow().phase == Phase::Chaos
+    }
+
+    /// Returns whether a question for the cluster of a node that can be reached is answered in time.
+    pub(super) fn gets_answer(&self, node: usize, there: usize) -> bool {
+        let is_paused = self.plan.lost_questions > 0 && self.nodes[there].paused_until > self.now;
+        !is_paused && !self.is_question_hit(node, !(there as u64))
     }
 
     /// Returns what a node at this address tells, if it answers.
     fn hear(&self, node: usize, address: &str) -> Option<Heard> {
-        let slot = &self.nodes[self.reachable_at(node, address)?];
+        let there = self.reachable_at(node, address)?;
+        self.gets_answer(node, there).then(|| self.told_by(there))?
+    }
+
+    fn hear_members(&self, node: usize, us: &Us) -> Vec<Heard> {
+        us.other_members()
+            .filter_map(|address| self.hear(node, address))
+            .collect()
+    }
+
+    /// Makes the checks before raft starts. Returns false if the node is refused.
+    pub(super) fn passes_start_checks(&mut self, node: usize, process: &Process) -> bool {
+        let Some(Search { us, .. }) = &process.search else {
+            return true;
+        };
+        let heard = self.hear_members(node, us);
+        if let Some(why) = left_behind(us, &heard) {
+            self.end_for_good(node, &why);
+            return false;
+        }
+        let originals = addresses_of_original(us, &heard);
+        let objection =
+            |address: &String| objection_as_copy(us, address, self.answers_at(node, address));
+        let why = originals.iter().find_map(objection);
+        why.map(|why| self.turned_away(node, &why)).is_none()
+    }
+
+    /// Returns what a node tells about its cluster, if it runs.
+    pub(super) fn told_by(&self, node: usize) -> Option<Heard> {
+        let slot = &self.nodes[node];
         let (configuration, cluster, leader) = match (&slot.process, &slot.c) {
             (Some(process), _) => {
                 let driver = process.machine.driver();
@@ -104,6 +145,7 @@ impl World {
             role: server.role,
         });
         Some(Heard {
+            address: slot.us.address.clone(),
             members: members.collect(),
             cluster,
             leader,
@@ -114,8 +156,10 @@ impl World {
     fn answers_at(&self, node: usize, address: &str) -> Answers {
         match self.node_at(address) {
             Some(there) if there == node => Answers::ThisNode,
-            Some(there) if self.is_reachable(node, there) => Answers::AnotherNode,
-            _ => Answers::NoAnswer,
+            Some(there) if !self.is_reachable(node, there) => Answers::NoAnswer,
+            Some(there) if self.nodes[there].us.id != self.nodes[node].us.id => Answers::AnotherId,
+            Some(_) => Answers::AnotherNode,
+            None => Answers::NoAnswer,
         }
     }
 
@@ -144,6 +188,7 @@ impl World {
             members: membership.members,
             cluster: membership.cluster,
             rejoin: false,
+            is_catching_up: membership.is_catching_up,
         };
         if us.members.servers.is_empty() {
             let process = self.nodes[node].process.as_mut();
@@ -157,33 +202,47 @@ impl World {
         let Some(heard) = self.hear(node, address) else {
             return;
         };
-        if let Some(why) = left_behind(&us, &heard) {
-            return self.end_for_good(node, &why);
-        }
-        let is_other = |member: &&Member| member.id != us.id && member.address != us.address;
-        let others: Vec<Member> = heard.members.iter().filter(is_other).cloned().collect();
-        let Some(found) = self.find(node, &others) else {
-            return;
+        let why = if us.is_alone() {
+            let is_other = |member: &Member| member.address != us.address;
+            let others: Vec<Member> = heard.members.into_iter().filter(is_other).collect();
+            let found = self.find(node, &others);
+            found.and_then(|found| claimed(&us, membership.is_empty, &found))
+        } else {
+            left_behind(&us, &[heard]).and_then(|_| left_behind(&us, &self.hear_members(node, &us)))
         };
-        match claimed(&us, membership.is_empty, &found) {
-            Claim::Ignore => {}
-            Claim::End(why) => self.end_for_good(node, &why),
-            Claim::Renew(why) => {
-                self.trace(|| format!("n{} begins anew: {why}", node + 1));
-                if succession::renew_at_next_start(&self.nodes[node].disk).is_ok() {
-                    self.die(node, Death::Kill);
-                    self.nodes[node].cluster = 0;
-                    self.nodes[node].said = Said::default();
-                }
-            }
+        if let Some(why) = why {
+            self.end_for_good(node, &why);
         }
     }
 
     /// Ends a node whose cluster goes on without it.
     fn end_for_good(&mut self, node: usize, why: &str) {
+        let slot = &self.nodes[node];
         // The disk may fail; then the next start finds the reason anew.
-        let _ = succession::set_end(&self.nodes[node].disk, why);
-        self.turned_away(node, why);
+        let _ = succession::set_end(&slot.disk, why);
+        let mut databases = slot
+            .process
+            .iter()
+            .flat_map(|process| process.machine.databases());
+        let has_data = databases.any(|(_, version)| !version.holds_nothing());
+        drop(databases);
+        // What its next start is going to do.
+        if node < self.plan.nodes
+            && offline::set_aside_if_unused(&slot.disk.fork(), slot.us.id, 0) == Ok(true)
+        {
+            self.trace(|| format!("n{} begins anew: {why}", node + 1));
+            if has_data {
+                self.fail_at(
+                    node,
+                    "gives up a log with acknowledged writes, without an operator",
+                );
+            }
+            self.die(node, Death::Kill);
+            self.nodes[node].cluster = 0;
+            self.nodes[node].said = Said::default();
+        } else {
+            self.turned_away(node, why);
+        }
     }
 
     fn decide(&self, node: usize) -> Decision {
@@ -196,12 +255,8 @@ impl World {
         let us = &search.us;
         let targets = search.targets.iter();
         let answers: Vec<_> = targets.map(|address| self.hear(node, address)).collect();
-        let mut heard = answers.iter().flatten();
-        if let Some(why) = heard.find_map(|heard| left_behind(us, heard)) {
-            return Decision::End(why);
-        }
-        let told = answers.iter().flatten().flat_map(|heard| &heard.members);
-        let told: Vec<Member> = told.cloned().collect();
+        let heard: Vec<Heard> = answers.iter().flatten().cloned().collect();
+        let told = members_to_ask(us, &heard);
         if !told.is_empty() {
             let Some(found) = self.find(node, &told) else {
                 return Decision::Wait;

@@ -1,7 +1,8 @@
 //! Streams between nodes, as in the real event loop: dials, retries, snapshots on connections of
 //! their own.
 
-use dq_server::internals::plan::{Meeting, meet};
+use dq_server::internals::plan::{Meeting, meet_asked};
+use dq_wire::raft_rpc::Greeting;
 
 use super::*;
 
@@ -124,33 +125,74 @@ impl World {
 
     /// Opens a link on which a node introduces itself: its stream to a peer, or else one whose end it does not notice.
     pub(super) fn open_stream(&mut self, node: usize, peer: Option<u64>, there: usize) -> LinkId {
+        self.open_stream_with(node, peer, there, introduction(&self.nodes[node].us))
+    }
+
+    fn open_stream_with(
+        &mut self,
+        node: usize,
+        peer: Option<u64>,
+        there: usize,
+        hello: Bytes,
+    ) -> LinkId {
         let life = self.nodes[node].life;
         let ours = peer.map_or(End::Gone, |peer| End::Outbound { node, life, peer });
         let link = self.open_link(ours, node, there);
-        self.send(link, 0, Item::Bytes(introduction(&self.nodes[node].us)));
+        self.send(link, 0, Item::Bytes(hello));
         link
     }
 
+    /// Asks a peer for its cluster, before the stream to it is opened.
     pub(super) fn dialled(&mut self, node: usize, to: u64, attempt: u64) {
         if self.nodes[node].is_c {
             return self.c_dialled(node, to, attempt);
         }
+        let Some(process) = &self.nodes[node].process else {
+            return;
+        };
+        let there = self.resolve(node, process.outbound.address(to));
+        let answer = there
+            .filter(|there| self.gets_answer(node, *there))
+            .map(|there| {
+                let process = self.nodes[there].process.as_ref();
+                process.and_then(|process| process.machine.cluster_id())
+            });
+        match answer {
+            Some(theirs) if self.is_question_hit(node, to) => {
+                let later = self.rng.between(1, 2000) * MS;
+                self.later_after(later, node, Later::Answered(to, attempt, theirs));
+            }
+            _ => self.connect(node, to, attempt, answer),
+        }
+    }
+
+    /// Opens the stream to a peer, if it has answered the question for its cluster.
+    pub(super) fn connect(
+        &mut self,
+        node: usize,
+        to: u64,
+        attempt: u64,
+        answer: Option<Option<ClusterId>>,
+    ) {
         let Some(mut process) = self.nodes[node].process.take() else {
             return;
         };
         let local = self.nodes[node].clock.millis(self.now);
         if process.outbound.is_dialling(to, attempt) {
             let address = process.outbound.address(to).to_owned();
-            let there = self.reachable_at(node, &address);
-            let theirs = there.and_then(|there| self.nodes[there].process.as_ref());
-            let theirs = theirs.and_then(|process| process.machine.cluster_id());
-            let meeting = meet(process.machine.cluster_id(), theirs);
-            if meeting != Meeting::Same {
+            let ours = process.machine.cluster_id();
+            let meeting = meet_asked(ours, answer.ok_or("no answer")).ok();
+            if meeting.is_some_and(|meeting| meeting != Meeting::Same) {
                 let later = 2 * self.delay();
-                self.later_after(later, node, Later::LookAgain(address));
+                self.later_after(later, node, Later::LookAgain(address.clone()));
             }
-            match there.map(|there| self.open_stream(node, Some(to), there)) {
-                Some(link) if meeting != Meeting::Foreign => {
+            let hello = greeting(&self.nodes[node].us, ours, to, &address);
+            // A stale name may lead to this node itself.
+            self.nodes[node].process = Some(process);
+            let there = meeting.and_then(|_| self.resolve(node, &address));
+            process = self.nodes[node].process.take().expect("just put back");
+            match there.map(|there| self.open_stream_with(node, Some(to), there, hello)) {
+                Some(link) if meeting != Some(Meeting::Foreign) => {
                     for pieces in process.outbound.connected(local, to, link) {
                         self.send(link, 0, Item::Bytes(joined(&pieces)));
                     }
@@ -178,7 +220,10 @@ impl World {
         term: u64,
         meta: SnapshotMeta,
     ) {
-        let there = self.reachable_at(node, address);
+        let there = self.resolve(node, address);
+        let process = self.nodes[node].process.as_ref();
+        let cluster = process.and_then(|process| process.machine.cluster_id());
+        let hello = greeting(&self.nodes[node].us, cluster, to, address);
         let index = meta.index;
         let reader = snapshot::open_to_send(&self.nodes[node].disk, &meta).ok();
         if reader.is_none() {
@@ -195,7 +240,7 @@ impl World {
             data.extend_from_slice(piece);
             Ok(())
         });
-        let link = self.open_stream(node, None, there);
+        let link = self.open_stream_with(node, None, there, hello);
         self.send(link, 0, Item::Bytes(head.concat().into()));
         for chunk in chunks(&data.into()) {
             self.send(link, 0, Item::Bytes(chunk));
@@ -220,7 +265,19 @@ pub(super) fn chunks(data: &Bytes) -> impl Iterator<Item = Bytes> {
     chunks.map(|chunk| data.slice_ref(chunk))
 }
 
-/// Returns the first bytes of a node on a stream that it opens.
+/// Returns the first bytes of a node of dq on a stream to node `to`.
+fn greeting(us: &Identity, cluster: Option<ClusterId>, to: u64, address: &str) -> Bytes {
+    let greeting = Greeting {
+        cluster: cluster.map(|cluster| cluster.0),
+        to,
+        dialled: address.as_bytes(),
+    };
+    let mut bytes = Vec::new();
+    greeting.encode_connect(&mut bytes, us.id, us.address.as_bytes());
+    bytes.into()
+}
+
+/// Returns the first bytes of C dqlite, or an earlier release, on a stream that it opens.
 pub(super) fn introduction(us: &Identity) -> Bytes {
     let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
     let (id, address) = (us.id, us.address.as_bytes());

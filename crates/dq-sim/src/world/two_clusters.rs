@@ -1,5 +1,6 @@
 //! Mistakes of operators after which two clusters have the same nodes: machines that start in the wrong order, and members
-//! that come back although a recovery has left them out.
+//! that come back although a recovery has left them out. And one after which both clusters are meant to stay: a member
+//! that is recovered for other uses.
 //!
 //! Both clusters can have a leader, and a majority of what each takes for its members. In the end there is one cluster,
 //! with everything that was acknowledged before, and each of the other nodes has ended with the reason. The operator does
@@ -8,8 +9,11 @@
 use dq_raft::DataDir;
 use dq_raft::log::data_dir::last_entry;
 use dq_raft::log::succession;
+use dq_server::internals::plan::objection_to_recovery;
 use dq_wire::{Configuration, Role, Server};
 
+use super::damage::NEXT_ID;
+use super::people::FOREVER;
 use super::*;
 
 /// The cluster that the first node begins by mistake, in [`World::checks`].
@@ -98,21 +102,8 @@ impl World {
             |slot: &Slot| last_entry(&slot.disk, &options).map(|(index, term)| (term, index));
         let best = (0..self.plan.nodes).max_by_key(|node| last(&self.nodes[*node]).ok());
         let Some(best) = best else { return false };
-        let us = self.nodes[best].us.clone();
         self.trace(|| format!("n{} is all that is left", best + 1));
-        let members = Configuration {
-            servers: vec![Server {
-                id: us.id,
-                address: us.address,
-                role: Role::Voter,
-            }],
-        };
-        let dir = DataDir::with_disk(self.nodes[best].disk.clone());
-        let recovered =
-            dir.map(|dir| succession::replace_members(&dir, &members, self.rng.word(), &options));
-        if !matches!(recovered, Ok(Ok(_))) {
-            self.fail(format!("a recovery fails: {recovered:?}"));
-        }
+        self.recover(best);
         for node in (0..self.plan.nodes).filter(|node| *node != best) {
             let away = self.rng.below(10 * SECOND);
             let id = self.nodes[node].us.id;
@@ -123,10 +114,124 @@ impl World {
         true
     }
 
+    /// Returns the members of a cluster that has only this node.
+    fn only(&self, node: usize) -> Configuration {
+        let Identity { id, address } = self.nodes[node].us.clone();
+        let role = Role::Voter;
+        Configuration {
+            servers: vec![Server { id, address, role }],
+        }
+    }
+
+    /// Makes a stopped node the only member.
+    fn recover(&mut self, node: usize) {
+        let (members, options) = (self.only(node), recover_options(self.plan.segment_size));
+        let dir = DataDir::with_disk(self.nodes[node].disk.clone());
+        let recovered =
+            dir.map(|dir| succession::replace_members(&dir, &members, self.rng.word(), &options));
+        if !matches!(recovered, Ok(Ok(_))) {
+            self.fail(format!("a recovery fails: {recovered:?}"));
+        }
+    }
+
+    /// Stops a member, to make a cluster of its own of it. Of five members, another one may miss what follows.
+    pub(crate) fn stop_for_recovery(&mut self, node: usize) -> bool {
+        let all_run = self.members().iter().all(|slot| slot.process.is_some());
+        if !self.is_undamaged() || !all_run {
+            return false;
+        }
+        self.die(node, Death::Kill);
+        let slot = &mut self.nodes[node];
+        (slot.damage, slot.away_until) = (Some(Damage::ToBeRecovered), FOREVER);
+        // It relies on the others' answers when it returns.
+        if self.plan.nodes == 5 && self.plan.lost_questions == 0 {
+            let other = (node + 1) % 5;
+            self.die(other, Death::Kill);
+            self.nodes[other].away_until =
+                self.now + self.rng.below(20 * self.plan.election_ms * MS);
+        }
+        true
+    }
+
+    /// Runs `recover` on the stopped member, and removes the member if it is refused.
+    pub(super) fn continue_recovery_beside(&mut self) {
+        for node in 0..self.plan.nodes {
+            match self.nodes[node].damage {
+                Some(Damage::Recovered(until)) if until <= self.now => self.end_recovery_beside(),
+                Some(Damage::ToBeRecovered) => self.try_to_recover(node),
+                _ => {}
+            }
+        }
+    }
+
+    fn try_to_recover(&mut self, node: usize) {
+        let id = self.nodes[node].us.id;
+        let is_committed = |process: &Process| {
+            process
+                .machine
+                .driver()
+                .committed_configuration()
+                .0
+                .server(id)
+                .is_none()
+        };
+        if self.shared.borrow().ids[node] != id && !self.serving().is_some_and(is_committed) {
+            return; // `member remove` has not returned
+        }
+        let heard: Vec<_> = (0..self.plan.nodes)
+            .filter_map(|other| self.told_by(other))
+            .collect();
+        let cluster = ClusterId::read(&self.nodes[node].disk).ok().flatten();
+        if objection_to_recovery(cluster, &self.only(node), &heard).is_some() {
+            // The administrator removes the member, and does not add its successor yet.
+            let mut shared = self.shared.borrow_mut();
+            shared.ids[node] = id + NEXT_ID;
+            shared.left_out.insert(id + NEXT_ID);
+            shared.disordered = true;
+            return;
+        }
+        self.trace(|| format!("n{} becomes a cluster of its own", node + 1));
+        self.recover(node);
+        self.checks[ACCIDENTAL] = Checks::default();
+        let until = self.now
+            + self
+                .rng
+                .between(2 * SECOND, 30 * self.plan.election_ms * MS);
+        let slot = &mut self.nodes[node];
+        (slot.damage, slot.cluster) = (Some(Damage::Recovered(until)), ACCIDENTAL);
+        // It is started without --peers, as the manual says.
+        (slot.away_until, slot.booting, slot.searches) = (0, false, false);
+        self.boot_in(node, MS);
+    }
+
+    /// Gives the machine of the recovered member back to the cluster, with an empty directory.
+    pub(crate) fn end_recovery_beside(&mut self) {
+        for node in 0..self.plan.nodes {
+            let slot = &mut self.nodes[node];
+            if matches!(
+                slot.damage,
+                Some(Damage::ToBeRecovered | Damage::Recovered(_))
+            ) {
+                (slot.cluster, slot.away_until) = (0, 0);
+                (slot.booting, slot.searches) = (false, true);
+                self.shared
+                    .borrow_mut()
+                    .left_out
+                    .remove(&(slot.us.id + NEXT_ID));
+                self.die(node, Death::Kill);
+                self.replace(node);
+            }
+        }
+    }
+
     /// Handles the end of a node whose cluster goes on without it. Returns false if that is wrong.
     pub(super) fn is_right_to_end(&mut self, node: usize) -> bool {
         let slot = &mut self.nodes[node];
-        let is_right = slot.damage == Some(Damage::LeftOut) || slot.cluster == ACCIDENTAL;
+        let is_right = match slot.damage {
+            Some(Damage::LeftOut) => true,
+            Some(Damage::Recovered(_)) => false,
+            _ => slot.cluster == ACCIDENTAL,
+        };
         if is_right {
             slot.cluster = 0;
             self.shared.borrow_mut().left_out.remove(&slot.us.id);

@@ -10,7 +10,7 @@ use std::fmt::Debug;
 
 use dq_wire::codec::DecodeError;
 use dq_wire::raft_rpc::{
-    AppendEntries, AppendEntriesResult, InstallSnapshot, Message, Preamble, RequestVote,
+    AppendEntries, AppendEntriesResult, Greeting, InstallSnapshot, Message, Preamble, RequestVote,
     RequestVoteResult, TimeoutNow, encode_connect,
 };
 use dq_wire::response::{Dialect, File, FileHead, ServerAddress, ServerEntry, encode_files};
@@ -414,6 +414,21 @@ fn every_message_between_nodes_is_as_documented() {
     let (id, address) = (1, b"10.0.0.1:9000");
     let request = Request::Connect { id, address };
     assert_eq!(Request::decode(&header, &connect[16..]), Ok(request));
+    assert_eq!(Greeting::decode(&connect[16..]), None);
+
+    let greeted = examples.take("connect-greeting");
+    let greeting = Greeting {
+        cluster: Some([0x6471_0000_0000_0007, 9]),
+        to: 2,
+        dialled: b"db2:9000",
+    };
+    let mut out = Vec::new();
+    greeting.encode_connect(&mut out, id, address);
+    assert_eq!(out, greeted);
+    assert_eq!(Greeting::decode(&greeted[16..]), Some(greeting));
+    let header = Header::decode(&greeted[8..]).unwrap();
+    let request = Request::Connect { id, address };
+    assert_eq!(Request::decode(&header, &greeted[16..]), Ok(request));
 
     let append = |prev_log_term, entries| {
         Message::AppendEntries(AppendEntries {

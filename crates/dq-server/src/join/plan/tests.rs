@@ -22,6 +22,7 @@ fn us(id: u64, address: &str, members: &[(u64, &str)]) -> Us {
         },
         cluster: None,
         rejoin: false,
+        is_catching_up: false,
     }
 }
 
@@ -34,6 +35,20 @@ fn found(members: &[(u64, &str)]) -> Found {
     Found {
         members: members.collect(),
         cluster: None,
+    }
+}
+
+fn heard_at(
+    address: &str,
+    members: &[(u64, &str)],
+    cluster: Option<ClusterId>,
+    leader: u64,
+) -> Heard {
+    Heard {
+        address: address.to_owned(),
+        members: found(members).members,
+        cluster,
+        leader,
     }
 }
 
@@ -116,11 +131,7 @@ fn a_member_that_moved_is_told_from_a_copy() {
 fn members_that_a_recovery_has_left_out_learn_of_their_end() {
     let all = [(1, A), (2, B), (3, C)];
     let former = ClusterId::new([7 << 16, 9]);
-    let heard = |members: &[(u64, &str)], cluster, leader| Heard {
-        members: found(members).members,
-        cluster,
-        leader,
-    };
+    let heard = |members: &[(u64, &str)], cluster, leader| [heard_at(A, members, cluster, leader)];
     let mut node = us(2, B, &all);
     for (ours, unrelated) in [(Some(former), ClusterId::new([5 << 16, 9])), (None, former)] {
         node.cluster = ours;
@@ -150,28 +161,79 @@ fn members_that_a_recovery_has_left_out_learn_of_their_end() {
 }
 
 #[test]
+fn a_recovery_is_believed_only_from_a_current_member() {
+    const D: &str = "10.0.0.4:9000";
+    let ours = Some(ClusterId::new([7 << 16, 9]));
+    let later = Some(ClusterId::after_recovery(ours, 5));
+    let mut node = us(1, A, &[(1, A), (2, B), (3, C)]);
+    node.cluster = ours;
+    let recovered = heard_at(C, &[(3, C)], later, 3);
+    assert!(left_behind(&node, std::slice::from_ref(&recovered)).is_some());
+    let former_peer = heard_at(D, &[(4, D)], later, 4);
+    assert_eq!(left_behind(&node, std::slice::from_ref(&former_peer)), None);
+    let stale_name = heard_at(C, &[(3, D)], later, 3);
+    assert_eq!(left_behind(&node, &[stale_name]), None);
+    let knows_removal = heard_at(B, &[(1, A), (2, B)], ours, 2);
+    assert_eq!(
+        left_behind(&node, &[recovered.clone(), knows_removal.clone()]),
+        None
+    );
+    assert_eq!(
+        members_to_ask(&node, &[former_peer, knows_removal.clone()]),
+        knows_removal.members
+    );
+    node.is_catching_up = true;
+    assert_eq!(left_behind(&node, &[recovered]), None);
+}
+
+#[test]
+fn a_stale_name_does_not_stop_a_member() {
+    let member = us(2, B, &[(1, A), (2, B)]);
+    let cluster = found(&[(1, A), (2, B)]);
+    let step = |us| next_step(us, &cluster, true, |_| Answers::AnotherId);
+    assert!(matches!(step(&member), Step::Wait(_)));
+    assert!(matches!(step(&us(77, B, &[])), Step::Refuse(_)));
+}
+
+#[test]
+fn a_sole_voter_looks_for_its_original() {
+    let mut copy = us(1, C, &[(1, A), (2, B)]);
+    assert!(
+        addresses_of_original(&copy, &[]).is_empty(),
+        "it needs a vote"
+    );
+    copy.members.servers[1].role = Role::Standby;
+    assert!(addresses_of_original(&copy, &[]).iter().eq([A, C]));
+    assert!(objection_as_copy(&copy, A, Answers::AnotherNode).is_some());
+    assert_eq!(objection_as_copy(&copy, A, Answers::AnotherId), None);
+    assert!(
+        addresses_of_original(&us(1, C, &[(1, A)]), &[]).is_empty(),
+        "it can harm nobody"
+    );
+}
+
+#[test]
 fn a_node_alone_gives_way_to_the_cluster_that_has_it_as_a_member() {
     let mut alone = us(9, A, &[(9, A)]);
     let mut cluster = found(&[(1, A), (2, B), (3, C)]);
     cluster.cluster = Some(ClusterId([2, 2]));
-    let Claim::Renew(why) = claimed(&alone, true, &cluster) else {
-        panic!("it keeps an empty cluster");
-    };
+    let why = claimed(&alone, true, &cluster).expect("it gives up an empty cluster");
     assert!(why.contains(B) && why.contains(C), "{why}");
     alone.cluster = Some(ClusterId([1, 1]));
-    let Claim::End(why) = claimed(&alone, false, &cluster) else {
-        panic!("both take writes");
-    };
+    let why = claimed(&alone, false, &cluster).expect("both would take writes");
     assert!(why.contains("member 1") && why.contains("export"), "{why}");
+    let mut early_log = us(1, A, &[(1, A)]);
+    early_log.is_catching_up = true;
+    assert_eq!(claimed(&early_log, false, &cluster), None);
     // A client has added it by mistake.
     cluster.members[0].role = Role::Spare;
-    assert_eq!(claimed(&alone, false, &cluster), Claim::Ignore);
-    let others = found(&[(2, B), (3, C)]);
-    assert_eq!(claimed(&alone, true, &others), Claim::Ignore);
+    assert_eq!(claimed(&alone, false, &cluster), None);
+    let same_id = found(&[(9, B), (3, C)]);
+    assert_eq!(claimed(&alone, true, &same_id), None);
     let member = us(1, A, &[(1, A), (4, C)]);
-    assert_eq!(claimed(&member, true, &cluster), Claim::Ignore);
+    assert_eq!(claimed(&member, true, &cluster), None);
     let own = found(&[(1, A)]);
-    assert_eq!(claimed(&alone, false, &own), Claim::Ignore);
+    assert_eq!(claimed(&alone, false, &own), None);
 }
 
 #[test]
@@ -223,4 +285,26 @@ fn one_of_equal_nodes_begins_the_cluster() {
     let first: Vec<bool> = all.iter().map(|us| begins(us, &all)).collect();
     assert_eq!(first, [false, true, false]);
     assert!(begins(A, &[]));
+}
+
+#[test]
+fn recovery_keeps_no_address_of_a_cluster_with_a_majority() {
+    let all = [(1, A), (2, B), (3, C)];
+    let ours = Some(ClusterId([1, 1]));
+    let wanted = us(3, C, &[(3, C)]).members;
+    let refuses = |heard: &[Heard]| objection_to_recovery(ours, &wanted, heard).is_some();
+    assert!(refuses(&[heard_at(A, &all, ours, 2)]));
+    assert!(
+        refuses(&[heard_at(A, &all, ours, 0), heard_at(B, &all, ours, 0)]),
+        "an election is under way"
+    );
+    assert!(!refuses(&[
+        heard_at(A, &all, ours, 0),
+        heard_at(B, &[], None, 0)
+    ]));
+    assert!(
+        !refuses(&[heard_at(A, &all, ours, 2), heard_at(B, &all[..2], ours, 2)]),
+        "it was removed"
+    );
+    assert!(!refuses(&[heard_at(A, &all, Some(ClusterId([2, 2])), 1)]));
 }

@@ -1,0 +1,91 @@
+//! Clients that use HTTP, each with a single node, which is a follower most of the time.
+
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::history::{Action, Operation, Told};
+use super::load::{DATABASE, Load};
+use super::seen::Seen;
+use crate::http::{JSON, request};
+use crate::rng::Rng;
+
+/// The port of HTTP, on all addresses of a node's namespace.
+pub(super) const PORT: u16 = 4001;
+
+const TIMEOUT: Duration = Duration::from_secs(1);
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Runs a statement. Returns its outcome, and the response's body.
+fn post(node: SocketAddr, path: &str, sql: &str) -> (Told, String) {
+    let Ok(mut stream) = TcpStream::connect_timeout(&node, TIMEOUT) else {
+        return (Told::Fail, String::new());
+    };
+    let (path, host) = (format!("{path}?db={DATABASE}"), format!("Host: {node}"));
+    let mut exchange = || -> io::Result<String> {
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(
+            request("POST", &path, &[&host, JSON], &format!("[\"{sql}\"]")).as_bytes(),
+        )?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response)
+    };
+    let response = exchange().unwrap_or_default();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
+    let told = match head.split(' ').nth(1) {
+        Some("200") if body.trim_end().ends_with('}') && !body.contains("\"error\"") => Told::Ok,
+        Some("503") => Told::Fail,
+        _ => Told::Unknown,
+    };
+    (told, body.to_owned())
+}
+
+impl Load {
+    /// Adds elements to the set through one node, and looks there for those of all clients, until the load stops.
+    pub(super) fn http_client(&self, process: usize, node: usize, seed: u64) -> Seen {
+        let mut address: SocketAddr = self.addresses[node].parse().expect("an IP address");
+        address.set_port(PORT);
+        let (mut rng, mut seen, mut done) = (Rng::new(seed), Seen::default(), [0, 0]);
+        while !self.stop.load(Ordering::Relaxed) {
+            std::thread::sleep(PAUSE);
+            let known = self.one_of_lately(&mut rng).filter(|_| rng.percent(50));
+            let invoked = self.history.now();
+            let (action, key, told) = if let Some(element) = known {
+                let sql = format!("SELECT id FROM elements WHERE id = {element}");
+                let (told, body) = post(address, "/db/query", &sql);
+                let there = body.contains(&format!("[[{element}]]"));
+                if told == Told::Ok && !there {
+                    seen.missing(element, &format!("http://{address}"), false);
+                }
+                (Action::Has(there), element, told)
+            } else {
+                let element = self.next.fetch_add(1, Ordering::Relaxed);
+                let (told, _) = post(
+                    address,
+                    "/db/execute",
+                    &format!("INSERT INTO elements VALUES ({element})"),
+                );
+                self.note(element, told, &mut seen);
+                (Action::Add, element, told)
+            };
+            done[usize::from(known.is_some())] += u64::from(told == Told::Ok);
+            self.history.record(&Operation {
+                process,
+                action,
+                key,
+                told,
+                old: false,
+                invoked,
+                returned: self.history.now(),
+            });
+        }
+        if done.contains(&0) {
+            seen.violations.push(format!(
+                "http://{address} has served {done:?} writes and reads"
+            ));
+        }
+        seen
+    }
+}

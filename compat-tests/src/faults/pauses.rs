@@ -1,0 +1,55 @@
+//! Pauses between acknowledged writes. A cluster that loses nothing may still be of no use.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Longest pause while a majority is connected. An election takes up to 0.6 s here. The rest is for a second round, for
+/// TCP to notice the end of the previous cut, and for a busy machine.
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(4);
+
+/// The times of acknowledged writes.
+#[derive(Debug, Default)]
+pub(crate) struct Pauses(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The last acknowledgement; `None` before the first one.
+    last: Option<Instant>,
+    longest: Duration,
+}
+
+impl Pauses {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn note_write(&self) {
+        let (mut state, now) = (self.state(), Instant::now());
+        let pause = state.last.replace(now).map(|last| now - last);
+        state.longest = state.longest.max(pause.unwrap_or_default());
+    }
+
+    /// Waits for the next write, or until the pause is too long.
+    pub(super) fn await_write(&self) {
+        let began = Instant::now();
+        let since = self.state().last.unwrap_or(began);
+        while self.state().last.is_none_or(|last| last < began) && since.elapsed() <= PAUSE_MAX {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Returns the longest pause since the last call, the present one included.
+    pub(super) fn take_longest(&self) -> Duration {
+        let mut state = self.state();
+        let present = state.last.map(|last| last.elapsed()).unwrap_or_default();
+        std::mem::take(&mut state.longest).max(present)
+    }
+
+    /// Forgets the pauses so far, and measures from now on.
+    pub(super) fn restart(&self) {
+        *self.state() = State {
+            last: Some(Instant::now()),
+            longest: Duration::ZERO,
+        };
+    }
+}

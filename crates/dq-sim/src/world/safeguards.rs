@@ -1,0 +1,187 @@
+//! Situations in which a safeguard could harm a healthy cluster: a log that arrives in parts, names that lead to the
+//! wrong nodes, disks that stall together, and a standby that cannot be promoted.
+
+use dq_wire::Role;
+
+use super::*;
+
+/// Time within which a working standby has to replace a voter: one promotion may time out first.
+const PROMOTION: u64 = 70 * SECOND;
+
+/// The situations that are under way.
+#[derive(Debug, Default)]
+pub(crate) struct Trials {
+    /// The first node is cut off as soon as it has a part of the log.
+    cuts_first: bool,
+    /// Until then, the name of each member leads to the next one.
+    stale_until: u64,
+    stall: Option<Stall>,
+    /// By then, three voters have to run again.
+    promotion_due: Option<u64>,
+}
+
+/// All disks are slow.
+#[derive(Debug, Clone, Copy)]
+struct Stall {
+    /// The time that is added to each piece of work.
+    each: u64,
+    until: u64,
+    /// The leader, which has to stay.
+    leader: usize,
+}
+
+impl Trials {
+    /// Returns the time that a stall adds to disk work which begins now.
+    pub(super) fn stall(&self, now: u64) -> Option<u64> {
+        self.stall
+            .filter(|stall| now < stall.until)
+            .map(|stall| stall.each)
+    }
+}
+
+impl World {
+    /// Takes the first node's vote, or its directory.
+    pub(crate) fn refill_first_node(&mut self) -> bool {
+        let Some(leader) = self.serving().filter(|_| self.is_undamaged()) else {
+            return false;
+        };
+        let id = self.nodes[0].us.id;
+        let (members, _) = leader.machine.driver().committed_configuration();
+        let votes = members
+            .server(id)
+            .is_some_and(|first| first.role == Role::Voter);
+        if votes && self.rng.chance(800) {
+            self.spawn(workload::MAIN, SECOND, |client| async move {
+                if client.find_leader().await {
+                    // If it fails, the next fault tries again.
+                    let _ = client.call(&Request::Assign { id, role: 1 }).await;
+                }
+                client.progress();
+            });
+            return false;
+        }
+        self.trials.cuts_first = self.lose_directory(0);
+        self.trials.cuts_first
+    }
+
+    /// Cuts the first node off for several elections, if it is waited for and has a part of the log.
+    pub(super) fn cut_if_half_filled(&mut self, node: usize, last_index: u64) {
+        if node == 0 && last_index > 0 && std::mem::take(&mut self.trials.cuts_first) {
+            let count = self.plan.nodes;
+            let cut = self.cut_ways(|from, to| from.max(to) < count && from.min(to) == 0);
+            let later = self.rng.between(3, 6) * self.plan.election_ms * MS;
+            self.after(later, Event::Relief(Relief::Mend(cut)));
+            // The administrator gives it its vote back.
+            self.shared.borrow_mut().disordered = true;
+        }
+    }
+
+    pub(crate) fn restart_with_stale_names(&mut self) {
+        for node in 0..self.plan.nodes {
+            if self.nodes[node].runs() {
+                self.die(node, Death::Kill);
+            }
+        }
+        self.trials.stale_until = self.now + self.rng.between(2, 10) * self.plan.election_ms * MS;
+    }
+
+    /// Returns the node that a stream or a poll to this address reaches.
+    pub(super) fn resolve(&self, from: usize, address: &str) -> Option<usize> {
+        let mut there = self.node_at(address)?;
+        if self.now < self.trials.stale_until {
+            there = (there + 1) % self.plan.nodes;
+        }
+        self.is_reachable(from, there).then_some(there)
+    }
+
+    pub(crate) fn stall_all_disks(&mut self) -> bool {
+        let Some(leader) = self.leader().filter(|_| self.trials.stall.is_none()) else {
+            return false;
+        };
+        let patience = (2 * self.plan.election_ms * MS).max(2 * SECOND);
+        let each = self.rng.between(patience + patience / 8, 2 * patience);
+        let until = self.now + 3 * each;
+        // The last piece of work has to be done when the faults end.
+        if until + 2 * each > self.phase_since + self.plan.chaos {
+            return false;
+        }
+        self.trials.stall = Some(Stall {
+            each,
+            until,
+            leader,
+        });
+        true
+    }
+
+    pub(crate) fn strand_standby(&mut self) -> bool {
+        let due = self.now + PROMOTION;
+        let all_run = self
+            .members()
+            .iter()
+            .all(|slot| slot.runs() && slot.hangs_until < self.now);
+        let Some(leader) = self
+            .serving()
+            .filter(|_| all_run && due < self.phase_since + self.plan.chaos)
+        else {
+            return false;
+        };
+        let driver = leader.machine.driver();
+        let with_role = |role| -> Vec<usize> {
+            let others = driver
+                .configuration()
+                .servers
+                .iter()
+                .filter(|s| s.role == role && s.id != driver.id());
+            others
+                .filter_map(|server| self.node_at(&server.address))
+                .collect()
+        };
+        let (&[voter, _], &[standby, _]) =
+            (&with_role(Role::Voter)[..], &with_role(Role::Standby)[..])
+        else {
+            return false;
+        };
+        self.die(voter, Death::Kill);
+        self.nodes[voter].away_until = due + SECOND;
+        self.nodes[standby].hangs_until = due + SECOND;
+        self.trials.promotion_due = Some(due);
+        true
+    }
+
+    /// Checks what has to hold during these situations, or at their end.
+    pub(super) fn look_at_trials(&mut self) {
+        let now = self.now;
+        if let Some(Stall {
+            each,
+            until,
+            leader,
+        }) = self.trials.stall
+        {
+            if now < until && self.leader() != Some(leader) {
+                self.fail_at(leader, "has given way although no other disk is faster");
+            } else if now > until + 2 * each {
+                self.trials.stall = None;
+            }
+        }
+        if self
+            .trials
+            .promotion_due
+            .take_if(|due| *due <= now)
+            .is_some()
+        {
+            let voters = self.serving().map_or(0, |leader| {
+                let servers = leader.machine.driver().configuration().servers.iter();
+                let voters = servers.filter(|server| server.role == Role::Voter);
+                voters
+                    .filter_map(|voter| self.node_at(&voter.address))
+                    .filter(|at| self.nodes[*at].runs())
+                    .count()
+            });
+            if voters < 3 {
+                self.fail(format!(
+                    "{voters} voters run, although a standby could get a vote"
+                ));
+            }
+        }
+    }
+}
