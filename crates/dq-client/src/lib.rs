@@ -159,6 +159,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 #[doc(hidden)]
 pub use address::{connect_tcp, endpoints};
 #[cfg(feature = "tokio")]
+#[doc(hidden)]
+pub use asynchronous::batch;
+#[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncConnection, AsyncPool, AsyncTransaction};
 pub use cluster::Cluster;
 pub use config::Config;

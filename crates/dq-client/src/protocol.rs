@@ -288,6 +288,7 @@ fn expected(request: &Request<'_>) -> Expected {
         Request::Open { .. } => response_type::DB,
         Request::Prepare { .. } => response_type::STMT,
         Request::Exec { .. } | Request::ExecSql { .. } => response_type::RESULT,
+        Request::Batch(_) => response_type::RESULTS,
         Request::Dump { .. } => response_type::FILES,
         Request::Cluster { .. } => response_type::SERVERS,
         Request::Describe { .. } | Request::Identity | Request::ReadIndex => {

@@ -18,6 +18,7 @@
 //! own. After those that always do (disk full, out of memory, I/O, interrupt), the connection is closed;
 //! after others the session asks the server before the next statement (see `transaction/state.rs`).
 
+mod batch;
 mod transactions;
 
 use std::sync::Arc;
@@ -317,6 +318,7 @@ impl Session {
         self.conn.send(&match call {
             Call::ExecSql(sql) => Request::ExecSql { db: 0, sql, params },
             Call::QuerySql(sql) => Request::QuerySql { db: 0, sql, params },
+            Call::Batch(body) => Request::Batch(dq_wire::batch::Batch::decode(body, false)?),
             Call::Exec(stmt) => Request::Exec {
                 db: 0,
                 stmt,
@@ -387,6 +389,8 @@ pub fn no_row() -> Error {
 pub(crate) enum Call<'a> {
     ExecSql(&'a [u8]),
     QuerySql(&'a [u8]),
+    /// The body of a batch request.
+    Batch(&'a [u8]),
     Exec(u32),
     Query(u32),
 }

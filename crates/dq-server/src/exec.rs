@@ -33,6 +33,7 @@ use crate::sql::{self, SqlText};
 pub(crate) use handle::Handle;
 use handle::{Length, Prepared, lookup};
 use run::Run;
+pub(crate) use run::batch::Batch;
 pub(crate) use values::{Classes, bindable};
 
 mod handle;
@@ -87,6 +88,8 @@ pub enum Work {
     QueryText(Box<Text>),
     /// QUERY of a prepared statement.
     Query(Box<Call>),
+    /// A list of statements.
+    Batch(Box<Batch>),
 }
 
 impl Work {
@@ -95,6 +98,7 @@ impl Work {
         match self {
             Work::Prepare { .. } => None,
             Work::ExecText(text) | Work::QueryText(text) => text.current.as_ref(),
+            Work::Batch(batch) => batch.text.current.as_ref(),
             Work::Exec(call) | Work::Query(call) => handle.statement(call.id),
         }
     }
@@ -110,6 +114,8 @@ impl Work {
             (None, Work::ExecText(text) | Work::QueryText(text)) => {
                 !sql::is_query(text.sql.rest(text.offset))
             }
+            (_, Work::Batch(batch)) if !batch.may_write() => false,
+            (None, Work::Batch(batch)) => !sql::is_query(batch.text.sql.rest(batch.text.offset)),
             (next, _) => next.is_some_and(Prepared::writes),
         }
     }
@@ -121,6 +127,7 @@ impl Work {
             Work::ExecText(text) | Work::QueryText(text) if text.current.is_none() => {
                 text.sql.left(text.offset)
             }
+            Work::Batch(batch) => batch.unparsed_bytes(),
             _ => 0,
         };
         left > INLINE_TEXT_BYTES
@@ -131,6 +138,7 @@ impl Work {
         match self {
             Work::Prepare { .. } => None,
             Work::ExecText(text) | Work::QueryText(text) => Some(Source::Text(text.sql.clone())),
+            Work::Batch(batch) => Some(Source::Text(batch.text.sql.clone())),
             Work::Exec(call) | Work::Query(call) => Some(Source::Prepared(call.id)),
         }
     }
@@ -348,7 +356,7 @@ impl Finished {
                 let last = self.handle.recent.last();
                 last.filter(|last| last.stmt.sql() == ran)
             }
-            Work::Prepare { .. } => None,
+            Work::Prepare { .. } | Work::Batch(_) => None,
         };
         if let Some(prepared) = prepared {
             prepared.is_heavy |= prepared.last != Some(Length::Long);
@@ -390,6 +398,7 @@ fn run_with(job: Job, leave: Option<&Notice>) -> Finished {
         Work::Exec(call) => run.exec(&mut handle, call),
         Work::QueryText(text) => run.query_text(&mut handle, text),
         Work::Query(call) => run.query(&mut handle, call),
+        Work::Batch(batch) => run.batch(&mut handle, batch),
     });
     handle.db.set_budget(None);
     let mut write_sets = run.write_sets;

@@ -110,6 +110,7 @@ pub use slab::{
 pub use sqlite::db::{Db, Prepared, SCHEMA_STEPS, TxnState};
 pub use sqlite::error::Error;
 pub use sqlite::interrupt::InterruptHandle;
+pub use sqlite::reuse::{Actions, is_true};
 pub use sqlite::stmt::{BindRef, ColumnRef, Step, Stmt};
 pub use temp::TempStore;
 pub use turns::Turns;

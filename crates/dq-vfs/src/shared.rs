@@ -9,6 +9,7 @@ use crate::ffi::like::Definitions;
 use crate::ffi::memory::Held;
 use crate::read_set::ReadSet;
 use crate::sqlite::interrupt::Ended;
+use crate::sqlite::reuse::Traces;
 use crate::temp::TempStore;
 
 /// Number of steps between checks whether a statement without a budget has been interrupted for good: some
@@ -35,6 +36,7 @@ pub(crate) struct Shared {
     pub(crate) is_extended: bool,
     pub(crate) temp: Arc<TempStore>,
     pub(crate) reads: ReadSet,
+    pub(crate) traces: Traces,
 }
 
 impl Shared {
@@ -52,6 +54,7 @@ impl Shared {
             is_extended: false,
             temp,
             reads: ReadSet::default(),
+            traces: Traces::default(),
         }
     }
 }

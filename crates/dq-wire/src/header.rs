@@ -26,7 +26,8 @@ pub const BODY_SIZE_HARD_MAX: u64 = 1 << 31;
 /// Largest request body that a server accepts by default.
 pub const BODY_SIZE_DEFAULT_MAX: u64 = 64 << 20;
 
-/// Schema of [`Request::Move`](crate::Request::Move), [`Request::Databases`](crate::Request::Databases),
+/// Schema of [`Request::Batch`](crate::Request::Batch),
+/// [`Request::Move`](crate::Request::Move), [`Request::Databases`](crate::Request::Databases),
 /// [`Request::Status`](crate::Request::Status), [`Request::Statements`](crate::Request::Statements),
 /// [`Request::EndStatement`](crate::Request::EndStatement), [`Request::Identity`](crate::Request::Identity) and
 /// [`Request::ReadIndex`](crate::Request::ReadIndex), which only nodes of dq know. C dqlite 1.18.6 refuses them. Releases
@@ -116,6 +117,8 @@ pub mod response_type {
     pub const FILES: u8 = 9;
     /// [`Response::Metadata`].
     pub const METADATA: u8 = 10;
+    /// [`Response::Results`], which only nodes of dq send.
+    pub const RESULTS: u8 = 113;
 }
 
 /// The first 8 bytes of a message.

@@ -61,6 +61,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod batch;
 pub mod codec;
 pub mod command;
 pub mod configuration;

@@ -163,6 +163,11 @@ impl RowsEncoder {
         self.out.len() - self.start
     }
 
+    /// Returns the size of the whole buffer in bytes.
+    pub(crate) fn buffer_len(&self) -> usize {
+        self.out.len()
+    }
+
     /// Returns true while the batch has no rows.
     pub fn is_empty(&self) -> bool {
         self.rows == 0

@@ -28,7 +28,7 @@ use crate::transaction::TxMode;
 use crate::value::Value;
 
 /// Bytes of a request up to which a socket without data to send takes it at once.
-const SENT_AT_ONCE: usize = 16 * 1024;
+pub(super) const SENT_AT_ONCE: usize = 16 * 1024;
 
 /// A request and what follows its answer.
 pub(super) trait Exchange: Send + 'static {
@@ -237,13 +237,13 @@ async fn wait_for_response(held: &mut Held) -> bool {
 }
 
 /// A stream that a task can wait for.
-enum Source {
+pub(super) enum Source {
     Socket(AsyncFd<Socket>),
     Pipe(ClientEnd),
 }
 
 impl Source {
-    fn of(stream: &Stream) -> Option<Source> {
+    pub(super) fn of(stream: &Stream) -> Option<Source> {
         match stream {
             Stream::Network(network) => watch(network.socket().as_raw_fd()).map(Source::Socket),
             Stream::Pipe(pipe) => Some(Source::Pipe(pipe.clone())),
@@ -251,7 +251,7 @@ impl Source {
     }
 
     /// Waits for new data. The caller reads all that there is before it waits again.
-    async fn readable(&self) -> io::Result<()> {
+    pub(super) async fn readable(&self) -> io::Result<()> {
         match self {
             Source::Socket(socket) => socket.readable().await?.clear_ready(),
             Source::Pipe(pipe) => future::poll_fn(|context| pipe.poll_readable(context)).await,
@@ -261,7 +261,7 @@ impl Source {
 }
 
 /// A socket that its connection closes.
-struct Socket(RawFd);
+pub(super) struct Socket(RawFd);
 
 impl AsRawFd for Socket {
     fn as_raw_fd(&self) -> RawFd {

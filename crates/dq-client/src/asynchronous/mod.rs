@@ -3,6 +3,7 @@
 //! Tasks wait for connections and for answers without occupying a thread (see `exchange.rs`), and can be cancelled at any
 //! time. Connecting, long requests and functions of the program run on threads that may block (see `work.rs`).
 
+pub mod batch;
 mod connection;
 mod exchange;
 mod transaction;

@@ -11,6 +11,8 @@ use super::{
 };
 use crate::sql::{self, SqlText};
 
+pub(super) mod batch;
+
 /// The state of a running job: the node's grants, and what the job has committed so far.
 pub(super) struct Run<'l> {
     pub(super) rights: Rights,

@@ -386,7 +386,8 @@ impl EventLoop {
 
     /// Returns the client that a connection belongs to; closed connections count as one client.
     fn client(&self, conn: ConnId) -> Client {
-        self.sockets.get(&conn).and_then(Socket::client)
+        let peer = || self.sockets.get(&conn).and_then(Socket::client);
+        self.parts.node.client_of(conn).or_else(peer)
     }
 
     /// Gives the node one input and carries out its outputs.

@@ -240,6 +240,24 @@ impl Node {
         self.refuse(conn, why.code, why.message);
     }
 
+    /// Counts the failure of a statement. Returns its message, with the reason if it was interrupted.
+    pub(super) fn note_failure(
+        &mut self,
+        conn: &Conn,
+        name: &Bytes,
+        code: u64,
+        message: Vec<u8>,
+    ) -> Vec<u8> {
+        self.databases
+            .notice_damage(self.settings.id, name, code, &message);
+        self.sessions.measure.counters.failure(code);
+        match &conn.request {
+            Some(request) if code == INTERRUPTED && request.time.exceeded => self.timeout_message(),
+            Some(request) if code == INTERRUPTED && request.is_ended => ENDED.into(),
+            _ => message,
+        }
+    }
+
     /// Encodes the outcome of a job that has answered the request, or made some of its rows.
     fn reply(&mut self, conn: &Conn, name: &Bytes, outcome: Outcome) -> Option<Reply> {
         let mut last = true;
@@ -276,6 +294,7 @@ impl Node {
                 mut code,
                 mut message,
             } => {
+                code = super::batch::failure_code(conn, code);
                 let request = conn.request.as_ref();
                 let begun = request.is_some_and(|request| request.published > 0);
                 if code == NOT_LEADER.code && begun {
@@ -283,17 +302,9 @@ impl Node {
                     code = LEADERSHIP_LOST.code;
                     message = LEADERSHIP_LOST.message.as_bytes().to_vec();
                 }
-                if code == INTERRUPTED && request.is_some_and(|request| request.time.exceeded) {
-                    message = self.timeout_message();
-                } else if code == INTERRUPTED && request.is_some_and(|request| request.is_ended) {
-                    message = ENDED.into();
-                }
                 data_free = messages.is_empty() && DATA_FREE_CODES.contains(&code);
                 bytes = messages;
-                self.databases
-                    .notice_damage(self.settings.id, name, code, &message);
-                self.sessions.measure.counters.failure(code);
-                let message = &message;
+                let message = &self.note_failure(conn, name, code, message);
                 Response::Failure { code, message }.encode(&mut bytes);
             }
             Outcome::Yield | Outcome::NeedWriteLock | Outcome::Elsewhere { .. } => return None,

@@ -41,9 +41,13 @@ impl Node {
         let mut listed: Vec<Listed<'_>> = conns.filter_map(|conn| self.listed(conn)).collect();
         listed.sort_by_key(|one| Reverse(one.ms));
         for one in listed {
+            let client = match one.conn.on_behalf_of() {
+                Some(client) => client.to_string(),
+                None => one.conn.origin.to_string(),
+            };
             rows.push_row(&[
                 ValueRef::Integer(one.conn.id as i64),
-                ValueRef::Text(one.conn.origin.to_string().as_bytes()),
+                ValueRef::Text(client.as_bytes()),
                 ValueRef::Text(one.database),
                 ValueRef::Text(one.state.as_bytes()),
                 ValueRef::Integer(one.ms as i64),

@@ -72,7 +72,8 @@ impl Conn {
         let at_work = self.request.as_ref();
         let answer = match self.state() {
             Some(State::AwaitingCommit { answer, .. }) => answer.iter().map(Bytes::len).sum(),
-            _ => 0,
+            _ if self.gone => 0,
+            _ => self.batch().map_or(0, |batch| batch.response_size),
         };
         let owed = match self.owed {
             0..=UNASKED_BYTES => 0,

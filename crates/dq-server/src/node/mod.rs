@@ -54,6 +54,7 @@ use sessions::Sessions;
 
 mod answers;
 mod apply;
+mod batch;
 mod beside;
 pub mod change;
 mod cluster;
@@ -158,7 +159,7 @@ impl Node {
         match input {
             Input::Accepted(id, origin) => self.sessions.accept(id, origin),
             Input::Bytes(id, bytes) => self.with(id, |node, conn| node.received(conn, bytes)),
-            Input::Eof(id) => self.with(id, |node, conn| node.sessions.half_closed(now, conn)),
+            Input::Eof(id) => self.with(id, Node::half_closed),
             Input::Closed(id) => self.with(id, Node::closed),
             Input::Drained(id) => self.with(id, Node::drained),
             Input::Deadline => self.do_what_is_due(),

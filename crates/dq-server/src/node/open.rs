@@ -121,6 +121,7 @@ impl Node {
                 return self.hang_up(conn);
             }
         };
+        let encoding = super::batch::encoding(&committed);
         let limit = self.raft.transaction_limit(&self.settings);
         db.set_page_limit(limit);
         if let Some(database) = self.databases.by_name.get_mut(&name) {
@@ -144,6 +145,7 @@ impl Node {
             is_void: false,
             transaction_limit: limit,
             read_only,
+            encoding,
             texts: BTreeMap::new(),
         });
         self.finish(conn, &Response::Db { id: 0 });
@@ -202,8 +204,18 @@ impl Node {
         }
     }
 
+    pub(super) fn half_closed(&mut self, conn: &mut Conn) {
+        self.sessions.half_closed(self.now, conn);
+        if conn.batch().is_some() {
+            self.abandon_batch(conn);
+        }
+    }
+
     pub(super) fn closed(&mut self, conn: &mut Conn) {
         conn.gone = true;
+        if conn.batch().is_some() {
+            return self.abandon_batch(conn);
+        }
         let Some(request) = &conn.request else {
             return self.forget(conn);
         };

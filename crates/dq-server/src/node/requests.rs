@@ -10,6 +10,7 @@ use dq_wire::request::Request as WireRequest;
 use dq_wire::response::Response;
 use dq_wire::{Params, ParamsBuf};
 
+use super::batch::BatchState;
 use super::beside::{LEAVE_MS, RunTime};
 use super::open::Opening;
 use super::session::{Conn, Frame, READ_AHEAD_BYTES, Stage, UNASKED_BYTES};
@@ -52,6 +53,8 @@ pub struct Request {
     pub source: Option<Source>,
     /// An operator ends it.
     pub is_ended: bool,
+    /// Set if the request is a batch.
+    pub batch: Option<Box<BatchState>>,
 }
 
 /// The event that a request waits for, with the work that is left.
@@ -150,6 +153,7 @@ impl Request {
             may_be_cut: false,
             source: None,
             is_ended: false,
+            batch: None,
         }
     }
 }
@@ -366,6 +370,7 @@ impl Node {
                 let text = Text::new(SqlText::within(body, sql), params_of(body, params));
                 self.statement(conn, db, None, Work::QueryText(text), size);
             }
+            WireRequest::Batch(batch) => self.batch(conn, body, &batch),
             WireRequest::Finalize { db, stmt } => self.finalize(conn, db, stmt),
             WireRequest::Interrupt { .. } => self.answer(conn, &Response::Empty),
             WireRequest::Connect { id: peer, address } => {

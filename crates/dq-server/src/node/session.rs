@@ -162,6 +162,8 @@ pub struct Session {
     pub transaction_limit: usize,
     /// It was opened to read only, and needs no leader.
     pub read_only: bool,
+    /// The text encoding that the database had when the SQLite connection was opened.
+    pub encoding: u8,
     /// The beginnings of the texts of prepared statements, by id, for operators.
     pub texts: BTreeMap<u32, Box<[u8]>>,
 }

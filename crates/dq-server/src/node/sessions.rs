@@ -34,6 +34,8 @@ pub(super) struct Sessions {
     pub(super) opened: u64,
     /// The time at which a client's request on a database was last answered, ms.
     pub(super) answered_at: u64,
+    /// Everything that was acknowledged before this time is applied here, ms.
+    pub(super) confirmed_at: Option<u64>,
     /// The time at which a client that connected as a node was last logged, ms.
     as_node_logged: Option<u64>,
     pub(super) measure: Measure,

@@ -79,7 +79,8 @@ impl Node {
             State::AwaitingLeader(Task::Open(opening)) => self.open_database(conn, opening),
             State::AwaitingLeader(Task::Sql(work)) => {
                 request.state = State::Ready(work, Place::EventLoop);
-                return !reads_here || self.read_here(conn);
+                let is_ready = !reads_here || Node::accepts_local_data(conn);
+                return is_ready || self.read_here(conn);
             }
             State::AwaitingLeader(Task::Change(header, body)) => {
                 self.change_again(conn, header, &body);
@@ -91,6 +92,9 @@ impl Node {
 
     /// Sends the next job of a request to its place.
     pub(super) fn execute(&mut self, conn: &mut Conn) {
+        if !self.start_batch(conn) {
+            return;
+        }
         let (Some(session), Some(request)) = (&conn.session, &conn.request) else {
             return;
         };
@@ -223,7 +227,9 @@ impl Node {
             self.release_write_lock(conn, &name, false);
             return self.end_outdated(conn);
         }
-        self.follow(conn, &name, ran);
+        if let Some(ran) = self.follow_batch(conn, &name, ran) {
+            self.follow(conn, &name, ran);
+        }
     }
 
     /// Gives a session its SQLite connection and its work back after a job.
@@ -317,7 +323,7 @@ impl Node {
     pub(super) fn finish_failed(&mut self, conn: &mut Conn, code: u64, message: &str) {
         self.cancel_request(conn);
         if !conn.gone {
-            self.refuse(conn, code, message);
+            self.refuse(conn, super::batch::failure_code(conn, code), message);
         }
         self.sessions.finish_request(&self.settings, conn);
     }

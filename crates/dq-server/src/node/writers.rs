@@ -45,6 +45,17 @@ struct Waiter {
     waited_ms: u64,
     /// The time at which the request was queued, ms.
     since: u64,
+    /// The request's own busy timeout, which applies if it is longer than the node's, ms.
+    timeout_ms: u64,
+}
+
+impl Waiter {
+    /// Returns the end of its busy timeout, if the holder's client has kept it waiting since `held`.
+    fn deadline(&self, held: u64, timeout_ms: u64) -> u64 {
+        let timeout_ms = timeout_ms.max(self.timeout_ms);
+        let left = timeout_ms.saturating_sub(self.waited_ms);
+        held.max(self.since).saturating_add(left)
+    }
 }
 
 impl WriteLock {
@@ -75,11 +86,12 @@ impl WriteLock {
         is_free
     }
 
-    fn queue(&mut self, now: u64, id: ConnId) {
+    fn queue(&mut self, now: u64, id: ConnId, timeout_ms: u64) {
         self.waiters.push_back(Waiter {
             conn: id,
             waited_ms: 0,
             since: now,
+            timeout_ms,
         });
     }
 
@@ -122,13 +134,12 @@ impl WriteLock {
         }
     }
 
-    /// Returns the time at which the first waiter's busy timeout ends. Only time spent waiting for another client's
-    /// open transaction counts, and the first in the queue has waited longest.
+    /// Returns the time at which the next busy timeout ends. Only time spent waiting for another client's
+    /// open transaction counts.
     pub(super) fn busy_deadline(&self, timeout_ms: u64) -> Option<u64> {
         let held = self.held_since?;
-        let first = self.waiters.front()?;
-        let left = timeout_ms.saturating_sub(first.waited_ms);
-        Some(held.max(first.since).saturating_add(left))
+        let waiters = self.waiters.iter();
+        waiters.map(|it| it.deadline(held, timeout_ms)).min()
     }
 
     /// Returns the time from which the holder's open transaction gives way to other writers; 0 ms is no limit.
@@ -140,8 +151,12 @@ impl WriteLock {
     /// Removes the waiters whose busy timeout has ended.
     fn take_expired(&mut self, now: u64, timeout_ms: u64) -> Vec<ConnId> {
         let mut expired = Vec::new();
-        while self.busy_deadline(timeout_ms).is_some_and(|at| at <= now) {
-            expired.extend(self.waiters.pop_front().map(|waiter| waiter.conn));
+        if let Some(held) = self.held_since {
+            self.waiters.retain(|waiter| {
+                let is_late = waiter.deadline(held, timeout_ms) <= now;
+                expired.extend(is_late.then_some(waiter.conn));
+                !is_late
+            });
         }
         expired
     }
@@ -195,11 +210,12 @@ impl Node {
     /// Gets the write lock for a request that needs it, for a job that runs in this place, or queues the request.
     pub(super) fn want_write_lock(&mut self, conn: &mut Conn, place: Place, stale: bool) {
         if conn.is_read_only() {
-            return self.finish_refused(conn, &READ_ONLY);
+            return self.refuse_write(conn, READ_ONLY.code, READ_ONLY.message);
         }
         let room = self.has_room();
         let now = self.now;
-        let busy_timeout_ms = self.settings.busy_timeout_ms;
+        let own_timeout_ms = conn.batch().map_or(0, |it| it.options.busy_timeout_ms);
+        let busy_timeout_ms = self.settings.busy_timeout_ms.max(own_timeout_ms.into());
         let idle_timeout_ms = self.settings.idle_transaction_timeout_ms;
         let Some(head) = self.leadership.head_of(conn) else {
             return;
@@ -211,7 +227,7 @@ impl Node {
             return self.refuse_unless_done(conn);
         }
         if self.raft.driver.is_disk_full() {
-            return self.finish_refused(conn, &FULL);
+            return self.refuse_write(conn, FULL.code, FULL.message);
         }
         let Some(head) = self.leadership.head_of(conn) else {
             return;
@@ -219,7 +235,7 @@ impl Node {
         if stale {
             // Its snapshot is not the newest: SQLite would refuse the write even with the write lock. The transaction
             // stays open, and the client has to roll back.
-            return self.finish_failed(conn, BUSY_SNAPSHOT, BUSY.message);
+            return self.refuse_write(conn, BUSY_SNAPSHOT, BUSY.message);
         }
         let lock = &mut head.lock;
         if room && lock.take_if_free(conn.id) {
@@ -229,10 +245,10 @@ impl Node {
         let gives_way = gives_way.is_some_and(|at| at <= now);
         let is_held = lock.held_since.is_some_and(|since| since <= now);
         if is_held && busy_timeout_ms == 0 && !gives_way {
-            return self.finish_refused(conn, &BUSY);
+            return self.refuse_write(conn, BUSY.code, BUSY.message);
         }
         let crowded = lock.holder.is_none();
-        lock.queue(now, conn.id);
+        lock.queue(now, conn.id, own_timeout_ms.into());
         if let Some(request) = &mut conn.request {
             request.state.advance(State::AwaitingLock);
         }
@@ -275,7 +291,7 @@ impl Node {
         if left {
             let is_ended = conn.request.as_ref().is_some_and(|r| r.is_ended);
             let why = if is_ended { ENDED } else { "interrupted" };
-            self.finish_failed(conn, INTERRUPTED, why);
+            self.refuse_write(conn, INTERRUPTED, why);
         }
         left
     }
@@ -358,7 +374,7 @@ impl Node {
         }
         for (id, message) in expired {
             self.with(id, |node, conn| {
-                node.finish_failed(conn, BUSY.code, &message)
+                node.refuse_write(conn, BUSY.code, &message)
             });
         }
     }
@@ -404,7 +420,7 @@ mod tests {
         let mut lock = WriteLock::default();
         assert!(lock.take_if_free(1) && !lock.take_if_free(2));
         for id in [2, 3, 4] {
-            lock.queue(0, id);
+            lock.queue(0, id, 0);
         }
         assert!(lock.leave(3) && !lock.leave(3));
         assert!(!lock.release(0, 2), "another one holds it");
@@ -419,10 +435,10 @@ mod tests {
     fn only_the_wait_for_a_client_counts_for_the_busy_timeout() {
         let mut lock = WriteLock::default();
         lock.take_if_free(1);
-        lock.queue(100, 2);
+        lock.queue(100, 2, 0);
         assert_eq!(lock.busy_deadline(50), None, "a statement is at work");
         lock.held_since = Some(200);
-        lock.queue(220, 3);
+        lock.queue(220, 3, 0);
         assert_eq!(lock.busy_deadline(50), Some(250));
         lock.settle_waits(230);
         lock.held_since = Some(1000);
@@ -432,12 +448,24 @@ mod tests {
     }
 
     #[test]
+    fn busy_timeout_of_a_request_delays_no_other_waiter() {
+        let mut lock = WriteLock::default();
+        lock.take_if_free(1);
+        lock.held_since = Some(0);
+        lock.queue(0, 2, 500);
+        lock.queue(10, 3, 0);
+        assert_eq!(lock.busy_deadline(50), Some(60));
+        assert_eq!(lock.take_expired(499, 50), [3]);
+        assert_eq!(lock.take_expired(500, 50), [2]);
+    }
+
+    #[test]
     fn an_idle_transaction_gives_way_only_if_others_wait() {
         let mut lock = WriteLock::default();
         lock.take_if_free(1);
         lock.held_since = Some(100);
         assert_eq!(lock.take_idle_holder(500, 50), None);
-        lock.queue(120, 2);
+        lock.queue(120, 2, 0);
         assert_eq!(lock.take_idle_holder(500, 0), None, "there is no limit");
         assert_eq!(lock.take_idle_holder(149, 50), None);
         assert_eq!(lock.take_idle_holder(150, 50), Some(1));

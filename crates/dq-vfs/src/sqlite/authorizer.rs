@@ -50,12 +50,16 @@ pub(super) unsafe extern "C" fn authorize(
     first: *const c_char,
     second: *const c_char,
     _database: *const c_char,
-    _trigger: *const c_char,
+    trigger: *const c_char,
 ) -> c_int {
     // SAFETY: guaranteed by the caller.
     let (first, argument) = unsafe { (string(first), string(second)) };
     // SAFETY: `Shared` outlives the connection.
     let shared = unsafe { &*shared.cast::<Shared>() };
+    // While syncs are on, the statement is the one that switches them off.
+    if !shared.has_syncs.get() {
+        (shared.traces).record(action, [first, argument], !trigger.is_null());
+    }
     if action == sqlite::SQLITE_PRAGMA && is_ignored(first.unwrap_or_default(), argument) {
         return sqlite::SQLITE_IGNORE;
     }

@@ -258,6 +258,7 @@ impl Db {
             return Err(Error::from_code(sqlite::SQLITE_INTERRUPT));
         }
         entered.renew_schema()?;
+        entered.shared().traces.actions.take();
         let mut stmt = std::ptr::null_mut();
         let mut tail: *const c_char = std::ptr::null();
         let start = sql.as_ptr().cast::<c_char>();
@@ -325,6 +326,17 @@ impl Db {
     /// [`Write::None`].
     pub fn wanted_write(&mut self) -> bool {
         self.handle.enter().connection().take_wanted_write()
+    }
+
+    /// Returns whether the connection can serve another user: it has no open transaction, and SQLite has prepared no
+    /// statement on it that [configures](crate::Actions::configures) it. With an extension that is never known.
+    pub fn is_clean(&self) -> bool {
+        self.handle.enter().is_clean()
+    }
+
+    /// Makes `last_insert_rowid()`, `changes()` and `total_changes()` in SQL start from 0, as on a new connection.
+    pub fn reset_counters(&mut self) -> Result<(), Error> {
+        self.handle.enter().reset_counters()
     }
 
     /// Returns the rowid of the last insert of this connection.

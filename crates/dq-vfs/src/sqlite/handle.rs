@@ -69,6 +69,14 @@ impl Handle {
         }
     }
 
+    /// Returns what the authorizer was asked for the statement that was just prepared.
+    ///
+    /// # Safety
+    /// This thread has entered the connection.
+    pub(super) unsafe fn actions(&self) -> crate::Actions {
+        self.shared.traces.actions.get()
+    }
+
     pub(super) fn interrupt(&self) -> &InterruptHandle {
         &self.interrupt
     }

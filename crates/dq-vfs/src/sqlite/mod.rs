@@ -12,4 +12,5 @@ pub(crate) mod error;
 mod file;
 pub(crate) mod handle;
 pub(crate) mod interrupt;
+pub(crate) mod reuse;
 pub(crate) mod stmt;

@@ -8,7 +8,7 @@ use libsqlite3_sys::{self as sqlite, SQLITE_STMTSTATUS_REPREPARE};
 
 use super::bound::Bound;
 use super::handle::{Entered, Handle};
-use crate::Error;
+use crate::{Actions, Error};
 
 /// A prepared statement of a [`Db`](crate::Db).
 ///
@@ -19,6 +19,7 @@ pub struct Stmt {
     stmt: *mut sqlite::sqlite3_stmt,
     bound: Bound,
     shape: Shape,
+    actions: Actions,
     /// SQLite's copy of the text, which stays in its place until the statement is finalized.
     sql: *const [u8],
 }
@@ -100,6 +101,8 @@ impl Stmt {
         // SAFETY: guaranteed by the caller.
         let (shape, sql) = unsafe { (Shape::of(stmt), string(sqlite::sqlite3_sql(stmt))) };
         Stmt {
+            // SAFETY: guaranteed by the caller.
+            actions: unsafe { handle.actions() },
             handle,
             stmt,
             bound: Bound::default(),
@@ -111,6 +114,19 @@ impl Stmt {
     /// Returns the number of parameters, which is the highest number that can be bound.
     pub fn param_count(&self) -> usize {
         self.shape.params
+    }
+
+    /// Returns the name of a parameter with its prefix, counted from 1; `None` for a plain `?`.
+    pub fn param_name(&self, index: usize) -> Option<&[u8]> {
+        let _entered = self.handle.enter();
+        let index = c_int::try_from(index).ok()?;
+        // SAFETY: as for `column_name`.
+        unsafe { string(sqlite::sqlite3_bind_parameter_name(self.stmt, index)) }
+    }
+
+    /// Returns what kind of statement this is, according to SQLite's authorizer.
+    pub fn actions(&self) -> Actions {
+        self.actions
     }
 
     /// Returns how many times SQLite has prepared the statement again because the schema had changed: then the columns

@@ -3,6 +3,7 @@
 //! An example is a fenced block with the info string `hex name=...`; `#` begins a comment. Each has
 //! exactly one check here: an example without a test fails, and so does a test without an example.
 
+mod batch;
 mod disk;
 
 use std::collections::BTreeMap;
@@ -221,6 +222,7 @@ fn entry_header(term: u64, kind: EntryKind, size: u32) -> EntryHeader {
 fn every_request_of_the_client_protocol_is_as_documented() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/client.md"));
     examples.0.retain(|name, _| name.starts_with("request-"));
+    batch::check_request(&mut examples);
     use ValueRef::{Boolean, Integer, Null, Text};
     let name = b"test.db";
     let db = 0;
@@ -272,6 +274,7 @@ fn every_request_of_the_client_protocol_is_as_documented() {
 fn every_response_of_the_client_protocol_is_as_documented() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/client.md"));
     examples.0.retain(|name, _| name.starts_with("response-"));
+    batch::check_response(&mut examples);
     let (code, message) = (10250, b"not leader");
     examples.response("failure", &Response::Failure { code, message });
     let (id, address) = (1, b"127.0.0.1:22186");

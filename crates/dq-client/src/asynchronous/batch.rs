@@ -1,0 +1,116 @@
+//! Batch requests from asynchronous tasks, for the HTTP API of `dq-server`. Not part of the public API.
+//!
+//! Dropping a future closes its connection, which stops the batch on the server.
+
+use std::ops::DerefMut;
+use std::sync::Arc;
+
+use dq_wire::batch::{Batch, UNSUPPORTED};
+use dq_wire::{Request, Response};
+
+use super::exchange::{SENT_AT_ONCE, Source};
+use crate::config::Config;
+use crate::conn::{Arrived, Conn};
+use crate::error::{Error, ErrorKind, Outcome, Result};
+use crate::pool::{Connection, Pool};
+use crate::session::Session;
+
+/// The largest request or response after which a session is reused: its buffers keep their size.
+const REUSED_BYTES_MAX: usize = 1 << 20;
+
+/// An encoded batch.
+#[derive(Debug)]
+pub struct Encoded {
+    /// The body of the request.
+    pub body: Vec<u8>,
+    /// Whether it may only read.
+    pub read_only: bool,
+}
+
+impl Encoded {
+    fn send(&self, session: &mut Session) -> Result<()> {
+        let batch = Batch::decode(&self.body, self.read_only)?;
+        session.conn().send(&Request::Batch(batch))
+    }
+}
+
+/// Opens a read-only session on one node, whether or not it knows a leader.
+///
+/// # Errors
+/// The node cannot be reached, or the name of the database is invalid.
+pub async fn open_read_only(config: &Config, address: &str, database: &str) -> Result<Session> {
+    let (config, address, database) = (config.clone(), address.to_owned(), database.to_owned());
+    blocking(move || {
+        let conn = Conn::connect(&config, &address, config.dial_timeout, None)?;
+        Session::open(conn, database.as_bytes(), true)
+    })
+    .await
+}
+
+/// Returns a session with the leader.
+///
+/// # Errors
+/// As [`Pool::get`].
+pub async fn get(pool: &Pool) -> Result<Connection> {
+    if let Some(connection) = pool.get_now() {
+        return Ok(connection);
+    }
+    let pool = pool.clone();
+    blocking(move || pool.get()).await
+}
+
+/// Returns whether a session can run another batch.
+pub fn is_reusable(session: &Session) -> bool {
+    session.is_reusable() && !session.is_stale()
+}
+
+/// Runs an isolated batch. Returns the session with the encoded results, or with `None` if the server knows no
+/// batches and has run nothing.
+///
+/// # Errors
+/// The request has failed as a whole.
+pub async fn run<S>(mut session: S, batch: &Arc<Encoded>) -> Result<(S, Option<Vec<u8>>)>
+where
+    S: DerefMut<Target = Session> + Send + 'static,
+{
+    if batch.body.len() <= SENT_AT_ONCE {
+        batch.send(&mut session)?;
+    } else {
+        let batch = batch.clone();
+        session = blocking(move || batch.send(&mut session).map(|()| session)).await?;
+    }
+    let conn = session.conn();
+    if conn.arrived() == Arrived::Part {
+        let lost = || shutting_down().with_outcome(Outcome::Unknown);
+        let source = Source::of(conn.stream()).ok_or_else(lost)?;
+        loop {
+            source.readable().await.map_err(|_| lost())?;
+            if conn.arrived() != Arrived::Part {
+                break;
+            }
+        }
+    }
+    // The response is a single message, so this does not block.
+    let results = match conn.receive().map(|reply| reply.response) {
+        Ok(Response::Results(results)) => Some(results.as_bytes().to_vec()),
+        Ok(_) => {
+            return Err(Error::new(ErrorKind::Protocol, "no RESULTS").with_outcome(Outcome::Unknown));
+        }
+        Err(error) if error.sqlite_code() == Some(UNSUPPORTED as i32) => None,
+        Err(error) => return Err(error),
+    };
+    let size = batch.body.len().max(results.as_ref().map_or(0, Vec::len));
+    if size > REUSED_BYTES_MAX {
+        session.make_private();
+    }
+    Ok((session, results))
+}
+
+async fn blocking<T: Send + 'static>(f: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let done = tokio::task::spawn_blocking(f).await;
+    done.unwrap_or_else(|_| Err(shutting_down().with_outcome(Outcome::Unknown)))
+}
+
+fn shutting_down() -> Error {
+    Error::new(ErrorKind::Closed, "the runtime is shutting down")
+}

@@ -1,0 +1,57 @@
+//! Many statements in one request, for the shell of `dq-server`. Not part of the public API.
+
+use dq_wire::Response;
+use dq_wire::batch::{self, Options, ScriptResult, UNSUPPORTED};
+
+use super::{Call, Session};
+use crate::error::{Error, ErrorKind, Outcome, Result};
+use crate::sql::Script;
+
+impl Session {
+    /// Runs INSERT, UPDATE and DELETE statements in the open transaction, exactly as one [`Session::execute`] after
+    /// the other would, up to the first that fails or that has columns.
+    ///
+    /// Returns the number of statements that succeeded, and the error of the next one if it has run. `None` if the
+    /// server knows no batches and has run nothing.
+    ///
+    /// # Errors
+    /// The transaction or the session has ended.
+    #[doc(hidden)]
+    pub fn execute_each(&mut self, statements: &[&str]) -> Result<Option<(usize, Option<Error>)>> {
+        let options = Options {
+            stop_on_error: true,
+            stop_at_rows: true,
+            ..Options::default()
+        };
+        let mut body = options.begin();
+        for sql in statements {
+            batch::put_script(&mut body, sql.as_bytes(), []);
+        }
+        let first = Script::new(statements.first().unwrap_or(&""));
+        self.start(&first, Call::Batch(&body), &[])?;
+        let ran = self.conn.receive().and_then(|reply| count(reply.response));
+        match ran {
+            Ok((count, Some(error))) => Ok(Some((count, Some(self.fail(error))))),
+            Err(error) if error.sqlite_code() != Some(UNSUPPORTED as i32) => Err(self.fail(error)),
+            ran => {
+                self.succeed();
+                Ok(ran.ok())
+            }
+        }
+    }
+}
+
+/// Returns the number of results before the first error, and that error.
+fn count(response: Response<'_>) -> Result<(usize, Option<Error>)> {
+    let Response::Results(results) = response else {
+        return Err(Error::new(ErrorKind::Protocol, "no RESULTS").with_outcome(Outcome::Unknown));
+    };
+    let mut count = 0;
+    for result in results {
+        if let (ScriptResult::Failed { code, message, .. }, _) = result? {
+            return Ok((count, Some(Error::failure(code, message))));
+        }
+        count += 1;
+    }
+    Ok((count, None))
+}

@@ -1,0 +1,496 @@
+//! Runs a batch: the statements of its scripts in order, one per job, with all results in one message.
+//!
+//! A statement that fails ends its job with [`Outcome::Failed`], as in any other request. The node decides whether that
+//! ends the request, or reports it with [`Batch::fail`] and runs the next job.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use bytes::Bytes;
+use dq_vfs::{ColumnRef, Db, Stmt};
+use dq_wire::batch::{self, Options, Parameters, ResultsEncoder, Scripts};
+use dq_wire::{ParamsBuf, ValueRef};
+
+use super::{Run, Stepped, end_statement, unprepared};
+use crate::error::{INTERRUPTED, READ_ONLY};
+use crate::exec::handle::{Handle, Prepared};
+use crate::exec::{Outcome, Rows, Text, TypedNull, bindable};
+use crate::sql::{self, SqlText};
+
+/// SQLITE_ERROR.
+const ERROR: u64 = 1;
+
+/// Bytes of rows after which a job returns, so that the node can account for their memory.
+const JOB_BYTES: usize = 1 << 20;
+
+/// Bytes beyond the limit on rows that are left for error messages. When they are used up too, the batch ends.
+const ERRORS_BYTES: usize = 1 << 20;
+
+const NESTED: &str =
+    "BEGIN, COMMIT and ROLLBACK are not allowed in a request that is a transaction already";
+
+const FOREIGN_KEYS: &str = "PRAGMA foreign_keys has no effect inside a transaction: send the \
+    request without `transaction`, with BEGIN after the PRAGMA and COMMIT at the end";
+
+const UNCOMMITTED: &str = "rolled back: a transaction has to end in the request that begins it";
+
+/// A batch request and its progress.
+#[derive(Debug)]
+pub struct Batch {
+    /// How it runs.
+    pub options: Options,
+    stage: Stage,
+    /// The scripts that have not begun.
+    scripts: Bytes,
+    /// The SQL of the current script, or the batch's own BEGIN or COMMIT.
+    pub(in crate::exec) text: Box<Text>,
+    script: Progress,
+    results: Response,
+    /// The last point at which no transaction was open.
+    committed: Mark,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Begin,
+    Scripts,
+    Commit,
+    End,
+}
+
+/// The progress of the current script.
+#[derive(Debug, Default)]
+struct Progress {
+    parameters: Bindings,
+    /// The number of its statements that have succeeded.
+    completed: u32,
+    began: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+struct Response {
+    encoder: ResultsEncoder,
+    count: usize,
+    /// The content of finished rows and messages, as counted against the limit.
+    used: usize,
+    /// The same for the rows of the running statement.
+    pending: usize,
+}
+
+/// A point in a batch.
+#[derive(Debug, Default, Clone, Copy)]
+struct Mark {
+    size: usize,
+    results: usize,
+    completed: u32,
+}
+
+impl Batch {
+    /// Returns a batch of which nothing has run. `request` is borrowed from `body`.
+    pub fn new(body: &Bytes, request: &batch::Batch<'_>) -> Box<Batch> {
+        let options = request.options;
+        let results = Response::default();
+        let mut batch = Box::new(Batch {
+            options,
+            stage: Stage::Begin,
+            scripts: body.slice_ref(request.scripts().0),
+            text: own_text(if options.read_only {
+                b"BEGIN\0"
+            } else {
+                b"BEGIN IMMEDIATE\0"
+            }),
+            script: Progress::default(),
+            committed: Mark {
+                size: results.encoder.size(),
+                ..Mark::default()
+            },
+            results,
+        });
+        if !options.transaction {
+            batch.next_script();
+        }
+        batch
+    }
+
+    /// Returns the size of the response so far, in bytes.
+    pub fn response_size(&self) -> usize {
+        self.results.encoder.size()
+    }
+
+    /// Returns whether the next statement needs the write lock, as far as is known.
+    pub(in crate::exec) fn may_write(&self) -> bool {
+        !self.options.read_only && self.stage != Stage::End
+    }
+
+    /// Returns the size of the SQL and the parameters that the next job may have to parse.
+    pub(in crate::exec) fn unparsed_bytes(&self) -> usize {
+        match self.text.current {
+            None => self.text.sql.left(self.text.offset) + self.script.parameters.rest.len(),
+            Some(_) => 0,
+        }
+    }
+
+    /// Makes an error the result of the current script. With `stop`, or if the options say so, nothing else runs.
+    pub fn fail(&mut self, code: u64, message: &[u8], stop: bool) {
+        self.text.current = None;
+        let is_transaction = self.options.transaction;
+        if self.stage == Stage::Commit {
+            self.results.encoder.truncate(self.committed.size);
+        }
+        let completed = if is_transaction {
+            0
+        } else {
+            self.script.completed
+        };
+        self.results.fail(code, message, completed);
+        self.end_script();
+        if stop || is_transaction || self.options.stop_on_error {
+            self.stage = Stage::End;
+        } else if self.results.is_exhausted(&self.options) && !self.scripts.is_empty() {
+            let message = "the answer is too large: this statement and the rest have not run";
+            self.results.fail(ERROR, message.as_bytes(), 0);
+            self.stage = Stage::End;
+        } else {
+            self.next_script();
+        }
+    }
+
+    /// Ends the batch before its next statement, which gets this error.
+    pub fn cancel(&mut self, code: u64, message: &str) {
+        if self.stage != Stage::End {
+            self.fail(code, message.as_bytes(), true);
+        }
+    }
+
+    fn end_script(&mut self) {
+        self.results.count += 1;
+        if let Some(began) = self.script.began {
+            let micros = u64::try_from(began.elapsed().as_micros());
+            self.results.encoder.set_duration(micros.unwrap_or(0));
+        }
+    }
+
+    fn next_script(&mut self) {
+        let mut scripts = Scripts(&self.scripts);
+        self.script = Progress::default();
+        if let Some(script) = scripts.next() {
+            let sql = SqlText::within(&self.scripts, script.sql);
+            *self.text = *Text::new(sql, ParamsBuf::default());
+            self.script.parameters.rest = self.scripts.slice_ref(script.parameters.0);
+            self.scripts = self.scripts.slice_ref(scripts.0);
+            self.stage = Stage::Scripts;
+        } else if self.options.transaction {
+            self.text = own_text(b"COMMIT\0");
+            self.stage = Stage::Commit;
+        } else {
+            self.stage = Stage::End;
+        }
+    }
+
+    /// Goes on after a statement that has succeeded.
+    fn advance(&mut self) {
+        self.text.rows = Rows::default();
+        match self.stage {
+            Stage::Begin => self.next_script(),
+            Stage::Scripts if self.is_at_end_of_script() => {
+                self.end_script();
+                self.next_script();
+            }
+            Stage::Scripts => self.script.completed += 1,
+            Stage::Commit | Stage::End => self.stage = Stage::End,
+        }
+    }
+
+    fn is_at_end_of_script(&self) -> bool {
+        sql::is_blank(self.text.sql.rest(self.text.offset))
+    }
+
+    /// Returns the response. An isolated batch rolls back the transaction that it leaves open, and says so in the
+    /// results of its statements.
+    fn finish(&mut self, db: &mut Db) -> Outcome {
+        if self.options.isolated && !db.autocommit() {
+            db.rollback();
+            if !self.options.transaction {
+                let mut mark = self.committed;
+                self.results.encoder.truncate(mark.size);
+                for _ in mark.results..self.results.count {
+                    let completed = std::mem::take(&mut mark.completed);
+                    self.results.fail(ERROR, UNCOMMITTED.as_bytes(), completed);
+                    if self.results.is_exhausted(&self.options) {
+                        break;
+                    }
+                }
+            }
+        }
+        let messages = std::mem::take(&mut self.results.encoder).finish();
+        let done = true;
+        Outcome::Rows { messages, done }
+    }
+}
+
+impl Response {
+    fn fail(&mut self, code: u64, message: &[u8], completed: u32) {
+        self.pending = 0;
+        self.used += message.len();
+        self.encoder.failed(code, message, completed);
+    }
+
+    fn is_exhausted(&self, options: &Options) -> bool {
+        self.used > options.rows_limit as usize + ERRORS_BYTES
+    }
+
+    /// Counts more content for the running statement. Returns false, from then on, if it exceeds the limit.
+    fn reserve(&mut self, bytes: usize, options: &Options) -> bool {
+        self.pending = self.pending.saturating_add(bytes);
+        self.used.saturating_add(self.pending) <= options.rows_limit as usize
+    }
+}
+
+impl Run<'_> {
+    /// Runs the next statement of a batch. Returns the response if it was the last one.
+    pub(in crate::exec) fn batch(&mut self, handle: &mut Handle, batch: &mut Batch) -> Outcome {
+        // Without the lock the VFS refuses every write, whatever the settings of the connection are.
+        self.rights.has_write_lock &= !batch.options.read_only;
+        if handle.db.autocommit() && !batch.text.rows.streaming {
+            batch.committed = Mark {
+                size: batch.response_size(),
+                results: batch.results.count,
+                completed: batch.script.completed,
+            };
+        }
+        if batch.stage != Stage::End {
+            match self.batch_statement(handle, batch) {
+                Ok(()) => {}
+                Err(Outcome::NeedWriteLock) if batch.options.read_only => {
+                    return Outcome::failed(READ_ONLY.code, READ_ONLY.message);
+                }
+                Err(outcome) => return outcome,
+            }
+        }
+        match batch.stage {
+            Stage::End => batch.finish(&mut handle.db),
+            _ => Outcome::Yield,
+        }
+    }
+
+    fn batch_statement(&mut self, handle: &mut Handle, batch: &mut Batch) -> Result<(), Outcome> {
+        if batch.options.timings {
+            batch.script.began.get_or_insert_with(Instant::now);
+        }
+        if batch.text.current.is_none() {
+            self.prepare_in_batch(handle, batch)?;
+        }
+        let has_result = batch.stage == Stage::Scripts && batch.is_at_end_of_script();
+        let Some(prepared) = &mut batch.text.current else {
+            batch.results.encoder.done(0, 0);
+            batch.advance();
+            return Ok(());
+        };
+        let db = &mut handle.db;
+        if prepared.has_columns && batch.options.stop_at_rows {
+            batch.text.current = None;
+            batch.stage = Stage::End;
+            return Ok(());
+        }
+        if self.rights.has_write_lock && db.autocommit() && !prepared.writes() {
+            // The node takes the lock back first: other writers must not wait for a query.
+            return Err(Outcome::Yield);
+        }
+        let rows = &mut batch.text.rows;
+        if has_result && prepared.has_columns {
+            self.collect_rows(db, prepared, rows, &mut batch.results, &batch.options)?;
+        } else {
+            let mut stepped = self.first_step(db, prepared, rows);
+            while has_row(stepped, rows)? {
+                stepped = self.step(db, prepared);
+            }
+            prepared.end();
+            if has_result {
+                let actions = prepared.stmt.actions();
+                let is_dml = actions.changes_rows && !actions.configures;
+                let changes = if is_dml { db.changes() } else { 0 };
+                let inserted = (actions.inserts && changes != 0).then(|| db.last_insert_rowid());
+                let encoder = &mut batch.results.encoder;
+                encoder.done(inserted.unwrap_or(0), changes.unsigned_abs().into());
+            }
+        }
+        end_statement(handle, &mut batch.text);
+        batch.advance();
+        Ok(())
+    }
+
+    /// Prepares and binds the next statement of the current script, if it has one.
+    fn prepare_in_batch(&mut self, handle: &mut Handle, batch: &mut Batch) -> Result<(), Outcome> {
+        let text = &mut batch.text;
+        if text.offset == 0 && sql::until_nul(text.sql.rest(0)).len() + 1 < text.sql.left(0) {
+            // SQLite would ignore what follows, which may be a WHERE clause.
+            return Err(Outcome::failed(ERROR, "the SQL contains a NUL character"));
+        }
+        let prepared = self.next_statement(handle, text);
+        prepared.map_err(|error| unprepared(&handle.db, error))?;
+        let is_last = batch.is_at_end_of_script();
+        let stmt = batch.text.current.as_mut().map(|current| &mut current.stmt);
+        let actions = stmt.as_ref().map(|stmt| stmt.actions()).unwrap_or_default();
+        if batch.options.transaction && batch.stage == Stage::Scripts {
+            if actions.controls_transaction {
+                return Err(Outcome::failed(ERROR, NESTED));
+            }
+            if actions.disables_foreign_keys {
+                return Err(Outcome::failed(ERROR, FOREIGN_KEYS));
+            }
+        }
+        let bound = batch.script.parameters.bind(stmt, is_last);
+        bound.map_err(|message| Outcome::failed(ERROR, &message))
+    }
+
+    /// Runs a statement to its end, and adds its rows to the response.
+    fn collect_rows(
+        &mut self,
+        db: &mut Db,
+        prepared: &mut Prepared,
+        rows: &mut Rows,
+        results: &mut Response,
+        options: &Options,
+    ) -> Result<(), Outcome> {
+        let (writes, is_new) = (prepared.writes(), !rows.streaming);
+        let mut stepped = self.first_step(db, prepared, rows);
+        if is_new {
+            let stmt = &prepared.stmt;
+            let declared = |at| stmt.column_decltype(at).unwrap_or_default();
+            let columns = (0..stmt.column_count()).map(|at| (stmt.column_name(at), declared(at)));
+            let sizes = columns
+                .clone()
+                .map(|(name, kind)| name.len() + kind.len() + 4);
+            results.pending = 0;
+            if results.reserve(sizes.sum(), options) {
+                results.encoder.begin_rows(writes, columns);
+            }
+        }
+        let enough = results.encoder.size() + JOB_BYTES;
+        // A write runs to its end even if its rows are lost, unless the error rolls it back anyway.
+        let must_finish = writes && !options.transaction;
+        while has_row(stepped, rows).inspect_err(|_| results.encoder.discard_rows())? {
+            if results.reserve(content_size(&prepared.stmt), options) {
+                let values = prepared.classes.values(&prepared.stmt, TypedNull::Exact);
+                results.encoder.push_row(values);
+            } else if !must_finish {
+                break;
+            }
+            if results.encoder.size() > enough {
+                rows.streaming = true;
+                return Err(Outcome::Elsewhere { writes });
+            }
+            stepped = self.step(db, prepared);
+        }
+        prepared.end();
+        if !results.reserve(0, options) {
+            let message = batch::too_large(options.rows_limit as usize, must_finish);
+            return Err(Outcome::failed(ERROR, &message));
+        }
+        results.used += std::mem::take(&mut results.pending);
+        results.encoder.end_rows();
+        Ok(())
+    }
+}
+
+/// Returns whether a step has produced a row, or the outcome that ends the job.
+fn has_row(stepped: Stepped, rows: &Rows) -> Result<bool, Outcome> {
+    match stepped {
+        Stepped::Row => Ok(true),
+        Stepped::Done => Ok(false),
+        // The statement was reset, and its rows from earlier jobs are gone.
+        Stepped::Stop(Outcome::NeedWriteLock | Outcome::Elsewhere { .. }) if rows.streaming => {
+            Err(Outcome::failed(INTERRUPTED, "interrupted"))
+        }
+        Stepped::Stop(outcome) => Err(outcome),
+    }
+}
+
+/// Returns what the current row counts against the limit, which is never more than its size in JSON.
+fn content_size(stmt: &Stmt) -> usize {
+    let size = |at| match stmt.column_size(at) {
+        8 if matches!(stmt.column(at), ColumnRef::Integer(_) | ColumnRef::Float(_)) => 2,
+        size => size + 3,
+    };
+    let sizes = (0..stmt.column_count()).map(size);
+    sizes.fold(2, usize::saturating_add)
+}
+
+fn own_text(sql: &'static [u8]) -> Box<Text> {
+    let sql = SqlText::within(&Bytes::from_static(sql), &sql[..sql.len() - 1]);
+    Text::new(sql, ParamsBuf::default())
+}
+
+/// The parameters of a script. Its statements take positional values from left to right, and share named ones.
+#[derive(Debug, Default)]
+struct Bindings {
+    /// The encoded parameters that have not been read.
+    rest: Bytes,
+    /// The number of positional values that have been bound.
+    taken: usize,
+    /// The encoded parameter for each name, and whether it has been bound.
+    named: BTreeMap<Bytes, (Bytes, bool)>,
+}
+
+impl Bindings {
+    /// Binds every parameter of a statement. The last statement of a script must leave no value unused.
+    fn bind(&mut self, mut stmt: Option<&mut Stmt>, is_last: bool) -> Result<(), String> {
+        while let mut parameters = Parameters(&self.rest)
+            && let Some((Some(name), _)) = parameters.next()
+        {
+            let (name, rest) = (self.rest.slice_ref(name), self.rest.slice_ref(parameters.0));
+            let parameter = std::mem::replace(&mut self.rest, rest);
+            self.named.entry(name).or_insert((parameter, false));
+        }
+        let count = stmt.as_ref().map_or(0, |stmt| stmt.param_count());
+        let mut positional = Parameters(&self.rest);
+        let miscounted = || {
+            let (wanted, given) = (
+                self.taken + count,
+                self.taken + Parameters(&self.rest).count(),
+            );
+            let plural = if wanted == 1 { "" } else { "s" };
+            format!("{wanted} parameter{plural} in the SQL, {given} given")
+        };
+        for index in 1..=count {
+            let Some(stmt) = stmt.as_deref_mut() else {
+                break;
+            };
+            let value = if self.named.is_empty() {
+                positional.next().ok_or_else(miscounted)?.1
+            } else {
+                value_of(&mut self.named, stmt.param_name(index).unwrap_or(b"?"))?
+            };
+            let value = bindable(value).ok_or("a parameter has an invalid type")?;
+            let bound = stmt.bind(index, value);
+            bound.map_err(|error| String::from_utf8_lossy(&error.message).into_owned())?;
+        }
+        if is_last && !positional.0.is_empty() {
+            return Err(miscounted());
+        }
+        if is_last && let Some((name, _)) = self.named.iter().find(|(_, (_, is_used))| !is_used) {
+            let name = String::from_utf8_lossy(name);
+            return Err(format!("no parameter {name} in the SQL"));
+        }
+        self.taken += count;
+        self.rest = self.rest.slice_ref(positional.0);
+        Ok(())
+    }
+}
+
+/// Returns the value that was given for a parameter, under its name with or without the `:`, `@` or `$`.
+fn value_of<'v>(
+    named: &'v mut BTreeMap<Bytes, (Bytes, bool)>,
+    name: &[u8],
+) -> Result<ValueRef<'v>, String> {
+    let key = match name {
+        [b':' | b'@' | b'$', bare @ ..] if !named.contains_key(name) => bare,
+        _ => name,
+    };
+    let value = named.get_mut(key).and_then(|(parameter, is_used)| {
+        *is_used = true;
+        Parameters(parameter).next()
+    });
+    let missing = || format!("no value for parameter {}", String::from_utf8_lossy(name));
+    value.map(|(_, value)| value).ok_or_else(missing)
+}

@@ -1,0 +1,166 @@
+//! What SQLite reports about the statements of a connection, so that one user can follow another on it.
+
+use std::cell::Cell;
+use std::ffi::{c_int, c_void};
+
+use libsqlite3_sys as sqlite;
+
+use super::handle::Entered;
+use crate::Error;
+use crate::shared::Shared;
+
+/// What the authorizer was asked while SQLite prepared a statement.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Actions {
+    /// The statement inserts rows, and not just in a trigger.
+    pub inserts: bool,
+    /// It inserts, updates or deletes rows.
+    pub changes_rows: bool,
+    /// It is DDL, ATTACH, DETACH, or a PRAGMA with an argument: all that can change the connection itself.
+    pub configures: bool,
+    /// It is BEGIN, COMMIT or ROLLBACK.
+    pub controls_transaction: bool,
+    /// It switches foreign keys off, which has no effect inside a transaction.
+    pub disables_foreign_keys: bool,
+}
+
+/// The traces that statements have left on a connection.
+#[derive(Default)]
+pub(crate) struct Traces {
+    /// Those of the statement that is being prepared.
+    pub(super) actions: Cell<Actions>,
+    /// Set once any statement [configures](Actions::configures).
+    is_configured: Cell<bool>,
+    /// The value of `sqlite3_total_changes` when the connection got its current user.
+    changes_before: Cell<c_int>,
+}
+
+impl Traces {
+    /// Records a call of the authorizer.
+    pub(super) fn record(&self, action: c_int, details: [Option<&[u8]>; 2], in_trigger: bool) {
+        let mut actions = self.actions.get();
+        match (action, details) {
+            (sqlite::SQLITE_INSERT | sqlite::SQLITE_UPDATE | sqlite::SQLITE_DELETE, _) => {
+                actions.changes_rows = true;
+                actions.inserts |= action == sqlite::SQLITE_INSERT && !in_trigger;
+            }
+            (sqlite::SQLITE_TRANSACTION, _) => actions.controls_transaction = true,
+            (
+                sqlite::SQLITE_READ
+                | sqlite::SQLITE_SELECT
+                | sqlite::SQLITE_FUNCTION
+                | sqlite::SQLITE_RECURSIVE
+                | sqlite::SQLITE_SAVEPOINT,
+                _,
+            )
+            | (sqlite::SQLITE_PRAGMA, [_, None]) => {}
+            _ => {
+                actions.configures = true;
+                self.is_configured.set(true);
+            }
+        }
+        if let (sqlite::SQLITE_PRAGMA, [Some(name), Some(value)]) = (action, details) {
+            actions.disables_foreign_keys |=
+                name.eq_ignore_ascii_case(b"foreign_keys") && !is_true(value);
+        }
+        self.actions.set(actions);
+    }
+}
+
+/// Returns whether SQLite takes the argument of a PRAGMA for true.
+pub fn is_true(value: &[u8]) -> bool {
+    let digits = value.iter().take_while(|byte| byte.is_ascii_digit());
+    let words: [&[u8]; 3] = [b"on", b"yes", b"true"];
+    digits.copied().any(|digit| digit != b'0')
+        || words.iter().any(|word| value.eq_ignore_ascii_case(word))
+}
+
+impl Entered<'_> {
+    /// See [`Db::is_clean`](crate::Db::is_clean).
+    pub(super) fn is_clean(&self) -> bool {
+        // SAFETY: the connection is open, and this thread has entered it.
+        let autocommit = unsafe { sqlite::sqlite3_get_autocommit(self.db()) != 0 };
+        let shared = self.shared();
+        autocommit && !shared.traces.is_configured.get() && !shared.is_extended
+    }
+
+    /// See [`Db::reset_counters`](crate::Db::reset_counters).
+    pub(super) fn reset_counters(&self) -> Result<(), Error> {
+        // SAFETY: the connection is open, and this thread has entered it.
+        let total = unsafe {
+            sqlite::sqlite3_set_last_insert_rowid(self.db(), 0);
+            sqlite::sqlite3_total_changes(self.db())
+        };
+        let changes_before = &self.shared().traces.changes_before;
+        if changes_before.get() == 0 && total != 0 {
+            // SQLite cannot reset these two counters, so functions that count from an offset replace its own.
+            let shared = std::ptr::from_ref(self.shared())
+                .cast_mut()
+                .cast::<c_void>();
+            for (name, call) in [
+                (c"changes", changes as Call),
+                (c"total_changes", total_changes),
+            ] {
+                let flags = sqlite::SQLITE_UTF8 | sqlite::SQLITE_INNOCUOUS;
+                // SAFETY: as above; SQLite copies the name, and `shared` outlives the connection.
+                self.check(unsafe {
+                    sqlite::sqlite3_create_function_v2(
+                        self.db(),
+                        name.as_ptr(),
+                        0,
+                        flags,
+                        shared,
+                        Some(call),
+                        None,
+                        None,
+                        None,
+                    )
+                })?;
+            }
+        }
+        changes_before.set(total);
+        Ok(())
+    }
+}
+
+type Call =
+    unsafe extern "C" fn(*mut sqlite::sqlite3_context, c_int, *mut *mut sqlite::sqlite3_value);
+
+/// Returns the number of rows that the connection's current user has changed.
+///
+/// # Safety
+/// `context` is that of a running function that [`Entered::reset_counters`] has added.
+unsafe fn changes_of_user(context: *mut sqlite::sqlite3_context) -> c_int {
+    // SAFETY: guaranteed by the caller: the user data is the connection's `Shared`.
+    unsafe {
+        let shared = &*sqlite::sqlite3_user_data(context).cast::<Shared>();
+        let total = sqlite::sqlite3_total_changes(sqlite::sqlite3_context_db_handle(context));
+        total.wrapping_sub(shared.traces.changes_before.get())
+    }
+}
+
+/// # Safety
+/// As for [`changes_of_user`].
+unsafe extern "C" fn total_changes(
+    context: *mut sqlite::sqlite3_context,
+    _count: c_int,
+    _values: *mut *mut sqlite::sqlite3_value,
+) {
+    // SAFETY: guaranteed by the caller.
+    unsafe { sqlite::sqlite3_result_int(context, changes_of_user(context)) }
+}
+
+/// # Safety
+/// As for [`changes_of_user`].
+unsafe extern "C" fn changes(
+    context: *mut sqlite::sqlite3_context,
+    _count: c_int,
+    _values: *mut *mut sqlite::sqlite3_value,
+) {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        let last = sqlite::sqlite3_changes(sqlite::sqlite3_context_db_handle(context));
+        let has_changed = changes_of_user(context) != 0;
+        sqlite::sqlite3_result_int(context, if has_changed { last } else { 0 });
+    }
+}

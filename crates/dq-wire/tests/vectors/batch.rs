@@ -1,0 +1,41 @@
+//! The examples of the batch request and its response.
+
+use dq_wire::batch::{Batch, Options, ResultsEncoder, put_script};
+use dq_wire::{Header, Request, Response, ValueRef};
+
+use super::Examples;
+
+pub(super) fn check_request(examples: &mut Examples) {
+    let options = Options {
+        isolated: true,
+        rows_limit: 16 << 20,
+        busy_timeout_ms: 2500,
+        client: Some([10, 0, 0, 1].into()),
+        ..Options::default()
+    };
+    let mut body = options.begin();
+    let parameter = (Some(&b"a"[..]), ValueRef::Integer(7));
+    put_script(&mut body, b"SELECT :a", [parameter]);
+    let request = Request::Batch(Batch::decode(&body, false).unwrap());
+    let (bytes, mut out) = (examples.take("request-batch"), Vec::new());
+    request.encode(&mut out);
+    assert_eq!(out, bytes);
+    let header = Header::decode(&bytes).unwrap();
+    assert_eq!(Request::decode(&header, &body), Ok(request));
+}
+
+pub(super) fn check_response(examples: &mut Examples) {
+    let mut encoder = ResultsEncoder::default();
+    encoder.done(3, 1);
+    encoder.failed(5, b"busy", 0);
+    encoder.begin_rows(false, [(&b"a"[..], &b"INT"[..])].into_iter());
+    encoder.push_row([ValueRef::Integer(7)]);
+    encoder.end_rows();
+    let bytes = examples.take("response-results");
+    assert_eq!(encoder.finish(), bytes);
+    let header = Header::decode(&bytes).unwrap();
+    let Ok(Response::Results(results)) = Response::decode(&header, &bytes[Header::SIZE..]) else {
+        panic!("they are results");
+    };
+    assert_eq!(results.map(Result::unwrap).count(), 3);
+}
