@@ -261,8 +261,7 @@ fn writes_over_http_that_wait_for_one_database_leave_places_for_another() {
     let insert = r#"["INSERT INTO t VALUES (1)"]"#;
     let text = request("POST", locked, &[&format!("Host: {http}"), JSON], insert);
     let _waiting: Vec<TcpStream> = (0..70).map(|_| begin(&http, &text)).collect();
-    // They have their whole share.
-    wait_for_writers(&http, 48);
+    wait_for_writers(&http, 70);
     let written = post(&http, other, insert).body;
     assert_contains!(written, "\"rows_affected\":1");
 }
@@ -282,8 +281,7 @@ fn writes_over_http_that_wait_for_many_databases_leave_places_for_another() {
         let waiting = (0..20).map(|_| begin(&http, &text));
         held.push((holder, waiting.collect::<Vec<_>>()));
     }
-    // Of the requests with several statements, 8 for each database.
-    wait_for_writers(&http, 56);
+    wait_for_writers(&http, 80);
     for body in [single, several] {
         let written = post(&http, "/db/execute?db=other&timeout=10s", body).body;
         assert!(!written.contains("error"), "{written}");

@@ -71,7 +71,7 @@ fn every_node_runs_sql_in_the_forms_of_rqlite() {
     check(&execute("?transaction", failing), &want);
     for text in ["COMMIT", "DELETE FROM t; END; DELETE FROM t"] {
         let answer = execute("?transaction", &format!("[{text:?}]"));
-        assert!(answer.body.contains("not for HTTP"), "{answer:?}");
+        assert!(answer.body.contains("a transaction already"), "{answer:?}");
     }
     // Reads and writes together.
     let both =
@@ -270,20 +270,19 @@ fn mistakes_get_a_status_and_a_reason() {
 #[test]
 fn a_client_that_leaves_ends_its_query() {
     needs!(Kind::Ours);
-    let (_server, http) = start(1);
-    let sessions = |count: usize| {
-        let line = format!("\ndq_sessions {count}\n");
-        let metrics = || get(&http, "/metrics").body;
-        wait_until(PATIENCE, metrics, |metrics| metrics.contains(&line));
+    let (server, http) = start(1);
+    let statements = |count: usize| {
+        let list = || cluster([&server]).statements_at(server.address());
+        let list = || list().expect("it answers").expect("it runs dq");
+        wait_until(PATIENCE, list, |all| all.len() == count);
     };
-    sessions(0);
-    let endless =
-        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n";
-    let body = format!("[{endless:?}]");
-    let stream = begin(&http, &request("POST", "/db/query", &[JSON], &body));
-    sessions(1);
-    drop(stream);
-    sessions(0);
+    let body = format!("[{ENDLESS:?}]");
+    for path in ["/db/query", "/db/query?level=none"] {
+        let stream = begin(&http, &request("POST", path, &[JSON], &body));
+        statements(1);
+        drop(stream);
+        statements(0);
+    }
 }
 
 #[test]

@@ -69,14 +69,14 @@ fn programs_need_no_content_type_and_other_levels_are_weak() {
 }
 
 #[test]
-fn changes_of_one_request_are_committed_together() {
+fn changes_of_one_request_share_log_entries() {
     needs!(Kind::Ours);
     let (server, http) = start(1);
     let commits = || {
         let metrics = get(&http, "/metrics").body;
         let line = metrics
             .lines()
-            .find_map(|line| line.strip_prefix("dq_transactions_total "));
+            .find_map(|line| line.strip_prefix("dq_commit_index "));
         line.and_then(|count| count.parse::<u64>().ok())
             .expect("a number")
     };

@@ -394,8 +394,7 @@ fn serve(run: &Run) -> Result<()> {
         );
     }
     let latency = run.network_latency_ms.map(Duration::from_millis);
-    let slow = run.slow_statement_ms.map(Duration::from_millis);
-    let http = http.serve(&node, latency, slow)?;
+    let http = http.serve(&node, latency)?;
     let announced = writeln!(std::io::stdout(), "listening on {}", node.local_addr());
     if let Err(error) = announced.and_then(|()| std::io::stdout().flush()) {
         // Standard output may be a file on a full disk: reads are served all the same.

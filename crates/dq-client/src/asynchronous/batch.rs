@@ -94,10 +94,15 @@ where
     let results = match conn.receive().map(|reply| reply.response) {
         Ok(Response::Results(results)) => Some(results.as_bytes().to_vec()),
         Ok(_) => {
-            return Err(Error::new(ErrorKind::Protocol, "no RESULTS").with_outcome(Outcome::Unknown));
+            return Err(
+                Error::new(ErrorKind::Protocol, "no RESULTS").with_outcome(Outcome::Unknown)
+            );
         }
         Err(error) if error.sqlite_code() == Some(UNSUPPORTED as i32) => None,
-        Err(error) => return Err(error),
+        Err(error) => {
+            session.make_private();
+            return Err(error);
+        }
     };
     let size = batch.body.len().max(results.as_ref().map_or(0, Vec::len));
     if size > REUSED_BYTES_MAX {

@@ -106,15 +106,21 @@ pub(super) fn text(status: StatusCode, content: impl Into<Bytes>) -> Answer {
     answer
 }
 
-/// Returns JSON with a line for each value.
+/// The largest response to a request with SQL, and the largest that is indented, in bytes.
+pub(super) const ANSWER_MAX: usize = 16 << 20;
+
+/// Returns JSON with a line for each value, or as it is if that would be too large.
 pub(super) fn indented(json: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(json.len() * 2);
+    let mut out = Vec::with_capacity(ANSWER_MAX.min(json.len() * 2));
     let (mut depth, mut in_text, mut escaped) = (0, false, false);
     let line = |out: &mut Vec<u8>, depth: usize| {
         out.push(b'\n');
         out.resize(out.len() + 4 * depth, b' ');
     };
     for (at, &byte) in json.iter().enumerate() {
+        if out.len() > ANSWER_MAX {
+            return json.to_vec();
+        }
         if in_text {
             in_text = escaped || byte != b'"';
             escaped = !escaped && byte == b'\\';

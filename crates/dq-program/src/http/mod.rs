@@ -22,10 +22,9 @@ mod history;
 mod members;
 mod page;
 mod parameters;
-mod places;
+mod quota;
 mod server;
 mod site;
-mod slow;
 mod sql;
 
 use std::io;
@@ -46,7 +45,6 @@ use self::page::Page;
 use self::server::Port;
 pub(crate) use self::server::Server;
 use self::site::{Scope, Site};
-use self::slow::Slow;
 use self::sql::Sql;
 use crate::status;
 
@@ -171,8 +169,7 @@ impl Sockets<'_> {
         Some(format!("{scheme}://{host}:{}", local.port()))
     }
 
-    /// Serves HTTP, if that is wanted. `latency` is that of the network, if it is known; queries are `slow` from that
-    /// duration on.
+    /// Serves HTTP, if that is wanted. `latency` is that of the network, if it is known.
     ///
     /// # Errors
     /// No thread can be started.
@@ -180,7 +177,6 @@ impl Sockets<'_> {
         self,
         node: &Node,
         latency: Option<Duration>,
-        slow: Option<Duration>,
     ) -> io::Result<Option<Server>> {
         let url = self.url(node.address());
         let (options, tls) = (self.options, self.tls);
@@ -198,7 +194,6 @@ impl Sockets<'_> {
             Some(tls) => Config::new().tls(tls.clone()),
             None => Config::new(),
         };
-        let slow = Arc::new(Slow::new(slow));
         let (mut sql, mut databases, mut names) = (None, None, None);
         if let Some((listener, local)) = self.http {
             log::info!("HTTP at {}", url.unwrap_or_default());
@@ -211,7 +206,7 @@ impl Sockets<'_> {
                     .acquire_timeout(search)
                     .attempt_timeout(search);
                 databases = Some(Databases::new(config.clone(), node, database.clone()));
-                sql = Some(Sql::new(config, node, database, slow.clone()));
+                sql = Some(Sql::new(config, node, database));
             }
             if tls.is_none() {
                 names = Some(options.names(node.address()));
@@ -232,7 +227,7 @@ impl Sockets<'_> {
         let database = sql.is_some().then(|| options.http_database.clone());
         let site = Site {
             guard: Guard { names },
-            page: Page::new(cluster.clone(), database, slow),
+            page: Page::new(cluster.clone(), database),
             health: Health::new(node.meter().clone(), cluster, own),
             changes: Changes::new(client, &known),
             sql,

@@ -16,7 +16,6 @@ use ring::digest::{SHA256, digest};
 use super::answer::{Answer, HTML, answer, json};
 use super::cached::Cached;
 use super::history::{Counters, History};
-use super::slow::{Entry, Slow};
 use crate::json::{Maybe, Text, array};
 use crate::statements;
 
@@ -39,15 +38,10 @@ pub(super) struct Page {
     statements: Cached<Arc<str>>,
     /// The database that statements typed on the page run on; `None` if SQL is not allowed.
     sql: Option<String>,
-    slow: Arc<Slow>,
 }
 
 impl Page {
-    pub(super) fn new(
-        cluster: Arc<Cluster<'static>>,
-        sql: Option<String>,
-        slow: Arc<Slow>,
-    ) -> Page {
+    pub(super) fn new(cluster: Arc<Cluster<'static>>, sql: Option<String>) -> Page {
         Page {
             policy: policy(),
             history: History::default(),
@@ -55,7 +49,6 @@ impl Page {
             databases: Cached::new(DATABASES_FRESH),
             statements: Cached::new(STATEMENTS_FRESH),
             sql,
-            slow,
         }
     }
 
@@ -96,34 +89,27 @@ impl Page {
             self.history.json(Instant::now()),
             Maybe(databases.map(|list| array(list.iter(), pair))),
             metrics.levels.slow_statement_ms.unwrap_or(0),
-            self.slow_statements(metrics),
+            slow_statements(metrics),
             Maybe(self.sql.as_deref().map(Text)),
             Maybe(statements)
         ))
     }
+}
 
-    /// Returns the slow statements of sessions and of readers as JSON, the newest first.
-    fn slow_statements(&self, metrics: &Metrics) -> String {
-        let now = SystemTime::now();
-        let mut all = self.slow.entries();
-        all.extend(metrics.levels.slow_statements.iter().map(|one| Entry {
-            ended: now - Duration::from_micros(one.ago_us),
-            duration: Duration::from_micros(one.duration_us),
-            database: one.database.to_string(),
-            sql: one.sql.to_string(),
-        }));
-        all.sort_by_key(|one| std::cmp::Reverse(one.ended));
-        array(all, |one| {
-            let ended = one.ended.duration_since(UNIX_EPOCH).unwrap_or_default();
-            format!(
-                "{{\"time_ms\":{},\"ms\":{},\"database\":{},\"sql\":{}}}",
-                ended.as_millis(),
-                one.duration.as_micros() as f64 / 1000.0,
-                Text(&one.database),
-                Text(&one.sql)
-            )
-        })
-    }
+/// Returns the slow statements as JSON, the newest first.
+fn slow_statements(metrics: &Metrics) -> String {
+    let now = SystemTime::now();
+    array(metrics.levels.slow_statements.iter().rev(), |one| {
+        let ended = now - Duration::from_micros(one.ago_us);
+        let ended = ended.duration_since(UNIX_EPOCH).unwrap_or_default();
+        format!(
+            "{{\"time_ms\":{},\"ms\":{},\"database\":{},\"sql\":{}}}",
+            ended.as_millis(),
+            one.duration_us as f64 / 1000.0,
+            Text(&one.database),
+            Text(&one.sql)
+        )
+    })
 }
 
 /// Returns the policy for browsers, which names the page's script and style by their hashes.

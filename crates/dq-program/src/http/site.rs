@@ -13,7 +13,7 @@ use super::health::Health;
 use super::members::Changes;
 use super::page::Page;
 use super::parameters::Parameters;
-use super::sql::{Sql, Way};
+use super::sql::{Endpoint, Sql};
 
 /// The header in which rqlite's clients look for its version, and the version whose interface this is.
 const VERSION: HeaderName = HeaderName::from_static("x-rqlite-version");
@@ -83,10 +83,10 @@ impl Site {
                 return Err(Failure::unavailable("too many requests at the same time"));
             }
         }
-        let way = match path {
-            "/db/execute" => Way::Execute,
-            "/db/query" => Way::Query,
-            "/db/request" => Way::Request,
+        let endpoint = match path {
+            "/db/execute" => Endpoint::Execute,
+            "/db/query" => Endpoint::Query,
+            "/db/request" => Endpoint::Request,
             "/" | "/page.json" | "/metrics" | "/livez" | "/readyz" | "/status" | "/nodes"
                 if !reads =>
             {
@@ -113,13 +113,14 @@ impl Site {
             _ => return Err(not_found(path)),
         };
         let sql = self.sql()?;
-        let is_text = is_of_type(&parts.headers, "text/plain") && way != Way::Request;
-        match way {
-            Way::Query if reads => sql.query(&parameters, client).await,
+        let is_text = is_of_type(&parts.headers, "text/plain") && endpoint != Endpoint::Request;
+        match endpoint {
+            Endpoint::Query if reads => sql.query(&parameters, client).await,
             _ if parts.method == Method::POST => {
-                sql.post(way, &parameters, (body, is_text), client).await
+                sql.post(endpoint, &parameters, (body, is_text), client)
+                    .await
             }
-            Way::Query => Err(Failure::method("GET, POST")),
+            Endpoint::Query => Err(Failure::method("GET, POST")),
             _ => Err(Failure::method("POST")),
         }
     }
@@ -134,7 +135,7 @@ impl Site {
     ) -> Result<Answer, Failure> {
         let databases = self.databases.as_ref().ok_or_else(refused)?;
         match (parts.uri.path(), &parts.method) {
-            ("/db/backup", &Method::GET) => databases.send(parameters, client).await,
+            ("/db/backup", &Method::GET) => databases.send(parameters, parts.version, client).await,
             ("/db/backup", _) => Err(Failure::method("GET")),
             (_, &Method::POST) => databases.load(parameters, body, client).await,
             _ => Err(Failure::method("POST")),

@@ -2,13 +2,13 @@
 
 use std::io::Write;
 
-use dq_client::{Error, ErrorKind, Pool};
+use dq_client::{Error, ErrorKind, Pool, ValueRef};
 
 use super::cell::plain;
 use super::link::{Link, SharedInterrupt};
-use super::literal::portable;
+use super::literal::{portable, value};
 use super::output::{Mode, Output};
-use super::splitter::ended;
+use super::splitter::{ended, words};
 use super::words::Options;
 use super::{Problem, Shell};
 use crate::names::{literal, quoted};
@@ -19,6 +19,15 @@ const OPTIONS: [(&str, bool); 2] = [("data-only", false), ("nosys", false)];
 /// SQL for a literal that preserves a value, also a text with a zero character, at which `quote` ends.
 const LITERAL: &str = "CASE WHEN typeof(?)='text' AND instr(?,char(0)) \
                        THEN 'CAST('||quote(CAST(? AS BLOB))||' AS TEXT)' ELSE quote(?) END";
+
+/// The same for a database in UTF-16, whose bytes would be another text in a new database. A node sends a text with a
+/// zero character as a blob of its UTF-8.
+const LITERAL_UTF16: &str =
+    "CASE WHEN typeof(?)='text' AND instr(?,char(0)) THEN ? ELSE quote(?) END";
+
+fn has_word(sql: &str, wanted: &str) -> bool {
+    words(sql).any(|word| word.eq_ignore_ascii_case(wanted))
+}
 
 /// Writes a database as SQL: all of it, or these tables with what belongs to them.
 pub(crate) fn write_dump(
@@ -108,6 +117,7 @@ impl<W: Write> Shell<'_, W> {
              JOIN pragma_table_list l ON l.schema = 'main' AND l.name = s.name \
              WHERE s.type = 'table' AND {chosen} ORDER BY l.type <> 'virtual', s.name LIKE 'sqlite\\_%' ESCAPE '\\', s.rowid"
         ))?;
+        let is_utf8 = self.list("PRAGMA encoding")? == ["UTF-8"];
         for table in &tables {
             let [name, sql, kind] = &table[..] else {
                 continue;
@@ -115,6 +125,12 @@ impl<W: Write> Shell<'_, W> {
             let before = match (kind.as_str(), name.as_str()) {
                 (_, "sqlite_stat1") => {
                     "ANALYZE sqlite_schema;\nDELETE FROM sqlite_stat1;".to_owned()
+                }
+                // It outlives the last table with AUTOINCREMENT, but cannot be created without one.
+                (_, "sqlite_sequence") if create && !self.has_autoincrement()? => continue,
+                // The virtual table may have created it, or not yet, or a different one: a user's table can have such a name.
+                ("shadow", _) if create => {
+                    format!("DROP TABLE IF EXISTS {};\n{}", quoted(name), ended(sql))
                 }
                 ("shadow", _) | (_, "sqlite_sequence") => format!("DELETE FROM {};", quoted(name)),
                 // SQLite creates these itself.
@@ -125,14 +141,35 @@ impl<W: Write> Shell<'_, W> {
             if !before.is_empty() {
                 writeln!(self.output.out, "{before}")?;
             }
-            if kind != "virtual" {
-                self.dump_rows(name)?;
+            if kind == "virtual" {
+                continue;
+            }
+            let ignores_checks = has_word(sql, "CHECK") && self.violates_checks(name)?;
+            if ignores_checks {
+                writeln!(self.output.out, "PRAGMA ignore_check_constraints=ON;")?;
+            }
+            self.dump_rows(name, is_utf8)?;
+            if ignores_checks {
+                writeln!(self.output.out, "PRAGMA ignore_check_constraints=OFF;")?;
             }
         }
         Ok(())
     }
 
-    fn dump_rows(&mut self, table: &str) -> Result<(), Problem> {
+    fn has_autoincrement(&mut self) -> Result<bool, Problem> {
+        let tables = self.list("SELECT sql FROM sqlite_schema WHERE type = 'table'")?;
+        Ok(tables.iter().any(|sql| has_word(sql, "AUTOINCREMENT")))
+    }
+
+    /// Returns whether a table has rows that were written while its CHECK constraints were ignored.
+    fn violates_checks(&mut self, table: &str) -> Result<bool, Problem> {
+        let found = self.list(&format!("PRAGMA quick_check({})", literal(table)))?;
+        Ok(found
+            .iter()
+            .any(|line| line.starts_with("CHECK constraint")))
+    }
+
+    fn dump_rows(&mut self, table: &str, is_utf8: bool) -> Result<(), Problem> {
         let name = literal(table);
         let sql = format!("SELECT name, hidden FROM pragma_table_xinfo({name})");
         let columns = self.texts(&sql)?;
@@ -144,7 +181,8 @@ impl<W: Write> Shell<'_, W> {
             format!("({})", stored.join(","))
         };
         let head = format!("INSERT INTO {}{list} VALUES(", quoted(table));
-        let values = stored.iter().map(|name| LITERAL.replace('?', name));
+        let template = if is_utf8 { LITERAL } else { LITERAL_UTF16 };
+        let values = stored.iter().map(|name| template.replace('?', name));
         let values = values.collect::<Vec<_>>().join(",");
         let sql = format!("SELECT {values} FROM {}", quoted(table));
         let out = &mut self.output.out;
@@ -153,7 +191,12 @@ impl<W: Write> Shell<'_, W> {
                 out.write_all(head.as_bytes())?;
                 for index in 0..stored.len() {
                     out.write_all(if index > 0 { b"," } else { b"" })?;
-                    out.write_all(&portable(plain(&row.get_ref(index)?)))?;
+                    match row.get_ref(index)? {
+                        text @ ValueRef::Blob(_) => {
+                            out.write_all(&[b"CAST(", &*value(&text), b" AS TEXT)"].concat())?;
+                        }
+                        literal => out.write_all(&portable(plain(&literal)))?,
+                    }
                 }
                 out.write_all(b");\n")?;
             }

@@ -2,10 +2,10 @@
 
 use dq_wire::sql::{Lexeme, lexemes};
 
-use super::splitter::words;
+use super::splitter::{is_in, words};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Transaction {
+pub(crate) enum Transaction {
     None,
     /// Open, with its savepoints if one of them began it: the release of that one commits.
     Open(Vec<String>),
@@ -14,7 +14,7 @@ pub(super) enum Transaction {
 
 /// The effect of a successful statement on the transaction.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(crate) enum Effect {
     None,
     Begins,
     Commits,
@@ -37,9 +37,13 @@ pub(crate) enum Nature {
 
 impl Nature {
     pub(crate) fn of(sql: &str) -> Nature {
-        let words: Vec<String> = words(sql).map(str::to_ascii_uppercase).collect();
-        let has = |list: &[&str]| words.iter().any(|word| list.contains(&word.as_str()));
-        match words.first().map_or("", String::as_str) {
+        let has = |list: &[&str]| words(sql).any(|word| is_in(list, word));
+        match words(sql)
+            .next()
+            .unwrap_or("")
+            .to_ascii_uppercase()
+            .as_str()
+        {
             "SELECT" | "VALUES" | "EXPLAIN" => Nature::Reads,
             "PRAGMA" => Nature::Answers,
             "WITH" if !has(&["DELETE", "INTO", "UPDATE"]) => Nature::Reads,
@@ -56,8 +60,33 @@ pub(crate) fn controls_transaction(sql: &str) -> bool {
     Effect::of(sql) != Effect::None
 }
 
+/// Returns the name of a PRAGMA in lower case, and its argument. SQLite carries some out even behind EXPLAIN.
+pub(crate) fn pragma(sql: &str) -> Option<(String, Option<&str>)> {
+    let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
+    let mut tokens = tokens.map(|(_, place)| &sql[place]);
+    let first = tokens.find(|token| !is_in(&["EXPLAIN", "QUERY", "PLAN"], token))?;
+    if !first.eq_ignore_ascii_case("PRAGMA") {
+        return None;
+    }
+    let (mut name, mut next) = (tokens.next()?, tokens.next());
+    if next == Some(".") {
+        (name, next) = (tokens.next()?, tokens.next());
+    }
+    let argument = tokens.find(|token| *token != "+");
+    let argument = argument.filter(|_| matches!(next, Some("=" | "(")));
+    let quotes = ['"', '\'', '`', '[', ']'];
+    let argument = argument.map(|argument| argument.trim_matches(quotes));
+    Some((name.trim_matches(quotes).to_ascii_lowercase(), argument))
+}
+
+/// Returns the setting that a statement gives to `PRAGMA foreign_keys`, if it does.
+pub(crate) fn foreign_keys(sql: &str) -> Option<bool> {
+    let (name, argument) = pragma(sql)?;
+    (name == "foreign_keys").then_some(dq_vfs::is_true(argument?.as_bytes()))
+}
+
 impl Effect {
-    pub(super) fn of(sql: &str) -> Effect {
+    pub(crate) fn of(sql: &str) -> Effect {
         let mut words = words(sql).map(str::to_ascii_uppercase);
         let first = words.next().unwrap_or_default();
         match first.as_str() {
@@ -72,7 +101,7 @@ impl Effect {
     }
 
     /// Returns the transaction after the statement has succeeded.
-    pub(super) fn on(self, before: Transaction) -> Transaction {
+    pub(crate) fn on(self, before: Transaction) -> Transaction {
         let mut names = match (&self, before) {
             (Effect::Begins, _) => return Transaction::Open(Vec::new()),
             (Effect::Commits | Effect::RollsBack, _) => return Transaction::None,
@@ -184,6 +213,33 @@ mod tests {
         });
         assert!(succeeds(&mut db, "CREATE TEMP TABLE u (a)"));
         assert!(compare(&mut db, &mut Vec::new(), 5) > 10_000);
+    }
+
+    #[test]
+    fn foreign_keys_pragma_is_read_as_sqlite_reads_it() {
+        let vfs = Vfs::register().expect("SQLite starts");
+        let pin = Version::empty(1);
+        let mut db = Db::open(&vfs, b"d", pin.clone()).expect("it opens");
+        let write = Write::None;
+        db.grant(Access { pin, write });
+        for name in [
+            "foreign_keys",
+            "main . \"Foreign_Keys\"",
+            "/* a */ [foreign_keys]",
+        ] {
+            for value in [
+                "=ON", "= 'yes'", "(true)", "=+2", "=off", "(0)", "=-1", "=never",
+            ] {
+                let sql = format!("PRAGMA {name}{value};");
+                assert!(succeeds(&mut db, &sql));
+                let read = db.prepare(b"PRAGMA foreign_keys").expect("valid");
+                let mut read = read.stmt.expect("a statement");
+                read.step().expect("a row");
+                let is_on = read.column(0) == dq_vfs::ColumnRef::Integer(1);
+                assert_eq!(foreign_keys(&sql), Some(is_on), "{sql}");
+            }
+        }
+        assert_eq!(foreign_keys("PRAGMA foreign_keys; x"), None);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Names of columns from the first row of a file.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 /// The name of a column without one.
 const UNNAMED: &str = "?";
@@ -13,13 +13,12 @@ pub(super) fn unique(names: &[String]) -> Vec<String> {
         name => name,
     });
     let names: Vec<&str> = names.collect();
-    let count = |wanted: &str| {
-        let same = names
-            .iter()
-            .filter(|name| name.eq_ignore_ascii_case(wanted));
-        same.count()
-    };
-    let repeated: Vec<bool> = names.iter().map(|name| count(name) > 1).collect();
+    let mut counts: HashMap<String, usize> = HashMap::new();
+    for name in &names {
+        *counts.entry(name.to_ascii_lowercase()).or_default() += 1;
+    }
+    let is_repeated = |name: &&str| counts[&name.to_ascii_lowercase()] > 1;
+    let repeated: Vec<bool> = names.iter().map(is_repeated).collect();
     let numbered = |digits: usize| -> Vec<String> {
         let named = names.iter().zip(&repeated).zip(1..);
         let named = named.map(|((name, repeated), number)| match repeated {

@@ -9,15 +9,15 @@
 //! ```
 //!
 //! While a transaction is lost, its statements are refused: otherwise only a part of it would be carried out.
+//! A new session gets the settings of the last one; if that is not possible, all statements are refused.
 
-use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use dq_client::{Cluster, Connection, ErrorKind, InterruptHandle, Outcome, Pool, Rows, Session};
 
-use super::effect::{Effect, Transaction};
-pub(crate) use super::effect::{Nature, controls_transaction};
+use super::effect::{Effect, Nature, Transaction};
+use super::settings::Settings;
 use super::splitter::{Statement, begins_with};
 use super::{Problem, announce_wait};
 use crate::lock;
@@ -60,9 +60,12 @@ pub(crate) type SharedInterrupt = Arc<Mutex<Interrupt>>;
 pub(crate) struct Link {
     pool: Pool,
     connection: Option<Connection>,
-    /// The server of the last connection.
-    address: Option<String>,
-    /// Set if that server takes every statement as a query. C dqlite does not.
+    settings: Settings,
+    /// Set once a session has ended whose state cannot be restored.
+    is_stranded: bool,
+    /// Cleared once the server has refused a batch.
+    runs_batches: bool,
+    /// Set if the server takes every statement as a query. C dqlite does not.
     queries_all: bool,
     /// Set once a PRAGMA was run.
     has_settings: bool,
@@ -83,7 +86,9 @@ impl Link {
         Link {
             pool,
             connection: None,
-            address: None,
+            settings: Settings::default(),
+            is_stranded: false,
+            runs_batches: true,
             queries_all: false,
             has_settings: false,
             announces_waits: false,
@@ -96,6 +101,8 @@ impl Link {
     pub(super) fn change_to(&mut self, pool: Pool) {
         self.connection = None;
         self.pool = pool;
+        self.settings = Settings::default();
+        self.is_stranded = false;
     }
 
     pub(crate) fn cluster(&self) -> Cluster<'_> {
@@ -107,22 +114,36 @@ impl Link {
         matches!(self.transaction, Transaction::Open(_))
     }
 
-    /// Runs changes of an open transaction together. Returns false if one of them fails: then none has had an effect.
-    ///
-    /// # Errors
-    /// The transaction is lost.
-    pub(super) fn run_together(&mut self, statements: &[Statement]) -> Result<bool, Problem> {
-        let all = statements.iter().map(|statement| statement.sql.as_str());
-        let all = all.collect::<String>();
-        let session = self.session()?;
-        let text = format!("SAVEPOINT \".queue\"; {all} RELEASE \".queue\"");
-        let Err(error) = session.execute(&text, ()) else {
-            return Ok(true);
+    /// Returns whether a script has to stop: its connection has ended, and a new one would not be the same.
+    pub(super) fn is_stranded(&self) -> bool {
+        self.is_stranded
+    }
+
+    /// Runs changes of an open transaction in one request, up to the first that fails or that has columns. Returns the
+    /// number of those that succeeded, and the problem of the next one. The rest have not run.
+    pub(super) fn run_batch(&mut self, statements: &[Statement]) -> (usize, Result<(), Problem>) {
+        self.look();
+        let all: Vec<&str> = statements.iter().map(|it| it.sql.as_str()).collect();
+        let uses_lost = all
+            .iter()
+            .any(|sql| self.settings.lost_function(sql).is_some());
+        let can_run = self.runs_batches && self.has_open_transaction() && !uses_lost;
+        let Some(session) = self.connection.as_mut().filter(|_| can_run) else {
+            return (0, Ok(()));
         };
-        match self.undo(".queue") {
-            Ok(()) => Ok(false),
-            Err(lost) => Err(Problem::Statement(format!("{}; {lost}", explain(&error)))),
-        }
+        let (count, error) = match session.execute_each(&all) {
+            Ok(Some(ran)) => ran,
+            Ok(None) => {
+                self.runs_batches = false;
+                (0, None)
+            }
+            Err(error) => (0, Some(error)),
+        };
+        all[..count.min(all.len())]
+            .iter()
+            .for_each(|sql| self.settings.observe_change(sql));
+        let failed = |error| self.failed(Effect::None, Nature::Acts, &error);
+        (count, error.map_or(Ok(()), failed))
     }
 
     /// Goes back to a savepoint of the shell's own, and releases it.
@@ -157,9 +178,18 @@ impl Link {
         let mut attempt = 1;
         let error = loop {
             self.session()?;
+            if let Some(function) = self.settings.lost_function(sql) {
+                bail!("the connection has ended, and the value of {function}() with it");
+            }
             let is_query = nature != Nature::Acts || effect == Effect::None && self.may_answer(sql);
             let error = match send(self.session()?, sql, is_query, &mut f) {
-                Ok(done) => return self.conclude(effect, done),
+                Ok(done) => {
+                    let in_transaction = self.is_in_transaction();
+                    if let (Ok(()), Some(session)) = (&done, &mut self.connection) {
+                        self.settings.observe(session, sql, in_transaction);
+                    }
+                    return self.conclude(effect, done);
+                }
                 Err(error) => error,
             };
             let harmless = !is_in_doubt(&error) || nature == Nature::Reads;
@@ -172,13 +202,23 @@ impl Link {
             attempt += 1;
             std::thread::sleep(PAUSE);
         };
+        self.failed(effect, nature, &error)
+    }
+
+    /// Returns the problem of a statement that has failed, and notes what has become of the transaction.
+    fn failed(
+        &mut self,
+        effect: Effect,
+        nature: Nature,
+        error: &dq_client::Error,
+    ) -> Result<(), Problem> {
         let interrupted = lock(&self.interrupt).state == Activity::Interrupted;
         let mut text = if interrupted && self.has_ended() {
             "interrupted".to_owned()
         } else {
-            explain(&error)
+            explain(error)
         };
-        if is_in_doubt(&error) && nature != Nature::Reads {
+        if is_in_doubt(error) && nature != Nature::Reads {
             text += "; it may have been carried out all the same";
         }
         self.conclude(effect, Err(Problem::Statement(text)))
@@ -226,8 +266,14 @@ impl Link {
     }
 
     fn connect(&mut self) -> Result<Connection, Problem> {
+        if let Some(lost) = self.settings.unrestorable() {
+            self.is_stranded = true;
+            bail!(
+                "the connection has ended, and its {lost} cannot be restored: no further statement runs before .open"
+            );
+        }
         let announced = self.announces_waits.then(announce_wait);
-        let connection = self.pool.get().map_err(|error| match error.kind() {
+        let mut connection = self.pool.get().map_err(|error| match error.kind() {
             ErrorKind::NoLeader => Problem::Statement(format!("{error}; {NO_LEADER}")),
             _ => error.into(),
         })?;
@@ -235,15 +281,12 @@ impl Link {
         let address = connection.address();
         let status = self.pool.cluster().status_at(address);
         self.queries_all = status.is_ok_and(|status| status.is_some());
-        if let Some(before) = &self.address
-            && before != address
-        {
-            writeln!(
-                io::stderr(),
-                "{address} leads now; temporary tables and settings by PRAGMA are gone"
-            )?;
+        self.runs_batches = self.queries_all;
+        if let Err(error) = self.settings.restore(&mut connection) {
+            connection.close();
+            // The next statement tries again.
+            bail!("cannot restore the settings on a new connection: {error}");
         }
-        self.address = Some(address.to_owned());
         lock(&self.interrupt).handle = Some(connection.interrupt_handle());
         Ok(connection)
     }
@@ -326,7 +369,7 @@ fn send(
 }
 
 /// Returns whether C dqlite 1.11.1 has refused a query, and not run it, as it has no columns.
-fn has_no_columns(error: &dq_client::Error) -> bool {
+pub(crate) fn has_no_columns(error: &dq_client::Error) -> bool {
     error.sqlite_code() == Some(ERROR) && error.message() == "not an error"
 }
 
@@ -340,7 +383,7 @@ pub(crate) fn explain(error: &dq_client::Error) -> String {
 
 /// Returns whether a statement that failed may have been carried out. The client cannot tell for a text with a
 /// semicolon within, as it may be several statements; here it is one.
-fn is_in_doubt(error: &dq_client::Error) -> bool {
+pub(crate) fn is_in_doubt(error: &dq_client::Error) -> bool {
     let refused = match error.kind() {
         ErrorKind::Busy | ErrorKind::Constraint | ErrorKind::NotLeader => true,
         ErrorKind::Sql => error.sqlite_code().is_some_and(|code| code & 0xff != IOERR),

@@ -10,7 +10,7 @@ mod cell;
 mod commands;
 mod delimited;
 pub(crate) mod dump;
-mod effect;
+pub(crate) mod effect;
 mod grid;
 mod header;
 pub(crate) mod hint;
@@ -21,6 +21,7 @@ mod literal;
 mod output;
 mod plan;
 mod queue;
+mod settings;
 mod sink;
 mod source;
 pub(crate) mod splitter;
@@ -247,6 +248,7 @@ pub(crate) fn statements(
         let Some(line) = line.map_err(|error| format!("line {number}: {error}"))? else {
             break;
         };
+        splitter.line_end = end;
         splitter.push(number, &line);
         while let Some(statement) = splitter.next() {
             f(statement)?;
@@ -330,6 +332,7 @@ impl<'s, W: Write> Shell<'s, W> {
                     return Ok(Next::End);
                 }
             };
+            splitter.line_end = end;
             if self.run_line(&mut splitter, &line, name, number)? == Next::End {
                 return Ok(Next::End);
             }
@@ -378,16 +381,12 @@ impl<'s, W: Write> Shell<'s, W> {
         let begun = Instant::now();
         let output = &mut self.output;
         let explained = plan::explained(&statement.sql);
-        let mut done = self.link.run_typed(&statement.sql, |rows| match explained {
+        let done = self.link.run_typed(&statement.sql, |rows| match explained {
             Explained::Plan => output.plan(rows),
             Explained::Program => output.program(rows),
             Explained::No => output.rows(rows),
         });
-        if let Err(Problem::Statement(text)) = &mut done
-            && let Some(hint) = hint::of(&statement.sql)
-        {
-            *text = format!("{text}; {hint}");
-        }
+        let mut done = with_hint(done, &statement.sql);
         if self.changes && done.is_ok() {
             done = self.write_changes();
         }
@@ -420,7 +419,13 @@ impl<'s, W: Write> Shell<'s, W> {
                 self.output.out.flush()?;
                 complain(place, &text);
                 self.failed = true;
-                Ok(if self.bail { Next::End } else { Next::Line })
+                // A person at a terminal can decide how to go on.
+                let is_stranded = self.link.is_stranded() && !self.link.announces_waits;
+                Ok(if self.bail || is_stranded {
+                    Next::End
+                } else {
+                    Next::Line
+                })
             }
         }
     }
@@ -432,6 +437,17 @@ impl<'s, W: Write> Shell<'s, W> {
             self.conclude("end of input", Err(Problem::Statement(text.to_owned())))?;
         }
         self.output.out.flush()
+    }
+}
+
+/// Adds the likely cause to the error of a statement.
+fn with_hint(done: Result<(), Problem>, sql: &str) -> Result<(), Problem> {
+    match done {
+        Err(Problem::Statement(text)) => Err(Problem::Statement(match hint::of(sql) {
+            Some(hint) => format!("{text}; {hint}"),
+            None => text,
+        })),
+        done => done,
     }
 }
 

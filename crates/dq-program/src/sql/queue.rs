@@ -1,12 +1,12 @@
 //! Statements that are sent together: most of the time for a small one is spent on its way.
 //!
-//! Within a transaction, changes without results wait for each other. If one of them fails, all of them are undone and
-//! run one by one, so errors have their lines, and the effect is the same as without waiting.
+//! Within a transaction, changes wait for each other and go to the node as one batch. It runs them one after the other,
+//! and stops at the first that fails or returns rows. From there on they are sent one by one. No statement runs twice.
 
 use std::io::{self, Write};
 
-use super::splitter::{Statement, is_in};
-use super::{Next, Shell, place};
+use super::splitter::{Statement, begins_with};
+use super::{Next, Shell, place, with_hint};
 
 /// Bytes of statements that are sent at once, unless a single one is larger.
 const BYTES: usize = 256 << 10;
@@ -32,23 +32,23 @@ impl<W: Write> Shell<'_, W> {
         !is_observed
             && self.queue.bytes + statement.sql.len() <= BYTES
             && self.link.has_open_transaction()
-            && is_plain_change(&statement.sql)
+            && begins_with(&statement.sql, &["INSERT", "REPLACE", "UPDATE", "DELETE"])
     }
 
     /// Runs the statements that wait, which come from the text with this name.
     pub(super) fn run_queue(&mut self, name: &str) -> io::Result<Next> {
         let Queue { statements, .. } = std::mem::take(&mut self.queue);
-        let mut rest = statements.into_iter();
-        if rest.len() > 1 {
-            match self.link.run_together(rest.as_slice()) {
-                Ok(true) => return Ok(Next::Line),
-                Ok(false) => {}
-                Err(lost) => {
-                    let line = rest.next().map_or(0, |statement| statement.line);
-                    if self.conclude(&place(name, line), Err(lost))? == Next::End {
-                        return Ok(Next::End);
-                    }
-                }
+        let (count, done) = match statements.len() {
+            0 | 1 => (0, Ok(())),
+            _ => self.link.run_batch(&statements),
+        };
+        let mut rest = statements.into_iter().skip(count);
+        if done.is_err()
+            && let Some(statement) = rest.next()
+        {
+            let done = with_hint(done, &statement.sql).map(|()| Next::Line);
+            if self.conclude(&place(name, statement.line), done)? == Next::End {
+                return Ok(Next::End);
             }
         }
         for statement in rest {
@@ -57,51 +57,5 @@ impl<W: Write> Shell<'_, W> {
             }
         }
         Ok(Next::Line)
-    }
-}
-
-/// Returns whether a statement changes rows, and has no results and no effect on the transaction.
-fn is_plain_change(sql: &str) -> bool {
-    let first = sql.split(|c: char| !c.is_ascii_alphabetic()).next();
-    let changes = ["INSERT", "REPLACE", "UPDATE", "DELETE"];
-    is_in(&changes, first.unwrap_or_default())
-        && !contains(sql, "RETURNING")
-        && !contains(sql, "ROLLBACK")
-}
-
-/// Returns whether a text has this word, perhaps as a part of another.
-fn contains(sql: &str, word: &str) -> bool {
-    let first = word.as_bytes()[0];
-    let sql = sql.as_bytes();
-    let starts = sql
-        .iter()
-        .enumerate()
-        .filter(|(_, byte)| byte.eq_ignore_ascii_case(&first));
-    let mut found = starts.filter_map(|(at, _)| sql.get(at..at + word.len()));
-    found.any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_changes_without_results_wait() {
-        for sql in [
-            "insert into t values(1);",
-            "DELETE FROM t;",
-            "Replace into r select 1",
-        ] {
-            assert!(is_plain_change(sql), "{sql}");
-        }
-        for sql in [
-            "SELECT 1",
-            "INSERT INTO t VALUES(1) returning a",
-            "INSERT OR ROLLBACK INTO t VALUES(1)",
-            "WITH a AS (SELECT 1) DELETE FROM t",
-            "",
-        ] {
-            assert!(!is_plain_change(sql), "{sql}");
-        }
     }
 }

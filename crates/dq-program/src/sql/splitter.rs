@@ -31,6 +31,8 @@ pub(crate) struct Splitter {
     /// The text that ends the quotes or comment around `at`.
     until: Option<&'static str>,
     place: Place,
+    /// The byte that ends the lines of the input, if it is known.
+    pub(crate) line_end: Option<u8>,
 }
 
 /// The part of a statement that has been scanned.
@@ -57,6 +59,12 @@ impl Splitter {
     /// Adds a line, without its end. The line before it has been scanned.
     pub(crate) fn push(&mut self, number: usize, line: &str) {
         self.line = number;
+        // Inside quotes the end of the last line is data, and stays what it was.
+        if self.line_end == Some(b'\r') && self.until.is_some_and(|end| !matches!(end, "\n" | "*/"))
+        {
+            self.text.pop();
+            self.text.push('\r');
+        }
         // Finished statements are removed once per line, not one by one.
         let keep = self.begins.map_or(self.at, |(start, _)| start);
         self.text.drain(..keep);

@@ -37,8 +37,8 @@ pub struct BatchState {
     arrived: Option<u64>,
     /// It has waited for a read index.
     is_confirmed: bool,
-    /// The beginning of its time slice, ms.
-    slice_began: u64,
+    /// The end of its first statement since it last released the write lock, ms.
+    locked_at: Option<u64>,
     /// The beginning of the current statement, in microseconds.
     statement_began: u64,
     /// The longest statement so far with its duration. It stands for the request in the log of slow statements.
@@ -92,7 +92,7 @@ impl Node {
                 response_size: 0,
                 arrived: Some(self.now),
                 is_confirmed: needs_index,
-                slice_began: self.now,
+                locked_at: None,
                 statement_began: self.sessions.measure.micros,
                 longest: None,
             }));
@@ -264,9 +264,10 @@ impl Node {
         };
         let head = self.leadership.head(name);
         let others_wait = head.is_some_and(|head| head.lock.waiting() > 0);
-        let gives_way = others_wait && self.now >= state.slice_began + SLICE_MS;
+        let locked_at = *state.locked_at.get_or_insert(self.now);
+        let gives_way = others_wait && self.now >= locked_at + SLICE_MS;
         if !has_written && (gives_way || !work.next_writes(handle)) {
-            state.slice_began = self.now;
+            state.locked_at = None;
             self.release_write_lock(conn, name, false);
         }
         let waits_for_capacity = self.leadership.holds_write_lock(conn.id, name)

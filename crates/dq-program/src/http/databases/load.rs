@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use dq_client::{Session, Transaction, TxMode};
+use dq_client::Session;
 use dq_vfs::Vfs;
 use http_body_util::BodyExt;
 use hyper::StatusCode;
@@ -14,17 +14,16 @@ use indicatif::ProgressBar;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{Databases, Source};
+use super::{Databases, script};
 use crate::Result;
 use crate::file::SqliteFile;
 use crate::folder::Folder;
 use crate::http::answer::{Answer, Failure, json};
 use crate::http::client::Client;
 use crate::http::parameters::Parameters;
+use crate::http::sql::{CloseOnDrop, refused};
 use crate::load::{self, Options};
 use crate::restore::is_database;
-use crate::sql::splitter::{Statement, words};
-use crate::sql::{hint, statements};
 
 /// Largest file, bytes.
 const BYTES_MAX: u64 = 1 << 30;
@@ -35,11 +34,8 @@ const PART: usize = 1 << 20;
 /// Longest time for a part to arrive.
 const PART_TIME: Duration = Duration::from_secs(30);
 
-/// Bytes of statements that are sent to the leader at once.
-const BATCH: usize = 256 << 10;
-
 /// A file that is deleted with its folder when this is dropped.
-struct Received {
+pub(super) struct TempFile {
     path: PathBuf,
     _folder: Folder,
 }
@@ -58,17 +54,25 @@ impl Databases {
         };
         let received = receive(body).await?;
         client.has_asked();
-        let source = self.source.clone();
+        let pool = self.source.lazy_pool(&name);
+        let connection = dq_client::batch::get(&pool).await;
+        let mut connection = connection.map_err(|error| refused(&name, &error))?;
+        // If the client leaves before the commit, nothing is loaded.
+        let _guard = CloseOnDrop(connection.interrupt_handle());
         let loaded = spawn_blocking(move || {
             let _permit = permit;
-            source.load(&name, &received)
+            let loaded = load_any(&received.path, &mut connection);
+            // Its settings are for this only.
+            connection.close();
+            loaded.map_err(Failure::bad)
         });
-        loaded.await.map_err(Failure::defect)?.map(json)
+        let results = loaded.await.map_err(Failure::defect)??;
+        Ok(json(format!("{{\"results\":{results}}}")))
     }
 }
 
 /// Writes a body to a temporary file.
-async fn receive(mut body: Incoming) -> Result<Received, Failure> {
+async fn receive(mut body: Incoming) -> Result<TempFile, Failure> {
     let of_disk = |error: io::Error| {
         let folder = std::env::temp_dir();
         Failure::unavailable(format!("cannot write to {}: {error}", folder.display()))
@@ -103,38 +107,29 @@ async fn receive(mut body: Incoming) -> Result<Received, Failure> {
     }
 }
 
-fn temporary() -> io::Result<(Received, File)> {
+/// Creates a file to write and read.
+pub(super) fn temporary() -> io::Result<(TempFile, File)> {
     // In a container, the process had the same number before a crash.
     let (process, now) = (std::process::id(), jiff::Timestamp::now().as_nanosecond());
     let name = format!("dq-load-{process}-{now}");
     let folder = Folder::create(&std::env::temp_dir().join(name));
     let folder = folder.map_err(|error| io::Error::other(error.to_string()))?;
     let path = folder.path().join("received");
-    let file = File::create(&path)?;
-    let received = Received {
+    let file = File::create_new(&path)?;
+    let received = TempFile {
         path,
         _folder: folder,
     };
     Ok((received, file))
 }
 
-impl Source {
-    /// Returns the results as JSON.
-    fn load(&self, name: &str, received: &Received) -> Result<String, Failure> {
-        let mut connection =
-            (self.pool(name)?.get()).map_err(|error| crate::http::sql::refused(name, &error))?;
-        let loaded = match is_database(&received.path) {
-            Ok(true) => load_file(&received.path, &mut connection).map(|()| "[]"),
-            Ok(false) => load_sql(&received.path, &mut connection).map(|()| "[{}]"),
-            Err(error) => Err(error),
-        };
-        // Its settings are for this only.
-        connection.close();
-        match loaded {
-            Ok(results) => Ok(format!("{{\"results\":{results}}}")),
-            Err(error) => Err(Failure::bad(error)),
-        }
+/// Returns the results as JSON.
+fn load_any(path: &Path, session: &mut Session) -> Result<&'static str> {
+    if is_database(path)? {
+        return load_file(path, session).map(|()| "[]");
     }
+    script::run(File::open(path)?, session)?;
+    Ok("[{}]")
 }
 
 fn load_file(path: &Path, session: &mut Session) -> Result<()> {
@@ -147,66 +142,4 @@ fn load_file(path: &Path, session: &mut Session) -> Result<()> {
         in_parts: false,
     };
     load::load(&mut file, path, session, options, &ProgressBar::hidden()).map(drop)
-}
-
-/// Runs SQL as one transaction, without the statements that begin and end one.
-fn load_sql(path: &Path, session: &mut Session) -> Result<()> {
-    // In a dump, rows may come before those that they refer to.
-    session.execute("PRAGMA foreign_keys=OFF", ())?;
-    let mut batch = Batch {
-        target: session.begin(TxMode::Immediate)?,
-        text: String::new(),
-        line: 0,
-    };
-    statements(File::open(path)?, |statement| batch.add(&statement))?;
-    batch.send()?;
-    Ok(batch.target.commit()?)
-}
-
-/// Statements that are sent together.
-struct Batch<'s> {
-    target: Transaction<'s>,
-    text: String,
-    /// The line of the first one.
-    line: usize,
-}
-
-impl Batch<'_> {
-    fn add(&mut self, statement: &Statement) -> Result<(), String> {
-        let mut words = words(&statement.sql).map(str::to_ascii_uppercase);
-        let (first, second) = (words.next().unwrap_or_default(), words.next());
-        let is_setting = first == "PRAGMA";
-        if matches!(&*first, "BEGIN" | "COMMIT" | "END")
-            || is_setting && second.as_deref() == Some("FOREIGN_KEYS")
-        {
-            return Ok(());
-        }
-        // Nodes take a PRAGMA only alone.
-        if is_setting || self.text.len() + statement.sql.len() > BATCH {
-            self.send()?;
-        }
-        if self.text.is_empty() {
-            self.line = statement.line;
-        }
-        self.text.push_str(&statement.sql);
-        if !is_setting {
-            return Ok(());
-        }
-        self.send().map_err(|error| match hint::of(&statement.sql) {
-            Some(hint) => format!("{error}: {hint}"),
-            None => error,
-        })
-    }
-
-    fn send(&mut self) -> Result<(), String> {
-        let text = std::mem::take(&mut self.text);
-        if text.is_empty() {
-            return Ok(());
-        }
-        if let Err(error) = self.target.execute(&text, ()) {
-            let line = self.line;
-            bail!("in the statements from line {line} on: {error}; nothing was loaded");
-        }
-        Ok(())
-    }
 }

@@ -9,17 +9,20 @@
 //! ```
 
 mod load;
+mod script;
 
-use std::io::{self, Write};
+use std::fs::File;
+use std::io::{self, BufWriter, Seek, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
 use dq_client::{Cluster, Config, ErrorKind, Pool};
 use dq_server::internals::Readers;
 use dq_server::{Meter, Node};
-use dq_vfs::Version;
+use dq_vfs::{PAGE_SIZE, Version};
 use http_body_util::Either;
 use hyper::StatusCode;
+use hyper::header::CONTENT_LENGTH;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 
@@ -28,7 +31,7 @@ use super::client::Client;
 use super::content::Stream;
 use super::members::Known;
 use super::parameters::Parameters;
-use super::places::Places;
+use super::quota::Quota;
 use crate::backup;
 use crate::folder::file_pages;
 
@@ -44,12 +47,16 @@ const CONFIRM: Duration = Duration::from_secs(2);
 /// A statement that reads, and that only this node's data can answer.
 const PROBE: &str = "PRAGMA user_version";
 
+/// Returns 0 for a database that nothing was ever written to.
+const IS_WRITTEN: &str = "SELECT schema_version OR user_version OR application_id OR EXISTS (SELECT 1 FROM sqlite_schema) \
+    FROM pragma_schema_version, pragma_user_version, pragma_application_id";
+
 /// Sends and takes databases.
 pub(super) struct Databases {
     source: Source,
     /// The database of requests that name none.
     database: String,
-    sent: Places,
+    sent: Quota,
     /// One database is loaded at a time.
     loaded: Arc<Semaphore>,
 }
@@ -67,6 +74,8 @@ struct Source {
 enum Found {
     Pages(Version),
     Sql(Pool, Vec<String>),
+    /// SQL that has been written out, and its size.
+    Spooled(File, u64),
 }
 
 impl Databases {
@@ -81,15 +90,16 @@ impl Databases {
         Databases {
             source,
             database,
-            sent: Places::new(SENT_MAX),
+            sent: Quota::new(SENT_MAX),
             loaded: Arc::new(Semaphore::new(1)),
         }
     }
 
-    /// Sends a database as SQLite file, or with `fmt=sql` as SQL.
+    /// Sends a database as SQLite file, or with `fmt=sql` as SQL. The client can always tell if it gets only a part.
     pub(super) async fn send(
         &self,
         parameters: &Parameters,
+        version: hyper::Version,
         client: &Client,
     ) -> Result<Answer, Failure> {
         if parameters.has("compress") {
@@ -104,41 +114,69 @@ impl Databases {
         let tables = parameters.get("tables").unwrap_or_default().split(',');
         let tables = tables.map(str::trim).filter(|table| !table.is_empty());
         let tables: Vec<String> = tables.map(str::to_owned).collect();
-        let held = (self.sent.take(client.address()).await, client.keep());
+        let held = (self.sent.acquire(client.address()).await, client.keep());
         let (source, (out, content), (ready, found)) =
             (self.source.clone(), Stream::new(), oneshot::channel());
         spawn_blocking(move || {
             let _held = held;
             let found = if is_sql {
-                source.pool(&name).map(|pool| Found::Sql(pool, tables))
+                let found = source.tables(&name, tables);
+                // HTTP/1.0, which proxies speak, has no chunks: only a length marks the end.
+                match version {
+                    hyper::Version::HTTP_10 => found.and_then(Found::spool),
+                    _ => found,
+                }
             } else {
                 source.version(&name, newest).map(Found::Pages)
             };
-            let (found, failure) = match found {
-                Ok(found) => (Some(found), Ok(())),
-                Err(failure) => (None, Err(failure)),
+            let (size, found) = match found {
+                Ok(found) => (Ok(found.size()), Some(found)),
+                Err(failure) => (Err(failure), None),
             };
             // The client may be gone.
-            if let (Ok(()), Some(found)) = (ready.send(failure), found) {
+            if let (Ok(()), Some(found)) = (ready.send(size), found) {
                 out.fill(|out| found.write(out));
             }
         });
-        found.await.map_err(Failure::defect)??;
+        let size = found.await.map_err(Failure::defect)??;
         let content_type = if is_sql {
             "application/sql"
         } else {
             "application/octet-stream"
         };
-        let answer = answer(content_type, "");
+        let mut answer = answer(content_type, "");
+        if let Some(size) = size {
+            answer.headers_mut().insert(CONTENT_LENGTH, size.into());
+        }
         Ok(answer.map(|_| Either::Right(content)))
     }
 }
 
 impl Source {
-    /// Returns a pool for a database, connected to the leader.
-    fn pool(&self, database: &str) -> Result<Pool, Failure> {
-        let pool = self.config.clone().connect(self.known.store(), database);
-        pool.map_err(|error| super::sql::refused(database, &error))
+    /// Returns a pool for a database, which connects to the leader when it is used.
+    fn lazy_pool(&self, database: &str) -> Pool {
+        let config = self.config.clone();
+        config.connect_lazy(self.known.store(), database)
+    }
+
+    /// Finds a database and these of its tables, for a dump.
+    fn tables(&self, database: &str, tables: Vec<String>) -> Result<Found, Failure> {
+        let pool = self.lazy_pool(database);
+        let number = |sql: &str, names: &[&str]| {
+            let number = pool.query_one::<i64>(sql, names);
+            number.map_err(|error| super::sql::refused(database, &error))
+        };
+        // Opening a name creates an empty database.
+        if number(IS_WRITTEN, &[])? == 0 {
+            return Err(not_found("database", database));
+        }
+        for table in &tables {
+            let sql = "SELECT count(*) FROM sqlite_schema WHERE name = ? COLLATE NOCASE";
+            if number(sql, &[table])? == 0 {
+                return Err(not_found("table", table));
+            }
+        }
+        Ok(Found::Sql(pool, tables))
     }
 
     /// Returns the committed version of a database: the newest one, or the one that is here.
@@ -153,8 +191,7 @@ impl Source {
             let cluster = Cluster::new(self.config.clone(), self.known.store());
             backup::fetch(&cluster, name.as_bytes()).map_err(Failure::unavailable)?
         };
-        let message = format!("there is no database {name:?}");
-        version.ok_or_else(|| Failure::new(StatusCode::NOT_FOUND, message))
+        version.ok_or_else(|| not_found("database", name))
     }
 
     /// Returns whether everything that was acknowledged is here. A spare has no data, and a leader that runs C dqlite does
@@ -174,10 +211,41 @@ impl Source {
     }
 }
 
+fn not_found(kind: &str, name: &str) -> Failure {
+    Failure::new(
+        StatusCode::NOT_FOUND,
+        format!("there is no {kind} {name:?}"),
+    )
+}
+
 impl Found {
+    /// Returns the size in bytes, if it is known beforehand.
+    fn size(&self) -> Option<u64> {
+        match self {
+            Found::Pages(version) => Some(u64::from(version.page_count()) * PAGE_SIZE as u64),
+            Found::Sql(..) => None,
+            Found::Spooled(_, size) => Some(*size),
+        }
+    }
+
+    /// Writes the content to a temporary file, which has no name any more afterwards.
+    fn spool(self) -> Result<Found, Failure> {
+        let write = || {
+            let (_name, file) = load::temporary()?;
+            let mut out = BufWriter::new(file);
+            self.write(&mut out)?;
+            let mut file = out.into_inner()?;
+            let size = file.stream_position()?;
+            file.rewind()?;
+            io::Result::Ok(Found::Spooled(file, size))
+        };
+        write().map_err(|error| Failure::unavailable(format!("cannot write the dump: {error}")))
+    }
+
     fn write(self, out: &mut dyn Write) -> io::Result<()> {
         match self {
             Found::Pages(version) => file_pages(&version).try_for_each(|page| out.write_all(&page)),
+            Found::Spooled(mut file, _) => io::copy(&mut file, out).map(drop),
             Found::Sql(pool, tables) => {
                 let written = crate::sql::dump::write_dump(pool, &tables, out);
                 written.map_err(|problem| io::Error::other(problem.to_string()))

@@ -1,74 +1,56 @@
-//! SQL over HTTP, with the paths and forms of rqlite.
+//! SQL over HTTP, with the paths and formats of rqlite.
 //!
 //! ```text
-//!   body ─▶ statement.rs ─▶ quick.rs, or job.rs on a thread (threads.rs) ─▶ results.rs ─▶ answer
-//!                             │ work.rs, with dq-client: the leader, wherever it is
-//!                             └ Reader: this node, for queries, and again after each change (watch.rs)
+//!   JSON ─▶ statement.rs ─▶ one batch request ─▶ sessions.rs ─▶ this node or the leader ─▶ results.rs ─▶ JSON
 //! ```
+//!
+//! The node runs the batch on one SQLite connection that behaves like a new one, and schedules it like any other
+//! client's request. `/db/watch` uses a reader in this process instead (`watch.rs`).
 //!
 //! Invariants:
 //! - `/db/query` never writes, so a browser may be led to it without harm.
-//! - A request that may have been carried out is answered with status 200 and an error for its statements: rqlite's
-//!   clients repeat a request on another node after any other status.
-//! - The memory of requests and answers is bounded, and so is the number of requests at work.
+//! - A request that may have been executed gets status 200 and an error for its statements: rqlite's clients repeat a
+//!   request on another node after any other status.
+//! - The memory of requests and responses is bounded. Each connection has one request in flight.
 
-mod group;
-mod job;
-mod near;
-mod pools;
-mod quick;
-mod recent;
+mod fallback;
 mod results;
-mod runners;
+mod sessions;
 mod statement;
-mod stop;
-mod threads;
 mod types;
 mod watch;
-mod work;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dq_client::{AsyncPool, Config};
+use dq_client::{Config, ErrorKind, InterruptHandle, Outcome};
 use dq_server::Node;
 use dq_server::internals::Readers;
+use dq_wire::batch::{self, Options, ScriptResult};
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-pub(super) use self::job::refused;
-use self::job::{Job, Level};
-use self::near::Near;
-use self::pools::Pools;
 use self::results::{Form, Results};
+use self::sessions::Sessions;
 use self::statement::Statement;
-use self::threads::{Lost, Threads};
-use super::answer::{Answer, DEFECT, Failure, indented, json};
+use super::CONNECTIONS_MAX;
+use super::answer::{ANSWER_MAX, Answer, Failure, indented, json};
 use super::client::Client;
 use super::members::Known;
 use super::parameters::Parameters;
-use super::places::{Place, Places};
-use super::slow::Slow;
-use crate::sql::link::Nature;
+use super::quota::{Permit, Quota};
+use crate::sql::link::explain;
 
-/// Threads of the runtime at work at the same time: each connection may wait for a write.
-pub(super) const THREADS_MAX: usize = super::CONNECTIONS_MAX + watch::THREADS_MAX;
+/// Blocking threads at the same time: each connection may need one to find the leader or to send a large request.
+pub(super) const THREADS_MAX: usize = CONNECTIONS_MAX + watch::THREADS_MAX;
 
 /// Connections to the leader at the same time.
-pub(super) const SESSIONS_MAX: usize = (threads::READERS_MAX + POOL_SIZE) * recent::RECENT_MAX;
-
-/// Connections of a pool: one for each place of the writes to a database.
-const POOL_SIZE: usize = threads::WRITERS_MAX + WRITES_MAX;
-
-const _: () = assert!(POOL_SIZE >= threads::READERS_MAX);
-
-/// Single statements that write to one database at the same time.
-const WRITES_MAX: usize = 64;
+pub(super) const SESSIONS_MAX: usize = CONNECTIONS_MAX * sessions::DATABASES_MAX;
 
 /// Largest body of a request, bytes.
 const BODY_MAX: usize = 16 << 20;
@@ -76,18 +58,23 @@ const BODY_MAX: usize = 16 << 20;
 /// Longest time for a body to arrive.
 const BODY_TIME: Duration = Duration::from_secs(30);
 
-/// Memory for bodies, and for answers that wait to be read, bytes.
+/// Memory for bodies, and for responses that wait to be read, bytes.
 const MEMORY: usize = 256 << 20;
 
-/// Memory that a body takes at once while it arrives, bytes.
-const ROOM: usize = 64 << 10;
+/// Memory that a body reserves at a time while it arrives, bytes. Larger JSON is parsed and written on another thread.
+const CHUNK: usize = 64 << 10;
 
 /// Time for the statements of a request, unless `timeout` is given.
 const TIME: Duration = Duration::from_secs(60);
 
+/// Time for which a write waits for the open transaction of a client of the dqlite protocol, ms.
+const BUSY_TIMEOUT_MS: u32 = 2500;
+
+const UNKNOWN: &str = "it may have been carried out all the same";
+
 /// The meaning of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Endpoint {
     Execute,
     Query,
     Request,
@@ -96,43 +83,30 @@ pub(super) enum Way {
 /// Runs SQL.
 #[derive(Debug)]
 pub(super) struct Sql {
-    pools: Arc<Pools>,
-    near: Arc<Near>,
+    sessions: Arc<Sessions>,
     readers: Readers,
     /// The database of requests that name none.
     database: String,
-    threads: Threads,
-    /// Places for single statements that write, which take no thread. Each database has its own, so that long writes
-    /// hold up no other database; the number of connections bounds their sum.
-    writes: Places<String>,
-    /// Turns to wait for one of these: no client has all places of a database.
-    turns: Places<(IpAddr, String)>,
-    streams: Places,
-    /// Places for the queries of streams, while they run.
-    watched: Places,
-    memory: Places,
+    streams: Quota,
+    /// The queries of streams that run at the same time.
+    watched: Quota,
+    memory: Quota,
     /// Number of the last request that a client wanted to queue.
     sequence: AtomicU64,
 }
 
 impl Sql {
     /// `config` is that of a client of the cluster.
-    pub(super) fn new(config: Config, node: &Node, database: String, slow: Arc<Slow>) -> Sql {
-        let config = config
-            .pool_size(POOL_SIZE)
-            // Requests have a limit of their own.
-            .request_timeout(None);
+    pub(super) fn new(config: Config, node: &Node, database: String) -> Sql {
+        // Requests have a timeout of their own.
+        let config = config.pool_size(CONNECTIONS_MAX).request_timeout(None);
         Sql {
-            pools: Arc::new(Pools::new(config, Known::new(node))),
-            near: Arc::new(Near::new(node.readers().clone(), slow)),
+            sessions: Sessions::new(config, Known::new(node), node.address().to_owned()),
             readers: node.readers().clone(),
             database,
-            threads: Threads::new(),
-            writes: Places::with_share(usize::MAX, WRITES_MAX),
-            turns: Places::with_share(usize::MAX, WRITES_MAX - WRITES_MAX / 4),
-            streams: Places::new(watch::STREAMS_MAX),
-            watched: Places::new(watch::THREADS_MAX),
-            memory: Places::new(MEMORY),
+            streams: Quota::new(watch::STREAMS_MAX),
+            watched: Quota::new(watch::THREADS_MAX),
+            memory: Quota::new(MEMORY),
             sequence: AtomicU64::new(0),
         }
     }
@@ -145,31 +119,33 @@ impl Sql {
     ) -> Result<Answer, Failure> {
         match parameters.get("q") {
             Some(sql) if !sql.is_empty() => {
-                let statements = vec![Statement::plain(sql)];
-                self.run(Way::Query, parameters, statements, client).await
+                let statements = [Statement::plain(sql)];
+                (self.respond(Endpoint::Query, parameters, &statements, client)).await
             }
             _ => Err(Failure::bad("the parameter q is missing: a query")),
         }
     }
 
-    /// Answers a request with statements in its body: one as a `text`, or several as JSON.
+    /// Answers a request with statements in its body: one script as text, or several as JSON.
     pub(super) async fn post(
         &self,
-        way: Way,
+        endpoint: Endpoint,
         parameters: &Parameters,
         (body, is_text): (Incoming, bool),
         client: &Client,
     ) -> Result<Answer, Failure> {
         let body = timeout(BODY_TIME, self.receive(body, client)).await;
-        let body = body.map_err(Failure::late)??;
+        let Held(body, _permit) = body.map_err(Failure::late)??;
         client.has_asked();
-        let statements = if is_text {
-            statement::text(&body.0)
+        let parse = if is_text {
+            statement::text
         } else {
-            statement::parse(&body.0)
+            statement::parse
         };
+        let statements = compute(body.len(), move || parse(&body)).await?;
         let statements = statements.map_err(Failure::bad)?;
-        self.run(way, parameters, statements, client).await
+        self.respond(endpoint, parameters, &statements, client)
+            .await
     }
 
     /// Reads a body. It takes as much memory as has arrived, whatever its head promises.
@@ -181,7 +157,8 @@ impl Sql {
         if body.size_hint().lower() > BODY_MAX as u64 {
             return Err(too_large());
         }
-        let (mut bytes, mut room) = (Vec::new(), self.room(ROOM, client)?);
+        let permit = self.memory.try_acquire(client.address(), CHUNK);
+        let (mut bytes, mut permit) = (Vec::new(), permit.ok_or_else(crowded)?);
         while let Some(frame) = body.frame().await {
             let Ok(part) = frame.map_err(Failure::incomplete)?.into_data() else {
                 continue;
@@ -190,133 +167,111 @@ impl Sql {
             if size > BODY_MAX {
                 return Err(too_large());
             }
-            let more = size.saturating_sub(room.count()).next_multiple_of(ROOM);
-            if !room.grow(more) {
+            if !permit.grow(size.saturating_sub(permit.amount()).next_multiple_of(CHUNK)) {
                 return Err(crowded());
             }
             bytes.extend_from_slice(&part);
         }
-        Ok(Held(bytes, Some(room)))
+        Ok(Held(bytes, Some(permit)))
     }
 
-    /// Returns room for so many bytes.
-    fn room(&self, bytes: usize, client: &Client) -> Result<Place, Failure> {
-        let room = self.memory.try_take_many(client.address(), bytes);
-        room.ok_or_else(crowded)
+    async fn respond(
+        &self,
+        endpoint: Endpoint,
+        parameters: &Parameters,
+        statements: &[Statement],
+        client: &Client,
+    ) -> Result<Answer, Failure> {
+        let mut results = Results::new(Form::of(parameters));
+        let options = Options {
+            read_only: endpoint == Endpoint::Query,
+            isolated: true,
+            transaction: parameters.has("transaction"),
+            timings: parameters.has("timings"),
+            rows_limit: ANSWER_MAX as u32,
+            busy_timeout_ms: BUSY_TIMEOUT_MS,
+            max_age_ms: max_age(parameters)?.map_or(u32::MAX, |age| {
+                age.as_millis().min(u128::from(u32::MAX - 1)) as u32
+            }),
+            client: Some(client.address()),
+            ..Options::default()
+        };
+        let database = parameters.get("db").unwrap_or(&self.database);
+        let limit = time(parameters)?;
+        let mut has_sent_writes = false;
+        let run = self.run(
+            endpoint,
+            database,
+            statements,
+            options,
+            &mut has_sent_writes,
+        );
+        let outcome = match timeout(limit, run).await {
+            Ok(Ok(encoded)) => Ok(encoded),
+            Ok(Err(error)) if has_sent_writes && error.outcome() != Outcome::NotDone => {
+                Err(explain(&error))
+            }
+            Ok(Err(error)) => return Err(refused(database, &error)),
+            Err(_) if has_sent_writes => Err(format!("not finished within {limit:?}")),
+            Err(_) => {
+                let message = format!("not finished within {limit:?}");
+                return Err(Failure::new(StatusCode::GATEWAY_TIMEOUT, message));
+            }
+        };
+        // A queued request is executed at once, which promises more.
+        let is_queued = endpoint == Endpoint::Execute && parameters.has("queue");
+        let sequence = is_queued.then(|| self.sequence.fetch_add(1, Ordering::Relaxed) + 1);
+        let (count, is_pretty) = (statements.len(), parameters.has("pretty"));
+        let out = compute(outcome.as_ref().map_or(count, Vec::len), move || {
+            match outcome {
+                Ok(encoded) => results.add_all(&encoded, options.read_only),
+                Err(reason) => results.repeat_error(&format!("{reason}; {UNKNOWN}"), count),
+            }
+            let out = results.finish(sequence);
+            if is_pretty { indented(&out) } else { out }
+        });
+        let out = out.await?;
+        let permit = self.memory.try_acquire(client.address(), out.len());
+        if permit.is_none() && !has_sent_writes {
+            return Err(crowded());
+        }
+        Ok(json(Bytes::from_owner(Held(out, permit))))
     }
 
+    /// Returns the encoded results of the statements. Sets `has_sent_writes` before they go where they may write.
     async fn run(
         &self,
-        way: Way,
-        parameters: &Parameters,
-        mut statements: Vec<Statement>,
-        client: &Client,
-    ) -> Result<Answer, Failure> {
-        let form = Form::of(parameters);
-        // A queued request is carried out at once, which promises more.
-        let queued = way == Way::Execute && parameters.has("queue");
-        let count = statements.len();
-        statements.iter_mut().for_each(Statement::replace_setting);
-        let reads = |statement: &Statement| Nature::of(&statement.sql) == Nature::Reads;
-        let way = match way {
-            // It has the places of queries, and their level.
-            Way::Request if statements.iter().all(reads) => Way::Query,
-            way => way,
-        };
-        let job = Job {
-            statements,
-            way,
-            level: level(parameters)?,
-            transaction: parameters.has("transaction") && (count > 1 || way != Way::Query),
-            database: parameters.get("db").unwrap_or(&self.database).to_owned(),
-            form,
-            sequence: queued.then(|| self.sequence.fetch_add(1, Ordering::Relaxed) + 1),
-            pools: self.pools.clone(),
-            near: self.near.clone(),
-            reader: None,
-        };
-        let (limit, sequence) = (time(parameters)?, job.sequence);
-        let done = timeout(limit, self.carry_out(job, client.address()));
-        let why = match done.await {
-            Ok(Ok(out)) => return self.answer(way, parameters, out?, client),
-            Ok(Err(Lost)) => DEFECT.to_owned(),
-            Err(_) => format!("not finished within {limit:?}"),
-        };
-        if way == Way::Query {
-            return Err(Failure::new(StatusCode::GATEWAY_TIMEOUT, why));
-        }
-        let mut results = Results::new(form);
-        for _ in 0..count {
-            results.error(&format!("{why}; it may have been carried out all the same"));
-        }
-        self.answer(way, parameters, results.finish(sequence), client)
-    }
-
-    async fn carry_out(
-        &self,
-        mut job: Job,
-        client: IpAddr,
-    ) -> Result<Result<Vec<u8>, Failure>, Lost> {
-        if job.way == Way::Query {
-            if let Some(out) = job.read_at_once().await {
-                return Ok(out);
-            }
-            let work = move |stop| job.carry_out(&stop);
-            return self.threads.read(client, work).await;
-        }
-        if job.is_one_write() {
-            let pool = match self.pool(&job.database, client).await? {
-                Ok(pool) => pool,
-                Err(error) => return Ok(Err(job::refused(&job.database, &error))),
-            };
-            let _turn = self.turns.take((client, job.database.clone())).await;
-            let _place = self.writes.take(job.database.clone()).await;
-            return Ok(job.write(pool).await);
-        }
-        let database = job.database.clone();
-        let work = move |stop| job.carry_out(&stop);
-        self.threads.write((client, &database), work).await
-    }
-
-    /// Returns the pool for writes to a database. Only opening it takes a thread: a long first write must not keep one.
-    async fn pool(
-        &self,
+        endpoint: Endpoint,
         database: &str,
-        client: IpAddr,
-    ) -> Result<dq_client::Result<AsyncPool>, Lost> {
-        if let Some(pool) = self.pools.known(database) {
-            return Ok(Ok(pool));
+        statements: &[Statement],
+        options: Options,
+        has_sent_writes: &mut bool,
+    ) -> dq_client::Result<Vec<u8>> {
+        let send = |options| {
+            let batch = Arc::new(statement::encode(statements, &options));
+            self.sessions.run(database, batch, options.max_age_ms)
+        };
+        // Queries alone need neither the leader for their level nor the write lock for their transaction. Only SQLite
+        // knows whether there is a write among them: then this attempt fails, without any effect.
+        if endpoint == Endpoint::Request && (options.transaction || options.max_age_ms > 0) {
+            let encoded = send(Options {
+                read_only: true,
+                stop_on_error: true,
+                ..options
+            })
+            .await?;
+            let last = batch::Results::from_bytes(&encoded).last();
+            if !matches!(last, Some(Ok((ScriptResult::Failed { .. }, _)))) {
+                return Ok(encoded);
+            }
         }
-        let (pools, name) = (self.pools.clone(), database.to_owned());
-        let open = move |_| pools.get(&name, false);
-        self.threads.write((client, database), open).await
-    }
-
-    fn answer(
-        &self,
-        way: Way,
-        parameters: &Parameters,
-        out: Vec<u8>,
-        client: &Client,
-    ) -> Result<Answer, Failure> {
-        let out = if parameters.has("pretty") {
-            indented(&out)
-        } else {
-            out
-        };
-        let room = match self.room(out.len(), client) {
-            Err(failure) if way == Way::Query => return Err(failure),
-            room => room.ok(),
-        };
-        Ok(json(Bytes::from_owner(Held(out, room))))
+        *has_sent_writes = !options.read_only;
+        send(options).await
     }
 }
 
-/// The body of a request or an answer, with the room that it takes.
-struct Held(
-    Vec<u8>,
-    #[allow(dead_code, reason = "dropping it is its use")] Option<Place>,
-);
+/// The body of a request or a response, with the permit for its memory.
+struct Held(Vec<u8>, Option<Permit>);
 
 impl AsRef<[u8]> for Held {
     fn as_ref(&self) -> &[u8] {
@@ -324,18 +279,49 @@ impl AsRef<[u8]> for Held {
     }
 }
 
+/// Closes a connection when it is dropped, which stops the statements on it.
+pub(super) struct CloseOnDrop(pub(super) InterruptHandle);
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        let handle = self.0.clone();
+        // This waits for a request that is being sent.
+        spawn_blocking(move || handle.close());
+    }
+}
+
+/// Runs `f`, whose time depends on this many bytes, without holding up the other connections.
+async fn compute<T: Send + 'static>(
+    bytes: usize,
+    f: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    if bytes <= CHUNK {
+        return Ok(f());
+    }
+    spawn_blocking(f).await.map_err(Failure::defect)
+}
+
+/// Returns the response to a request of which nothing was done.
+pub(super) fn refused(database: &str, error: &dq_client::Error) -> Failure {
+    const CANNOT_OPEN: i32 = 14;
+    if error.sqlite_code() == Some(CANNOT_OPEN) || error.kind() == ErrorKind::Type {
+        Failure::bad(format!("database {database:?}: {error}"))
+    } else {
+        Failure::unavailable(error)
+    }
+}
+
 fn crowded() -> Failure {
     Failure::unavailable("too many large requests at the same time")
 }
 
-/// Returns the level that a client asks for. As in rqlite, case does not matter, and unknown ones are weak.
-fn level(parameters: &Parameters) -> Result<Level, Failure> {
-    let level = parameters.get("level").unwrap_or_default();
-    Ok(if level.eq_ignore_ascii_case("none") {
-        Level::Here(parameters.duration("freshness")?)
-    } else {
-        Level::Newest
-    })
+/// Returns how old the data that a query reads may be; `None` for any age. As in rqlite, the case of the level does
+/// not matter, and an unknown one is no error.
+fn max_age(parameters: &Parameters) -> Result<Option<Duration>, Failure> {
+    match parameters.get("level") {
+        Some(level) if level.eq_ignore_ascii_case("none") => parameters.duration("freshness"),
+        _ => Ok(Some(Duration::ZERO)),
+    }
 }
 
 /// Returns the longest time for the statements of a request.

@@ -6,20 +6,24 @@
 //!              {"error": "no such table: t"}]}
 //! ```
 //!
-//! They are written as they arrive, so an answer is in memory once.
+//! Rows and error messages have [`ANSWER_MAX`] bytes together. The node stops before that if it can tell from the sizes
+//! of the values; escapes and base64 are only known here.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::io::{self, Write};
+use std::time::{Duration, Instant};
 
-use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use dq_client::{Column, Done, Row, ValueRef};
+use base64::write::EncoderWriter;
+use dq_client::Error;
+use dq_wire::batch::{self, ScriptResult};
+use dq_wire::{Rows, ValueRef};
+use serde::Serialize;
 
-use super::types;
+use super::{UNKNOWN, types};
+use crate::http::answer::ANSWER_MAX;
 use crate::http::parameters::Parameters;
-
-/// Largest answer, bytes.
-pub(super) const ANSWER_MAX: usize = 16 << 20;
+use crate::sql::link::explain;
 
 /// The form of results that a client asks for.
 #[derive(Debug, Clone, Copy, Default)]
@@ -42,15 +46,20 @@ impl Form {
     }
 }
 
-/// An answer that is being written.
+/// A response that is being written.
 #[derive(Debug)]
 pub(super) struct Results {
     out: Vec<u8>,
     form: Form,
     began: Instant,
+    /// The size at which rows and messages are refused.
+    limit: usize,
 }
 
 const HEAD: &[u8] = b"{\"results\":[";
+
+/// Characters of an error message that are kept when the response is full.
+const MESSAGE_MIN: usize = 100;
 
 impl Results {
     pub(super) fn new(form: Form) -> Results {
@@ -58,26 +67,8 @@ impl Results {
             out: HEAD.to_vec(),
             form,
             began: Instant::now(),
+            limit: ANSWER_MAX,
         }
-    }
-
-    /// Returns the number of bytes, for [`Results::cut`].
-    pub(super) fn mark(&self) -> usize {
-        self.out.len()
-    }
-
-    /// Removes everything after this mark.
-    pub(super) fn cut(&mut self, mark: usize) {
-        self.out.truncate(mark);
-    }
-
-    /// Removes everything.
-    pub(super) fn clear(&mut self) {
-        self.cut(HEAD.len());
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.out.len() == HEAD.len()
     }
 
     /// Returns the JSON.
@@ -86,54 +77,111 @@ impl Results {
         if let Some(sequence) = sequence {
             self.put(&format!(",\"sequence_number\":{sequence}"));
         }
-        self.time(self.began);
+        self.time(self.began.elapsed());
         self.put("}");
         self.out
+    }
+
+    /// Adds the encoded results of a batch.
+    pub(super) fn add_all(&mut self, encoded: &[u8], is_query: bool) {
+        for result in batch::Results::from_bytes(encoded) {
+            let (result, micros) = match result {
+                Ok(result) => result,
+                Err(error) => return self.error(&format!("bad response: {error}; {UNKNOWN}")),
+            };
+            let took = Duration::from_micros(micros);
+            match result {
+                ScriptResult::Failed {
+                    code,
+                    message,
+                    completed,
+                } => {
+                    let text = describe(&Error::failure(code, message), is_query);
+                    self.error(&match completed {
+                        1.. if !is_query => format!(
+                            "{text}; this is statement {} of the text, and those before it were carried out",
+                            u64::from(completed) + 1
+                        ),
+                        _ => text,
+                    });
+                }
+                ScriptResult::Done {
+                    last_insert_id,
+                    rows_affected,
+                } => self.done(last_insert_id, rows_affected, took),
+                ScriptResult::Rows {
+                    writes,
+                    types,
+                    rows,
+                } => {
+                    let mark = self.out.len();
+                    if self.rows(&types, rows, took).is_err() {
+                        self.out.truncate(mark);
+                        self.error(&batch::too_large(ANSWER_MAX, writes));
+                    }
+                }
+            }
+        }
     }
 
     /// Adds the result of a statement that failed.
     pub(super) fn error(&mut self, message: &str) {
         self.separate();
         self.put("{\"error\":");
-        self.text(message);
+        let mark = self.out.len();
+        if self.json(message).is_err() {
+            self.out.truncate(mark);
+            let short: String = message.chars().take(MESSAGE_MIN).collect();
+            self.put(&to_json(&short));
+        }
         self.put("}");
+    }
+
+    /// Adds the same error for this many statements, or for as many as fit.
+    pub(super) fn repeat_error(&mut self, message: &str, count: usize) {
+        for _ in 0..count.min(ANSWER_MAX / (message.len() + 16)) {
+            self.error(message);
+        }
     }
 
     /// Adds the result of a statement without columns. Numbers that are 0 are left out, as rqlite does.
-    pub(super) fn done(&mut self, done: Option<Done>, inserts: bool, since: Instant) {
+    fn done(&mut self, last_insert_id: i64, rows_affected: u64, took: Duration) {
+        let before = self.out.len();
+        let fields = [
+            (last_insert_id != 0).then(|| format!("\"last_insert_id\":{last_insert_id}")),
+            (rows_affected != 0).then(|| format!("\"rows_affected\":{rows_affected}")),
+            (self.form.associative).then(|| "\"rows\":null".to_owned()),
+            (self.form.timings).then(|| format!("\"time\":{:?}", took.as_secs_f64())),
+        ];
         self.separate();
         self.put("{");
-        let before = self.mark();
-        if let Some(done) = done {
-            if inserts && done.last_insert_id != 0 {
-                self.put(&format!("\"last_insert_id\":{}", done.last_insert_id));
-            }
-            if done.rows_affected != 0 {
-                self.comma(before);
-                self.put(&format!("\"rows_affected\":{}", done.rows_affected));
-            }
-        }
-        if self.form.associative {
-            self.comma(before);
-            self.put("\"rows\":null");
-        }
-        if self.form.timings {
-            self.comma(before);
-            self.put(&format!("\"time\":{:?}", since.elapsed().as_secs_f64()));
+        for (at, field) in fields.iter().flatten().enumerate() {
+            self.put(if at == 0 { "" } else { "," });
+            self.put(field);
         }
         self.put("}");
+        // A client has to learn what each of its writes did, however many there are.
+        self.limit += self.out.len() - before;
     }
 
-    /// Begins the result of a query, whose columns may have been declared with types.
-    pub(super) fn table(&mut self, declared: Option<Vec<String>>) -> Table<'_> {
+    fn rows(&mut self, types: &[&[u8]], mut rows: Rows<'_>, took: Duration) -> io::Result<()> {
+        let text = |bytes: &&[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let names: Vec<String> = rows.columns().iter().map(text).collect();
+        let mut table = self.table(types.iter().map(|it| text(it).to_lowercase()).collect());
+        let mut row = Vec::new();
+        while rows.next_row(&mut row).map_err(io::Error::other)? {
+            table.row(names.iter().map(String::as_str).zip(row.iter().copied()))?;
+        }
+        table.end(&names, took)
+    }
+
+    /// Begins the result of a query, whose columns were declared with these types.
+    pub(super) fn table(&mut self, types: Vec<String>) -> Table<'_> {
         self.separate();
-        let types = declared.unwrap_or_default();
         Table {
-            start: self.mark(),
+            start: self.out.len(),
             hold_texts: types.iter().map(|name| types::is_text(name)).collect(),
             types,
-            is_empty: true,
-            since: Instant::now(),
             results: self,
         }
     }
@@ -142,84 +190,99 @@ impl Results {
         self.out.extend_from_slice(text.as_bytes());
     }
 
-    fn text(&mut self, text: &str) {
-        serde_json::to_writer(&mut self.out, text).expect("memory takes every text");
+    fn json(&mut self, value: &(impl Serialize + ?Sized)) -> io::Result<()> {
+        Ok(serde_json::to_writer(self, value)?)
     }
 
     /// Writes a comma behind an earlier result.
     fn separate(&mut self) {
-        self.comma(HEAD.len());
-    }
-
-    /// Writes a comma if something follows the mark.
-    fn comma(&mut self, mark: usize) {
-        if self.out.len() > mark {
+        if self.out.len() > HEAD.len() {
             self.put(",");
         }
     }
 
-    fn time(&mut self, since: Instant) {
+    fn time(&mut self, took: Duration) {
         if self.form.timings {
-            self.put(&format!(",\"time\":{:?}", since.elapsed().as_secs_f64()));
+            self.put(&format!(",\"time\":{:?}", took.as_secs_f64()));
         }
     }
 
     /// Writes a value, and returns its type's name. A blob in a column for texts is written as a text, if it is one.
-    fn value(&mut self, value: ValueRef<'_>, holds_text: bool) -> &'static str {
-        match value {
-            ValueRef::Null => {
-                self.put("null");
-                ""
-            }
-            ValueRef::Integer(n) => {
-                self.put(&n.to_string());
-                "integer"
-            }
-            ValueRef::UnixTime(n) => {
-                match types::unix_time(n) {
-                    Some(date) => self.text(&date),
-                    None => self.put(&n.to_string()),
-                }
-                "integer"
-            }
-            // As `sqlite3` writes it.
-            ValueRef::Float(x) if x.is_infinite() => {
-                self.put(if x < 0.0 { "-1e999" } else { "1e999" });
-                "real"
-            }
-            ValueRef::Float(x) => {
-                self.put(&format!("{x:?}"));
-                "real"
-            }
-            ValueRef::Boolean(word) => {
-                self.put(if word == 0 { "false" } else { "true" });
-                "boolean"
-            }
-            ValueRef::Text(text) => {
-                self.text(&String::from_utf8_lossy(text));
-                "text"
-            }
+    fn value(&mut self, value: ValueRef<'_>, holds_text: bool) -> io::Result<&'static str> {
+        let (written, name) = match value {
+            ValueRef::Null => (self.write_all(b"null"), ""),
+            ValueRef::Integer(n) => (self.json(&n), "integer"),
+            ValueRef::UnixTime(n) => match types::unix_time(n) {
+                Some(date) => (self.json(&date), "integer"),
+                None => (self.json(&n), "integer"),
+            },
+            // As `sqlite3` writes them.
+            ValueRef::Float(f64::INFINITY) => (self.write_all(b"1e999"), "real"),
+            ValueRef::Float(f64::NEG_INFINITY) => (self.write_all(b"-1e999"), "real"),
+            ValueRef::Float(x) => (write!(self, "{x:?}"), "real"),
+            ValueRef::Boolean(word) => (self.json(&(word != 0)), "boolean"),
+            ValueRef::Text(text) => (self.text(text), "text"),
             ValueRef::Iso8601(text) => {
-                self.text(&types::date(&String::from_utf8_lossy(text)));
-                "text"
+                let date = types::date(&String::from_utf8_lossy(text));
+                (self.json(&date), "text")
             }
-            ValueRef::Blob(blob) => {
-                if let (true, Ok(text)) = (holds_text, str::from_utf8(blob)) {
-                    self.text(text);
-                } else if self.form.blob_array {
-                    serde_json::to_writer(&mut self.out, blob).expect("memory takes every blob");
-                } else {
-                    self.put("\"");
-                    self.put(&STANDARD.encode(blob));
-                    self.put("\"");
-                }
-                "blob"
-            }
+            ValueRef::Blob(blob) => (self.blob(blob, holds_text), "blob"),
+        };
+        written.map(|()| name)
+    }
+
+    fn text(&mut self, text: &[u8]) -> io::Result<()> {
+        self.reserve(text.len())?;
+        self.json(&String::from_utf8_lossy(text))
+    }
+
+    fn blob(&mut self, blob: &[u8], holds_text: bool) -> io::Result<()> {
+        if holds_text && let Ok(text) = str::from_utf8(blob) {
+            return self.json(text);
         }
+        if self.form.blob_array {
+            return self.json(blob);
+        }
+        self.reserve(blob.len().div_ceil(3) * 4)?;
+        self.put("\"");
+        let mut encoder = EncoderWriter::new(&mut self.out, &STANDARD);
+        encoder.write_all(blob)?;
+        encoder.finish()?.push(b'"');
+        Ok(())
+    }
+
+    /// Fails unless this many more bytes fit.
+    fn reserve(&self, bytes: usize) -> io::Result<()> {
+        if self.out.len() + bytes > self.limit {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        Ok(())
     }
 }
 
-/// The result of a query that is being written.
+impl Write for Results {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.reserve(bytes.len())?;
+        self.out.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Returns the text for the error of a statement.
+pub(super) fn describe(error: &Error, is_query: bool) -> String {
+    const READ_ONLY: i32 = 8;
+    match error.sqlite_code() {
+        Some(READ_ONLY) if is_query => {
+            "a query cannot write: use /db/execute or /db/request".to_owned()
+        }
+        _ => explain(error),
+    }
+}
+
+/// The result of a query that is being written. Its methods fail if the response gets too large.
 #[derive(Debug)]
 pub(super) struct Table<'r> {
     results: &'r mut Results,
@@ -228,96 +291,83 @@ pub(super) struct Table<'r> {
     types: Vec<String>,
     /// Whether each column was declared for texts.
     hold_texts: Vec<bool>,
-    is_empty: bool,
-    since: Instant,
 }
 
-/// The answer would be too large.
-#[derive(Debug)]
-pub(super) struct TooLarge;
-
 impl Table<'_> {
-    pub(super) fn row(&mut self, row: &Row<'_>) -> Result<(), TooLarge> {
-        let columns = row.columns();
-        self.types.resize(columns.len(), String::new());
+    /// Adds a row: the name and the value of each column.
+    pub(super) fn row<'v>(
+        &mut self,
+        cells: impl ExactSizeIterator<Item = (&'v str, ValueRef<'v>)>,
+    ) -> io::Result<()> {
+        self.types.resize(cells.len(), String::new());
         let results = &mut *self.results;
         let associative = results.form.associative;
-        results.put(if self.is_empty { "" } else { "," });
-        self.is_empty = false;
+        results.put(if results.out.len() > self.start {
+            ","
+        } else {
+            ""
+        });
         results.put(if associative { "{" } else { "[" });
-        for (at, column) in columns.iter().enumerate() {
+        for (at, (column, value)) in cells.enumerate() {
             results.put(if at == 0 { "" } else { "," });
             if associative {
-                results.text(column.name());
+                results.json(column)?;
                 results.put(":");
             }
-            let value = row.get_ref(at).unwrap_or(ValueRef::Null);
-            let name = results.value(value, self.hold_texts.get(at) == Some(&true));
+            let name = results.value(value, self.hold_texts.get(at) == Some(&true))?;
             if self.types[at].is_empty() {
                 self.types[at].push_str(name);
             }
         }
         results.put(if associative { "}" } else { "]" });
-        if results.out.len() > ANSWER_MAX {
-            Err(TooLarge)
-        } else {
-            Ok(())
-        }
+        Ok(())
     }
 
     /// Writes the parts around the rows.
-    pub(super) fn end(mut self, columns: &[Column]) {
-        self.types.resize(columns.len(), String::new());
-        let names: Vec<&str> = columns.iter().map(Column::name).collect();
-        let associative = self.results.form.associative;
-        let (head, end) = if associative {
+    pub(super) fn end(mut self, names: &[String], took: Duration) -> io::Result<()> {
+        self.types.resize(names.len(), String::new());
+        let (results, start) = (self.results, self.start);
+        let (head, end) = if results.form.associative {
             let types: BTreeMap<_, _> = names.iter().zip(&self.types).collect();
-            (format!("{{\"types\":{},\"rows\":[", json(&types)), "]")
+            (format!("{{\"types\":{},\"rows\":[", to_json(&types)), "]")
         } else {
-            let (names, types) = (json(&names), json(&self.types));
+            let (names, types) = (to_json(&names), to_json(&self.types));
             let head = format!("{{\"columns\":{names},\"types\":{types}");
-            if self.is_empty {
+            if results.out.len() == start {
                 (head, "")
             } else {
                 (head + ",\"values\":[", "]")
             }
         };
-        let (results, start) = (self.results, self.start);
+        results.reserve(head.len())?;
         results.out.splice(start..start, head.into_bytes());
         results.put(end);
-        results.time(self.since);
+        results.time(took);
         results.put("}");
+        Ok(())
     }
 }
 
-fn json(value: &impl serde::Serialize) -> String {
-    serde_json::to_string(value).expect("texts can be written")
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("strings can be serialized")
 }
 
 #[cfg(test)]
 mod tests {
-    use dq_client::local::LocalRow;
-
     use super::*;
 
     fn written(form: Form, rows: &[[ValueRef<'_>; 2]]) -> String {
         let mut results = Results::new(form);
         results.error("no \"such\" table");
-        let mut local = LocalRow::default();
-        local.set_columns([&b"a"[..], b"b"].into_iter());
-        let mut table = results.table(None);
+        let mut table = results.table(Vec::new());
         for row in rows {
-            local.clear();
-            row.iter().for_each(|value| local.push(*value));
-            table.row(&local.row()).expect("it is small");
+            let cells = ["a", "b"].into_iter().zip(*row);
+            table.row(cells).expect("it is small");
         }
-        table.end(&local.columns());
-        let done = Done {
-            last_insert_id: 7,
-            rows_affected: 1,
-        };
-        results.done(Some(done), true, Instant::now());
-        results.done(None, false, Instant::now());
+        let ended = table.end(&["a", "b"].map(String::from), Duration::ZERO);
+        ended.expect("it is small");
+        results.done(7, 1, Duration::ZERO);
+        results.done(0, 0, Duration::ZERO);
         String::from_utf8(results.finish(None)).expect("text")
     }
 

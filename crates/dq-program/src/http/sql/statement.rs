@@ -9,10 +9,12 @@
 use std::cell::Cell;
 use std::fmt;
 
-use dq_client::{Bindings, Params, ToValue, Value};
+use dq_client::batch::Encoded;
+use dq_wire::Value;
+use dq_wire::batch::{Options, put_script};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-use crate::sql::splitter::words;
+use crate::sql::splitter::{is_in, words};
 
 /// Largest number of statements and values in a request: each takes more memory than its text.
 const PARTS_MAX: usize = 1_000_000;
@@ -40,32 +42,41 @@ impl Statement {
         }
     }
 
-    /// Replaces `PRAGMA read_uncommitted`, SQLAlchemy's first question, by its answer. Connections to a node share no
-    /// cache, so it is always 0, but nodes refuse the question, as C dqlite does.
-    pub(super) fn replace_setting(&mut self) {
-        let words: Vec<String> = words(&self.sql).map(str::to_ascii_uppercase).collect();
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        if let ["PRAGMA", "READ_UNCOMMITTED", value @ ..] = &words[..]
-            && matches!(value, [] | ["0" | "OFF" | "FALSE" | "NO"])
-        {
-            "SELECT 0 AS read_uncommitted".clone_into(&mut self.sql);
+    /// Returns the SQL to run. Nodes refuse `PRAGMA read_uncommitted`, as C dqlite does, but it is SQLAlchemy's first
+    /// question. Connections to a node share no cache, so the answer is always 0.
+    fn sql(&self) -> &str {
+        let mut words = words(&self.sql);
+        let mut next_is = |list| words.next().map(|word| is_in(list, word));
+        let is_question = next_is(&["PRAGMA"]) == Some(true)
+            && next_is(&["READ_UNCOMMITTED"]) == Some(true)
+            && next_is(&["0", "OFF", "FALSE", "NO"]) != Some(false)
+            && next_is(&[]).is_none();
+        if is_question {
+            "SELECT 0 AS read_uncommitted"
+        } else {
+            &self.sql
         }
     }
 }
 
-impl Params for Values {
-    fn bindings(&self) -> dq_client::Result<Bindings<'_>> {
-        match self {
-            Values::Ordered(values) => values.bindings(),
+/// Returns the batch request for these statements.
+pub(super) fn encode(statements: &[Statement], options: &Options) -> Encoded {
+    let mut body = options.begin();
+    for statement in statements {
+        let sql = statement.sql().as_bytes();
+        match &statement.values {
+            Values::Ordered(values) => {
+                put_script(&mut body, sql, values.iter().map(|it| (None, it.into())));
+            }
             Values::Named(values) => {
-                let mut bindings = Vec::with_capacity(values.len());
-                for (name, value) in values {
-                    bindings.push((name.as_str(), value.to_value()?));
-                }
-                Ok(Bindings::Named(bindings))
+                let values = values.iter();
+                let named = values.map(|(name, value)| (Some(name.as_bytes()), value.into()));
+                put_script(&mut body, sql, named);
             }
         }
     }
+    let read_only = options.read_only;
+    Encoded { body, read_only }
 }
 
 /// Returns the statement of a request that is a text.
@@ -191,7 +202,7 @@ impl<'de> Visitor<'de> for Item<'_> {
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<Given, E> {
-        Ok(Given::Value(Value::Bool(value)))
+        Ok(Given::Value(Value::Boolean(value.into())))
     }
 
     fn visit_i64<E: Error>(self, value: i64) -> Result<Given, E> {
@@ -202,19 +213,19 @@ impl<'de> Visitor<'de> for Item<'_> {
         Ok(Given::Value(match i64::try_from(value) {
             Ok(value) => Value::Integer(value),
             // As SQLite reads such a number, but not rounded.
-            Err(_) if value as f64 as u128 == u128::from(value) => Value::Real(value as f64),
+            Err(_) if value as f64 as u128 == u128::from(value) => Value::Float(value as f64),
             Err(_) => return Err(E::custom(format!("{value} is too large for an integer"))),
         }))
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<Given, E> {
-        Ok(Given::Value(Value::Real(value)))
+        Ok(Given::Value(Value::Float(value)))
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Given, E> {
         Ok(Given::Value(match blob(text) {
             Some(blob) => Value::Blob(blob),
-            None => Value::Text(text.to_owned()),
+            None => Value::Text(text.into()),
         }))
     }
 
@@ -266,21 +277,35 @@ mod tests {
         assert_eq!(statements[..2], plain);
         let ordered = vec![
             Value::Integer(1),
-            Value::Real(-2.5),
-            Value::Bool(true),
+            Value::Float(-2.5),
+            Value::Boolean(1),
             Value::Null,
-            Value::Text("x".to_owned()),
+            Value::Text("x".into()),
             Value::Blob(vec![0, 255]),
-            Value::Text("x'0'".to_owned()),
+            Value::Text("x'0'".into()),
             Value::Blob(vec![7, 255]),
-            Value::Real(9_223_372_036_854_775_808.0),
+            Value::Float(9_223_372_036_854_775_808.0),
         ];
         assert_eq!(statements[2].values, Values::Ordered(ordered));
         let named = vec![
-            ("a".to_owned(), Value::Text("b".to_owned())),
+            ("a".to_owned(), Value::Text("b".into())),
             (":c".to_owned(), Value::Blob(vec![1])),
         ];
         assert_eq!(statements[3].values, Values::Named(named));
+    }
+
+    #[test]
+    fn reals_are_parsed_exactly() {
+        let mut bits = 0x9e37_79b9_7f4a_7c15_u64;
+        for _ in 0..2000 {
+            bits = bits.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
+            let real = (bits >> 11) as f64 / (1u64 << 43) as f64;
+            let statements = parse(format!("[[\"\", {real:?}]]").as_bytes()).expect("valid");
+            assert_eq!(
+                statements[0].values,
+                Values::Ordered(vec![Value::Float(real)])
+            );
+        }
     }
 
     #[test]
@@ -293,9 +318,7 @@ mod tests {
             ("PRAGMA foreign_keys", false),
             ("SELECT 'PRAGMA read_uncommitted'", false),
         ] {
-            let mut statement = Statement::plain(sql);
-            statement.replace_setting();
-            assert_eq!(statement.sql != sql, is_replaced, "{sql}");
+            assert_eq!(Statement::plain(sql).sql() != sql, is_replaced, "{sql}");
         }
     }
 

@@ -6,9 +6,6 @@ use dq_client::{Result, Session};
 use dq_server::Reader;
 use jiff::{Timestamp, civil::DateTime};
 
-use super::work::ends_request;
-use crate::sql::splitter::words;
-
 /// The function is that of `dq-vfs`, and nodes of C dqlite have none. Reading a table makes SQLite look at the newest
 /// schema.
 const ASK: &str = "SELECT dq_declared_types(?), (SELECT 1 FROM sqlite_schema)";
@@ -16,31 +13,15 @@ const ASK: &str = "SELECT dq_declared_types(?), (SELECT 1 FROM sqlite_schema)";
 /// Numbers above this are milliseconds, not seconds.
 const SECONDS_MAX: i64 = 1_000_000_000_000;
 
-/// Returns the declared types of a statement's columns, in lower case; empty for expressions. `None` if they are not
-/// known, or there are none.
-pub(super) fn of_session(session: &mut Session, sql: &str) -> Option<Vec<String>> {
-    has_columns_of_tables(sql)
-        .then(|| session.query_one::<(Option<Vec<u8>>, Option<i64>)>(ASK, (sql.trim(),)))
-        .and_then(parse)
+/// Returns the declared types of a statement's columns in lower case, empty for expressions. There are none if they
+/// are not known. This is for the results that come without them: those of an earlier release, and of watches.
+pub(super) fn of_session(session: &mut Session, sql: &str) -> Vec<String> {
+    parse(session.query_one(ASK, (sql.trim(),))).unwrap_or_default()
 }
 
 /// As [`of_session`], on a node's own data.
-///
-/// # Errors
-/// The reader has no time for the question.
-pub(super) fn of_reader(reader: &Reader, sql: &str) -> Result<Option<Vec<String>>> {
-    if !has_columns_of_tables(sql) {
-        return Ok(None);
-    }
-    match reader.query_one::<(Option<Vec<u8>>, Option<i64>)>(ASK, (sql.trim(),)) {
-        Err(error) if ends_request(&error) => Err(error),
-        answer => Ok(parse(answer)),
-    }
-}
-
-fn has_columns_of_tables(sql: &str) -> bool {
-    words(sql)
-        .any(|word| word.eq_ignore_ascii_case("FROM") || word.eq_ignore_ascii_case("RETURNING"))
+pub(super) fn of_reader(reader: &Reader, sql: &str) -> Vec<String> {
+    parse(reader.query_one(ASK, (sql.trim(),))).unwrap_or_default()
 }
 
 fn parse(answer: Result<(Option<Vec<u8>>, Option<i64>)>) -> Option<Vec<String>> {

@@ -9,24 +9,23 @@
 //! to whichever node their address leads to.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use dq_client::ErrorKind;
+use dq_client::{Error, ErrorKind, ValueRef};
 use dq_server::{Interrupter, Reader, Watch};
+use dq_wire::batch::too_large;
 use http_body_util::Either;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::job::Level;
-use super::results::{Form, Results};
-use super::work::{Trouble, write_rows};
+use super::results::{Form, Results, describe};
 use super::{Held, Sql, TIME, types};
-use crate::http::answer::{Answer, Failure, answer};
+use crate::http::answer::{ANSWER_MAX, Answer, Failure, answer};
 use crate::http::client::Client;
 use crate::http::content::{Stream, StreamWriter};
 use crate::http::parameters::Parameters;
-use crate::http::places::Places;
+use crate::http::quota::Quota;
 use crate::lock;
 
 /// Streams at the same time.
@@ -55,8 +54,8 @@ struct Way {
     out: StreamWriter,
     /// The hash of the last result of each query, 0 before the first.
     seen: Mutex<Vec<u64>>,
-    threads: Places,
-    memory: Places,
+    threads: Quota,
+    memory: Quota,
     address: std::net::IpAddr,
 }
 
@@ -86,7 +85,7 @@ impl Sql {
             let message = format!("a stream has {QUERIES_MAX} queries at most");
             return Err(Failure::bad(message));
         }
-        let held = (self.streams.try_take(client.address()), client.keep());
+        let held = (self.streams.try_acquire(client.address(), 1), client.keep());
         if held.0.is_none() {
             let message = "too many streams: put several queries into one, or use another node";
             return Err(Failure::unavailable(message));
@@ -94,17 +93,16 @@ impl Sql {
         let end = End::default();
         let readers = self.readers.clone();
         let database = parameters.get("db").unwrap_or(&self.database).to_owned();
-        let (interrupter, level) = (end.0.clone(), super::level(parameters)?);
+        let (interrupter, max_age) = (end.0.clone(), super::max_age(parameters)?);
         let seen = parse_id(last, texts.len());
         let (form, known) = (Form::of(parameters), seen.clone());
         let begin = move || {
             let reader =
                 (readers.open(&database)).map_err(|error| super::refused(&database, &error))?;
             let reader = reader.interrupter(&interrupter);
-            let reader = match level {
-                Level::Here(None) => reader.local(),
-                Level::Here(Some(age)) => reader.at_most(age),
-                Level::Newest => reader,
+            let reader = match max_age {
+                None => reader.local(),
+                Some(age) => reader.at_most(age),
             };
             let queries = texts.into_iter().zip(known).enumerate();
             let query = |(number, (sql, seen))| Query::new(number, sql, seen, form, &reader);
@@ -169,7 +167,7 @@ impl Query {
         form: Form,
         reader: &Reader,
     ) -> Result<Query, Failure> {
-        let refused = |error| Failure::bad(Trouble::Client(error).text(true));
+        let refused = |error| Failure::bad(describe(&error, true));
         match reader.is_query(&sql) {
             Ok(true) => {}
             Ok(false) => {
@@ -200,9 +198,9 @@ impl Query {
             if let Err(error) = self.watch.due().await {
                 return error.to_string();
             }
-            let place = way.threads.take(way.address).await;
+            let permit = way.threads.acquire(way.address).await;
             let run = spawn_blocking(move || {
-                let _place = place;
+                let _permit = permit;
                 let content = self.run();
                 (self, content)
             });
@@ -224,19 +222,24 @@ impl Query {
 
     /// Runs the query, and returns its result if it is new.
     fn run(&mut self) -> Option<Vec<u8>> {
-        let mut results = Results::new(self.form);
-        let types = types::of_reader(&self.reader, &self.sql).unwrap_or_default();
-        let mut is_new = true;
-        let done = write_rows(&mut results, types, |take| {
-            self.watch.run(take).unwrap_or_else(|| {
-                is_new = false;
-                Ok([].into())
-            })
+        let (mut results, began) = (Results::new(self.form), Instant::now());
+        let mut table = results.table(types::of_reader(&self.reader, &self.sql));
+        let too_large = |_| Error::new(ErrorKind::Sql, too_large(ANSWER_MAX, false));
+        let columns = self.watch.run(&mut |row: &dq_client::Row<'_>| {
+            let value = |at| row.get_ref(at).unwrap_or(ValueRef::Null);
+            let columns = row.columns().iter().enumerate();
+            let cells = columns.map(|(at, column)| (column.name(), value(at)));
+            table.row(cells).map_err(too_large)
+        })?;
+        let written = columns.and_then(|columns| {
+            let names: Vec<String> = columns.iter().map(|it| it.name().to_owned()).collect();
+            table.end(&names, began.elapsed()).map_err(too_large)
         });
-        if let Err(trouble) = done {
-            results.error(&trouble.text(true));
+        if let Err(error) = written {
+            results = Results::new(self.form);
+            results.error(&describe(&error, true));
         }
-        is_new.then(|| results.finish(None))
+        Some(results.finish(None))
     }
 }
 
@@ -252,7 +255,7 @@ impl Way {
         let mut event = format!("id: {id}\ndata: {{\"query\":{number},").into_bytes();
         event.extend_from_slice(&content[1..]);
         event.extend_from_slice(b"\n\n");
-        let room = self.memory.try_take_many(self.address, event.len());
+        let room = self.memory.try_acquire(self.address, event.len());
         if room.is_none() {
             return Err("too many large requests at the same time".to_owned());
         }

@@ -1,0 +1,158 @@
+//! Loads and dumps are complete, or they fail.
+
+use std::io::Read;
+use std::process::Command;
+
+use compat_tests::http::{Answer, begin, get, parse, send, start};
+use compat_tests::kit::{self, Sql, pool};
+use compat_tests::program::{Run, sqlite3};
+use compat_tests::servers::Kind;
+use compat_tests::{assert_contains, needs, schemas};
+use serde_json::json;
+
+use super::{FAMILY, errors, results};
+
+fn load(http: &str, database: &str, content: &[u8]) -> Answer {
+    let head = format!(
+        "POST /db/load?db={database} HTTP/1.1\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+        content.len()
+    );
+    parse(&send(http, &[head.as_bytes(), content].concat()))
+}
+
+/// Gets a backup as a proxy does, and checks that it has the length that its head states.
+#[track_caller]
+fn download(http: &str, parameters: &str) -> Vec<u8> {
+    let mut stream = begin(
+        http,
+        &format!("GET /db/backup?{parameters} HTTP/1.0\r\n\r\n"),
+    );
+    let mut answer = Vec::new();
+    stream.read_to_end(&mut answer).expect("read");
+    let end = answer.windows(4).position(|part| part == b"\r\n\r\n");
+    let content = answer.split_off(end.expect("a head") + 4);
+    let head = String::from_utf8_lossy(&answer);
+    assert_contains!(
+        head,
+        " 200 ",
+        &format!("Content-Length: {}\r\n", content.len())
+    );
+    content
+}
+
+#[test]
+fn load_honours_or_refuses_transactions_and_pragmas() {
+    needs!(Kind::Ours);
+    let (server, http) = start(1);
+    let check = "SELECT (SELECT count(*) FROM p) * 10 + (SELECT count(*) FROM c)";
+    for (number, (script, want)) in [
+        ("PRAGMA foreign_keys=ON;\nDELETE FROM p;", Ok(0)),
+        ("DELETE FROM p; PRAGMA foreign_keys=ON;", Ok(1)),
+        ("BEGIN; PRAGMA foreign_keys=ON; DELETE FROM p; END -- a", Ok(1)),
+        ("BEGIN; DELETE FROM c; COMMIT; BEGIN; DELETE FROM p; ROLLBACK; INSERT INTO p VALUES (2)", Ok(20)),
+        ("SAVEPOINT a; DELETE FROM c; SAVEPOINT b; DELETE FROM p; ROLLBACK TO b; COMMIT;", Ok(10)),
+        ("INSERT INTO c SELECT 1 WHERE hex('a\rb') = '610D62';", Ok(12)),
+        ("DELETE FROM c;\nBEGIN;\nDELETE FROM p;\n", Err("line 2 has no COMMIT")),
+        ("SAVEPOINT a; DELETE FROM c;", Err("no COMMIT")),
+        ("BEGIN; ROLLBACK; DELETE FROM c; DELETE FROM absent;", Err("no such table")),
+        ("DELETE FROM c; ROLLBACK;", Err("no transaction is active")),
+        ("BEGIN; DELETE FROM c; BEGIN; COMMIT;", Err("within a transaction")),
+        ("DELETE FROM c;\nPRAGMA foreign_keys=ON;\nDELETE FROM p;", Err("line 3: PRAGMA foreign_keys")),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let pool = pool([&server], &number.to_string());
+        pool.run(FAMILY);
+        let answer = load(&http, &number.to_string(), script.as_bytes());
+        assert_eq!(answer.status == 200, want.is_ok(), "{script}: {answer:?}");
+        if let Err(reason) = want {
+            assert_contains!(answer.body, reason, "nothing was loaded");
+        }
+        assert_eq!(pool.number(check), want.unwrap_or(11), "{script}");
+    }
+}
+
+#[test]
+fn dump_of_a_missing_name_is_not_found() {
+    needs!(Kind::Ours);
+    let (server, http) = start(1);
+    pool([&server], "app").run(FAMILY);
+    for names in ["db=absent", "tables=absent", "tables=p,absent"] {
+        let answer = get(&http, &format!("/db/backup?fmt=sql&{names}"));
+        assert!(
+            answer.status == 404 && answer.body.contains("absent"),
+            "{answer:?}"
+        );
+    }
+    assert!(download(&http, "fmt=sql&tables=P").ends_with(b"COMMIT;\n"));
+}
+
+#[test]
+fn sessions_survive_a_load_with_another_encoding() {
+    needs!(Kind::Ours, "sqlite3");
+    let (_server, http) = start(1);
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("file");
+    sqlite3(&file, "PRAGMA encoding = 'UTF-16le'; CREATE TABLE t (a)");
+    results(&http, "execute", &json!(["CREATE TABLE t (a)"]));
+    for _ in 0..2 {
+        for path in ["request", "query?level=none"] {
+            assert_eq!(
+                errors(&results(&http, path, &json!(["SELECT * FROM t"]))),
+                [""]
+            );
+        }
+        assert_eq!(
+            load(&http, "app", &std::fs::read(&file).expect("read")).status,
+            200
+        );
+    }
+}
+
+/// `DQ_SEED` chooses the first database, `DQ_SEEDS` their number.
+#[test]
+fn dumps_of_random_databases_load() {
+    needs!(Kind::Ours, "sqlite3");
+    let (_server, http) = start(1);
+    let dir = tempfile::tempdir().expect("a directory");
+    let first = kit::setting("DQ_SEED").unwrap_or(1);
+    let random = (first..first + kit::setting("DQ_SEEDS").unwrap_or(40)).map(schemas::database);
+    let external = "CREATE TABLE note_content (id INTEGER PRIMARY KEY, a); INSERT INTO note_content VALUES (1, 'b');
+        CREATE VIRTUAL TABLE note USING fts5(a, content=note_content, content_rowid=id);
+        CREATE TABLE docs_stat (mine); INSERT INTO docs_stat VALUES (1); CREATE VIRTUAL TABLE docs USING fts4(a);";
+    for (seed, sql) in (first..).zip(random.chain([external.to_owned()])) {
+        let (file, script) = (dir.path().join(seed.to_string()), dir.path().join("script"));
+        std::fs::write(&script, sql).expect("written");
+        // It goes on after the statements that fail.
+        let input = std::fs::File::open(&script).expect("it is there");
+        Command::new("sqlite3").arg(&file).stdin(input).streams();
+        let loaded = load(
+            &http,
+            &format!("a{seed}"),
+            &std::fs::read(&file).expect("read"),
+        );
+        assert_eq!(loaded.status, 200, "seed {seed}: {loaded:?}");
+        assert!(download(&http, &format!("db=a{seed}")).starts_with(b"SQLite format 3"));
+
+        let dump = download(&http, &format!("fmt=sql&db=a{seed}"));
+        let text = String::from_utf8_lossy(&dump);
+        let loaded = load(&http, &format!("b{seed}"), &dump);
+        assert_eq!(loaded.status, 200, "seed {seed}: {loaded:?}\n{text:.3000}");
+        if text.contains("CREATE") {
+            let again = download(&http, &format!("fmt=sql&db=b{seed}"));
+            let (before, mut after) = (sorted(&text), sorted(&String::from_utf8_lossy(&again)));
+            // A virtual table gets back a shadow table that was dropped from the original.
+            after.retain(|line| before.binary_search(line).is_ok());
+            let difference = before.iter().zip(&after).find(|(a, b)| a != b);
+            assert!(before == after, "seed {seed}: {difference:?}");
+        }
+    }
+}
+
+/// Returns the lines of a dump in an order that does not depend on when each table was created.
+fn sorted(dump: &str) -> Vec<String> {
+    let mut lines: Vec<String> = dump.lines().map(str::to_owned).collect();
+    lines.sort();
+    lines
+}

@@ -1,0 +1,281 @@
+//! A request over HTTP, or a script in the shell, behaves as it would on one new SQLite connection.
+
+use compat_tests::http::{JSON, begin, get, post, request, start, start_three, start_with};
+use compat_tests::kit::{self, PATIENCE, Sql, add_voters, cluster, pool, wait_for, wait_until};
+use compat_tests::servers::{Kind, Options, Server};
+use compat_tests::{assert_contains, needs};
+use serde_json::{Value, json};
+
+mod differential;
+mod loads;
+mod shell;
+
+/// Tables in which the deletion of a parent cascades.
+const FAMILY: &str = "CREATE TABLE p (id INTEGER PRIMARY KEY); CREATE TABLE c (p REFERENCES p ON DELETE CASCADE); \
+    INSERT INTO p VALUES (1); INSERT INTO c VALUES (1)";
+
+/// Rebuilds the parent table. With foreign keys on, that deletes the child.
+const REBUILD: &str = "CREATE TABLE p2 (id INTEGER PRIMARY KEY); INSERT INTO p2 SELECT * FROM p; DROP TABLE p; \
+    ALTER TABLE p2 RENAME TO p";
+
+/// A query that never ends.
+const ENDLESS: &str =
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
+
+/// Sends statements, and returns their results.
+#[track_caller]
+fn results(http: &str, path: &str, statements: &Value) -> Vec<Value> {
+    let answer = post(http, &format!("/db/{path}"), &statements.to_string());
+    assert_eq!(answer.status, 200, "{answer:?}");
+    let mut body: Value = serde_json::from_str(&answer.body).expect("JSON");
+    serde_json::from_value(body["results"].take()).expect("an array")
+}
+
+/// Returns the error of each result; empty if it has none.
+fn errors(results: &[Value]) -> Vec<&str> {
+    let errors = results.iter().map(|result| result["error"].as_str());
+    errors.map(Option::unwrap_or_default).collect()
+}
+
+/// Waits until the node lists this many statements.
+#[track_caller]
+fn wait_for_statements(server: &Server, count: usize) -> Vec<dq_client::ActiveStatement> {
+    let list = || cluster([server]).statements_at(server.address());
+    let list = || list().expect("it answers").expect("it runs dq");
+    wait_until(PATIENCE, list, |all| all.len() == count)
+}
+
+fn check_sessions(http: &str, leader: &Server) {
+    let pool = pool([leader], "app");
+    pool.run(FAMILY);
+    for (path, statements) in [
+        ("query", json!(["PRAGMA query_only = 0; DELETE FROM c"])),
+        ("query", json!(["PRAGMA query_only = 0", "DELETE FROM c"])),
+        (
+            "query?transaction",
+            json!(["PRAGMA query_only = 0", "DELETE FROM c"]),
+        ),
+        (
+            "execute?transaction",
+            json!(["PRAGMA foreign_keys = OFF", REBUILD]),
+        ),
+        (
+            "execute?transaction",
+            json!(["INSERT OR FAIL INTO p VALUES (2), (1)"]),
+        ),
+        ("execute", json!(["DELETE FROM c\0 WHERE 0"])),
+    ] {
+        let results = results(http, path, &statements);
+        assert_ne!(errors(&results).last(), Some(&""), "{statements}");
+    }
+    let rebuilt = results(
+        http,
+        "execute",
+        &json!(["PRAGMA foreign_keys = OFF", REBUILD]),
+    );
+    assert_eq!(errors(&rebuilt), ["", ""]);
+    let counts = "SELECT (SELECT count(*) FROM p) * 10 + (SELECT count(*) FROM c)";
+    assert_eq!(pool.number(counts), 11);
+
+    let insert = json!([["INSERT INTO p VALUES (:id)", {"id": 7}], "SELECT last_insert_rowid()"]);
+    assert_eq!(results(http, "request", &insert)[1]["values"], json!([[7]]));
+    let traces = json!([
+        "SELECT last_insert_rowid(), changes(), total_changes()",
+        "PRAGMA foreign_keys"
+    ]);
+    assert_eq!(
+        results(http, "request", &traces)[0]["values"],
+        json!([[0, 0, 0]])
+    );
+}
+
+#[test]
+fn request_has_one_session_of_its_own() {
+    needs!(Kind::Ours);
+    let (servers, http) = start_three();
+    check_sessions(&http[1], &servers[0]);
+}
+
+#[test]
+fn request_has_one_session_when_c_dqlite_leads() {
+    needs!(Kind::C, Kind::Ours);
+    let leader = kit::start(Kind::C, Options::quick(1));
+    let (member, http) = start(2);
+    add_voters(&cluster([&leader]), std::slice::from_ref(&member));
+    check_sessions(&http, &leader);
+}
+
+#[test]
+fn explicit_transaction_must_end_in_its_request() {
+    needs!(Kind::Ours);
+    let (server, http) = start(1);
+    let pool = pool([&server], "app");
+    pool.run(FAMILY);
+    let whole = json!(["PRAGMA foreign_keys = OFF", "BEGIN", REBUILD, "COMMIT"]);
+    assert_eq!(errors(&results(&http, "execute", &whole)), [""; 4]);
+    let open = json!([
+        "INSERT INTO p VALUES (2)",
+        "INSERT INTO p VALUES (3); BEGIN",
+        "DELETE FROM p"
+    ]);
+    let open = results(&http, "execute", &open);
+    let open = errors(&open);
+    assert_eq!((open.len(), open[0]), (3, ""));
+    assert_contains!(open[1], "rolled back", "statement 2 of the text");
+    assert_contains!(open[2], "rolled back");
+    assert_eq!(pool.number("SELECT sum(id) FROM p, c"), 6);
+}
+
+#[test]
+fn parameters_must_match() {
+    needs!(Kind::Ours);
+    let (_server, http) = start(1);
+    let wrong = json!([
+        ["SELECT ?"],
+        ["SELECT ?, ?", 1, 2, 3],
+        ["SELECT :a, :b", {"a": 1}],
+        ["SELECT :a", {"a": 1, "b": 2}],
+        ["SELECT @a; SELECT :b, $a", {"a": 1, ":b": 2}],
+    ]);
+    let results = results(&http, "query", &wrong);
+    let want = [
+        "1 parameter in the SQL, 0 given",
+        "2 parameters in the SQL, 3 given",
+        "no value for parameter :b",
+        "no parameter b in the SQL",
+        "",
+    ];
+    assert_eq!(errors(&results), want);
+    assert_eq!(results[4]["values"], json!([[2, 1]]));
+}
+
+#[test]
+fn statement_timeout_fails_one_statement_once() {
+    needs!(Kind::Ours);
+    let (server, http) = start_with(Options::quick(1).with(&["--statement-timeout", "1000"]));
+    let create = format!("CREATE TABLE u AS {ENDLESS}");
+    let results = results(&http, "execute", &json!([create, "CREATE TABLE t (a)"]));
+    assert_contains!(errors(&results)[0], "statement timeout of 1000 ms");
+    assert_eq!(
+        pool([&server], "app").number("SELECT count(*) FROM sqlite_schema"),
+        1
+    );
+    assert_contains!(
+        get(&http, "/metrics").body,
+        "dq_failures_total{code=\"9\"} 1\n"
+    );
+}
+
+#[test]
+fn batch_stops_when_its_client_leaves() {
+    needs!(Kind::Ours);
+    let (servers, http) = start_three();
+    let pool = pool(&servers, "app");
+    pool.run("CREATE TABLE t (a)");
+    let body = json!([
+        "INSERT INTO t VALUES (1)",
+        ENDLESS,
+        "INSERT INTO t VALUES (100)"
+    ]);
+    let text = request("POST", "/db/request", &[JSON], &body.to_string());
+    for http in &http[..2] {
+        let stream = begin(http, &text);
+        wait_for(PATIENCE, "the query runs", || {
+            let listed = wait_for_statements(&servers[0], 1).remove(0);
+            assert_eq!(
+                listed.client, "127.0.0.1",
+                "the client of HTTP, not the node"
+            );
+            listed.sql.as_deref() == Some(ENDLESS)
+        });
+        // The query does not hold the write lock.
+        pool.run("INSERT INTO t VALUES (1)");
+        drop(stream);
+        wait_for_statements(&servers[0], 0);
+    }
+    let late = results(&http[1], "request?timeout=500ms", &body);
+    assert_contains!(errors(&late)[0], "500ms", "may have been carried out");
+    wait_for_statements(&servers[0], 0);
+    assert_eq!(pool.number("SELECT count(*) FROM t WHERE a = 100"), 0);
+}
+
+#[test]
+fn write_waits_for_another_transaction() {
+    needs!(Kind::Ours);
+    let (server, http) = start(1);
+    let pool = pool([&server], "app");
+    pool.run("CREATE TABLE t (a)");
+    let mut holder = pool.get().expect("a connection");
+    holder.execute("BEGIN IMMEDIATE", ()).expect("it is free");
+    let body = json!(["INSERT INTO t VALUES (1)", "SELECT count(*) FROM t"]);
+    let locked = results(&http, "request", &body);
+    assert_contains!(errors(&locked)[0], "database is locked");
+    assert_eq!(locked[1]["values"], json!([[0]]));
+    // A transaction of queries takes no lock.
+    let read = results(
+        &http,
+        "request?transaction",
+        &json!(["SELECT 1", "SELECT 2"]),
+    );
+    assert_eq!(errors(&read), ["", ""]);
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| results(&http, "request", &body));
+        wait_for_statements(&server, 2);
+        holder.execute("COMMIT", ()).expect("committed");
+        assert_eq!(errors(&waiting.join().expect("no panic")), ["", ""]);
+    });
+}
+
+#[test]
+fn response_stays_within_its_limit() {
+    needs!(Kind::Ours);
+    let (server, http) = start(1);
+    let pool = pool([&server], "app");
+    pool.run(&format!("CREATE TABLE t ({})", "x".repeat(100_000)));
+    let escaped = "SELECT printf('%.*c', 3000000, char(1))";
+    for statements in [json!(vec!["SELECT * FROM t"; 300]), json!([escaped])] {
+        let body = post(&http, "/db/query?pretty", &statements.to_string()).body;
+        assert!(body.len() < 17 << 20, "{} bytes", body.len());
+        assert!(body[body.len() - 100..].contains("ask for fewer rows"));
+    }
+    let returning = json!(["INSERT INTO t VALUES (1), (2) RETURNING zeroblob(9000000)"]);
+    let undone = results(&http, "execute?transaction", &returning);
+    assert_contains!(errors(&undone)[0], "ask for fewer rows");
+    let done = results(&http, "execute", &returning);
+    assert_contains!(errors(&done)[0], "carried out, but");
+    assert_eq!(pool.number("SELECT count(*) FROM t"), 2);
+
+    // Rows that take several jobs of the node.
+    let many = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 3000) \
+        SELECT i, printf('%.*c', 1000, 'x') FROM n";
+    let rows = &results(&http, "query", &json!([many]))[0]["values"];
+    assert_eq!((&rows[2999][0], &rows[3000]), (&json!(3000), &Value::Null));
+}
+
+#[test]
+fn freshness_without_a_leader_is_a_stale_read() {
+    needs!(Kind::Ours);
+    let (mut servers, http) = start_three();
+    let query = |age: &str| {
+        get(
+            &http[1],
+            &format!("/db/query?q=SELECT+1&level=none&freshness={age}"),
+        )
+    };
+    wait_until(PATIENCE, || query("1ms"), |answer| answer.status == 200);
+    servers[0].kill().expect("killed");
+    servers[2].kill().expect("killed");
+    wait_until(
+        PATIENCE,
+        || get(&http[1], "/readyz"),
+        |answer| answer.status == 503,
+    );
+    let stale = query("1ms");
+    assert!(
+        stale.status == 503 && stale.body.contains("stale read"),
+        "{stale:?}"
+    );
+    assert_eq!(query("1h").status, 200);
+    let reads = results(&http[1], "request?level=none", &json!(["SELECT 1"]));
+    assert_eq!(errors(&reads), [""]);
+}

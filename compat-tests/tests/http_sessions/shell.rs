@@ -1,0 +1,80 @@
+//! The shell never continues with different settings.
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::Stdio;
+
+use compat_tests::kit::{Sql, lead_again, pool, single};
+use compat_tests::program::{Run, dq_server};
+use compat_tests::servers::{Kind, Server};
+use compat_tests::{assert_contains, needs};
+
+use super::{FAMILY, REBUILD};
+
+/// Runs a script whose connection ends between its two parts. Returns its errors.
+fn across_restart(server: &mut Server, before: &str, after: &str) -> String {
+    let mut shell = dq_server(["sql", "--server", server.address(), "--database", "app"]);
+    let shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = shell.stderr(Stdio::piped()).spawn().expect("it starts");
+    let mut input = child.stdin.take().expect("piped");
+    writeln!(input, "{before}; SELECT 1;").expect("it reads");
+    let mut output = BufReader::new(child.stdout.take().expect("piped"));
+    output.read_line(&mut String::new()).expect("it answers");
+    server.stop().expect("it stops");
+    lead_again(server);
+    writeln!(input, "{after};").expect("it reads");
+    drop(input);
+    let ended = child.wait_with_output().expect("it ends");
+    assert_eq!(ended.status.success(), ended.stderr.is_empty());
+    String::from_utf8(ended.stderr).expect("text")
+}
+
+#[test]
+fn reconnect_restores_settings_or_stops() {
+    needs!(Kind::Ours);
+    let mut server = single(&[]);
+    pool([&server], "app").run(FAMILY);
+    // The second PRAGMA has no effect, and must have none afterwards either.
+    let settings = "PRAGMA foreign_keys = OFF; BEGIN; PRAGMA foreign_keys = ON; COMMIT";
+    assert_eq!(across_restart(&mut server, settings, REBUILD), "");
+    let twice = "DELETE FROM c; DELETE FROM c";
+    for (before, after, reason) in [
+        ("CREATE TABLE temp.c (p)", twice, "temporary tables"),
+        (
+            "PRAGMA case_sensitive_like = ON",
+            twice,
+            "PRAGMA case_sensitive_like",
+        ),
+        (
+            "INSERT INTO p VALUES (2)",
+            "DELETE FROM c WHERE p > last_insert_rowid()",
+            "last_insert_rowid()",
+        ),
+    ] {
+        let said = across_restart(&mut server, before, after);
+        assert!(said.contains(reason) && said.lines().count() == 1, "{said}");
+    }
+    assert_eq!(pool([&server], "app").number("SELECT count(*) FROM c"), 1);
+}
+
+#[test]
+fn batched_statements_run_once() {
+    needs!(Kind::Ours);
+    let server = single(&[]);
+    let script = "CREATE TABLE p (id INTEGER PRIMARY KEY, name UNIQUE); CREATE TABLE c (id INTEGER PRIMARY KEY, p);
+        INSERT INTO p VALUES (7, 'x'); BEGIN;
+        INSERT INTO c VALUES (100, last_insert_rowid());
+        INSERT INTO p (name) VALUES ('x');
+        COMMIT; BEGIN; DELETE FROM c WHERE 0;
+        INSERT OR ROLLBACK INTO p VALUES (7, 'y');
+        DELETE FROM c; DELETE FROM p;
+        ROLLBACK; SELECT p FROM c;\n";
+    let mut shell = dq_server(["sql", "--server", server.address(), "--database", "app"]);
+    let (_, printed, said) = shell.args(["-c", script]).streams();
+    assert_eq!(printed, "7\n", "{said}");
+    assert_contains!(
+        said,
+        "-c:4: UNIQUE",
+        "-c:6: UNIQUE",
+        "-c:7: an earlier error"
+    );
+}

@@ -1,0 +1,159 @@
+//! Runs the SQL of `/db/load` as one transaction, so that it is loaded whole or not at all.
+//!
+//! The script's own transactions become savepoints in it. What cannot have its usual effect there is refused.
+
+use std::io::Read;
+
+use dq_client::{Outcome, Session};
+
+use crate::sql::effect::{Effect, Transaction, foreign_keys, pragma};
+use crate::sql::splitter::Statement;
+use crate::sql::{hint, statements};
+
+/// Bytes of statements that are sent to the leader at once.
+const CHUNK: usize = 256 << 10;
+
+/// The name of the savepoint that stands for a transaction of the script.
+const SAVEPOINT: &str = "\"dq load\"";
+
+/// Runs a script. The caller closes the session afterwards, which rolls back what an error has left.
+///
+/// # Errors
+/// The text says whether anything may have been loaded.
+pub(super) fn run(input: impl Read, session: &mut Session) -> Result<(), String> {
+    let mut script = Script {
+        session,
+        text: String::new(),
+        line: 0,
+        transaction: Transaction::None,
+        began_at: 0,
+        // As in `sqlite3`: in a dump, rows may come before those that they refer to.
+        wants_foreign_keys: false,
+        has_foreign_keys: None,
+    };
+    statements(input, |statement| script.add(&statement))?;
+    script.finish()
+}
+
+struct Script<'s> {
+    session: &'s mut Session,
+    /// Statements that wait to be sent, and the line of the first one.
+    text: String,
+    line: usize,
+    /// The script's own transaction, and the line that began it.
+    transaction: Transaction,
+    began_at: usize,
+    /// What the script has last said about foreign keys.
+    wants_foreign_keys: bool,
+    /// The setting with which the transaction of the load has begun, if it has.
+    has_foreign_keys: Option<bool>,
+}
+
+impl Script<'_> {
+    fn add(&mut self, Statement { sql, line }: &Statement) -> Result<(), String> {
+        let refuse = |why: &str| Err(format!("line {line}: {why}; nothing was loaded"));
+        let was_open = self.transaction != Transaction::None;
+        // Inside the script's own transaction SQLite ignores it, with or without ours.
+        if let (Some(wanted), false) = (foreign_keys(sql), was_open) {
+            self.wants_foreign_keys = wanted;
+            return Ok(());
+        }
+        if self.begin()? != self.wants_foreign_keys {
+            return refuse(
+                "PRAGMA foreign_keys has changed before this statement, but a load is one transaction: \
+                 load the parts one after the other",
+            );
+        }
+        let effect = Effect::of(sql);
+        match (&effect, was_open) {
+            (Effect::Begins, true) => {
+                return refuse("cannot start a transaction within a transaction");
+            }
+            (Effect::Commits | Effect::RollsBack, false) => {
+                return refuse("no transaction is active");
+            }
+            (Effect::Begins | Effect::Savepoint(_), false) => {
+                self.began_at = *line;
+                self.push(&format!("SAVEPOINT {SAVEPOINT};"), *line)?;
+            }
+            _ => {}
+        }
+        match effect {
+            Effect::Begins | Effect::Commits => {}
+            Effect::RollsBack => self.push(&format!("ROLLBACK TO {SAVEPOINT};"), *line)?,
+            // Earlier nodes take a PRAGMA only alone.
+            _ if pragma(sql).is_some() => {
+                self.send()?;
+                self.push(sql, *line)?;
+                self.send().map_err(|error| match hint::of(sql) {
+                    Some(hint) => format!("{error}: {hint}"),
+                    None => error,
+                })?;
+            }
+            _ => self.push(sql, *line)?,
+        }
+        self.transaction = effect.on(std::mem::replace(&mut self.transaction, Transaction::None));
+        if was_open && self.transaction == Transaction::None {
+            self.push(&format!("RELEASE {SAVEPOINT};"), *line)?;
+        }
+        Ok(())
+    }
+
+    /// Begins the transaction of the load, unless it has begun. Returns whether foreign keys are on in it.
+    fn begin(&mut self) -> Result<bool, String> {
+        if let Some(has_foreign_keys) = self.has_foreign_keys {
+            return Ok(has_foreign_keys);
+        }
+        let wanted = self.wants_foreign_keys;
+        for sql in [&format!("PRAGMA foreign_keys={wanted}"), "BEGIN IMMEDIATE"] {
+            let done = self.session.execute(sql, ());
+            done.map_err(|error| format!("{error}; nothing was loaded"))?;
+        }
+        Ok(*self.has_foreign_keys.insert(wanted))
+    }
+
+    fn push(&mut self, sql: &str, line: usize) -> Result<(), String> {
+        if self.text.len() + sql.len() > CHUNK {
+            self.send()?;
+        }
+        if self.text.is_empty() {
+            self.line = line;
+        }
+        self.text.push_str(sql);
+        // The last statement may lack its semicolon, and end with a comment.
+        self.text
+            .push_str(if sql.ends_with(';') { "\n" } else { "\n;" });
+        Ok(())
+    }
+
+    fn send(&mut self) -> Result<(), String> {
+        let text = std::mem::take(&mut self.text);
+        if !text.is_empty()
+            && let Err(error) = self.session.execute(&text, ())
+        {
+            let line = self.line;
+            bail!("in the statements from line {line} on: {error}; nothing was loaded");
+        }
+        Ok(())
+    }
+
+    fn finish(mut self) -> Result<(), String> {
+        if self.transaction != Transaction::None {
+            let line = self.began_at;
+            bail!(
+                "the transaction of line {line} has no COMMIT, so the SQL may be cut off; nothing was loaded"
+            );
+        }
+        self.begin()?;
+        self.send()?;
+        match self.session.execute("COMMIT", ()) {
+            Ok(_) => Ok(()),
+            Err(error) if error.outcome() == Outcome::NotDone => {
+                bail!("{error}; nothing was loaded")
+            }
+            Err(error) => {
+                bail!("{error}; it may have been loaded all the same, and if so, all of it")
+            }
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Runs a batch on a leader that knows no batches: C dqlite, or an earlier release of dq.
+//!
+//! It gets the statements one by one on one connection. Such a leader cannot say what they have left behind there, so
+//! the connection is never reused. It also cannot say what kind a statement is, which is therefore taken from its words.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dq_client::batch::Encoded;
+use dq_client::{
+    Bindings, Connection, Error, ErrorKind, Outcome, Parameter, Params, Result, Session, ValueRef,
+};
+use dq_wire::batch::{self, Batch, Options, ResultsEncoder, Script};
+use tokio::task::spawn_blocking;
+
+use super::sessions::is_transient;
+use super::{CloseOnDrop, UNKNOWN, types};
+use crate::sql::effect::{Nature, controls_transaction, foreign_keys};
+use crate::sql::link;
+use crate::sql::splitter::{self, begins_with};
+
+/// SQLITE_ERROR.
+const ERROR: u64 = 1;
+
+/// SQLITE_READONLY.
+const READ_ONLY: u64 = 8;
+
+/// The pause before a statement that found the database locked is sent again.
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Returns the results as a node of dq would encode them.
+///
+/// # Errors
+/// The session has ended, and nothing has taken effect.
+pub(super) async fn run(mut connection: Connection, batch: Arc<Encoded>) -> Result<Vec<u8>> {
+    let _guard = CloseOnDrop(connection.interrupt_handle());
+    let results = spawn_blocking(move || {
+        let results = run_scripts(&mut connection, &batch);
+        connection.close();
+        results
+    });
+    let defect = || Error::failure(10, crate::http::answer::DEFECT.as_bytes());
+    results.await.unwrap_or_else(|_| Err(defect()))
+}
+
+fn run_scripts(session: &mut Session, encoded: &Encoded) -> Result<Vec<u8>> {
+    let batch = Batch::decode(&encoded.body, encoded.read_only)?;
+    let options = batch.options;
+    let mut out = ResultsEncoder::default();
+    let empty = out.size();
+    if options.transaction {
+        let mode = if options.read_only { "" } else { " IMMEDIATE" };
+        retry_busy(&options, || session.execute(&format!("BEGIN{mode}"), ()))?;
+    }
+    for (index, script) in batch.scripts().enumerate() {
+        let (began, mut completed) = (Instant::now(), 0);
+        let Err(error) = run_script(session, script, &options, &mut out, &mut completed) else {
+            out.set_duration(began.elapsed().as_micros() as u64);
+            continue;
+        };
+        let has_no_effect = options.read_only || options.transaction;
+        let is_in_doubt = !has_no_effect && link::is_in_doubt(&error);
+        let is_first = index == 0 && completed == 0 && !is_in_doubt;
+        if is_transient(&error) && (has_no_effect || is_first) {
+            return Err(Error::new(error.kind(), error.to_string()));
+        }
+        let completed = if options.transaction { 0 } else { completed };
+        fail(&mut out, &error, is_in_doubt, completed);
+        let is_full = out.size() > 5 * options.rows_limit as usize;
+        if options.transaction || options.stop_on_error || session.is_closed() || is_full {
+            return Ok(out.finish().split_off(empty));
+        }
+    }
+    if options.transaction
+        && let Err(error) = session.execute("COMMIT", ())
+    {
+        out.truncate(empty);
+        fail(&mut out, &error, link::is_in_doubt(&error), 0);
+    }
+    Ok(out.finish().split_off(empty))
+}
+
+fn fail(out: &mut ResultsEncoder, error: &Error, is_in_doubt: bool, completed: u32) {
+    if is_in_doubt {
+        let message = format!("{}; {UNKNOWN}", link::explain(error));
+        return out.failed(ERROR, message.as_bytes(), completed);
+    }
+    let code = error.sqlite_code().map_or(ERROR, |code| code as u64);
+    out.failed(code, error.message().as_bytes(), completed);
+}
+
+fn run_script(
+    session: &mut Session,
+    script: Script<'_>,
+    options: &Options,
+    out: &mut ResultsEncoder,
+    completed: &mut u32,
+) -> Result<()> {
+    let text = String::from_utf8_lossy(script.sql);
+    let mut statements: Vec<String> = splitter::split(&text).map(|it| it.sql).collect();
+    if statements.iter().any(|sql| controls_transaction(sql)) {
+        let message = "BEGIN, COMMIT, ROLLBACK and savepoints need a leader that runs a newer dq: \
+                       use the parameter transaction";
+        return Err(Error::new(ErrorKind::Sql, message));
+    }
+    let disables_keys = |sql: &String| foreign_keys(sql) == Some(false);
+    if options.transaction && statements.iter().any(disables_keys) {
+        let message = "PRAGMA foreign_keys has no effect inside a transaction";
+        return Err(Error::new(ErrorKind::Sql, message));
+    }
+    if !script.parameters.0.is_empty() && statements.len() != 1 {
+        // Only the server knows how many of the values each statement takes.
+        statements = vec![text.into_owned()];
+    }
+    let mark = out.size();
+    out.done(0, 0);
+    for sql in &statements {
+        if options.read_only {
+            // A single statement cannot both switch this off and write, and a query is a single statement.
+            session.execute("PRAGMA query_only = ON", ())?;
+        }
+        let done = retry_busy(options, || {
+            out.truncate(mark);
+            run_statement(session, sql, Values(script.parameters), options, out)
+        });
+        done.inspect_err(|_| out.truncate(mark))?;
+        *completed += 1;
+    }
+    Ok(())
+}
+
+fn run_statement(
+    session: &mut Session,
+    sql: &str,
+    values: Values<'_>,
+    options: &Options,
+    out: &mut ResultsEncoder,
+) -> Result<()> {
+    let nature = Nature::of(sql);
+    if nature != Nature::Acts || options.read_only {
+        let types = types::of_session(session, sql);
+        match session.query(sql, &values) {
+            Err(error) if link::has_no_columns(&error) && options.read_only => {
+                return Err(Error::failure(READ_ONLY, error.message().as_bytes()));
+            }
+            Err(error) if link::has_no_columns(&error) => {}
+            Err(error) => return Err(error),
+            Ok(rows) => return collect(rows, &types, nature != Nature::Reads, options, out),
+        }
+    }
+    let done = session.execute(sql, &values)?;
+    let inserts = begins_with(sql, &["INSERT", "REPLACE", "WITH"]);
+    match done.rows_affected {
+        changes @ 1.. if inserts => out.done(done.last_insert_id, changes),
+        changes if begins_with(sql, &["UPDATE", "DELETE"]) => out.done(0, changes),
+        _ => out.done(0, 0),
+    }
+    Ok(())
+}
+
+fn collect(
+    mut rows: dq_client::Rows<'_>,
+    types: &[String],
+    writes: bool,
+    options: &Options,
+    out: &mut ResultsEncoder,
+) -> Result<()> {
+    let columns = rows.columns().to_vec();
+    if columns.is_empty() {
+        out.done(0, 0);
+        return Ok(());
+    }
+    let declared = |at: usize| types.get(at).map_or(&b""[..], String::as_bytes);
+    let named = columns.iter().enumerate();
+    out.begin_rows(
+        writes,
+        named.map(|(at, it)| (it.name().as_bytes(), declared(at))),
+    );
+    let limit = options.rows_limit as usize;
+    // Values take up to four times as much space here as in JSON.
+    let mut fits = out.size() <= 4 * limit;
+    // Only at its end is it known whether a write has succeeded.
+    while (fits || writes)
+        && let Some(row) = rows.next()?
+    {
+        if fits {
+            out.push_row((0..columns.len()).map(|at| row.get_ref(at).unwrap_or(ValueRef::Null)));
+            fits = out.size() <= 4 * limit;
+        }
+    }
+    if !fits {
+        let message = batch::too_large(limit, writes && !options.transaction);
+        return Err(Error::new(ErrorKind::Sql, message));
+    }
+    out.end_rows();
+    Ok(())
+}
+
+/// Repeats a statement while another client's transaction is in its way.
+fn retry_busy<T>(options: &Options, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let end = Instant::now() + Duration::from_millis(options.busy_timeout_ms.into());
+    loop {
+        match attempt() {
+            Err(error)
+                if (error.kind(), error.outcome()) == (ErrorKind::Busy, Outcome::NotDone)
+                    && Instant::now() < end => {}
+            done => return done,
+        }
+        std::thread::sleep(BUSY_PAUSE);
+    }
+}
+
+struct Values<'a>(batch::Parameters<'a>);
+
+impl Params for Values<'_> {
+    fn bindings(&self) -> Result<Bindings<'_>> {
+        let (mut ordered, mut named) = (Vec::new(), Vec::new());
+        for (name, value) in self.0 {
+            let value = Parameter::Borrowed(value);
+            match name {
+                Some(name) => named.push((str::from_utf8(name).unwrap_or_default(), value)),
+                None => ordered.push(value),
+            }
+        }
+        Ok(if named.is_empty() {
+            Bindings::Ordered(ordered)
+        } else {
+            Bindings::Named(named)
+        })
+    }
+}

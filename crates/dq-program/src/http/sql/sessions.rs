@@ -1,0 +1,168 @@
+//! Sends a batch to the node that can run it: a query to this node if its data is recent enough, anything else to the
+//! leader. Sessions are pooled per database; the node keeps their users apart.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use dq_client::batch::{self, Encoded};
+use dq_client::{Config, Error, ErrorKind, Outcome, Pool, Result, Session};
+use dq_wire::batch::{NO_LEADER, Options};
+
+use super::fallback;
+use crate::http::members::Known;
+use crate::lock;
+
+/// The number of databases whose sessions are kept.
+pub(super) const DATABASES_MAX: usize = 6;
+
+/// The time after which an unused session on this node is closed.
+const IDLE: Duration = Duration::from_secs(60);
+
+/// The number of attempts at a batch that no leader has run.
+const ATTEMPTS: u32 = 8;
+
+/// Half the pause after the first attempt. It doubles each time.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// The sessions of all databases.
+#[derive(Debug)]
+pub(super) struct Sessions {
+    config: Config,
+    members: Known,
+    /// The address of this node.
+    address: String,
+    /// The most recently used one is last.
+    databases: Mutex<Vec<Arc<Database>>>,
+    /// This node could confirm the last time that it has all acknowledged writes. A spare never can, and neither can
+    /// a follower of C dqlite.
+    is_current: AtomicBool,
+    is_probing: AtomicBool,
+}
+
+#[derive(Debug)]
+struct Database {
+    name: String,
+    leader: Pool,
+    /// Idle read-only sessions on this node, the most recently used one last.
+    local: Mutex<Vec<(Session, Instant)>>,
+}
+
+impl Sessions {
+    pub(super) fn new(config: Config, members: Known, address: String) -> Arc<Sessions> {
+        Arc::new(Sessions {
+            config,
+            members,
+            address,
+            databases: Mutex::default(),
+            is_current: AtomicBool::new(false),
+            is_probing: AtomicBool::new(false),
+        })
+    }
+
+    /// Runs a batch, and returns its encoded results. `max_age_ms` is that of its options. Dropping the future stops
+    /// the batch.
+    ///
+    /// # Errors
+    /// The batch has failed as a whole.
+    pub(super) async fn run(
+        self: &Arc<Sessions>,
+        database: &str,
+        batch: Arc<Encoded>,
+        max_age_ms: u32,
+    ) -> Result<Vec<u8>> {
+        let database = self.database(database);
+        if batch.read_only && (max_age_ms > 0 || self.is_current(&database)) {
+            match self.run_locally(&database, &batch).await {
+                Err(error) if max_age_ms > 0 && error.message() == NO_LEADER => {
+                    let message = "stale read: this node has no leader to confirm its data";
+                    return Err(Error::new(ErrorKind::NoLeader, message));
+                }
+                Err(error) if is_transient(&error) => {
+                    log::debug!("HTTP: sending the query to the leader instead: {error}");
+                    self.is_current.store(false, Ordering::Relaxed);
+                }
+                done => return done,
+            }
+        }
+        let mut attempt = 1;
+        loop {
+            match run_on_leader(&database.leader, &batch).await {
+                Err(error)
+                    if is_transient(&error)
+                        && (batch.read_only || error.outcome() == Outcome::NotDone)
+                        && attempt < ATTEMPTS =>
+                {
+                    log::debug!("HTTP: attempt {attempt}: {error}");
+                }
+                done => return done,
+            }
+            tokio::time::sleep(PAUSE * (1 << attempt)).await;
+            attempt += 1;
+        }
+    }
+
+    async fn run_locally(&self, database: &Database, batch: &Arc<Encoded>) -> Result<Vec<u8>> {
+        let idle = std::iter::from_fn(|| lock(&database.local).pop());
+        let session = match idle.map(|(session, _)| session).find(batch::is_reusable) {
+            Some(session) => session,
+            None => batch::open_read_only(&self.config, &self.address, &database.name).await?,
+        };
+        let (session, results) = batch::run(Box::new(session), batch).await?;
+        let mut idle = lock(&database.local);
+        let now = Instant::now();
+        let expired = idle.partition_point(|(_, since)| now - *since > IDLE);
+        idle.drain(..expired);
+        idle.extend(batch::is_reusable(&session).then_some((*session, now)));
+        results.ok_or_else(|| Error::new(ErrorKind::Unsupported, "this node runs no batches"))
+    }
+
+    /// Returns whether to send a query to this node. If not, finds out in the background whether that has changed: a
+    /// spare takes seconds to refuse.
+    fn is_current(self: &Arc<Sessions>, database: &Arc<Database>) -> bool {
+        let is_current = self.is_current.load(Ordering::Relaxed);
+        if !is_current && !self.is_probing.swap(true, Ordering::Relaxed) {
+            let (sessions, database) = (self.clone(), database.clone());
+            tokio::spawn(async move {
+                let empty = Arc::new(Encoded {
+                    body: Options::default().begin(),
+                    read_only: true,
+                });
+                let is_current = sessions.run_locally(&database, &empty).await.is_ok();
+                sessions.is_current.store(is_current, Ordering::Relaxed);
+                sessions.is_probing.store(false, Ordering::Relaxed);
+            });
+        }
+        is_current
+    }
+
+    fn database(&self, name: &str) -> Arc<Database> {
+        let mut all = lock(&self.databases);
+        let database = match all.iter().rposition(|database| database.name == name) {
+            Some(at) => all.remove(at),
+            None => Arc::new(Database {
+                name: name.to_owned(),
+                leader: self.config.clone().connect_lazy(self.members.store(), name),
+                local: Mutex::default(),
+            }),
+        };
+        if all.len() == DATABASES_MAX {
+            all.remove(0);
+        }
+        all.push(database.clone());
+        database
+    }
+}
+
+async fn run_on_leader(pool: &Pool, batch: &Arc<Encoded>) -> Result<Vec<u8>> {
+    match batch::run(batch::get(pool).await?, batch).await? {
+        (_, Some(results)) => Ok(results),
+        (connection, None) => fallback::run(connection, batch.clone()).await,
+    }
+}
+
+/// Returns whether a session has ended for a reason that another one need not share.
+pub(super) fn is_transient(error: &Error) -> bool {
+    use ErrorKind::{Closed, Io, LeadershipLost, NotLeader};
+    matches!(error.kind(), Closed | Io | LeadershipLost | NotLeader)
+}
