@@ -20,6 +20,7 @@ mod statement;
 mod types;
 mod watch;
 
+use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -50,7 +51,7 @@ use crate::sql::link::explain;
 pub(super) const THREADS_MAX: usize = CONNECTIONS_MAX + watch::THREADS_MAX;
 
 /// Connections to the leader at the same time.
-pub(super) const SESSIONS_MAX: usize = CONNECTIONS_MAX * sessions::DATABASES_MAX;
+pub(super) const SESSIONS_MAX: usize = sessions::POOL_SIZE * sessions::DATABASES_MAX;
 
 /// Largest body of a request, bytes.
 const BODY_MAX: usize = 16 << 20;
@@ -99,7 +100,7 @@ impl Sql {
     /// `config` is that of a client of the cluster.
     pub(super) fn new(config: Config, node: &Node, database: String) -> Sql {
         // Requests have a timeout of their own.
-        let config = config.pool_size(CONNECTIONS_MAX).request_timeout(None);
+        let config = config.request_timeout(None);
         Sql {
             sessions: Sessions::new(config, Known::new(node), node.address().to_owned()),
             readers: node.readers().clone(),
@@ -247,9 +248,11 @@ impl Sql {
         options: Options,
         has_sent_writes: &mut bool,
     ) -> dq_client::Result<Vec<u8>> {
+        let client = options.client.unwrap_or(Ipv6Addr::UNSPECIFIED.into());
         let send = |options| {
             let batch = Arc::new(statement::encode(statements, &options));
-            self.sessions.run(database, batch, options.max_age_ms)
+            self.sessions
+                .run(database, batch, options.max_age_ms, client)
         };
         // Queries alone need neither the leader for their level nor the write lock for their transaction. Only SQLite
         // knows whether there is a write among them: then this attempt fails, without any effect.

@@ -1,6 +1,7 @@
 //! Sends a batch to the node that can run it: a query to this node if its data is recent enough, anything else to the
 //! leader. Sessions are pooled per database; the node keeps their users apart.
 
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -11,10 +12,14 @@ use dq_wire::batch::{NO_LEADER, Options};
 
 use super::fallback;
 use crate::http::members::Known;
+use crate::http::quota::Quota;
 use crate::lock;
 
 /// The number of databases whose sessions are kept.
 pub(super) const DATABASES_MAX: usize = 6;
+
+/// The number of requests for one database that are in flight to the leader. Others wait.
+pub(super) const POOL_SIZE: usize = 96;
 
 /// The time after which an unused session on this node is closed.
 const IDLE: Duration = Duration::from_secs(60);
@@ -44,6 +49,7 @@ pub(super) struct Sessions {
 struct Database {
     name: String,
     leader: Pool,
+    in_flight: Quota,
     /// Idle read-only sessions on this node, the most recently used one last.
     local: Mutex<Vec<(Session, Instant)>>,
 }
@@ -51,7 +57,7 @@ struct Database {
 impl Sessions {
     pub(super) fn new(config: Config, members: Known, address: String) -> Arc<Sessions> {
         Arc::new(Sessions {
-            config,
+            config: config.pool_size(POOL_SIZE),
             members,
             address,
             databases: Mutex::default(),
@@ -70,6 +76,7 @@ impl Sessions {
         database: &str,
         batch: Arc<Encoded>,
         max_age_ms: u32,
+        client: IpAddr,
     ) -> Result<Vec<u8>> {
         let database = self.database(database);
         if batch.read_only && (max_age_ms > 0 || self.is_current(&database)) {
@@ -85,6 +92,7 @@ impl Sessions {
                 done => return done,
             }
         }
+        let _permit = database.in_flight.acquire(client).await;
         let mut attempt = 1;
         loop {
             match run_on_leader(&database.leader, &batch).await {
@@ -143,6 +151,7 @@ impl Sessions {
             None => Arc::new(Database {
                 name: name.to_owned(),
                 leader: self.config.clone().connect_lazy(self.members.store(), name),
+                in_flight: Quota::new(POOL_SIZE),
                 local: Mutex::default(),
             }),
         };
