@@ -2,7 +2,8 @@
 //! compared.
 //!
 //! `releases/COMMIT-stop.tar.gz` is the directory of a node that was stopped, `COMMIT-kill.tar.gz` that of one that was
-//! killed. All hold the same two databases, which `dump.sql.gz` has as `sqlite3` dumps them.
+//! killed. All hold the same two databases, which `dump.sql.gz` has as `sqlite3` dumps them. Those of 07b7c4b were loaded
+//! from that dump, and so have their tables in another order.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,6 +35,14 @@ fn dump(server: &Server) -> String {
 
 /// Opens a directory with this version, writes, and opens it once more.
 fn open(archive: &Path, expected: &str) {
+    let was_loaded = archive.to_string_lossy().contains("07b7c4b-");
+    let lines = |dump: &str| {
+        let mut lines: Vec<String> = dump.lines().map(str::to_owned).collect();
+        if was_loaded {
+            lines.sort();
+        }
+        lines
+    };
     let mut server = single(&[]);
     server.stop().expect("stopped");
     fs::remove_dir_all(server.data_dir()).expect("removed");
@@ -41,10 +50,14 @@ fn open(archive: &Path, expected: &str) {
     let mut tar = Command::new("tar");
     tar.arg("xzf").arg(archive).current_dir(parent).succeeds();
     let checked = dq_server(["check"]).arg(server.data_dir()).succeeds();
-    assert_contains!(checked, "last entry: term 2, index 132\n");
+    let last_index = if was_loaded { 46 } else { 132 };
+    assert_contains!(
+        checked,
+        &format!("last entry: term 2, index {last_index}\n")
+    );
 
     lead_again(&mut server);
-    assert_eq!(dump(&server), expected, "{}", archive.display());
+    assert_eq!(lines(&dump(&server)), lines(expected), "{archive:?}");
 
     let other = pool([&server], "other");
     other.run("INSERT INTO t VALUES (3, 'new')");
@@ -53,7 +66,11 @@ fn open(archive: &Path, expected: &str) {
     let other = pool([&server], "other");
     other.run("DELETE FROM t WHERE b = 'new'");
     other.check_integrity();
-    assert_eq!(dump(&server), expected, "{archive:?}, after a write");
+    assert_eq!(
+        lines(&dump(&server)),
+        lines(expected),
+        "{archive:?}, after a write"
+    );
 }
 
 #[test]
@@ -69,5 +86,5 @@ fn directories_of_released_versions_open_whole() {
             opened += 1;
         }
     }
-    assert!(opened >= 4, "{opened} directories");
+    assert!(opened >= 6, "{opened} directories");
 }
