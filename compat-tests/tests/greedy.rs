@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use compat_tests::hostile::{HANDSHAKE, Wire, connect_from, exec, open, query};
 use compat_tests::http::{JSON, begin, get, post, request, start_with};
 use compat_tests::kit::{PATIENCE, pool, setting, wait_for};
+use compat_tests::program::{Run, dq_server};
 use compat_tests::rng::Rng;
 use compat_tests::servers::{Kind, Options, Server};
 use compat_tests::{assert_contains, needs};
@@ -18,13 +19,13 @@ use compat_tests::{assert_contains, needs};
 const HERE: Ipv4Addr = Ipv4Addr::LOCALHOST;
 const ELSEWHERE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
-/// What an endless statement does for each of its rows `n`: nothing, or a single step that would be long in SQLite.
+/// What an endless statement does for each of its rows `n`: nothing, or a single step that keeps the event loop's thread.
 const STEPS: [&str; 6] = [
     "n",
     "random()",
-    "instr(zeroblob(1000000) || n, zeroblob(500000) || x'01')",
+    "instr(zeroblob(100000) || n, zeroblob(50000) || x'01')",
     "length(randomblob(1000000))",
-    "hex(zeroblob(500000)) || n LIKE '%' || replace(hex(zeroblob(20000)), '00', '0_') || 'x%'",
+    "hex(zeroblob(5000)) || n LIKE '%' || replace(hex(zeroblob(500)), '00', '0_') || 'x%'",
     "json_extract('[' || replace(hex(zeroblob(100000)), '00', '1,') || n || ']', '$[#-1]', '$[#-2]')",
 ];
 
@@ -87,7 +88,7 @@ impl Judge {
             stream.write_all(request).expect("sent");
         }
         let mut longest = [Duration::ZERO; 6];
-        wait_for(PATIENCE, "a statement counts as long", || {
+        wait_for(PATIENCE, "a statement runs", || {
             self.is_served(&mut longest);
             long_statements(&self.server) > 0
         });
@@ -193,23 +194,11 @@ fn connect(address: &str, from: Ipv4Addr) -> TcpStream {
     socket.into()
 }
 
-/// Returns the number of threads for statements that run after others.
+/// Returns the number of running statements and open transactions.
 fn long_statements(server: &Server) -> usize {
-    let process = format!("/proc/{}", server.pid().expect("it runs"));
-    let nice_of = |folder: &std::path::Path| {
-        let stat = std::fs::read_to_string(folder.join("stat")).ok()?;
-        let (name, fields) = stat.split_once('(')?.1.rsplit_once(") ")?;
-        let nice: i32 = fields.split(' ').nth(16)?.parse().ok()?;
-        Some((name.to_owned(), nice))
-    };
-    let (_, usual) = nice_of(process.as_ref()).expect("it runs");
-    let threads = std::fs::read_dir(format!("{process}/task")).expect("it runs");
-    let threads = threads.filter_map(|thread| nice_of(&thread.ok()?.path()));
-    let runners = ["dq-sql", "dq-node", "dq-http"];
-    let runs_sql = |name: &str| runners.iter().any(|it| name.starts_with(it));
-    threads
-        .filter(|(name, nice)| runs_sql(name) && *nice > usual)
-        .count()
+    let listed = dq_server(["statements", "--json", "--server", server.address()]).succeeds();
+    let listed: Vec<serde_json::Value> = serde_json::from_str(&listed).expect("an array");
+    listed.len()
 }
 
 #[test]

@@ -5,15 +5,15 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use compat_tests::hostile::{Wire, exec, query, serves};
-use compat_tests::kit::single;
-use compat_tests::servers::Kind;
+use compat_tests::kit::{self, Sql, single};
+use compat_tests::servers::{Kind, Server};
 use compat_tests::{assert_contains, needs};
 
 /// A statement that never ends, in many steps.
 const ENDLESS: &str =
     "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
 
-/// Returns queries that take minutes or more, most of them in a single call of a function. The first one cannot be interrupted.
+/// Returns queries that take minutes or more, all but the last in a single call of a function, which cannot be interrupted.
 fn queries() -> [String; 4] {
     let pattern = |one: char| format!("replace(hex(zeroblob(20000)), '00', '0{one}')");
     let (like, glob) = (pattern('_'), pattern('?'));
@@ -81,12 +81,14 @@ fn endless_readers_leave_workers_for_other_clients() {
     let server = single(&[]);
     let mut writer = Wire::open(&server).expect("opens");
     writer.exec("CREATE TABLE t (a)");
-    let mut readers: Vec<Wire> = (0..24)
+    let mut readers: Vec<Wire> = (0..200)
         .map(|_| Wire::open(&server).expect("opens"))
         .collect();
     for reader in &mut readers {
         reader.send(&query(ENDLESS)).expect("sent");
     }
+    // More of them than may run do not keep short statements from the same address waiting.
+    serves(&server).expect("serves");
     // Longer than the event loop allows.
     let long = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 50000)";
     let insert = format!("INSERT INTO t {long} SELECT n FROM c");
@@ -104,12 +106,96 @@ fn a_statement_over_the_timeout_fails_with_its_name() {
     let mut wire = Wire::open(&server).expect("opens");
     wire.exec("CREATE TABLE t (a)");
     let endless = format!("INSERT INTO t VALUES (1), (({ENDLESS}))");
-    let [_, like, glob, count] = queries().map(query);
-    for request in [like, glob, count, exec(&endless)] {
+    for request in [query(ENDLESS), exec(&endless)] {
         let (code, text) = wire.refusal(&request);
         assert_eq!(code, 9, "{text}");
         assert_contains!(text, "statement timeout of 300 ms");
     }
     let answer = wire.query("SELECT count(*) FROM t");
     assert_eq!(answer.body[32..40], 0u64.to_le_bytes(), "{answer:?}");
+}
+
+#[test]
+fn timeout_leaves_a_transaction_that_can_be_rolled_back_or_closes_it() {
+    needs!(Kind::Ours);
+    let server = single(&["--statement-timeout", "300"]);
+    let mut other = Wire::open(&server).expect("opens");
+    other.exec("CREATE TABLE plain (id, west, east); CREATE VIRTUAL TABLE tree USING rtree (id, west, east)");
+    for table in ["plain", "tree"] {
+        let mut wire = Wire::open(&server).expect("opens");
+        wire.exec(format!("BEGIN; INSERT INTO {table} VALUES (1, 2, 3)"));
+        assert_eq!(wire.refusal(&query(ENDLESS)).0, 9);
+        if table == "plain" {
+            wire.exec("ROLLBACK");
+        }
+        // SQLite cannot clear the interrupt of a transaction that has written to an R-tree.
+        other.exec(format!("INSERT INTO {table} VALUES (1, 2, 3)"));
+        if table == "tree" {
+            assert_eq!(wire.refusal(&exec("COMMIT")).0, 12);
+        }
+    }
+}
+
+#[test]
+fn long_temp_write_leaves_the_write_lock_free() {
+    needs!(Kind::Ours);
+    let server = single(&[]);
+    let mut busy = Wire::open(&server).expect("opens");
+    busy.send(&exec(format!("CREATE TEMP TABLE t AS {ENDLESS}")))
+        .expect("sent");
+    for _ in 0..3 {
+        serves(&server).expect("reads and writes");
+    }
+    assert!(!is_answered(&busy), "it is not long enough");
+}
+
+/// Returns the nice value and the CPU time in ticks of the server's busiest thread.
+fn busiest_thread(server: &Server) -> (i64, i64) {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", server.pid().expect("it runs")));
+    let threads = threads.expect("it runs").filter_map(|thread| {
+        let stat = std::fs::read_to_string(thread.ok()?.path().join("stat")).ok()?;
+        let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
+        Some((fields[16].parse().ok()?, fields[11].parse().ok()?))
+    });
+    threads.max_by_key(|(_, ticks)| *ticks).expect("a thread")
+}
+
+#[test]
+fn long_reads_get_a_lower_priority_but_not_the_holder_of_a_write_lock() {
+    needs!(Kind::Ours);
+    let padding = "x".repeat(70_000);
+    for (request, is_lowered) in [
+        (query(ENDLESS), true),
+        (exec(format!("CREATE TABLE t AS {ENDLESS}")), false),
+        // So long a text starts on a worker.
+        (
+            exec(format!("CREATE TABLE t AS {ENDLESS} -- {padding}")),
+            false,
+        ),
+        (exec(format!("BEGIN IMMEDIATE; {ENDLESS}")), false),
+    ] {
+        let server = single(&[]);
+        let (usual, _) = busiest_thread(&server);
+        let mut busy = Wire::open(&server).expect("opens");
+        busy.send(&request).expect("sent");
+        kit::wait_for(kit::PATIENCE, "it has run for 300 ms", || {
+            busiest_thread(&server).1 >= 30
+        });
+        assert_eq!(busiest_thread(&server).0 > usual, is_lowered);
+    }
+}
+
+#[test]
+fn repeated_text_follows_a_replaced_view() {
+    needs!(Kind::Ours);
+    let server = single(&[]);
+    let [own, other] = [(); 2].map(|()| kit::pool([&server], "app"));
+    for percent in [16, 19, 7] {
+        own.run(&format!(
+            "DROP VIEW IF EXISTS tax; CREATE VIEW tax AS WITH rates(percent) AS (VALUES ({percent})) SELECT * FROM rates"
+        ));
+        for pool in [&own, &other].repeat(4) {
+            assert_eq!(pool.number("SELECT percent FROM tax"), percent);
+        }
+    }
 }

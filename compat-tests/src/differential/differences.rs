@@ -114,6 +114,17 @@ pub(super) fn compare(target: &str, past: &Past, c: &Exchange, ours: &Exchange) 
     found.map_or(Comparison::Different, Comparison::Known)
 }
 
+/// Returns whether a statement failed because a table or column is missing. If it was dropped recently, C may have taken a lock
+/// for the statement before it noticed, which its transaction keeps. dq notices first ("SQL" in docs/REFERENCE.md).
+pub(super) fn may_leave_lock(exchange: &Exchange) -> bool {
+    failure(&exchange.answer).is_some_and(|(code, text)| code == 1 && text.starts_with("no such "))
+}
+
+/// Returns whether a statement was refused because of a lock.
+pub(super) fn is_locked(exchange: &Exchange) -> bool {
+    matches!(failure(&exchange.answer), Some((5 | 517, _)))
+}
+
 fn failure(answer: &[Frame]) -> Option<(u64, String)> {
     let [frame] = answer else {
         return None;

@@ -5,7 +5,7 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::differences::{Comparison, DIFFERENCES, Past, compare};
+use super::differences::{Comparison, DIFFERENCES, Past, compare, is_locked, may_leave_lock};
 use super::drive::{Exchange, Played, play};
 use super::program::{CONNECTIONS, Op, generate};
 use super::shrink::shrink;
@@ -197,6 +197,7 @@ impl Bench<'_> {
         mut summary: Option<&mut Summary>,
     ) -> Result<Result<(), Finding>, String> {
         let mut pasts = [Past::default(); CONNECTIONS];
+        let mut locks_may_differ = false;
         for (at, (theirs, mine)) in c.iter().zip(&ours).enumerate() {
             let past = &mut pasts[mine.connection];
             match compare(self.target, past, theirs, mine) {
@@ -205,6 +206,12 @@ impl Bench<'_> {
                     if let Some(summary) = &mut summary {
                         summary.known[index].1 += 1;
                     }
+                }
+                // One side has run a write that the other has refused, so the rest cannot be compared.
+                Comparison::Different
+                    if locks_may_differ && is_locked(theirs) != is_locked(mine) =>
+                {
+                    break;
                 }
                 Comparison::Different => {
                     self.revive()?;
@@ -218,6 +225,7 @@ impl Bench<'_> {
                 }
             }
             past.note(theirs);
+            locks_may_differ |= may_leave_lock(theirs) || may_leave_lock(mine);
             if let (Some(summary), [frame]) = (&mut summary, mine.answer.as_slice())
                 && frame.header.kind == dq_wire::header::response_type::FAILURE
             {

@@ -111,6 +111,10 @@ impl NodeObject {
     /// Checks that a node can use the directory. Changes nothing, and works beside a node that runs
     /// on it.
     pub(crate) fn probe(&self) -> Result<()> {
+        if cfg!(feature = "bundled-sqlite") {
+            // The library hides the symbols of its own copy.
+            dq_vfs::use_sqlite_exclusively();
+        }
         dq_vfs::check_sqlite().map_err(|why| error(String::from_utf8_lossy(&why.message)))?;
         let disk = DataDir::look(&self.dir).map_err(|why| match why {
             OpenError::PathTooLong => error(format!("raft_uv_init(): {why}")),

@@ -70,7 +70,7 @@ fn an_interrupt_before_the_first_row_ends_a_query() {
         shell.defer_jobs = true;
         shell.send(reader, &interrupted_query());
         shell.turn();
-        // The first job finds out that the query is long.
+        // Its first rows may be ready before the interrupt.
         for _ in 0..2 {
             if let Some((id, finished)) = shell.run_while_time_passes() {
                 shell.job_is_back(id, finished);

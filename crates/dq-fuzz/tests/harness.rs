@@ -105,7 +105,7 @@ fn a_bystander_is_served_in_sessions_that_begin_with_greedy_clients() {
     let statements = [
         long,
         &write,
-        "SELECT instr(zeroblob(1000000) || x'00', zeroblob(500000) || x'01')",
+        "SELECT instr(zeroblob(10000) || x'00', zeroblob(5000) || x'01')",
         "SELECT length(randomblob(1000000))",
     ];
     let corpus = inputs("session");

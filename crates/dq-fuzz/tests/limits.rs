@@ -1,7 +1,6 @@
 //! The limits in docs/REFERENCE.md that have an option, each just below and just above. Time passes for the node only.
 
 use dq_fuzz::shell::{MEMORY_MAX, Setup, Shell, query};
-use dq_server::internals::exec;
 use dq_wire::header::response_type::{FAILURE, ROWS};
 
 /// Returns a node with a table, and two clients.
@@ -38,7 +37,7 @@ fn duration_of_a_statement() {
         }
         let (_, job) = shell.take_job().expect("more rows");
         shell.pass(ms);
-        shell.job_is_back(id, exec::run(*job));
+        shell.job_is_back(id, job.run());
         shell.settle();
         let (kind, code) = *shell.results(id).last().expect("answers");
         assert_eq!((kind == FAILURE).then_some(code), wanted, "after {ms} ms");

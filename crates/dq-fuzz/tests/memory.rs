@@ -5,7 +5,7 @@ use std::thread;
 
 use dq_fuzz::shell::{self, MEMORY_MAX, Setup, Shell};
 use dq_raft::{AppendEntries, EntryKind, Message, Stamp, kit};
-use dq_server::internals::exec::{self, Outcome};
+use dq_server::internals::exec::Outcome;
 use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::header::response_type;
 
@@ -147,13 +147,7 @@ fn readers_over_the_bound_are_ended_even_before_they_run() {
     let long = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 200000000) \
         SELECT count(*) FROM c, (SELECT a FROM t LIMIT 1)";
     query(&mut shell, reader, long);
-    let (id, mut job) = loop {
-        let (id, job) = shell.take_job().expect("it takes more than one piece");
-        if !job.rights.inline {
-            break (id, job);
-        }
-        shell.job_is_back(id, exec::run(*job));
-    };
+    let (id, job) = shell.take_job().expect("it is slow");
     assert_eq!(id, reader);
     shell.defer_jobs = false;
     for row in 1..=4 {
@@ -161,9 +155,7 @@ fn readers_over_the_bound_are_ended_even_before_they_run() {
         shell.exec(writer, &sql);
     }
     assert_eq!(shell.answers(writer), [response_type::RESULT; 8]);
-    // The job was told already, which a statement that has not begun does not notice.
-    job.rights.inline = false;
-    let worker = thread::spawn(move || exec::run(*job));
+    let worker = thread::spawn(move || job.run());
     while !worker.is_finished() {
         shell.pass(500);
         thread::yield_now();

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use dq_fuzz::shell::{self, Answer, MEMORY_MAX, Setup, Shell};
 use dq_raft::{AppendEntries, EntryKind, Message, Payload, RequestVote, Stamp, kit};
-use dq_server::internals::exec::{self, Outcome};
+use dq_server::internals::exec::Outcome;
 use dq_wire::header::response_type;
 use dq_wire::request::Request;
 
@@ -43,7 +43,7 @@ fn temporary_tables_do_not_keep_what_a_failed_large_transaction_wrote() {
         INSERT INTO t SELECT zeroblob(50) FROM c";
     shell.exec(id, large);
     while let Some((conn, job)) = shell.take_job() {
-        let finished = exec::run(*job);
+        let finished = job.run();
         // The disk becomes full when SQLite has committed, before the first piece is proposed.
         shell.disk_full(!finished.write_sets.is_empty());
         shell.job_is_back(conn, finished);
@@ -110,7 +110,7 @@ fn a_reader_beside_the_event_loop_leaves_the_lock_free() {
     while shell.run_job() {}
     shell.settle();
     assert_eq!(shell.answers(writer), [response_type::RESULT]);
-    shell.job_is_back(reader, exec::run(*reading));
+    shell.job_is_back(reader, reading.run());
     assert_eq!(shell.answers(reader), [response_type::ROWS]);
 }
 

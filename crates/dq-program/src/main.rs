@@ -251,6 +251,7 @@ impl From<Reads> for ReadMode {
 
 fn main() -> ExitCode {
     dq_vfs::map_large_buffers();
+    dq_vfs::use_sqlite_exclusively();
     let cli = Cli::from_arg_matches(&config_file::parse(command_line()));
     let command = cli.unwrap_or_else(|error| error.exit()).command;
     match &command {

@@ -17,16 +17,15 @@
 //! - A job never publishes. Its commits come back as write sets; the node decides.
 //! - A statement that may write steps only with the write lock. Without it the job returns
 //!   [`Outcome::NeedWriteLock`] with nothing done, and runs again when the lock is free.
-//! - On the event loop, a step budget bounds a job's time, and no statement waits for a disk. One that only reads is
-//!   undone: the job returns [`Outcome::Elsewhere`], and a worker runs it afresh. Any other statement runs once, since a
-//!   second run would see what the first has left: `last_insert_rowid()`, `changes()`, the effects of an extension's
-//!   functions. So it goes on, and the event loop leaves its thread: see [`run_on_loop`].
+//! - A statement runs once. If it takes long on the event loop, or has to wait for a disk, it keeps its thread and the event
+//!   loop moves to another one: see [`run_with_notice`]. Aborting it instead would leave traces, since SQLite swallows the
+//!   error in places, and functions may have side effects. Only a statement that was slow before starts on a worker.
 //! - At most one statement per job commits: after it the job returns [`Outcome::Yield`], so that the
 //!   node can make a version of it before the next one runs on top.
 //!
 //! Left out: queueing, timeouts, replication, and when an answer may leave.
 
-use dq_vfs::{Notice, Place, Ration, Version, WriteSet};
+use dq_vfs::{MemoryBudget, Notice, Permit, Version, WriteSet};
 use dq_wire::ParamsBuf;
 
 use crate::sql::{self, SqlText};
@@ -54,6 +53,9 @@ const HUGE_ROWS_BYTES: usize = 4 << 20;
 /// Rows of a statement that also writes are kept back up to this size, so that nothing is sent
 /// before the change is committed.
 const RETURNING_BYTES: usize = 1024 * 1024;
+
+/// SQLITE_NOMEM.
+const NO_MEMORY: u64 = 7;
 
 /// Statements of a text that one job runs, at most: each has a budget of its own.
 const STATEMENTS_PER_JOB: u32 = 16;
@@ -108,7 +110,12 @@ impl Work {
         self.next(handle).is_some_and(Prepared::is_slow)
     }
 
-    /// Returns whether the next statement writes, as far as its text shows.
+    /// Returns whether the work is a single statement whose rows are sent.
+    pub fn is_query(&self) -> bool {
+        matches!(self, Work::Query(_) | Work::QueryText(_))
+    }
+
+    /// Returns whether the next statement needs the write lock. Until it is prepared, this is a guess from its first word.
     pub fn next_writes(&self, handle: &Handle) -> bool {
         match (self.next(handle), self) {
             (None, Work::ExecText(text) | Work::QueryText(text)) => {
@@ -116,7 +123,7 @@ impl Work {
             }
             (_, Work::Batch(batch)) if !batch.may_write() => false,
             (None, Work::Batch(batch)) => !sql::is_query(batch.text.sql.rest(batch.text.offset)),
-            (next, _) => next.is_some_and(Prepared::writes),
+            (next, _) => next.is_some_and(Prepared::needs_write_lock),
         }
     }
 
@@ -240,13 +247,17 @@ pub struct Rights {
     pub head: Version,
     /// The session holds the write lock, at least until the job is back.
     pub has_write_lock: bool,
+    /// The request has written nothing so far, so it may give the lock up before a statement that does not need it.
+    pub may_release_lock: bool,
+    /// The session may not write at all, not even to TEMP tables.
+    pub read_only: bool,
     /// Code with which commits are refused, during a transfer of leadership or while the disk is full.
     pub refuse: Option<i32>,
-    /// Run on the event loop, within the step budget; otherwise on a worker, without one.
+    /// Start on the event loop, unless the statement is known to be slow; otherwise on a worker.
     pub inline: bool,
     /// The form in which NULL is sent from a column whose declared type gives its values types of their own.
     pub typed_null: TypedNull,
-    /// The bound of its [`Ration`]. Only a host with several threads sets one: the job may wait for other jobs.
+    /// The size of its [`MemoryBudget`], in bytes.
     pub values_max: usize,
 }
 
@@ -267,11 +278,10 @@ pub enum TypedNull {
 pub enum Outcome {
     /// The next statement may write: run the job again with the write lock.
     NeedWriteLock,
-    /// The statement is too long for the event loop, and nothing is done: run the job again on a worker.
-    Elsewhere {
-        /// The statement may write, and needs the write lock.
-        writes: bool,
-    },
+    /// The next statement does not need the write lock, which was taken on a guess: run the job again without it.
+    ReleaseWriteLock,
+    /// The next statement is known to be slow, and has not started: run the job again on a worker.
+    Elsewhere,
     /// A statement of the text is done and more follow.
     Yield,
     /// EXEC or EXEC_SQL is done; the values are the connection's.
@@ -309,6 +319,14 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Returns whether the next statement has not started, and stays prepared and bound for the next job.
+    pub(crate) fn is_postponed(&self) -> bool {
+        matches!(
+            self,
+            Outcome::NeedWriteLock | Outcome::ReleaseWriteLock | Outcome::Elsewhere
+        )
+    }
+
     pub(crate) fn failed(code: u64, message: &str) -> Outcome {
         Outcome::Failed {
             messages: Vec::new(),
@@ -341,13 +359,13 @@ pub struct Finished {
     pub write_sets: Vec<WriteSet>,
     /// Highest version number that the job pinned; 0 if it pinned none.
     pub pinned: u64,
-    /// The place that it took to exceed the bound on values.
-    pub place: Option<Place>,
+    /// The permit that it took to exceed the memory budget.
+    pub permit: Option<Permit>,
 }
 
 impl Finished {
-    /// Makes the statement run on a worker from now on, as it has held up the event loop; unless the number of its steps
-    /// sends it there anyway, until it is short again.
+    /// Makes the statement start on a worker from now on, since a single step of it has blocked the event loop; unless the
+    /// number of its steps sends it there anyway, until it is short again.
     pub fn mark_slow(&mut self) {
         let prepared = match &self.work {
             Work::Exec(call) | Work::Query(call) => lookup(&mut self.handle.statements, call.id),
@@ -369,30 +387,30 @@ pub fn run(job: Job) -> Finished {
     run_with(job, None)
 }
 
-/// Runs a job on the event loop's thread. `leave` is called if a statement takes long and has to go on here: the event
-/// loop should continue on another thread.
-pub fn run_on_loop(job: Job, leave: &Notice) -> Finished {
-    run_with(job, Some(leave))
+/// Runs a job that is expected to be short. `on_slow` is called from within a statement that turns out to be long, or is about
+/// to wait for a disk. The statement continues when it returns.
+pub fn run_with_notice(job: Job, on_slow: &Notice) -> Finished {
+    run_with(job, Some(on_slow))
 }
 
-fn run_with(job: Job, leave: Option<&Notice>) -> Finished {
+fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
     let Job {
         session,
         mut handle,
         mut work,
         rights,
     } = job;
-    let ration = Ration {
+    let budget = MemoryBudget {
         bytes_max: rights.values_max,
         is_writer: rights.has_write_lock,
     };
     let mut run = Run {
         rights,
-        leave,
+        on_slow,
         pinned: 0,
         write_sets: Vec::new(),
     };
-    let (outcome, place) = ration.apply(|| match &mut work {
+    let (mut outcome, permit) = budget.apply(|| match &mut work {
         Work::Prepare { sql, tail } => run.prepare(&mut handle, sql, *tail),
         Work::ExecText(text) => run.exec_text(&mut handle, text),
         Work::Exec(call) => run.exec(&mut handle, call),
@@ -400,6 +418,15 @@ fn run_with(job: Job, leave: Option<&Notice>) -> Finished {
         Work::Query(call) => run.query(&mut handle, call),
         Work::Batch(batch) => run.batch(&mut handle, batch),
     });
+    if let Outcome::Failed {
+        code: NO_MEMORY,
+        message,
+        ..
+    } = &mut outcome
+        && MemoryBudget::was_exceeded()
+    {
+        *message = b"out of memory: the values of running statements fill --client-memory-mib; try again later".to_vec();
+    }
     handle.db.set_budget(None);
     let mut write_sets = run.write_sets;
     write_sets.append(&mut handle.db.take_captures());
@@ -411,6 +438,6 @@ fn run_with(job: Job, leave: Option<&Notice>) -> Finished {
         outcome,
         write_sets,
         pinned,
-        place,
+        permit,
     }
 }

@@ -14,7 +14,7 @@ pub use crate::sql::leaves_no_trace;
 
 /// Jobs: statements at work.
 pub mod exec {
-    pub use crate::exec::{Finished, Job, Outcome, run, run_on_loop};
+    pub use crate::exec::{Finished, Job, Outcome, run, run_with_notice};
 }
 
 /// The state machine.

@@ -75,7 +75,10 @@ fn behind_blank(text: &[u8]) -> &[u8] {
 
 /// Returns whether a statement usually only reads, by its first word.
 pub(crate) fn is_query(text: &[u8]) -> bool {
-    begins_with(text, &["SELECT", "WITH", "VALUES", "EXPLAIN", "PRAGMA"])
+    begins_with(
+        behind_blank(text),
+        &["SELECT", "WITH", "VALUES", "EXPLAIN", "PRAGMA"],
+    )
 }
 
 /// Returns false for statements that may change the connection's state, by their first word: PRAGMA, ATTACH, BEGIN.
@@ -219,7 +222,7 @@ mod tests {
 
     #[test]
     fn statements_that_mostly_read_are_known_by_their_first_word() {
-        assert!(is_query(b"\n select 1"));
+        assert!(is_query(b"\n /* a */ select 1"));
         assert!(is_query(b"WITH a AS (SELECT 1) SELECT * FROM a"));
         assert!(!is_query(b"INSERT INTO t SELECT 1"));
         assert!(!is_query(b"BEGIN"));

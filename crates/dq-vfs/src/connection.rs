@@ -27,7 +27,9 @@
 //!
 //! *The schema.* SQLite keeps the schema in memory until it finds another schema cookie in a version. That is not enough
 //! if a version does not continue those that the connection has seen: its own commits were discarded, or the database is
-//! another one of the same name. Then [`Db`](crate::Db) makes SQLite forget the schema before the next statement.
+//! another one of the same name. Nor does SQLite check the cookie for a statement that opens no table, and if it is interrupted
+//! while it loads the statistics of ANALYZE, it silently continues without them. In all these cases [`Db`](crate::Db) makes
+//! SQLite forget the schema before the next statement.
 //!
 //! Invariants:
 //! - The pinned version does not change while a read slot or the write lock is held.
@@ -99,6 +101,10 @@ pub(crate) struct Connection {
     chain: Option<Chain>,
     /// The [history](Version::history) of the schema that SQLite has in memory; `None` if it has none.
     history: Option<u64>,
+    /// The schema cookie of the version that SQLite has that schema from.
+    schema_cookie: Option<u32>,
+    /// SQLite was interrupted, perhaps while it loaded the schema.
+    schema_is_suspect: bool,
     wal: Wal,
     regions: Vec<Region>,
     /// Bit set of the read slots that are held.
@@ -132,6 +138,8 @@ impl Connection {
             own_frames: false,
             chain: None,
             history: None,
+            schema_cookie: None,
+            schema_is_suspect: false,
             wal: Wal::default(),
             regions: Vec::new(),
             read_slots: 0,
@@ -165,13 +173,25 @@ impl Connection {
 
     /// Returns whether SQLite must forget the schema before its next statement.
     pub(crate) fn has_other_schema(&self) -> bool {
-        let next = self.grant.as_ref().map(|grant| grant.pin.history());
-        next.is_some() && self.history.is_some() && self.history != next && self.is_settled()
+        let (Some(Access { pin, .. }), Some(history)) = (&self.grant, self.history) else {
+            return false;
+        };
+        self.is_settled()
+            && (self.schema_is_suspect
+                || history != pin.history()
+                || self.schema_cookie != Some(pin.schema_cookie()))
+    }
+
+    /// Makes SQLite forget the schema before the next statement that runs outside of a transaction.
+    pub(crate) fn distrust_schema(&mut self) {
+        self.schema_is_suspect = true;
     }
 
     /// Records that SQLite has forgotten the schema.
     pub(crate) fn schema_forgotten(&mut self) {
         self.history = None;
+        self.schema_cookie = None;
+        self.schema_is_suspect = false;
     }
 
     /// Ends a job. Returns whether SQLite should drop its cache, since the last transactions were large.
@@ -224,6 +244,7 @@ impl Connection {
             _ => CacheState::Nothing,
         };
         self.history = Some(version.history());
+        self.schema_cookie = Some(version.schema_cookie());
         if let Some(grant) = &mut self.grant {
             grant.pin = version.clone();
             if let Write::Slot { head } = &mut grant.write {
@@ -405,6 +426,8 @@ impl Connection {
             error!("a statement began with a schema of another history");
             return Err(Code(sqlite::SQLITE_IOERR_SHMLOCK));
         }
+        self.schema_cookie
+            .get_or_insert_with(|| version.schema_cookie());
         if self.shown != CacheState::Version(version.number())
             || self.wal.frame_count() > KEPT_FRAMES
         {

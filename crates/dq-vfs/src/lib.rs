@@ -67,15 +67,15 @@ compile_error!(
 mod blocks;
 mod bus_error;
 mod connection;
+mod deprecated;
 mod ffi;
 mod file_view;
 mod kernel_page;
+mod memory_budget;
 mod page;
 mod page_file;
 mod partial;
-mod pattern;
 mod radix;
-mod ration;
 mod read_set;
 mod reclaim;
 mod region;
@@ -86,21 +86,23 @@ mod slab;
 mod space;
 mod sqlite;
 mod temp;
-mod text;
-mod turns;
 mod version;
 mod wal;
 mod wal_index;
 mod write_back;
 
 pub use connection::{Access, Write, WriteSet};
+#[allow(deprecated)]
+pub use deprecated::{Place, Ration, Turns};
 pub use ffi::memory::large_value_bytes;
-pub use ffi::process::{Extension, ExtensionInit, check_sqlite};
+pub use ffi::process::{
+    Extension, ExtensionInit, check_sqlite, is_single_threaded, use_sqlite_exclusively,
+};
 pub use ffi::vfs::{SystemWorld, Vfs, World, seed_randomness};
 pub use file_view::FileView;
+pub use memory_budget::{MemoryBudget, Permit};
 pub use page::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
 pub use partial::PartialVersion;
-pub use ration::{Place, Ration};
 pub use reclaim::free_in_background;
 pub use shared::Notice;
 pub use slab::{
@@ -113,5 +115,4 @@ pub use sqlite::interrupt::InterruptHandle;
 pub use sqlite::reuse::{Actions, is_true};
 pub use sqlite::stmt::{BindRef, ColumnRef, Step, Stmt};
 pub use temp::TempStore;
-pub use turns::Turns;
 pub use version::{ApplyError, Version};

@@ -4,8 +4,6 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use crate::connection::Connection;
-use crate::ffi::ending::Ending;
-use crate::ffi::like::Definitions;
 use crate::ffi::memory::Held;
 use crate::read_set::ReadSet;
 use crate::sqlite::interrupt::Ended;
@@ -24,14 +22,14 @@ pub(crate) struct Shared {
     pub(crate) budget: Budget,
     pub(crate) ended: Ended,
     pub(crate) memory: Held,
-    pub(crate) ending: Ending,
-    pub(crate) like: Definitions,
     /// Whether ATTACH with a computed name is allowed, because it can only reach this crate's VFS.
     pub(crate) allow_computed_attach: bool,
     /// A statement has attached a database, perhaps only for itself, as VACUUM does.
     pub(crate) has_attached: Cell<bool>,
-    /// Syncs are still on: switching them off makes SQLite read the schema, which has exceeded a budget.
+    /// Syncs are still on. Switching them off makes SQLite load the schema, so that waits for the first statement.
     pub(crate) has_syncs: Cell<bool>,
+    /// SQLite is running a statement of this crate, which the authorizer neither restricts nor records.
+    pub(crate) is_internal: Cell<bool>,
     /// An extension has added functions.
     pub(crate) is_extended: bool,
     pub(crate) temp: Arc<TempStore>,
@@ -46,11 +44,10 @@ impl Shared {
             budget: Budget::default(),
             ended: Ended::default(),
             memory: Held::default(),
-            ending: Ending::default(),
-            like: Definitions::default(),
             allow_computed_attach,
             has_attached: Cell::new(false),
             has_syncs: Cell::new(false),
+            is_internal: Cell::new(false),
             is_extended: false,
             temp,
             reads: ReadSet::default(),

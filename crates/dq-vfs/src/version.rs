@@ -177,8 +177,7 @@ impl Version {
 
     /// Returns a value that two versions of a database share only if they have the same schema.
     pub fn schema_id(&self) -> (u64, u32) {
-        let cookie = self.page(PageNo(1)).map_or(0, |page| page.be32(40));
-        (self.history, cookie)
+        (self.history, self.schema_cookie())
     }
 
     /// Returns a number that two versions share only if one of them is the result of valid transactions on the other one.
@@ -186,6 +185,11 @@ impl Version {
     /// SQLite recognises a schema by its cookie, which counts the changes. Schemas of different histories may have the same.
     pub(crate) fn history(&self) -> u64 {
         self.history
+    }
+
+    /// Returns the number that SQLite increments at each change of the schema.
+    pub(crate) fn schema_cookie(&self) -> u32 {
+        self.page(PageNo(1)).map_or(0, |page| page.be32(40))
     }
 
     /// Returns the size of the database in pages.

@@ -1,6 +1,7 @@
 //! The private WAL of a connection: frames in memory, each with a header and a shared page.
 //!
-//! SQLite appends frames while it writes a transaction. It overwrites the data of a frame if it spills
+//! SQLite appends frames while it writes a transaction: the header before the page up to release 3.54, and after it since.
+//! Any order works here. SQLite overwrites the data of a frame if it spills
 //! a page twice (the header follows at commit), and reuses frame numbers after ROLLBACK TO. Therefore the
 //! changes of a transaction are known only after its commit, from the number of its last frame and the
 //! database size.
@@ -99,32 +100,28 @@ impl Wal {
         self.header = header;
     }
 
-    /// Writes the header of a frame. Returns false if frames before it are missing.
+    /// Writes the header of a frame. Returns false if the frame belongs to an earlier commit.
     pub(crate) fn set_frame_header(
         &mut self,
         index: usize,
         header: [u8; FRAME_HEADER_SIZE],
     ) -> bool {
-        if index < self.published || index > self.frames.len() {
-            return false;
-        }
-        if index == self.frames.len() {
-            self.frames.push(Frame { header, page: None });
-        } else {
-            self.frames[index].header = header;
-        }
-        true
+        let frame = self.uncommitted_frame(index);
+        frame.map(|frame| frame.header = header).is_some()
     }
 
-    /// Writes the page of a frame. Returns false if the frame has no header yet.
+    /// Writes the page of a frame. Returns false if the frame belongs to an earlier commit.
     pub(crate) fn set_frame_page(&mut self, index: usize, page: Page) -> bool {
-        match self.frames.get_mut(index) {
-            Some(frame) if index >= self.published => {
-                frame.page = Some(page);
-                true
-            }
-            _ => false,
+        let frame = self.uncommitted_frame(index);
+        frame.map(|frame| frame.page = Some(page)).is_some()
+    }
+
+    /// Returns a frame of the open transaction. As in a file, what has not been written yet reads as zeros.
+    fn uncommitted_frame(&mut self, index: usize) -> Option<&mut Frame> {
+        if index >= self.frames.len() {
+            self.frames.resize_with(index + 1, Frame::default);
         }
+        (index >= self.published).then(|| &mut self.frames[index])
     }
 
     /// Returns whether the transaction has at most `limit` distinct pages after frame `index` with page
@@ -134,8 +131,9 @@ impl Wal {
             // SQLite only rewrites the header, with new checksums.
             Some(frame) if frame.page_no() == page_no => return true,
             // SQLite reuses frame numbers, so some pages may no longer be part of the transaction.
-            Some(_) => self.recount_at = 0,
-            None => {}
+            Some(frame) if frame.page_no() != 0 => self.recount_at = 0,
+            // A new frame, whose page may have been written already.
+            _ => {}
         }
         let frames = (index + 1).saturating_sub(self.published);
         if frames <= limit.max(self.recount_at) {
@@ -191,7 +189,6 @@ impl Wal {
             Some(_) if index < self.retired => return None,
             Some(at) => match &frame.page {
                 Some(page) => &page.bytes()[at..],
-                // SQLite writes a frame's page right after its header, and reads only what it has written.
                 None => &[0; PAGE_SIZE][at..],
             },
         })
@@ -300,6 +297,20 @@ pub(crate) fn frame_page_no(header: &[u8; FRAME_HEADER_SIZE]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn frames_can_be_written_in_any_order() {
+        let header = |page_no: u8| std::array::from_fn(|at| if at == 3 { page_no } else { 0 });
+        let mut wal = Wal::default();
+        assert!(wal.set_frame_page(1, Page::copy_from(b"b")) && wal.set_frame_header(0, header(1)));
+        assert!(wal.set_frame_header(1, header(2)) && wal.set_frame_page(0, Page::copy_from(b"a")));
+        let pages = [(1, b"a"), (2, b"b")].map(|(no, bytes)| (PageNo(no), Page::copy_from(bytes)));
+        assert_eq!(wal.end_write(2, 2), Some(pages.to_vec()));
+        assert!(
+            !wal.set_frame_page(1, Page::copy_from(b"c")),
+            "it is committed"
+        );
+    }
 
     #[test]
     fn a_retired_frame_has_its_header_and_no_page() {

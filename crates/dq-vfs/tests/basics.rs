@@ -3,7 +3,7 @@
 mod common;
 
 use common::{Node, Value, code, execute, failure, prepare};
-use dq_vfs::{BindRef, ColumnRef, Db, SCHEMA_STEPS, Step, Version, Write};
+use dq_vfs::{BindRef, ColumnRef, Db, Step, Version, Write};
 
 #[test]
 fn what_one_connection_commits_another_reads_after_publication() {
@@ -148,24 +148,6 @@ fn settings_are_those_of_dqlite() {
         assert_eq!(rows, [[value]], "{pragma}");
     }
     assert_eq!(node.must(&mut db, "PRAGMA mmap_size").len(), 1);
-}
-
-#[test]
-fn a_large_schema_is_left_to_the_first_statement_without_a_budget() {
-    let tables: String = (0..1000)
-        .map(|n| format!("CREATE TABLE t{n} (a);"))
-        .collect();
-    let (mut node, _writer) = Node::with(&format!("BEGIN; {tables} COMMIT"));
-    let mut db = node.open();
-    db.grant(node.read_grant());
-    for _ in 0..2 {
-        db.set_budget(Some(SCHEMA_STEPS));
-        assert_eq!(db.prepare(b"SELECT 1").unwrap_err().code, 9);
-        assert!(db.over_budget());
-    }
-    db.set_budget(None);
-    assert_eq!(node.integer(&mut db, "PRAGMA synchronous"), 0);
-    assert_eq!(node.code(&mut db, "PRAGMA synchronous = FULL"), 23);
 }
 
 #[test]

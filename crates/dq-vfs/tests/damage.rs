@@ -115,7 +115,10 @@ fn a_schema_that_cannot_be_read_is_told_without_reading_the_rest() {
     assert_eq!(node.head.check_schema(&node.vfs), Ok(()));
     let mut page = *node.head.page(PageNo(1)).unwrap().bytes();
     let create = b"CREATE TABLE t";
-    let at = memchr::memmem::find(&page, create).unwrap();
+    let at = page
+        .windows(create.len())
+        .position(|it| it == create)
+        .unwrap();
     page[at..at + 6].copy_from_slice(b"BREAKS");
     let pages = [(PageNo(1), Page::copy_from(&page))];
     node.head = (node.head).successor(next_number(), &pages, node.head.page_count());

@@ -19,6 +19,8 @@ struct Pair {
     cursor: Option<(Stmt, StockStmt)>,
     ours: Db,
     stock: Stock,
+    /// The schema of the head when the pair last ran a statement outside of a transaction.
+    schema: (u64, u32),
 }
 
 struct Model {
@@ -119,7 +121,14 @@ impl Model {
         } else {
             self.node.read_grant()
         };
-        self.pairs[who].ours.grant(grant);
+        let (pair, schema) = (&mut self.pairs[who], self.node.head.schema_id());
+        // This VFS reloads a changed schema before a statement; SQLite does so only after the statement has taken its locks.
+        if pair.ours.pinned().is_none() && std::mem::replace(&mut pair.schema, schema) != schema {
+            pair.stock
+                .prepare(b"PRAGMA writable_schema = RESET")
+                .unwrap();
+        }
+        pair.ours.grant(grant);
     }
 
     fn end_job(&mut self, who: usize) {
@@ -273,6 +282,7 @@ fn run(name: &str, auto_vacuum: &str, seed: u64, steps: u64) {
         }
         pairs.push(Pair {
             cursor: None,
+            schema: (0, 0),
             ours,
             stock,
         });

@@ -2,8 +2,9 @@
 //!
 //! Unlike the other comparisons, this one has statements of up to 100,000 rows, whose work dq moves between threads, and
 //! uses what a statement leaves on its connection: `last_insert_rowid()`, `changes()`, `total_changes()`, temporary
-//! tables, pending deferred constraints and the text index of FTS5. Up to three connections of a session take turns, so
-//! that there is one order of events.
+//! tables, pending deferred constraints and the indexes of FTS5 and R-trees. It also compares the query plans that a new
+//! connection makes from the statistics of ANALYZE. Up to three connections of a session take turns, so
+//! that there is one order of events. The differences that are tolerated are those of "SQL" in docs/REFERENCE.md.
 //!
 //! ```text
 //!   seed ──> program ──┬─ sqlite ──> outcomes ─┐

@@ -8,7 +8,7 @@ use crate::rng::Rng;
 const LENGTH: usize = 60;
 
 /// The database, and a temporary table of the first connection.
-const DEFINITIONS: [&str; 14] = [
+const DEFINITIONS: [&str; 19] = [
     "CREATE TABLE orders (id INTEGER PRIMARY KEY, who)",
     "CREATE TABLE item (id INTEGER PRIMARY KEY, part_of, what, amount)",
     "CREATE TABLE code (k UNIQUE, v)",
@@ -25,8 +25,18 @@ const DEFINITIONS: [&str; 14] = [
     "CREATE TRIGGER abandoned INSTEAD OF INSERT ON orphan BEGIN
        INSERT INTO child (parent) VALUES (new.parent); SELECT RAISE(IGNORE); END",
     "CREATE VIRTUAL TABLE note USING fts5 (text)",
+    "CREATE VIRTUAL TABLE note_column USING fts5 (text, detail = column)",
+    "CREATE VIRTUAL TABLE note_none USING fts5 (text, detail = none)",
+    "CREATE VIRTUAL TABLE area USING rtree (id, west, east)",
+    "CREATE TEMP VIEW cheap_drafts AS SELECT * FROM draft WHERE amount < 3",
+    "CREATE TEMP TRIGGER submitted INSTEAD OF INSERT ON cheap_drafts BEGIN INSERT INTO orders (who) VALUES (new.what); END",
     "CREATE TEMP TABLE draft (id INTEGER PRIMARY KEY, what, amount)",
 ];
+
+const NOTES: [&str; 3] = ["note", "note_column", "note_none"];
+
+/// Tables with skewed indexes. Loading their statistics takes more steps than a statement gets on the event loop.
+const SKEWED: usize = 12;
 
 /// A session: the statements of several connections, one after another.
 #[derive(Debug, Clone)]
@@ -42,7 +52,9 @@ pub(super) struct Step {
     pub(super) ask: Ask,
     /// It is prepared once, and then run by its id.
     pub(super) is_prepared: bool,
-    /// It does not need SQLite's write lock, but dq's: SQLite would not let it wait.
+    /// It runs on a new connection instead.
+    pub(super) is_fresh: bool,
+    /// It may turn out to write nothing, so that SQLite takes no write lock; dq does.
     pub(super) is_local: bool,
     pub(super) sql: String,
 }
@@ -60,7 +72,16 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let connection = char::from(b'A' + self.connection as u8);
         let prepared = if self.is_prepared { " prepared" } else { "" };
-        write!(f, "{connection}: {:?}{prepared}: {}", self.ask, self.sql)
+        let fresh = if self.is_fresh {
+            " on a new connection"
+        } else {
+            ""
+        };
+        write!(
+            f,
+            "{connection}: {:?}{prepared}{fresh}: {}",
+            self.ask, self.sql
+        )
     }
 }
 
@@ -69,21 +90,27 @@ impl Program {
     pub(super) fn new(seed: u64) -> Program {
         let mut rng = Rng::new(seed);
         let connections = *rng.pick(&[1, 1, 2, 3]);
-        let define = |sql: &&str| Step {
+        let define = |sql: &str| Step {
             connection: 0,
             ask: Ask::Exec,
             is_prepared: false,
+            is_fresh: false,
             is_local: false,
-            sql: (*sql).to_owned(),
+            sql: sql.to_owned(),
         };
-        let mut steps: Vec<_> = DEFINITIONS.iter().map(define).collect();
+        let mut steps: Vec<_> = DEFINITIONS.into_iter().map(define).collect();
+        steps.extend((0..SKEWED).flat_map(skewed_table).map(|sql| define(&sql)));
+        if rng.percent(70) {
+            steps.push(define("ANALYZE"));
+        }
+        let defined = steps.len();
         let mut connection = 0;
-        while steps.len() < DEFINITIONS.len() + LENGTH {
+        while steps.len() < defined + LENGTH {
             if rng.percent(30) {
                 connection = rng.below(connections);
             }
             // Texts that come again are kept prepared by the server.
-            let earlier = &steps[DEFINITIONS.len()..];
+            let earlier = &steps[defined..];
             let step = if earlier.is_empty() || rng.percent(70) {
                 draw(&mut rng)
             } else {
@@ -95,8 +122,23 @@ impl Program {
     }
 }
 
+fn skewed_table(n: usize) -> [String; 3] {
+    let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200)";
+    [
+        format!(
+            "CREATE TABLE skewed_{n} AS {rows} SELECT i / 10 AS owner, iif(i % 2, 0, i) AS state FROM n"
+        ),
+        format!("CREATE INDEX skewed_{n}_owner ON skewed_{n} (owner)"),
+        format!("CREATE INDEX skewed_{n}_state ON skewed_{n} (state)"),
+    ]
+}
+
 fn draw(rng: &mut Rng) -> Step {
-    let (ask, sql) = match rng.below(100) {
+    let (ask, sql) = match rng.below(130) {
+        100..=101 => (Ask::Exec, "ANALYZE".into()),
+        102..=107 => (Ask::Query, plan(rng)),
+        108..=118 => (Ask::Exec, index(rng)),
+        119..=129 => (Ask::Query, search(rng)),
         0..=9 => (Ask::Exec, transaction(rng)),
         10..=44 => (Ask::Exec, insert(rng)),
         45..=59 => (Ask::Exec, change(rng)),
@@ -109,13 +151,12 @@ fn draw(rng: &mut Rng) -> Step {
         ),
         _ => (Ask::Query, read(rng)),
     };
-    let is_local = ["draft", "EXISTS", "VACUUM"]
-        .iter()
-        .any(|word| sql.contains(word));
+    let is_local = ["EXISTS", "VACUUM"].iter().any(|word| sql.contains(word));
     Step {
         connection: 0,
         ask,
         is_prepared: !sql.contains("VACUUM") && rng.percent(20),
+        is_fresh: sql.starts_with("EXPLAIN"),
         is_local,
         sql,
     }
@@ -266,6 +307,46 @@ fn definition(rng: &mut Rng) -> String {
         3 => format!("DROP TABLE IF EXISTS copy_{number}"),
         4 => format!("ALTER TABLE journal ADD COLUMN extra_{number}"),
         _ => "VACUUM".to_owned(),
+    }
+}
+
+fn plan(rng: &mut Rng) -> String {
+    let (table, state) = (rng.below(SKEWED), rng.below(3));
+    format!("EXPLAIN QUERY PLAN SELECT * FROM skewed_{table} WHERE owner = 7 AND state = {state}")
+}
+
+/// Returns a write to a full-text index, an R-tree or the temporary schema.
+fn index(rng: &mut Rng) -> String {
+    let (size, step, notes) = (1 + rng.below(4000), 2 + rng.below(4), rng.pick(&NOTES));
+    let numbers =
+        format!("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {size})");
+    match rng.below(10) {
+        0..=3 => format!(
+            "{numbers} INSERT INTO {notes} SELECT iif(i % {step}, 'red apple pie', 'red number ' || i) FROM n"
+        ),
+        4 => format!("DELETE FROM {notes} WHERE rowid % {step} = 0"),
+        5 | 6 => format!(
+            "{numbers} INSERT INTO area (west, east) SELECT i % 700, i % 700 + {step} FROM n"
+        ),
+        7 => format!("DELETE FROM area WHERE west < {step} * 50"),
+        8 => format!("INSERT INTO cheap_drafts (what) VALUES ({step})"),
+        _ => format!("CREATE TEMP TABLE scratch_{step} AS SELECT * FROM item"),
+    }
+}
+
+fn search(rng: &mut Rng) -> String {
+    let (limit, notes) = (1 + rng.below(3000), rng.pick(&NOTES));
+    match rng.below(4) {
+        0 => format!("SELECT rowid, rank FROM {notes}('red apple') LIMIT {limit}"),
+        1 => format!(
+            "SELECT rowid, highlight({notes}, 0, '[', ']') FROM {notes}('red apple') LIMIT {limit}"
+        ),
+        2 => format!(
+            "SELECT rowid, snippet({notes}, 0, '[', ']', '', 2) FROM {notes}('pie OR num*') ORDER BY rank, rowid LIMIT {limit}"
+        ),
+        _ => format!(
+            "SELECT id, west, east FROM area WHERE east > 100 AND west < {limit} ORDER BY id"
+        ),
     }
 }
 

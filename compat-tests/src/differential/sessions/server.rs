@@ -29,6 +29,7 @@ pub(super) fn play(
     for (step, theirs) in program.steps.iter().zip(theirs) {
         let outcome = match theirs {
             Outcome::Skipped => Outcome::Skipped,
+            _ if step.is_fresh => Client::open(address, database)?.run(step)?,
             _ => (clients[step.connection].run(step))
                 .map_err(|error| io::Error::other(format!("{step}: {error}")))?,
         };

@@ -22,7 +22,8 @@ pub(super) fn play(program: &Program) -> Result<Vec<Outcome>, Box<dyn std::error
     }
     let mut outcomes = Vec::new();
     for step in &program.steps {
-        let outcome = outcome(&connections, step);
+        let fresh = step.is_fresh.then(open).transpose()?;
+        let outcome = outcome(&connections, fresh.as_ref(), step);
         if outcome == Outcome::locked() {
             connections[step.connection] = open()?;
         }
@@ -41,13 +42,13 @@ fn open(path: &Path) -> Result<Connection, Error> {
     Ok(connection)
 }
 
-fn outcome(connections: &[Connection], step: &Step) -> Outcome {
+fn outcome(connections: &[Connection], fresh: Option<&Connection>, step: &Step) -> Outcome {
     let mut others = connections.iter().enumerate();
     let is_open = others.any(|(at, other)| at != step.connection && !other.is_autocommit());
     if step.is_local && is_open {
         return Outcome::Skipped;
     }
-    let connection = &connections[step.connection];
+    let connection = fresh.unwrap_or(&connections[step.connection]);
     // As dq does, to be able to refuse rows. FTS5 writes what it has in memory there, which `total_changes()` counts.
     let in_savepoint =
         step.ask == Ask::Exec && step.sql.contains("RETURNING") && !connection.is_autocommit();
@@ -66,6 +67,7 @@ fn outcome(connections: &[Connection], step: &Step) -> Outcome {
             changes: connection.changes(),
         },
         (Err(Error::SqliteFailure(_, Some(message))), _) => Outcome::Refused(message),
+        (Err(Error::SqlInputError { msg, .. }), _) => Outcome::Refused(msg),
         (Err(error), _) => Outcome::Refused(error.to_string()),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use dq_server::internals::exec::{self, Finished};
+use dq_server::internals::exec::Finished;
 use dq_wire::ParamsBuf;
 use dq_wire::header::{PROTOCOL_V1, response_type};
 use dq_wire::request::Request;
@@ -86,7 +86,7 @@ impl Shell {
     /// The job does.
     pub fn run_while_time_passes(&mut self) -> Option<(u64, Finished)> {
         let (id, job) = self.take_job()?;
-        let worker = thread::spawn(move || exec::run(*job));
+        let worker = thread::spawn(move || job.run());
         while !worker.is_finished() {
             self.pass(100);
             thread::yield_now();

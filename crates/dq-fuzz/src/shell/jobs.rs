@@ -1,10 +1,11 @@
-//! Runs jobs with a time limit.
+//! Runs jobs, with a time limit, and pauses those that turn out to be slow as the event loop would leave them behind.
 
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
-use dq_server::internals::exec::{self, Job};
+use dq_server::internals::exec::{self, Finished, Job};
 use dq_vfs::InterruptHandle;
 
 /// Longest time of a job before it is interrupted.
@@ -13,14 +14,78 @@ const JOB_TIME: Duration = Duration::from_secs(2);
 /// A connection, and whether its job is done.
 type Watched = (InterruptHandle, Arc<Mutex<bool>>);
 
+/// A job that has not finished.
+#[derive(Debug)]
+pub struct Deferred(State);
+
+#[derive(Debug)]
+enum State {
+    New(Box<Job>),
+    /// It has started on a thread of its own, and waits inside its statement. Dropping the sender interrupts it.
+    Paused(Sender<()>, InterruptHandle, JoinHandle<Finished>),
+}
+
+impl Deferred {
+    pub(super) fn new(job: Box<Job>) -> Deferred {
+        Deferred(State::New(job))
+    }
+
+    /// Runs a job until it has finished, or has turned out to be slow.
+    pub(super) fn start(job: Job) -> Result<Finished, Deferred> {
+        let interrupt = job.handle.interrupt_handle();
+        let ((slow, is_slow), (resume, resumed)) = (channel(), channel());
+        let (pause, abandoned) = (Mutex::new(Some((slow, resumed))), interrupt.clone());
+        let on_slow: dq_vfs::Notice = Arc::new(move || {
+            if let Some((slow, resumed)) = pause.lock().expect("no holder panics").take()
+                && (slow.send(()).is_err() || resumed.recv().is_err())
+            {
+                abandoned.end();
+            }
+        });
+        let thread = std::thread::spawn(move || exec::run_with_notice(job, &on_slow));
+        // The sender is dropped with the notice, at the end of the job.
+        match is_slow.recv() {
+            Ok(()) => Err(Deferred(State::Paused(resume, interrupt, thread))),
+            Err(_) => Ok(thread.join().expect("the job does not panic")),
+        }
+    }
+
+    /// Runs the job to its end.
+    ///
+    /// # Panics
+    /// The job does.
+    pub fn run(self) -> Finished {
+        match self.0 {
+            State::New(job) => exec::run(*job),
+            State::Paused(resume, _, thread) => {
+                resume.send(()).expect("the job waits");
+                thread.join().expect("the job does not panic")
+            }
+        }
+    }
+
+    /// As [`Deferred::run`], but interrupts the job if it takes too long.
+    pub(super) fn run_with_limit(self) -> Finished {
+        let interrupt = match self.0 {
+            State::New(job) => return run(*job),
+            State::Paused(_, ref interrupt, _) => interrupt.clone(),
+        };
+        let done = Arc::new(Mutex::new(false));
+        watch((interrupt, done.clone()));
+        let finished = self.run();
+        *done.lock().expect("no holder panics") = true;
+        finished
+    }
+}
+
 /// Runs a job, and interrupts it if it takes too long.
-pub(super) fn run(mut job: Job) -> exec::Finished {
+pub(super) fn run(mut job: Job) -> Finished {
     let done = Arc::new(Mutex::new(false));
     let watched = (job.handle.db().interrupt_handle(), done.clone());
     let finished = if job.rights.inline {
         // Only a statement that goes on beyond its budget can take so long.
         let leave: dq_vfs::Notice = Arc::new(move || watch(watched.clone()));
-        exec::run_on_loop(job, &leave)
+        exec::run_with_notice(job, &leave)
     } else {
         watch(watched);
         exec::run(job)

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use dq_raft::sim_disk::{Loss, SimDisk};
 use dq_raft::{DataDir, DiskError, Message, Options, ReadMode, ReadOptions, Usage};
-use dq_server::internals::exec::{Finished, Job};
+use dq_server::internals::exec::Finished;
 use dq_server::internals::node::session::Origin;
 use dq_server::internals::node::{self, Input, Node, Polled};
 use dq_server::internals::{Boot, lease, offline};
@@ -19,6 +19,7 @@ pub(crate) use client::open;
 pub use client::{exec, opening, prepare, query, request};
 pub(crate) use followers::echo;
 pub use followers::{Answer, encoded, hello, voters};
+pub use jobs::Deferred;
 use setup::settings;
 pub use setup::{MEMORY_MAX, Setup};
 use wire::Wire;
@@ -54,7 +55,7 @@ pub struct Shell {
     now: u64,
     wires: BTreeMap<u64, Wire>,
     next: u64,
-    jobs: VecDeque<(u64, Box<Job>)>,
+    jobs: VecDeque<(u64, Deferred)>,
     /// Deferred reports: of the log, and of snapshots.
     durable: VecDeque<Input<'static>>,
     written: VecDeque<Input<'static>>,
@@ -74,7 +75,10 @@ pub fn described(failure_domain: u64, weight: u64) -> node::Answer {
 /// Returns SQLite's VFS, of which a process needs one.
 pub fn vfs() -> Arc<Vfs> {
     static VFS: OnceLock<Arc<Vfs>> = OnceLock::new();
-    let register = || Vfs::register().expect("SQLite starts");
+    let register = || {
+        dq_vfs::use_sqlite_exclusively();
+        Vfs::register().expect("SQLite starts")
+    };
     VFS.get_or_init(register).clone()
 }
 
@@ -370,7 +374,7 @@ impl Shell {
     }
 
     /// Returns a deferred job, for the caller to run.
-    pub fn take_job(&mut self) -> Option<(u64, Box<Job>)> {
+    pub fn take_job(&mut self) -> Option<(u64, Deferred)> {
         self.jobs.pop_front()
     }
 
@@ -394,7 +398,7 @@ impl Shell {
         let Some((id, job)) = self.jobs.remove(at) else {
             return false;
         };
-        self.job_is_back(id, jobs::run(*job));
+        self.job_is_back(id, job.run_with_limit());
         true
     }
 

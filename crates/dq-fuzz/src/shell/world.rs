@@ -2,13 +2,13 @@
 
 use bytes::BytesMut;
 use dq_raft::{DiskOp, Message, RaftRole, SnapshotReader};
-use dq_server::internals::exec::Job;
+use dq_server::internals::exec::{Finished, Job};
 use dq_server::internals::node::messages::{self, Received};
 use dq_server::internals::node::{Input, Output, Polled};
 use dq_server::internals::{snapshot, storage};
 use dq_sim::host::{DiskWork, Left};
 
-use super::{SAID_MAX, Shell, jobs, works};
+use super::{Deferred, SAID_MAX, Shell, jobs, works};
 
 impl Shell {
     pub(super) fn carry_out(&mut self) {
@@ -106,24 +106,31 @@ impl Shell {
     }
 
     fn execute(&mut self, conn: u64, job: Box<Job>) {
-        if job.rights.inline && !self.setup.move_jobs {
-            return self.finish(conn, *job);
-        }
+        let was_inline = job.rights.inline;
+        let job = if !was_inline || self.setup.move_jobs {
+            Deferred::new(job)
+        } else if self.defer_jobs {
+            match Deferred::start(*job) {
+                Ok(finished) => return self.finish(conn, finished),
+                Err(paused) => paused,
+            }
+        } else {
+            return self.finish(conn, jobs::run(*job));
+        };
         self.reached.note("job for a worker");
-        if job.rights.inline {
+        if was_inline {
             self.again(Input::Moved(conn));
         }
         self.jobs.push_back((conn, job));
         if !self.defer_jobs
             && let Some((conn, job)) = self.jobs.pop_front()
         {
-            self.finish(conn, *job);
+            self.finish(conn, job.run_with_limit());
         }
     }
 
-    fn finish(&mut self, conn: u64, job: Job) {
-        let finished = Box::new(jobs::run(job));
-        self.again(Input::Finished(conn, finished));
+    fn finish(&mut self, conn: u64, finished: Finished) {
+        self.again(Input::Finished(conn, Box::new(finished)));
     }
 
     fn persist(&mut self, work: DiskWork) {

@@ -34,18 +34,6 @@ fn exec(shell: &mut Shell, id: u64, sql: &str) -> Option<u64> {
 }
 
 cases! {
-    a_long_write_that_runs_twice: RunWritesTwice => |mutant| {
-        is_found(mutant, 1, |_| {
-            let (mut shell, [id]) = node();
-            exec(&mut shell, id, "CREATE TABLE t (a)");
-            exec(&mut shell, id, "INSERT INTO t (rowid) VALUES (7000000)");
-            let long = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 9000) \
-                INSERT INTO t SELECT (SELECT last_insert_rowid()) FROM n";
-            exec(&mut shell, id, long);
-            let right = exec(&mut shell, id, "DELETE FROM t WHERE a = 7000000");
-            (right != Some(9000)).then(|| "another last_insert_rowid()".to_owned())
-        });
-    };
     a_write_of_a_client_that_has_left_long_ago: WriteForDeparted => |mutant| {
         is_found(mutant, 1, |_| {
             let (mut shell, [holder, leaver]) = node();

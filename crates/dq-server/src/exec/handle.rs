@@ -21,7 +21,7 @@ pub(super) struct Prepared {
     pub(super) is_heavy: bool,
     /// The length of its last run.
     pub(super) last: Option<Length>,
-    /// The statement has tried to write, even if `sqlite3_stmt_readonly` calls it read-only, as for PRAGMA optimize.
+    /// The statement has asked for the write lock, even if `sqlite3_stmt_readonly` calls it read-only, as for PRAGMA optimize.
     pub(super) wrote: bool,
     /// Its rows are results. Those of `PRAGMA incremental_vacuum` have no columns, and only divide its work.
     pub(super) has_columns: bool,
@@ -52,12 +52,6 @@ impl Prepared {
         self.is_heavy || self.last == Some(Length::Long)
     }
 
-    /// Returns whether the statement can be undone and run again without a difference. In a transaction that has
-    /// written, even a query may write: FTS5 first stores what it has kept in memory.
-    pub(super) fn is_repeatable(&self, db: &Db) -> bool {
-        !self.writes() && self.has_columns && !db.is_extended() && db.txn_state() != TxnState::Write
-    }
-
     /// Ends a run.
     pub(super) fn end(&mut self) {
         self.stmt.reset();
@@ -70,6 +64,11 @@ impl Prepared {
     /// Returns whether the statement may write.
     pub(super) fn writes(&self) -> bool {
         self.wrote || !self.stmt.readonly()
+    }
+
+    /// Returns whether the statement may write to the replicated database.
+    pub(super) fn needs_write_lock(&self) -> bool {
+        self.wrote || !self.stmt.readonly() && !self.stmt.writes_only_temp()
     }
 }
 

@@ -1,8 +1,8 @@
 //! Statements that clients sent as text, kept for the next time.
 //!
 //! Most clients send the text with each call, and preparing a statement takes longer than running a short one. A
-//! statement is kept from its second call on, since a text with values in it may never come again. SQLite prepares a
-//! kept one again by itself if the schema has changed.
+//! statement is kept from its second call on, since a text with values in it may never come again. After a change of
+//! the schema, `dq-vfs` makes SQLite prepare every statement again.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};

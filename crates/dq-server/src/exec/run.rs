@@ -1,13 +1,15 @@
-//! Runs the statements of a job, each under a budget, until the job has to return.
+//! Runs the statements of a job, until the job has to return.
 
-use dq_vfs::{Access, Db, Notice, SCHEMA_STEPS, Step, Stmt, Write, WriteSet};
+use dq_vfs::{
+    Access, Db, MemoryBudget, Notice, SCHEMA_STEPS, Step, Stmt, TxnState, Write, WriteSet,
+};
 use dq_wire::{RowsEncoder, RowsEnd};
 
-use super::handle::{Handle, Length, Prepared, lookup};
+use super::handle::{Handle, Prepared, lookup};
 use super::values::{bind, bind_query, row_size};
 use super::{
-    Call, HUGE_ROWS_BYTES, INLINE_STEPS, Outcome, RETURNING_BYTES, ROW_BYTES_MAX, ROWS_JOB_BYTES,
-    ROWS_MESSAGE_BYTES, Rights, Rows, STATEMENTS_PER_JOB, Text,
+    Call, HUGE_ROWS_BYTES, INLINE_STEPS, NO_MEMORY, Outcome, RETURNING_BYTES, ROW_BYTES_MAX,
+    ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Rights, Rows, STATEMENTS_PER_JOB, Text,
 };
 use crate::sql::{self, SqlText};
 
@@ -16,8 +18,8 @@ pub(super) mod batch;
 /// The state of a running job: the node's grants, and what the job has committed so far.
 pub(super) struct Run<'l> {
     pub(super) rights: Rights,
-    /// Makes the event loop leave this thread, if it is here.
-    pub(super) leave: Option<&'l Notice>,
+    /// Called when a statement turns out to be slow.
+    pub(super) on_slow: Option<&'l Notice>,
     pub(super) pinned: u64,
     pub(super) write_sets: Vec<WriteSet>,
 }
@@ -62,7 +64,7 @@ impl Run<'_> {
         self.admit_text(&mut handle.db);
         let prepared = match handle.db.prepare(sql.rest(0)) {
             Ok(prepared) => prepared,
-            Err(error) => return unprepared(&handle.db, error),
+            Err(error) => return Outcome::sqlite(error),
         };
         let Some(stmt) = prepared.stmt else {
             return Outcome::failed(0, "empty statement");
@@ -90,7 +92,7 @@ impl Run<'_> {
                 match self.next_statement(handle, text) {
                     Ok(true) => {}
                     Ok(false) => return executed(&handle.db),
-                    Err(error) => return unprepared(&handle.db, error),
+                    Err(error) => return Outcome::sqlite(error),
                 }
                 if let Some(current) = &mut text.current
                     && bind(&mut current.stmt, &mut text.params).is_err()
@@ -102,7 +104,7 @@ impl Run<'_> {
                 return executed(&handle.db);
             };
             match self.run_to_end(&mut handle.db, current) {
-                Stepped::Stop(outcome @ (Outcome::NeedWriteLock | Outcome::Elsewhere { .. })) => {
+                Stepped::Stop(outcome) if outcome.is_postponed() => {
                     return outcome;
                 }
                 Stepped::Stop(outcome) => {
@@ -139,7 +141,7 @@ impl Run<'_> {
         }
         match self.run_to_end(db, prepared) {
             Stepped::Stop(outcome) => {
-                if !matches!(outcome, Outcome::NeedWriteLock | Outcome::Elsewhere { .. }) {
+                if !outcome.is_postponed() {
                     prepared.stmt.clear_bindings();
                 }
                 outcome
@@ -159,7 +161,7 @@ impl Run<'_> {
             match self.next_statement(handle, text) {
                 Ok(true) => {}
                 Ok(false) => return Outcome::failed(0, "empty statement"),
-                Err(error) => return unprepared(&handle.db, error),
+                Err(error) => return Outcome::sqlite(error),
             }
             if !sql::is_blank(text.sql.rest(text.offset)) {
                 return Outcome::failed(1, "nonempty statement tail");
@@ -209,8 +211,7 @@ impl Run<'_> {
     ) -> Result<bool, dq_vfs::Error> {
         let rest = text.sql.rest(text.offset);
         // Looked for only once in each text: it may have a hundred thousand statements.
-        let may_be_kept = text.offset == 0 && !handle.db.has_attached();
-        let all = may_be_kept.then(|| sql::until_nul(rest));
+        let all = (text.offset == 0).then(|| sql::until_nul(rest));
         if let Some(all) = all
             && let Some((prepared, bytes)) = handle.recent.take(all)
         {
@@ -229,33 +230,43 @@ impl Run<'_> {
         Ok(text.current.is_some())
     }
 
-    /// Lets SQLite parse a text. On the event loop it may not take long to read the schema first.
+    /// Lets SQLite parse a text, for which it may have to load the schema.
     fn admit_text(&mut self, db: &mut Db) {
         self.grant(db, false);
-        db.set_budget(self.rights.inline.then_some(SCHEMA_STEPS));
+        self.notice_after(db, SCHEMA_STEPS);
+    }
+
+    fn notice_after(&self, db: &mut Db, steps: u64) {
+        if let Some(on_slow) = self.on_slow {
+            db.set_notice(steps, on_slow.clone());
+        }
     }
 
     /// Decides whether the statement may begin here and now, and grants it the version and rights that it needs.
     fn admit(&mut self, db: &mut Db, prepared: &Prepared) -> Result<(), Outcome> {
-        let writes = prepared.writes();
-        if writes && !self.rights.has_write_lock {
+        let rights = &self.rights;
+        let needs_lock = prepared.needs_write_lock() || rights.read_only && prepared.writes();
+        if needs_lock && !rights.has_write_lock {
             return Err(Outcome::NeedWriteLock);
         }
-        if self.rights.inline && prepared.is_slow() {
-            return Err(Outcome::Elsewhere { writes });
+        // BEGIN, COMMIT and the like are short, and not worth another job.
+        let may_be_long = prepared.has_columns || prepared.writes();
+        if rights.may_release_lock
+            && !needs_lock
+            && may_be_long
+            && db.txn_state() != TxnState::Write
+        {
+            return Err(Outcome::ReleaseWriteLock);
         }
-        match self.leave {
-            _ if self.rights.inline && prepared.is_repeatable(db) => {
-                db.set_budget(Some(INLINE_STEPS))
-            }
-            Some(leave) => db.set_notice(INLINE_STEPS, leave.clone()),
-            None => db.set_budget(None),
+        if rights.inline && prepared.is_slow() {
+            return Err(Outcome::Elsewhere);
         }
-        self.grant(db, writes);
+        self.notice_after(db, INLINE_STEPS);
+        self.grant(db, needs_lock);
         Ok(())
     }
 
-    /// Makes one step; undoes the statement if it exceeded the budget or needs the write lock.
+    /// Makes one step. A statement that SQLite could not start without the write lock is reset.
     fn step(&mut self, db: &mut Db, prepared: &mut Prepared) -> Stepped {
         let mut stepped = prepared.stmt.step();
         while !prepared.has_columns && stepped == Ok(Step::Row) {
@@ -265,18 +276,9 @@ impl Run<'_> {
             Ok(Step::Row) => Stepped::Row,
             Ok(Step::Done) => Stepped::Done,
             Err(error) => {
-                let over_budget = db.over_budget();
-                let would_wait = db.would_wait();
                 let wanted_write = db.wanted_write();
                 prepared.stmt.reset();
-                if over_budget {
-                    // The pages that it waits for on a worker are in memory the next time.
-                    if !would_wait {
-                        prepared.last = Some(Length::Long);
-                    }
-                    let writes = prepared.writes();
-                    Stepped::Stop(Outcome::Elsewhere { writes })
-                } else if wanted_write && !prepared.wrote {
+                if wanted_write && !prepared.wrote {
                     // Its version and rights depend on whether it writes, so it is begun afresh.
                     prepared.wrote = true;
                     Stepped::Stop(Outcome::NeedWriteLock)
@@ -328,8 +330,7 @@ impl Run<'_> {
     /// Begins a query, or continues it after the rows of its last job.
     fn first_step(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Stepped {
         if rows.streaming {
-            // Rows that are sent cannot be taken back, so the rest runs to its end without a budget.
-            self.grant(db, prepared.writes());
+            self.grant(db, prepared.needs_write_lock());
             if std::mem::take(&mut rows.is_ahead) {
                 return Stepped::Row;
             }
@@ -373,6 +374,12 @@ impl Run<'_> {
                                 .classes
                                 .values(&prepared.stmt, self.rights.typed_null),
                         );
+                        // A value that SQLite had no memory to expand reads as empty.
+                        if MemoryBudget::was_exceeded() {
+                            undo(db, &mut prepared.stmt);
+                            let outcome = Outcome::failed(NO_MEMORY, "out of memory");
+                            return stopped(outcome, batch.discard(), rows.streaming);
+                        }
                     }
                     Stepped::Done => {
                         prepared.end();
@@ -407,15 +414,6 @@ impl Run<'_> {
     }
 }
 
-/// Returns the outcome of a text that SQLite has not prepared.
-fn unprepared(db: &Db, error: dq_vfs::Error) -> Outcome {
-    if db.over_budget() {
-        Outcome::Elsewhere { writes: false }
-    } else {
-        Outcome::sqlite(error)
-    }
-}
-
 /// Ends the current statement of a text. It is kept if the same text may come again.
 fn end_statement(handle: &mut Handle, text: &mut Text) {
     if let (Some(prepared), Some(bytes)) = (text.current.take(), text.kept.take()) {
@@ -432,7 +430,7 @@ fn stopped(outcome: Outcome, messages: Vec<u8>, streaming: bool) -> Outcome {
             code,
             message,
         },
-        Outcome::NeedWriteLock | Outcome::Elsewhere { .. } if streaming => Outcome::Failed {
+        Outcome::NeedWriteLock if streaming => Outcome::Failed {
             messages,
             code: 9,
             message: b"interrupted".to_vec(),

@@ -36,7 +36,7 @@ use super::schedule::Client;
 use super::socket::{Socket, Sockets};
 use super::unproven::Unproven;
 use super::watchdog::Shift;
-use super::workers::{AtWork, Moved, Workers, has_held_up};
+use super::workers::{AtWork, HELD_UP_MICROS, Moved, Workers};
 use crate::exec::Job;
 use crate::metrics::ShellMetrics;
 use crate::node::session::ConnId;
@@ -234,13 +234,13 @@ impl EventLoop {
                 let micros = now_micros();
                 let took = micros.saturating_sub(began);
                 // If the loop should have left, it was up to the processors.
-                if has_held_up(&finished, took) && !was_leaving {
+                if took >= HELD_UP_MICROS && !was_leaving {
                     let client = self.client(conn);
                     self.parts
                         .workers
                         .held_up(micros / 1000, client, session, took);
                 }
-                let _place = finished.place.take();
+                let _permit = finished.permit.take();
                 self.step_at(micros, Input::Finished(conn, finished));
                 self.carry_out();
             }

@@ -35,6 +35,9 @@ pub enum Mail {
     DiskFailed(String),
     /// A worker has run a job.
     Finished(ConnId, Box<Finished>),
+    /// The statement of this session was started on a worker as a short one, and is slow. It is paused until the reply says
+    /// whether it may continue.
+    Slow(u64, Sender<bool>),
     /// An attempt to dial this peer has ended; the second number counts all attempts.
     Dialled(u64, u64, std::io::Result<Link>),
     /// The TLS handshake of a connection is over; `None` if it failed.

@@ -6,10 +6,7 @@
 
 use std::cell::OnceCell;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use dq_vfs::Turns;
-use nix::time::ClockId;
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 use rustix::thread::gettid;
 
@@ -23,26 +20,14 @@ pub enum Priority {
     Usual = 0,
     /// A tenth of the usual share of a busy processor.
     Low = 10,
-    /// A thirtieth of it, in [`Turns`] with the other threads of this priority.
+    /// A thirtieth of it.
     Lowest = 15,
-}
-
-impl Priority {
-    /// Returns the priority of a long statement. With the low one, many would together outweigh the event loop.
-    pub fn of_long(is_among_many: bool) -> Priority {
-        if is_among_many {
-            Priority::Lowest
-        } else {
-            Priority::Low
-        }
-    }
 }
 
 /// A running thread. It may have ended when this is used: then nothing happens.
 #[derive(Clone, Debug)]
 pub struct Thread {
     state: Arc<Mutex<State>>,
-    turns: Turns,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -70,8 +55,7 @@ impl Thread {
         HERE.with(|here| {
             let new = || {
                 let state = Arc::new(Mutex::new(State::Running(gettid(), Priority::Usual)));
-                let turns = Turns::of_this_thread();
-                Ending(Thread { state, turns })
+                Ending(Thread { state })
             };
             here.get_or_init(new).0.clone()
         })
@@ -84,9 +68,6 @@ impl Thread {
             && priority > before
         {
             *state = State::Running(thread, priority);
-            if priority == Priority::Lowest {
-                self.turns.begin();
-            }
             let steps = priority as i32 - before as i32;
             let lower = |now| setpriority_process(Some(thread), now + steps);
             if let Err(error) = getpriority_process(Some(thread)).and_then(lower) {
@@ -98,17 +79,6 @@ impl Thread {
     /// Returns whether the thread runs after others.
     pub fn is_lowered(&self) -> bool {
         matches!(*lock(&self.state), State::Running(_, priority) if priority > Priority::Usual)
-    }
-
-    /// Returns the processor time that the thread has used; `None` if it has ended.
-    pub fn processor_time(&self) -> Option<Duration> {
-        let state = lock(&self.state);
-        let State::Running(thread, _) = *state else {
-            return None;
-        };
-        // The clock of a thread in Linux, as `pthread_getcpuclockid` makes it.
-        let clock = ClockId::from_raw((!thread.as_raw_nonzero().get() << 3) | 6);
-        clock.now().ok().map(Duration::from)
     }
 }
 
@@ -134,7 +104,6 @@ mod tests {
         for priority in [Priority::Low, Priority::Low, Priority::Usual] {
             thread.lower(priority);
         }
-        assert!(thread.processor_time().is_some());
         lowered.send(()).expect("a receiver");
         assert_eq!(running.join().expect("no panic"), (before + 10).min(19));
         thread.lower(Priority::Lowest);

@@ -1,8 +1,8 @@
 //! The schedule of long statements.
 //!
 //! Statements whose connection holds a write lock have a lane of their own, so that they never wait for readers: all
-//! writers of their database wait for them. So have queries with a budget, which are here only because the event loop
-//! takes none for now: long reads cannot take their places. Within a lane clients take turns, and each may run no more
+//! writers of their database wait for them. So have reads that are expected to be short, and are here only because the
+//! event loop takes none for now: long reads cannot take their slots. Within a lane clients take turns, and each may run no more
 //! statements than others could still start. A statement that has run for [`LONG_MS`] does not count against the threads that
 //! always exist: even with many endless statements, the next one begins soon.
 //! While there are as many long ones as threads, that time is [`BRIEF_MS`], so that a burst of them passes quickly.
@@ -32,9 +32,20 @@ pub(crate) type Client = Option<IpAddr>;
 pub(crate) enum Kind {
     /// Its connection holds a write lock.
     Write,
-    /// It comes back when it exceeds its budget.
+    /// It pauses if it turns out to be slow, and then waits as a `Read`.
     ShortRead,
     Read,
+}
+
+impl Kind {
+    /// Returns the lane of a long statement.
+    pub(crate) fn of_long(has_write_lock: bool) -> Kind {
+        if has_write_lock {
+            Kind::Write
+        } else {
+            Kind::Read
+        }
+    }
 }
 
 /// The statements that wait and that run.
@@ -104,6 +115,23 @@ impl<T> Schedule<T> {
         });
     }
 
+    /// Returns whether the client has not used up its share of a lane.
+    pub(crate) fn has_capacity(&self, client: Client, kind: Kind) -> bool {
+        self.lanes[kind as usize].has_capacity(client)
+    }
+
+    /// Removes the waiting statement of a session, if there is one.
+    pub(crate) fn withdraw(&mut self, client: Client, session: u64) {
+        for lane in &mut self.lanes {
+            if let Some(queue) = lane.waiting.get_mut(&client) {
+                queue.retain(|waiting| waiting.session != session);
+                if queue.is_empty() {
+                    lane.waiting.remove(&client);
+                }
+            }
+        }
+    }
+
     /// Returns the statement that begins now, if one may.
     pub(crate) fn next(&mut self, now: u64) -> Option<T> {
         let mut lanes = self.lanes.iter_mut();
@@ -143,6 +171,14 @@ impl<T> Schedule<T> {
 }
 
 impl<T> Lane<T> {
+    fn has_capacity(&self, client: Client) -> bool {
+        let own = self
+            .running
+            .iter()
+            .filter(|running| running.client == client);
+        own.count() < RUNNING_MAX.saturating_sub(self.running.len())
+    }
+
     fn long(&self, now: u64) -> usize {
         let running = self.running.iter();
         running.filter(|running| running.long_at <= now).count()
@@ -161,18 +197,13 @@ impl<T> Lane<T> {
     }
 
     fn next(&mut self, now: u64, threads: usize) -> Option<T> {
-        let free = RUNNING_MAX.saturating_sub(self.running.len());
         if self.waiting.is_empty() || self.short(now, threads).count() >= threads {
             return None;
         }
-        let has_share = |client: &Client| {
-            let running = self.running.iter();
-            running.filter(|running| running.client == *client).count() < free
-        };
         let after = (Bound::Excluded(self.last), Bound::Unbounded);
         let in_turn = self.waiting.range(after);
         let mut in_turn = in_turn.chain(self.waiting.range(..=self.last));
-        let client = *in_turn.find(|(client, _)| has_share(client))?.0;
+        let client = *in_turn.find(|(client, _)| self.has_capacity(**client))?.0;
         let has_long = self.long(now) > 0;
         let queue = self.waiting.get_mut(&client)?;
         let passes = has_long && !std::mem::replace(&mut queue.front_mut()?.was_passed, true);

@@ -1,12 +1,10 @@
 //! Keeps the event loop going when a statement on its thread takes long.
 //!
-//! Short statements run on the event loop's thread, since passing one to another thread costs more than running it. A
-//! step budget ends those that turn out to be long, but a single step may take minutes: a call of `replace`, a sort,
-//! the plan for a join of sixty tables. And a long statement that writes cannot be undone and run again elsewhere
-//! without a difference. So while a statement runs, the loop's state is put down here. If the statement exceeds its
-//! budget of steps and has to go on, or if the loop is still here after [`PATIENCE`], a second thread, the watchdog,
-//! picks it up, starts the next watchdog and goes on as the event loop. The first thread finishes the statement as an
-//! SQL worker does.
+//! Short statements run on the event loop's thread, since passing one to another thread costs more than running it. Which
+//! ones are short is not known in advance, and a statement cannot be aborted and run again without a difference. So while a
+//! statement runs, the loop's state is put down here. If the statement exceeds its budget of steps or is about to wait for a
+//! disk, or if a single step keeps the loop here for [`PATIENCE`], a second thread, the watchdog, picks the loop up, starts the
+//! next watchdog and continues as the event loop. The first thread finishes the statement as an SQL worker does.
 //!
 //! ```text
 //!  loop ── statement ── loop ── statement ─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─▶ reports the outcome, ends
@@ -14,6 +12,7 @@
 //!                                   └── the watchdog ── loop ── statement ── …
 //! ```
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -122,10 +121,15 @@ impl Watchdog {
     fn run_loop(self: &Arc<Watchdog>, event_loop: Box<EventLoop>, is_stuck: bool) {
         let panicking = Panicking(self);
         let (watchdog, number) = (Arc::clone(self), self.state().shift);
+        let has_left = Arc::new(AtomicBool::new(false));
         let shift = Shift {
             watchdog: self,
             number,
-            leave: Arc::new(move || watchdog.leave(number)),
+            has_left: has_left.clone(),
+            leave: Arc::new(move || {
+                has_left.store(true, Ordering::Relaxed);
+                watchdog.leave(number);
+            }),
             _at_work: event_loop.at_work(),
         };
         if let Some(result) = event_loop.run(shift, is_stuck) {
@@ -211,6 +215,8 @@ pub(crate) struct Shift<'w> {
     watchdog: &'w Watchdog,
     number: u64,
     leave: Notice,
+    /// A statement has called `leave`.
+    has_left: Arc<AtomicBool>,
     _at_work: AtWork,
 }
 
@@ -231,7 +237,7 @@ impl Shift<'_> {
         if asleep {
             self.watchdog.wake.notify_one();
         }
-        let mut finished = Box::new(exec::run_on_loop(job, &self.leave));
+        let mut finished = Box::new(exec::run_with_notice(job, &self.leave));
         let mut state = self.watchdog.state();
         // The loop here may have been put down by the thread that runs it now.
         if state.shift == self.number
@@ -241,7 +247,10 @@ impl Shift<'_> {
         }
         let mailbox = state.mailbox.clone();
         drop(state);
-        finished.mark_slow();
+        // Loading the schema or waiting for a disk says nothing about the next run, and many steps are counted anyway.
+        if !self.has_left.load(Ordering::Relaxed) {
+            finished.mark_slow();
+        }
         if let Some(mailbox) = mailbox {
             mailbox.send(Mail::Finished(conn, finished));
         }

@@ -2,16 +2,17 @@
 //!
 //! A few of them always exist. When more statements may run than that, see [`Schedule`], a thread is started for each
 //! that is missing, and ends after one statement. The threads of long statements run after all others of the machine, and
-//! sooner so if they are many.
+//! sooner so if they are many, unless they hold a write lock: all writers of their database wait for them.
 
 use std::convert::Infallible;
 use std::io;
 use std::num::NonZeroUsize;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
-use dq_vfs::InterruptHandle;
+use dq_vfs::{InterruptHandle, Notice};
 
 use super::mailbox::{Mail, Mailbox};
 use super::priority::{Priority, Thread};
@@ -23,14 +24,20 @@ use crate::node::session::ConnId;
 /// Time that a stop waits for interrupted statements: a single call of an SQL function cannot be interrupted.
 const STOP: Duration = Duration::from_secs(1);
 
-/// Largest number of statements that have left the event loop and still run.
+/// Largest number of statements that the event loop has just left behind. Each cost it a change of threads, so the rest of a
+/// burst starts on workers.
 const MOVED_MAX: usize = 8;
 
-/// Running time from which a statement counts as having held the event loop up, microseconds.
-const HELD_UP_MICROS: u64 = 5000;
+/// Number of started statements from which on one that would have to pause is cancelled instead: each has a thread.
+const STARTED_MAX: usize = 1024;
 
-/// The same for one that has exceeded its budget there: many of these in one turn add up.
-const HELD_UP_IN_VAIN_MICROS: u64 = 1000;
+const TOO_MANY: &str = "interrupted: this node has too many long statements; try again later";
+
+/// Time between two checks for an interrupt while a statement is paused.
+const PAUSE_POLL: Duration = Duration::from_millis(100);
+
+/// Running time from which a statement counts as having held the event loop up, microseconds.
+pub(crate) const HELD_UP_MICROS: u64 = 5000;
 
 /// Factor of that time for which the client's statements run on workers afterwards.
 const BARRED_FACTOR: u64 = 10;
@@ -60,12 +67,14 @@ struct Runner {
     number: Option<usize>,
 }
 
-type Queued = (ConnId, Box<Job>, Place);
+type Queued = (ConnId, Box<Job>, Place, Kind);
 
-/// Returns whether a job that took this long on the event loop has held it up.
-pub(crate) fn has_held_up(job: &Finished, micros: u64) -> bool {
-    let in_vain = || matches!(job.outcome, Outcome::Elsewhere { .. });
-    micros >= HELD_UP_MICROS || micros >= HELD_UP_IN_VAIN_MICROS && in_vain()
+/// A statement in the schedule.
+#[derive(Debug)]
+enum Waiting {
+    Start(Queued, Client),
+    /// It has started, and is paused until it gets a message.
+    Resume(Sender<bool>),
 }
 
 /// A statement that was begun on the event loop, and goes on beside it.
@@ -86,11 +95,15 @@ pub(crate) struct Moved {
 #[derive(Debug)]
 struct Running {
     session: u64,
+    client: Client,
     since: u64,
     place: Place,
     interrupt: InterruptHandle,
     /// It was begun on the event loop.
     is_moved: bool,
+    has_write_lock: bool,
+    /// It may still be in the schedule's queue.
+    has_paused: bool,
     priority: Priority,
 }
 
@@ -123,12 +136,46 @@ impl Pool {
         Ok(())
     }
 
-    fn run(&self, (conn, job, place): Queued, number: Option<usize>) {
+    fn run(&self, (conn, job, place, kind): Queued, number: Option<usize>) {
         let thread = Thread::current();
         *lock(&place) = Some(Runner { thread, number });
-        let finished = Box::new(exec::run(*job));
+        // Without mutexes in SQLite, a paused statement would block all others.
+        let finished = Box::new(
+            if kind == Kind::ShortRead && !dq_vfs::is_single_threaded() {
+                self.run_short(*job)
+            } else {
+                exec::run(*job)
+            },
+        );
         *lock(&place) = None;
         self.mailbox.send(Mail::Finished(conn, finished));
+    }
+
+    /// Runs a read that is expected to be short. If it is not, it pauses until the schedule has a slot for a long one, so that
+    /// it takes neither CPU time nor the slot of a short one meanwhile.
+    fn run_short(&self, job: Job) -> Finished {
+        let (mailbox, session) = (self.mailbox.clone(), job.session);
+        let interrupt = job.handle.interrupt_handle();
+        let was_cancelled = Arc::new(AtomicBool::new(false));
+        let cancelled = was_cancelled.clone();
+        let pause: Notice = Arc::new(move || {
+            let resume = mailbox.ask(|reply| Mail::Slow(session, reply));
+            let mut reply = resume.recv_timeout(PAUSE_POLL);
+            while reply == Err(RecvTimeoutError::Timeout) && !interrupt.is_pending() {
+                reply = resume.recv_timeout(PAUSE_POLL);
+            }
+            if reply == Ok(false) {
+                cancelled.store(true, Ordering::Relaxed);
+                interrupt.interrupt();
+            }
+        });
+        let mut finished = exec::run_with_notice(job, &pause);
+        if let Outcome::Failed { message, .. } = &mut finished.outcome
+            && was_cancelled.load(Ordering::Relaxed)
+        {
+            *message = TOO_MANY.into();
+        }
+        finished
     }
 
     /// Lowers the thread of a job, and starts another in its place if it always exists. Returns `None` if there is no thread
@@ -153,7 +200,7 @@ pub(crate) struct Workers {
     /// Number of threads that always exist.
     threads: usize,
     jobs: Sender<Queued>,
-    schedule: Schedule<Queued>,
+    schedule: Schedule<Waiting>,
     running: Vec<Running>,
     /// Connections that have held the event loop up, and the time until which their statements run on workers.
     barred: Vec<Barred>,
@@ -204,8 +251,27 @@ impl Workers {
         } else {
             Kind::Read
         };
-        let queued = (conn, job, Place::default());
-        self.schedule.push(client, session, kind, queued);
+        let start = Waiting::Start((conn, job, Place::default(), kind), client);
+        self.schedule.push(client, session, kind, start);
+        self.tick(now);
+    }
+
+    /// Queues a statement that has turned out to be slow among the long reads, or cancels it if too many have started.
+    pub(crate) fn paused(&mut self, now: u64, session: u64, resume: Sender<bool>) {
+        let is_crowded = self.running.len() > STARTED_MAX;
+        let Some(running) = self.running.iter_mut().find(|it| it.session == session) else {
+            return;
+        };
+        running.has_paused = true;
+        let client = running.client;
+        self.schedule.ended(session);
+        if is_crowded && !self.schedule.has_capacity(client, Kind::Read) {
+            // The statement has stopped waiting if it was interrupted.
+            let _ = resume.send(false);
+        } else {
+            self.schedule
+                .push(client, session, Kind::Read, Waiting::Resume(resume));
+        }
         self.tick(now);
     }
 
@@ -213,9 +279,20 @@ impl Workers {
     pub(crate) fn tick(&mut self, now: u64) {
         self.look_after_long(now);
         while let Some(next) = self.schedule.next(now) {
-            let (_, job, place) = &next;
+            let (next, client) = match next {
+                Waiting::Start(next, client) => (next, client),
+                Waiting::Resume(resume) => {
+                    // The statement has stopped waiting if it was interrupted.
+                    let _ = resume.send(true);
+                    continue;
+                }
+            };
+            let (_, job, place, _) = &next;
             self.running.push(Running {
                 session: job.session,
+                client,
+                has_write_lock: job.rights.has_write_lock,
+                has_paused: false,
                 since: now,
                 place: place.clone(),
                 interrupt: job.handle.interrupt_handle(),
@@ -243,6 +320,7 @@ impl Workers {
             let due = steps.iter().rfind(|(ms, _)| now >= running.since + ms);
             if let Some(&(_, priority)) = due
                 && priority > running.priority
+                && !running.has_write_lock
                 && self.pool.lower(&running.place, priority).is_some()
             {
                 running.priority = priority;
@@ -268,20 +346,23 @@ impl Workers {
     /// Notes that a job has ended.
     pub(crate) fn finished(&mut self, now: u64, job: &Finished) {
         self.schedule.ended(job.session);
-        self.running
-            .retain(|running| running.session != job.session);
+        for running in self.running.extract_if(.., |it| it.session == job.session) {
+            if running.has_paused {
+                self.schedule.withdraw(running.client, running.session);
+            }
+        }
         self.tick(now);
     }
 
     /// Notes that a job that was begun on the event loop goes on beside it.
     pub(crate) fn moved(&mut self, now: u64, moved: Moved, has_lock: bool) {
-        let kind = if has_lock { Kind::Write } else { Kind::Read };
+        let kind = Kind::of_long(has_lock);
         self.schedule.began(now, moved.client, moved.session, kind);
         if moved.is_stuck {
             self.bar(u64::MAX, moved.client, moved.session, BARRED_MICROS);
         }
         // The event loop has only just got a new thread, which must not wait behind many that it has left.
-        let priority = if self.running.len() >= self.threads {
+        let priority = if self.running.len() >= self.threads && !has_lock {
             Priority::Low
         } else {
             Priority::Usual
@@ -293,6 +374,9 @@ impl Workers {
         };
         self.running.push(Running {
             session: moved.session,
+            client: moved.client,
+            has_write_lock: has_lock,
+            has_paused: false,
             since: now,
             place: Arc::new(Mutex::new(Some(runner))),
             interrupt: moved.interrupt,
@@ -317,7 +401,12 @@ impl Workers {
 
     /// Returns whether the short statements of any client may not run on the event loop.
     pub(crate) fn is_any_barred(&self) -> bool {
-        !self.barred.is_empty() || self.running.iter().any(|running| running.is_moved)
+        !self.barred.is_empty() || !self.running.is_empty()
+    }
+
+    /// Returns whether one more statement of this client could continue at once if it turned out to be long.
+    pub(crate) fn has_capacity(&self, client: Client, has_lock: bool) -> bool {
+        self.schedule.has_capacity(client, Kind::of_long(has_lock))
     }
 
     /// Returns whether those of this session may not: it has just held the loop up, or many at its address have.
@@ -329,7 +418,8 @@ impl Workers {
             u64::MAX => is_stuck(barred),
             until => until > now,
         });
-        let moved = self.running.iter().filter(|running| running.is_moved);
+        let is_recent = |running: &&Running| running.is_moved && now < running.since + LOWERED_MS;
+        let moved = self.running.iter().filter(is_recent);
         let mut here = self.barred.iter().filter(|barred| barred.client == client);
         moved.count() >= MOVED_MAX
             || here.clone().count() >= BARRED_MAX

@@ -307,7 +307,10 @@ impl Node {
                 let message = &self.note_failure(conn, name, code, message);
                 Response::Failure { code, message }.encode(&mut bytes);
             }
-            Outcome::Yield | Outcome::NeedWriteLock | Outcome::Elsewhere { .. } => return None,
+            Outcome::Yield
+            | Outcome::NeedWriteLock
+            | Outcome::ReleaseWriteLock
+            | Outcome::Elsewhere => return None,
         }
         Some(Reply {
             bytes,
@@ -327,8 +330,6 @@ impl Node {
             return;
         };
         request.sent_rows |= !last;
-        // A statement that streams rows without a write transaction only reads.
-        request.only_reads = !last && !writing;
         // An entry proposed for this request, and applied, confirms the leader too.
         if data_free || request.published > 0 || (in_transaction && session.proven) {
             request.ticket = None;

@@ -164,11 +164,7 @@ impl Node {
             return Some(ran);
         };
         state.response_size = batch.response_size();
-        if matches!(
-            ran.outcome,
-            Outcome::NeedWriteLock | Outcome::Elsewhere { .. }
-        ) && !has_left
-        {
+        if ran.outcome.is_postponed() && !has_left {
             return Some(ran);
         }
         let took = now - std::mem::replace(&mut state.statement_began, now).min(now);

@@ -62,6 +62,8 @@ impl Node {
         if let Some(at) = request.time.ends_at(self.settings.statement_timeout_ms) {
             self.sessions.look_again(conn, at);
         }
+        // An INTERRUPT may have arrived with the request.
+        self.seen_while_busy(conn);
     }
 
     /// Returns the error message for a statement that has exceeded the limit.

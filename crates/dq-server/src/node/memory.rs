@@ -12,7 +12,7 @@
 //! closed. A single answer or message is let through, however large.
 //!
 //! Not counted are pages of databases, which are shared, temporary files, and the memory of running statements, which
-//! has a [`Ration`](dq_vfs::Ration). Nor are the first 16 KiB of answers per connection, as the node does not ask whether they
+//! has a [`MemoryBudget`](dq_vfs::MemoryBudget). Nor are the first 16 KiB of answers per connection, as the node does not ask whether they
 //! have left, and the first [`SQLITE_BYTES`](crate::node::session::SQLITE_BYTES) of SQLite's memory.
 //!
 //! [`Settings::client_memory_max`]: crate::config::Settings::client_memory_max

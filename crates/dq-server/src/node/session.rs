@@ -155,8 +155,8 @@ pub struct Session {
     /// The session's transaction or statement was ended because it kept too many old pages, and the client has not
     /// been told.
     pub outdated: bool,
-    /// A transaction that SQLite has committed was given up. Temporary tables and counters still show it, so the session
-    /// ends before its next statement.
+    /// The session ends before its next statement, since its SQLite connection cannot be used any more. Either a transaction
+    /// that SQLite has committed was given up, and TEMP tables and counters still show it, or it is stuck in an interrupt.
     pub is_void: bool,
     /// The largest transaction that its SQLite connection allows, bytes.
     pub transaction_limit: usize,

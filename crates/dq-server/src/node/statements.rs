@@ -13,7 +13,7 @@ use super::requests::{Place, Request, State, Task};
 use super::session::{Conn, Session};
 use super::{Leadership, Node, Output, RunTime};
 use crate::error::{
-    EXEC_FAILED, FULL, FULL_SQLITE, NOT_LEADER, NOT_LEADER_SQLITE, OUTDATED, Refusal,
+    EXEC_FAILED, FULL, FULL_SQLITE, INTERRUPTED, NOT_LEADER, NOT_LEADER_SQLITE, OUTDATED, Refusal,
 };
 use crate::exec::{Finished, Handle, Job, Outcome, Rights, Work};
 
@@ -110,7 +110,6 @@ impl Node {
         // On the event loop the job ends before any other input.
         if !inline {
             self.runs_beside(conn);
-            self.seen_while_busy(conn);
         }
     }
 
@@ -131,6 +130,7 @@ impl Node {
         let locked = self.leadership.head(&session.database);
         let locked = locked.filter(|head| head.lock.is_held_by(conn.id));
         let has_write_lock = locked.is_some();
+        request.only_reads = work.is_query() && !has_write_lock && !work.next_writes(&handle);
         if let Some(locked) = locked {
             locked.lock.settle_waits(self.now);
             let limit = self.raft.transaction_limit(&self.settings);
@@ -147,6 +147,9 @@ impl Node {
             head,
             read_pin,
             has_write_lock,
+            // A transaction of another client between two writes of a text could leave the text half done.
+            may_release_lock: has_write_lock && request.published == 0,
+            read_only: session.read_only,
             refuse,
             inline,
             typed_null: session.typed_null,
@@ -193,7 +196,7 @@ impl Node {
             mut outcome,
             write_sets,
             pinned,
-            place: _,
+            permit: _,
         } = finished;
         // The leadership of an earlier session ended while its job ran; the client has got its answer.
         let Some(session) = conn
@@ -242,9 +245,18 @@ impl Node {
     ) -> Option<Ran> {
         let (session, request) = (conn.session.as_mut()?, conn.request.as_mut()?);
         request.time.pause(self.now);
+        let was_interrupted = matches!(
+            outcome,
+            Outcome::Failed {
+                code: INTERRUPTED,
+                ..
+            }
+        );
+        session.is_void |= was_interrupted && handle.db().is_stuck_in_interrupt();
         let in_transaction = !handle.autocommit();
         let transaction = handle.txn_state();
-        let writes = transaction == TxnState::Write;
+        // A session that runs no further statement cannot commit, and must not keep the write lock.
+        let writes = transaction == TxnState::Write && !session.is_void;
         let is_stale = transaction == TxnState::Read
             && handle.db().pinned().is_some_and(|pin| {
                 let head = self.leadership.head(&session.database);
@@ -253,8 +265,6 @@ impl Node {
         // A text that is not prepared yet may still write.
         let has_more_rows = matches!(outcome, Outcome::Rows { done: false, .. });
         request.may_be_cut = has_more_rows && !work.next_writes(&handle);
-        let goes_on = matches!(outcome, Outcome::Elsewhere { .. });
-        request.only_reads = goes_on && !writes && !work.next_writes(&handle);
         session.handle = Some(handle);
         if let (Outcome::Prepared { id, .. }, Work::Prepare { sql, .. }) = (&outcome, &work) {
             session
@@ -297,20 +307,12 @@ impl Node {
                 };
                 self.sessions.make_ready(conn, place);
             }
-            Outcome::NeedWriteLock => self.want_write_lock(conn, Place::EventLoop, ran.is_stale),
-            Outcome::Elsewhere { writes: true } => {
-                self.want_write_lock(conn, Place::Worker, ran.is_stale);
+            Outcome::NeedWriteLock => self.want_write_lock(conn, ran.is_stale),
+            Outcome::ReleaseWriteLock => {
+                self.release_write_lock(conn, name, false);
+                self.sessions.make_ready(conn, Place::EventLoop);
             }
-            // The job was moved off the event loop, and its client has disconnected meanwhile.
-            Outcome::Elsewhere { writes: false } if conn.gone => self.forget(conn),
-            Outcome::Elsewhere { writes: false } => {
-                // A transaction of another client between two writes of a text could leave the text half done.
-                let has_written = request.published > 0;
-                if request.only_reads && !has_written {
-                    self.release_write_lock(conn, name, ran.in_transaction);
-                }
-                self.sessions.make_ready(conn, Place::Worker);
-            }
+            Outcome::Elsewhere => self.sessions.make_ready(conn, Place::Worker),
             _ => self.conclude(conn, name, ran),
         }
     }

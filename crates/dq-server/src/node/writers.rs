@@ -207,8 +207,8 @@ impl Node {
         !self.leadership.is_far_ahead(&self.settings) && !self.raft.driver.is_disk_full()
     }
 
-    /// Gets the write lock for a request that needs it, for a job that runs in this place, or queues the request.
-    pub(super) fn want_write_lock(&mut self, conn: &mut Conn, place: Place, stale: bool) {
+    /// Gets the write lock for a request that needs it, or queues the request.
+    pub(super) fn want_write_lock(&mut self, conn: &mut Conn, stale: bool) {
         if conn.is_read_only() {
             return self.refuse_write(conn, READ_ONLY.code, READ_ONLY.message);
         }
@@ -221,7 +221,7 @@ impl Node {
             return;
         };
         if head.lock.is_held_by(conn.id) {
-            return self.sessions.make_ready(conn, place);
+            return self.sessions.make_ready(conn, Place::EventLoop);
         }
         if self.leadership.transfer.quiesce.is_some() {
             return self.refuse_unless_done(conn);
@@ -239,7 +239,7 @@ impl Node {
         }
         let lock = &mut head.lock;
         if room && lock.take_if_free(conn.id) {
-            return self.sessions.make_ready(conn, place);
+            return self.sessions.make_ready(conn, Place::EventLoop);
         }
         let gives_way = lock.idle_deadline(idle_timeout_ms);
         let gives_way = gives_way.is_some_and(|at| at <= now);

@@ -62,8 +62,6 @@ pub(super) struct Connection {
     is_spoilt: bool,
     /// The [schema](Version::schema_id) of the version that was read last.
     schema: (u64, u32),
-    /// SQLite still holds an earlier schema.
-    has_old_schema: bool,
 }
 
 /// What a query has read.
@@ -101,7 +99,6 @@ impl Connection {
             counted: 0,
             is_spoilt: false,
             schema,
-            has_old_schema: false,
         })
     }
 
@@ -193,14 +190,13 @@ impl Connection {
         self.db.grant(Access { pin, write });
     }
 
-    /// Returns the newest version for a read, and drops what was prepared for another schema. SQLite notices a change only
-    /// when a statement opens the database: not when preparing fails, nor for a view of constants.
+    /// Returns the newest version for a read, and drops what was prepared for another schema. None of it is known to be
+    /// short any more.
     fn pin(&mut self, database: &Database) -> Version {
         let version = self.seat.begin(database);
         let schema = version.schema_id();
         if std::mem::replace(&mut self.schema, schema) != schema {
             self.statements.clear();
-            self.has_old_schema = true;
         }
         version
     }
@@ -247,7 +243,9 @@ impl Connection {
             self.db.set_budget(None);
         }
         if let Some(began) = began {
-            prepared.is_short = outcome.is_ok() && began.elapsed() < SHORT;
+            // An extension's functions may have side effects, so their statements are never run under a budget.
+            prepared.is_short =
+                outcome.is_ok() && began.elapsed() < SHORT && !self.db.is_extended();
         }
         if self.is_spoilt || sql.len() >= MEMORY_MAX {
             self.statements.pop();
@@ -262,13 +260,6 @@ impl Connection {
         }
         // Even if the text is refused: SQLite carries out some PRAGMAs while it prepares them.
         self.is_spoilt |= !sql::leaves_no_trace(text);
-        if self.has_old_schema {
-            let reset = self.db.prepare(b"PRAGMA writable_schema = RESET");
-            if let Some(mut reset) = reset.map_err(of_sqlite)?.stmt {
-                reset.step().map_err(of_sqlite)?;
-            }
-            self.has_old_schema = false;
-        }
         let prepared = self.db.prepare(text).map_err(of_sqlite)?;
         let Some(stmt) = prepared.stmt else {
             return Err(Error::failure(0, b"empty statement"));

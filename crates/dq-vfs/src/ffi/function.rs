@@ -1,12 +1,57 @@
 //! Functions of SQL that this crate adds to its connections.
 
-use std::ffi::{CStr, c_int, c_void};
+use std::ffi::{CStr, CString, c_int, c_void};
+use std::ptr::null_mut;
 
 use libsqlite3_sys as sqlite;
 
 /// What SQLite calls for a function: with its context, and the number of values and the values that it was called with.
 pub(super) type Call =
     unsafe extern "C" fn(*mut sqlite::sqlite3_context, c_int, *mut *mut sqlite::sqlite3_value);
+
+/// The functions that a connection has in addition to SQLite's built-in ones, as names and numbers of arguments: those of
+/// extensions, and those that the application registered with `sqlite3_auto_extension`.
+pub(crate) struct Registered(Vec<(CString, c_int)>);
+
+impl Registered {
+    /// Asks SQLite for them. Does not load the schema.
+    ///
+    /// # Safety
+    /// The connection is open, and used by this thread only.
+    pub(crate) unsafe fn on(db: *mut sqlite::sqlite3) -> Result<Registered, c_int> {
+        const NAME: c_int = 0;
+        const BUILTIN: c_int = 1;
+        const ARGUMENTS: c_int = 4;
+        let (sql, mut stmt) = (c"PRAGMA function_list", null_mut());
+        let mut found = Vec::new();
+        // SAFETY: as required of the caller. Names are copied before the next step.
+        let rc = unsafe {
+            match sqlite::sqlite3_prepare_v2(db, sql.as_ptr(), -1, &mut stmt, null_mut()) {
+                sqlite::SQLITE_OK => {}
+                rc => return Err(rc),
+            }
+            while sqlite::sqlite3_step(stmt) == sqlite::SQLITE_ROW {
+                let name = sqlite::sqlite3_column_text(stmt, NAME);
+                if sqlite::sqlite3_column_int(stmt, BUILTIN) == 0 && !name.is_null() {
+                    let arguments = sqlite::sqlite3_column_int(stmt, ARGUMENTS);
+                    found.push((CStr::from_ptr(name.cast()).to_owned(), arguments));
+                }
+            }
+            sqlite::sqlite3_finalize(stmt)
+        };
+        (rc == sqlite::SQLITE_OK)
+            .then_some(Registered(found))
+            .ok_or(rc)
+    }
+
+    /// Returns whether one of them handles calls with this name and number of arguments.
+    pub(super) fn has(&self, name: &CStr, arguments: c_int) -> bool {
+        self.0.iter().any(|(known, takes)| {
+            known.to_bytes().eq_ignore_ascii_case(name.to_bytes())
+                && (*takes == arguments || *takes < 0)
+        })
+    }
+}
 
 /// Adds a function with this name, number of arguments and flags. Returns SQLite's code.
 ///
@@ -35,17 +80,32 @@ pub(super) unsafe fn add(
     }
 }
 
-/// Returns the arguments of a call.
+/// Returns the bytes of a value, which may be empty.
 ///
 /// # Safety
-/// SQLite has passed both to the running function, and the result is used only there.
-pub(super) unsafe fn arguments<'a>(
-    count: c_int,
-    values: *mut *mut sqlite::sqlite3_value,
-) -> &'a [*mut sqlite::sqlite3_value] {
-    if values.is_null() {
-        return &[];
+/// The value is valid for `'a`, and is not converted meanwhile.
+pub(super) unsafe fn blob_of<'a>(value: *mut sqlite::sqlite3_value) -> &'a [u8] {
+    // SAFETY: guaranteed by the caller. The size is asked for after the address, as a conversion may change both.
+    unsafe {
+        let start = sqlite::sqlite3_value_blob(value).cast::<u8>();
+        let len = sqlite::sqlite3_value_bytes(value).unsigned_abs() as usize;
+        if start.is_null() {
+            &[]
+        } else {
+            std::slice::from_raw_parts(start, len)
+        }
     }
-    // SAFETY: guaranteed by the caller.
-    unsafe { std::slice::from_raw_parts(values, count.unsigned_abs() as usize) }
+}
+
+/// Returns a value as text; `None` if it is NULL, or memory is short.
+///
+/// # Safety
+/// As for [`blob_of`].
+pub(super) unsafe fn text_of<'a>(value: *mut sqlite::sqlite3_value) -> Option<&'a [u8]> {
+    // SAFETY: guaranteed by the caller. The size is that after the conversion.
+    unsafe {
+        let start = sqlite::sqlite3_value_text(value);
+        let len = sqlite::sqlite3_value_bytes(value).unsigned_abs() as usize;
+        (!start.is_null()).then(|| std::slice::from_raw_parts(start, len))
+    }
 }

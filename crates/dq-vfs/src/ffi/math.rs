@@ -10,7 +10,7 @@ use std::ffi::{CStr, c_int, c_void};
 
 use libsqlite3_sys as sqlite;
 
-use super::function;
+use super::function::{self, Registered};
 
 unsafe extern "C" {
     safe fn acos(x: f64) -> f64;
@@ -100,18 +100,18 @@ extern "C" fn sqrt(x: f64) -> f64 {
 ///
 /// # Safety
 /// The connection is open, and used by this thread only.
-pub(crate) unsafe fn complete(db: *mut sqlite::sqlite3) -> c_int {
+pub(crate) unsafe fn complete(db: *mut sqlite::sqlite3, registered: &Registered) -> c_int {
     // SAFETY: the text ends with a zero.
     if unsafe { sqlite::sqlite3_compileoption_used(c"ENABLE_MATH_FUNCTIONS".as_ptr()) } != 0 {
         return sqlite::SQLITE_OK;
     }
     // SAFETY: as required of the caller.
-    unsafe { add(db) }
+    unsafe { add(db, registered) }
 }
 
 /// # Safety
 /// The connection is open, and used by this thread only.
-unsafe fn add(db: *mut sqlite::sqlite3) -> c_int {
+unsafe fn add(db: *mut sqlite::sqlite3, registered: &Registered) -> c_int {
     let flags = sqlite::SQLITE_DETERMINISTIC | sqlite::SQLITE_INNOCUOUS;
     for (name, function) in &FUNCTIONS {
         let arguments = match function {
@@ -119,6 +119,9 @@ unsafe fn add(db: *mut sqlite::sqlite3) -> c_int {
             Function::Rounding(_) | Function::One(_) | Function::Logarithm(_) => 1,
             Function::Two(_) | Function::AnyLogarithm => 2,
         };
+        if registered.has(name, arguments) {
+            continue;
+        }
         let data = std::ptr::from_ref(function).cast_mut().cast::<c_void>();
         // SAFETY: as required of the caller; the data live as long as the process.
         let rc = unsafe { function::add(db, (name, arguments, flags), call, data) };

@@ -1,22 +1,24 @@
-//! An allocator for SQLite that counts the memory of each connection.
+//! A wrapper around SQLite's allocator that counts the memory of each connection.
 //!
 //! While a thread is inside a connection, all its allocations count for that connection, and memory that it
 //! frees is subtracted. This takes one addition per allocation, and includes everything: statements, schema,
 //! cache, sorters, virtual tables.
 //!
-//! An interrupted statement may be refused memory, which ends it: see [`super::ending`].
+//! Large allocations are subject to the [memory budget](crate::memory_budget). Those of the application's own connections
+//! pass through unchanged, and count for nothing.
 //!
-//! If the program shares SQLite, this allocator is not installed. Then SQLite is asked for the sum, which takes
-//! time in proportion to the number of objects, and does not include sorters and virtual tables.
+//! The wrapper is not installed on the system's SQLite, and cannot be once SQLite is initialised. Then there is no budget, and
+//! SQLite is asked for the sum, which takes time in proportion to the number of objects, and does not include sorters and
+//! virtual tables.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use libsqlite3_sys as sqlite;
 
-/// Size of the header of each allocation, which has its size. SQLite requires alignment to 8 bytes.
-const HEAD: usize = 8;
+use crate::memory_budget;
 
 /// SQLite is asked again after one call per this many bytes.
 const ASKED_BYTES: usize = 64 * 1024;
@@ -29,20 +31,43 @@ const LARGE: usize = 64 * 1024;
 
 static LARGE_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// Returns the bytes that SQLite holds in large allocations now, in the whole process: mostly values of running
-/// statements. It is 0 if the program shares SQLite.
+/// The functions of the allocator that is wrapped.
+struct Wrapped {
+    allocate: unsafe extern "C" fn(c_int) -> *mut c_void,
+    reallocate: unsafe extern "C" fn(*mut c_void, c_int) -> *mut c_void,
+    free: unsafe extern "C" fn(*mut c_void),
+    size: unsafe extern "C" fn(*mut c_void) -> c_int,
+}
+
+static WRAPPED: OnceLock<Wrapped> = OnceLock::new();
+
+/// Returns the bytes that SQLite holds in large allocations for all connections of this crate: mostly values of running
+/// statements. It is 0 on the system's SQLite, and if the application initialised SQLite first.
 pub fn large_value_bytes() -> usize {
     LARGE_BYTES.load(Ordering::Relaxed)
+}
+
+/// Returns the part of an allocation that counts as large: all or nothing.
+fn large(bytes: usize) -> usize {
+    if bytes >= LARGE { bytes } else { 0 }
+}
+
+/// Returns whether an allocation of `before` bytes, 0 for a new one, may grow to `wanted`.
+fn may_grow(before: usize, wanted: c_int) -> bool {
+    let growth = large(wanted as usize).saturating_sub(large(before));
+    growth == 0 || memory_budget::admit(growth, large_value_bytes())
 }
 
 /// Counts an allocation that had `before` bytes and now has `after`; 0 if there is none.
 fn count(before: usize, after: usize) {
     BALANCE.set(BALANCE.get() + after as isize - before as isize);
-    if before >= LARGE {
-        LARGE_BYTES.fetch_sub(before, Ordering::Relaxed);
-    }
-    if after >= LARGE {
-        LARGE_BYTES.fetch_add(after, Ordering::Relaxed);
+    let (before, after) = (large(before), large(after));
+    if before != after
+        && let Some(shared) = super::inside()
+    {
+        memory_budget::release(before.saturating_sub(after));
+        let held = &shared.memory;
+        held.set_large((held.large.get() + after).saturating_sub(before));
     }
 }
 
@@ -55,6 +80,8 @@ thread_local! {
 #[derive(Default)]
 pub(crate) struct Held {
     counted: Cell<isize>,
+    /// The connection's part of [`LARGE_BYTES`].
+    large: Cell<usize>,
     /// The last sum that SQLite reported, and the number of further calls that return it.
     asked: Cell<(usize, usize)>,
 }
@@ -69,7 +96,19 @@ impl Mark {
     }
 }
 
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.set_large(0);
+    }
+}
+
 impl Held {
+    fn set_large(&self, bytes: usize) {
+        // The addition wraps around where the connection's part shrinks.
+        let change = bytes.wrapping_sub(self.large.replace(bytes));
+        LARGE_BYTES.fetch_add(change, Ordering::Relaxed);
+    }
+
     /// Adds the bytes allocated on this thread since `mark`.
     pub(crate) fn add_since(&self, mark: Mark) {
         self.counted
@@ -115,97 +154,84 @@ pub(crate) unsafe fn ask(db: *mut sqlite::sqlite3) -> usize {
     parts.into_iter().map(part).sum()
 }
 
-/// Makes SQLite allocate with the functions below. Must be called before SQLite is initialised. Returns the
-/// result code of `sqlite3_config`.
-pub(crate) fn configure() -> c_int {
-    let methods = sqlite::sqlite3_mem_methods {
-        xMalloc: Some(allocate),
-        xFree: Some(free),
-        xRealloc: Some(reallocate),
-        xSize: Some(size),
-        xRoundup: Some(round_up),
-        xInit: Some(init),
-        xShutdown: Some(shutdown),
-        pAppData: std::ptr::null_mut(),
+/// Installs the wrapper. Returns false if that is impossible, because SQLite is already initialised.
+pub(crate) fn wrap_allocator() -> bool {
+    // SAFETY: zeros are null pointers here. Both options take a pointer to such a table, and copy from or to it.
+    let is_installed = unsafe {
+        let mut methods: sqlite::sqlite3_mem_methods = std::mem::zeroed();
+        sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_GETMALLOC, &raw mut methods);
+        let sqlite::sqlite3_mem_methods {
+            xMalloc: Some(allocate),
+            xRealloc: Some(reallocate),
+            xFree: Some(free),
+            xSize: Some(size),
+            ..
+        } = methods
+        else {
+            return false;
+        };
+        WRAPPED.get_or_init(|| Wrapped {
+            allocate,
+            reallocate,
+            free,
+            size,
+        });
+        methods.xMalloc = Some(x_malloc);
+        methods.xRealloc = Some(x_realloc);
+        methods.xFree = Some(x_free);
+        sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_MALLOC, &raw const methods)
+            == sqlite::SQLITE_OK
     };
-    // SAFETY: the option takes a pointer to such a table, and copies it.
-    let rc = unsafe { sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_MALLOC, &raw const methods) };
-    COUNTED.store(rc == sqlite::SQLITE_OK, Ordering::Relaxed);
-    rc
+    COUNTED.store(is_installed, Ordering::Relaxed);
+    is_installed
+}
+
+fn wrapped() -> &'static Wrapped {
+    WRAPPED.get().expect("set before the wrapper is installed")
 }
 
 /// # Safety
 /// Called by SQLite only: `bytes` is above 0.
-unsafe extern "C" fn allocate(bytes: c_int) -> *mut c_void {
-    // SAFETY: as for `free`, with nothing to free.
-    unsafe { reallocate(std::ptr::null_mut(), bytes) }
-}
-
-/// # Safety
-/// Called by SQLite only: `place` came from here and is not used any more.
-unsafe extern "C" fn free(place: *mut c_void) {
-    // SAFETY: guaranteed by the caller: an allocation begins with its size, in front of `place`.
+unsafe extern "C" fn x_malloc(bytes: c_int) -> *mut c_void {
+    if !may_grow(0, bytes) {
+        return std::ptr::null_mut();
+    }
+    let wrapped = wrapped();
+    // SAFETY: guaranteed by the caller; only a successful allocation is asked for its size.
     unsafe {
-        count(size(place) as usize, 0);
-        libc::free(place.byte_sub(HEAD));
+        let memory = (wrapped.allocate)(bytes);
+        if !memory.is_null() {
+            count(0, (wrapped.size)(memory) as usize);
+        }
+        memory
     }
 }
 
 /// # Safety
-/// Called by SQLite only: `place` is null or came from here; if the result is not null, `place` is not used any more.
-unsafe extern "C" fn reallocate(place: *mut c_void, bytes: c_int) -> *mut c_void {
-    let Ok(wanted) = usize::try_from(bytes) else {
-        return std::ptr::null_mut();
-    };
-    // SAFETY: guaranteed by the caller: an allocation begins with its size, in front of `place`, and the
-    // new one has room for that.
+/// Called by SQLite only: `memory` came from this allocator, and `bytes` is above 0.
+unsafe extern "C" fn x_realloc(memory: *mut c_void, bytes: c_int) -> *mut c_void {
+    let wrapped = wrapped();
+    // SAFETY: guaranteed by the caller; only a successful allocation is asked for its size.
     unsafe {
-        let (before, begin) = if place.is_null() {
-            (0, place)
-        } else {
-            (size(place) as usize, place.byte_sub(HEAD))
-        };
-        if wanted >= LARGE {
-            super::wait_for_turn();
-        }
-        if wanted >= LARGE && wanted > before {
-            let counted = if before >= LARGE { before } else { 0 };
-            // An interrupt alone does not end the wait: many statements would get their memory at once.
-            let is_refused = || super::ending::refuses(true);
-            crate::ration::wait(wanted - counted, large_value_bytes, is_refused);
-        }
-        if wanted > before && super::ending::refuses(wanted >= LARGE) {
+        let before = (wrapped.size)(memory) as usize;
+        if !may_grow(before, bytes) {
             return std::ptr::null_mut();
         }
-        let begin = libc::realloc(begin, wanted + HEAD);
-        if begin.is_null() {
-            return begin;
+        let memory = (wrapped.reallocate)(memory, bytes);
+        if !memory.is_null() {
+            count(before, (wrapped.size)(memory) as usize);
         }
-        begin.cast::<i64>().write(i64::from(bytes));
-        count(before, wanted);
-        begin.byte_add(HEAD)
+        memory
     }
 }
 
 /// # Safety
-/// Called by SQLite only: `place` came from here.
-unsafe extern "C" fn size(place: *mut c_void) -> c_int {
-    // SAFETY: guaranteed by the caller: an allocation begins with its size, in front of `place`.
-    unsafe { place.byte_sub(HEAD).cast::<i64>().read() as c_int }
+/// Called by SQLite only: `memory` came from this allocator and is not used any more.
+unsafe extern "C" fn x_free(memory: *mut c_void) {
+    let wrapped = wrapped();
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        count((wrapped.size)(memory) as usize, 0);
+        (wrapped.free)(memory);
+    }
 }
-
-/// # Safety
-/// Called by SQLite only.
-unsafe extern "C" fn round_up(bytes: c_int) -> c_int {
-    bytes.saturating_add(7) & !7
-}
-
-/// # Safety
-/// Called by SQLite only.
-unsafe extern "C" fn init(_data: *mut c_void) -> c_int {
-    sqlite::SQLITE_OK
-}
-
-/// # Safety
-/// Called by SQLite only.
-unsafe extern "C" fn shutdown(_data: *mut c_void) {}

@@ -11,24 +11,14 @@
 //! to the connection's [`Shared`], which outlives both. A temporary file owns its state. A panic in a
 //! callback aborts the process, so no transaction is applied in part.
 
-pub(crate) mod bounded;
-pub(crate) mod ending;
-mod filters;
-mod fts5;
-mod full_text;
-mod function;
-mod json_patch;
-mod json_paths;
-pub(crate) mod like;
+pub(crate) mod function;
 pub(crate) mod main_file;
 pub(crate) mod math;
 pub(crate) mod memory;
-mod private;
 pub(crate) mod process;
-mod random;
+pub(crate) mod random;
 pub(crate) mod replace;
 pub(crate) mod temp_file;
-mod text;
 pub(crate) mod types;
 pub(crate) mod vfs;
 pub(crate) mod wal_file;
@@ -93,20 +83,6 @@ pub(crate) fn set_inside(shared: *const Shared) -> *const Shared {
 fn inside<'a>() -> Option<&'a Shared> {
     // SAFETY: each is null, or points to state that lives until this thread has left the connection.
     unsafe { OPENING.get().as_ref().or(INSIDE.get().as_ref()) }
-}
-
-/// Called by a function after as much work as a thousand steps take. Returns whether the function has to fail with
-/// SQLITE_INTERRUPT.
-fn statement_ends() -> bool {
-    wait_for_turn();
-    inside().is_some_and(|shared| shared.budget.spend() || shared.ended.is_interrupted())
-}
-
-/// Called where a long statement holds no lock but that of its connection: see [`crate::turns`].
-fn wait_for_turn() {
-    if let Some(shared) = inside() {
-        crate::turns::wait(|| shared.ended.is_interrupted());
-    }
 }
 
 /// Runs `open`, in which SQLite opens the database file of `shared`.

@@ -1,11 +1,8 @@
-//! The SQLite library of the process: a private copy, or one that the program shares.
+//! The SQLite library of the process.
 //!
-//! | | private copy (feature `bundled-sqlite`) | shared library |
-//! |---|---|---|
-//! | process-wide settings | set by this crate | set by the program, and not changed |
-//! | mutexes | on | may be off |
-//! | version | known | checked, see [`check_sqlite`] |
-//! | functions registered with `sqlite3_auto_extension` | none | also run for this crate's connections |
+//! Cargo links one copy of SQLite, bundled or not, so the application may use it too: through rusqlite, sqlx or diesel, before
+//! or after it starts a node. By default this crate therefore configures only its own connections. Process-wide settings are
+//! for programs that call [`use_sqlite_exclusively`].
 //!
 //! Without mutexes, only one thread at a time may use SQLite, for all connections together. [`serial`]
 //! ensures that for this crate. The program must not use SQLite at the same time.
@@ -17,14 +14,21 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use libsqlite3_sys as sqlite;
 
-use super::{bounded, memory};
+use super::memory;
 use crate::Error;
 
 /// Oldest supported version of SQLite: SQLITE_OPEN_EXRESCODE was added in 3.37.
 const OLDEST: c_int = 3_037_000;
 
-/// SQLite is a copy that only this crate uses.
-pub(crate) const OWN: bool = cfg!(feature = "bundled-sqlite");
+static IS_EXCLUSIVE: AtomicBool = AtomicBool::new(false);
+
+/// Declares that nothing else in this process uses SQLite, so that it may be tuned for many connections: no memory statistics,
+/// which take a global lock at each allocation, no preallocated caches, and no URI file names.
+///
+/// Has no effect after the first [`Vfs`](crate::Vfs) was registered.
+pub fn use_sqlite_exclusively() {
+    IS_EXCLUSIVE.store(true, Ordering::Relaxed);
+}
 
 /// Checks the version of the process's SQLite. Does not initialise SQLite.
 ///
@@ -47,86 +51,77 @@ fn check_version(version: c_int) -> Result<(), Error> {
     })
 }
 
-/// Set if the shared SQLite has no mutexes.
 static WITHOUT_MUTEXES: AtomicBool = AtomicBool::new(false);
+
+/// Returns whether the application has put SQLite into single-thread mode. All connections of this crate then share one lock,
+/// which a statement holds while it runs.
+pub fn is_single_threaded() -> bool {
+    WITHOUT_MUTEXES.load(Ordering::Acquire)
+}
 
 /// Returns the lock for all of SQLite, if SQLite has no mutexes. It is taken before any connection's lock,
 /// and never twice by a thread.
 pub(crate) fn serial() -> Option<MutexGuard<'static, ()>> {
     static SERIAL: Mutex<()> = Mutex::new(());
-    if OWN || !WITHOUT_MUTEXES.load(Ordering::Acquire) {
+    if !is_single_threaded() {
         return None;
     }
     // The lock guards SQLite's own state, which a panic in Rust code does not change.
     Some(SERIAL.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// Configures the process's SQLite, once. Returns whether URI names are off.
+/// Initialises the process's SQLite, once. Returns whether URI names are off.
 pub(crate) fn configure() -> Result<bool, Error> {
-    static CONFIGURED: OnceLock<(bool, c_int)> = OnceLock::new();
-    let (plain, code) =
-        *CONFIGURED.get_or_init(|| if OWN { set_up_own() } else { look_at_shared() });
-    if code == sqlite::SQLITE_OK {
-        Ok(plain)
-    } else {
-        Err(Error::from_code(code))
-    }
+    static CONFIGURED: OnceLock<Result<bool, Error>> = OnceLock::new();
+    CONFIGURED.get_or_init(initialise).clone()
 }
 
-/// Configures the private copy.
-fn set_up_own() -> (bool, c_int) {
-    // SAFETY: each option is followed by arguments of the types that it requires. If another part of the
-    // process has already initialised SQLite, the calls fail and change nothing.
-    unsafe {
-        let null = std::ptr::null_mut::<c_void>();
-        let zero: c_int = 0;
-        let rc = [
-            sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_MULTITHREAD),
-            memory::configure(),
-            sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_PAGECACHE, null, zero, zero),
-            sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_LOOKASIDE, zero, zero),
-            // Statistics would take a global lock at each allocation. Without them, clients also cannot
-            // limit the process's memory by PRAGMA.
-            sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_MEMSTATUS, zero),
-            sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_MMAP_SIZE, i64::MAX, i64::MAX),
-        ];
-        let uri = sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_URI, zero);
-        if rc.iter().chain([&uri]).any(|rc| *rc != sqlite::SQLITE_OK) {
-            log::warn!("SQLite was configured by another part of the process: {rc:?}, {uri}");
-        }
-        let code = match sqlite::sqlite3_initialize() {
-            sqlite::SQLITE_OK => bounded::set_up(),
-            code => code,
-        };
-        (uri == sqlite::SQLITE_OK, code)
+fn initialise() -> Result<bool, Error> {
+    // The system's library may outlive this one, so it must not keep pointers to its functions.
+    if cfg!(feature = "bundled-sqlite") && !memory::wrap_allocator() {
+        log::info!(
+            "SQLite was initialised before the first node: the memory of running statements is not limited"
+        );
     }
-}
-
-/// Initialises the shared library, and checks whether it has mutexes.
-fn look_at_shared() -> (bool, c_int) {
+    let uris_are_off = IS_EXCLUSIVE.load(Ordering::Relaxed) && tune();
     // SAFETY: it can be called at any time, and does nothing if SQLite is already initialised.
-    let code = unsafe { sqlite::sqlite3_initialize() };
-    if code == sqlite::SQLITE_OK && !has_mutexes() {
+    match unsafe { sqlite::sqlite3_initialize() } {
+        sqlite::SQLITE_OK => {}
+        code => return Err(Error::from_code(code)),
+    }
+    if !has_mutexes() {
         log::info!("SQLite is in single-thread mode: one statement at a time");
         WITHOUT_MUTEXES.store(true, Ordering::Release);
     }
-    (false, code)
+    Ok(uris_are_off)
 }
 
-/// Returns whether SQLite has mutexes. `sqlite3_threadsafe` only reports the compile-time option. If the
-/// program has turned mutexes off since, SQLite allocates them as small numbers instead of pointers.
+/// Applies the settings of [`use_sqlite_exclusively`]. Returns false if SQLite is already initialised.
+fn tune() -> bool {
+    let (null, zero) = (std::ptr::null_mut::<c_void>(), 0 as c_int);
+    // SAFETY: each option is followed by arguments of the types that it requires.
+    let codes = unsafe {
+        [
+            sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_PAGECACHE, null, zero, zero),
+            sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_LOOKASIDE, zero, zero),
+            sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_MEMSTATUS, zero),
+            sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_URI, zero),
+        ]
+    };
+    codes.iter().all(|code| *code == sqlite::SQLITE_OK)
+}
+
+/// Returns whether SQLite has mutexes. `sqlite3_threadsafe` only reports the compile-time option, but in single-thread mode
+/// even a connection that asks for a mutex gets none.
 fn has_mutexes() -> bool {
-    // SAFETY: SQLite is initialised, and the mutex is freed only if it is one.
+    let flags = sqlite::SQLITE_OPEN_READWRITE | sqlite::SQLITE_OPEN_FULLMUTEX;
+    let mut db = std::ptr::null_mut();
+    // SAFETY: SQLite is initialised. Even after an error, `db` is null or a connection that has to be closed.
     unsafe {
-        if sqlite::sqlite3_threadsafe() == 0 {
-            return false;
-        }
-        let mutex = sqlite::sqlite3_mutex_alloc(sqlite::SQLITE_MUTEX_FAST);
-        let is_one = mutex.addr() > 0xff;
-        if is_one {
-            sqlite::sqlite3_mutex_free(mutex);
-        }
-        is_one
+        sqlite::sqlite3_open_v2(c":memory:".as_ptr(), &mut db, flags, std::ptr::null());
+        let has_one = !db.is_null() && !sqlite::sqlite3_db_mutex(db).is_null();
+        sqlite::sqlite3_close(db);
+        has_one
     }
 }
 
@@ -181,12 +176,7 @@ unsafe extern "C" fn extend(
 ) -> c_int {
     match EXTENDING.get() {
         // SAFETY: the arguments come from SQLite, and `Extension::new` requires the rest.
-        Some(Extension(init)) => unsafe {
-            match bounded::add(db) {
-                sqlite::SQLITE_OK => init(db.cast(), error, api.cast()),
-                rc => rc,
-            }
-        },
+        Some(Extension(init)) => unsafe { init(db.cast(), error, api.cast()) },
         None => sqlite::SQLITE_OK,
     }
 }

@@ -1,13 +1,15 @@
-//! Random bytes for `random` and `randomblob`, from the operating system.
+//! The SQL functions `random` and `randomblob`, with random bytes from the operating system.
 //!
 //! SQLite's generator has one lock, which each commit of the process needs too. A long statement that calls these functions
-//! would hold it much of the time, also while its thread waits for the processor behind all others.
+//! would hold it much of the time, and so block all writes.
 
 use std::cell::RefCell;
 use std::ffi::c_int;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use libsqlite3_sys as sqlite;
+
+use super::function::{self, Call, Registered};
 
 /// Bytes that a thread asks for at once, for small values.
 const STOCK: usize = 512;
@@ -23,17 +25,73 @@ thread_local! {
     static UNUSED: RefCell<([u8; STOCK], usize)> = const { RefCell::new(([0; STOCK], 0)) };
 }
 
-/// Returns a result of `random`. As in SQLite, it has an absolute value.
-pub(super) fn integer() -> i64 {
+/// Adds both functions to a connection, unless the application has its own. Returns SQLite's code.
+///
+/// # Safety
+/// The connection is open, and used by this thread only.
+pub(crate) unsafe fn add(db: *mut sqlite::sqlite3, registered: &Registered) -> c_int {
+    for (name, arguments, call) in [
+        (c"random", 0, random as Call),
+        (c"randomblob", 1, randomblob),
+    ] {
+        if registered.has(name, arguments) {
+            continue;
+        }
+        let function = (name, arguments, sqlite::SQLITE_INNOCUOUS);
+        // SAFETY: as required of the caller; the functions have no data.
+        match unsafe { function::add(db, function, call, std::ptr::null_mut()) } {
+            sqlite::SQLITE_OK => {}
+            rc => return rc,
+        }
+    }
+    sqlite::SQLITE_OK
+}
+
+/// # Safety
+/// Called by SQLite only.
+unsafe extern "C" fn random(
+    context: *mut sqlite::sqlite3_context,
+    _count: c_int,
+    _values: *mut *mut sqlite::sqlite3_value,
+) {
     let mut bytes = [0; 8];
     fill(&mut bytes);
-    match i64::from_le_bytes(bytes) {
+    // As in SQLite, the result is never `i64::MIN`, so that `abs` accepts it.
+    let number = match i64::from_le_bytes(bytes) {
         number @ 0.. => number,
         number => -(number & i64::MAX),
+    };
+    // SAFETY: the context is valid during this call.
+    unsafe { sqlite::sqlite3_result_int64(context, number) };
+}
+
+/// # Safety
+/// Called by SQLite only, with one value.
+unsafe extern "C" fn randomblob(
+    context: *mut sqlite::sqlite3_context,
+    _count: c_int,
+    values: *mut *mut sqlite::sqlite3_value,
+) {
+    // SAFETY: the context and the value are valid during this call. The buffer is initialised before it becomes a slice, and
+    // SQLite frees it.
+    unsafe {
+        let size = sqlite::sqlite3_value_int64(*values).max(1);
+        let db = sqlite::sqlite3_context_db_handle(context);
+        if size > i64::from(sqlite::sqlite3_limit(db, sqlite::SQLITE_LIMIT_LENGTH, -1)) {
+            return sqlite::sqlite3_result_error_toobig(context);
+        }
+        let buffer = sqlite::sqlite3_malloc64(size as u64).cast::<u8>();
+        if buffer.is_null() {
+            return sqlite::sqlite3_result_error_nomem(context);
+        }
+        buffer.write_bytes(0, size as usize);
+        fill(std::slice::from_raw_parts_mut(buffer, size as usize));
+        let free = Some(sqlite::sqlite3_free as _);
+        sqlite::sqlite3_result_blob64(context, buffer.cast(), size as u64, free);
     }
 }
 
-pub(super) fn fill(bytes: &mut [u8]) {
+fn fill(bytes: &mut [u8]) {
     if !IS_SEEDED.load(Ordering::Relaxed) && fill_from_system(bytes).is_ok() {
         return;
     }

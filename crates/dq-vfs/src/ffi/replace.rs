@@ -7,8 +7,7 @@ use std::ffi::{c_int, c_void};
 
 use libsqlite3_sys as sqlite;
 
-use super::function;
-use super::text::blob_of;
+use super::function::{self, blob_of};
 use crate::PAGE_SIZE;
 use crate::replacement::Refusal;
 use crate::shared::Shared;

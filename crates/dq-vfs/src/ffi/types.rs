@@ -8,8 +8,7 @@ use std::ffi::{CStr, c_char, c_int};
 
 use libsqlite3_sys as sqlite;
 
-use super::function;
-use super::text::text_of;
+use super::function::{self, text_of};
 
 /// First words of the statements that are prepared. SQLite carries out others, such as some PRAGMAs, in doing so.
 const PREPARED: [&[u8]; 7] = [

@@ -2,7 +2,7 @@
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use libsqlite3_sys as sqlite;
 use log::warn;
@@ -11,6 +11,7 @@ use sqlite::{sqlite3_file, sqlite3_vfs};
 use super::process::{self, Extension};
 use super::{File, OPENING, main_file, temp_file, wal_file};
 use crate::Error;
+use crate::sqlite::self_test;
 use crate::temp::TempStore;
 
 /// Maximum length of a file name, including suffixes appended by SQLite. dqlite has the same limit: names
@@ -67,9 +68,10 @@ pub struct Vfs {
 impl Vfs {
     /// Registers a VFS that takes time and randomness from the operating system.
     ///
-    /// The first registration in a process also configures SQLite, if it is a private copy: connections without
-    /// mutexes, no preallocated page caches, no memory statistics, no URI names, memory mapping on. These
-    /// settings stay until the process ends.
+    /// The first registration in a process initialises SQLite, and checks with one transaction that it works with this VFS.
+    ///
+    /// # Errors
+    /// SQLite is too old, or fails that check. The message names its version.
     pub fn register() -> Result<Arc<Vfs>, Error> {
         Vfs::register_extended(None, TempStore::unbounded())
     }
@@ -79,20 +81,15 @@ impl Vfs {
         extension: Option<Extension>,
         temp: TempStore,
     ) -> Result<Arc<Vfs>, Error> {
-        static REGISTERED: Mutex<Option<&'static CStr>> = Mutex::new(None);
-        process::check_sqlite()?;
-        let names_are_plain = process::configure()?;
-        // A single value, valid even after a panic.
-        let mut registered = REGISTERED.lock().unwrap_or_else(PoisonError::into_inner);
-        let name = match *registered {
-            Some(name) => name,
-            None => *registered.insert(add(Box::new(SystemWorld))?),
-        };
+        static REGISTERED: OnceLock<Result<Arc<Vfs>, Error>> = OnceLock::new();
+        let registered = REGISTERED.get_or_init(|| {
+            let vfs = Vfs::register_with(Box::new(SystemWorld))?;
+            self_test::run(&vfs).map(|()| vfs)
+        });
         Ok(Arc::new(Vfs {
-            name,
-            names_are_plain,
             extension,
             temp: Arc::new(temp),
+            ..*registered.clone()?
         }))
     }
 

@@ -7,7 +7,6 @@ use libsqlite3_sys as sqlite;
 
 use super::stmt::string;
 use crate::PAGE_SIZE;
-use crate::ffi::process;
 use crate::shared::Shared;
 
 /// PRAGMAs that are always refused.
@@ -18,13 +17,15 @@ const REFUSED: [&[u8]; 4] = [
     b"locking_mode",
 ];
 /// PRAGMAs that are refused with any argument. `schema_version` would make other connections read with a
-/// wrong schema; C dqlite allows it.
-const REFUSED_WITH_ARGUMENT: [&[u8]; 5] = [
+/// wrong schema, and the directories apply to the whole process; C dqlite allows them.
+const REFUSED_WITH_ARGUMENT: [&[u8]; 7] = [
     b"journal_mode",
     b"page_size",
     b"wal_autocheckpoint",
     b"synchronous",
     b"schema_version",
+    b"temp_store_directory",
+    b"data_store_directory",
 ];
 
 /// Allowed arguments of `PRAGMA writable_schema`: those that do not turn it on. With a writable schema, a client
@@ -34,14 +35,6 @@ const SCHEMA_STAYS: [&[u8]; 5] = [b"off", b"0", b"false", b"no", b"reset"];
 /// Largest cache that a client may set for its connection, bytes. Temporary tables and sorts fill it before they use files.
 const CACHE_MAX: u64 = 64 << 20;
 
-/// PRAGMAs that affect the whole process. Refused with an argument if the program shares SQLite.
-const REFUSED_WHERE_SHARED: [&[u8]; 4] = [
-    b"soft_heap_limit",
-    b"hard_heap_limit",
-    b"temp_store_directory",
-    b"data_store_directory",
-];
-
 /// # Safety
 /// SQLite calls this with the connection's `Shared` and strings or nulls.
 pub(super) unsafe extern "C" fn authorize(
@@ -49,23 +42,19 @@ pub(super) unsafe extern "C" fn authorize(
     action: c_int,
     first: *const c_char,
     second: *const c_char,
-    _database: *const c_char,
+    database: *const c_char,
     trigger: *const c_char,
 ) -> c_int {
     // SAFETY: guaranteed by the caller.
-    let (first, argument) = unsafe { (string(first), string(second)) };
+    let (first, argument, database) = unsafe { (string(first), string(second), string(database)) };
     // SAFETY: `Shared` outlives the connection.
     let shared = unsafe { &*shared.cast::<Shared>() };
-    // While syncs are on, the statement is the one that switches them off.
-    if !shared.has_syncs.get() {
-        (shared.traces).record(action, [first, argument], !trigger.is_null());
+    if shared.is_internal.get() {
+        return sqlite::SQLITE_OK;
     }
+    (shared.traces).record(action, [first, argument], database, !trigger.is_null());
     if action == sqlite::SQLITE_PRAGMA && is_ignored(first.unwrap_or_default(), argument) {
         return sqlite::SQLITE_IGNORE;
-    }
-    let is_like = |name: &[u8]| name.eq_ignore_ascii_case(b"case_sensitive_like");
-    if action == sqlite::SQLITE_PRAGMA && argument.is_some() && first.is_some_and(is_like) {
-        shared.like.are_replaced.set(true);
     }
     // Also reached through `pragma_page_count` and views of it, which prepare the PRAGMA each time they are read.
     let is_size = |name: &[u8]| {
@@ -76,8 +65,6 @@ pub(super) unsafe extern "C" fn authorize(
     }
     let allowed = match action {
         sqlite::SQLITE_ATTACH => may_attach(shared, first),
-        // Clients' statements are prepared only afterwards.
-        sqlite::SQLITE_PRAGMA if shared.has_syncs.get() => true,
         sqlite::SQLITE_PRAGMA => may_run_pragma(first.unwrap_or_default(), argument),
         sqlite::SQLITE_FUNCTION => may_call(argument),
         _ => true,
@@ -103,7 +90,7 @@ fn may_attach(shared: &Shared, name: Option<&[u8]>) -> bool {
 }
 
 /// Returns whether a setting has no effect, because it would keep more in memory than [temporary files](crate::temp) may
-/// take there. It is not refused: programs set it for speed, and temporary files are in memory as long as there is room.
+/// take there, or apply to the whole process. It is not refused: programs set these for tuning, and work without them.
 fn is_ignored(pragma: &[u8], argument: Option<&[u8]>) -> bool {
     let Some(argument) = argument else {
         return false;
@@ -112,6 +99,8 @@ fn is_ignored(pragma: &[u8], argument: Option<&[u8]>) -> bool {
     // Threads that sort are not inside a connection, so their files would have no limit.
     is(b"temp_store")
         || is(b"threads")
+        || is(b"soft_heap_limit")
+        || is(b"hard_heap_limit")
         || (is(b"cache_size") || is(b"default_cache_size")) && cache_bytes(argument) > CACHE_MAX
 }
 
@@ -137,8 +126,7 @@ fn may_run_pragma(name: &[u8], argument: Option<&[u8]>) -> bool {
     if name.eq_ignore_ascii_case(b"writable_schema") {
         return is_in(&SCHEMA_STAYS, argument);
     }
-    let where_shared = !process::OWN && is_in(&REFUSED_WHERE_SHARED, name);
-    !where_shared && !is_in(&REFUSED_WITH_ARGUMENT, name)
+    !is_in(&REFUSED_WITH_ARGUMENT, name)
 }
 
 #[cfg(test)]

@@ -11,14 +11,15 @@ use super::handle::{Handle, on_autovacuum, on_commit, on_progress};
 use super::stmt::Stmt;
 use crate::connection::{Access, Write, WriteSet};
 use crate::ffi;
+use crate::ffi::function::Registered;
 use crate::ffi::memory::Mark;
 use crate::ffi::process;
 use crate::ffi::vfs::PATHNAME_MAX;
-use crate::ffi::{bounded, math, replace, types};
+use crate::ffi::{math, random, replace, types};
 use crate::shared::{Notice, Shared};
 use crate::{Error, InterruptHandle, PAGE_SIZE, PageNo, Version, Vfs};
 
-/// A budget (see [`Db::set_budget`]) in which SQLite reads the schema of some 500 tables and indexes, which takes a few
+/// A number of steps (see [`Db::set_notice`]) in which SQLite reads the schema of some 500 tables and indexes, which takes a few
 /// milliseconds. Each object takes about as long as a thousand steps of a query.
 pub const SCHEMA_STEPS: u64 = 4000;
 
@@ -63,18 +64,28 @@ impl Db {
     /// handler and no checkpoint. The statements listed in `src/vfs.c`, `vfsAuthorizer`, are refused with
     /// SQLITE_AUTH (23). The connection needs a grant before its first statement.
     ///
-    /// A large schema is read by the first statement, see [`SCHEMA_STEPS`].
+    /// The schema is loaded by the first statement, so opening takes the same short time for any database.
     ///
     /// A damaged database can be opened too. Statements that read damaged pages fail, often with
     /// SQLITE_CORRUPT (11), and `PRAGMA delete_database` works.
     pub fn open(vfs: &Arc<Vfs>, name: &[u8], initial: Version) -> Result<Db, Error> {
         let cannot_open = || Error::from_code(sqlite::SQLITE_CANTOPEN);
         let special = name == b":memory:" || name.ends_with(b"-wal") || name.ends_with(b"-journal");
-        let uri = !vfs.names_are_plain && name.starts_with(b"file:");
-        if name.is_empty() || name.len() > PATHNAME_MAX as usize - 8 || special || uri {
+        let is_too_long = name.len() > PATHNAME_MAX as usize - 8;
+        if name.is_empty() || is_too_long || special || name.contains(&0) {
             return Err(cannot_open());
         }
-        let name = CString::new(name).map_err(|_| cannot_open())?;
+        // Where SQLite would parse the name as a URI, pass a URI whose path is the name.
+        let (name, uri_flag) = if !vfs.names_are_plain && name.starts_with(b"file:") {
+            let path: String = name.iter().map(|byte| format!("%{byte:02X}")).collect();
+            (
+                CString::new(format!("file:{path}")),
+                sqlite::SQLITE_OPEN_URI,
+            )
+        } else {
+            (CString::new(name), 0)
+        };
+        let name = name.map_err(|_| cannot_open())?;
         if initial.page_count() == 0 {
             return Err(Error::from_code(sqlite::SQLITE_NOTADB));
         }
@@ -90,7 +101,8 @@ impl Db {
         let flags = sqlite::SQLITE_OPEN_READWRITE
             | sqlite::SQLITE_OPEN_NOMUTEX
             | sqlite::SQLITE_OPEN_PRIVATECACHE
-            | sqlite::SQLITE_OPEN_EXRESCODE;
+            | sqlite::SQLITE_OPEN_EXRESCODE
+            | uri_flag;
         let serial = process::serial();
         let before = Mark::now();
         let open = || {
@@ -110,7 +122,6 @@ impl Db {
         drop(serial);
         shared.memory.add_since(before);
         let mut db = Db::of(Handle::new(db, shared));
-        db.set_budget(Some(SCHEMA_STEPS));
         db.set_up()?;
         db.set_budget(None);
         db.handle.enter().connection().release();
@@ -138,34 +149,18 @@ impl Db {
             .cast::<c_void>();
         let none = std::ptr::null_mut::<c_int>();
         let check = |rc| entered.check(rc);
-        // This reads the schema. If that fails, statements that need the schema will fail too, but others work: the
-        // database can be deleted.
-        if entered.switch_syncs_off() == sqlite::SQLITE_NOMEM {
-            check(sqlite::SQLITE_NOMEM)?;
-        }
-        if !process::OWN {
-            // The process-wide settings of `configure` do not apply to a shared SQLite: read pages in place, and
-            // preallocate no memory for connections.
-            check(entered.execute(c"PRAGMA mmap_size=9223372036854775807"))?;
-            // SAFETY: the connection is open, this thread has entered it, and these are the option's arguments.
-            check(unsafe {
-                sqlite::sqlite3_db_config(
-                    db,
-                    sqlite::SQLITE_DBCONFIG_LOOKASIDE,
-                    std::ptr::null_mut::<c_void>(),
-                    0 as c_int,
-                    0 as c_int,
-                )
-            })?;
-        }
+        entered.shared().has_syncs.set(true);
         // SAFETY: the connection is open, and this thread has entered it; each option is followed by arguments
         // of the types that it asks for; `shared` outlives the connection.
         unsafe {
-            check(math::complete(db))?;
-            // With an extension they are there already, so that its functions take their place.
-            if !entered.shared().is_extended {
-                check(bounded::add(db))?;
-            }
+            // Lookaside would preallocate 48 KiB for each connection. It stays if an extension already uses it.
+            let (no_buffer, zero) = (std::ptr::null_mut::<c_void>(), 0 as c_int);
+            sqlite::sqlite3_db_config(db, sqlite::SQLITE_DBCONFIG_LOOKASIDE, no_buffer, zero, zero);
+            // Read pages in place.
+            check(entered.execute(c"PRAGMA mmap_size=9223372036854775807"))?;
+            let registered = Registered::on(db).map_err(Error::from_code)?;
+            check(math::complete(db, &registered))?;
+            check(random::add(db, &registered))?;
             check(replace::add(db, shared))?;
             check(types::add(db))?;
             for option in [
@@ -252,23 +247,16 @@ impl Db {
             return Err(Error::from_code(sqlite::SQLITE_TOOBIG));
         };
         let entered = self.handle.enter();
-        if entered.shared().has_syncs.get()
-            && entered.switch_syncs_off() == sqlite::SQLITE_INTERRUPT
-        {
-            return Err(Error::from_code(sqlite::SQLITE_INTERRUPT));
-        }
         entered.renew_schema()?;
+        entered.switch_syncs_off()?;
         entered.shared().traces.actions.take();
         let mut stmt = std::ptr::null_mut();
         let mut tail: *const c_char = std::ptr::null();
         let start = sql.as_ptr().cast::<c_char>();
         // SAFETY: the connection is open, and this thread has entered it; `start` is valid for `length` bytes.
         let rc = unsafe {
-            entered.shared().ending.prepare(entered.db(), |db| {
-                sqlite::sqlite3_prepare_v3(db, start, length, 0, &mut stmt, &mut tail)
-            })
+            sqlite::sqlite3_prepare_v3(entered.db(), start, length, 0, &mut stmt, &mut tail)
         };
-        let rc = rc.ok_or_else(|| Error::from_code(sqlite::SQLITE_INTERRUPT))?;
         entered.check(rc)?;
         let tail = if tail.is_null() {
             sql.len()
@@ -303,8 +291,7 @@ impl Db {
         unsafe { sqlite::sqlite3_get_autocommit(entered.db()) != 0 }
     }
 
-    /// Returns whether there may be an attached database. Then a prepared statement may read a table there although the
-    /// main database has one of the same name by now: SQLite prepares it again only if the schema that it uses changes.
+    /// Returns whether there may be an attached database.
     pub fn has_attached(&self) -> bool {
         self.handle.enter().shared().has_attached.get()
     }
@@ -358,6 +345,14 @@ impl Db {
         self.handle.interrupt().clone()
     }
 
+    /// Returns whether a past interrupt makes every statement fail, ROLLBACK included. SQLite clears an interrupt only when
+    /// no statement is active, and an R-tree keeps one active until the transaction that wrote to it ends. Such a connection
+    /// can only be dropped.
+    pub fn is_stuck_in_interrupt(&self) -> bool {
+        let entered = self.handle.enter();
+        entered.internally(|| entered.execute(c"SELECT 1")) == sqlite::SQLITE_INTERRUPT
+    }
+
     /// Limits the virtual machine steps of all following statements together; `None` removes the limit. A
     /// statement that exceeds it fails with SQLITE_INTERRUPT (9). The limit is exact within an eighth.
     ///
@@ -376,6 +371,9 @@ impl Db {
     fn limit_steps(&mut self, steps: Option<u64>, notice: Option<Notice>) {
         let entered = self.handle.enter();
         let shared = entered.shared();
+        if shared.budget.is_over() {
+            entered.connection().distrust_schema();
+        }
         let period = shared.budget.set(steps, notice);
         let context = std::ptr::from_ref(shared).cast_mut().cast::<c_void>();
         // SAFETY: the connection is open, and this thread has entered it; `shared` outlives it.

@@ -14,6 +14,7 @@ use std::sync::{Arc, MutexGuard};
 use libsqlite3_sys as sqlite;
 use log::error;
 
+use super::authorizer::authorize;
 use super::interrupt::InterruptHandle;
 use crate::connection::Connection;
 use crate::ffi::memory::Mark;
@@ -201,10 +202,13 @@ impl Entered<'_> {
         }
     }
 
-    /// Makes SQLite forget the schema if the next statement may find another one with the same schema cookie. Call this
+    /// Makes SQLite reload the schema and prepare all statements again if what it has in memory may be wrong. Call this
     /// before each statement.
     pub(super) fn renew_schema(&self) -> Result<(), Error> {
         let connection = &self.shared().connection;
+        if self.shared().ended.take_unhandled() {
+            connection.borrow_mut().distrust_schema();
+        }
         if !connection.borrow().has_other_schema() {
             return Ok(());
         }
@@ -212,21 +216,44 @@ impl Entered<'_> {
         let mut stmt = null_mut();
         // SQLite forgets it while it prepares this statement. A step would also end statements that read temporary tables.
         // SAFETY: the connection is open, and this thread has entered it; the text ends with a zero byte.
-        unsafe {
-            let rc = sqlite::sqlite3_prepare_v2(self.db(), sql.as_ptr(), -1, &mut stmt, null_mut());
-            self.check(rc)?;
-            sqlite::sqlite3_finalize(stmt);
-        }
+        self.check(self.internally(|| unsafe {
+            sqlite::sqlite3_prepare_v2(self.db(), sql.as_ptr(), -1, &mut stmt, null_mut())
+        }))?;
+        // SAFETY: the statement is new, and not used again.
+        unsafe { sqlite::sqlite3_finalize(stmt) };
         connection.borrow_mut().schema_forgotten();
+        self.expire_statements();
         Ok(())
     }
 
-    /// Switches syncs off, as the VFS ignores them. Returns the result code; after SQLITE_INTERRUPT, they are still on.
-    pub(super) fn switch_syncs_off(&self) -> c_int {
-        let shared = self.shared();
-        shared.has_syncs.set(true);
-        let rc = self.execute(c"PRAGMA synchronous=OFF");
-        shared.has_syncs.set(rc == sqlite::SQLITE_INTERRUPT);
+    /// Makes SQLite prepare each statement again before its next run. By itself, SQLite notices a schema change only in
+    /// statements that open a table of the changed database, and not, for example, in a query of a view of constants.
+    pub(super) fn expire_statements(&self) {
+        let shared = std::ptr::from_ref(self.shared()).cast_mut().cast();
+        // Setting an authorizer expires all statements, since it might not allow them. It fails only for a closed connection.
+        // SAFETY: the connection is open, and this thread has entered it; `shared` outlives it.
+        unsafe { sqlite::sqlite3_set_authorizer(self.db(), Some(authorize), shared) };
+    }
+
+    /// Switches syncs off before the first statement, as the VFS ignores them. This loads the schema.
+    pub(super) fn switch_syncs_off(&self) -> Result<(), Error> {
+        if !self.shared().has_syncs.get() || self.connection().main().is_none() {
+            return Ok(());
+        }
+        let rc = self.internally(|| self.execute(c"PRAGMA synchronous=OFF"));
+        // If the schema is corrupt, statements that need it fail by themselves. Others work: the database can be deleted.
+        if [sqlite::SQLITE_INTERRUPT, sqlite::SQLITE_NOMEM].contains(&rc) {
+            return Err(Error::from_code(rc));
+        }
+        self.shared().has_syncs.set(false);
+        Ok(())
+    }
+
+    /// Runs a statement of this crate, which the authorizer neither restricts nor records.
+    pub(super) fn internally(&self, run: impl FnOnce() -> c_int) -> c_int {
+        self.shared().is_internal.set(true);
+        let rc = run();
+        self.shared().is_internal.set(false);
         rc
     }
 
@@ -239,8 +266,6 @@ impl Entered<'_> {
 
 impl Drop for Entered<'_> {
     fn drop(&mut self) {
-        // SAFETY: the connection is open, and this thread has entered it.
-        unsafe { self.shared().like.restore() };
         ffi::set_inside(self.outside);
         self.shared().memory.add_since(self.entered_at);
         self.handle.locked.store(false, Ordering::Release);
@@ -253,7 +278,6 @@ impl Drop for Entered<'_> {
 pub(super) unsafe extern "C" fn on_progress(shared: *mut c_void) -> c_int {
     // SAFETY: guaranteed by the caller.
     let shared = unsafe { &*shared.cast::<Shared>() };
-    crate::turns::wait(|| shared.ended.is_interrupted());
     c_int::from(shared.budget.spend() || shared.ended.is_set())
 }
 
@@ -283,6 +307,5 @@ pub(super) unsafe extern "C" fn on_autovacuum(
 pub(super) unsafe extern "C" fn on_commit(shared: *mut c_void) -> c_int {
     // SAFETY: guaranteed by the caller.
     let shared = unsafe { &*shared.cast::<Shared>() };
-    shared.ending.forbid();
     c_int::from(!shared.connection.borrow_mut().commit_begins())
 }

@@ -41,6 +41,7 @@ impl InterruptHandle {
             unsafe { sqlite::sqlite3_interrupt(db) };
         }
         self.ended.0.call.store(true, Ordering::Relaxed);
+        self.ended.0.unhandled.store(true, Ordering::Relaxed);
     }
 
     /// Makes the running statement and all later ones fail with SQLITE_INTERRUPT (9), permanently. An
@@ -73,6 +74,8 @@ struct Interrupts {
     permanent: AtomicBool,
     /// The call into SQLite that is at work was interrupted. Before 3.41, SQLite does not tell.
     call: AtomicBool,
+    /// There was an interrupt since the last [`Ended::take_unhandled`].
+    unhandled: AtomicBool,
 }
 
 impl Ended {
@@ -85,13 +88,19 @@ impl Ended {
         self.0.permanent.load(Ordering::Relaxed)
     }
 
+    /// Returns whether there was an interrupt since the last call of this method.
+    pub(crate) fn take_unhandled(&self) -> bool {
+        let unhandled = &self.0.unhandled;
+        unhandled.load(Ordering::Relaxed) && unhandled.swap(false, Ordering::Relaxed)
+    }
+
     /// Forgets the interrupts of earlier calls.
     pub(crate) fn call_begins(&self) {
         self.0.call.store(false, Ordering::Relaxed);
     }
 
     /// Returns whether the call at work has been interrupted, permanently or not.
-    pub(crate) fn is_interrupted(&self) -> bool {
+    fn is_interrupted(&self) -> bool {
         self.0.call.load(Ordering::Relaxed) || self.is_set()
     }
 }

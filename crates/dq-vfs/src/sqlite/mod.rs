@@ -13,4 +13,5 @@ mod file;
 pub(crate) mod handle;
 pub(crate) mod interrupt;
 pub(crate) mod reuse;
+pub(crate) mod self_test;
 pub(crate) mod stmt;

@@ -16,6 +16,12 @@ pub struct Actions {
     pub inserts: bool,
     /// It inserts, updates or deletes rows.
     pub changes_rows: bool,
+    /// It or one of its triggers writes to the replicated database.
+    pub writes_main: bool,
+    /// It or one of its triggers writes to a TEMP table, or to an attached temporary database.
+    pub writes_temp: bool,
+    /// It is DDL.
+    pub changes_schema: bool,
     /// It is DDL, ATTACH, DETACH, or a PRAGMA with an argument: all that can change the connection itself.
     pub configures: bool,
     /// It is BEGIN, COMMIT or ROLLBACK.
@@ -37,11 +43,21 @@ pub(crate) struct Traces {
 
 impl Traces {
     /// Records a call of the authorizer.
-    pub(super) fn record(&self, action: c_int, details: [Option<&[u8]>; 2], in_trigger: bool) {
+    pub(super) fn record(
+        &self,
+        action: c_int,
+        details: [Option<&[u8]>; 2],
+        database: Option<&[u8]>,
+        in_trigger: bool,
+    ) {
         let mut actions = self.actions.get();
         match (action, details) {
             (sqlite::SQLITE_INSERT | sqlite::SQLITE_UPDATE | sqlite::SQLITE_DELETE, _) => {
                 actions.changes_rows = true;
+                match database {
+                    Some(b"main") | None => actions.writes_main = true,
+                    Some(_) => actions.writes_temp = true,
+                }
                 actions.inserts |= action == sqlite::SQLITE_INSERT && !in_trigger;
             }
             (sqlite::SQLITE_TRANSACTION, _) => actions.controls_transaction = true,
@@ -56,6 +72,14 @@ impl Traces {
             | (sqlite::SQLITE_PRAGMA, [_, None]) => {}
             _ => {
                 actions.configures = true;
+                actions.changes_schema |= matches!(
+                    action,
+                    sqlite::SQLITE_CREATE_INDEX..=sqlite::SQLITE_CREATE_VIEW
+                        | sqlite::SQLITE_DROP_INDEX..=sqlite::SQLITE_DROP_VIEW
+                        | sqlite::SQLITE_ALTER_TABLE
+                        | sqlite::SQLITE_CREATE_VTABLE
+                        | sqlite::SQLITE_DROP_VTABLE
+                );
                 self.is_configured.set(true);
             }
         }

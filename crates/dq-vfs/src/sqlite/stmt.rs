@@ -141,6 +141,12 @@ impl Stmt {
         self.shape.readonly
     }
 
+    /// Returns whether the statement writes, but only to TEMP tables or attached temporary databases, which belong to its
+    /// connection. This is a hint too, since it describes the schema at the time when the statement was first prepared.
+    pub fn writes_only_temp(&self) -> bool {
+        self.actions.writes_temp && !self.actions.writes_main
+    }
+
     /// Returns the number of columns; 0 if the statement returns no rows.
     pub fn column_count(&self) -> usize {
         self.shape.columns
@@ -247,15 +253,23 @@ impl Stmt {
         }
         entered.renew_schema()?;
         // SAFETY: the statement is open, and this thread has entered its connection.
-        let stepped = unsafe { entered.shared().ending.step(entered.db(), self.stmt) };
+        let rc = unsafe { sqlite::sqlite3_step(self.stmt) };
         // SAFETY: as above.
         self.shape = unsafe { Shape::of(self.stmt) };
-        match stepped {
-            Some(sqlite::SQLITE_ROW) => Ok(Step::Row),
-            Some(sqlite::SQLITE_DONE) => Ok(Step::Done),
-            None => Err(Error::from_code(sqlite::SQLITE_INTERRUPT)),
+        if self.actions.changes_schema && !self.shape.readonly {
+            entered.expire_statements();
+        }
+        match rc {
+            // FTS5 may swallow the error of a nested query, and return a wrong row.
+            sqlite::SQLITE_ROW if entered.shared().budget.is_over() => {
+                // SAFETY: as above.
+                unsafe { sqlite::sqlite3_reset(self.stmt) };
+                Err(Error::from_code(sqlite::SQLITE_INTERRUPT))
+            }
+            sqlite::SQLITE_ROW => Ok(Step::Row),
+            sqlite::SQLITE_DONE => Ok(Step::Done),
             // SAFETY: the connection is open, and this thread has entered it.
-            Some(rc) => Err(unsafe { Error::last(entered.db(), rc) }),
+            rc => Err(unsafe { Error::last(entered.db(), rc) }),
         }
     }
 

@@ -11,7 +11,7 @@ use dq_vfs::{ColumnRef, Db, Stmt};
 use dq_wire::batch::{self, Options, Parameters, ResultsEncoder, Scripts};
 use dq_wire::{ParamsBuf, ValueRef};
 
-use super::{Run, Stepped, end_statement, unprepared};
+use super::{Run, Stepped, end_statement};
 use crate::error::{INTERRUPTED, READ_ONLY};
 use crate::exec::handle::{Handle, Prepared};
 use crate::exec::{Outcome, Rows, Text, TypedNull, bindable};
@@ -251,6 +251,7 @@ impl Run<'_> {
     pub(in crate::exec) fn batch(&mut self, handle: &mut Handle, batch: &mut Batch) -> Outcome {
         // Without the lock the VFS refuses every write, whatever the settings of the connection are.
         self.rights.has_write_lock &= !batch.options.read_only;
+        self.rights.read_only |= batch.options.read_only;
         if handle.db.autocommit() && !batch.text.rows.streaming {
             batch.committed = Mark {
                 size: batch.response_size(),
@@ -292,7 +293,7 @@ impl Run<'_> {
             batch.stage = Stage::End;
             return Ok(());
         }
-        if self.rights.has_write_lock && db.autocommit() && !prepared.writes() {
+        if self.rights.has_write_lock && db.autocommit() && !prepared.needs_write_lock() {
             // The node takes the lock back first: other writers must not wait for a query.
             return Err(Outcome::Yield);
         }
@@ -327,7 +328,7 @@ impl Run<'_> {
             return Err(Outcome::failed(ERROR, "the SQL contains a NUL character"));
         }
         let prepared = self.next_statement(handle, text);
-        prepared.map_err(|error| unprepared(&handle.db, error))?;
+        prepared.map_err(Outcome::sqlite)?;
         let is_last = batch.is_at_end_of_script();
         let stmt = batch.text.current.as_mut().map(|current| &mut current.stmt);
         let actions = stmt.as_ref().map(|stmt| stmt.actions()).unwrap_or_default();
@@ -378,7 +379,7 @@ impl Run<'_> {
             }
             if results.encoder.size() > enough {
                 rows.streaming = true;
-                return Err(Outcome::Elsewhere { writes });
+                return Err(Outcome::Elsewhere);
             }
             stepped = self.step(db, prepared);
         }
@@ -399,7 +400,7 @@ fn has_row(stepped: Stepped, rows: &Rows) -> Result<bool, Outcome> {
         Stepped::Row => Ok(true),
         Stepped::Done => Ok(false),
         // The statement was reset, and its rows from earlier jobs are gone.
-        Stepped::Stop(Outcome::NeedWriteLock | Outcome::Elsewhere { .. }) if rows.streaming => {
+        Stepped::Stop(Outcome::NeedWriteLock) if rows.streaming => {
             Err(Outcome::failed(INTERRUPTED, "interrupted"))
         }
         Stepped::Stop(outcome) => Err(outcome),

@@ -25,10 +25,11 @@ impl EventLoop {
             Mail::DiskFailed(why) => self.stopped = Some(Err(why)),
             Mail::Finished(conn, mut finished) => {
                 // Kept until the node has counted the answer, and has made room for it.
-                let _place = finished.place.take();
+                let _permit = finished.permit.take();
                 self.parts.workers.finished(now_ms(), &finished);
                 self.give(Input::Finished(conn, finished));
             }
+            Mail::Slow(session, resume) => self.parts.workers.paused(now_ms(), session, resume),
             Mail::Secured(secured) => {
                 if let Some(handshakes) = &mut self.parts.handshakes {
                     handshakes.ended();

@@ -109,7 +109,9 @@ impl EventLoop {
         if job.rights.inline {
             let is_barred = self.parts.workers.is_any_barred() && {
                 let client = self.client(conn);
-                self.parts.workers.is_barred(now_ms(), client, job.session)
+                let workers = &mut self.parts.workers;
+                workers.is_barred(now_ms(), client, job.session)
+                    || !workers.has_capacity(client, job.rights.has_write_lock)
             };
             if !is_barred {
                 self.job = Some((conn, job));

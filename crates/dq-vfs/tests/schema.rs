@@ -1,0 +1,140 @@
+//! The schema that a connection has in memory: it is loaded once and whole, and prepared statements follow its changes.
+
+mod common;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use common::{Node, Value, prepare};
+use dq_vfs::{ColumnRef, Db, SCHEMA_STEPS, Step, Stmt};
+
+#[test]
+fn large_schema_is_loaded_by_the_first_statement_with_a_notice() {
+    let tables: String = (0..1000)
+        .map(|n| format!("CREATE TABLE t{n} (a);"))
+        .collect();
+    let (mut node, _writer) = Node::with(&format!("BEGIN; {tables} COMMIT"));
+    let mut db = node.open();
+    let notices = Arc::new(AtomicUsize::new(0));
+    for _ in 0..2 {
+        let notices = notices.clone();
+        db.set_notice(
+            SCHEMA_STEPS,
+            Arc::new(move || _ = notices.fetch_add(1, Ordering::Relaxed)),
+        );
+        assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t999"), 0);
+    }
+    assert_eq!(notices.load(Ordering::Relaxed), 1);
+    assert_eq!(node.integer(&mut db, "PRAGMA synchronous"), 0);
+    assert_eq!(node.code(&mut db, "PRAGMA synchronous = FULL"), 23);
+}
+
+#[test]
+fn statistics_survive_an_interrupt_at_any_step_of_loading_them() {
+    let (mut node, mut db) = Node::with(
+        "CREATE TABLE t (owner, state); CREATE INDEX by_owner ON t (owner); CREATE INDEX by_state ON t (state);
+         WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2000) INSERT INTO t SELECT i / 10, i % 2 FROM n",
+    );
+    let explain = "EXPLAIN QUERY PLAN SELECT * FROM t WHERE owner = 7 AND state = 0";
+    let without_statistics = node.must(&mut db, explain);
+    node.must(&mut db, "ANALYZE");
+    let plan = node.must(&mut db, explain);
+    assert_ne!(plan, without_statistics);
+    for steps in 1..400 {
+        for by_budget in [false, true] {
+            let mut db = node.open();
+            let handle = db.interrupt_handle();
+            if by_budget {
+                db.set_budget(Some(steps));
+            } else {
+                db.set_notice(steps, Arc::new(move || handle.interrupt()));
+            }
+            // It may fail or not, depending on where the interrupt arrives.
+            let _ = node.run(&mut db, explain);
+            db.set_budget(None);
+            assert_eq!(node.must(&mut db, explain), plan, "after {steps} steps");
+        }
+    }
+}
+
+fn first_integer(node: &Node, db: &mut Db, stmt: &mut Stmt) -> Option<i64> {
+    db.grant(node.read_grant());
+    let value = match (stmt.step(), stmt.column(0)) {
+        (Ok(Step::Row), ColumnRef::Integer(value)) => Some(value),
+        _ => None,
+    };
+    stmt.reset();
+    db.release();
+    value
+}
+
+#[test]
+fn statements_that_open_no_table_follow_schema_changes() {
+    let view = |n: i64| format!("CREATE VIEW v AS WITH c(n) AS (VALUES ({n})) SELECT * FROM c");
+    let (mut node, mut own) = Node::with(&view(1));
+    let mut other = node.open();
+    let [mut on_own, mut on_other] = [&mut own, &mut other].map(|db| {
+        db.grant(node.read_grant());
+        prepare(db, "SELECT n FROM v")
+    });
+    for (change, own_sees, other_sees) in [
+        ("SELECT 1".to_owned(), Some(1), Some(1)),
+        (format!("DROP VIEW v; {}", view(2)), Some(2), Some(2)),
+        (format!("BEGIN; DROP VIEW v; {}", view(3)), Some(3), Some(2)),
+        ("ROLLBACK".to_owned(), Some(2), Some(2)),
+        (
+            "CREATE TEMP VIEW v(n) AS VALUES (4)".to_owned(),
+            Some(4),
+            Some(2),
+        ),
+        ("DROP VIEW v; DROP VIEW v".to_owned(), None, None),
+    ] {
+        node.must(&mut own, &change);
+        assert_eq!(
+            first_integer(&node, &mut own, &mut on_own),
+            own_sees,
+            "{change}"
+        );
+        assert_eq!(
+            first_integer(&node, &mut other, &mut on_other),
+            other_sees,
+            "{change}"
+        );
+    }
+}
+
+#[test]
+fn statements_are_not_prepared_again_without_a_schema_change() {
+    let (mut node, mut writer) = Node::with("CREATE TABLE t (a)");
+    let mut db = node.open();
+    db.grant(node.read_grant());
+    let mut count = prepare(&mut db, "SELECT count(*) FROM t");
+    for rows in 1..5 {
+        let db_that_writes = if rows % 2 == 0 { &mut db } else { &mut writer };
+        node.must(db_that_writes, "INSERT INTO t VALUES (1)");
+        assert_eq!(first_integer(&node, &mut db, &mut count), Some(rows));
+    }
+    assert_eq!(count.reprepared(), 0);
+}
+
+#[test]
+fn writes_to_temp_tables_are_told_from_others() {
+    let (node, mut db) = Node::with(
+        "CREATE TABLE t (a); CREATE TEMP TABLE scratch (a); CREATE TEMP TABLE inbox (a);
+         CREATE TEMP TRIGGER forward AFTER INSERT ON inbox BEGIN INSERT INTO t VALUES (new.a); END",
+    );
+    db.grant(node.read_grant());
+    for (sql, only_temp) in [
+        ("INSERT INTO scratch SELECT a FROM t", true),
+        ("CREATE TEMP TABLE copy AS SELECT * FROM t", true),
+        ("DROP TABLE scratch", true),
+        ("INSERT INTO inbox VALUES (1)", false),
+        ("DELETE FROM t", false),
+        ("BEGIN IMMEDIATE", false),
+        ("SELECT * FROM scratch", false),
+    ] {
+        assert_eq!(prepare(&mut db, sql).writes_only_temp(), only_temp, "{sql}");
+    }
+    let inserted = node.read(&mut db, "INSERT INTO scratch VALUES (7) RETURNING a");
+    assert_eq!(inserted, Ok(vec![vec![Value::Integer(7)]]));
+}
