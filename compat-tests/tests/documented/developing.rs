@@ -105,6 +105,7 @@ const BENCHMARKS: &[Step] = &[
         .after(BRIEFLY),
     aside(r#"ls "$SCRATCH""#).prints(".csv"),
     documented("scripts/bench reads").prints(TABLE),
+    documented("scripts/bench sql").prints(TABLE),
     documented("scripts/bench watches").prints(TABLE),
     documented("scripts/bench memory")
         .after("--sizes 0.1 --duration 1")

@@ -9,6 +9,7 @@
 //!   dq-bench failover failover.rs ─▶ Markdown
 //!   dq-bench memory  memory.rs  ─▶ Markdown
 //!   dq-bench reads   reads.rs   ─▶ Markdown
+//!   dq-bench sql     sql.rs     ─▶ Markdown
 //!   dq-bench watches watches.rs ─▶ Markdown
 //!   dq-bench peers   peers/     ─▶ Markdown
 //! ```
@@ -35,6 +36,7 @@ mod reads;
 mod service;
 mod size;
 mod soak;
+mod sql;
 mod stall;
 mod watches;
 
@@ -69,6 +71,8 @@ enum What {
     Memory(memory::Options),
     /// Reads a row by its key: in the process of a node of dq, and as a client of C dqlite.
     Reads(reads::Options),
+    /// Compares the CPU time of LIKE, JSON, FTS5 and a join with that of stock SQLite.
+    Sql(sql::Options),
     /// Writes to dq while a program watches no, a hundred and ten thousand queries.
     Watches(watches::Options),
     /// Measures dq beside rqlite, etcd and hiqlite, each with three nodes: those that are in PATH.
@@ -144,6 +148,7 @@ fn main() -> ExitCode {
         Some(What::Failover(options)) => failover::run(options),
         Some(What::Memory(options)) => memory::run(options),
         Some(What::Reads(options)) => reads::run(options),
+        Some(What::Sql(options)) => sql::run(options),
         Some(What::Watches(options)) => watches::run(options),
         Some(What::Peers(options)) => peers::run(options),
     };

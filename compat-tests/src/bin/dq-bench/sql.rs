@@ -1,0 +1,122 @@
+//! CPU time of ordinary queries on dq, compared with the same release of SQLite on a file.
+
+use std::fmt::Write as _;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use compat_tests::kit;
+use compat_tests::servers::{Kind, Server};
+use nix::time::{ClockId, clock_getcpuclockid};
+use nix::unistd::Pid;
+
+use crate::document;
+use crate::figures::{median, short};
+
+const DATA: &str = "
+    CREATE TABLE customer (id INTEGER PRIMARY KEY, mail, region, profile);
+    CREATE TABLE purchase (id INTEGER PRIMARY KEY, customer, amount);
+    CREATE VIRTUAL TABLE review USING fts5 (text);
+    WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 100000)
+    INSERT INTO customer SELECT i, 'user' || i || '@example.com', i % 50,
+        json_object('name', 'Customer ' || i, 'tags', json_array(i % 7, i % 11), 'address', json_object('zip', i % 9000)) FROM n;
+    INSERT INTO purchase (customer, amount) SELECT id * 7919 % 100000 + 1, id % 100 FROM customer;
+    INSERT INTO review SELECT 'the ' || iif(id % 3, 'quick brown fox', 'red apple pie') || ' of order ' || id FROM customer";
+
+const QUERIES: [(&str, &str); 4] = [
+    (
+        "`LIKE`",
+        "SELECT count(*) FROM customer WHERE mail LIKE '%99@example.com' OR profile LIKE '%customer 12%'",
+    ),
+    (
+        "JSON",
+        "SELECT sum(json_patch(profile, '{\"tags\":null}') ->> '$.address.zip') FROM customer",
+    ),
+    (
+        "FTS5",
+        "SELECT sum(length(h)) FROM (SELECT highlight(review, 0, '[', ']') AS h FROM review('red apple') ORDER BY rank LIMIT 100)",
+    ),
+    (
+        "join",
+        "SELECT max(total) FROM (SELECT sum(amount) AS total FROM purchase JOIN customer c ON c.id = customer GROUP BY region)",
+    ),
+];
+
+/// The number of rounds, and the output.
+#[derive(Args)]
+pub(crate) struct Options {
+    /// Runs of each query on either side; an odd number has a median.
+    #[arg(long, default_value_t = 31, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
+    /// Put the table into FIGURES.md in this directory.
+    #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = "docs")]
+    update: Option<PathBuf>,
+}
+
+/// Runs a query, and returns its result and the milliseconds that passed on a CPU-time clock.
+fn timed<E>(clock: ClockId, query: impl FnOnce() -> Result<i64, E>) -> io::Result<(i64, f64)>
+where
+    E: std::error::Error + Send + Sync + 'static,
+{
+    let before = Duration::from(clock.now()?);
+    let result = query().map_err(io::Error::other)?;
+    Ok((
+        result,
+        (Duration::from(clock.now()?) - before).as_secs_f64() * 1000.0,
+    ))
+}
+
+pub(crate) fn run(options: &Options) -> io::Result<()> {
+    let server = Server::start_single(Kind::Ours)?;
+    let pid = server
+        .pid()
+        .ok_or_else(|| io::Error::other("the node has exited"))?;
+    let server_clock = clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?;
+    let pool = kit::pool([&server], "sql");
+    pool.execute(DATA, ()).map_err(io::Error::other)?;
+
+    // Mapped and checkpointed, which is the fastest way for SQLite to read a file.
+    let dir = tempfile::tempdir()?;
+    let stock =
+        rusqlite::Connection::open(dir.path().join("stock.db")).map_err(io::Error::other)?;
+    let setup = format!(
+        "PRAGMA journal_mode = wal; PRAGMA mmap_size = 1000000000; {DATA}; PRAGMA wal_checkpoint(TRUNCATE)"
+    );
+    stock.execute_batch(&setup).map_err(io::Error::other)?;
+
+    let mut table = format!(
+        "CPU time per query over 100,000 rows, in ms; medians of {} rounds.\n\n\
+         | | dq, the whole node | SQLite {} | ratio |\n|---|---:|---:|---:|\n",
+        options.rounds,
+        rusqlite::version()
+    );
+    for (name, sql) in QUERIES {
+        let mut columns = [const { Vec::new() }; 3];
+        for _ in 0..options.rounds {
+            let (ours, our_ms) = timed(server_clock, || pool.query_one(sql, ()))?;
+            let on_stock = || stock.query_row(sql, [], |row| row.get(0));
+            let (theirs, their_ms) = timed(ClockId::CLOCK_THREAD_CPUTIME_ID, on_stock)?;
+            if ours != theirs {
+                return Err(io::Error::other(format!(
+                    "{name}: dq returned {ours}, SQLite {theirs}"
+                )));
+            }
+            for (column, value) in columns
+                .iter_mut()
+                .zip([our_ms, their_ms, our_ms / their_ms])
+            {
+                column.push(value);
+            }
+        }
+        let [ours, theirs, ratio] = columns.map(median);
+        writeln!(
+            table,
+            "| {name} | {} | {} | {ratio:.2} |",
+            short(ours),
+            short(theirs)
+        )
+        .map_err(io::Error::other)?;
+    }
+    document::publish(options.update.as_deref(), "sql", &table)
+}
