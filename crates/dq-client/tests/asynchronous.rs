@@ -355,3 +355,12 @@ fn dropped_call_does_not_leave_its_failure_to_the_rollback() {
         assert_eq!(server.statements(), want);
     });
 }
+
+#[tokio::test]
+async fn unsent_commit_keeps_the_outcome_of_an_earlier_one() {
+    let server = FakeServer::at("COMMIT", Action::Close);
+    let tx = pool(&server).await.begin().await.expect("begun");
+    tx.execute("COMMIT", ()).await.expect_err("lost");
+    let error = tx.commit().await.expect_err("closed");
+    assert_eq!(error.outcome(), Outcome::Unknown);
+}

@@ -119,6 +119,8 @@ impl AsyncConnection {
 
     /// Runs a function on a thread that may block; see [`AsyncPool::call`](crate::AsyncPool::call).
     ///
+    /// In a transaction, `f` must not run `COMMIT`: if this future is dropped, the transaction counts as rolled back.
+    ///
     /// # Errors
     /// The connection has ended, or `f` failed.
     pub async fn call<T: Send + 'static>(

@@ -85,6 +85,9 @@ impl AsyncPool {
     /// # Errors
     /// The error of `f`, or that of the last attempt. If an [idempotent](AsyncPool::idempotent) pool has retried after
     /// a commit with an unknown outcome and `f` then fails, it is the error of that commit.
+    ///
+    /// Only the errors of the transaction's own statements have its [outcome](Error::outcome). One that `f` passes on from
+    /// another call, such as a query through the pool, keeps the outcome of that call.
     pub async fn transaction<T, E, F>(
         &self,
         mut f: impl FnMut(AsyncConnection) -> F,

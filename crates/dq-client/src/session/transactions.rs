@@ -157,10 +157,12 @@ impl Session {
         self.finish_commit(sent)
     }
 
-    /// Returns whether COMMIT is all that a commit takes, as far as is known.
+    /// Returns whether COMMIT is all that a commit takes, and alone decides its outcome, as far as is known.
     #[cfg(feature = "tokio")]
     pub(crate) fn can_commit(&self) -> bool {
-        self.transaction.ended().is_none() && self.unseen.is_none()
+        self.transaction.ended().is_none()
+            && self.transaction.outcome() == Outcome::NotDone
+            && self.unseen.is_none()
     }
 
     /// Sends the COMMIT of [`Session::commit`].
