@@ -122,6 +122,9 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
     let swap = "DROP TABLE main.\"TEAM\"; ALTER TABLE new RENAME TO [team];";
     let reset =
         "DROP TABLE IF EXISTS team; CREATE TABLE IF NOT EXISTS team (id INTEGER PRIMARY KEY);";
+    let rename_first = "PRAGMA legacy_alter_table = ON; ALTER TABLE team RENAME TO old; \
+                        CREATE TABLE team (id INTEGER PRIMARY KEY); INSERT INTO team SELECT id FROM old; DROP TABLE old;";
+    let tree = "(id INTEGER PRIMARY KEY, parent REFERENCES tree ON DELETE RESTRICT)";
     let delete = "DELETE FROM team;";
     let trigger =
         "CREATE TABLE log (a); CREATE TRIGGER t AFTER INSERT ON log BEGIN DELETE FROM team; END;";
@@ -141,13 +144,7 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
             format!("{copy} {swap} DELETE FROM player WHERE name = 'a'"),
             Some(1),
         ),
-        (
-            format!(
-                "PRAGMA legacy_alter_table = ON; ALTER TABLE team RENAME TO old; \
-                 CREATE TABLE team (id INTEGER PRIMARY KEY); INSERT INTO team SELECT id FROM old; DROP TABLE old; {cache}"
-            ),
-            Some(2),
-        ),
+        (format!("{rename_first} {cache}"), Some(2)),
         (
             format!("{reset} DROP TABLE player; CREATE TABLE player (name)"),
             Some(0),
@@ -165,6 +162,40 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
         ),
         (format!("{reset} INSERT INTO team VALUES (1)"), None),
         (format!("{copy} DROP TABLE team"), None),
+        // The copy is an archive, or is of a column with the table's name.
+        (format!("{copy} {reset} INSERT INTO team VALUES (1)"), None),
+        (
+            format!(
+                "CREATE TABLE sizes AS SELECT team, count(*) FROM player; {reset} INSERT INTO team VALUES (1)"
+            ),
+            None,
+        ),
+        (
+            format!(
+                "{copy} {reset} WITH a AS (SELECT id FROM new) INSERT INTO team SELECT id FROM a"
+            ),
+            None,
+        ),
+        (
+            format!("{copy} {reset} INSERT INTO team SELECT id FROM new; DROP TABLE new"),
+            Some(2),
+        ),
+        (format!("{copy} {swap} {copy} {swap}"), Some(2)),
+        (
+            format!("{rename_first} {delete} INSERT INTO team VALUES (1)"),
+            None,
+        ),
+        (
+            format!("SAVEPOINT a; DROP TABLE player; ROLLBACK TO a; {copy} {swap}"),
+            None,
+        ),
+        (
+            format!(
+                "CREATE TABLE tree {tree}; INSERT INTO tree VALUES (1, NULL), (2, 1); \
+                 CREATE TABLE new AS SELECT * FROM tree; DROP TABLE tree; ALTER TABLE new RENAME TO tree"
+            ),
+            Some(2),
+        ),
         (
             format!("PRAGMA foreign_keys = OFF; {reset} INSERT INTO team VALUES (1)"),
             Some(2),
@@ -213,6 +244,7 @@ fn a_pool_refuses_a_text_whose_writes_would_not_be_committed() {
         "BEGIN",
         "BEGIN; DELETE FROM player",
         "SAVEPOINT a; DELETE FROM player;",
+        "SAVEPOINT a; SAVEPOINT a; DELETE FROM player; RELEASE a",
     ] {
         let of_tasks = runtime.block_on(AsyncPool::from(pool.clone()).execute(sql, ()));
         for done in [pool.execute(sql, ()), of_tasks] {
@@ -220,6 +252,7 @@ fn a_pool_refuses_a_text_whose_writes_would_not_be_committed() {
         }
     }
     assert_eq!(pool.number("SELECT count(*) FROM player"), 2);
+    pool.run("SAVEPOINT a; SAVEPOINT b; SAVEPOINT a; ROLLBACK TO b; RELEASE a");
     pool.run("SAVEPOINT a; DELETE FROM player; RELEASE a");
     assert_eq!(pool.number("SELECT count(*) FROM player"), 0);
 }

@@ -39,8 +39,8 @@ pub struct Migration {
     /// `PRAGMA foreign_keys = OFF` or `ON` before the other statements holds for the whole migration. When they are switched
     /// off, no `ON DELETE` or `ON UPDATE` action runs, and the foreign keys are checked before the commit.
     ///
-    /// Without that line, foreign keys stay on, unless the migration rebuilds a table that others refer to: copies its rows,
-    /// drops it, and gives its name to another. If the migration may also rely on an action, or it is unclear whether a
+    /// Without that line, foreign keys stay on, unless the migration rebuilds a table that others refer to: drops it,
+    /// and gives its name to a copy of its rows. If the migration may also rely on an action, or it is unclear whether a
     /// `DROP TABLE` is meant to cascade, it is refused before it runs, with the line to add. Adding that as the first line does
     /// not count as a change of an applied migration.
     ///
@@ -121,12 +121,17 @@ fn undoes(name: &str, others: &[Migration]) -> bool {
             .iter()
             .any(|one| one.name.eq_ignore_ascii_case(&other))
     };
+    // Flyway pairs its files by their version; the descriptions may differ.
+    let has_version = |version: &str| {
+        let prefix = format!("v{version}__");
+        (others.iter()).any(|one| one.name.to_ascii_lowercase().starts_with(&prefix))
+    };
     // sqlx and golang-migrate, Postgrator, yoyo.
     let mut parts = name.split('.').skip(1);
     parts.any(|part| matches!(part, "down" | "undo" | "rollback"))
-        // `1_a_down` next to `1_a_up`; Flyway's `U1__a` next to `V1__a`.
+        // `1_a_down` next to `1_a_up`; Flyway's `U1__a` next to `V1__b`.
         || name.strip_suffix("down").is_some_and(|stem| exists(format!("{stem}up")))
-        || name.strip_prefix('u').is_some_and(|rest| rest.contains("__") && exists(format!("v{rest}")))
+        || name.strip_prefix('u').and_then(|rest| rest.split_once("__")).is_some_and(|(version, _)| has_version(version))
 }
 
 /// Returns the sort key of a migration: `2_b` comes before `10_a`.
@@ -405,7 +410,7 @@ mod tests {
     fn down_files_are_left_out() {
         let dir = tempfile::tempdir().expect("a directory");
         let up = ["1_a.up", "2_b_up", "3_mark_down", "4.do.c", "V5__d"];
-        let down = ["1_a.down", "2_b_down", "4.undo.c", "U5__d"];
+        let down = ["1_a.down", "2_b_down", "4.undo.c", "U5__undo_d"];
         for name in up.iter().chain(&down) {
             fs::write(dir.path().join(format!("{name}.sql")), name).expect("written");
         }

@@ -2,8 +2,8 @@
 //!
 //! With foreign keys on, dropping the old copy of a rebuilt table deletes the rows that refer to it. With foreign keys off,
 //! no `ON DELETE` or `ON UPDATE` action runs. The setting cannot change within a transaction, so a migration that may need
-//! both is refused. The decision depends on the statements and the schema, never on the rows: what passes on an empty
-//! database passes in production.
+//! both is refused. The decision depends on the statements and the schema, never on the rows, so it is the same for
+//! an empty database and in production.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ struct Schema {
     indirect: BTreeSet<String>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct ForeignKey {
     child: String,
     parent: String,
@@ -38,6 +38,8 @@ enum Step<'w> {
     Rename(&'w str, &'w str),
     Drop(&'w str),
     Trigger,
+    /// ROLLBACK TO.
+    RollBack,
     /// INSERT, UPDATE or DELETE on a table; `None` if the table is not known.
     Write(Option<&'w str>),
     Other,
@@ -55,6 +57,7 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
         return Ok(false);
     }
     let mut schema = Schema::read(session)?;
+    let has_keys = !schema.keys.is_empty();
     let owned: Vec<Vec<String>> = (statements.iter())
         .map(|one| words(one.text).collect())
         .collect();
@@ -65,9 +68,7 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
     let line = |at: usize| script.line_of(&statements[at]);
     let is_copied = |table: &str, before: usize| {
         (0..before).any(|at| {
-            let mut query = words[at].iter().skip_while(|word| **word != "select");
-            matches!(steps[at], Step::Create(_) | Step::Write(_))
-                && query.any(|word| *word == table)
+            matches!(steps[at], Step::Create(_) | Step::Write(_)) && may_read(&words[at], table)
         })
     };
     let is_created = |table: &str, after: usize| {
@@ -79,32 +80,51 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
     let (mut rebuild, mut action) = (None, None);
     for (at, step) in steps.iter().enumerate() {
         match *step {
-            Step::Drop(table) if schema.children(table).next().is_some() => {
+            Step::Drop(table) if schema.keys.iter().any(|key| key.parent == table) => {
                 let is_discarded = |child: &str| {
                     steps[at..].contains(&Step::Drop(child)) && !is_copied(child, steps.len())
                 };
                 let cascades =
                     (schema.children(table)).any(|key| key.on_delete && !is_discarded(&key.child));
-                let was_replaced = |(at, step): (usize, &Step<'_>)| matches!(step, Step::Rename(old, new) if *new == table && is_created(old, at));
-                let is_replaced =
-                    is_created(table, at) || steps[..at].iter().enumerate().any(was_replaced);
-                match (is_replaced, is_copied(table, at)) {
-                    (true, false) | (false, true) if cascades => {
-                        let doubt = format!(
-                            "dropping table {table} deletes or changes the rows that refer to it, but it may be \
-                             part of a rebuild"
-                        );
-                        return Err(undecided(&doubt).at_line(line(at)));
+                // The name that another table takes, and the statement that frees it.
+                let renamed = (0..at).rev().find_map(|at| match steps[at] {
+                    Step::Rename(old, new) if new == table && is_created(old, at) => {
+                        Some((old, at))
                     }
-                    (true, _) => rebuild = rebuild.or(Some((at, table))),
-                    (false, _) if cascades => action = action.or(Some(at)),
-                    (false, _) => {}
+                    _ => None,
+                });
+                let replaced = is_created(table, at).then_some((table, at)).or(renamed);
+                if replaced.is_some_and(|(name, at)| rows_return(&steps, &words, name, at)) {
+                    rebuild = rebuild.or(Some((at, table)));
+                } else if cascades && (replaced.is_some() || is_copied(table, at)) {
+                    let doubt = format!(
+                        "dropping table {table} deletes or changes the rows that refer to it, but it may be \
+                         part of a rebuild"
+                    );
+                    return Err(undecided(&doubt).at_line(line(at)));
+                } else if cascades {
+                    action = action.or(Some(at));
+                } else if replaced.is_some() && schema.children(table).next().is_some() {
+                    rebuild = rebuild.or(Some((at, table)));
                 }
             }
             Step::Rename(table, _)
                 if schema.children(table).next().is_some() && is_created(table, at) =>
             {
                 rebuild = rebuild.or(Some((at, table)));
+                // With `legacy_alter_table`, references keep the old name, and so pass to the table that takes it.
+                let kept: Vec<ForeignKey> = schema.children(table).cloned().collect();
+                schema.apply(*step, &words[at]);
+                schema.keys.extend(kept);
+                continue;
+            }
+            Step::RollBack
+                if has_keys
+                    && (steps[..at].iter())
+                        .any(|step| matches!(step, Step::Drop(_) | Step::Rename(..))) =>
+            {
+                let doubt = "ROLLBACK TO may bring back a table that was dropped or renamed";
+                return Err(undecided(doubt).at_line(line(at)));
             }
             Step::Write(table) if schema.may_run_action(table, &words[at]) => {
                 action = action.or(Some(at));
@@ -122,6 +142,50 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
         return Err(undecided(&doubt).at_line(line(at)));
     }
     Ok(rebuild.is_some())
+}
+
+/// Returns whether a query in the statement may read this table. A column of that name counts, too.
+fn may_read(words: &[&str], table: &str) -> bool {
+    let mut query = words.iter().skip_while(|word| **word != "select");
+    query.any(|word| *word == table)
+}
+
+/// Returns whether the rows of a table, which loses its name at statement `freed`, reach the table that takes the name. A
+/// copy that stays elsewhere, such as an archive, does not make a rebuild.
+fn rows_return<'w>(
+    steps: &[Step<'w>],
+    words: &[Vec<&'w str>],
+    name: &'w str,
+    freed: usize,
+) -> bool {
+    // The tables that have the rows.
+    let mut copies: BTreeSet<&str> = BTreeSet::new();
+    steps
+        .iter()
+        .zip(words)
+        .enumerate()
+        .any(|(at, (step, words))| {
+            if at <= freed {
+                copies.insert(name);
+            }
+            let reads_rows = copies.iter().any(|copy| may_read(words, copy));
+            match *step {
+                Step::Create(table) | Step::Write(Some(table)) if reads_rows => {
+                    copies.insert(table);
+                }
+                Step::Write(None) if reads_rows => {
+                    copies.extend(words.iter().skip_while(|word| **word != "into").nth(1));
+                }
+                Step::Rename(old, new) if copies.remove(old) => {
+                    copies.insert(new);
+                }
+                Step::Drop(table) => {
+                    copies.remove(table);
+                }
+                _ => {}
+            }
+            at > freed && copies.contains(name)
+        })
 }
 
 fn undecided(doubt: &str) -> Error {
@@ -151,6 +215,7 @@ impl<'w> Step<'w> {
             | ["update", table, ..]
             | ["delete", "from", table, ..] => Step::Write(Some(table)),
             ["with", ..] => Step::Write(None),
+            ["rollback", ..] => Step::RollBack,
             _ => Step::Other,
         }
     }
@@ -231,7 +296,7 @@ impl Schema {
                 self.indirect.remove(table);
             }
             Step::Trigger => self.indirect.extend(after("on")),
-            Step::Write(_) | Step::Other => {}
+            Step::Write(_) | Step::RollBack | Step::Other => {}
         }
     }
 }

@@ -106,12 +106,16 @@ fn is_setting(statement: &Statement<'_>) -> bool {
     pragma(statement.text).is_some_and(|name| SETTINGS.contains(&name.as_str()))
 }
 
-/// Returns the number of the first line that is one of [`DOWN_MARKERS`].
+/// Returns the number of the first line that is one of [`DOWN_MARKERS`], or the `-- Down` that follows an `-- Up`, as
+/// in the files of the npm package `sqlite`.
 fn down_marker(sql: &str) -> Option<usize> {
+    let mut is_after_up = false;
     let is_marker = |line: &str| {
         line.trim_start().starts_with("--") && {
             let line = line.replace([' ', '\t'], "").to_ascii_lowercase();
+            is_after_up |= line == "--up";
             DOWN_MARKERS.iter().any(|marker| line.starts_with(marker))
+                || is_after_up && line == "--down"
         }
     };
     sql.lines().position(is_marker).map(|index| index + 1)
@@ -187,6 +191,7 @@ mod tests {
             ("/* a\n */ vacuum", 2),
             ("-- +goose Up\nSELECT 1;\n-- +goose Down\nDROP TABLE t;", 3),
             ("SELECT 1;\r\n-- migrate:down\r\nDROP TABLE t;", 2),
+            ("-- Up\nSELECT 1;\n-- Down\nDROP TABLE t;", 3),
             ("CREATE TABLE t (a);\nATTACH '' AS b", 2),
         ] {
             let why = plan(sql).expect_err(sql);

@@ -109,19 +109,27 @@ impl<'a> Script<'a> {
 
     /// Returns whether the text begins a transaction that it does not end.
     pub(crate) fn leaves_transaction_open(&self) -> bool {
-        // The open transaction, with the name of its savepoint if that has begun it.
-        let mut open: Option<Option<String>> = None;
+        // The open savepoints by name, the innermost last; `None` for a BEGIN.
+        let mut open: Vec<Option<String>> = Vec::new();
         for statement in &self.statements {
-            let savepoint = || words(statement.text).last();
+            let name = || words(statement.text).last();
+            let find = |open: &[Option<String>]| {
+                let name = name();
+                open.iter().rposition(|one| *one == name)
+            };
+            let is_rollback_to = || words(statement.text).next().as_deref() == Some("rollback");
             match statement.kind {
-                Kind::Begin => open = Some(None),
-                Kind::Savepoint if open.is_none() => open = Some(savepoint()),
-                Kind::Release if open == Some(savepoint()) => open = None,
-                Kind::Commit | Kind::Rollback => open = None,
-                Kind::Select | Kind::Savepoint | Kind::Release | Kind::Other => {}
+                Kind::Begin => open.push(None),
+                Kind::Savepoint => open.push(name()),
+                Kind::Release => open.truncate(find(&open).unwrap_or(open.len())),
+                Kind::Commit | Kind::Rollback => open.clear(),
+                Kind::Other if !open.is_empty() && is_rollback_to() => {
+                    open.truncate(find(&open).map_or(open.len(), |at| at + 1));
+                }
+                Kind::Select | Kind::Other => {}
             }
         }
-        open.is_some()
+        !open.is_empty()
     }
 
     /// Returns whether a statement is expected to take the write lock. EXPLAIN does not, and only SQLite knows whether a
