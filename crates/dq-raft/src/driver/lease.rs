@@ -184,12 +184,19 @@ impl Driver {
             raft.term == self.hard_state.0 && !self.pending.iter().any(|p| p.hard_state);
         let waits = !self.pending.is_empty() || !append.entries.is_empty();
         let early = numbered || append.entries.is_empty();
-        if accepted && prev_matches && term_durable && waits && early {
+        // A refusal waits for the disk too. If all disks stall, the leader must still hear from a majority.
+        let since = self.pending.front().map(|pending| pending.since);
+        let stalls = since.is_some_and(|since| {
+            2 * (self.clock.now() - since) >= self.options.election_timeout_ms
+        });
+        let is_useful = prev_matches || stalls;
+        if accepted && is_useful && term_durable && waits && early {
+            let matching = if prev_matches { append.prev_index } else { 0 };
             self.lease.granted.acknowledgement = None;
             let result = AppendEntriesResult {
                 term: append.term,
                 rejected: 0,
-                last_index: append.prev_index.min(self.stored_index()),
+                last_index: matching.min(self.stored_index()),
                 echo: Some(echo),
             };
             self.send(from, Message::AppendEntriesResult(result));

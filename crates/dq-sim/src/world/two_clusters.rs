@@ -110,6 +110,11 @@ impl World {
             self.shared.borrow_mut().left_out.insert(id);
             let slot = &mut self.nodes[node];
             (slot.damage, slot.away_until) = (Some(Damage::LeftOut), up + away);
+            // Without answers they may elect a leader of their own before they learn of their end.
+            if self.plan.lost_questions > 0 {
+                slot.cluster = ACCIDENTAL;
+                self.checks[ACCIDENTAL] = Checks::default();
+            }
         }
         true
     }

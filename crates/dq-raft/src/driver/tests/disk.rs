@@ -153,3 +153,22 @@ fn a_follower_reports_a_disk_in_trouble() {
     }
     assert_eq!(unfit(&mut bench), Some(true), "it does not answer");
 }
+
+#[test]
+fn a_stalled_follower_answers_heartbeats_beyond_its_log() {
+    let mut bench = Bench::of_three(&[1]);
+    bench.receive(2, append(1, (2, 1), 2, &[1]));
+    bench.pass(options(1).election_timeout_ms / 2);
+    bench.sent();
+    // It has dropped entry 4, for which it had no room.
+    let Message::AppendEntries(mut heartbeat) = append(1, (4, 1), 2, &[]) else {
+        unreachable!("made so")
+    };
+    heartbeat.stamp.seq = 5;
+    bench.receive(2, Message::AppendEntries(heartbeat));
+    let results = bench.results();
+    let said = results
+        .iter()
+        .map(|r| (r.rejected, r.last_index, r.echo.map(|echo| echo.seq)));
+    assert!(said.eq([(0, 0, Some(5))]), "{results:?}");
+}
