@@ -135,6 +135,14 @@ impl Link {
         self.stream.set_write_timeout(Some(write))
     }
 
+    /// Breaks the stream when data stay unacknowledged for this long. Only TCP on Linux has such a limit.
+    pub(crate) fn limit_unacknowledged(&self, timeout: Duration) {
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(&self.stream).set_tcp_user_timeout(Some(timeout));
+        #[cfg(not(target_os = "linux"))]
+        let _ = timeout;
+    }
+
     /// Closes the sending side. The other direction stays open.
     pub fn finish(&self) -> io::Result<()> {
         if let Some(tls) = &self.tls {

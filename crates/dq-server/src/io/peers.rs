@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_channel::Sender;
@@ -26,6 +27,10 @@ use crate::node::session::ConnId;
 
 /// Bytes queued for a connected node above which it is disconnected; a single larger message passes.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
+
+/// Time for which data may stay unacknowledged before the stream is opened again. TCP doubles its pause with each
+/// retransmission, so an old stream would stay silent for about as long again after a partition has ended.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(6);
 
 /// All peers.
 #[derive(Debug)]
@@ -265,7 +270,9 @@ fn open(
     let link = way.introduce(peer, address);
     match meeting {
         Meeting::Foreign => Err(poll::foreign()),
-        Meeting::Same | Meeting::Doubtful => link,
+        Meeting::Same | Meeting::Doubtful => {
+            link.inspect(|link| link.limit_unacknowledged(UNACKNOWLEDGED_MAX))
+        }
     }
 }
 
