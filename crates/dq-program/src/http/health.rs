@@ -108,17 +108,18 @@ impl Health {
             return Ok(text(StatusCode::OK, "[+]node ok\n"));
         }
         if status.leading || status.leader.is_some() || self.is_spare().await {
-            let (code, sync) = match parameters.has("sync") {
-                false => (StatusCode::OK, String::new()),
-                true => match self
-                    .catch_up(parameters.duration("timeout")?.unwrap_or(SYNC_TIMEOUT))
-                    .await
-                {
-                    Ok(()) => (StatusCode::OK, "[+]sync ok\n".to_owned()),
-                    Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("[-]sync {why}\n")),
-                },
-            };
-            return Ok(text(code, format!("[+]node ok\n[+]leader ok\n{sync}")));
+            let ready = "[+]node ok\n[+]leader ok\n";
+            if !parameters.has("sync") {
+                return Ok(text(StatusCode::OK, ready));
+            }
+            let timeout = parameters.duration("timeout")?.unwrap_or(SYNC_TIMEOUT);
+            return Ok(match self.catch_up(timeout).await {
+                Ok(()) => text(StatusCode::OK, format!("{ready}[+]sync ok\n")),
+                Err(why) => text(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!("{ready}[-]sync {why}\n"),
+                ),
+            });
         }
         let why = status.waits_because.as_deref().unwrap_or("not known yet");
         let lines = format!("[+]node ok\n[-]leader does not exist: {why}\n");
