@@ -182,6 +182,24 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
         ),
         (format!("{copy} {swap} {copy} {swap}"), Some(2)),
         (
+            format!(
+                "CREATE TABLE new (id INTEGER PRIMARY KEY, name); INSERT INTO new SELECT 1, 'team'; {swap}"
+            ),
+            None,
+        ),
+        (
+            "UPDATE player SET name = team.name FROM team WHERE id = player.team; DROP TABLE team"
+                .to_owned(),
+            None,
+        ),
+        (format!("{delete} DROP TABLE team"), Some(0)),
+        (
+            "PRAGMA legacy_alter_table = ON; ALTER TABLE team RENAME TO archive; \
+             CREATE TABLE team (id INTEGER PRIMARY KEY); INSERT INTO team VALUES (1)"
+                .to_owned(),
+            None,
+        ),
+        (
             format!("{rename_first} {delete} INSERT INTO team VALUES (1)"),
             None,
         ),
@@ -217,6 +235,17 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
         let left = pool.number("SELECT count(*) FROM player");
         assert_eq!(left, players.unwrap_or(2), "{sql}");
     }
+}
+
+#[test]
+fn rollback_to_is_refused_for_keys_of_the_same_migration() {
+    let server = or_return!(kit::node(Kind::Ours));
+    let sql = "CREATE TABLE team (id INTEGER PRIMARY KEY); CREATE TABLE player (team REFERENCES team ON DELETE CASCADE); \
+               SAVEPOINT a; DROP TABLE player; ROLLBACK TO a; \
+               CREATE TABLE new AS SELECT * FROM team; DROP TABLE team; ALTER TABLE new RENAME TO team";
+    let error = pool([&server], "game").migrate(&[migration("1", sql)]);
+    let error = error.expect_err("refused").to_string();
+    assert!(error.contains("ROLLBACK TO may bring back"), "{error}");
 }
 
 #[test]

@@ -57,7 +57,6 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
         return Ok(false);
     }
     let mut schema = Schema::read(session)?;
-    let has_keys = !schema.keys.is_empty();
     let owned: Vec<Vec<String>> = (statements.iter())
         .map(|one| words(one.text).collect())
         .collect();
@@ -65,6 +64,8 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
         .map(|words| words.iter().map(String::as_str).collect())
         .collect();
     let steps: Vec<Step<'_>> = words.iter().map(|words| Step::of(words)).collect();
+    let mentions = |word| words.iter().any(|words| words.contains(&word));
+    let has_keys = !schema.keys.is_empty() || mentions("references");
     let line = |at: usize| script.line_of(&statements[at]);
     let is_copied = |table: &str, before: usize| {
         (0..before).any(|at| {
@@ -111,6 +112,12 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
             Step::Rename(table, _)
                 if schema.children(table).next().is_some() && is_created(table, at) =>
             {
+                if mentions("legacy_alter_table") && !rows_return(&steps, &words, table, at) {
+                    let doubt = format!(
+                        "the rows that refer to table {table} may follow it, or pass to the table that takes its name"
+                    );
+                    return Err(undecided(&doubt).at_line(line(at)));
+                }
                 rebuild = rebuild.or(Some((at, table)));
                 // With `legacy_alter_table`, references keep the old name, and so pass to the table that takes it.
                 let kept: Vec<ForeignKey> = schema.children(table).cloned().collect();
@@ -146,8 +153,15 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
 
 /// Returns whether a query in the statement may read this table. A column of that name counts, too.
 fn may_read(words: &[&str], table: &str) -> bool {
-    let mut query = words.iter().skip_while(|word| **word != "select");
+    // The FROM of `DELETE FROM` begins no query, but that of an UPDATE does.
+    let mut query = (words.iter().skip(2)).skip_while(|word| !matches!(**word, "select" | "from"));
     query.any(|word| *word == table)
+}
+
+/// Returns whether the statement selects from this table. A column or a string of that name does not count.
+fn selects_from(words: &[&str], table: &str) -> bool {
+    let mut query = words.windows(2).skip_while(|pair| pair[0] != "select");
+    query.any(|pair| matches!(pair, ["from" | "join", name] if *name == table))
 }
 
 /// Returns whether the rows of a table, which loses its name at statement `freed`, reach the table that takes the name. A
@@ -168,7 +182,7 @@ fn rows_return<'w>(
             if at <= freed {
                 copies.insert(name);
             }
-            let reads_rows = copies.iter().any(|copy| may_read(words, copy));
+            let reads_rows = copies.iter().any(|copy| selects_from(words, copy));
             match *step {
                 Step::Create(table) | Step::Write(Some(table)) if reads_rows => {
                     copies.insert(table);
