@@ -229,6 +229,9 @@ async fn a_call_that_would_wait_for_its_own_transaction_fails_at_once() {
             pool.execute("PRAGMA user_version = 1", ())
                 .await
                 .expect_err("it waits"),
+            pool.execute("PRAGMA main.user_version(1)", ())
+                .await
+                .expect_err("it waits"),
             pool.begin().await.expect_err("it waits"),
             pool.transaction(async |tx| tx.execute("INSERT", ()).await)
                 .await
@@ -363,4 +366,64 @@ async fn unsent_commit_keeps_the_outcome_of_an_earlier_one() {
     tx.execute("COMMIT", ()).await.expect_err("lost");
     let error = tx.commit().await.expect_err("closed");
     assert_eq!(error.outcome(), Outcome::Unknown);
+}
+
+#[tokio::test]
+async fn read_error_has_the_outcome_of_the_transaction_that_returns_it() {
+    let server = FakeServer::start(|_| None);
+    let (pool, other) = (pool(&server).await, pool(&server).await);
+    for (sql, outcome) in [
+        ("SELECT 1", Outcome::NotDone),
+        // The rollback does not undo this write.
+        ("INSERT RETURNING n", Outcome::Done),
+    ] {
+        let rolled_back = pool.transaction(async |_| other.query_one::<String>(sql, ()).await);
+        let error = rolled_back.await.expect_err("not a string");
+        assert_eq!(sort(&error), (ErrorKind::Type, outcome), "{sql}");
+        let outside = other.query_one::<String>(sql, ()).await;
+        assert_eq!(outside.expect_err(sql).outcome(), Outcome::Done);
+    }
+}
+
+#[tokio::test]
+async fn dropped_call_commits_only_if_the_outcome_allows_it() {
+    for (before, after, outcome) in [
+        ("COMMIT", "INSERT", Outcome::Unknown),
+        ("INSERT", "COMMIT", Outcome::NotDone),
+    ] {
+        let server = FakeServer::start(|_| None);
+        let tx = pool(&server).await.begin().await.expect("begun");
+        let (began, has_begun) = tokio::sync::oneshot::channel();
+        let (ended, has_ended) = tokio::sync::oneshot::channel();
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let call = tx.call(move |session| {
+            began.send(session.execute_batch(before)).expect("sent");
+            released.recv().expect_err("released");
+            ended.send(session.execute_batch(after)).expect("sent");
+            Ok(())
+        });
+        tokio::select! {
+            result = call => panic!("{result:?}"),
+            result = has_begun => result.expect("received").expect(before),
+        }
+        assert_eq!(tx.commit().await.expect_err("dropped").outcome(), outcome);
+        drop(release);
+        has_ended.await.expect("received").expect_err(after);
+        assert_eq!(server.statements()[..2], ["BEGIN IMMEDIATE", before]);
+        assert!(server.statements().iter().all(|sql| sql != after));
+    }
+}
+
+#[tokio::test]
+async fn commit_is_unknown_after_statements_outside_its_transaction() {
+    let server = FakeServer::start(|_| None);
+    let pool = pool(&server).await;
+    for texts in [&["ROLLBACK; INSERT"][..], &["COMMIT; BEGIN", "ROLLBACK"]] {
+        let tx = pool.begin().await.expect("begun");
+        for sql in texts {
+            tx.execute(sql, ()).await.expect(sql);
+        }
+        let error = tx.commit().await.expect_err("rolled back");
+        assert_eq!(error.outcome(), Outcome::Unknown, "{texts:?}");
+    }
 }

@@ -269,12 +269,13 @@ impl AsyncReader {
     ) -> Result<T> {
         let values = values?;
         let reader = match self.at_once(|reader| query(reader, sql, &values)).await {
-            Ok(outcome) => return outcome,
+            Ok(outcome) => return outcome.map_err(local::of_read),
             Err(reader) => reader,
         };
         let (sql, ending) = (sql.to_owned(), EndOnDrop::default());
         let reader = reader.or_interrupter(&ending.0);
-        blocking(move || query(&reader, &sql, &values)).await?
+        let outcome = blocking(move || query(&reader, &sql, &values)).await?;
+        outcome.map_err(local::of_read)
     }
 }
 

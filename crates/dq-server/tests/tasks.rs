@@ -52,6 +52,22 @@ async fn short_reads_stay_on_the_tasks_thread() {
 }
 
 #[tokio::test]
+async fn read_error_of_a_rolled_back_transaction_is_not_done() {
+    let (node, _dir, reader) = numbers().await;
+    let db = node.database("numbers").expect("it opens");
+    // The first read runs on another thread, and later ones on that of the task.
+    for _ in 0..3 {
+        let rolled_back = db.transaction(async |tx| {
+            tx.execute("INSERT INTO number VALUES (0)", ()).await?;
+            reader.query_one::<i64>(BY_KEY, (0,)).await
+        });
+        let error = rolled_back.await.expect_err("the row is not committed");
+        assert_eq!(error.kind(), ErrorKind::RowCount);
+        assert_eq!(error.outcome(), Outcome::NotDone);
+    }
+}
+
+#[tokio::test]
 async fn a_long_read_leaves_the_tasks_thread() {
     let (_node, _dir, reader) = numbers().await;
     let task = thread::current().id();

@@ -1,7 +1,7 @@
 //! A connection that tasks can share.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use super::exchange::{Commit, RollBack, Text, exchange};
 use super::work::{self, Held};
@@ -41,8 +41,22 @@ struct State {
     has_ended: bool,
     /// The outcome of the transaction if it ends now.
     outcome: Outcome,
+    /// Set while the function of a `call` has the transaction. It goes on when its future is dropped, and may commit.
+    outcome_of_call: Option<Arc<OnceLock<Outcome>>>,
     /// A statement has failed for a transient reason.
     has_transient_failure: bool,
+}
+
+impl State {
+    /// Returns the outcome of the transaction, which ends now.
+    fn settle(&mut self) -> Outcome {
+        if let Some(of_call) = self.outcome_of_call.take()
+            && self.outcome == Outcome::NotDone
+        {
+            self.outcome = *of_call.get_or_init(|| Outcome::NotDone);
+        }
+        self.outcome
+    }
 }
 
 impl AsyncConnection {
@@ -54,6 +68,7 @@ impl AsyncConnection {
                 held: Some(held),
                 has_ended: false,
                 outcome: Outcome::NotDone,
+                outcome_of_call: None,
                 has_transient_failure: false,
             }),
             rolled_back: Arc::default(),
@@ -119,25 +134,26 @@ impl AsyncConnection {
 
     /// Runs a function on a thread that may block; see [`AsyncPool::call`](crate::AsyncPool::call).
     ///
-    /// In a transaction, `f` must not run `COMMIT`: if this future is dropped, the transaction counts as rolled back.
-    ///
     /// # Errors
     /// The connection has ended, or `f` failed.
     pub async fn call<T: Send + 'static>(
         &self,
         f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.keep(false, |held| work::run(move || Ok(held), f))
-            .await
+        let run = |mut held: Held| {
+            lock(&self.shared.state).outcome_of_call = held.session().share_outcome();
+            work::run(move || Ok(held), f)
+        };
+        self.keep(false, run).await
     }
 
     async fn text<T: Send + 'static>(&self, text: Result<Text<T>>) -> Result<T> {
         let text = text?;
-        let commits = Script::new(text.sql()).effect().commits;
+        let commits = Script::new(text.sql()).effect().may_persist();
         self.keep(commits, |held| exchange(held, text)).await
     }
 
-    /// Passes the connection to `f`, which returns it. `commits`: it runs a COMMIT statement.
+    /// Passes the connection to `f`, which returns it. `commits`: it may commit changes.
     async fn keep<T, F>(&self, commits: bool, f: impl FnOnce(Held) -> F) -> Result<T>
     where
         F: Future<Output = Result<(Held, Result<T>)>>,
@@ -146,6 +162,7 @@ impl AsyncConnection {
         let (mut held, result) = f(self.take(commits)?).await?;
         let mut state = lock(&self.shared.state);
         state.outcome = held.session().outcome_of_rollback();
+        state.outcome_of_call = None;
         state.has_transient_failure |= result.as_ref().is_err_and(Error::is_transient);
         if !state.has_ended {
             state.held = Some(held);
@@ -168,7 +185,7 @@ impl AsyncConnection {
     pub(super) async fn commit(&self) -> Result<()> {
         let _turn = self.shared.turn.lock().await;
         let held = self.take(true);
-        let held = held.map_err(|error| error.with_outcome(lock(&self.shared.state).outcome))?;
+        let held = held.map_err(|error| error.with_outcome(lock(&self.shared.state).settle()))?;
         let (_, result) = exchange(held, Commit).await?;
         lock(&self.shared.state).outcome = match &result {
             Ok(()) => Outcome::Done,
@@ -184,20 +201,25 @@ impl AsyncConnection {
             // If this fails, the connection is closed, which rolls back as well.
             let _ = exchange(held, RollBack).await;
         }
-        lock(&self.shared.state).outcome
+        lock(&self.shared.state).settle()
     }
 
     /// Takes the connection away from all clones, without waiting. An open transaction is rolled back.
     pub(super) fn end(&self) {
         let mut state = lock(&self.shared.state);
         state.has_ended = true;
-        if state.outcome == Outcome::NotDone {
+        if state.settle() == Outcome::NotDone {
             self.shared.rolled_back.store(true, Ordering::Relaxed);
         }
         if state.held.take().is_none() && self.shared.turn.try_lock().is_err() {
             // The statement of a clone has the connection, and its future may never be polled again.
             self.shared.handle.close();
         }
+    }
+
+    /// Returns the flag that is set when the transaction has been rolled back.
+    pub(super) fn rolled_back(&self) -> &Arc<AtomicBool> {
+        &self.shared.rolled_back
     }
 
     /// Returns whether a statement has failed for a transient reason.

@@ -22,10 +22,11 @@ use crate::retry::{Attempts, Failed};
 use crate::row::FromRow;
 use crate::rows::Rows;
 use crate::session::{Done, Session, no_row};
+use crate::sql::Script;
 use crate::store::NodeStore;
 pub use connection::AsyncConnection;
 use exchange::{Exchange, Text, exchange};
-pub use transaction::AsyncTransaction;
+pub use transaction::{AsyncTransaction, of_read};
 use work::{Held, blocking};
 
 /// A [`Pool`] for tasks on tokio. Clones share its connections.
@@ -151,8 +152,9 @@ impl AsyncPool {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<T>> + Send {
-        let row = self.query_optional(sql, params);
-        async { row.await?.ok_or_else(no_row) }
+        self.text(Text::query(sql, params, |session| {
+            Rows::begin(session)?.only()?.ok_or_else(no_row)
+        }))
     }
 
     /// Runs one statement that returns at most one row.
@@ -264,9 +266,14 @@ impl AsyncPool {
         let text = text?;
         let mut attempts = Attempts::new(self.pool.admit(text.sql())?);
         loop {
-            match self.attempt(text.clone()).await {
+            let pause = match self.attempt(text.clone()).await {
                 Ok((_, value)) => return Ok(value),
-                Err(failed) => tokio::time::sleep(attempts.failed(failed)?).await,
+                Err(failed) => attempts.failed(failed),
+            };
+            match pause {
+                Ok(pause) => tokio::time::sleep(pause).await,
+                Err(error) if Script::new(text.sql()).is_read_only() => return Err(of_read(error)),
+                Err(error) => return Err(error),
             }
         }
     }

@@ -1,8 +1,11 @@
 //! Transactions of asynchronous programs: as a function that is repeated, or as a value.
 
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use super::exchange::Begin;
 use super::{AsyncConnection, AsyncPool};
@@ -86,8 +89,9 @@ impl AsyncPool {
     /// The error of `f`, or that of the last attempt. If an [idempotent](AsyncPool::idempotent) pool has retried after
     /// a commit with an unknown outcome and `f` then fails, it is the error of that commit.
     ///
-    /// Only the errors of the transaction's own statements have its [outcome](Error::outcome). One that `f` passes on from
-    /// another call, such as a query through the pool, keeps the outcome of that call.
+    /// After a rollback, the errors of the transaction's statements, and of asynchronous queries that `f` has awaited, have
+    /// the outcome [`Outcome::NotDone`]. Other errors that `f` passes on, such as that of a write to another database,
+    /// keep the outcome of their own call.
     pub async fn transaction<T, E, F>(
         &self,
         mut f: impl FnMut(AsyncConnection) -> F,
@@ -131,6 +135,7 @@ impl AsyncPool {
         let mut future = pin!(f(transaction.connection.clone()));
         let result = poll_fn(|context| {
             let _inside = Inside::enter(pool);
+            let _polled = Polled::enter(transaction.rolled_back());
             future.as_mut().poll(context)
         });
         match result.await {
@@ -147,6 +152,35 @@ impl AsyncPool {
             }),
         }
     }
+}
+
+thread_local! {
+    /// The rollback flag of the innermost transaction whose function this thread is polling.
+    static POLLED: RefCell<Option<Arc<AtomicBool>>> = const { RefCell::new(None) };
+}
+
+/// One poll of a transaction's function. It has the flag of the surrounding transaction, to restore it.
+struct Polled(Option<Arc<AtomicBool>>);
+
+impl Polled {
+    fn enter(rolled_back: &Arc<AtomicBool>) -> Polled {
+        Polled(POLLED.replace(Some(Arc::clone(rolled_back))))
+    }
+}
+
+impl Drop for Polled {
+    fn drop(&mut self) {
+        POLLED.set(self.0.take());
+    }
+}
+
+/// Ties the error of a read to the transaction whose function awaits it, if any. The function may return it, and a
+/// transaction that is rolled back is not `Done`.
+pub fn of_read(error: Error) -> Error {
+    POLLED.with_borrow(|polled| match polled {
+        Some(rolled_back) => error.in_transaction(rolled_back),
+        None => error,
+    })
 }
 
 /// Returns the error of a function that has failed after a COMMIT statement of its own. The function's error cannot say

@@ -1,6 +1,8 @@
 //! The transactions of a session: begun and ended by the client itself, or by statements of the program.
 
 #[cfg(feature = "tokio")]
+use std::sync::{Arc, OnceLock};
+#[cfg(feature = "tokio")]
 use std::time::Duration;
 
 use super::Session;
@@ -139,6 +141,12 @@ impl Session {
     #[cfg(feature = "tokio")]
     pub(crate) fn outcome_of_rollback(&self) -> Outcome {
         self.transaction.outcome()
+    }
+
+    /// See [`State::share_outcome`](crate::transaction::State::share_outcome).
+    #[cfg(feature = "tokio")]
+    pub(crate) fn share_outcome(&mut self) -> Option<Arc<OnceLock<Outcome>>> {
+        self.transaction.share_outcome()
     }
 
     /// Commits the transaction that [`Session::begin`] has begun.

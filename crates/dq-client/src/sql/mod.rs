@@ -14,6 +14,20 @@ use crate::params::Bindings;
 use parameters::Parameters;
 use tokens::{Token, Tokens};
 
+/// The PRAGMAs whose argument says what to read. For all others, `name(value)` is the same as `name = value`.
+const READING_PRAGMAS: [&str; 10] = [
+    "foreign_key_check",
+    "foreign_key_list",
+    "index_info",
+    "index_list",
+    "index_xinfo",
+    "integrity_check",
+    "quick_check",
+    "table_info",
+    "table_list",
+    "table_xinfo",
+];
+
 /// An SQL text of any number of statements.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Script<'a> {
@@ -64,10 +78,19 @@ pub(crate) struct Effect {
     pub(crate) ends: bool,
     /// A statement commits the surrounding transaction.
     pub(crate) commits: bool,
+    /// Statements follow a ROLLBACK, and so run outside of the surrounding transaction.
+    pub(crate) escapes: bool,
     /// A statement releases a savepoint.
     pub(crate) releases: bool,
     /// Whether a transaction is open after the text has succeeded; `None` if it does not change that.
     pub(crate) leaves_open: Option<bool>,
+}
+
+impl Effect {
+    /// Returns whether the text may leave changes that a rollback of the surrounding transaction does not undo.
+    pub(crate) fn may_persist(self) -> bool {
+        self.commits || self.escapes
+    }
 }
 
 impl<'a> Script<'a> {
@@ -133,13 +156,16 @@ impl<'a> Script<'a> {
     }
 
     /// Returns whether a statement is expected to take the write lock. EXPLAIN does not, and only SQLite knows whether a
-    /// PRAGMA without an assignment does.
+    /// PRAGMA without a value does.
     pub(crate) fn takes_write_lock(&self) -> bool {
         self.statements.iter().any(|statement| {
             let mut words = words(statement.text);
             match words.next().as_deref() {
                 Some("explain") => false,
-                Some("pragma") => words.any(|word| word == "="),
+                Some("pragma") => {
+                    let name = words.next().unwrap_or_default();
+                    words.next().is_some() && !READING_PRAGMAS.contains(&name.as_str())
+                }
                 _ => statement.kind != Kind::Select,
             }
         })
@@ -157,6 +183,7 @@ impl<'a> Script<'a> {
             begins: kinds().any(begins),
             ends: kinds().any(ends),
             commits: kinds().any(|kind| kind == Kind::Commit),
+            escapes: kinds().rev().skip(1).any(|kind| kind == Kind::Rollback),
             releases: kinds().any(|kind| kind == Kind::Release),
             leaves_open: kinds()
                 .rfind(|kind| begins(*kind) || ends(*kind))

@@ -11,6 +11,8 @@
 //!    └────────────────┴──────────────────────┴──────▶ Ended: statements are refused until the program ends it, too
 //! ```
 
+use std::sync::{Arc, OnceLock};
+
 use crate::error::Outcome;
 use crate::sql::{Effect, Kind};
 
@@ -20,8 +22,10 @@ pub(crate) struct State {
     stage: Stage,
     /// The transaction is a [`Transaction`](super::Transaction), which ends by its methods.
     is_guarded: bool,
-    /// A text in the guarded transaction has tried to commit it, and to begin another one.
+    /// A text in the guarded transaction has tried to end it, and to go on in another one.
     is_split: bool,
+    /// See [`State::share_outcome`].
+    shared_outcome: Option<Arc<OnceLock<Outcome>>>,
     running: Effect,
 }
 
@@ -65,9 +69,23 @@ impl State {
             Stage::Ended(_) => self.stage = Stage::None,
             Stage::None | Stage::Open | Stage::Doubtful { .. } => {}
         }
+        if let Some(shared) = &self.shared_outcome
+            && effect.may_persist()
+            && *shared.get_or_init(|| Outcome::Unknown) == Outcome::NotDone
+        {
+            return Admission::Refused(Outcome::NotDone);
+        }
         self.running = effect;
-        self.is_split |= self.is_guarded && effect.commits && effect.begins;
+        self.is_split |= self.is_guarded && (effect.commits && effect.begins || effect.escapes);
         Admission::Granted
+    }
+
+    /// Returns a cell for the outcome of the guarded transaction, for an owner that may lose the session to a thread.
+    /// The first to set it decides: a COMMIT statement makes it `Unknown`, and is refused after the owner's `NotDone`.
+    #[cfg(feature = "tokio")]
+    pub(crate) fn share_outcome(&mut self) -> Option<Arc<OnceLock<Outcome>>> {
+        self.shared_outcome = self.is_guarded.then(Arc::default);
+        self.shared_outcome.clone()
     }
 
     /// Notes whether a transaction is open.
@@ -130,6 +148,7 @@ impl State {
     /// Returns the outcome of the program's transaction if it is known to have ended.
     pub(crate) fn ended(&self) -> Option<Outcome> {
         match self.stage {
+            Stage::Ended(Outcome::NotDone) if self.is_split => Some(Outcome::Unknown),
             Stage::Ended(outcome) => Some(outcome),
             _ => None,
         }
@@ -147,6 +166,7 @@ impl State {
     /// Notes that no transaction is open, and that the program knows.
     pub(crate) fn end(&mut self) {
         (self.stage, self.is_guarded, self.is_split) = (Stage::None, false, false);
+        self.shared_outcome = None;
     }
 
     /// Returns whether the program has a transaction that [`State::end`] ends.
