@@ -116,22 +116,36 @@ fn a_statement_over_the_timeout_fails_with_its_name() {
 }
 
 #[test]
-fn timeout_leaves_a_transaction_that_can_be_rolled_back_or_closes_it() {
+fn timeout_leaves_a_transaction_that_can_be_rolled_back() {
     needs!(Kind::Ours);
     let server = single(&["--statement-timeout", "300"]);
     let mut other = Wire::open(&server).expect("opens");
     other.exec("CREATE TABLE plain (id, west, east); CREATE VIRTUAL TABLE tree USING rtree (id, west, east)");
-    for table in ["plain", "tree"] {
-        let mut wire = Wire::open(&server).expect("opens");
+    let mut wire = Wire::open(&server).expect("opens");
+    for (table, end) in [
+        ("plain", "ROLLBACK"),
+        ("tree", "ROLLBACK"),
+        ("tree", "COMMIT"),
+    ] {
         wire.exec(format!("BEGIN; INSERT INTO {table} VALUES (1, 2, 3)"));
         assert_eq!(wire.refusal(&query(ENDLESS)).0, 9);
-        if table == "plain" {
-            wire.exec("ROLLBACK");
-        }
-        // SQLite cannot clear the interrupt of a transaction that has written to an R-tree.
-        other.exec(format!("INSERT INTO {table} VALUES (1, 2, 3)"));
         if table == "tree" {
-            assert_eq!(wire.refusal(&exec("COMMIT")).0, 12);
+            // SQLite cannot continue a transaction that has written to an R-tree. The rest of it must not commit.
+            assert_eq!(
+                wire.refusal(&exec("INSERT INTO tree VALUES (1, 2, 3)")).0,
+                516
+            );
+        }
+        if end == "COMMIT" {
+            assert_eq!(wire.refusal(&exec(end)).0, 516);
+        } else {
+            wire.exec(end);
+        }
+        // The key of the R-tree is free, and so is the write lock.
+        for wire in [&mut other, &mut wire] {
+            wire.exec(format!(
+                "BEGIN; INSERT INTO {table} VALUES (1, 2, 3); DELETE FROM {table}; COMMIT"
+            ));
         }
     }
 }

@@ -62,6 +62,7 @@ const TESTS: &[Step] = &[
     documented("DQ_VFS_STEPS=100000 cargo test --workspace --test model").with(&[("100000", "300")]),
     documented("DQ_VFS_STEPS=100000 cargo test --workspace --test noted").with(&[("100000", "1000")]),
     documented("DQ_GREEDY_SECONDS=600 cargo test --workspace --test greedy ordinary -- --nocapture").with(&[("600", "1")]).prints(ONE),
+    documented("DQ_CANCEL_CALLS=5000 cargo test --workspace --test cancellation").with(&[("5000", "100")]),
     documented("DQ_DIFF_SECONDS=3600 cargo test --workspace --test differential").with(&[("3600", "5")]),
     aside(r#"echo '{"kind":"write","key":"k","value":1,"outcome":"ok","invoke":1,"return":2}' >history"#).before(IN_SCRATCH),
     documented("cd compat-tests/go/linearize && go run . HISTORY").with(&[("HISTORY", r#""$SCRATCH/history""#)]),

@@ -4,8 +4,7 @@ pub use crate::boot::Boot;
 pub use crate::config::Settings;
 pub use crate::handle::page_memory;
 pub use crate::io::{
-    address, clock, lease, listener, outbound, priority, receiver, snapshot, storage, threads,
-    watches,
+    address, clock, lease, listener, outbound, receiver, snapshot, storage, threads, watches,
 };
 pub use crate::join::plan;
 pub use crate::offline;

@@ -30,6 +30,8 @@ pub(crate) struct Shared {
     pub(crate) has_syncs: Cell<bool>,
     /// SQLite is running a statement of this crate, which the authorizer neither restricts nor records.
     pub(crate) is_internal: Cell<bool>,
+    /// The open transaction only stands in for one that was rolled back: see [`Db::clear_interrupt`](crate::Db::clear_interrupt).
+    pub(crate) is_aborted: Cell<bool>,
     /// An extension has added functions.
     pub(crate) is_extended: bool,
     pub(crate) temp: Arc<TempStore>,
@@ -48,6 +50,7 @@ impl Shared {
             has_attached: Cell::new(false),
             has_syncs: Cell::new(false),
             is_internal: Cell::new(false),
+            is_aborted: Cell::new(false),
             is_extended: false,
             temp,
             reads: ReadSet::default(),

@@ -32,7 +32,7 @@ pub(crate) mod patience;
 pub(crate) mod peers;
 pub(crate) mod pipes;
 pub(crate) mod poll;
-pub mod priority;
+pub(crate) mod priority;
 pub(crate) mod read_index;
 pub(crate) mod reads;
 pub mod receiver;

@@ -14,7 +14,7 @@ use super::threads::lock;
 
 /// A priority, in steps below that of the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Priority {
+pub(crate) enum Priority {
     /// That of the event loop.
     #[default]
     Usual = 0,
@@ -26,7 +26,7 @@ pub enum Priority {
 
 /// A running thread. It may have ended when this is used: then nothing happens.
 #[derive(Clone, Debug)]
-pub struct Thread {
+pub(crate) struct Thread {
     state: Arc<Mutex<State>>,
 }
 
@@ -51,7 +51,7 @@ impl Drop for Ending {
 
 impl Thread {
     /// Returns the calling thread.
-    pub fn current() -> Thread {
+    pub(crate) fn current() -> Thread {
         HERE.with(|here| {
             let new = || {
                 let state = Arc::new(Mutex::new(State::Running(gettid(), Priority::Usual)));
@@ -62,7 +62,7 @@ impl Thread {
     }
 
     /// Gives the thread this priority, unless it has a lower one.
-    pub fn lower(&self, priority: Priority) {
+    pub(crate) fn lower(&self, priority: Priority) {
         let mut state = lock(&self.state);
         if let State::Running(thread, before) = *state
             && priority > before
@@ -77,7 +77,7 @@ impl Thread {
     }
 
     /// Returns whether the thread runs after others.
-    pub fn is_lowered(&self) -> bool {
+    pub(crate) fn is_lowered(&self) -> bool {
         matches!(*lock(&self.state), State::Running(_, priority) if priority > Priority::Usual)
     }
 }

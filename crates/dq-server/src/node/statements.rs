@@ -252,7 +252,7 @@ impl Node {
                 ..
             }
         );
-        session.is_void |= was_interrupted && handle.db().is_stuck_in_interrupt();
+        session.is_void |= was_interrupted && !handle.db().clear_interrupt();
         let in_transaction = !handle.autocommit();
         let transaction = handle.txn_state();
         // A session that runs no further statement cannot commit, and must not keep the write lock.

@@ -345,12 +345,25 @@ impl Db {
         self.handle.interrupt().clone()
     }
 
-    /// Returns whether a past interrupt makes every statement fail, ROLLBACK included. SQLite clears an interrupt only when
-    /// no statement is active, and an R-tree keeps one active until the transaction that wrote to it ends. Such a connection
-    /// can only be dropped.
-    pub fn is_stuck_in_interrupt(&self) -> bool {
+    /// Makes the connection usable after a statement has failed with SQLITE_INTERRUPT. Returns false if that is impossible, and
+    /// the connection can only be dropped.
+    ///
+    /// SQLite clears an interrupt only when no statement is active, and an R-tree keeps one active until the transaction that
+    /// wrote to it ends, so that even ROLLBACK fails. Such a transaction is aborted here: its changes are rolled back, and
+    /// statements fail with SQLITE_ABORT_ROLLBACK (516) until the client ends it, rather than commit one by one.
+    pub fn clear_interrupt(&mut self) -> bool {
+        let is_in_transaction = !self.autocommit();
         let entered = self.handle.enter();
-        entered.internally(|| entered.execute(c"SELECT 1")) == sqlite::SQLITE_INTERRUPT
+        let run = |sql| entered.internally(|| entered.execute(sql));
+        if !is_in_transaction || run(c"SELECT 1") != sqlite::SQLITE_INTERRUPT {
+            return true;
+        }
+        // An interrupted write rolls its transaction back. This one has no white space, at which the parser would notice the
+        // interrupt, and could do nothing within a transaction even if it ran.
+        run(c"VACUUM;");
+        let is_aborted = run(c"BEGIN") == sqlite::SQLITE_OK;
+        entered.shared().is_aborted.set(is_aborted);
+        is_aborted
     }
 
     /// Limits the virtual machine steps of all following statements together; `None` removes the limit. A

@@ -26,6 +26,8 @@ pub struct Actions {
     pub configures: bool,
     /// It is BEGIN, COMMIT or ROLLBACK.
     pub controls_transaction: bool,
+    /// It is ROLLBACK.
+    pub rolls_back: bool,
     /// It switches foreign keys off, which has no effect inside a transaction.
     pub disables_foreign_keys: bool,
 }
@@ -60,7 +62,10 @@ impl Traces {
                 }
                 actions.inserts |= action == sqlite::SQLITE_INSERT && !in_trigger;
             }
-            (sqlite::SQLITE_TRANSACTION, _) => actions.controls_transaction = true,
+            (sqlite::SQLITE_TRANSACTION, [operation, _]) => {
+                actions.controls_transaction = true;
+                actions.rolls_back = operation == Some(b"ROLLBACK");
+            }
             (
                 sqlite::SQLITE_READ
                 | sqlite::SQLITE_SELECT

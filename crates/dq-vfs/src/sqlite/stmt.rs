@@ -251,6 +251,20 @@ impl Stmt {
         if entered.shared().ended.is_set() {
             return Err(Error::from_code(sqlite::SQLITE_INTERRUPT));
         }
+        if entered.shared().is_aborted.get() {
+            if self.actions.controls_transaction {
+                entered.roll_back();
+            }
+            return self
+                .actions
+                .rolls_back
+                .then_some(Step::Done)
+                .ok_or_else(|| Error {
+                    code: sqlite::SQLITE_ABORT_ROLLBACK,
+                    message: b"the transaction was rolled back when a statement was interrupted"
+                        .to_vec(),
+                });
+        }
         entered.renew_schema()?;
         // SAFETY: the statement is open, and this thread has entered its connection.
         let rc = unsafe { sqlite::sqlite3_step(self.stmt) };
