@@ -4,7 +4,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use compat_tests::hostile::{Wire, exec, query, serves};
+use compat_tests::hostile::{HANDSHAKE, Wire, exec, open, query, serves};
 use compat_tests::kit::{self, Sql, single};
 use compat_tests::servers::{Kind, Server};
 use compat_tests::{assert_contains, needs};
@@ -212,4 +212,35 @@ fn repeated_text_follows_a_replaced_view() {
             assert_eq!(pool.number("SELECT percent FROM tax"), percent);
         }
     }
+}
+
+#[test]
+fn memory_budget_does_not_let_the_rest_of_a_transaction_commit() {
+    needs!(Kind::Ours);
+    let server = single(&["--client-memory-mib", "16"]);
+    // Two long writes with large values take both permits of writers.
+    let _hogs = ["one", "two"].map(|database| {
+        let mut wire = Wire::connect(&server).expect("connects");
+        wire.send(&HANDSHAKE).expect("sent");
+        wire.ask(&open(database.as_bytes())).expect("opens");
+        let sql = format!("CREATE TABLE t AS SELECT length(v) + ({ENDLESS}) FROM (SELECT randomblob(20000000) AS v LIMIT 1)");
+        wire.send(&exec(sql)).expect("sent");
+        wire
+    });
+    let mut wire = Wire::open(&server).expect("opens");
+    wire.exec("CREATE TABLE t (a)");
+    kit::wait_for(kit::PATIENCE, "both values are allocated", || {
+        server.memory_kib("RssAnon").expect("it runs") > 40_000
+    });
+    wire.exec("BEGIN; INSERT INTO t VALUES (1)");
+    let (code, message) = wire.refusal(&query("SELECT length(randomblob(6000000)) FROM t"));
+    assert_eq!(code, 7, "{message}");
+    assert_contains!(message, "--client-memory-mib");
+    assert_contains!(message, "rolled back");
+    assert_eq!(wire.refusal(&exec("INSERT INTO t VALUES (2)")).0, 516);
+    wire.exec("ROLLBACK");
+    assert_eq!(
+        kit::pool([&server], "hostile.db").number("SELECT count(*) FROM t"),
+        0
+    );
 }

@@ -114,6 +114,23 @@ fn a_reader_beside_the_event_loop_leaves_the_lock_free() {
     assert_eq!(shell.answers(reader), [response_type::ROWS]);
 }
 
+#[test]
+fn script_with_the_write_lock_stages_the_newest_data_in_temp_tables() {
+    let mut shell = Shell::start(Setup::of(0, true));
+    let clients = [(); 3].map(|()| shell.client("d"));
+    shell.write(clients[0], "CREATE TABLE counter AS SELECT 0 AS n");
+    shell.defer_disk = true;
+    for id in clients {
+        let script = "CREATE TEMP TABLE staged AS SELECT n FROM counter; UPDATE counter SET n = (SELECT n + 1 FROM staged)";
+        shell.exec(id, script);
+    }
+    shell.settle();
+    shell.results(clients[0]);
+    shell.exec(clients[0], "DELETE FROM counter WHERE n = 3");
+    shell.settle();
+    assert_eq!(shell.results(clients[0]), [(response_type::RESULT, 1)]);
+}
+
 /// Appends one entry of term 1 as node 2, the leader.
 fn append(shell: &mut Shell, index: u64, kind: EntryKind, payload: Payload) {
     let append = AppendEntries {

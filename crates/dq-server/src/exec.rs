@@ -110,11 +110,6 @@ impl Work {
         self.next(handle).is_some_and(Prepared::is_slow)
     }
 
-    /// Returns whether the work is a single statement whose rows are sent.
-    pub fn is_query(&self) -> bool {
-        matches!(self, Work::Query(_) | Work::QueryText(_))
-    }
-
     /// Returns whether the next statement needs the write lock. Until it is prepared, this is a guess from its first word.
     pub fn next_writes(&self, handle: &Handle) -> bool {
         match (self.next(handle), self) {
@@ -408,6 +403,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         rights,
         on_slow,
         pinned: 0,
+        in_transaction: false,
         write_sets: Vec::new(),
     };
     let (mut outcome, permit) = budget.apply(|| match &mut work {
@@ -426,6 +422,11 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         && MemoryBudget::was_exceeded()
     {
         *message = b"out of memory: the values of running statements fill --client-memory-mib; try again later".to_vec();
+        // Other clients have caused this, so the client may not expect SQLite to have ended its transaction.
+        if run.in_transaction && handle.db.autocommit() {
+            handle.db.abort_transaction();
+            message.extend(b"; the transaction was rolled back");
+        }
     }
     handle.db.set_budget(None);
     let mut write_sets = run.write_sets;

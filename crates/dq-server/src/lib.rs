@@ -99,7 +99,7 @@ pub use asynchronous::{AsyncReader, Database};
 pub use dq_client;
 pub use dq_raft::ReadMode;
 pub use dq_tls::{TlsConfig, TlsError};
-pub use dq_vfs::{Extension, ExtensionInit};
+pub use dq_vfs::{Extension, ExtensionInit, use_sqlite_exclusively};
 #[doc(hidden)]
 pub use handle::page_memory;
 pub use handle::{BOOTSTRAP_ID, FILES_RESERVED, Node, NodeBuilder, StartError, StopError};

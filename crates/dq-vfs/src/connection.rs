@@ -423,7 +423,7 @@ impl Connection {
         };
         let version = grant.pin.clone();
         if *self.history.get_or_insert(version.history()) != version.history() {
-            error!("a statement began with a schema of another history");
+            // SQLite could not forget the schema, because a transaction or statement on TEMP tables still uses it.
             return Err(Code(sqlite::SQLITE_IOERR_SHMLOCK));
         }
         self.schema_cookie

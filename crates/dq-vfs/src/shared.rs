@@ -30,7 +30,7 @@ pub(crate) struct Shared {
     pub(crate) has_syncs: Cell<bool>,
     /// SQLite is running a statement of this crate, which the authorizer neither restricts nor records.
     pub(crate) is_internal: Cell<bool>,
-    /// The open transaction only stands in for one that was rolled back: see [`Db::clear_interrupt`](crate::Db::clear_interrupt).
+    /// The open transaction only stands in for one that was rolled back: see [`Db::abort_transaction`](crate::Db::abort_transaction).
     pub(crate) is_aborted: Cell<bool>,
     /// An extension has added functions.
     pub(crate) is_extended: bool,

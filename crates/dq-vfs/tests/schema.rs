@@ -138,3 +138,52 @@ fn writes_to_temp_tables_are_told_from_others() {
     let inserted = node.read(&mut db, "INSERT INTO scratch VALUES (7) RETURNING a");
     assert_eq!(inserted, Ok(vec![vec![Value::Integer(7)]]));
 }
+
+/// Gives a connection each reason to reload its schema: a change by another connection, and an interrupt.
+fn disturb(node: &mut Node, db: &Db) {
+    let mut other = node.open();
+    node.must(&mut other, "CREATE TABLE other (a); DROP TABLE other");
+    db.interrupt_handle().interrupt();
+}
+
+#[test]
+fn reload_waits_for_a_running_statement_on_temp_tables() {
+    let (mut node, mut db) = Node::with(
+        "CREATE TABLE t (a); CREATE TEMP TABLE strict (a INT, b INT AS (a + 1)) STRICT; INSERT INTO strict VALUES (1), (2), (3)",
+    );
+    let mut other = node.open();
+    db.grant(node.read_grant());
+    let mut stmt = prepare(&mut db, "SELECT b FROM strict");
+    for b in 2..=4 {
+        db.grant(node.read_grant());
+        assert_eq!(
+            (stmt.step(), stmt.column(0)),
+            (Ok(Step::Row), ColumnRef::Integer(b))
+        );
+        node.must(&mut other, &format!("CREATE TABLE t{b} (a)"));
+    }
+}
+
+#[test]
+fn reload_waits_for_a_transaction_on_temp_tables() {
+    let (mut node, mut db) =
+        Node::with("CREATE TABLE t (a); CREATE VIRTUAL TABLE temp.f USING fts5 (a)");
+    node.must(&mut db, "BEGIN; INSERT INTO f VALUES ('red')");
+    disturb(&mut node, &db);
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM f('red')"), 1);
+    node.must(
+        &mut db,
+        "INSERT INTO f VALUES ('blue'); COMMIT; INSERT INTO f (f) VALUES ('integrity-check')",
+    );
+
+    node.must(
+        &mut db,
+        "BEGIN; CREATE TEMP TRIGGER drop_all BEFORE INSERT ON t BEGIN SELECT RAISE(IGNORE); END",
+    );
+    disturb(&mut node, &db);
+    node.must(
+        &mut db,
+        "SELECT count(*) FROM f; ROLLBACK; INSERT INTO t VALUES (1)",
+    );
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), 1);
+}

@@ -21,6 +21,8 @@ pub(super) struct Run<'l> {
     /// Called when a statement turns out to be slow.
     pub(super) on_slow: Option<&'l Notice>,
     pub(super) pinned: u64,
+    /// The client expects a transaction to be open after the current statement.
+    pub(super) in_transaction: bool,
     pub(super) write_sets: Vec<WriteSet>,
 }
 
@@ -83,6 +85,7 @@ impl Run<'_> {
 
     pub(super) fn exec_text(&mut self, handle: &mut Handle, text: &mut Text) -> Outcome {
         let mut statements = 0;
+        let may_release_lock = self.rights.may_release_lock;
         loop {
             if text.current.is_none() {
                 let rest = text.sql.rest(text.offset);
@@ -103,6 +106,9 @@ impl Run<'_> {
             let Some(current) = &mut text.current else {
                 return executed(&handle.db);
             };
+            // Only before the last statement: others may write, and rely on what this one has read.
+            self.rights.may_release_lock =
+                may_release_lock && sql::is_blank(text.sql.rest(text.offset));
             match self.run_to_end(&mut handle.db, current) {
                 Stepped::Stop(outcome) if outcome.is_postponed() => {
                     return outcome;
@@ -261,8 +267,10 @@ impl Run<'_> {
         if rights.inline && prepared.is_slow() {
             return Err(Outcome::Elsewhere);
         }
+        self.in_transaction = !db.autocommit() && !prepared.stmt.actions().controls_transaction;
         self.notice_after(db, INLINE_STEPS);
-        self.grant(db, needs_lock);
+        // With the lock, what a script stages in TEMP tables is what its later writes build on.
+        self.grant(db, prepared.writes() && self.rights.has_write_lock);
         Ok(())
     }
 
@@ -330,6 +338,7 @@ impl Run<'_> {
     /// Begins a query, or continues it after the rows of its last job.
     fn first_step(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Stepped {
         if rows.streaming {
+            self.in_transaction = !db.autocommit();
             self.grant(db, prepared.needs_write_lock());
             if std::mem::take(&mut rows.is_ahead) {
                 return Stepped::Row;

@@ -130,7 +130,7 @@ impl Node {
         let locked = self.leadership.head(&session.database);
         let locked = locked.filter(|head| head.lock.is_held_by(conn.id));
         let has_write_lock = locked.is_some();
-        request.only_reads = work.is_query() && !has_write_lock && !work.next_writes(&handle);
+        request.only_reads = !has_write_lock && !work.next_writes(&handle);
         if let Some(locked) = locked {
             locked.lock.settle_waits(self.now);
             let limit = self.raft.transaction_limit(&self.settings);

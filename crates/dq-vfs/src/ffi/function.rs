@@ -11,6 +11,7 @@ pub(super) type Call =
 
 /// The functions that a connection has in addition to SQLite's built-in ones, as names and numbers of arguments: those of
 /// extensions, and those that the application registered with `sqlite3_auto_extension`.
+#[derive(Default)]
 pub(crate) struct Registered(Vec<(CString, c_int)>);
 
 impl Registered {

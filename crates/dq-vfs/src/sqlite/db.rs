@@ -349,19 +349,28 @@ impl Db {
     /// the connection can only be dropped.
     ///
     /// SQLite clears an interrupt only when no statement is active, and an R-tree keeps one active until the transaction that
-    /// wrote to it ends, so that even ROLLBACK fails. Such a transaction is aborted here: its changes are rolled back, and
-    /// statements fail with SQLITE_ABORT_ROLLBACK (516) until the client ends it, rather than commit one by one.
+    /// wrote to it ends, so that even ROLLBACK fails. Such a transaction is rolled back and [aborted](Db::abort_transaction).
     pub fn clear_interrupt(&mut self) -> bool {
         let is_in_transaction = !self.autocommit();
-        let entered = self.handle.enter();
-        let run = |sql| entered.internally(|| entered.execute(sql));
+        let run = |sql| {
+            let entered = self.handle.enter();
+            entered.internally(|| entered.execute(sql))
+        };
         if !is_in_transaction || run(c"SELECT 1") != sqlite::SQLITE_INTERRUPT {
             return true;
         }
         // An interrupted write rolls its transaction back. This one has no white space, at which the parser would notice the
         // interrupt, and could do nothing within a transaction even if it ran.
         run(c"VACUUM;");
-        let is_aborted = run(c"BEGIN") == sqlite::SQLITE_OK;
+        self.abort_transaction()
+    }
+
+    /// Call this when SQLite has rolled back a transaction that the client still believes to be open. Statements then fail with
+    /// SQLITE_ABORT_ROLLBACK (516) until the client sends COMMIT or ROLLBACK, rather than commit one by one. Returns false if
+    /// that is impossible.
+    pub fn abort_transaction(&mut self) -> bool {
+        let entered = self.handle.enter();
+        let is_aborted = entered.internally(|| entered.execute(c"BEGIN")) == sqlite::SQLITE_OK;
         entered.shared().is_aborted.set(is_aborted);
         is_aborted
     }

@@ -203,19 +203,19 @@ impl Entered<'_> {
         }
     }
 
-    /// Makes SQLite reload the schema and prepare all statements again if what it has in memory may be wrong. Call this
-    /// before each statement.
+    /// Makes SQLite reload the schema and prepare all statements again if what it has in memory may be wrong, as soon as
+    /// that is safe. Call this before each statement.
     pub(super) fn renew_schema(&self) -> Result<(), Error> {
         let connection = &self.shared().connection;
         if self.shared().ended.take_unhandled() {
             connection.borrow_mut().distrust_schema();
         }
-        if !connection.borrow().has_other_schema() {
+        if !connection.borrow().has_other_schema() || self.uses_schema() {
             return Ok(());
         }
         let sql = c"PRAGMA writable_schema = RESET";
         let mut stmt = null_mut();
-        // SQLite forgets it while it prepares this statement. A step would also end statements that read temporary tables.
+        // SQLite forgets it while it prepares this statement.
         // SAFETY: the connection is open, and this thread has entered it; the text ends with a zero byte.
         self.check(self.internally(|| unsafe {
             sqlite::sqlite3_prepare_v2(self.db(), sql.as_ptr(), -1, &mut stmt, null_mut())
@@ -225,6 +225,20 @@ impl Entered<'_> {
         connection.borrow_mut().schema_forgotten();
         self.expire_statements();
         Ok(())
+    }
+
+    /// Returns whether a running statement, or a transaction on any of the connection's databases, depends on the schema in
+    /// memory. Forgetting it then would free tables under the statement, and keep ROLLBACK from undoing changes to it.
+    fn uses_schema(&self) -> bool {
+        // SAFETY: the connection is open, and this thread has entered it; null stands for all of its databases.
+        unsafe {
+            let next = |stmt: &_| {
+                Some(sqlite::sqlite3_next_stmt(self.db(), *stmt)).filter(|it| !it.is_null())
+            };
+            let mut statements = std::iter::successors(next(&null_mut()), next);
+            sqlite::sqlite3_txn_state(self.db(), std::ptr::null()) != sqlite::SQLITE_TXN_NONE
+                || statements.any(|stmt| sqlite::sqlite3_stmt_busy(stmt) != 0)
+        }
     }
 
     /// Makes SQLite prepare each statement again before its next run. By itself, SQLite notices a schema change only in

@@ -26,6 +26,8 @@ pub struct Actions {
     pub configures: bool,
     /// It is BEGIN, COMMIT or ROLLBACK.
     pub controls_transaction: bool,
+    /// It is BEGIN.
+    pub begins: bool,
     /// It is ROLLBACK.
     pub rolls_back: bool,
     /// It switches foreign keys off, which has no effect inside a transaction.
@@ -64,6 +66,7 @@ impl Traces {
             }
             (sqlite::SQLITE_TRANSACTION, [operation, _]) => {
                 actions.controls_transaction = true;
+                actions.begins = operation == Some(b"BEGIN");
                 actions.rolls_back = operation == Some(b"ROLLBACK");
             }
             (

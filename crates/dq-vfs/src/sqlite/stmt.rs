@@ -251,7 +251,8 @@ impl Stmt {
         if entered.shared().ended.is_set() {
             return Err(Error::from_code(sqlite::SQLITE_INTERRUPT));
         }
-        if entered.shared().is_aborted.get() {
+        // BEGIN fails by itself, as in any open transaction.
+        if entered.shared().is_aborted.get() && !self.actions.begins {
             if self.actions.controls_transaction {
                 entered.roll_back();
             }
@@ -261,8 +262,7 @@ impl Stmt {
                 .then_some(Step::Done)
                 .ok_or_else(|| Error {
                     code: sqlite::SQLITE_ABORT_ROLLBACK,
-                    message: b"the transaction was rolled back when a statement was interrupted"
-                        .to_vec(),
+                    message: b"the transaction was rolled back after an earlier error".to_vec(),
                 });
         }
         entered.renew_schema()?;
@@ -274,8 +274,12 @@ impl Stmt {
             entered.expire_statements();
         }
         match rc {
-            // FTS5 may swallow the error of a nested query, and return a wrong row.
-            sqlite::SQLITE_ROW if entered.shared().budget.is_over() => {
+            // FTS5 may swallow the error of a nested query, and return a wrong result.
+            sqlite::SQLITE_ROW | sqlite::SQLITE_DONE
+                if self.shape.readonly
+                    && self.shape.columns > 0
+                    && entered.shared().budget.is_over() =>
+            {
                 // SAFETY: as above.
                 unsafe { sqlite::sqlite3_reset(self.stmt) };
                 Err(Error::from_code(sqlite::SQLITE_INTERRUPT))
