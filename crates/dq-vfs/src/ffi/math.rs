@@ -241,10 +241,8 @@ mod tests {
         assert_eq!(has, 1, "the options in .cargo/config.toml are in effect");
         let (mut own, mut added) = (open(), open());
         // SAFETY: the connection is open, and used by this thread only.
-        assert_eq!(
-            unsafe { add(added.raw(), &Registered::default()) },
-            sqlite::SQLITE_OK
-        );
+        let rc = unsafe { add(added.raw(), &Registered::default()) };
+        assert_eq!(rc, sqlite::SQLITE_OK);
         let (own, added) = (results(&mut own), results(&mut added));
         assert!(own.len() > 1000);
         for (own, added) in own.iter().zip(&added) {
