@@ -192,6 +192,10 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
                 .to_owned(),
             None,
         ),
+        (
+            "CREATE VIEW teams AS SELECT * FROM team; CREATE TABLE club AS SELECT * FROM teams; DROP TABLE team".to_owned(),
+            None,
+        ),
         (format!("{delete} DROP TABLE team"), Some(0)),
         (
             "PRAGMA legacy_alter_table = ON; ALTER TABLE team RENAME TO archive; \

@@ -18,6 +18,7 @@ struct Schema {
     /// Tables and views whose writes may have other effects than the statement shows: by a trigger, or by
     /// `ON CONFLICT REPLACE`.
     indirect: BTreeSet<String>,
+    views: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -67,9 +68,20 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
     let mentions = |word| words.iter().any(|words| words.contains(&word));
     let has_keys = !schema.keys.is_empty() || mentions("references");
     let line = |at: usize| script.line_of(&statements[at]);
+    let mut views = std::mem::take(&mut schema.views);
+    views.extend(words.iter().filter_map(|words| match words[..] {
+        ["create", "view", "if", "not", "exists", view, ..]
+        | ["create", "view", view, ..]
+        | ["create", _, "view", "if", "not", "exists", view, ..]
+        | ["create", _, "view", view, ..] => Some(view.to_owned()),
+        _ => None,
+    }));
     let is_copied = |table: &str, before: usize| {
+        // Any view may show the table's rows.
+        let sources = || views.iter().map(String::as_str).chain([table]);
         (0..before).any(|at| {
-            matches!(steps[at], Step::Create(_) | Step::Write(_)) && may_read(&words[at], table)
+            matches!(steps[at], Step::Create(_) | Step::Write(_))
+                && sources().any(|name| may_read(&words[at], name))
         })
     };
     let is_created = |table: &str, after: usize| {
@@ -250,7 +262,9 @@ impl Schema {
         let sql = "SELECT lower(tbl_name) FROM sqlite_master \
                    WHERE type = 'trigger' OR type = 'table' AND sql LIKE '%conflict%replace%'";
         let indirect: Vec<String> = session.query(sql, ())?.collect()?;
+        let sql = "SELECT lower(name) FROM sqlite_master WHERE type = 'view'";
         Ok(Schema {
+            views: session.query(sql, ())?.collect()?,
             keys: keys.into_iter().map(key).collect(),
             indirect: indirect.into_iter().collect(),
         })
