@@ -237,6 +237,8 @@ fn memory_budget_does_not_let_the_rest_of_a_transaction_commit() {
     assert_eq!(code, 7, "{message}");
     assert_contains!(message, "--client-memory-mib");
     assert_contains!(message, "rolled back");
+    assert_eq!(wire.refusal(&exec("BEGIN IMMEDIATE")).0, 1);
+    assert_eq!(wire.refusal(&query("EXPLAIN COMMIT")).0, 516);
     assert_eq!(wire.refusal(&exec("INSERT INTO t VALUES (2)")).0, 516);
     wire.exec("ROLLBACK");
     assert_eq!(

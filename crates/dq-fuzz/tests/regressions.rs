@@ -115,18 +115,22 @@ fn a_reader_beside_the_event_loop_leaves_the_lock_free() {
 }
 
 #[test]
-fn script_with_the_write_lock_stages_the_newest_data_in_temp_tables() {
+fn script_stages_the_newest_data_in_temp_tables() {
     let mut shell = Shell::start(Setup::of(0, true));
     let clients = [(); 3].map(|()| shell.client("d"));
     shell.write(clients[0], "CREATE TABLE counter AS SELECT 0 AS n");
+    shell.machine.set_busy_timeout(60_000);
+    let holder = shell.client("d");
+    shell.write(holder, "BEGIN; UPDATE counter SET n = 10");
     shell.defer_disk = true;
     for id in clients {
         let script = "CREATE TEMP TABLE staged AS SELECT n FROM counter; UPDATE counter SET n = (SELECT n + 1 FROM staged)";
         shell.exec(id, script);
     }
+    shell.exec(holder, "COMMIT");
     shell.settle();
     shell.results(clients[0]);
-    shell.exec(clients[0], "DELETE FROM counter WHERE n = 3");
+    shell.exec(clients[0], "DELETE FROM counter WHERE n = 13");
     shell.settle();
     assert_eq!(shell.results(clients[0]), [(response_type::RESULT, 1)]);
 }

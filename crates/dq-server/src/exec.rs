@@ -57,6 +57,9 @@ const RETURNING_BYTES: usize = 1024 * 1024;
 /// SQLITE_NOMEM.
 const NO_MEMORY: u64 = 7;
 
+/// SQLITE_IOERR_SHMLOCK: the database was replaced while a transaction used only TEMP tables, and so the old schema.
+const DATABASE_REPLACED: u64 = 5130;
+
 /// Statements of a text that one job runs, at most: each has a budget of its own.
 const STATEMENTS_PER_JOB: u32 = 16;
 
@@ -120,6 +123,11 @@ impl Work {
             (None, Work::Batch(batch)) => !sql::is_query(batch.text.sql.rest(batch.text.offset)),
             (next, _) => next.is_some_and(Prepared::needs_write_lock),
         }
+    }
+
+    /// Returns whether the next statement writes nothing, not even to a TEMP table, as far as is known.
+    pub fn next_only_reads(&self, handle: &Handle) -> bool {
+        !self.next_writes(handle) && !self.next(handle).is_some_and(Prepared::writes)
     }
 
     /// Returns whether the text that is left would take too long to parse on the event loop.
@@ -404,6 +412,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         on_slow,
         pinned: 0,
         in_transaction: false,
+        more_follow: false,
         write_sets: Vec::new(),
     };
     let (mut outcome, permit) = budget.apply(|| match &mut work {
@@ -414,16 +423,16 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         Work::Query(call) => run.query(&mut handle, call),
         Work::Batch(batch) => run.batch(&mut handle, batch),
     });
-    if let Outcome::Failed {
-        code: NO_MEMORY,
-        message,
-        ..
-    } = &mut outcome
-        && MemoryBudget::was_exceeded()
-    {
-        *message = b"out of memory: the values of running statements fill --client-memory-mib; try again later".to_vec();
-        // Other clients have caused this, so the client may not expect SQLite to have ended its transaction.
-        if run.in_transaction && handle.db.autocommit() {
+    if let Outcome::Failed { code, message, .. } = &mut outcome {
+        let is_over_budget = *code == NO_MEMORY && MemoryBudget::was_exceeded();
+        if is_over_budget {
+            *message = b"out of memory: the values of running statements fill --client-memory-mib; try again later".to_vec();
+        }
+        // Other clients have caused these errors, so the client may not expect SQLite to have ended its transaction.
+        if (is_over_budget || *code == DATABASE_REPLACED)
+            && run.in_transaction
+            && handle.db.autocommit()
+        {
             handle.db.abort_transaction();
             message.extend(b"; the transaction was rolled back");
         }

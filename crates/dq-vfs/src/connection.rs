@@ -422,6 +422,11 @@ impl Connection {
             return Err(Code(sqlite::SQLITE_IOERR_SHMLOCK));
         };
         let version = grant.pin.clone();
+        if self.schema_cookie == Some(0) && self.history != Some(version.history()) {
+            // The first table of a database begins a new history. SQLite has no schema that it could mistake for the new one.
+            (self.history, self.schema_cookie) = (None, None);
+            self.schema_is_suspect = true;
+        }
         if *self.history.get_or_insert(version.history()) != version.history() {
             // SQLite could not forget the schema, because a transaction or statement on TEMP tables still uses it.
             return Err(Code(sqlite::SQLITE_IOERR_SHMLOCK));

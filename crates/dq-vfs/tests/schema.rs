@@ -187,3 +187,28 @@ fn reload_waits_for_a_transaction_on_temp_tables() {
     );
     assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), 1);
 }
+
+#[test]
+fn postponed_reload_follows_the_transaction() {
+    let view = |n: i64| format!("CREATE VIEW v AS WITH c(n) AS (VALUES ({n})) SELECT * FROM c");
+    let (mut node, mut other) = Node::with(&format!("CREATE TABLE t (a); {}", view(1)));
+    let mut db = node.open();
+    node.must(
+        &mut db,
+        "CREATE TEMP TABLE s (a); BEGIN; INSERT INTO s VALUES (1)",
+    );
+    db.grant(node.read_grant());
+    let mut stmt = prepare(&mut db, "SELECT n FROM v");
+    node.must(&mut other, &format!("DROP VIEW v; {}", view(2)));
+    node.must(&mut db, "INSERT INTO t VALUES (1); COMMIT");
+    assert_eq!(first_integer(&node, &mut db, &mut stmt), Some(2));
+}
+
+#[test]
+fn transaction_on_temp_tables_sees_the_first_table_of_a_database() {
+    let (mut node, mut db) = Node::with("CREATE TEMP TABLE s (a); BEGIN; INSERT INTO s VALUES (1)");
+    let mut other = node.open();
+    node.must(&mut other, "CREATE TABLE t (a)");
+    node.must(&mut db, "INSERT INTO t SELECT a FROM s; COMMIT");
+    assert_eq!(node.integer(&mut other, "SELECT count(*) FROM t"), 1);
+}

@@ -23,6 +23,8 @@ pub(super) struct Run<'l> {
     pub(super) pinned: u64,
     /// The client expects a transaction to be open after the current statement.
     pub(super) in_transaction: bool,
+    /// The current statement is not the last one of its text.
+    pub(super) more_follow: bool,
     pub(super) write_sets: Vec<WriteSet>,
 }
 
@@ -85,7 +87,6 @@ impl Run<'_> {
 
     pub(super) fn exec_text(&mut self, handle: &mut Handle, text: &mut Text) -> Outcome {
         let mut statements = 0;
-        let may_release_lock = self.rights.may_release_lock;
         loop {
             if text.current.is_none() {
                 let rest = text.sql.rest(text.offset);
@@ -106,9 +107,7 @@ impl Run<'_> {
             let Some(current) = &mut text.current else {
                 return executed(&handle.db);
             };
-            // Only before the last statement: others may write, and rely on what this one has read.
-            self.rights.may_release_lock =
-                may_release_lock && sql::is_blank(text.sql.rest(text.offset));
+            self.more_follow = !sql::is_blank(text.sql.rest(text.offset));
             match self.run_to_end(&mut handle.db, current) {
                 Stepped::Stop(outcome) if outcome.is_postponed() => {
                     return outcome;
@@ -251,7 +250,9 @@ impl Run<'_> {
     /// Decides whether the statement may begin here and now, and grants it the version and rights that it needs.
     fn admit(&mut self, db: &mut Db, prepared: &Prepared) -> Result<(), Outcome> {
         let rights = &self.rights;
-        let needs_lock = prepared.needs_write_lock() || rights.read_only && prepared.writes();
+        // A later statement of the text may write back what this one stages in a TEMP table.
+        let locks_temp = rights.read_only || self.more_follow;
+        let needs_lock = prepared.needs_write_lock() || locks_temp && prepared.writes();
         if needs_lock && !rights.has_write_lock {
             return Err(Outcome::NeedWriteLock);
         }
@@ -269,7 +270,6 @@ impl Run<'_> {
         }
         self.in_transaction = !db.autocommit() && !prepared.stmt.actions().controls_transaction;
         self.notice_after(db, INLINE_STEPS);
-        // With the lock, what a script stages in TEMP tables is what its later writes build on.
         self.grant(db, prepared.writes() && self.rights.has_write_lock);
         Ok(())
     }

@@ -130,7 +130,7 @@ impl Node {
         let locked = self.leadership.head(&session.database);
         let locked = locked.filter(|head| head.lock.is_held_by(conn.id));
         let has_write_lock = locked.is_some();
-        request.only_reads = !has_write_lock && !work.next_writes(&handle);
+        request.only_reads = !has_write_lock && work.next_only_reads(&handle);
         if let Some(locked) = locked {
             locked.lock.settle_waits(self.now);
             let limit = self.raft.transaction_limit(&self.settings);
@@ -264,7 +264,7 @@ impl Node {
             });
         // A text that is not prepared yet may still write.
         let has_more_rows = matches!(outcome, Outcome::Rows { done: false, .. });
-        request.may_be_cut = has_more_rows && !work.next_writes(&handle);
+        request.may_be_cut = has_more_rows && work.next_only_reads(&handle);
         session.handle = Some(handle);
         if let (Outcome::Prepared { id, .. }, Work::Prepare { sql, .. }) = (&outcome, &work) {
             session

@@ -210,7 +210,11 @@ impl Entered<'_> {
         if self.shared().ended.take_unhandled() {
             connection.borrow_mut().distrust_schema();
         }
-        if !connection.borrow().has_other_schema() || self.uses_schema() {
+        if !connection.borrow().has_other_schema() {
+            return Ok(());
+        }
+        if self.uses_schema() {
+            connection.borrow_mut().distrust_schema();
             return Ok(());
         }
         let sql = c"PRAGMA writable_schema = RESET";

@@ -251,19 +251,8 @@ impl Stmt {
         if entered.shared().ended.is_set() {
             return Err(Error::from_code(sqlite::SQLITE_INTERRUPT));
         }
-        // BEGIN fails by itself, as in any open transaction.
-        if entered.shared().is_aborted.get() && !self.actions.begins {
-            if self.actions.controls_transaction {
-                entered.roll_back();
-            }
-            return self
-                .actions
-                .rolls_back
-                .then_some(Step::Done)
-                .ok_or_else(|| Error {
-                    code: sqlite::SQLITE_ABORT_ROLLBACK,
-                    message: b"the transaction was rolled back after an earlier error".to_vec(),
-                });
+        if entered.shared().is_aborted.get() {
+            return self.step_in_aborted_transaction(&entered);
         }
         entered.renew_schema()?;
         // SAFETY: the statement is open, and this thread has entered its connection.
@@ -288,6 +277,39 @@ impl Stmt {
             sqlite::SQLITE_DONE => Ok(Step::Done),
             // SAFETY: the connection is open, and this thread has entered it.
             rc => Err(unsafe { Error::last(entered.db(), rc) }),
+        }
+    }
+
+    /// Lets only COMMIT and ROLLBACK run, which both end an [aborted](crate::Db::abort_transaction) transaction.
+    fn step_in_aborted_transaction(&self, entered: &Entered<'_>) -> Result<Step, Error> {
+        let fail = |code, message: &str| {
+            Err(Error {
+                code,
+                message: message.into(),
+            })
+        };
+        // EXPLAIN has columns, and executes nothing.
+        if !self.actions.controls_transaction || self.shape.columns > 0 {
+            return fail(
+                sqlite::SQLITE_ABORT_ROLLBACK,
+                "the transaction was rolled back after an earlier error: end it with ROLLBACK",
+            );
+        }
+        if self.actions.begins {
+            // As in any open transaction: clients find out this way whether there is one.
+            return fail(
+                sqlite::SQLITE_ERROR,
+                "cannot start a transaction within a transaction",
+            );
+        }
+        entered.roll_back();
+        if self.actions.rolls_back {
+            Ok(Step::Done)
+        } else {
+            fail(
+                sqlite::SQLITE_ABORT_ROLLBACK,
+                "cannot commit: the transaction was rolled back after an earlier error",
+            )
         }
     }
 
