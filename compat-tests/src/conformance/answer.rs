@@ -70,9 +70,7 @@ fn show_fields(response: &Response<'_>) -> String {
             failure_domain,
             weight,
         } => format!("METADATA {failure_domain} {weight}"),
-        Response::ServerLegacy { .. } | Response::Rows(_) | Response::Results(_) => {
-            format!("{response:?}")
-        }
+        Response::ServerLegacy { .. } | Response::Rows(_) => format!("{response:?}"),
     }
 }
 

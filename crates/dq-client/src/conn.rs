@@ -16,11 +16,13 @@ use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use dq_wire::{Request, Response};
+use dq_wire::batch::{Batch, Results};
+use dq_wire::header::response_type;
+use dq_wire::{DecodeError, Request, Response};
 
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Outcome, Result};
-use crate::protocol::{Protocol, Reply};
+use crate::protocol::{Protocol, RawReply, Reply};
 use crate::stream::Stream;
 
 /// A connection to one server.
@@ -195,6 +197,15 @@ impl Conn {
 
     /// Sends a request. [`Conn::receive`] returns its response.
     pub(crate) fn send(&mut self, request: &Request<'_>) -> Result<()> {
+        self.send_with(|protocol, out| protocol.send(request, out))
+    }
+
+    /// As [`Conn::send`], for a batch. [`Conn::receive_results`] returns its response.
+    pub(crate) fn send_batch(&mut self, batch: &Batch<'_>) -> Result<()> {
+        self.send_with(|protocol, out| protocol.send_batch(batch, out))
+    }
+
+    fn send_with(&mut self, encode: impl FnOnce(&mut Protocol, &mut Vec<u8>)) -> Result<()> {
         // The rest of an abandoned response would be taken for the response to this request.
         self.broken |= self.protocol.owes_reply();
         if self.broken {
@@ -204,7 +215,7 @@ impl Conn {
             let finalize = Request::Finalize { db: 0, stmt };
             self.protocol.send_ignored(&finalize, &mut self.out);
         }
-        self.protocol.send(request, &mut self.out);
+        encode(&mut self.protocol, &mut self.out);
         let mut state = self.interrupt.lock();
         let mut sent = 0;
         while sent < self.out.len() {
@@ -239,6 +250,18 @@ impl Conn {
     /// The server's FAILURE, classified by [`Error::failure`]. Other errors break the connection, and the
     /// outcome is unknown, since the request has been sent.
     pub(crate) fn receive(&mut self) -> Result<Reply<'_>> {
+        self.receive_with(RawReply::decode)
+    }
+
+    /// As [`Conn::receive`], for the response to a batch.
+    pub(crate) fn receive_results(&mut self) -> Result<Results<'_>> {
+        self.receive_with(|reply| Results::decode(reply.body))
+    }
+
+    fn receive_with<'c, T>(
+        &'c mut self,
+        decode: impl FnOnce(RawReply<'c>) -> std::result::Result<T, DecodeError>,
+    ) -> Result<T> {
         if let Err(error) = self.fill() {
             self.broken = true;
             if is_tls_alert(self.protocol.unread()) {
@@ -254,7 +277,7 @@ impl Conn {
         }
         // `busy` must be reset under this lock: an INTERRUPT sent after the last response would apply to
         // the next request.
-        let reply = match self.protocol.reply() {
+        let reply = match self.protocol.raw_reply() {
             Ok(Some(reply)) => reply,
             Ok(None) => {
                 self.broken = true;
@@ -270,12 +293,17 @@ impl Conn {
             state.busy = false;
         }
         drop(state);
-        if let Response::Failure { code, message } = reply.response {
+        if reply.header.kind == response_type::FAILURE
+            && let Ok(Response::Failure { code, message }) =
+                Response::decode(&reply.header, reply.body)
+        {
             let error = Error::failure(code, message);
             self.broken |= error.ends_connection();
             return Err(error);
         }
-        Ok(reply)
+        let decoded = decode(reply);
+        self.broken |= decoded.is_err();
+        Ok(decoded?)
     }
 
     /// Reads until a complete response has been received.

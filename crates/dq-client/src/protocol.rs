@@ -21,6 +21,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use dq_wire::batch::Batch;
 use dq_wire::header::response_type;
 use dq_wire::{DecodeError, Header, PROTOCOL_V1, Request, Response, WORD};
 
@@ -70,6 +71,22 @@ pub struct Reply<'a> {
     pub is_last: bool,
 }
 
+/// A [`Reply`] that is not decoded yet.
+pub(crate) struct RawReply<'a> {
+    pub(crate) header: Header,
+    pub(crate) body: &'a [u8],
+    pub(crate) is_last: bool,
+}
+
+impl<'a> RawReply<'a> {
+    pub(crate) fn decode(self) -> Result<Reply<'a>, DecodeError> {
+        Ok(Reply {
+            response: Response::decode(&self.header, self.body)?,
+            is_last: self.is_last,
+        })
+    }
+}
+
 /// The protocol state of one connection.
 #[derive(Debug, Default)]
 pub struct Protocol {
@@ -96,6 +113,12 @@ impl Protocol {
     pub fn send(&mut self, request: &Request<'_>, out: &mut Vec<u8>) {
         self.expect(expected(request), true);
         request.encode(out);
+    }
+
+    /// As [`Protocol::send`], for a batch.
+    pub(crate) fn send_batch(&mut self, batch: &Batch<'_>, out: &mut Vec<u8>) {
+        self.expect(Expected::One(response_type::RESULTS), true);
+        batch.encode(out);
     }
 
     /// Appends a request to `out`, and skips its response.
@@ -206,13 +229,20 @@ impl Protocol {
     /// # Errors
     /// As [`Protocol::is_ready`]. Also if the response does not match the request, or cannot be decoded.
     pub fn reply(&mut self) -> Result<Option<Reply<'_>>, DecodeError> {
+        self.raw_reply()?.map(RawReply::decode).transpose()
+    }
+
+    /// As [`Protocol::reply`], without decoding the body.
+    pub(crate) fn raw_reply(&mut self) -> Result<Option<RawReply<'_>>, DecodeError> {
         let Some(message) = self.next()? else {
             return Ok(None);
         };
         self.consume(&message);
-        let response = Response::decode(&message.header, &self.buffer[message.body])?;
-        let is_last = message.completes > 0;
-        Ok(Some(Reply { response, is_last }))
+        Ok(Some(RawReply {
+            header: message.header,
+            body: &self.buffer[message.body],
+            is_last: message.completes > 0,
+        }))
     }
 
     /// Skips the messages that nobody wants, and returns the next one; `None` if it is not complete.
@@ -288,7 +318,6 @@ fn expected(request: &Request<'_>) -> Expected {
         Request::Open { .. } => response_type::DB,
         Request::Prepare { .. } => response_type::STMT,
         Request::Exec { .. } | Request::ExecSql { .. } => response_type::RESULT,
-        Request::Batch(_) => response_type::RESULTS,
         Request::Dump { .. } => response_type::FILES,
         Request::Cluster { .. } => response_type::SERVERS,
         Request::Describe { .. } | Request::Identity | Request::ReadIndex => {

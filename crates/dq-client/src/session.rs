@@ -318,7 +318,7 @@ impl Session {
         self.conn.send(&match call {
             Call::ExecSql(sql) => Request::ExecSql { db: 0, sql, params },
             Call::QuerySql(sql) => Request::QuerySql { db: 0, sql, params },
-            Call::Batch(body) => Request::Batch(dq_wire::batch::Batch::decode(body, false)?),
+            Call::Batch(batch) => return self.conn.send_batch(batch),
             Call::Exec(stmt) => Request::Exec {
                 db: 0,
                 stmt,
@@ -389,8 +389,7 @@ pub fn no_row() -> Error {
 pub(crate) enum Call<'a> {
     ExecSql(&'a [u8]),
     QuerySql(&'a [u8]),
-    /// The body of a batch request.
-    Batch(&'a [u8]),
+    Batch(&'a dq_wire::batch::Batch<'a>),
     Exec(u32),
     Query(u32),
 }

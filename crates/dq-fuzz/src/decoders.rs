@@ -56,6 +56,11 @@ pub fn request(input: &[u8]) {
     // Servers read bodies of whole words only.
     let body = &input[Header::SIZE..];
     let body = &body[..body.len() / 8 * 8];
+    if let Some(Ok(batch)) = dq_wire::batch::Batch::from_message(&header, body) {
+        let mut out = Vec::new();
+        batch.encode(&mut out);
+        assert_eq!(&out[Header::SIZE..], body);
+    }
     if let Ok(request) = Request::decode(&header, body) {
         let mut out = Vec::new();
         request.encode(&mut out);

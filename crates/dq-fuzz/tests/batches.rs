@@ -1,9 +1,8 @@
 //! Batch requests, step by step: when their response leaves, and what a failure says about their statements.
 
-use dq_fuzz::shell::{Setup, Shell, exec, request};
+use dq_fuzz::shell::{Setup, Shell, exec};
 use dq_wire::batch::{Batch, Options, put_script};
 use dq_wire::header::response_type::{FAILURE, RESULT, RESULTS};
-use dq_wire::request::Request;
 
 const INSERT: &str = "INSERT INTO t VALUES (1)";
 
@@ -13,7 +12,9 @@ fn batch(options: Options, statements: &[&str]) -> Vec<u8> {
         put_script(&mut body, sql.as_bytes(), []);
     }
     let batch = Batch::decode(&body, options.read_only).expect("valid");
-    request(&Request::Batch(batch))
+    let mut message = Vec::new();
+    batch.encode(&mut message);
+    message
 }
 
 fn options(transaction: bool) -> Options {

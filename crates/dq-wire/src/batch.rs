@@ -2,12 +2,17 @@
 //!
 //! The layout and the rules are in `proto-spec/client.md`. A request is built with [`Options::begin`] and
 //! [`put_script`], a response with [`ResultsEncoder`].
+//!
+//! They are not variants of [`Request`](crate::Request) and [`Response`](crate::Response), which programs may match
+//! exhaustively. Those decoders refuse them, as servers without batches do.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use crate::codec::{DecodeError, Reader, WORD, put_blob, put_i64, put_text, put_u32, put_u64};
 use crate::codec::{malformed_at, put_zeros};
-use crate::header::{Header, begin_message, finish_message, response_type};
+use crate::header::{
+    Header, SCHEMA_DQ, begin_message, finish_message, request_type, response_type,
+};
 use crate::rows::{Rows, RowsEncoder, RowsEnd};
 use crate::value::{ValueRef, ValueType};
 
@@ -179,9 +184,24 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Returns the body.
-    pub fn as_bytes(&self) -> &'a [u8] {
-        self.body
+    /// As [`Batch::decode`], for a whole message. Returns `None` if it is another request.
+    pub fn from_message(header: &Header, body: &'a [u8]) -> Option<Result<Batch<'a>, DecodeError>> {
+        let read_only = header.kind == request_type::QUERY_SQL;
+        let is_batch =
+            header.schema == SCHEMA_DQ && (read_only || header.kind == request_type::EXEC_SQL);
+        is_batch.then(|| Batch::decode(body, read_only))
+    }
+
+    /// Appends the whole message.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let kind = if self.options.read_only {
+            request_type::QUERY_SQL
+        } else {
+            request_type::EXEC_SQL
+        };
+        let start = begin_message(out);
+        out.extend_from_slice(self.body);
+        finish_message(out, start, kind, SCHEMA_DQ);
     }
 
     /// Returns the scripts in order.
@@ -395,6 +415,12 @@ impl ResultsEncoder {
     pub fn truncate(&mut self, mark: usize) {
         self.discard_rows();
         self.out.truncate(mark);
+    }
+
+    /// As [`ResultsEncoder::truncate`], and returns the removed results for [`Results::from_bytes`].
+    pub fn split_off(&mut self, mark: usize) -> Vec<u8> {
+        self.discard_rows();
+        self.out.split_off(mark)
     }
 
     /// Adds [`ScriptResult::Failed`], in place of rows that have not ended.

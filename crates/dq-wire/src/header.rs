@@ -26,7 +26,7 @@ pub const BODY_SIZE_HARD_MAX: u64 = 1 << 31;
 /// Largest request body that a server accepts by default.
 pub const BODY_SIZE_DEFAULT_MAX: u64 = 64 << 20;
 
-/// Schema of [`Request::Batch`](crate::Request::Batch),
+/// Schema of a [`Batch`](crate::batch::Batch),
 /// [`Request::Move`](crate::Request::Move), [`Request::Databases`](crate::Request::Databases),
 /// [`Request::Status`](crate::Request::Status), [`Request::Statements`](crate::Request::Statements),
 /// [`Request::EndStatement`](crate::Request::EndStatement), [`Request::Identity`](crate::Request::Identity) and
@@ -117,7 +117,7 @@ pub mod response_type {
     pub const FILES: u8 = 9;
     /// [`Response::Metadata`].
     pub const METADATA: u8 = 10;
-    /// [`Response::Results`], which only nodes of dq send.
+    /// [`Results`](crate::batch::Results), which only nodes of dq send.
     pub const RESULTS: u8 = 113;
 }
 

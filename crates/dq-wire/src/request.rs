@@ -7,7 +7,6 @@
 
 use std::fmt;
 
-use crate::batch::Batch;
 use crate::codec::{DecodeError, Reader, put_text, put_u32, put_u64};
 use crate::header::{Header, SCHEMA_DQ, begin_message, finish_message, request_type};
 use crate::tuple::Params;
@@ -83,8 +82,6 @@ pub enum Request<'a> {
         /// Its parameters; their schema is the request's.
         params: Params<'a>,
     },
-    /// Run a list of statements: EXEC_SQL with [`SCHEMA_DQ`], or QUERY_SQL if they may only read.
-    Batch(Batch<'a>),
     /// Stop sending rows.
     Interrupt {
         /// Id of the database: 0.
@@ -265,9 +262,6 @@ impl<'a> Request<'a> {
                 db: r.u32()?,
                 stmt: r.u32()?,
             },
-            request_type::EXEC_SQL | request_type::QUERY_SQL if schema == SCHEMA_DQ => {
-                Request::Batch(Batch::decode(body, header.kind == request_type::QUERY_SQL)?)
-            }
             request_type::EXEC_SQL => Request::ExecSql {
                 db: r.u64()?,
                 sql: r.text()?,
@@ -341,8 +335,6 @@ impl<'a> Request<'a> {
             Request::Finalize { .. } => request_type::FINALIZE,
             Request::ExecSql { .. } => request_type::EXEC_SQL,
             Request::QuerySql { .. } => request_type::QUERY_SQL,
-            Request::Batch(batch) if batch.options.read_only => request_type::QUERY_SQL,
-            Request::Batch(_) => request_type::EXEC_SQL,
             Request::Interrupt { .. } | Request::EndStatement { .. } => request_type::INTERRUPT,
             Request::Connect { .. } => request_type::CONNECT,
             Request::Add { .. } | Request::Move { .. } => request_type::ADD,
@@ -403,10 +395,6 @@ impl<'a> Request<'a> {
                 put_text(out, sql);
                 out.extend_from_slice(params.as_bytes());
             }
-            Request::Batch(batch) => {
-                schema = SCHEMA_DQ;
-                out.extend_from_slice(batch.as_bytes());
-            }
             Request::Interrupt { db } => put_u64(out, *db),
             Request::Connect { id, address } | Request::Add { id, address } => {
                 put_u64(out, *id);
@@ -461,9 +449,6 @@ const FORMAT_STATEMENTS: u64 = 115;
 /// Checks the schema of a type. CONNECT leaves the client protocol, and its schema is ignored.
 fn check_schema(header: &Header) -> Result<(), RequestError> {
     let (known, statement) = match header.kind {
-        request_type::EXEC_SQL | request_type::QUERY_SQL if header.schema == SCHEMA_DQ => {
-            (true, true)
-        }
         request_type::PREPARE
         | request_type::EXEC
         | request_type::QUERY

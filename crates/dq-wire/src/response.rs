@@ -4,7 +4,6 @@
 //! with the legacy protocol word, and SERVERS has roles only when the request asked for format 1.
 //! [`Response::decode`] expects the layouts for present clients; [`Dialect`] selects others.
 
-use crate::batch::Results;
 use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_text, put_u32, put_u64};
 use crate::configuration::{Configuration, Role};
 use crate::header::{Header, begin_message, finish_message, response_type};
@@ -101,8 +100,6 @@ pub enum Response<'a> {
     },
     /// A batch of rows. To write one, use [`crate::RowsEncoder`].
     Rows(Rows<'a>),
-    /// The results of a batch request. To write them, use [`crate::batch::ResultsEncoder`].
-    Results(Results<'a>),
     /// Done.
     Empty,
     /// The files of a database. To write large ones, use [`encode_files`].
@@ -222,7 +219,6 @@ impl<'a> Response<'a> {
                 rows_affected: r.u64()?,
             },
             response_type::ROWS => Response::Rows(Rows::decode(body)?),
-            response_type::RESULTS => Response::Results(Results::decode(body)?),
             response_type::EMPTY => {
                 r.u64()?;
                 Response::Empty
@@ -249,7 +245,6 @@ impl<'a> Response<'a> {
             Response::Stmt { .. } => response_type::STMT,
             Response::Result { .. } => response_type::RESULT,
             Response::Rows(_) => response_type::ROWS,
-            Response::Results(_) => response_type::RESULTS,
             Response::Empty => response_type::EMPTY,
             Response::Files { .. } => response_type::FILES,
             Response::Metadata { .. } => response_type::METADATA,
@@ -315,10 +310,6 @@ impl<'a> Response<'a> {
                 put_u64(out, *rows_affected);
             }
             Response::Rows(rows) => out.extend_from_slice(rows.as_bytes()),
-            Response::Results(results) => {
-                put_u64(out, 0);
-                out.extend_from_slice(results.as_bytes());
-            }
             Response::Empty => put_u64(out, 0),
             Response::Files { list } => {
                 put_u64(out, list.len() as u64);

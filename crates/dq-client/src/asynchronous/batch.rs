@@ -6,7 +6,6 @@ use std::ops::DerefMut;
 use std::sync::Arc;
 
 use dq_wire::batch::{Batch, UNSUPPORTED};
-use dq_wire::{Request, Response};
 
 use super::exchange::{SENT_AT_ONCE, Source};
 use crate::config::Config;
@@ -30,7 +29,7 @@ pub struct Encoded {
 impl Encoded {
     fn send(&self, session: &mut Session) -> Result<()> {
         let batch = Batch::decode(&self.body, self.read_only)?;
-        session.conn().send(&Request::Batch(batch))
+        session.conn().send_batch(&batch)
     }
 }
 
@@ -91,13 +90,8 @@ where
         }
     }
     // The response is a single message, so this does not block.
-    let results = match conn.receive().map(|reply| reply.response) {
-        Ok(Response::Results(results)) => Some(results.as_bytes().to_vec()),
-        Ok(_) => {
-            return Err(
-                Error::new(ErrorKind::Protocol, "no RESULTS").with_outcome(Outcome::Unknown)
-            );
-        }
+    let results = match conn.receive_results() {
+        Ok(results) => Some(results.as_bytes().to_vec()),
         Err(error) if error.sqlite_code() == Some(UNSUPPORTED as i32) => None,
         Err(error) => {
             session.make_private();

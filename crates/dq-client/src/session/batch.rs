@@ -1,10 +1,9 @@
 //! Many statements in one request, for the shell of `dq-server`. Not part of the public API.
 
-use dq_wire::Response;
-use dq_wire::batch::{self, Options, ScriptResult, UNSUPPORTED};
+use dq_wire::batch::{self, Batch, Options, Results, ScriptResult, UNSUPPORTED};
 
 use super::{Call, Session};
-use crate::error::{Error, ErrorKind, Outcome, Result};
+use crate::error::{Error, Result};
 use crate::sql::Script;
 
 impl Session {
@@ -28,8 +27,8 @@ impl Session {
             batch::put_script(&mut body, sql.as_bytes(), []);
         }
         let first = Script::new(statements.first().unwrap_or(&""));
-        self.start(&first, Call::Batch(&body), &[])?;
-        let ran = self.conn.receive().and_then(|reply| count(reply.response));
+        self.start(&first, Call::Batch(&Batch::decode(&body, false)?), &[])?;
+        let ran = self.conn.receive_results().and_then(count);
         match ran {
             Ok((count, Some(error))) => Ok(Some((count, Some(self.fail(error))))),
             Err(error) if error.sqlite_code() != Some(UNSUPPORTED as i32) => Err(self.fail(error)),
@@ -42,10 +41,7 @@ impl Session {
 }
 
 /// Returns the number of results before the first error, and that error.
-fn count(response: Response<'_>) -> Result<(usize, Option<Error>)> {
-    let Response::Results(results) = response else {
-        return Err(Error::new(ErrorKind::Protocol, "no RESULTS").with_outcome(Outcome::Unknown));
-    };
+fn count(results: Results<'_>) -> Result<(usize, Option<Error>)> {
     let mut count = 0;
     for result in results {
         if let (ScriptResult::Failed { code, message, .. }, _) = result? {

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use dq_wire::batch::Results;
 use dq_wire::header::{Header, response_type};
 use dq_wire::response::Response;
 
@@ -53,6 +54,11 @@ impl Wire {
             let plain = !matches!(header.kind, response_type::SERVER | response_type::SERVERS);
             let kind = header.kind;
             let response = match Response::decode(&header, body) {
+                Err(error) if kind == response_type::RESULTS => {
+                    let mut results = Results::decode(body).expect("results have a body");
+                    assert!(results.all(|result| result.is_ok()), "they can be decoded");
+                    Err(error)
+                }
                 Err(error) if plain => {
                     panic!("an answer of type {kind} cannot be decoded: {error}")
                 }

@@ -329,6 +329,13 @@ impl Node {
 
     /// Handles one request: its answer is pushed, or it stays at work on the connection.
     pub(super) fn handle(&mut self, conn: &mut Conn, header: Header, body: &Bytes) {
+        if let Some(batch) = dq_wire::batch::Batch::from_message(&header, body) {
+            conn.used = true;
+            return match batch {
+                Ok(batch) => self.batch(conn, body, &batch),
+                Err(_) => self.hang_up(conn),
+            };
+        }
         let request = match WireRequest::decode(&header, body) {
             Ok(request) => request,
             Err(error) => {
@@ -370,7 +377,6 @@ impl Node {
                 let text = Text::new(SqlText::within(body, sql), params_of(body, params));
                 self.statement(conn, db, None, Work::QueryText(text), size);
             }
-            WireRequest::Batch(batch) => self.batch(conn, body, &batch),
             WireRequest::Finalize { db, stmt } => self.finalize(conn, db, stmt),
             WireRequest::Interrupt { .. } => self.answer(conn, &Response::Empty),
             WireRequest::Connect { id: peer, address } => {

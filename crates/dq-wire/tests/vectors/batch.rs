@@ -1,6 +1,6 @@
 //! The examples of the batch request and its response.
 
-use dq_wire::batch::{Batch, Options, ResultsEncoder, put_script};
+use dq_wire::batch::{Batch, Options, Results, ResultsEncoder, UNSUPPORTED, put_script};
 use dq_wire::{Header, Request, Response, ValueRef};
 
 use super::Examples;
@@ -16,12 +16,15 @@ pub(super) fn check_request(examples: &mut Examples) {
     let mut body = options.begin();
     let parameter = (Some(&b"a"[..]), ValueRef::Integer(7));
     put_script(&mut body, b"SELECT :a", [parameter]);
-    let request = Request::Batch(Batch::decode(&body, false).unwrap());
+    let request = Batch::decode(&body, false).unwrap();
     let (bytes, mut out) = (examples.take("request-batch"), Vec::new());
     request.encode(&mut out);
     assert_eq!(out, bytes);
     let header = Header::decode(&bytes).unwrap();
-    assert_eq!(Request::decode(&header, &body), Ok(request));
+    assert_eq!(Batch::from_message(&header, &body), Some(Ok(request)));
+    // A server that is built on `Request` has to answer that it knows no batches.
+    let refusal = Request::decode(&header, &body).unwrap_err().failure();
+    assert_eq!(refusal.map(|(code, _)| code), Some(UNSUPPORTED));
 }
 
 pub(super) fn check_response(examples: &mut Examples) {
@@ -34,8 +37,8 @@ pub(super) fn check_response(examples: &mut Examples) {
     let bytes = examples.take("response-results");
     assert_eq!(encoder.finish(), bytes);
     let header = Header::decode(&bytes).unwrap();
-    let Ok(Response::Results(results)) = Response::decode(&header, &bytes[Header::SIZE..]) else {
-        panic!("they are results");
-    };
+    let body = &bytes[Header::SIZE..];
+    assert!(Response::decode(&header, body).is_err());
+    let results = Results::decode(body).unwrap();
     assert_eq!(results.map(Result::unwrap).count(), 3);
 }
