@@ -49,10 +49,20 @@ fn reconnect_restores_settings_or_stops() {
             "DELETE FROM c WHERE p > last_insert_rowid()",
             "last_insert_rowid()",
         ),
+        (
+            "INSERT INTO p VALUES (3)",
+            "INSERT OR IGNORE INTO p VALUES (3); DELETE FROM c WHERE p > \"last_insert_rowid\"/**/()",
+            "last_insert_rowid()",
+        ),
     ] {
         let said = across_restart(&mut server, before, after);
         assert!(said.contains(reason) && said.lines().count() == 1, "{said}");
     }
+    let anew = "INSERT INTO p VALUES (5); DELETE FROM c WHERE p > last_insert_rowid()";
+    assert_eq!(
+        across_restart(&mut server, "INSERT INTO p VALUES (4)", anew),
+        ""
+    );
     assert_eq!(pool([&server], "app").number("SELECT count(*) FROM c"), 1);
 }
 

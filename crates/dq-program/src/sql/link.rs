@@ -178,6 +178,11 @@ impl Link {
         let mut attempt = 1;
         let error = loop {
             self.session()?;
+            if let (Some(_), Some(session)) =
+                (self.settings.lost_function(sql), &mut self.connection)
+            {
+                self.settings.check_row_id(session);
+            }
             if let Some(function) = self.settings.lost_function(sql) {
                 bail!("the connection has ended, and the value of {function}() with it");
             }

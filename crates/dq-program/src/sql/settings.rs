@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use dq_client::Session;
+use dq_wire::sql::lexemes;
 
 use super::effect::pragma;
-use super::splitter::{begins_with, is_in, words};
+use super::splitter::{begins_with, is_in};
 
 /// Settings of a connection that can be read, and set again to the same number.
 const RESTORABLE: [&str; 19] = [
@@ -103,8 +104,8 @@ impl Settings {
         let may_change = begins_with(sql, &["WITH"]);
         for (at, is_set) in [inserts, changes].into_iter().enumerate() {
             self.counters[at] |= is_set || may_change;
-            self.lost_counters[at] &= !is_set;
         }
+        self.lost_counters[1] &= !changes;
     }
 
     /// Returns what a new connection could not have, if there is such a thing.
@@ -131,14 +132,23 @@ impl Settings {
         Ok(())
     }
 
+    /// Asks whether this session has a row id of its own by now. An INSERT need not have inserted anything.
+    pub(super) fn check_row_id(&mut self, session: &mut Session) {
+        let id = session.query_one("SELECT last_insert_rowid()", ());
+        self.lost_counters[0] &= !id.is_ok_and(|id: i64| id != 0);
+    }
+
     /// Returns the function that a statement calls for a value that was lost with an earlier connection.
     pub(super) fn lost_function(&self, sql: &str) -> Option<&'static str> {
         let functions = ["last_insert_rowid", "changes"].into_iter();
         let mut lost = functions.zip(self.lost_counters).filter(|(_, lost)| *lost);
         let is_called = |name: &str| {
-            let after =
-                |word: &str| &sql[word.as_ptr().addr() - sql.as_ptr().addr() + word.len()..];
-            words(sql).any(|word| is_in(&[name], word) && after(word).trim_start().starts_with('('))
+            let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
+            let mut before = "";
+            tokens.map(|(_, place)| &sql[place]).any(|token| {
+                let word = std::mem::replace(&mut before, token);
+                token == "(" && is_in(&[name], word.trim_matches(['"', '`', '[', ']']))
+            })
         };
         lost.find(|(name, _)| is_called(name)).map(|(name, _)| name)
     }
