@@ -219,7 +219,12 @@ fn model(file: &Path, path: &str, scripts: &[Vec<Statement>]) -> Vec<Result<Valu
             return vec![Err(message(error))];
         }
     } else if !connection.is_autocommit() {
-        results[committed..].fill(Err("rolled back".to_owned()));
+        for result in &mut results[committed..] {
+            *result = Err(match result {
+                Err(error) => format!("{error}; rolled back"),
+                Ok(_) => "rolled back".to_owned(),
+            });
+        }
     }
     results
 }

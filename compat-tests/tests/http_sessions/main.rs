@@ -127,6 +127,61 @@ fn explicit_transaction_must_end_in_its_request() {
 }
 
 #[test]
+fn error_in_explicit_transaction_is_reported() {
+    needs!(Kind::Ours);
+    let (server, http) = start(1);
+    let pool = pool([&server], "app");
+    pool.run("CREATE TABLE t (a UNIQUE)");
+    let error = |sql: &str| errors(&results(&http, "execute", &json!([sql])))[0].to_owned();
+    let misspelt = error("BEGIN; INSERT INTO t VALUES (1); DELETE FROM u; COMMIT");
+    assert_contains!(misspelt, "no such table: u", "rolled back");
+    let conflict = "BEGIN; INSERT INTO t VALUES (1); INSERT OR ROLLBACK INTO t VALUES (1); COMMIT";
+    let undone = error(conflict);
+    assert!(
+        undone.contains("UNIQUE") && !undone.contains("carried out"),
+        "{undone}"
+    );
+    let partly = error(&format!("INSERT INTO t VALUES (7); {conflict}"));
+    assert_contains!(partly, "UNIQUE", "statement 2 of the text");
+    assert_eq!(pool.number("SELECT sum(a) FROM t"), 7);
+}
+
+#[test]
+fn oversized_result_tells_the_outcome_of_its_transaction() {
+    needs!(Kind::Ours);
+    let (server, http) = start(1);
+    let pool = pool([&server], "app");
+    pool.run("CREATE TABLE t (a)");
+    // It fits on the node, but not in base64.
+    let large = "INSERT INTO t VALUES (1) RETURNING zeroblob(14000000)";
+    let undone = results(&http, "request?transaction", &json!([large, "nonsense"]));
+    assert_eq!(
+        errors(&undone)[0],
+        "the answer has more than 16 MiB: ask for fewer rows"
+    );
+    assert_eq!(pool.number("SELECT count(*) FROM t"), 0);
+    let body = json!(["INSERT INTO t VALUES (1)", "SELECT zeroblob(14000000)"]);
+    let done = results(&http, "request?transaction", &body);
+    assert_contains!(errors(&done)[1], "16 MiB", "transaction was committed");
+    assert_eq!(pool.number("SELECT count(*) FROM t"), 1);
+}
+
+#[test]
+fn query_reads_the_journal_mode() {
+    needs!(Kind::Ours);
+    let (_server, http) = start(1);
+    let body = json!([
+        "PRAGMA journal_mode",
+        "pragma main.journal_mode;",
+        "PRAGMA journal_mode = 'off'"
+    ]);
+    let results = results(&http, "query", &body);
+    let mode = json!({"columns": ["journal_mode"], "types": ["text"], "values": [["wal"]]});
+    assert_eq!([&results[0], &results[1]], [&mode; 2]);
+    assert_contains!(errors(&results)[2], "not authorized");
+}
+
+#[test]
 fn parameters_must_match() {
     needs!(Kind::Ours);
     let (_server, http) = start(1);
@@ -163,6 +218,12 @@ fn statement_timeout_fails_one_statement_once() {
     assert_contains!(
         get(&http, "/metrics").body,
         "dq_failures_total{code=\"9\"} 1\n"
+    );
+    let query = self::results(&http, "request?transaction", &json!([ENDLESS]));
+    assert_contains!(errors(&query)[0], "statement timeout of 1000 ms");
+    assert_contains!(
+        get(&http, "/metrics").body,
+        "dq_failures_total{code=\"9\"} 2\n"
     );
 }
 
@@ -278,4 +339,11 @@ fn freshness_without_a_leader_is_a_stale_read() {
     assert_eq!(query("1h").status, 200);
     let reads = results(&http[1], "request?level=none", &json!(["SELECT 1"]));
     assert_eq!(errors(&reads), [""]);
+    // A write that has reached no leader is not in doubt, so a client may try another node.
+    let write = post(
+        &http[1],
+        "/db/execute?timeout=200ms",
+        r#"["CREATE TABLE t (a)"]"#,
+    );
+    assert_eq!(write.status, 504, "{write:?}");
 }

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use dq_client::{Config, ErrorKind, InterruptHandle, Outcome};
 use dq_server::Node;
 use dq_server::internals::Readers;
-use dq_wire::batch::{self, Options, ScriptResult};
+use dq_wire::batch::Options;
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};
@@ -70,6 +70,9 @@ const TIME: Duration = Duration::from_secs(60);
 
 /// Time for which a write waits for the open transaction of a client of the dqlite protocol, ms.
 const BUSY_TIMEOUT_MS: u32 = 2500;
+
+/// SQLITE_INTERRUPT.
+const INTERRUPTED: u64 = 9;
 
 const UNKNOWN: &str = "it may have been carried out all the same";
 
@@ -225,7 +228,7 @@ impl Sql {
         let (count, is_pretty) = (statements.len(), parameters.has("pretty"));
         let out = compute(outcome.as_ref().map_or(count, Vec::len), move || {
             match outcome {
-                Ok(encoded) => results.add_all(&encoded, options.read_only),
+                Ok(encoded) => results.add_all(&encoded, &options),
                 Err(reason) => results.repeat_error(&format!("{reason}; {UNKNOWN}"), count),
             }
             let out = results.finish(sequence);
@@ -239,7 +242,7 @@ impl Sql {
         Ok(json(Bytes::from_owner(Held(out, permit))))
     }
 
-    /// Returns the encoded results of the statements. Sets `has_sent_writes` before they go where they may write.
+    /// Returns the encoded results of the statements. `has_sent_writes` is set while they may have written.
     async fn run(
         &self,
         endpoint: Endpoint,
@@ -249,27 +252,26 @@ impl Sql {
         has_sent_writes: &mut bool,
     ) -> dq_client::Result<Vec<u8>> {
         let client = options.client.unwrap_or(Ipv6Addr::UNSPECIFIED.into());
-        let send = |options| {
-            let batch = Arc::new(statement::encode(statements, &options));
-            self.sessions
-                .run(database, batch, options.max_age_ms, client)
-        };
+        let (sessions, age) = (&self.sessions, options.max_age_ms);
+        let encode = |options| Arc::new(statement::encode(statements, &options));
         // Queries alone need neither the leader for their level nor the write lock for their transaction. Only SQLite
         // knows whether there is a write among them: then this attempt fails, without any effect.
         if endpoint == Endpoint::Request && (options.transaction || options.max_age_ms > 0) {
-            let encoded = send(Options {
+            let batch = encode(Options {
                 read_only: true,
                 stop_on_error: true,
                 ..options
-            })
-            .await?;
-            let last = batch::Results::from_bytes(&encoded).last();
-            if !matches!(last, Some(Ok((ScriptResult::Failed { .. }, _)))) {
+            });
+            let run = sessions.run(database, batch, age, client, has_sent_writes);
+            let encoded = run.await?;
+            // A statement that has timed out, or that an operator has ended, must not start again.
+            let is_whole = options.transaction || statements.len() == 1;
+            if results::last_error(&encoded).is_none_or(|code| code == INTERRUPTED && is_whole) {
                 return Ok(encoded);
             }
         }
-        *has_sent_writes = !options.read_only;
-        send(options).await
+        let run = sessions.run(database, encode(options), age, client, has_sent_writes);
+        run.await
     }
 }
 

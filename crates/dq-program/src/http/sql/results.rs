@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use base64::engine::general_purpose::STANDARD;
 use base64::write::EncoderWriter;
 use dq_client::Error;
-use dq_wire::batch::{self, ScriptResult};
+use dq_wire::batch::{self, Options, ScriptResult};
 use dq_wire::{Rows, ValueRef};
 use serde::Serialize;
 
@@ -82,8 +82,10 @@ impl Results {
         self.out
     }
 
-    /// Adds the encoded results of a batch.
-    pub(super) fn add_all(&mut self, encoded: &[u8], is_query: bool) {
+    /// Adds the encoded results of a batch that ran with these options.
+    pub(super) fn add_all(&mut self, encoded: &[u8], options: &Options) {
+        let is_query = options.read_only;
+        let is_rolled_back = options.transaction && last_error(encoded).is_some();
         for result in batch::Results::from_bytes(encoded) {
             let (result, micros) = match result {
                 Ok(result) => result,
@@ -117,7 +119,12 @@ impl Results {
                     let mark = self.out.len();
                     if self.rows(&types, rows, took).is_err() {
                         self.out.truncate(mark);
-                        self.error(&batch::too_large(ANSWER_MAX, writes));
+                        let mut message = batch::too_large(ANSWER_MAX, writes && !is_rolled_back);
+                        // Any other error means that the transaction was rolled back.
+                        if options.transaction && !is_query && !is_rolled_back {
+                            message += "; the transaction was committed all the same";
+                        }
+                        self.error(&message);
                     }
                 }
             }
@@ -268,6 +275,14 @@ impl Write for Results {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Returns the code of the last of these encoded results, if it is an error.
+pub(super) fn last_error(encoded: &[u8]) -> Option<u64> {
+    match batch::Results::from_bytes(encoded).last()? {
+        Ok((ScriptResult::Failed { code, .. }, _)) => Some(code),
+        _ => None,
     }
 }
 

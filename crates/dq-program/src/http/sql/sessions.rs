@@ -67,7 +67,7 @@ impl Sessions {
     }
 
     /// Runs a batch, and returns its encoded results. `max_age_ms` is that of its options. Dropping the future stops
-    /// the batch.
+    /// the batch; `has_sent_writes` then says whether it may have written.
     ///
     /// # Errors
     /// The batch has failed as a whole.
@@ -77,6 +77,7 @@ impl Sessions {
         batch: Arc<Encoded>,
         max_age_ms: u32,
         client: IpAddr,
+        has_sent_writes: &mut bool,
     ) -> Result<Vec<u8>> {
         let database = self.database(database);
         if batch.read_only && (max_age_ms > 0 || self.is_current(&database)) {
@@ -95,13 +96,14 @@ impl Sessions {
         let _permit = database.in_flight.acquire(client).await;
         let mut attempt = 1;
         loop {
-            match run_on_leader(&database.leader, &batch).await {
+            match run_on_leader(&database.leader, &batch, has_sent_writes).await {
                 Err(error)
                     if is_transient(&error)
                         && (batch.read_only || error.outcome() == Outcome::NotDone)
                         && attempt < ATTEMPTS =>
                 {
                     log::debug!("HTTP: attempt {attempt}: {error}");
+                    *has_sent_writes = false;
                 }
                 done => return done,
             }
@@ -163,8 +165,14 @@ impl Sessions {
     }
 }
 
-async fn run_on_leader(pool: &Pool, batch: &Arc<Encoded>) -> Result<Vec<u8>> {
-    match batch::run(batch::get(pool).await?, batch).await? {
+async fn run_on_leader(
+    pool: &Pool,
+    batch: &Arc<Encoded>,
+    has_sent_writes: &mut bool,
+) -> Result<Vec<u8>> {
+    let connection = batch::get(pool).await?;
+    *has_sent_writes = !batch.read_only;
+    match batch::run(connection, batch).await? {
         (_, Some(results)) => Ok(results),
         (connection, None) => fallback::run(connection, batch.clone()).await,
     }

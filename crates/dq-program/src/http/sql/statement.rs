@@ -12,6 +12,7 @@ use std::fmt;
 use dq_client::batch::Encoded;
 use dq_wire::Value;
 use dq_wire::batch::{Options, put_script};
+use dq_wire::sql::lexemes;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
 use crate::sql::splitter::{is_in, words};
@@ -44,6 +45,8 @@ impl Statement {
 
     /// Returns the SQL to run. Nodes refuse `PRAGMA read_uncommitted`, as C dqlite does, but it is SQLAlchemy's first
     /// question. Connections to a node share no cache, so the answer is always 0.
+    ///
+    /// SQLite counts `PRAGMA journal_mode` as a write even if it only asks, so `/db/query` would refuse it.
     fn sql(&self) -> &str {
         let mut words = words(&self.sql);
         let mut next_is = |list| words.next().map(|word| is_in(list, word));
@@ -53,10 +56,20 @@ impl Statement {
             && next_is(&[]).is_none();
         if is_question {
             "SELECT 0 AS read_uncommitted"
+        } else if asks_journal_mode(&self.sql) {
+            "SELECT journal_mode FROM pragma_journal_mode"
         } else {
             &self.sql
         }
     }
+}
+
+fn asks_journal_mode(sql: &str) -> bool {
+    let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
+    let mut tokens = tokens.map(|(_, place)| &sql[place]).peekable();
+    let mut take = |word| tokens.next_if(|token| is_in(&[word], token)).is_some();
+    let begins_so = take("PRAGMA") && (!take("main") || take(".")) && take("journal_mode");
+    begins_so && tokens.all(|token| token == ";")
 }
 
 /// Returns the batch request for these statements.

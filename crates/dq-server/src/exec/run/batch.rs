@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use dq_vfs::{ColumnRef, Db, Stmt};
-use dq_wire::batch::{self, Options, Parameters, ResultsEncoder, Scripts};
+use dq_wire::batch::{self, Options, Parameters, Results, ResultsEncoder, ScriptResult, Scripts};
 use dq_wire::{ParamsBuf, ValueRef};
 
 use super::{Run, Stepped, end_statement};
@@ -201,6 +201,16 @@ impl Batch {
         }
     }
 
+    /// Stops counting the statements of the current script that SQLite has rolled back after an error.
+    fn note_rollback(&mut self) {
+        let began_here = self.committed.results == self.results.count;
+        self.script.completed = if began_here {
+            self.committed.completed
+        } else {
+            0
+        };
+    }
+
     fn is_at_end_of_script(&self) -> bool {
         sql::is_blank(self.text.sql.rest(self.text.offset))
     }
@@ -212,10 +222,19 @@ impl Batch {
             db.rollback();
             if !self.options.transaction {
                 let mut mark = self.committed;
-                self.results.encoder.truncate(mark.size);
-                for _ in mark.results..self.results.count {
+                let undone = self.results.encoder.split_off(mark.size);
+                for (result, _) in Results::from_bytes(&undone).flatten() {
                     let completed = std::mem::take(&mut mark.completed);
-                    self.results.fail(ERROR, UNCOMMITTED.as_bytes(), completed);
+                    let note = UNCOMMITTED.as_bytes();
+                    match result {
+                        // This error may be the reason why the COMMIT has not run.
+                        ScriptResult::Failed { code, message, .. } => {
+                            self.results.used -= message.len().min(self.results.used);
+                            let message = [message, b"; ", note].concat();
+                            self.results.fail(code, &message, completed);
+                        }
+                        _ => self.results.fail(ERROR, note, completed),
+                    }
                     if self.results.is_exhausted(&self.options) {
                         break;
                     }
@@ -265,7 +284,12 @@ impl Run<'_> {
                 Err(Outcome::NeedWriteLock) if batch.options.read_only => {
                     return Outcome::failed(READ_ONLY.code, READ_ONLY.message);
                 }
-                Err(outcome) => return outcome,
+                Err(outcome) => {
+                    if matches!(outcome, Outcome::Failed { .. }) && handle.db.autocommit() {
+                        batch.note_rollback();
+                    }
+                    return outcome;
+                }
             }
         }
         match batch.stage {
