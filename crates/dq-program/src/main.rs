@@ -462,7 +462,8 @@ fn explain(error: &StartError, run: &Run) -> String {
             let option = run.bind.as_ref().map_or("address", |_| "bind");
             format!("{error}: give --{option} an address of this machine, with a free port")
         }
-        StartError::Foreign(why) => format!("{dir}/{why}"),
+        // Some reasons begin with the bare name of a file in the directory.
+        StartError::Foreign(why) if why.starts_with("dq-") => format!("{dir}/{why}"),
         StartError::Recover(RecoverError::Corrupt { .. })
         | StartError::Snapshot(SnapshotError::Corrupt { .. }) => {
             let changed = if run.auto_recovery {
