@@ -182,7 +182,8 @@ unsafe extern "C" fn call(
     }
 }
 
-#[cfg(test)]
+// Older releases of SQLite, which a system may have, round some logarithms differently.
+#[cfg(all(test, feature = "bundled-sqlite"))]
 mod tests {
     use super::*;
     use crate::{ColumnRef, Db, Step, Version, Vfs};

@@ -227,14 +227,9 @@ fn frames_are_read_back_and_cut_at_the_end() {
     assert_ne!(wal.write(&header(1, 0), at(0)), 0, "without the write lock");
     open.shm_lock(WRITE, EXCLUSIVE_LOCK);
     assert_eq!(wal.write(&[7; 32], 0), 0);
-    assert_ne!(wal.write(&header(1, 0), at(1)), 0, "no gap");
-    assert_ne!(
-        wal.write(&[5; PAGE_SIZE], at(0) + 24),
-        0,
-        "no page without a header"
-    );
-    assert_eq!(wal.write(&header(2, 0), at(0)), 0);
+    // The page before its header, as SQLite writes them since 3.55.
     assert_eq!(wal.write(&[5; PAGE_SIZE], at(0) + 24), 0);
+    assert_eq!(wal.write(&header(2, 0), at(0)), 0);
     assert_eq!(wal.size(), at(1));
     assert_eq!(wal.read(32, 0), (0, vec![7; 32]));
     assert_eq!(wal.read(8, at(0) + 16), (0, vec![9; 8]));
