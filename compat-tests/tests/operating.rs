@@ -337,6 +337,13 @@ fn each_symptom_in_the_manual_has_a_way_out() {
 
     operator.servers[1].kill().expect("killed");
     operator.reads("start node …");
+    let stranger = Options {
+        address: Some(operator.servers[1].address().to_owned()),
+        ..Options::with_roles(9).tls(&issue(9, Flaw::None))
+    };
+    let stranger = start(Kind::Ours, stranger);
+    operator.reads("its address leads to node …");
+    drop(stranger);
     start_all(&mut operator.servers[1..2]);
     operator.is_content();
     kill_all(&mut operator.servers[1..3]);

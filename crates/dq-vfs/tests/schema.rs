@@ -139,11 +139,9 @@ fn writes_to_temp_tables_are_told_from_others() {
     assert_eq!(inserted, Ok(vec![vec![Value::Integer(7)]]));
 }
 
-/// Gives a connection each reason to reload its schema: a change by another connection, and an interrupt.
-fn disturb(node: &mut Node, db: &Db) {
+fn change_schema(node: &mut Node) {
     let mut other = node.open();
     node.must(&mut other, "CREATE TABLE other (a); DROP TABLE other");
-    db.interrupt_handle().interrupt();
 }
 
 #[test]
@@ -169,7 +167,7 @@ fn reload_waits_for_a_transaction_on_temp_tables() {
     let (mut node, mut db) =
         Node::with("CREATE TABLE t (a); CREATE VIRTUAL TABLE temp.f USING fts5 (a)");
     node.must(&mut db, "BEGIN; INSERT INTO f VALUES ('red')");
-    disturb(&mut node, &db);
+    change_schema(&mut node);
     assert_eq!(node.integer(&mut db, "SELECT count(*) FROM f('red')"), 1);
     node.must(
         &mut db,
@@ -180,7 +178,8 @@ fn reload_waits_for_a_transaction_on_temp_tables() {
         &mut db,
         "BEGIN; CREATE TEMP TRIGGER drop_all BEFORE INSERT ON t BEGIN SELECT RAISE(IGNORE); END",
     );
-    disturb(&mut node, &db);
+    change_schema(&mut node);
+    db.interrupt_handle().interrupt();
     node.must(
         &mut db,
         "SELECT count(*) FROM f; ROLLBACK; INSERT INTO t VALUES (1)",

@@ -355,6 +355,8 @@ fn a_transaction_on_top_of_voided_commits_cannot_pass_for_one_on_the_head() {
 fn pragma_optimize_asks_for_the_turn_to_write() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (a, b); CREATE INDEX i ON t (a)");
     node.must(&mut db, "INSERT INTO t VALUES (1, 1), (1, 2), (2, 3)");
+    // Before 3.46, SQLite considers only tables that the connection has queried.
+    node.must(&mut db, "SELECT b FROM t WHERE a = 1");
     db.grant(node.read_grant());
     let mut stmt = prepare(&mut db, "PRAGMA optimize(0x10002)");
     assert!(stmt.readonly(), "SQLite says that it writes nothing");

@@ -86,7 +86,7 @@ impl Recent {
 
 #[cfg(test)]
 mod tests {
-    use dq_vfs::{Db, Version, Vfs};
+    use dq_vfs::{Access, Db, Version, Vfs, Write};
 
     use super::*;
 
@@ -107,7 +107,9 @@ mod tests {
     #[test]
     fn a_statement_is_kept_from_its_second_call_on() {
         let vfs = Vfs::register().expect("registers");
-        let mut db = Db::open(&vfs, b"recent", Version::empty(1)).expect("opens");
+        let (pin, write) = (Version::empty(1), Write::None);
+        let mut db = Db::open(&vfs, b"recent", pin.clone()).expect("opens");
+        db.grant(Access { pin, write });
         let mut recent = Recent::default();
         let mut call = |sql: &str| call(&mut db, &mut recent, sql);
         assert_eq!(

@@ -44,7 +44,7 @@ enum Function {
     Two(extern "C" fn(f64, f64) -> f64),
     /// Of positive numbers only.
     Logarithm(extern "C" fn(f64) -> f64),
-    /// To a base above 1, the first argument.
+    /// To a positive base other than 1, the first argument.
     AnyLogarithm,
 }
 
@@ -170,10 +170,8 @@ unsafe extern "C" fn call(
         Function::Two(f) => number(0).zip(number(1)).map(|(x, y)| f(x, y)),
         Function::Logarithm(f) => positive(0).map(|x| f(x)),
         Function::AnyLogarithm => {
-            let base = positive(0).map(|x| log(x)).filter(|base| *base > 0.0);
-            // SQLite converts this argument whatever its type.
-            let x = Some(double(1)).filter(|x| *x > 0.0);
-            base.zip(x).map(|(base, x)| log(x) / base)
+            let base = positive(0).map(|x| log(x)).filter(|base| *base != 0.0);
+            base.zip(positive(1)).map(|(base, x)| log(x) / base)
         }
     };
     if let Some(result) = result {

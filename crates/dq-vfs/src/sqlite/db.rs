@@ -447,7 +447,7 @@ impl Db {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "bundled-sqlite"))]
 impl Db {
     /// Returns SQLite's handle, for tests that are alone with the connection.
     pub(crate) fn raw(&mut self) -> *mut sqlite::sqlite3 {
@@ -467,16 +467,16 @@ impl fmt::Debug for Db {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "bundled-sqlite"))]
 mod tests {
     use super::*;
     use crate::ffi::memory;
 
-    #[cfg(feature = "bundled-sqlite")]
     #[test]
     fn memory_of_a_connection_is_what_sqlite_reports() {
         let vfs = Vfs::register().unwrap();
-        let mut db = Db::open(&vfs, b"counted", Version::empty(1)).unwrap();
+        let mut db = Version::empty(1).open_to_read(&vfs, b"counted").unwrap();
+        db.prepare(b"SELECT 1").unwrap();
         let opened = db.memory();
         let sql = format!("SELECT {}", vec!["?"; 200].join("+"));
         let prepare = |db: &mut Db| db.prepare(sql.as_bytes()).unwrap().stmt.unwrap();
