@@ -339,7 +339,7 @@ fn each_symptom_in_the_manual_has_a_way_out() {
     operator.reads("start node …");
     let stranger = Options {
         address: Some(operator.servers[1].address().to_owned()),
-        ..Options::with_roles(9).tls(&issue(9, Flaw::None))
+        ..Options::with_roles(1).tls(&issue(9, Flaw::None))
     };
     let stranger = start(Kind::Ours, stranger);
     operator.reads("its address leads to node …");
