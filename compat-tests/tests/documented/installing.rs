@@ -69,17 +69,14 @@ fn the_static_program_runs_without_libraries() {
 const IN_NODE: &str = "export CARGO_TARGET_DIR=$PWD/target/reader; cd /opt/node;";
 const IN_CLIENT: &str = "export CARGO_TARGET_DIR=$PWD/target/reader; cd /opt/client;";
 
-/// The last commit of this repository stands for the published one.
-const PUBLISHED: &[(&str, &str)] = &[("https://github.com/dq-rs/dq", "file:///opt/published")];
+/// The last commit of this repository stands in for the reader's clone.
+const CLONE_URL: &[(&str, &str)] = &[("URL", "file:///opt/dq")];
 
 const CRATES: &[Step] = &[
-    aside("git init /opt/published; git archive HEAD | tar -x -C /opt/published"),
-    aside(
-        "cd /opt/published; git add .; git -c user.name=dq -c user.email=dq@localhost commit -m dq",
-    ),
+    aside("git init /opt/dq; git archive HEAD | tar -x -C /opt/dq"),
+    aside("cd /opt/dq; git add .; git -c user.name=dq -c user.email=dq@localhost commit -m dq"),
     aside(r#"cargo new /opt/node; printf %s "$NODE_IN_RUST" >/opt/node/src/main.rs"#),
-    documented("cargo add --git https://github.com/dq-rs/dq dq-server --features tokio")
-        .with(PUBLISHED)
+    documented("cargo add --path ../dq/crates/dq-server --features tokio")
         .before(IN_NODE)
         .online(),
     documented("cargo add tokio --features macros,rt-multi-thread,signal")
@@ -91,8 +88,8 @@ const CRATES: &[Step] = &[
     aside("target/reader/debug/node").after(BESIDE),
     aside(r#"timeout 60 sh -c 'until grep "Ok(..first" /tmp/beside.log; do sleep 0.1; done'"#),
     aside(r#"cargo new /opt/client; printf %s "$CLIENT_IN_RUST" >/opt/client/src/main.rs"#),
-    documented("cargo add --git https://github.com/dq-rs/dq dq-client")
-        .with(PUBLISHED)
+    documented("cargo add --git URL dq-client")
+        .with(CLONE_URL)
         .before(IN_CLIENT)
         .online(),
     aside("cargo build").before(IN_CLIENT).online(),
