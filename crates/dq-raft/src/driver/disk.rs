@@ -10,12 +10,16 @@
 //!                                                             └ fails ─▶ step down, if the disk hangs
 //! ```
 //!
-//! A leader whose disk hangs needs proof that the others are better off: its whole log was committed without it, so enough
-//! voters to elect a successor have stored it, and it has waited three times as long as they took. Their own reports would
-//! not do, since disks that stall together notice it at slightly different times, and no election finishes on them.
+//! A leader whose disk hangs needs proof that a successor can be elected: the other voters have committed its whole log
+//! without it, and fast enough for an election, in which two disks sync one after the other. Their own reports would not do,
+//! since disks that stall together notice it at slightly different times. If they were too slow, they may have recovered since,
+//! so a leader whose disk keeps hanging appends a barrier and times that.
 //!
 //! Voters report their disks with each answer ([`Features::disk_unfit`](crate::message::Features)). Those that cannot say
 //! it count as fit, after those that do. A leader without a fit voter stays.
+
+use bytes::Bytes;
+use dq_wire::{BARRIER_PAYLOAD, EntryKind};
 
 use super::{Driver, Pending};
 use crate::membership::voters;
@@ -42,13 +46,22 @@ pub(super) struct DiskState {
     full_since: Option<u64>,
     /// When work was last reported durable, ms.
     progress: u64,
-    /// The last entry that the other voters have committed before this leader had stored it, and the time from which that
-    /// proves their disks to be faster, ms.
-    overtaken: (u64, u64),
+    /// The latest timing of the other voters' disks.
+    timing: Option<Timing>,
     /// No transfer for its sake begins before then, ms.
     next_transfer: u64,
     /// The transfer under way is for its sake.
     transferring: bool,
+}
+
+/// The commit of a leader's last entry by the other voters, before the leader had stored it.
+#[derive(Debug, Clone, Copy)]
+struct Timing {
+    index: u64,
+    /// When it was committed, ms.
+    at: u64,
+    /// Their disks were fast enough for an election.
+    is_fast: bool,
 }
 
 impl Driver {
@@ -84,24 +97,43 @@ impl Driver {
         self.disk.progress = self.clock.now();
     }
 
-    /// Notes whether the other voters have committed the whole log before this leader has stored it.
+    /// Times the other voters if they have committed the whole log before this leader has stored it.
     pub(super) fn note_faster_disks(&mut self) {
-        let (now, last) = (self.clock.now(), self.last_index());
+        let (at, index) = (self.clock.now(), self.last_index());
         if let Some(newest) = self.pending.back()
-            && self.commit_index() == last
-            && self.disk.overtaken.0 != last
+            && self.commit_index() == index
+            && self.timing().is_none()
         {
-            // An equally slow disk may take twice as long, if it had just begun other work.
-            self.disk.overtaken = (last, now + 2 * (now - newest.since));
+            // A candidate waits for one to two election timeouts, so two such syncs fit at least every other time.
+            let limit = self.options.election_timeout_ms * 3 / 4 + newest.bytes / BYTES_PER_MS;
+            let is_fast = at - newest.since <= limit;
+            self.disk.timing = Some(Timing { index, at, is_fast });
         }
+    }
+
+    /// Returns the timing of the last entry, if there is one.
+    fn timing(&self) -> Option<Timing> {
+        let last = self.last_index();
+        self.disk.timing.filter(|timing| timing.index == last)
     }
 
     /// Returns the time from which this disk hangs while those of a majority are known to work, ms.
     fn hangs_alone_from(&self) -> u64 {
-        match self.disk.overtaken {
-            (index, from) if index == self.last_index() => self.hangs_from().max(from),
+        match self.timing() {
+            Some(timing) if timing.is_fast => self.hangs_from(),
             _ => u64::MAX,
         }
+    }
+
+    /// Returns the time at which voters that were too slow are timed again, ms.
+    fn next_timing(&self) -> u64 {
+        let Some(slow) = self.timing().filter(|timing| !timing.is_fast) else {
+            return u64::MAX;
+        };
+        // The barrier costs this disk a sync too, which would delay clients if the disk is merely slow. And disks that
+        // have stalled together may finish in any order.
+        let hangs_for_long = self.hangs_from().saturating_add(2 * self.patience());
+        hangs_for_long.max(slow.at + self.options.election_timeout_ms)
     }
 
     /// Returns the time from which a disk without progress counts as hanging, ms.
@@ -117,7 +149,7 @@ impl Driver {
         (2 * self.options.election_timeout_ms).max(TROUBLE_MS_MIN)
     }
 
-    /// Returns the time at which this leader gives way because of its disk, ms.
+    /// Returns the time at which this leader has to act because of its disk, ms.
     pub(super) fn disk_deadline(&self) -> u64 {
         if self.leadership.is_none() || self.transfer.is_some() || self.is_sole_voter() {
             return u64::MAX;
@@ -125,6 +157,7 @@ impl Driver {
         let full = self.disk.full_since;
         let full = full.map_or(u64::MAX, |since| since + self.patience());
         self.hangs_alone_from()
+            .min(self.next_timing())
             .min(full)
             .max(self.disk.next_transfer)
     }
@@ -138,6 +171,15 @@ impl Driver {
         let Some(trouble) = self.disk_trouble() else {
             return;
         };
+        if self.next_timing() <= now {
+            let barrier = (
+                EntryKind::Barrier,
+                Bytes::from_static(&BARRIER_PAYLOAD).into(),
+            );
+            if self.propose(now, vec![barrier]).is_ok() {
+                return;
+            }
+        }
         self.disk.next_transfer = now + self.patience();
         if trouble == DiskTrouble::Hangs && now < self.hangs_alone_from() {
             return;

@@ -1,5 +1,7 @@
 //! Leaders whose disk is full or does not answer.
 
+use std::collections::VecDeque;
+
 use super::bench::*;
 use crate::driver::{DiskTrouble, RaftRole};
 use crate::kit::*;
@@ -115,13 +117,40 @@ fn a_leader_stays_unless_a_majority_stores_what_it_cannot() {
         assert_eq!(bench.driver.disk_trouble(), Some(DiskTrouble::Hangs));
         assert!(leads(&bench));
         // Disks that stall together may finish in any order.
-        assert_eq!(pass(&mut bench, 3 * LONG, [true; 2]), None);
+        let election = options(1).election_timeout_ms;
+        assert_eq!(pass(&mut bench, election / 2, [true; 2]), None);
         assert_eq!(
-            pass(&mut bench, 4 * LONG, [true; 2]),
+            pass(&mut bench, election, [true; 2]),
             Some(3),
-            "this one is worse"
+            "the others have recovered, however long the stall was"
         );
     }
+}
+
+#[test]
+fn a_leader_stays_while_other_disks_are_too_slow_for_an_election() {
+    let mut bench = Bench::leader_of_three(&[1]);
+    pass(&mut bench, 100, [true; 2]);
+    let written = bench.propose(1);
+    // Each entry takes the followers an election timeout.
+    let steps = options(1).election_timeout_ms / 20;
+    let mut stored = VecDeque::from(vec![written - 1; steps as usize]);
+    for step in 0..6 * LONG / 20 {
+        bench.pass(20);
+        stored.push_back(bench.driver.last_index());
+        let has = stored.pop_front().expect("just pushed");
+        for (to, message) in bench.sent() {
+            let Message::AppendEntries(append) = message else {
+                panic!("{message:?}");
+            };
+            bench.receive(to, result(append.term, 0, has, of_disk(true)));
+        }
+        if step < 2 * LONG / 20 {
+            assert_eq!(bench.driver.last_index(), written, "no barrier yet");
+        }
+    }
+    assert!(leads(&bench) && bench.driver.commit_index() > written);
+    assert_eq!(pass(&mut bench, LONG, [true; 2]), Some(3));
 }
 
 #[test]
