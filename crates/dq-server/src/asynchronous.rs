@@ -150,8 +150,8 @@ impl Database {
 
 /// A [`Reader`] for tasks on tokio: reads a database in this process. Part of a [`Database`].
 ///
-/// A query that took less than 100 µs the last time runs on the task's thread. Others run on a thread that may block,
-/// and are interrupted if their future is dropped.
+/// A lookup by row id or unique key runs on the task's thread if it took less than 100 µs last time. Other queries run on a
+/// blocking thread, and are interrupted if their future is dropped.
 #[derive(Debug, Clone)]
 pub struct AsyncReader {
     reader: Reader,

@@ -67,21 +67,45 @@ async fn read_error_of_a_rolled_back_transaction_is_not_done() {
     }
 }
 
-#[tokio::test]
-async fn a_long_read_leaves_the_tasks_thread() {
-    let (_node, _dir, reader) = numbers().await;
-    let task = thread::current().id();
-    // A read of one row is short; then the same statement reads all rows.
-    let sql = "SELECT sum(n) FROM number WHERE n >= ?";
-    for _ in 0..3 {
-        for _ in 0..3 {
-            let one: i64 = reader.query_one(sql, (100_000,)).await.expect("read");
-            assert_eq!(one, 100_000);
+/// Returns whether one of many runs of a query is on the task's thread.
+async fn runs_on_task(reader: &AsyncReader, sql: &str) -> bool {
+    for _ in 0..300 {
+        let ReadOn(thread) = reader.query_one(sql, (100_000,)).await.expect(sql);
+        if thread == thread::current().id() {
+            return true;
         }
-        let all: i64 = reader.query_one(sql, (1,)).await.expect("read");
-        assert_eq!(all, 5_000_050_000);
-        let ReadOn(thread) = reader.query_one(sql, (1,)).await.expect("read");
-        assert_ne!(thread, task);
+    }
+    false
+}
+
+#[tokio::test]
+async fn only_point_reads_run_on_the_tasks_thread() {
+    let (node, _dir, reader) = numbers().await;
+    let schema =
+        "CREATE TABLE user (id INTEGER PRIMARY KEY, name TEXT UNIQUE, score REAL, team INTEGER);
+                  CREATE INDEX by_team ON user (team);
+                  CREATE TABLE setting (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
+                  INSERT INTO user VALUES (100000, '100000', 1.5, 100000);
+                  INSERT INTO setting VALUES ('100000', 1)";
+    let db = node.database("numbers").expect("it opens");
+    db.execute(schema, ()).await.expect("created");
+    let reader = reader.local();
+    for sql in [
+        "SELECT * FROM user WHERE name = ? LIMIT 1",
+        "/* first */ SELECT value FROM setting WHERE key = ?",
+        "SELECT upper(name), score * 2, value FROM user LEFT JOIN setting ON key = name WHERE id = ?",
+    ] {
+        assert!(runs_on_task(&reader, sql).await, "{sql}");
+    }
+    // All of these are fast with this parameter, but not with every other.
+    for sql in [
+        "SELECT sum(n) FROM number WHERE n >= ?",
+        "SELECT name FROM user WHERE team = ?",
+        "SELECT (SELECT count(*) FROM user), ?",
+        "SELECT value FROM json_each(?)",
+        "WITH RECURSIVE c(n) AS (SELECT ? UNION ALL SELECT n + 1 FROM c WHERE n < 100000) SELECT n FROM c",
+    ] {
+        assert!(!runs_on_task(&reader, sql).await, "{sql}");
     }
 }
 

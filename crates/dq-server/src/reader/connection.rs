@@ -10,10 +10,11 @@ use dq_client::{Bindings, Error, ErrorKind, Result};
 use dq_vfs::{Access, Db, InterruptHandle, PageNo, Step, Stmt, Version, Write};
 use dq_wire::ValueRef;
 
+use super::point_read::is_point_read;
 use super::shared::{Database, Seat, Shared};
 use super::{Outcome, Take};
 use crate::error::{INTERRUPTED, OUTDATED};
-use crate::exec::{Classes, INLINE_STEPS, TypedNull, bindable};
+use crate::exec::{Classes, TypedNull, bindable};
 use crate::io::mailbox::Mail;
 use crate::io::watches::PAGES_MAX;
 use crate::sql;
@@ -44,8 +45,7 @@ pub(super) enum Pace {
     Free,
     /// Any. It decides whether the next read of the statement can be [`Pace::Short`].
     Timed,
-    /// On the thread of a task, only statements that were short the last time run, and a step budget ends them.
-    /// Otherwise the read fails as [`too_long`].
+    /// On a task's thread, only point reads that were fast last time are started. Any other read fails as [`too_long`].
     Short,
 }
 
@@ -79,8 +79,10 @@ struct Prepared {
     params: usize,
     classes: Classes,
     row: LocalRow,
-    /// The last run that was timed took less than [`SHORT`].
+    /// The statement is a point read, and its last timed run took less than [`SHORT`].
     is_short: bool,
+    /// `None` until a run was fast enough for it to matter.
+    is_point_read: Option<bool>,
 }
 
 impl Connection {
@@ -224,9 +226,6 @@ impl Connection {
         let last = self.statements.len() - 1;
         let prepared = &mut self.statements[last];
         let began = (pace != Pace::Free).then(Instant::now);
-        if pace == Pace::Short {
-            self.db.set_budget(Some(INLINE_STEPS));
-        }
         let outcome = local::bind(sql, prepared.params, params)
             .and_then(|values| bind(&mut prepared.stmt, &values))
             .and_then(|()| rows(prepared, take))
@@ -239,13 +238,14 @@ impl Connection {
             });
         prepared.stmt.reset();
         prepared.stmt.clear_bindings();
-        if pace == Pace::Short {
-            self.db.set_budget(None);
-        }
         if let Some(began) = began {
-            // An extension's functions may have side effects, so their statements are never run under a budget.
-            prepared.is_short =
-                outcome.is_ok() && began.elapsed() < SHORT && !self.db.is_extended();
+            // An extension's functions may block.
+            prepared.is_short = outcome.is_ok()
+                && began.elapsed() < SHORT
+                && !self.is_spoilt
+                && !self.db.is_extended()
+                && *(prepared.is_point_read)
+                    .get_or_insert_with(|| is_point_read(&mut self.db, sql));
         }
         if self.is_spoilt || sql.len() >= MEMORY_MAX {
             self.statements.pop();
@@ -277,6 +277,7 @@ impl Connection {
             classes: Classes::default(),
             row: LocalRow::default(),
             is_short: false,
+            is_point_read: None,
         })
     }
 

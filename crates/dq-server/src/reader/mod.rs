@@ -47,6 +47,7 @@ mod interrupter;
 mod leader;
 #[cfg(feature = "tokio")]
 mod long_run;
+mod point_read;
 pub(crate) mod shared;
 #[cfg(feature = "tokio")]
 mod stream;
@@ -308,8 +309,8 @@ impl Reader {
         Changes::new(self.shared.clone(), self.database.clone())
     }
 
-    /// Returns a reader of what is here for the thread of a task: queries that take longer than microseconds fail, as
-    /// [`is_too_long`] says, and are for [`Reader::timed`].
+    /// Returns a reader of what is here for the thread of a task: queries that may take longer than microseconds are
+    /// refused before they start (see [`is_too_long`]), and are for [`Reader::timed`].
     #[cfg(feature = "tokio")]
     pub(crate) fn short(&self) -> Reader {
         Reader {
