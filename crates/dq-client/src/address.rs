@@ -21,7 +21,6 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::os::fd::AsRawFd;
 #[cfg(feature = "tokio")]
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dq_tls::{Session, TlsConfig};
@@ -47,7 +46,7 @@ const USER_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct Network {
     socket: Socket,
-    tls: Option<Arc<Session>>,
+    tls: Option<Box<Session>>,
 }
 
 impl Network {
@@ -75,7 +74,7 @@ impl Network {
             let limit = |left| stream.set_timeout(Some(left));
             let socket = Uninterrupted(&stream.socket);
             let session = tls.connect(address, socket, limit, left)?;
-            stream.tls = Some(Arc::new(session));
+            stream.tls = Some(Box::new(session));
         }
         Ok(stream)
     }
@@ -113,14 +112,6 @@ impl Network {
         recv(self.socket.as_raw_fd(), &mut [0], flags) != Err(Errno::EWOULDBLOCK)
     }
 
-    /// Returns a second handle to the same connection.
-    pub(crate) fn try_clone(&self) -> io::Result<Network> {
-        Ok(Network {
-            socket: self.socket.try_clone()?,
-            tls: self.tls.clone(),
-        })
-    }
-
     /// Closes the connection in both directions. A thread that is blocked on it returns.
     pub(crate) fn shut_down(&self) {
         // Fails if the connection has ended already.
@@ -136,27 +127,21 @@ impl Network {
             let _ = tls.close(&self.socket);
         }
     }
-}
 
-impl Read for Network {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+    /// Waits for data, and reads it.
+    pub(crate) fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
         match &self.tls {
             None => Uninterrupted(&self.socket).read(buf),
             Some(tls) => tls.read(Uninterrupted(&self.socket), buf),
         }
     }
-}
 
-impl Write for Network {
-    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+    /// Sends as much as the socket takes.
+    pub(crate) fn write(&self, buf: &[u8]) -> io::Result<usize> {
         match &self.tls {
             None => Uninterrupted(&self.socket).write(buf),
             Some(tls) => tls.write(Uninterrupted(&self.socket), buf),
         }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 
@@ -372,9 +357,9 @@ mod tests {
         let name = format!("dq-client-test-{}", std::process::id());
         let address = UnixAddr::from_abstract_name(&name).expect("a name");
         let listener = UnixListener::bind_addr(&address).expect("bound");
-        let mut stream = Network::connect(&format!("@{name}"), TIMEOUT, None).expect("connects");
+        let stream = Network::connect(&format!("@{name}"), TIMEOUT, None).expect("connects");
         let (mut accepted, _) = listener.accept().expect("accepted");
-        stream.write_all(b"hello").expect("written");
+        assert_eq!(stream.write(b"hello").expect("written"), 5);
         let mut bytes = [0; 5];
         accepted.read_exact(&mut bytes).expect("read");
         assert_eq!(&bytes, b"hello");

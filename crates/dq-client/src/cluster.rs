@@ -1,5 +1,6 @@
 //! The members of a cluster, and requests that change them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use dq_wire::header::is_identity;
@@ -21,15 +22,15 @@ pub struct Cluster<'c> {
 }
 
 enum Source<'c> {
-    Owned(Box<Connector>),
-    Borrowed(&'c Connector),
+    Owned(Arc<Connector>),
+    Borrowed(&'c Arc<Connector>),
 }
 
 impl Cluster<'static> {
     /// Creates a client for the cluster whose members are in `store`. Does not connect yet.
     pub fn new(config: Config, store: impl NodeStore + 'static) -> Cluster<'static> {
         let timeout = config.request_timeout;
-        let connector = Box::new(Connector::new(config, Box::new(store)));
+        let connector = Connector::new(config, Box::new(store));
         Cluster {
             connector: Source::Owned(connector),
             timeout,
@@ -38,7 +39,7 @@ impl Cluster<'static> {
 }
 
 impl<'c> Cluster<'c> {
-    pub(crate) fn of(connector: &'c Connector) -> Cluster<'c> {
+    pub(crate) fn of(connector: &'c Arc<Connector>) -> Cluster<'c> {
         Cluster {
             connector: Source::Borrowed(connector),
             timeout: connector.config.request_timeout,
@@ -124,8 +125,9 @@ impl<'c> Cluster<'c> {
     pub fn transfer(&self, id: Option<u64>) -> Result<()> {
         // 0 is no valid node id: the leader chooses the voter.
         let id = id.unwrap_or(0);
-        let result = empty(&mut self.connect()?, &Request::Transfer { id });
-        self.connector().forget_leader();
+        let mut conn = self.connect()?;
+        let result = empty(&mut conn, &Request::Transfer { id });
+        self.connector().forget_leader(conn.address());
         result
     }
 
@@ -327,7 +329,7 @@ impl<'c> Cluster<'c> {
         dump(&mut self.connect_to(address)?, database.as_bytes())
     }
 
-    fn connector(&self) -> &Connector {
+    fn connector(&self) -> &Arc<Connector> {
         match &self.connector {
             Source::Owned(connector) => connector,
             Source::Borrowed(connector) => connector,

@@ -88,7 +88,7 @@ impl Config {
         self
     }
 
-    /// Limits the time of one search for the leader over all members. Default: 15 s.
+    /// Limits the time that a search for the leader waits for one member. Default: 15 s; the dial timeout limits it too.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Config {
         self.attempt_timeout = timeout;
         self
@@ -108,8 +108,8 @@ impl Config {
         self
     }
 
-    /// Sets the pause between searches for the leader, which doubles from `first` up to `last`. Default:
-    /// 10 ms to 1 s.
+    /// Sets the bounds of the pause between searches for the leader, which is 1/32 of the time that the cluster has
+    /// been without one. Default: 10 ms to 1 s.
     pub fn backoff(mut self, first: Duration, last: Duration) -> Config {
         self.backoff_min = first;
         self.backoff_max = last.max(first);

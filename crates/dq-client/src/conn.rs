@@ -22,6 +22,7 @@ use dq_wire::{DecodeError, Request, Response};
 
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Outcome, Result};
+use crate::leader::watchdog::Watched;
 use crate::protocol::{Protocol, RawReply, Reply};
 use crate::stream::Stream;
 
@@ -29,7 +30,7 @@ use crate::stream::Stream;
 #[derive(Debug)]
 pub(crate) struct Conn {
     address: String,
-    stream: Stream,
+    stream: Arc<Stream>,
     protocol: Protocol,
     /// Bytes to send; kept to save allocations.
     out: Vec<u8>,
@@ -39,6 +40,8 @@ pub(crate) struct Conn {
     /// An error of the stream that the next call returns.
     lost: Option<io::Error>,
     interrupt: Arc<Interrupt>,
+    /// Set for a connection to the leader.
+    watched: Option<Arc<Watched>>,
 }
 
 /// How much of the next response has arrived.
@@ -60,7 +63,7 @@ pub(crate) struct Interrupt(Mutex<InterruptState>);
 
 #[derive(Debug)]
 struct InterruptState {
-    stream: Stream,
+    stream: Arc<Stream>,
     /// A request is waiting for its response.
     busy: bool,
     /// An INTERRUPT was sent for this request: an EMPTY follows its response.
@@ -113,7 +116,7 @@ impl InterruptState {
         }
         let mut out = Vec::new();
         Request::Interrupt { db: 0 }.encode(&mut out);
-        self.stream.write_all(&out)?;
+        (&*self.stream).write_all(&out)?;
         self.sent = true;
         Ok(())
     }
@@ -131,11 +134,11 @@ impl Conn {
             .map_err(|error| Error::io(&format!("connect to {address}"), error))?;
         let context = |error| Error::io(address, error);
         stream.set_timeout(timeout).map_err(context)?;
-        let clone = stream.try_clone().map_err(context)?;
+        let stream = Arc::new(stream);
         let mut out = Vec::new();
         let protocol = Protocol::new(&mut out);
         let state = InterruptState {
-            stream: clone,
+            stream: Arc::clone(&stream),
             busy: false,
             sent: false,
             user: 0,
@@ -149,7 +152,32 @@ impl Conn {
             broken: false,
             lost: None,
             interrupt: Arc::new(Interrupt(Mutex::new(state))),
+            watched: None,
         })
+    }
+
+    /// Returns the stream, for another thread to shut it down.
+    pub(crate) fn shared_stream(&self) -> Arc<Stream> {
+        Arc::clone(&self.stream)
+    }
+
+    /// Reports the requests to a watchdog from now on.
+    pub(crate) fn set_watched(&mut self, watched: Arc<Watched>) {
+        self.watched = Some(watched);
+    }
+
+    /// Returns the error for a connection that the watchdog has shut down.
+    fn deposed(&self, kind: ErrorKind) -> Option<Error> {
+        let (old, new) = (&self.address, self.watched.as_ref()?.successor()?);
+        let message = format!("{old} does not respond, and {new} has replaced it as the leader");
+        Some(Error::new(kind, message))
+    }
+
+    /// Ends the request in flight after an error of the stream, and returns the error for the caller.
+    fn fail(&mut self, error: Error) -> Error {
+        self.broken = true;
+        self.watched.iter().for_each(|watched| watched.end());
+        self.deposed(ErrorKind::LeadershipLost).unwrap_or(error)
     }
 
     /// Returns the address that was connected to.
@@ -211,15 +239,20 @@ impl Conn {
         if self.broken {
             return Err(Error::new(ErrorKind::Closed, "the connection is broken"));
         }
+        if let Some(error) = self.deposed(ErrorKind::NotLeader) {
+            self.broken = true;
+            return Err(error);
+        }
         for stmt in self.to_finalize.drain(..) {
             let finalize = Request::Finalize { db: 0, stmt };
             self.protocol.send_ignored(&finalize, &mut self.out);
         }
         encode(&mut self.protocol, &mut self.out);
+        self.watched.iter().for_each(|watched| watched.begin());
         let mut state = self.interrupt.lock();
         let mut sent = 0;
         while sent < self.out.len() {
-            let error = match self.stream.write(&self.out[sent..]) {
+            let error = match (&*self.stream).write(&self.out[sent..]) {
                 Ok(0) => io::Error::from(io::ErrorKind::WriteZero),
                 Ok(n) => {
                     sent += n;
@@ -228,7 +261,7 @@ impl Conn {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => error,
             };
-            self.broken = true;
+            drop(state);
             let error = Error::io(&self.address, error);
             // After a timeout, TLS may still hold the request, and send it when the connection is closed.
             let outcome = if sent == 0 && error.kind() != ErrorKind::Timeout {
@@ -236,7 +269,7 @@ impl Conn {
             } else {
                 Outcome::Unknown
             };
-            return Err(error.with_outcome(outcome));
+            return Err(self.fail(error).with_outcome(outcome));
         }
         self.out.clear();
         state.busy = true;
@@ -263,7 +296,7 @@ impl Conn {
         decode: impl FnOnce(RawReply<'c>) -> std::result::Result<T, DecodeError>,
     ) -> Result<T> {
         if let Err(error) = self.fill() {
-            self.broken = true;
+            let error = self.fail(error);
             if is_tls_alert(self.protocol.unread()) {
                 let address = &self.address;
                 let message = format!("{address}: the server talks TLS, and this client does not");
@@ -291,6 +324,7 @@ impl Conn {
         };
         if reply.is_last {
             state.busy = false;
+            self.watched.iter().for_each(|watched| watched.end());
         }
         drop(state);
         if reply.header.kind == response_type::FAILURE
@@ -315,7 +349,7 @@ impl Conn {
             return Err(Error::io(&self.address, error));
         }
         while !self.has_reply()? {
-            let read = fill_once(|into| self.stream.read(into), &mut self.protocol);
+            let read = fill_once(|into| (&*self.stream).read(into), &mut self.protocol);
             read.map_err(|error| Error::io(&self.address, error))?;
         }
         Ok(())
@@ -400,10 +434,11 @@ impl Conn {
             }
             if self.protocol.is_idle() {
                 self.interrupt.lock().busy = false;
+                self.watched.iter().for_each(|watched| watched.end());
                 self.broken = false;
                 return;
             }
-            match fill_once(|into| self.stream.read(into), &mut self.protocol) {
+            match fill_once(|into| (&*self.stream).read(into), &mut self.protocol) {
                 Ok(n) => skipped += n,
                 Err(_) => return,
             }

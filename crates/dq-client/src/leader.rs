@@ -1,43 +1,56 @@
 //! The search for the leader.
 //!
 //! ```text
-//!   last known leader ── "I lead" ────────────────────────────────────> connection
-//!        │ no
+//!   last known leader ── "I lead" ───────────────────────────────────> connection
+//!        │ anything else, or no response yet
 //!        v
-//!   all members of the store, voters first, at most 10 at once
+//!   a round: all members of the store, voters first, at most 10 at once
 //!        ├── "I lead" ──────────────────────────────────────────────> connection
-//!        ├── "B leads" ── ask B ── "I lead" ───────────────────────> connection
+//!        ├── "B leads" ── B joins the round
 //!        └── anything else: becomes part of the error
-//!        │ no leader found
 //!        v
-//!   pause (10 ms, doubling up to 1 s), then again until the caller's deadline
+//!   the next round, until the caller's deadline
 //! ```
 //!
-//! This is go-dqlite's algorithm. A server leads if it reports the address that the client dialled,
-//! compared as text. If the leader reports another address (the store has a host name, the
-//! configuration an IP address), the client dials that one and asks again.
+//! As in go-dqlite, a server leads if it reports the address that the client dialled, compared as text. If the leader
+//! reports another address (the store has a host name, the configuration an IP address), the client dials that one and
+//! asks again. With [`Config::read_only`], the first member that knows a leader is taken, whichever it is.
 //!
-//! With [`Config::read_only`], the first member that knows a leader is taken, whichever it is.
+//! Each probe runs on a thread of its own, and rounds follow the clock, so a silent member delays nobody: it is left
+//! out of the rounds until its probe has timed out. All callers share the rounds, and all wake up when one succeeds.
 //!
-//! A client runs only one search over all members at a time. Other threads wait for it, and then try
-//! the leader that it found. When a search has ended, its remaining threads end by themselves, within
-//! their time limits.
+//! [`watchdog`] covers requests that are already in flight to a leader that goes silent.
 
-use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex};
-use std::thread;
+pub(crate) mod watchdog;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::mpsc::{self, Receiver, TryRecvError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use dq_wire::{Request, Response};
 
+use self::watchdog::Watchdog;
 use crate::address::endpoints;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::lock;
-use crate::store::{MemStore, Member, NodeStore};
+use crate::store::{Member, NodeStore};
+
+/// How long a leader may take to respond, on top of the network's delay, before the other members are asked.
+const SUSPECT_AFTER: Duration = Duration::from_millis(100);
+
+/// The round trips of a probe: TCP, TLS, LEADER and CLIENT.
+const PROBE_ROUND_TRIPS: u32 = 4;
+
+/// The pause between rounds is this fraction of the time without a leader. So polling lengthens an outage by 3% at
+/// most, and a long outage is polled rarely.
+const BACKOFF_DIVISOR: u32 = 32;
+
+/// A search ends when no caller has continued it for at least this long.
+const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 
 /// The leader, as reported by a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,71 +67,194 @@ pub(crate) struct Connector {
     pub(crate) store: Box<dyn NodeStore>,
     /// The members that the store contained at the first search.
     seeds: Mutex<Vec<Member>>,
-    last_leader: Mutex<Option<String>>,
-    search: Mutex<()>,
+    state: Mutex<State>,
+    /// Signalled when a probe has a result for callers.
+    changed: Condvar,
+    watchdog: Watchdog,
+}
+
+#[derive(Default)]
+struct State {
+    leader: Option<String>,
+    /// The time of one request to the last known leader.
+    round_trip: Duration,
+    /// Number of callers that wait for a leader.
+    waiters: usize,
+    /// The connection by which a round has found the leader, until a caller takes it.
+    found: Option<Conn>,
+    search: Option<Search>,
+    /// Number of searches so far. The late result of an earlier search may be outdated, and is ignored.
+    searches: u64,
+}
+
+/// The rounds since a leader last responded.
+struct Search {
+    began: Instant,
+    last_round: Instant,
+    /// The addresses of this round, and those of them that have not been probed yet.
+    round: BTreeSet<String>,
+    queue: VecDeque<String>,
+    in_flight: BTreeSet<String>,
+    /// The last error of each address.
+    errors: BTreeMap<String, String>,
+}
+
+/// A server's response to a probe.
+enum Probed {
+    Leads {
+        conn: Box<Conn>,
+        round_trip: Duration,
+    },
+    Follows(Option<Leader>),
 }
 
 impl Connector {
-    pub(crate) fn new(config: Config, store: Box<dyn NodeStore>) -> Connector {
-        Connector {
+    pub(crate) fn new(config: Config, store: Box<dyn NodeStore>) -> Arc<Connector> {
+        Arc::new(Connector {
             config,
             store,
-            seeds: Mutex::new(Vec::new()),
-            last_leader: Mutex::new(None),
-            search: Mutex::new(()),
-        }
+            seeds: Mutex::default(),
+            state: Mutex::default(),
+            changed: Condvar::new(),
+            watchdog: Watchdog::default(),
+        })
     }
 
-    /// Returns a connection to the leader, ready for requests.
+    /// Returns a connection to the leader, ready for requests. They fail as soon as another node has replaced it.
     ///
     /// # Errors
     /// [`ErrorKind::NoLeader`]: no leader was found before `deadline`; the message has the last error of
     /// each address. Other errors: the store cannot be read.
-    pub(crate) fn connect(&self, deadline: Instant) -> Result<Conn> {
-        let mut pause = self.config.backoff_min;
-        let mut last_error = None;
+    pub(crate) fn connect(self: &Arc<Self>, deadline: Instant) -> Result<Conn> {
+        let mut conn = self.find(deadline)?;
+        conn.set_timeout(self.config.request_timeout)?;
+        // A read-only session depends on no leader.
+        if !self.config.read_only {
+            watchdog::watch(self, &mut conn);
+        }
+        Ok(conn)
+    }
+
+    /// Forgets the last known leader if it is at this address.
+    pub(crate) fn forget_leader(&self, address: &str) {
+        lock(&self.state).leader.take_if(|leader| leader == address);
+    }
+
+    /// Returns the time within which a healthy leader responds to a probe.
+    fn suspect_after(&self) -> Duration {
+        lock(&self.state).suspect_after()
+    }
+
+    fn find(self: &Arc<Self>, deadline: Instant) -> Result<Conn> {
+        let mut state = lock(&self.state);
+        let is_first = state.waiters == 0;
+        state.waiters += 1;
+        drop(state);
+        let found = self.wait_for_leader(deadline, is_first);
+        let mut state = lock(&self.state);
+        state.waiters -= 1;
+        if state.waiters == 0 {
+            state.found = None;
+        }
+        found
+    }
+
+    /// `is_urgent`: nobody has been searching, so the first round does not wait out a long backoff.
+    fn wait_for_leader(self: &Arc<Self>, deadline: Instant, mut is_urgent: bool) -> Result<Conn> {
+        let mut dial: Option<(String, Receiver<Conn>)> = None;
+        let mut rounds_from = Instant::now();
+        let mut state = lock(&self.state);
+        // A known leader gets its chance even if the caller has no time left.
+        let deadline = match state.leader {
+            Some(_) => deadline.max(rounds_from + state.suspect_after()),
+            None => deadline,
+        };
         loop {
-            let error = match self.attempt(deadline) {
-                Ok(mut conn) => {
-                    *lock(&self.last_leader) = Some(conn.address().to_owned());
-                    conn.set_timeout(self.config.request_timeout)?;
-                    return Ok(conn);
-                }
-                Err(error) if error.kind() != ErrorKind::NoLeader => return Err(error),
-                Err(error) => error,
-            };
-            log::debug!("{error}");
+            if let Some(conn) = state.found.take() {
+                return Ok(conn);
+            }
+            match dial.as_ref().map(|(_, result)| result.try_recv()) {
+                Some(Ok(conn)) => return Ok(conn),
+                Some(Err(TryRecvError::Disconnected)) => dial = None,
+                Some(Err(TryRecvError::Empty)) | None => {}
+            }
             let now = Instant::now();
             if now >= deadline {
-                // The deadline has cut this attempt short: the error of the one before has more details.
-                return Err(last_error.unwrap_or(error));
+                return Err(state.no_leader());
             }
-            thread::sleep(pause.min(deadline - now));
-            pause = (pause * 2).min(self.config.backoff_max);
-            last_error = Some(error);
+            match state.leader.clone() {
+                None => rounds_from = now,
+                Some(leader) if dial.as_ref().is_some_and(|(to, _)| *to == leader) => {}
+                Some(leader) => {
+                    dial = Some((leader.clone(), self.dial(leader)?));
+                    rounds_from = now + state.suspect_after();
+                }
+            }
+            let due = state.until_next_round(&self.config, now, is_urgent);
+            let pause = due.max(rounds_from.saturating_duration_since(now));
+            state = if pause.is_zero() {
+                is_urgent = false;
+                self.start_round(state)?
+            } else {
+                let waited = self.changed.wait_timeout(state, pause.min(deadline - now));
+                waited.unwrap_or_else(PoisonError::into_inner).0
+            };
         }
     }
 
-    /// Forgets the last known leader, which has stopped leading.
-    pub(crate) fn forget_leader(&self) {
-        *lock(&self.last_leader) = None;
+    /// Connects to the last known leader in the background. If that fails, the leader is forgotten, and the channel
+    /// closes.
+    fn dial(self: &Arc<Self>, address: String) -> Result<Receiver<Conn>> {
+        let (sender, result) = mpsc::channel();
+        let connector = Arc::clone(self);
+        let spawned = spawn(move || {
+            let probed = probe(&connector.config, &address);
+            let mut state = lock(&connector.state);
+            let is_current = state.leader.as_ref() == Some(&address);
+            match probed {
+                Ok(Probed::Leads { conn, round_trip }) => {
+                    if is_current {
+                        (state.round_trip, state.search) = (round_trip, None);
+                    }
+                    // Fails if the caller no longer needs it.
+                    let _ = sender.send(*conn);
+                }
+                _ if is_current => {
+                    log::debug!("the last leader, {address}, is gone");
+                    state.leader = None;
+                }
+                _ => {}
+            }
+            drop(sender);
+            connector.changed.notify_all();
+        });
+        spawned.map_err(|error| Error::io("cannot start a thread", error))?;
+        Ok(result)
     }
 
-    fn attempt(&self, deadline: Instant) -> Result<Conn> {
-        let last_leader = || lock(&self.last_leader).clone();
-        let before = last_leader();
-        if let Some(address) = &before
-            && let Some(conn) = self.try_leader(address)
-        {
-            return Ok(conn);
+    fn start_round<'c>(
+        self: &'c Arc<Self>,
+        mut state: MutexGuard<'c, State>,
+    ) -> Result<MutexGuard<'c, State>> {
+        state.begin_round(&self.config, Instant::now());
+        // The store may block.
+        drop(state);
+        let members = self.members();
+        let mut state = lock(&self.state);
+        match members {
+            Ok(members) => self.enqueue(&mut state, members),
+            Err(error) => {
+                // The other callers are to get this error at once, too.
+                state.search = None;
+                self.changed.notify_all();
+                return Err(error);
+            }
         }
-        let _one_search = lock(&self.search);
-        // Another thread may have found a new leader while this one waited for the lock.
-        if let Some(address) = last_leader().filter(|address| Some(address) != before.as_ref())
-            && let Some(conn) = self.try_leader(&address)
-        {
-            return Ok(conn);
-        }
+        Ok(state)
+    }
+
+    /// Returns the addresses to ask: voters, standbys, spares.
+    fn members(&self) -> Result<Vec<String>> {
         let mut members = self.store.get()?;
         // The first members are always asked too: all members in the store may have left the cluster
         // since its last update.
@@ -126,112 +262,164 @@ impl Connector {
         if seeds.is_empty() {
             seeds.clone_from(&members);
         }
-        let is_known = |seed: &Member| members.iter().any(|member| member.address == seed.address);
-        let gone: Vec<Member> = seeds
-            .iter()
-            .filter(|seed| !is_known(seed))
-            .cloned()
-            .collect();
-        members.extend(gone);
-        drop(seeds);
-        let end = deadline.min(self::deadline(self.config.attempt_timeout));
-        search(&self.config, members, end)
+        members.extend(seeds.iter().cloned());
+        members.sort_by_key(|member| member.role.to_wire());
+        Ok(members.into_iter().map(|member| member.address).collect())
     }
 
-    fn try_leader(&self, address: &str) -> Option<Conn> {
-        let asked = ask(&self.config, address);
-        asked
-            .and_then(|(conn, leader)| introduce(&self.config, conn, leader.as_ref()))
-            .inspect_err(|error| log::debug!("last leader {address}: {error}"))
-            .ok()
-    }
-}
-
-/// Asks all members in parallel, and returns the first connection to a leader.
-fn search(config: &Config, mut members: Vec<Member>, deadline: Instant) -> Result<Conn> {
-    if members.is_empty() {
-        return Err(Error::new(ErrorKind::NoLeader, "the node store is empty"));
-    }
-    // Voters, standbys, spares.
-    members.sort_by_key(|member| member.role.to_wire());
-    let threads = members.len().min(config.probes);
-    let queue: VecDeque<String> = members.into_iter().map(|member| member.address).collect();
-    let queue = Arc::new(Mutex::new(queue));
-    let decided = Arc::new(AtomicBool::new(false));
-    let (sender, found) = mpsc::channel();
-    for _ in 0..threads {
-        let (queue, decided, sender) = (Arc::clone(&queue), Arc::clone(&decided), sender.clone());
-        let config = config.clone();
-        let spawned = thread::Builder::new()
-            .name("dq-client-probe".to_owned())
-            .spawn(move || {
-                while !decided.load(Ordering::Relaxed) {
-                    let Some(address) = lock(&queue).pop_front() else {
-                        break;
-                    };
-                    let result = probe_name(&config, &address, deadline);
-                    // Fails if the search has ended; the connection is not needed then.
-                    let _ = sender.send((address, result));
+    /// Adds addresses to the current round, and starts as many probes as may run.
+    fn enqueue(self: &Arc<Self>, state: &mut State, addresses: impl IntoIterator<Item = String>) {
+        let number = state.searches;
+        let Some(search) = &mut state.search else {
+            return;
+        };
+        for address in addresses {
+            if !search.in_flight.contains(&address) && search.round.insert(address.clone()) {
+                search.queue.push_back(address);
+            }
+        }
+        while search.in_flight.len() < self.config.probes
+            && let Some(address) = search.queue.pop_front()
+        {
+            let (connector, target) = (Arc::clone(self), address.clone());
+            match spawn(move || connector.ask(number, &target)) {
+                Ok(()) => drop(search.in_flight.insert(address)),
+                Err(error) => {
+                    let error = format!("cannot start a thread: {error}");
+                    search.errors.insert(address, error);
                 }
-            });
-        if let Err(error) = spawned {
-            return Err(Error::io("cannot start a thread", error));
-        }
-    }
-    drop(sender);
-    let mut reasons = Vec::new();
-    loop {
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        match found.recv_timeout(remaining) {
-            Ok((_, Ok(conn))) => {
-                decided.store(true, Ordering::Relaxed);
-                return Ok(conn);
-            }
-            Ok((address, Err(error))) => reasons.push(format!("{address}: {error}")),
-            Err(RecvTimeoutError::Disconnected) => break,
-            Err(RecvTimeoutError::Timeout) => {
-                reasons.push("others: no answer in time".to_owned());
-                break;
             }
         }
     }
-    decided.store(true, Ordering::Relaxed);
-    let message = format!("no leader: {}", reasons.join("; "));
-    Err(Error::new(ErrorKind::NoLeader, message))
-}
 
-/// Asks the member at `address`, or all that it stands for if it is a name with several IP addresses.
-fn probe_name(config: &Config, address: &str, deadline: Instant) -> Result<Conn> {
-    // The node in this process must be reachable without a name server.
-    let mut direct = config.entrance.is_some().then(|| probe(config, address));
-    if let Some(found) = direct.take_if(|direct| direct.is_ok()) {
-        return found;
-    }
-    match endpoints(address) {
-        all if all.len() > 1 => search(config, MemStore::new(all).get()?, deadline),
-        _ => direct.unwrap_or_else(|| probe(config, address)),
-    }
-}
-
-/// Asks one member, and then the leader that it reports.
-fn probe(config: &Config, address: &str) -> Result<Conn> {
-    let (conn, leader) = ask(config, address)?;
-    match leader {
-        Some(leader) if leader.address != address && !config.read_only => {
-            drop(conn);
-            let (conn, confirmed) = ask(config, &leader.address)?;
-            introduce(config, conn, confirmed.as_ref())
+    /// Probes one address for the search with this number. A name with several IP addresses adds them to the round.
+    fn ask(self: &Arc<Self>, number: u64, address: &str) {
+        let current = || Some(lock(&self.state)).filter(|state| state.searches == number);
+        let expand = || {
+            let all = endpoints(address);
+            if let Some(mut state) = current() {
+                self.enqueue(&mut state, all);
+            }
+        };
+        // The node in this process must be reachable without a name server.
+        let has_node = self.config.entrance.is_some();
+        if !has_node {
+            expand();
         }
-        leader => introduce(config, conn, leader.as_ref()),
+        let probed = probe(&self.config, address);
+        if has_node && !matches!(probed, Ok(Probed::Leads { .. })) {
+            expand();
+        }
+        let Some(mut state) = current() else {
+            return;
+        };
+        let Some(search) = &mut state.search else {
+            return;
+        };
+        let (error, named) = match probed {
+            Ok(Probed::Leads { conn, round_trip }) => {
+                state.leader = Some(address.to_owned());
+                (state.round_trip, state.search) = (round_trip, None);
+                state.found = (state.waiters > 0).then_some(*conn);
+                return self.changed.notify_all();
+            }
+            Ok(Probed::Follows(Some(Leader { address, .. }))) => {
+                (format!("says that {address} leads"), Some(address))
+            }
+            Ok(Probed::Follows(None)) => ("knows no leader".to_owned(), None),
+            Err(error) => (error.to_string(), None),
+        };
+        log::debug!("{address}: {error}");
+        search.in_flight.remove(address);
+        search.errors.insert(address.to_owned(), error);
+        self.enqueue(&mut state, named);
     }
 }
 
-/// Connects to a server and requests the leader.
-fn ask(config: &Config, address: &str) -> Result<(Conn, Option<Leader>)> {
+impl State {
+    fn suspect_after(&self) -> Duration {
+        SUSPECT_AFTER + PROBE_ROUND_TRIPS * self.round_trip
+    }
+
+    fn until_next_round(&self, config: &Config, now: Instant, is_urgent: bool) -> Duration {
+        let Some(search) = &self.search else {
+            return Duration::ZERO;
+        };
+        let outage = search.last_round - search.began;
+        let pause = backoff(config, if is_urgent { Duration::ZERO } else { outage });
+        pause.saturating_sub(now - search.last_round)
+    }
+
+    fn begin_round(&mut self, config: &Config, now: Instant) {
+        // What a search has learned is outdated when nobody has continued it.
+        let abandoned_after = config.backoff_max.saturating_mul(2).max(ABANDONED_AFTER);
+        match &mut self.search {
+            Some(search) if now - search.last_round < abandoned_after => {
+                search.last_round = now;
+                search.round = search.queue.iter().cloned().collect();
+            }
+            search => {
+                self.searches += 1;
+                *search = Some(Search {
+                    began: now,
+                    last_round: now,
+                    round: BTreeSet::new(),
+                    queue: VecDeque::new(),
+                    in_flight: BTreeSet::new(),
+                    errors: BTreeMap::new(),
+                });
+            }
+        }
+    }
+
+    fn no_leader(&self) -> Error {
+        let Some(search) = &self.search else {
+            return Error::new(ErrorKind::NoLeader, "no leader: no answer in time");
+        };
+        let silent = search.in_flight.iter();
+        let mut errors: BTreeMap<_, _> = silent.map(|at| (at, "no answer in time")).collect();
+        errors.extend(search.errors.iter().map(|(at, error)| (at, error.as_str())));
+        if errors.is_empty() {
+            return Error::new(ErrorKind::NoLeader, "the node store is empty");
+        }
+        let line = |(address, error)| format!("{address}: {error}");
+        let errors: Vec<String> = errors.into_iter().map(line).collect();
+        let message = format!("no leader: {}", errors.join("; "));
+        Error::new(ErrorKind::NoLeader, message)
+    }
+}
+
+/// Returns the pause between two rounds, after this time without a leader.
+fn backoff(config: &Config, outage: Duration) -> Duration {
+    (outage / BACKOFF_DIVISOR).clamp(config.backoff_min, config.backoff_max)
+}
+
+fn spawn(probe: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let thread = thread::Builder::new().name("dq-client-probe".to_owned());
+    thread.spawn(probe).map(drop)
+}
+
+/// Asks a server for the leader. Registers with it if it leads, or if any node that knows a leader will do.
+fn probe(config: &Config, address: &str) -> Result<Probed> {
     let timeout = config.probe_timeout();
     let mut conn = Conn::connect(config, address, timeout, Some(timeout))?;
-    let leader = leader(&mut conn)?;
-    Ok((conn, leader))
+    let began = Instant::now();
+    match leader(&mut conn)? {
+        Some(leader) if leader.address == address || config.read_only => {}
+        other => return Ok(Probed::Follows(other)),
+    }
+    let asked = Instant::now();
+    register(&mut conn)?;
+    Ok(Probed::Leads {
+        conn: Box::new(conn),
+        // The server may have stalled during one of the two.
+        round_trip: asked.elapsed().min(asked - began),
+    })
+}
+
+/// Sends CLIENT, which every server answers at once, and any number of times.
+fn register(conn: &mut Conn) -> Result<()> {
+    conn.call(&Request::Client { id: 0 }).map(drop)
 }
 
 /// Requests the leader from a server. Only voters report one.
@@ -246,25 +434,28 @@ pub(crate) fn leader(conn: &mut Conn) -> Result<Option<Leader>> {
     Err(Error::new(ErrorKind::Protocol, message))
 }
 
-/// Registers the client with the server, if it is the leader, or any node that knows one will do.
-fn introduce(config: &Config, mut conn: Conn, leader: Option<&Leader>) -> Result<Conn> {
-    match leader {
-        None => Err(Error::new(ErrorKind::NoLeader, "knows no leader")),
-        Some(leader) if leader.address != conn.address() && !config.read_only => {
-            let message = format!("says that {} leads", leader.address);
-            Err(Error::new(ErrorKind::NotLeader, message))
-        }
-        Some(_) => {
-            conn.call(&Request::Client { id: 0 })?;
-            Ok(conn)
-        }
-    }
-}
-
 /// Returns the point in time after `timeout`.
 pub(crate) fn deadline(timeout: Duration) -> Instant {
     let now = Instant::now();
     // Timeouts that `Instant` cannot represent become one year.
     now.checked_add(timeout)
         .unwrap_or(now + Duration::from_secs(365 * 24 * 3600))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_is_short_during_an_election_and_long_during_an_outage() {
+        let config = Config::new();
+        let after = |ms| backoff(&config, Duration::from_millis(ms)).as_millis();
+        assert_eq!([0, 100, 640, 60_000].map(after), [10, 10, 20, 1000]);
+        let (mut outage, mut rounds) = (Duration::ZERO, 0);
+        while outage < Duration::from_secs(600) {
+            outage += backoff(&config, outage);
+            rounds += 1;
+        }
+        assert!(rounds < 800, "{rounds} rounds in ten minutes");
+    }
 }

@@ -105,7 +105,7 @@ println!("{} notes", count.await?);
 //!   AsyncPool          the pool for asynchronous tasks; asynchronous/
 //!   Pool, Cluster      retry; pool.rs, cluster.rs
 //!   Session            one database on one connection: Transaction, Statement, Rows
-//!   leader search      leader.rs, over a NodeStore
+//!   leader search      leader.rs, over a NodeStore; leader/watchdog.rs notices a failover
 //!   connection         blocking stream, time limits; conn.rs, address.rs
 //!   protocol           bytes in, responses out, no I/O; protocol.rs, on dq-wire
 //! ```
@@ -119,7 +119,8 @@ println!("{} notes", count.await?);
 //!   it through `database/sql`, and may apply a write twice.
 //! - A transaction ends with its guard, and a connection with an open transaction never goes back to
 //!   the pool. If SQLite rolls a transaction back because of an error, no later statement of it is run.
-//! - Every wait has a time limit by default.
+//! - Every wait has a time limit by default. A request to a leader that has gone silent ends before that limit, as soon
+//!   as another node has taken over; a request that is merely slow does not.
 //! - Data from a server never causes a panic, and memory use is bounded by the data received.
 
 #![forbid(unsafe_code)]

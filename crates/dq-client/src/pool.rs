@@ -47,7 +47,7 @@ pub struct Pool {
 }
 
 struct Inner {
-    connector: Connector,
+    connector: Arc<Connector>,
     /// Clients in other languages use names that are not UTF-8.
     database: Vec<u8>,
     state: Mutex<State>,

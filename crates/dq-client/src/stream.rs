@@ -50,14 +50,6 @@ impl Stream {
         }
     }
 
-    /// Returns another handle of the stream.
-    pub(crate) fn try_clone(&self) -> io::Result<Stream> {
-        match self {
-            Stream::Network(network) => network.try_clone().map(Stream::Network),
-            Stream::Pipe(pipe) => Ok(Stream::Pipe(pipe.clone())),
-        }
-    }
-
     /// Ends the stream, also for a thread that waits on it.
     pub(crate) fn shut_down(&self) {
         match self {
@@ -75,7 +67,7 @@ impl Stream {
     }
 }
 
-impl Read for Stream {
+impl Read for &Stream {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         match self {
             Stream::Network(network) => network.read(buf),
@@ -84,7 +76,7 @@ impl Read for Stream {
     }
 }
 
-impl Write for Stream {
+impl Write for &Stream {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Network(network) => network.write(buf),

@@ -41,11 +41,12 @@ impl Drop for Connection {
             }
             session => {
                 state.open -= 1;
-                // The error that ended this session has most likely ended the others too.
-                if session.is_some_and(|session| session.is_closed()) {
-                    state.open -= state.idle.len();
-                    state.idle.clear();
-                    self.pool.inner.connector.forget_leader();
+                // The error that ended this session has most likely ended the others with its server too.
+                if let Some(ended) = session.filter(Session::is_closed) {
+                    let before = state.idle.len();
+                    (state.idle).retain(|idle| idle.session.address() != ended.address());
+                    state.open -= before - state.idle.len();
+                    self.pool.inner.connector.forget_leader(ended.address());
                 }
             }
         }

@@ -31,8 +31,8 @@ const IOERR: i32 = 10;
 /// Largest number of attempts to send a statement that no leader has accepted.
 const ATTEMPTS: u32 = 10;
 
-/// Pause between attempts; finding the leader takes time as well.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The pause between attempts grows by this much each time. The first ones are short, since the pool waits for a leader.
+const PAUSE: Duration = Duration::from_millis(20);
 
 /// State that the shell shares with the thread that handles SIGINT.
 #[derive(Default)]
@@ -204,8 +204,8 @@ impl Link {
                 break error;
             }
             log::debug!("attempt {attempt}: {error}");
+            std::thread::sleep(PAUSE * (attempt - 1));
             attempt += 1;
-            std::thread::sleep(PAUSE);
         };
         self.failed(effect, nature, &error)
     }

@@ -1,6 +1,8 @@
 //! Requests the leader's read index, over the client protocol, on a thread that keeps its connection.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -19,8 +21,9 @@ use crate::node::reads::NoReadIndex;
 /// Lower and upper bound of the time that the leader may take to answer.
 const PATIENCE_MS: (u64, u64) = (100, 3000);
 
-/// The address of the leader, and the identity of its cluster.
-type Question = (String, Option<ClusterId>);
+/// The address of the leader, the identity of its cluster, and whether the node still waits for the response. Whoever
+/// clears that flag reports, so that a late response is never taken for that to the next request.
+type Question = (String, Option<ClusterId>, Arc<AtomicBool>);
 
 /// Requests to the leader; the node makes one at a time.
 #[derive(Debug)]
@@ -30,6 +33,10 @@ pub(crate) struct Questions {
     mailbox: Mailbox,
     /// The thread, once there was a request.
     thread: Option<Sender<Question>>,
+    /// The flag of the last request.
+    is_pending: Arc<AtomicBool>,
+    /// The id of the last known leader.
+    leader: u64,
 }
 
 /// An open connection to a leader.
@@ -49,6 +56,21 @@ impl Questions {
             patience: Duration::from_millis(election_timeout_ms.clamp(least, most)),
             mailbox,
             thread: None,
+            is_pending: Arc::default(),
+            leader: 0,
+        }
+    }
+
+    /// Notes the node's leader, 0 if it knows none. A request in flight to an earlier leader fails at once: that one may
+    /// be silent, so its thread is left behind.
+    pub(crate) fn follow(&mut self, leader: u64) {
+        if leader == 0 || std::mem::replace(&mut self.leader, leader) == leader {
+            return;
+        }
+        if self.is_pending.swap(false, Ordering::SeqCst) {
+            self.thread = None;
+            self.mailbox
+                .report(Input::ReadIndex(Err(NoReadIndex::Later)));
         }
     }
 
@@ -57,9 +79,11 @@ impl Questions {
         if self.thread.is_none() {
             self.thread = self.start();
         }
-        let question = (address, cluster);
+        self.is_pending = Arc::new(AtomicBool::new(true));
+        let question = (address, cluster, Arc::clone(&self.is_pending));
         let thread = self.thread.as_ref();
         if thread.is_none_or(|thread| thread.send(question).is_err()) {
+            self.is_pending.store(false, Ordering::SeqCst);
             self.mailbox
                 .report(Input::ReadIndex(Err(NoReadIndex::Later)));
         }
@@ -84,7 +108,7 @@ impl Questions {
 /// Sends requests to leaders until there are no more.
 fn answer(queue: &Receiver<Question>, way: &Connector, patience: Duration, mailbox: &Mailbox) {
     let mut open: Option<Line> = None;
-    for (address, cluster) in queue {
+    for (address, cluster, is_pending) in queue {
         let kept = open.take_if(|line| line.address == address);
         // The leader may have closed an idle connection.
         let answer = kept.and_then(|mut line| Some((line.ask().ok()?, line)));
@@ -104,7 +128,9 @@ fn answer(queue: &Receiver<Question>, way: &Connector, patience: Duration, mailb
                 Err(NoReadIndex::Later)
             }
         };
-        mailbox.report(Input::ReadIndex(index));
+        if is_pending.swap(false, Ordering::SeqCst) {
+            mailbox.report(Input::ReadIndex(index));
+        }
     }
 }
 
@@ -143,7 +169,6 @@ impl Line {
 mod tests {
     use std::io::{Read, Write};
     use std::net::{TcpListener, TcpStream};
-    use std::sync::Arc;
 
     use dq_wire::Header;
 
@@ -201,5 +226,37 @@ mod tests {
         assert_eq!(ask(), Err(NoReadIndex::Unsupported));
         leader.join().expect("no panic");
         assert_eq!(ask(), Err(NoReadIndex::Later), "nothing listens");
+    }
+
+    #[test]
+    fn a_new_leader_ends_the_request_to_the_old_one() {
+        let listen = || TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = |at: &TcpListener| at.local_addr().expect("it is bound").to_string();
+        let index = |failure_domain| Response::Metadata {
+            failure_domain,
+            weight: 1,
+        };
+        let (old, new) = (listen(), listen());
+        let (mailbox, mail) = Mailbox::detached();
+        let way = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
+        let mut questions = Questions::new(way, 3000, mailbox);
+        questions.follow(2);
+        questions.ask(address(&old), None);
+        let mut late = accept(&old);
+        questions.follow(0);
+        questions.follow(2);
+        assert!(mail.try_recv().is_err(), "the leader is the same");
+        questions.follow(3);
+        let failed = mail.try_recv();
+        assert!(matches!(failed, Ok(Mail::Input(Input::ReadIndex(Err(_))))));
+
+        questions.ask(address(&new), None);
+        answer_one(&mut late, &index(7));
+        assert_eq!(late.read(&mut [0]).expect("the thread ends"), 0);
+        answer_one(&mut accept(&new), &index(9));
+        assert!(matches!(
+            mail.recv(),
+            Ok(Mail::Input(Input::ReadIndex(Ok(9))))
+        ));
     }
 }

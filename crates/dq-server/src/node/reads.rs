@@ -155,6 +155,11 @@ impl Node {
         }
     }
 
+    /// Returns the id of the leader that would be asked; 0 if none is known.
+    pub(crate) fn leader_id(&self) -> u64 {
+        self.raft.driver.leader_id()
+    }
+
     /// Handles the leader's answer, or its absence.
     pub(super) fn leader_answered(&mut self, answer: Result<u64, NoReadIndex>) {
         self.leadership.reads.is_asking = false;

@@ -11,6 +11,7 @@ use crate::node::{Input, Output, messages};
 impl EventLoop {
     /// Carries out the node's outputs, up to a job for this thread.
     pub(super) fn carry_out(&mut self) {
+        self.parts.questions.follow(self.parts.node.leader_id());
         while self.job.is_none()
             && let Some(output) = self.parts.node.poll_output()
         {

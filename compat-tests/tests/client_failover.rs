@@ -1,0 +1,70 @@
+//! The pool, HTTP and the shell when the leader of three nodes goes silent: none of them waits for a timeout.
+
+use std::io::Write;
+use std::process::Stdio;
+
+use compat_tests::http::{self, post};
+use compat_tests::kit::{self, PATIENCE, failure, leader_of, wait_for};
+use compat_tests::needs;
+use compat_tests::program::dq_server;
+use compat_tests::servers::{Kind, Server};
+use dq_client::{ErrorKind, Outcome};
+
+#[test]
+fn pool_follows_a_new_leader() {
+    needs!(Kind::Ours);
+    let (servers, _) = http::start_three();
+    let pool = kit::pool(&servers, "db");
+    let mut session = pool.get().expect("a connection");
+    session.execute("CREATE TABLE t (n)", ()).expect("created");
+    servers[leader_of(&servers)].pause().expect("paused");
+
+    let lost = session.execute("INSERT INTO t VALUES (1)", ());
+    assert_eq!(failure(lost), (ErrorKind::LeadershipLost, Outcome::Unknown));
+    (pool.execute("INSERT INTO t VALUES (2)", ())).expect("the new leader");
+    assert_eq!(pool.query_one::<i64>("SELECT n FROM t", ()).ok(), Some(2));
+}
+
+#[test]
+fn http_follows_a_new_leader() {
+    needs!(Kind::Ours);
+    let (servers, addresses) = http::start_three();
+    let leader = leader_of(&servers);
+    let survivor = &addresses[(leader + 1) % 3];
+    let execute = |sql: &str| post(survivor, "/db/execute", &format!("[{sql:?}]")).body;
+    assert!(!execute("CREATE TABLE t (n)").contains("error"));
+    servers[leader].pause().expect("paused");
+
+    // It is in doubt if it was sent before the pool checked its idle connection, and otherwise goes to the new leader.
+    let first = execute("INSERT INTO t VALUES (1)");
+    let is_in_doubt = first.contains("has replaced it as the leader; it may have been carried out");
+    assert!(is_in_doubt || !first.contains("error"), "{first}");
+    assert!(!execute("INSERT INTO t VALUES (2)").contains("error"));
+    let sum = post(survivor, "/db/query", r#"["SELECT sum(n) FROM t"]"#).body;
+    let expected = if is_in_doubt { "[[2]]" } else { "[[3]]" };
+    assert!(sum.contains(expected), "{sum}");
+}
+
+#[test]
+fn shell_follows_a_new_leader() {
+    needs!(Kind::Ours);
+    let (servers, _) = http::start_three();
+    let all: Vec<&str> = servers.iter().map(Server::address).collect();
+    let mut command = dq_server(["sql", "--server", &all.join(","), "--database", "db"]);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut shell = command.stderr(Stdio::piped()).spawn().expect("it starts");
+    let mut input = shell.stdin.take().expect("piped");
+    writeln!(input, "CREATE TABLE t (n);").expect("typed");
+    let pool = kit::pool(&servers, "db");
+    let count = || pool.query_one::<i64>("SELECT count(*) FROM t", ());
+    wait_for(PATIENCE, "the table exists", || count().is_ok());
+    servers[leader_of(&servers)].pause().expect("paused");
+
+    writeln!(input, "INSERT INTO t VALUES (1);").expect("typed");
+    drop(input);
+    let errors = shell.wait_with_output().expect("it ends").stderr;
+    let errors = String::from_utf8_lossy(&errors);
+    let expected = "has replaced it as the leader; it may have been carried out";
+    assert!(errors.contains(expected), "{errors}");
+    assert_eq!(count().ok(), Some(0));
+}

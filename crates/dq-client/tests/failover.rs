@@ -1,0 +1,146 @@
+//! Tests of the client against fake servers whose leader goes silent.
+
+#[allow(dead_code, reason = "other tests use the rest")]
+mod fake;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::thread;
+use std::time::Duration;
+
+use dq_client::{AsyncPool, Config, ErrorKind, Outcome, Pool};
+use dq_wire::{Request, Response};
+
+use fake::{Action, FakeServer, Fixed, NOT_LEADER, refuse, response, sort, sql};
+
+/// Two servers. The old leader goes silent at the statement `SELECT last` or `last`, and never answers `slow`.
+struct Pair {
+    old: FakeServer,
+    new: FakeServer,
+    is_silent: Arc<AtomicBool>,
+    /// The other server says that it leads even while the old leader responds.
+    claims: Arc<AtomicBool>,
+}
+
+impl Pair {
+    /// `is_elected`: a majority confirms the other server.
+    fn start(is_elected: bool) -> Pair {
+        let (is_silent, claims) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
+        let silence = Arc::clone(&is_silent);
+        let old = FakeServer::start(move |request| {
+            let sql = sql(request).unwrap_or_default();
+            silence.fetch_or(sql.ends_with(b"last"), SeqCst);
+            (silence.load(SeqCst) || sql == b"slow").then_some(Action::Send(Vec::new()))
+        });
+        let (silence, claim) = (Arc::clone(&is_silent), Arc::clone(&claims));
+        let address = old.address.clone();
+        let new = FakeServer::start(move |request| match request {
+            Request::Leader if !silence.load(SeqCst) && !claim.load(SeqCst) => {
+                let address = address.as_bytes();
+                Some(Action::Send(response(&Response::Server { id: 1, address })))
+            }
+            Request::ReadIndex if is_elected => Some(Action::Send(response(&Response::Metadata {
+                failure_domain: 7,
+                weight: 2,
+            }))),
+            Request::ReadIndex => Some(refuse(NOT_LEADER, "not leader")),
+            _ => None,
+        });
+        Pair {
+            old,
+            new,
+            is_silent,
+            claims,
+        }
+    }
+
+    /// Returns a pool on the old leader, in which no limit but `request_timeout` ends a wait for that server.
+    fn pool(&self, request_timeout: Duration) -> Pool {
+        let store = Fixed(vec![self.old.address.clone(), self.new.address.clone()]);
+        let config = Config::new()
+            .dial_timeout(Duration::MAX)
+            .attempt_timeout(Duration::MAX)
+            .request_timeout(Some(request_timeout));
+        config.connect(store, "db").expect("connects")
+    }
+}
+
+const LONG: Duration = Duration::from_secs(30);
+const LOST: (ErrorKind, Outcome) = (ErrorKind::LeadershipLost, Outcome::Unknown);
+
+#[test]
+fn a_write_to_a_replaced_leader_is_unknown_and_not_repeated() {
+    let pair = Pair::start(true);
+    let pool = pair.pool(LONG);
+    let mut idle = pool.get().expect("a connection");
+    let error = pool.execute("last", ()).expect_err("no response");
+    assert_eq!(sort(&error), LOST, "{error}");
+
+    let error = idle.execute("unsent", ()).expect_err("its server is gone");
+    assert_eq!(sort(&error), (ErrorKind::NotLeader, Outcome::NotDone));
+    pool.execute("next", ()).expect("the new leader");
+    assert_eq!(pair.old.statements(), ["last"]);
+    assert_eq!(pair.new.statements(), ["next"]);
+}
+
+#[test]
+fn a_read_moves_to_the_new_leader() {
+    let pair = Pair::start(true);
+    let one: i64 = (pair.pool(LONG).query_one("SELECT last", ())).expect("repeated");
+    assert_eq!((one, pair.new.count("SELECT last")), (1, 1));
+}
+
+#[tokio::test]
+async fn a_task_stops_waiting_for_a_replaced_leader() {
+    let pair = Pair::start(true);
+    let pool = AsyncPool::from(pair.pool(LONG));
+    let error = pool.execute("last", ()).await.expect_err("no response");
+    assert_eq!(sort(&error), LOST, "{error}");
+    pool.execute("next", ()).await.expect("the new leader");
+    assert_eq!(pair.new.statements(), ["next"]);
+}
+
+#[test]
+fn a_new_connection_does_not_wait_for_the_silent_leader() {
+    let pair = Pair::start(true);
+    let pool = pair.pool(LONG);
+    let _only_one = pool.get().expect("a connection");
+    pair.is_silent.store(true, SeqCst);
+    assert_eq!(pool.get().expect("found").address(), pair.new.address);
+}
+
+#[test]
+fn a_slow_statement_is_not_abandoned_for_an_unconfirmed_leader() {
+    // The real leader either responds to heartbeats, or stalls.
+    for statement in ["slow", "last"] {
+        let pair = Pair::start(false);
+        let pool = pair.pool(Duration::from_millis(700));
+        pair.claims.store(true, SeqCst);
+        let error = pool.execute(statement, ()).expect_err("no response");
+        assert_eq!(sort(&error), (ErrorKind::Timeout, Outcome::Unknown));
+    }
+}
+
+#[test]
+fn callers_without_a_leader_share_their_probes() {
+    let probes = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&probes);
+    let server = FakeServer::start(move |_| {
+        counted.fetch_add(1, SeqCst);
+        let address = &b""[..];
+        Some(Action::Send(response(&Response::Server { id: 0, address })))
+    });
+    let pause = Duration::from_millis(50);
+    let config = Config::new().pool_size(20).backoff(pause, pause);
+    let pool = (config.acquire_timeout(10 * pause)).connect_lazy(server.store(), "db");
+    let began = std::time::Instant::now();
+    thread::scope(|scope| {
+        for _ in 0..20 {
+            scope.spawn(|| assert_eq!(pool.get().expect_err("none").kind(), ErrorKind::NoLeader));
+        }
+    });
+    let rounds = 1 + began.elapsed().div_duration_f64(pause) as u32;
+    let probes = probes.load(SeqCst);
+    assert!((1..=rounds).contains(&probes), "{probes} of {rounds}");
+}
