@@ -2,15 +2,20 @@
 
 use std::io::Read;
 use std::process::Command;
+use std::time::Duration;
 
-use compat_tests::http::{Answer, begin, get, parse, send, start};
-use compat_tests::kit::{self, Sql, pool};
+use compat_tests::http::{Answer, begin, get, parse, send, start, start_three};
+use compat_tests::kit::{self, PATIENCE, Sql, pool, wait_for, wait_until};
 use compat_tests::program::{Run, sqlite3};
 use compat_tests::servers::Kind;
 use compat_tests::{assert_contains, needs, schemas};
 use serde_json::json;
 
 use super::{FAMILY, errors, results};
+
+/// Opens a transaction that has a deferred violation of a foreign key.
+const DEFERS: &str =
+    "PRAGMA foreign_keys=ON; BEGIN; PRAGMA defer_foreign_keys=ON; INSERT INTO c VALUES (2);";
 
 fn load(http: &str, database: &str, content: &[u8]) -> Answer {
     let head = format!(
@@ -58,6 +63,16 @@ fn load_honours_or_refuses_transactions_and_pragmas() {
         ("DELETE FROM c; ROLLBACK;", Err("no transaction is active")),
         ("BEGIN; DELETE FROM c; BEGIN; COMMIT;", Err("within a transaction")),
         ("DELETE FROM c;\nPRAGMA foreign_keys=ON;\nDELETE FROM p;", Err("line 3: PRAGMA foreign_keys")),
+        ("BEGIN; DELETE FROM c;\nEND garbage;", Err("line 2: near")),
+        ("BEGIN garbage; DELETE FROM c; END;", Err("syntax error")),
+        ("BEGIN; ROLLBACK garbage; DELETE FROM c;", Err("syntax error")),
+        ("PRAGMA foreign_keys=ON garbage; DELETE FROM c;", Err("syntax error")),
+        ("BEGIN IMMEDIATE TRANSACTION a; DELETE FROM c; END TRANSACTION a;", Ok(10)),
+        (&format!("{DEFERS} INSERT INTO p VALUES (2); COMMIT; INSERT INTO p VALUES (3);"), Ok(32)),
+        (&format!("{DEFERS} ROLLBACK; INSERT INTO p VALUES (3);"), Ok(21)),
+        (&format!("{DEFERS} COMMIT;"), Err("FOREIGN KEY")),
+        (&format!("{DEFERS} COMMIT; INSERT INTO p VALUES (2);"), Err("FOREIGN KEY")),
+        (&format!("{DEFERS} ROLLBACK; INSERT INTO c VALUES (3); INSERT INTO p VALUES (3);"), Err("FOREIGN KEY")),
     ]
     .into_iter()
     .enumerate()
@@ -71,6 +86,31 @@ fn load_honours_or_refuses_transactions_and_pragmas() {
         }
         assert_eq!(pool.number(check), want.unwrap_or(11), "{script}");
     }
+}
+
+#[test]
+fn load_on_a_silent_follower_gives_way_to_writers() {
+    needs!(Kind::Ours);
+    let (servers, http) = start_three();
+    let pool = pool(&servers[..1], "app");
+    pool.run("CREATE TABLE t (a)");
+    // Each PRAGMA takes a round trip of its own.
+    let script = "INSERT INTO t VALUES (1); PRAGMA user_version = 1;\n".repeat(100_000);
+    std::thread::scope(|scope| {
+        let loading = scope.spawn(|| load(&http[1], "app", script.as_bytes()));
+        let write = || pool.execute("DELETE FROM t WHERE 0", ());
+        wait_for(PATIENCE, "the load has the lock", || write().is_err());
+        servers[1].pause().expect("it runs");
+        // The node's own idle transaction timeout is a minute.
+        let limit = Duration::from_secs(30);
+        let written = kit::time(|| drop(wait_until(4 * limit, write, Result::is_ok)));
+        servers[1].resume().expect("it runs");
+        assert!(written < limit, "{written:?}");
+        let answer = loading.join().expect("no panic");
+        assert_contains!(answer.body, "nothing was loaded");
+    });
+    assert_contains!(servers[0].log(), "without a request for 5000 ms");
+    assert_eq!(pool.number("SELECT count(*) FROM t"), 0);
 }
 
 #[test]

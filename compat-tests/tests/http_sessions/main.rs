@@ -162,8 +162,103 @@ fn oversized_result_tells_the_outcome_of_its_transaction() {
     assert_eq!(pool.number("SELECT count(*) FROM t"), 0);
     let body = json!(["INSERT INTO t VALUES (1)", "SELECT zeroblob(14000000)"]);
     let done = results(&http, "request?transaction", &body);
-    assert_contains!(errors(&done)[1], "16 MiB", "transaction was committed");
+    assert_eq!(errors(&done), ["", ""]);
+    let blob = done[1]["values"][0][0].as_str().expect("base64");
+    assert_eq!(blob.len(), 14_000_000usize.div_ceil(3) * 4);
     assert_eq!(pool.number("SELECT count(*) FROM t"), 1);
+    check_repeated_names(&http, &server);
+}
+
+/// Checks that the column names in associative rows count before the commit. Needs a table `t` with one row.
+fn check_repeated_names(http: &str, leader: &Server) {
+    let query = format!(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000) SELECT i AS {} FROM n",
+        "x".repeat(1000)
+    );
+    let body = json!(["DELETE FROM t", query]);
+    let undone = results(http, "request?transaction&associative", &body);
+    assert_contains!(errors(&undone)[1], "ask for fewer rows");
+    assert_eq!(pool([leader], "app").number("SELECT count(*) FROM t"), 1);
+    assert_eq!(
+        errors(&results(http, "request?transaction", &body)),
+        [""; 2]
+    );
+}
+
+#[test]
+fn request_runs_each_query_once() {
+    needs!(Kind::Ours);
+    let (server, http) = start_with(Options::quick(1).with(&["--statement-timeout", "300"]));
+    let pool = pool([&server], "app");
+    pool.run("CREATE TABLE t (a)");
+    let body = json!([ENDLESS, "INSERT INTO t VALUES (1)"]);
+    let mixed = results(&http, "request?level=none", &body);
+    assert_contains!(errors(&mixed)[0], "statement timeout");
+    assert_eq!(errors(&mixed)[1], "");
+    let body = json!(["SELECT abs(-9223372036854775808)", "DELETE FROM t"]);
+    let undone = results(&http, "request?transaction", &body);
+    assert_eq!(errors(&undone), ["integer overflow"]);
+    assert_contains!(
+        get(&http, "/metrics").body,
+        "dq_failures_total{code=\"1\"} 1\n",
+        "dq_failures_total{code=\"9\"} 1\n"
+    );
+    // Preparing a PRAGMA executes it, which must not show.
+    let body = json!(["PRAGMA foreign_keys", "PRAGMA foreign_keys = OFF"]);
+    let read = results(&http, "request?level=none", &body);
+    assert_eq!(read[0]["values"], json!([[1]]));
+    // SQLite calls this one read-only.
+    pool.run("CREATE INDEX i ON t (a)");
+    let body = json!(["SELECT * FROM t WHERE a = 1", "PRAGMA optimize"]);
+    assert_eq!(
+        errors(&results(&http, "request?level=none", &body)),
+        [""; 2]
+    );
+    assert_eq!(pool.number("SELECT count(*) FROM t, sqlite_stat1"), 1);
+}
+
+#[test]
+fn transaction_keeps_the_write_lock_across_temp_writes() {
+    needs!(Kind::Ours);
+    let (server, http) = start(1);
+    let pool = pool([&server], "app");
+    pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (0)");
+    let staged = "CREATE TEMP TABLE s (a); INSERT INTO s SELECT a + 1 FROM t; UPDATE t SET a = (SELECT a FROM s)";
+    let explicit = format!("BEGIN IMMEDIATE; {staged}; COMMIT");
+    let increment = |path, sql: &str| {
+        for _ in 0..25 {
+            assert_eq!(errors(&results(&http, path, &json!([sql]))), [""]);
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..2 {
+            scope.spawn(|| increment("request?transaction", staged));
+            scope.spawn(|| increment("execute", &explicit));
+        }
+    });
+    assert_eq!(pool.number("SELECT a FROM t"), 100);
+}
+
+#[test]
+fn every_statement_has_a_result_when_c_dqlite_is_lost() {
+    needs!(Kind::C, Kind::Ours);
+    let mut leader = kit::start(Kind::C, Options::quick(1));
+    let (member, http) = start(2);
+    add_voters(&cluster([&leader]), std::slice::from_ref(&member));
+    let pool = pool([&leader], "app");
+    pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (1)");
+    check_repeated_names(&http, &leader);
+    let body = json!(vec!["INSERT INTO t VALUES (1)"; 50_000]);
+    std::thread::scope(|scope| {
+        let sent = scope.spawn(|| results(&http, "execute", &body));
+        let count = || pool.number("SELECT count(*) FROM t");
+        wait_until(PATIENCE, count, |count| *count > 1);
+        leader.kill().expect("killed");
+        let results = sent.join().expect("no panic");
+        let errors = errors(&results);
+        assert_eq!((errors.len(), errors[0]), (50_000, ""));
+        assert_contains!(errors[49_999], "not run");
+    });
 }
 
 #[test]
@@ -339,6 +434,13 @@ fn freshness_without_a_leader_is_a_stale_read() {
     assert_eq!(query("1h").status, 200);
     let reads = results(&http[1], "request?level=none", &json!(["SELECT 1"]));
     assert_eq!(errors(&reads), [""]);
+    let body = json!(["SELECT * FROM absent", "PRAGMA user_version"]);
+    let reads = results(&http[1], "request?level=none", &body);
+    assert_eq!(errors(&reads), ["no such table: absent", ""]);
+    // The leader may have the table.
+    let body = r#"["SELECT * FROM absent; DELETE FROM absent"]"#;
+    let write = post(&http[1], "/db/request?level=none&timeout=200ms", body);
+    assert_eq!(write.status, 504, "{write:?}");
     // A write that has reached no leader is not in doubt, so a client may try another node.
     let write = post(
         &http[1],

@@ -54,6 +54,11 @@ fn reconnect_restores_settings_or_stops() {
             "INSERT OR IGNORE INTO p VALUES (3); DELETE FROM c WHERE p > \"last_insert_rowid\"/**/()",
             "last_insert_rowid()",
         ),
+        (
+            "UPDATE c SET p = p",
+            "UPDATE c SET p = p; DELETE FROM c WHERE total_changes() = 1",
+            "total_changes()",
+        ),
     ] {
         let said = across_restart(&mut server, before, after);
         assert!(said.contains(reason) && said.lines().count() == 1, "{said}");

@@ -78,6 +78,10 @@ pub(crate) fn load(
     } else {
         "nothing was loaded"
     };
+    // Counting reads the whole file, for which other writers need not wait.
+    let counted = image.map(|image| file.count().map(|counts| (image, counts)));
+    let image = counted.transpose();
+    let image = image.map_err(|error| format!("{error}; {left}"))?;
     let mut transaction = session.begin(TxMode::Immediate)?;
     let mut loader = Loader {
         file,
@@ -85,7 +89,7 @@ pub(crate) fn load(
         part: options.in_parts.then_some(0),
         bar,
     };
-    let loaded = loader.fill(image.as_ref(), options.replace);
+    let loaded = loader.fill(image, options.replace);
     let loaded = loaded.map_err(|error| format!("{error}; {left}"))?;
     transaction
         .commit()
@@ -114,17 +118,16 @@ struct Loader<'l> {
 
 impl Loader<'_> {
     /// Puts the file in place of the database: its pages if there is an image, or else as SQL.
-    fn fill(&mut self, image: Option<&Image>, replace: bool) -> Result<Counts> {
+    fn fill(&mut self, image: Option<(Image, Counts)>, replace: bool) -> Result<Counts> {
         if !replace && size_of_schema(self.target)? != 0 {
             bail!("the database is not empty, and --replace was not given");
         }
-        let Some(image) = image else {
+        let Some((image, counts)) = image else {
             if replace {
                 self.drop_tables()?;
             }
             return self.load();
         };
-        let counts = self.file.count()?;
         self.bar.set_position(counts.rows);
         let sent = image.send(self.target, self.bar);
         sent.map_err(|error| format!("{error}{}", hint(&*error)))?;

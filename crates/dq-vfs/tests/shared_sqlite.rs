@@ -35,6 +35,7 @@ unsafe extern "C" fn add_functions(
         (c"RandomBlob", -1),
         (c"sqrt", 1),
         (c"instr", 2),
+        (c"changes", 0),
     ] {
         let (name, utf8) = (name.as_ptr(), sqlite::SQLITE_UTF8);
         // SAFETY: SQLite has passed an open connection.
@@ -125,6 +126,11 @@ fn use_both(folder: &Folder) {
     let mut db = node.open();
     let calls = "SELECT random(), randomblob(1), sqrt(4), instr('a', 'a')";
     assert_eq!(node.must(&mut db, calls), [[42; 4].map(Value::Integer)]);
+
+    node.must(&mut db, "INSERT INTO t VALUES (1)");
+    db.reset_counters().unwrap();
+    let counters = node.must(&mut db, "SELECT changes(), total_changes()");
+    assert_eq!(counters, [[42, 0].map(Value::Integer)]);
 }
 
 #[test]

@@ -28,6 +28,9 @@ pub const UNSUPPORTED: u64 = 1;
 /// The failure message of a node that cannot confirm that its data is recent enough, because it knows no leader.
 pub const NO_LEADER: &str = "no leader is known";
 
+/// The idle transaction timeout of a connection that has asked for [`Options::short_idle_timeout`], ms.
+pub const SHORT_IDLE_TIMEOUT_MS: u64 = 5000;
+
 /// Returns the error message of a statement whose rows exceed [`Options::rows_limit`].
 pub fn too_large(limit: usize, took_effect: bool) -> String {
     let mib = limit.div_ceil(1 << 20);
@@ -53,6 +56,13 @@ pub struct Options {
     pub stop_at_rows: bool,
     /// Results have their durations.
     pub timings: bool,
+    /// The column names count against [`Options::rows_limit`] in every row, because the client will repeat them.
+    pub names_in_rows: bool,
+    /// Statements are prepared, but do not run. The first that may write fails with code 8 and ends the batch.
+    pub prepare_only: bool,
+    /// From now on, the connection is closed if its open transaction keeps other writers waiting for
+    /// [`SHORT_IDLE_TIMEOUT_MS`] without a request.
+    pub short_idle_timeout: bool,
     /// The largest size of all rows and error messages in the response, in bytes of their content.
     pub rows_limit: u32,
     /// Each statement waits at least this long for another client's transaction, whatever the node's busy timeout is.
@@ -73,6 +83,9 @@ impl Options {
             self.stop_on_error,
             self.stop_at_rows,
             self.timings,
+            self.names_in_rows,
+            self.prepare_only,
+            self.short_idle_timeout,
         ];
         let flags = flags
             .iter()
@@ -99,7 +112,7 @@ impl Options {
             return Err(malformed_at("batch marker", 0));
         }
         let flags = reader.u32()?;
-        if flags >> 5 != 0 {
+        if flags >> 8 != 0 {
             return Err(reader.malformed("batch flags", 4));
         }
         let flag = |bit: u32| flags >> bit & 1 == 1;
@@ -110,6 +123,9 @@ impl Options {
             stop_on_error: flag(2),
             stop_at_rows: flag(3),
             timings: flag(4),
+            names_in_rows: flag(5),
+            prepare_only: flag(6),
+            short_idle_timeout: flag(7),
             rows_limit: reader.u32()?,
             busy_timeout_ms: reader.u32()?,
             max_age_ms: reader.u32()?,
@@ -512,6 +528,8 @@ mod tests {
             read_only: true,
             isolated: true,
             timings: true,
+            names_in_rows: true,
+            short_idle_timeout: true,
             rows_limit: 7,
             busy_timeout_ms: 8,
             max_age_ms: 9,

@@ -56,6 +56,9 @@ const STATELESS: [&str; 17] = [
     "user_version",
 ];
 
+/// The functions whose values end with a connection.
+const COUNTERS: [&str; 3] = ["last_insert_rowid", "changes", "total_changes"];
+
 const COUNT_OBJECTS: &str = "SELECT (SELECT count(*) FROM sqlite_temp_master) + \
     (SELECT count(*) FROM pragma_database_list WHERE name NOT IN ('main', 'temp'))";
 
@@ -67,10 +70,10 @@ pub(super) struct Settings {
     unrestorable: Option<String>,
     /// There are temporary objects or attached databases.
     has_objects: bool,
-    /// Whether a statement has inserted a row, and whether one has changed rows, on this connection.
-    counters: [bool; 2],
-    /// The same for an earlier connection, until a statement on this one has.
-    lost_counters: [bool; 2],
+    /// Whether a statement on this connection may have set each of the [`COUNTERS`].
+    counters: [bool; 3],
+    /// The same for an earlier connection, until a statement on this one replaces the value. None replaces the total.
+    lost_counters: [bool; 3],
 }
 
 impl Settings {
@@ -102,7 +105,7 @@ impl Settings {
         let changes = inserts || begins_with(sql, &["UPDATE", "DELETE"]);
         // A WITH clause may belong to any of them.
         let may_change = begins_with(sql, &["WITH"]);
-        for (at, is_set) in [inserts, changes].into_iter().enumerate() {
+        for (at, is_set) in [inserts, changes, changes].into_iter().enumerate() {
             self.counters[at] |= is_set || may_change;
         }
         self.lost_counters[1] &= !changes;
@@ -140,7 +143,7 @@ impl Settings {
 
     /// Returns the function that a statement calls for a value that was lost with an earlier connection.
     pub(super) fn lost_function(&self, sql: &str) -> Option<&'static str> {
-        let functions = ["last_insert_rowid", "changes"].into_iter();
+        let functions = COUNTERS.into_iter();
         let mut lost = functions.zip(self.lost_counters).filter(|(_, lost)| *lost);
         let is_called = |name: &str| {
             let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());

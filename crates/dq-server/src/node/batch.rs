@@ -84,6 +84,7 @@ impl Node {
         if needs_index && self.raft.driver.leader_id() == 0 {
             return self.refuse(conn, NOT_LEADER.code, NO_LEADER);
         }
+        conn.has_short_idle_timeout |= options.short_idle_timeout;
         let work = Work::Batch(Batch::new(body, request));
         self.statement(conn, 0, None, work, body.len());
         if let Some(request) = &mut conn.request {

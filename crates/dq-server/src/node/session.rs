@@ -102,6 +102,8 @@ pub struct Conn {
     /// Type of the last request, and the time at which it was complete, in the microseconds that durations are
     /// measured with.
     pub asked: (u8, u64),
+    /// The client has asked for a short idle transaction timeout.
+    pub has_short_idle_timeout: bool,
     /// The database that is being dumped.
     pub dumped: Option<Dump>,
     /// The open database.

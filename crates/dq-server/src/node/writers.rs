@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use dq_wire::batch::SHORT_IDLE_TIMEOUT_MS;
 
 use super::head::Head;
 use super::listing::ENDED;
@@ -32,6 +33,8 @@ pub(super) struct WriteLock {
     /// The time since which others wait for the holder's client: it has a transaction open between requests, or does not
     /// read its rows. May be in the future, ms.
     held_since: Option<u64>,
+    /// The holder has asked for a short idle transaction timeout.
+    has_short_idle_timeout: bool,
     /// Requests that wait, in order.
     waiters: VecDeque<Waiter>,
 }
@@ -120,6 +123,7 @@ impl WriteLock {
         if is_held {
             self.settle_waits(now);
             self.holder = None;
+            self.has_short_idle_timeout = false;
         }
         is_held
     }
@@ -142,8 +146,17 @@ impl WriteLock {
         waiters.map(|it| it.deadline(held, timeout_ms)).min()
     }
 
+    /// Returns the idle transaction timeout of the holder, given that of the node; 0 ms is no limit.
+    fn idle_timeout(&self, timeout_ms: u64) -> u64 {
+        match (self.has_short_idle_timeout, timeout_ms) {
+            (true, 0 | SHORT_IDLE_TIMEOUT_MS..) => SHORT_IDLE_TIMEOUT_MS,
+            _ => timeout_ms,
+        }
+    }
+
     /// Returns the time from which the holder's open transaction gives way to other writers; 0 ms is no limit.
     pub(super) fn idle_deadline(&self, timeout_ms: u64) -> Option<u64> {
+        let timeout_ms = self.idle_timeout(timeout_ms);
         let held = self.held_since.filter(|_| timeout_ms > 0)?;
         Some(held.saturating_add(timeout_ms))
     }
@@ -273,6 +286,7 @@ impl Node {
         }
         if keep {
             head.lock.held_since.get_or_insert(now);
+            head.lock.has_short_idle_timeout = conn.has_short_idle_timeout;
             if busy_timeout_ms == 0 {
                 self.expire_waiters(Some(conn));
             }
@@ -390,9 +404,10 @@ impl Node {
         };
         let idle = leader.contended.iter().filter_map(|name| {
             let head = leader.heads.get_mut(name)?;
-            head.lock.take_idle_holder(now, timeout_ms)
+            let holder = head.lock.take_idle_holder(now, timeout_ms)?;
+            Some((holder, head.lock.idle_timeout(timeout_ms)))
         });
-        for id in idle.collect::<Vec<_>>() {
+        for (id, timeout_ms) in idle.collect::<Vec<_>>() {
             let Some(conn) = self.sessions.get(id) else {
                 continue;
             };

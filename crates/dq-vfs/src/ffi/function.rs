@@ -46,7 +46,7 @@ impl Registered {
     }
 
     /// Returns whether one of them handles calls with this name and number of arguments.
-    pub(super) fn has(&self, name: &CStr, arguments: c_int) -> bool {
+    pub(crate) fn has(&self, name: &CStr, arguments: c_int) -> bool {
         self.0.iter().any(|(known, takes)| {
             known.to_bytes().eq_ignore_ascii_case(name.to_bytes())
                 && (*takes == arguments || *takes < 0)

@@ -7,6 +7,7 @@ use libsqlite3_sys as sqlite;
 
 use super::handle::Entered;
 use crate::Error;
+use crate::ffi::function::Registered;
 use crate::shared::Shared;
 
 /// What the authorizer was asked while SQLite prepared a statement.
@@ -129,10 +130,16 @@ impl Entered<'_> {
             let shared = std::ptr::from_ref(self.shared())
                 .cast_mut()
                 .cast::<c_void>();
+            // SAFETY: as above.
+            let registered = unsafe { Registered::on(self.db()) }.map_err(Error::from_code)?;
             for (name, call) in [
                 (c"changes", changes as Call),
                 (c"total_changes", total_changes),
             ] {
+                // The application's own function stays.
+                if registered.has(name, 0) {
+                    continue;
+                }
                 let flags = sqlite::SQLITE_UTF8 | sqlite::SQLITE_INNOCUOUS;
                 // SAFETY: as above; SQLite copies the name, and `shared` outlives the connection.
                 self.check(unsafe {

@@ -1,11 +1,16 @@
 //! `/db/load`: a database from an SQLite file, or SQL. All of it is one transaction.
+//!
+//! A load may be far larger than a request, so its transaction spans many round trips to the leader. If this node
+//! hangs between two of them, the leader ends the transaction after a few seconds.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use dq_client::Session;
+use dq_client::batch::{self, Encoded};
+use dq_client::{Connection, Pool, Session};
 use dq_vfs::Vfs;
 use http_body_util::BodyExt;
 use hyper::StatusCode;
@@ -55,7 +60,7 @@ impl Databases {
         let received = receive(body).await?;
         client.has_asked();
         let pool = self.source.lazy_pool(&name);
-        let connection = dq_client::batch::get(&pool).await;
+        let connection = connect(&pool).await;
         let mut connection = connection.map_err(|error| refused(&name, &error))?;
         // If the client leaves before the commit, nothing is loaded.
         let _guard = CloseOnDrop(connection.interrupt_handle());
@@ -69,6 +74,20 @@ impl Databases {
         let results = loaded.await.map_err(Failure::defect)??;
         Ok(json(format!("{{\"results\":{results}}}")))
     }
+}
+
+/// Returns a session with the leader that has a short idle transaction timeout, if the leader knows batches.
+async fn connect(pool: &Pool) -> dq_client::Result<Connection> {
+    let options = dq_wire::batch::Options {
+        short_idle_timeout: true,
+        ..Default::default()
+    };
+    let empty = Arc::new(Encoded {
+        body: options.begin(),
+        read_only: false,
+    });
+    let (connection, _) = batch::run(batch::get(pool).await?, &empty).await?;
+    Ok(connection)
 }
 
 /// Writes a body to a temporary file.

@@ -5,6 +5,7 @@
 use std::io::Read;
 
 use dq_client::{Outcome, Session};
+use dq_vfs::{Db, Version, Vfs};
 
 use crate::sql::effect::{Effect, Transaction, foreign_keys, pragma};
 use crate::sql::splitter::Statement;
@@ -21,8 +22,10 @@ const SAVEPOINT: &str = "\"dq load\"";
 /// # Errors
 /// The text says whether anything may have been loaded.
 pub(super) fn run(input: impl Read, session: &mut Session) -> Result<(), String> {
+    let parser = Vfs::register().and_then(|vfs| Db::open(&vfs, b"parser", Version::empty(1)));
     let mut script = Script {
         session,
+        parser: parser.map_err(|error| format!("{error}; nothing was loaded"))?,
         text: String::new(),
         line: 0,
         transaction: Transaction::None,
@@ -30,6 +33,7 @@ pub(super) fn run(input: impl Read, session: &mut Session) -> Result<(), String>
         // As in `sqlite3`: in a dump, rows may come before those that they refer to.
         wants_foreign_keys: false,
         has_foreign_keys: None,
+        deferral: Deferral::Off,
     };
     statements(input, |statement| script.add(&statement))?;
     script.finish()
@@ -37,6 +41,8 @@ pub(super) fn run(input: impl Read, session: &mut Session) -> Result<(), String>
 
 struct Script<'s> {
     session: &'s mut Session,
+    /// An empty database, which checks the syntax of the statements that the leader never sees.
+    parser: Db,
     /// Statements that wait to be sent, and the line of the first one.
     text: String,
     line: usize,
@@ -47,12 +53,29 @@ struct Script<'s> {
     wants_foreign_keys: bool,
     /// The setting with which the transaction of the load has begun, if it has.
     has_foreign_keys: Option<bool>,
+    deferral: Deferral,
+}
+
+/// The state of `PRAGMA defer_foreign_keys`, which SQLite switches off at the end of each transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Deferral {
+    Off,
+    On,
+    /// The script's transaction has ended, but the PRAGMA is still on in ours.
+    Expired,
 }
 
 impl Script<'_> {
     fn add(&mut self, Statement { sql, line }: &Statement) -> Result<(), String> {
         let refuse = |why: &str| Err(format!("line {line}: {why}; nothing was loaded"));
         let was_open = self.transaction != Transaction::None;
+        let effect = Effect::of(sql);
+        let is_replaced = matches!(effect, Effect::Begins | Effect::Commits | Effect::RollsBack);
+        if (is_replaced || foreign_keys(sql).is_some())
+            && let Err(error) = self.parser.prepare(sql.as_bytes())
+        {
+            return refuse(&error.to_string());
+        }
         // Inside the script's own transaction SQLite ignores it, with or without ours.
         if let (Some(wanted), false) = (foreign_keys(sql), was_open) {
             self.wants_foreign_keys = wanted;
@@ -64,7 +87,9 @@ impl Script<'_> {
                  load the parts one after the other",
             );
         }
-        let effect = Effect::of(sql);
+        if self.deferral == Deferral::Expired {
+            self.end_deferral(*line)?;
+        }
         match (&effect, was_open) {
             (Effect::Begins, true) => {
                 return refuse("cannot start a transaction within a transaction");
@@ -96,7 +121,34 @@ impl Script<'_> {
         if was_open && self.transaction == Transaction::None {
             self.push(&format!("RELEASE {SAVEPOINT};"), *line)?;
         }
+        match pragma(sql) {
+            Some((name, Some(value))) if name == "defer_foreign_keys" => {
+                let is_on = self.wants_foreign_keys && dq_vfs::is_true(value.as_bytes());
+                self.deferral = if is_on { Deferral::On } else { Deferral::Off };
+            }
+            None if self.deferral == Deferral::On && self.transaction == Transaction::None => {
+                self.deferral = Deferral::Expired;
+            }
+            _ => {}
+        }
         Ok(())
+    }
+
+    /// Switches `defer_foreign_keys` off. SQLite then forgets the violations that it has counted, so this first makes
+    /// the check that the script's COMMIT would have made.
+    fn end_deferral(&mut self, line: usize) -> Result<(), String> {
+        self.send()?;
+        let check = "SELECT EXISTS (SELECT 1 FROM pragma_foreign_key_check)";
+        let why = match self.session.query_one::<i64>(check, ()) {
+            Ok(0) => {
+                self.deferral = Deferral::Off;
+                self.push("PRAGMA defer_foreign_keys=OFF;", line)?;
+                return self.send();
+            }
+            Ok(_) => "FOREIGN KEY constraint failed".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        bail!("before line {line}: {why}; nothing was loaded")
     }
 
     /// Begins the transaction of the load, unless it has begun. Returns whether foreign keys are on in it.

@@ -14,7 +14,7 @@ use dq_wire::batch::{self, Batch, Options, ResultsEncoder, Script};
 use tokio::task::spawn_blocking;
 
 use super::sessions::is_transient;
-use super::{CloseOnDrop, UNKNOWN, types};
+use super::{CloseOnDrop, READ_ONLY, UNKNOWN, types};
 use crate::sql::effect::{Nature, controls_transaction, foreign_keys};
 use crate::sql::link;
 use crate::sql::splitter::{self, begins_with};
@@ -22,11 +22,15 @@ use crate::sql::splitter::{self, begins_with};
 /// SQLITE_ERROR.
 const ERROR: u64 = 1;
 
-/// SQLITE_READONLY.
-const READ_ONLY: u64 = 8;
+const NOT_RUN: &str = "not run: the connection to the leader was lost";
+
+const FULL: &str = "the answer is too large: this statement and the rest have not run";
 
 /// The pause before a statement that found the database locked is sent again.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The results, and the size of the column names that their rows will repeat.
+type Output<'o> = (&'o mut ResultsEncoder, &'o mut usize);
 
 /// Returns the results as a node of dq would encode them.
 ///
@@ -52,9 +56,19 @@ fn run_scripts(session: &mut Session, encoded: &Encoded) -> Result<Vec<u8>> {
         let mode = if options.read_only { "" } else { " IMMEDIATE" };
         retry_busy(&options, || session.execute(&format!("BEGIN{mode}"), ()))?;
     }
+    let mut names_size = 0;
     for (index, script) in batch.scripts().enumerate() {
+        if out.size() > 5 * options.rows_limit as usize && !options.transaction {
+            out.failed(ERROR, FULL.as_bytes(), 0);
+            break;
+        }
+        if session.is_closed() && index > 0 && !options.transaction && !options.read_only {
+            out.failed(ERROR, NOT_RUN.as_bytes(), 0);
+            continue;
+        }
         let (began, mut completed) = (Instant::now(), 0);
-        let Err(error) = run_script(session, script, &options, &mut out, &mut completed) else {
+        let output = (&mut out, &mut names_size);
+        let Err(error) = run_script(session, script, &options, output, &mut completed) else {
             out.set_duration(began.elapsed().as_micros() as u64);
             continue;
         };
@@ -66,8 +80,7 @@ fn run_scripts(session: &mut Session, encoded: &Encoded) -> Result<Vec<u8>> {
         }
         let completed = if options.transaction { 0 } else { completed };
         fail(&mut out, &error, is_in_doubt, completed);
-        let is_full = out.size() > 5 * options.rows_limit as usize;
-        if options.transaction || options.stop_on_error || session.is_closed() || is_full {
+        if options.transaction || options.stop_on_error {
             return Ok(out.finish().split_off(empty));
         }
     }
@@ -93,7 +106,7 @@ fn run_script(
     session: &mut Session,
     script: Script<'_>,
     options: &Options,
-    out: &mut ResultsEncoder,
+    (out, names_size): Output<'_>,
     completed: &mut u32,
 ) -> Result<()> {
     let text = String::from_utf8_lossy(script.sql);
@@ -112,7 +125,7 @@ fn run_script(
         // Only the server knows how many of the values each statement takes.
         statements = vec![text.into_owned()];
     }
-    let mark = out.size();
+    let (mark, names_mark) = (out.size(), *names_size);
     out.done(0, 0);
     for sql in &statements {
         if options.read_only {
@@ -121,9 +134,15 @@ fn run_script(
         }
         let done = retry_busy(options, || {
             out.truncate(mark);
-            run_statement(session, sql, Values(script.parameters), options, out)
+            *names_size = names_mark;
+            let values = Values(script.parameters);
+            run_statement(session, sql, values, options, (&mut *out, &mut *names_size))
         });
-        done.inspect_err(|_| out.truncate(mark))?;
+        if done.is_err() {
+            out.truncate(mark);
+            *names_size = names_mark;
+            return done;
+        }
         *completed += 1;
     }
     Ok(())
@@ -134,7 +153,7 @@ fn run_statement(
     sql: &str,
     values: Values<'_>,
     options: &Options,
-    out: &mut ResultsEncoder,
+    (out, names_size): Output<'_>,
 ) -> Result<()> {
     let nature = Nature::of(sql);
     if nature != Nature::Acts || options.read_only {
@@ -145,7 +164,10 @@ fn run_statement(
             }
             Err(error) if link::has_no_columns(&error) => {}
             Err(error) => return Err(error),
-            Ok(rows) => return collect(rows, &types, nature != Nature::Reads, options, out),
+            Ok(rows) => {
+                let writes = nature != Nature::Reads;
+                return collect(rows, &types, writes, options, (out, names_size));
+            }
         }
     }
     let done = session.execute(sql, &values)?;
@@ -163,7 +185,7 @@ fn collect(
     types: &[String],
     writes: bool,
     options: &Options,
-    out: &mut ResultsEncoder,
+    (out, names_size): Output<'_>,
 ) -> Result<()> {
     let columns = rows.columns().to_vec();
     if columns.is_empty() {
@@ -177,6 +199,8 @@ fn collect(
         named.map(|(at, it)| (it.name().as_bytes(), declared(at))),
     );
     let limit = options.rows_limit as usize;
+    let names = columns.iter().filter(|_| options.names_in_rows);
+    let row_overhead: usize = names.map(|it| it.name().len()).sum();
     // Values take up to four times as much space here as in JSON.
     let mut fits = out.size() <= 4 * limit;
     // Only at its end is it known whether a write has succeeded.
@@ -185,7 +209,8 @@ fn collect(
     {
         if fits {
             out.push_row((0..columns.len()).map(|at| row.get_ref(at).unwrap_or(ValueRef::Null)));
-            fits = out.size() <= 4 * limit;
+            *names_size += row_overhead;
+            fits = out.size() <= 4 * limit && *names_size <= limit;
         }
     }
     if !fits {

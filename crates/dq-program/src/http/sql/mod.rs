@@ -20,7 +20,7 @@ mod statement;
 mod types;
 mod watch;
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -45,7 +45,9 @@ use super::client::Client;
 use super::members::Known;
 use super::parameters::Parameters;
 use super::quota::{Permit, Quota};
+use crate::sql::effect::Nature;
 use crate::sql::link::explain;
+use crate::sql::splitter;
 
 /// Blocking threads at the same time: each connection may need one to find the leader or to send a large request.
 pub(super) const THREADS_MAX: usize = CONNECTIONS_MAX + watch::THREADS_MAX;
@@ -71,8 +73,8 @@ const TIME: Duration = Duration::from_secs(60);
 /// Time for which a write waits for the open transaction of a client of the dqlite protocol, ms.
 const BUSY_TIMEOUT_MS: u32 = 2500;
 
-/// SQLITE_INTERRUPT.
-const INTERRUPTED: u64 = 9;
+/// SQLITE_READONLY.
+const READ_ONLY: u64 = 8;
 
 const UNKNOWN: &str = "it may have been carried out all the same";
 
@@ -186,12 +188,14 @@ impl Sql {
         statements: &[Statement],
         client: &Client,
     ) -> Result<Answer, Failure> {
-        let mut results = Results::new(Form::of(parameters));
+        let form = Form::of(parameters);
+        let mut results = Results::new(form);
         let options = Options {
             read_only: endpoint == Endpoint::Query,
             isolated: true,
             transaction: parameters.has("transaction"),
-            timings: parameters.has("timings"),
+            timings: form.timings,
+            names_in_rows: form.associative,
             rows_limit: ANSWER_MAX as u32,
             busy_timeout_ms: BUSY_TIMEOUT_MS,
             max_age_ms: max_age(parameters)?.map_or(u32::MAX, |age| {
@@ -225,6 +229,10 @@ impl Sql {
         // A queued request is executed at once, which promises more.
         let is_queued = endpoint == Endpoint::Execute && parameters.has("queue");
         let sequence = is_queued.then(|| self.sequence.fetch_add(1, Ordering::Relaxed) + 1);
+        let options = Options {
+            read_only: !has_sent_writes,
+            ..options
+        };
         let (count, is_pretty) = (statements.len(), parameters.has("pretty"));
         let out = compute(outcome.as_ref().map_or(count, Vec::len), move || {
             match outcome {
@@ -254,24 +262,50 @@ impl Sql {
         let client = options.client.unwrap_or(Ipv6Addr::UNSPECIFIED.into());
         let (sessions, age) = (&self.sessions, options.max_age_ms);
         let encode = |options| Arc::new(statement::encode(statements, &options));
-        // Queries alone need neither the leader for their level nor the write lock for their transaction. Only SQLite
-        // knows whether there is a write among them: then this attempt fails, without any effect.
-        if endpoint == Endpoint::Request && (options.transaction || options.max_age_ms > 0) {
+        // Queries alone need neither the leader for their level nor the write lock for their transaction.
+        if endpoint == Endpoint::Request
+            && (options.transaction || age > 0)
+            && self.are_queries(database, statements, client).await
+        {
             let batch = encode(Options {
                 read_only: true,
-                stop_on_error: true,
                 ..options
             });
             let run = sessions.run(database, batch, age, client, has_sent_writes);
             let encoded = run.await?;
-            // A statement that has timed out, or that an operator has ended, must not start again.
-            let is_whole = options.transaction || statements.len() == 1;
-            if results::last_error(&encoded).is_none_or(|code| code == INTERRUPTED && is_whole) {
+            // `PRAGMA optimize` finds out only while it runs that it has to write.
+            if !results::error_codes(&encoded).any(|code| code == Some(READ_ONLY)) {
                 return Ok(encoded);
             }
         }
         let run = sessions.run(database, encode(options), age, client, has_sent_writes);
         run.await
+    }
+
+    /// Returns whether no statement writes, according to SQLite on this node. Nothing runs. In doubt the answer is no.
+    async fn are_queries(&self, database: &str, statements: &[Statement], client: IpAddr) -> bool {
+        let options = Options {
+            read_only: true,
+            isolated: true,
+            prepare_only: true,
+            max_age_ms: u32::MAX,
+            client: Some(client),
+            ..Options::default()
+        };
+        let batch = statement::encode(statements, &options);
+        let Ok(encoded) = self.sessions.run_here(database, batch).await else {
+            return false;
+        };
+        let mut codes = results::error_codes(&encoded);
+        statements.iter().all(|statement| match codes.next() {
+            Some(None) => true,
+            None | Some(Some(READ_ONLY)) => false,
+            // SQLite cannot prepare it, perhaps because this node lacks the newest schema. Only the words can tell then.
+            Some(Some(_)) if statement.sql.len() > CHUNK => false,
+            Some(Some(_)) => {
+                splitter::split(&statement.sql).all(|it| Nature::of(&it.sql) == Nature::Reads)
+            }
+        })
     }
 }
 

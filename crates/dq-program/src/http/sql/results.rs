@@ -6,8 +6,9 @@
 //!              {"error": "no such table: t"}]}
 //! ```
 //!
-//! Rows and error messages have [`ANSWER_MAX`] bytes together. The node stops before that if it can tell from the sizes
-//! of the values; escapes and base64 are only known here.
+//! The node limits rows and error messages to [`ANSWER_MAX`] bytes together, by the sizes of their values. Escapes and
+//! base64 add to that, so the limit is checked again here, except for a transaction that has committed: an error in a
+//! transaction always means that it was rolled back.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -20,7 +21,7 @@ use dq_wire::batch::{self, Options, ScriptResult};
 use dq_wire::{Rows, ValueRef};
 use serde::Serialize;
 
-use super::{UNKNOWN, types};
+use super::{READ_ONLY, UNKNOWN, types};
 use crate::http::answer::ANSWER_MAX;
 use crate::http::parameters::Parameters;
 use crate::sql::link::explain;
@@ -85,7 +86,9 @@ impl Results {
     /// Adds the encoded results of a batch that ran with these options.
     pub(super) fn add_all(&mut self, encoded: &[u8], options: &Options) {
         let is_query = options.read_only;
-        let is_rolled_back = options.transaction && last_error(encoded).is_some();
+        if options.transaction && !is_query && error_codes(encoded).all(|code| code.is_none()) {
+            self.limit = usize::MAX;
+        }
         for result in batch::Results::from_bytes(encoded) {
             let (result, micros) = match result {
                 Ok(result) => result,
@@ -119,12 +122,8 @@ impl Results {
                     let mark = self.out.len();
                     if self.rows(&types, rows, took).is_err() {
                         self.out.truncate(mark);
-                        let mut message = batch::too_large(ANSWER_MAX, writes && !is_rolled_back);
-                        // Any other error means that the transaction was rolled back.
-                        if options.transaction && !is_query && !is_rolled_back {
-                            message += "; the transaction was committed all the same";
-                        }
-                        self.error(&message);
+                        let took_effect = writes && !options.transaction;
+                        self.error(&batch::too_large(ANSWER_MAX, took_effect));
                     }
                 }
             }
@@ -168,7 +167,7 @@ impl Results {
         }
         self.put("}");
         // A client has to learn what each of its writes did, however many there are.
-        self.limit += self.out.len() - before;
+        self.limit = self.limit.saturating_add(self.out.len() - before);
     }
 
     fn rows(&mut self, types: &[&[u8]], mut rows: Rows<'_>, took: Duration) -> io::Result<()> {
@@ -278,19 +277,18 @@ impl Write for Results {
     }
 }
 
-/// Returns the code of the last of these encoded results, if it is an error.
-pub(super) fn last_error(encoded: &[u8]) -> Option<u64> {
-    match batch::Results::from_bytes(encoded).last()? {
+/// Returns the error code of each of these encoded results; `None` for a success.
+pub(super) fn error_codes(encoded: &[u8]) -> impl Iterator<Item = Option<u64>> {
+    batch::Results::from_bytes(encoded).map(|result| match result {
         Ok((ScriptResult::Failed { code, .. }, _)) => Some(code),
         _ => None,
-    }
+    })
 }
 
 /// Returns the text for the error of a statement.
 pub(super) fn describe(error: &Error, is_query: bool) -> String {
-    const READ_ONLY: i32 = 8;
     match error.sqlite_code() {
-        Some(READ_ONLY) if is_query => {
+        Some(code) if is_query && code == READ_ONLY as i32 => {
             "a query cannot write: use /db/execute or /db/request".to_owned()
         }
         _ => explain(error),

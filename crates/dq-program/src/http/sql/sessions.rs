@@ -112,6 +112,15 @@ impl Sessions {
         }
     }
 
+    /// Runs a read-only batch on this node, and nowhere else.
+    ///
+    /// # Errors
+    /// The batch has failed as a whole.
+    pub(super) async fn run_here(&self, database: &str, batch: Encoded) -> Result<Vec<u8>> {
+        let database = self.database(database);
+        self.run_locally(&database, &Arc::new(batch)).await
+    }
+
     async fn run_locally(&self, database: &Database, batch: &Arc<Encoded>) -> Result<Vec<u8>> {
         let idle = std::iter::from_fn(|| lock(&database.local).pop());
         let session = match idle.map(|(session, _)| session).find(batch::is_reusable) {

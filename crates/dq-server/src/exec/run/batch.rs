@@ -9,12 +9,13 @@ use std::time::Instant;
 use bytes::Bytes;
 use dq_vfs::{ColumnRef, Db, Stmt};
 use dq_wire::batch::{self, Options, Parameters, Results, ResultsEncoder, ScriptResult, Scripts};
+use dq_wire::sql::{Lexeme, lexemes};
 use dq_wire::{ParamsBuf, ValueRef};
 
 use super::{Run, Stepped, end_statement};
 use crate::error::{INTERRUPTED, READ_ONLY};
 use crate::exec::handle::{Handle, Prepared};
-use crate::exec::{Outcome, Rows, Text, TypedNull, bindable};
+use crate::exec::{INLINE_TEXT_BYTES, Outcome, Rows, Text, TypedNull, bindable};
 use crate::sql::{self, SqlText};
 
 /// SQLITE_ERROR.
@@ -75,6 +76,8 @@ struct Response {
     used: usize,
     /// The same for the rows of the running statement.
     pending: usize,
+    /// What each of these rows counts in addition to its values.
+    row_overhead: usize,
 }
 
 /// A point in a batch.
@@ -124,10 +127,14 @@ impl Batch {
 
     /// Returns the size of the SQL and the parameters that the next job may have to parse.
     pub(in crate::exec) fn unparsed_bytes(&self) -> usize {
-        match self.text.current {
-            None => self.text.sql.left(self.text.offset) + self.script.parameters.rest.len(),
-            Some(_) => 0,
-        }
+        let Text { sql, offset, .. } = &*self.text;
+        let sql_bytes = match (&self.text.current, offset) {
+            (Some(_), _) => return 0,
+            // The first job searches the whole script for a NUL.
+            (None, 0) => sql.left(0),
+            (None, _) => statement_size_max(sql.rest(*offset)),
+        };
+        sql_bytes + self.script.parameters.rest.len()
     }
 
     /// Makes an error the result of the current script. With `stop`, or if the options say so, nothing else runs.
@@ -311,6 +318,18 @@ impl Run<'_> {
             batch.advance();
             return Ok(());
         };
+        if batch.options.prepare_only && batch.stage == Stage::Scripts {
+            if prepared.writes() {
+                batch.fail(READ_ONLY.code, READ_ONLY.message.as_bytes(), true);
+                return Ok(());
+            }
+            if has_result {
+                batch.results.encoder.done(0, 0);
+            }
+            end_statement(handle, &mut batch.text);
+            batch.advance();
+            return Ok(());
+        }
         let db = &mut handle.db;
         if prepared.has_columns && batch.options.stop_at_rows {
             batch.text.current = None;
@@ -386,6 +405,8 @@ impl Run<'_> {
             let sizes = columns
                 .clone()
                 .map(|(name, kind)| name.len() + kind.len() + 4);
+            let names = columns.clone().filter(|_| options.names_in_rows);
+            results.row_overhead = names.map(|(name, _)| name.len()).sum();
             results.pending = 0;
             if results.reserve(sizes.sum(), options) {
                 results.encoder.begin_rows(writes, columns);
@@ -395,7 +416,8 @@ impl Run<'_> {
         // A write runs to its end even if its rows are lost, unless the error rolls it back anyway.
         let must_finish = writes && !options.transaction;
         while has_row(stepped, rows).inspect_err(|_| results.encoder.discard_rows())? {
-            if results.reserve(content_size(&prepared.stmt), options) {
+            let size = content_size(&prepared.stmt).saturating_add(results.row_overhead);
+            if results.reserve(size, options) {
                 let values = prepared.classes.values(&prepared.stmt, TypedNull::Exact);
                 results.encoder.push_row(values);
             } else if !must_finish {
@@ -439,6 +461,24 @@ fn content_size(stmt: &Stmt) -> usize {
     };
     let sizes = (0..stmt.column_count()).map(size);
     sizes.fold(2, usize::saturating_add)
+}
+
+/// Returns an upper bound for the size of the first statement, so that the short statements of a long script need not go
+/// to a worker one by one.
+fn statement_size_max(sql: &[u8]) -> usize {
+    let Some(head) = sql.get(..INLINE_TEXT_BYTES) else {
+        return sql.len();
+    };
+    let is_empty = |lexeme: &Lexeme| lexeme.is_blank() || *lexeme == Lexeme::Other(b';');
+    for (lexeme, place) in lexemes(head).skip_while(|(lexeme, _)| is_empty(lexeme)) {
+        match lexeme {
+            Lexeme::Other(b';') => return place.end,
+            // Only the body of a trigger continues after a semicolon.
+            Lexeme::Word if head[place].eq_ignore_ascii_case(b"TRIGGER") => break,
+            _ => {}
+        }
+    }
+    sql.len()
 }
 
 fn own_text(sql: &'static [u8]) -> Box<Text> {
@@ -518,4 +558,31 @@ fn value_of<'v>(
     });
     let missing = || format!("no value for parameter {}", String::from_utf8_lossy(name));
     value.map(|(_, value)| value).ok_or_else(missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exec::Work;
+
+    /// Returns whether a statement in the middle of a long script is parsed on a worker.
+    fn needs_worker(statement: &str) -> bool {
+        let (first, rest) = ("SELECT 1;", "SELECT 2;".repeat(INLINE_TEXT_BYTES));
+        let mut body = Options::default().begin();
+        batch::put_script(&mut body, [first, statement, &rest].concat().as_bytes(), []);
+        let body = Bytes::from(body);
+        let mut batch = Batch::new(&body, &batch::Batch::decode(&body, false).unwrap());
+        batch.text.offset = first.len();
+        Work::Batch(batch).is_large()
+    }
+
+    #[test]
+    fn long_script_needs_a_worker_only_for_long_statements() {
+        let long = "x".repeat(INLINE_TEXT_BYTES);
+        assert!(!needs_worker("\nINSERT INTO t VALUES ('a');"));
+        assert!(needs_worker(&format!("; SELECT ';{long}';")));
+        assert!(needs_worker(&format!(
+            "CREATE TRIGGER a DELETE ON t BEGIN SELECT 1; SELECT '{long}'; END;"
+        )));
+    }
 }
