@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread;
@@ -417,8 +417,63 @@ fn a_left_out_id_can_be_used_again_and_lead() {
 }
 
 #[test]
-fn a_copy_of_a_sole_voter_is_refused_before_it_leads() {
+fn a_recovered_member_is_refused_at_its_old_address() {
     needs!(Kind::Ours);
+    let mut machines = three();
+    let id = member_at(&machines, 2).id;
+    machines[2].kill();
+    let (healthy, staging) = machines.split_at_mut(2);
+    let old = std::mem::replace(&mut staging[0].address, free_address().expect("a port"));
+    recover_alone(&staging[0], id).succeeds();
+    let new = std::mem::replace(&mut staging[0].address, old.clone());
+    // Only its log names the other members.
+    staging[0].arguments.clear();
+    staging[0].start();
+    assert_contains!(staging[0].refusal(), &new, &format!("member remove {id}"));
+    // A new member of the recovered cluster may have that address.
+    staging[0].address.clone_from(&new);
+    staging[0].start();
+    let mut added = Machine::new(&old, &["--join", &new]);
+    added.start();
+    wait_for(PATIENCE, "it has the log", || {
+        let members = cluster(staging).members_at(&old);
+        members.is_ok_and(|members| members.len() == 2)
+    });
+    healthy[0].kill();
+    healthy[0].start();
+    wait_for(PATIENCE, "both voters serve", || {
+        pool(healthy)
+            .execute("INSERT INTO t VALUES (2)", ())
+            .is_ok()
+    });
+}
+
+#[test]
+fn recovery_is_allowed_beside_voters_without_their_logs() {
+    needs!(Kind::Ours);
+    let mut machines = three();
+    let id = member_at(&machines, 0).id;
+    let client = cluster(&machines);
+    for machine in &machines {
+        wait_for(PATIENCE, "it has the members", || {
+            client
+                .members_at(&machine.address)
+                .is_ok_and(|members| members.len() == 3)
+        });
+    }
+    machines.iter_mut().for_each(Machine::kill);
+    for machine in &mut machines[1..] {
+        fs::write(machine.dir().join("dq-lost-log"), "0 0 0 0\n").expect("written");
+        machine.start();
+        retry(PATIENCE, || client.members_at(&machine.address));
+    }
+    recover_alone(&machines[0], id).succeeds();
+    machines[0].start();
+    pool(&machines[..1]).run("INSERT INTO t VALUES (2)");
+}
+
+/// Starts a voter and a standby, and creates a table.
+fn voter_and_standby() -> Vec<Machine> {
     let first = free_address().expect("a port");
     let standby = Machine::new(&free_address().expect("a port"), &["--join", &first]);
     let mut machines = vec![Machine::new(&first, &[]), standby];
@@ -433,10 +488,67 @@ fn a_copy_of_a_sole_voter_is_refused_before_it_leads() {
         *roles == [Role::Voter, Role::Standby]
     });
     pool(&machines).run("CREATE TABLE t (a)");
-    machines[0].kill();
-    let mut copy = Machine::new(&free_address().expect("a port"), &[]);
+    machines
+}
+
+/// Stops a machine, and returns one at another address with a copy of its directory.
+fn stop_and_copy(original: &mut Machine) -> Machine {
+    original.kill();
+    let copy = Machine::new(&free_address().expect("a port"), &[]);
     fs::create_dir(copy.dir()).expect("it can be made");
-    directory::restore(&copy.dir(), &directory::files(&machines[0].dir()));
+    directory::restore(&copy.dir(), &directory::files(&original.dir()));
+    copy
+}
+
+#[test]
+fn an_old_copy_of_a_sole_voter_catches_up_instead_of_leading() {
+    needs!(Kind::Ours);
+    let mut machines = voter_and_standby();
+    let mut old = stop_and_copy(&mut machines[0]);
+    old.address.clone_from(&machines[0].address);
+    machines[0].start();
+    machines.push(Machine::new(
+        &free_address().expect("a port"),
+        &["--join", &old.address],
+    ));
+    machines[2].start();
+    wait_for_voters(&machines);
+    pool(&machines).run("INSERT INTO t VALUES (1)");
+    machines[0] = old;
+    pool(&machines[1..]).run("INSERT INTO t VALUES (2)");
+    machines[0].start();
+    machines[0].waits_for("an old copy");
+    machines[0].waits_for("log complete");
+    assert!(!machines[0].log().contains("leader of term"));
+    assert_eq!(count(&machines[..1]), 2);
+}
+
+#[test]
+fn a_copy_of_a_sole_voter_waits_for_its_original() {
+    needs!(Kind::Ours);
+    let mut machines = voter_and_standby();
+    let mut copy = stop_and_copy(&mut machines[0]);
+    copy.start();
+    copy.waits_for("has moved from");
+    machines[0].start();
+    assert_contains!(copy.refusal(), "runs at", "a copy");
+    machines[0].kill();
+    let paused = TcpListener::bind(&machines[0].address).expect("it is free");
+    copy.start();
+    assert_contains!(copy.refusal(), "does not respond");
+    assert!(!copy.log().contains("leader of term"));
+    // Without an original, the node has moved.
+    drop(paused);
+    copy.start();
+    assert_eq!(count(std::slice::from_ref(&copy)), 0);
+}
+
+#[test]
+fn a_copy_of_a_sole_voter_is_refused_before_it_leads() {
+    needs!(Kind::Ours);
+    let mut machines = voter_and_standby();
+    let first = machines[0].address.clone();
+    let mut copy = stop_and_copy(&mut machines[0]);
     machines[0].start();
     pool(&machines).run("INSERT INTO t VALUES (1)");
     copy.start();
@@ -487,6 +599,28 @@ fn readyz_sync_waits_until_the_node_has_the_data() {
         "/db/query?db=demo&level=none&q=SELECT+count(*)+FROM+t",
     );
     assert_contains!(rows.body, "[[5001]]");
+}
+
+#[test]
+fn readyz_sync_fails_without_data_or_a_responsive_leader() {
+    needs!(Kind::Ours);
+    let [first, second, address] = [(); 3].map(|()| free_address().expect("a port"));
+    let mut standby = Machine::new(&second, &["--join", &first, "--http", &address]);
+    standby.start();
+    retry(PATIENCE, || TcpStream::connect(&address));
+    let get = |query: &str| http::get(&address, &format!("/readyz?{query}"));
+    assert_eq!(get("noleader").status, 200);
+    assert_eq!(get("noleader&sync").status, 503);
+    let mut leader = Machine::new(&first, &[]);
+    leader.start();
+    wait_for(PATIENCE, "it has the data", || {
+        get("noleader&sync").status == 200
+    });
+    leader.kill();
+    let _paused = TcpListener::bind(&first).expect("it is free");
+    let late = get("sync&timeout=300ms");
+    assert_eq!(late.status, 503);
+    assert_contains!(late.body, "does not answer in time");
 }
 
 #[test]

@@ -68,6 +68,32 @@ impl Network {
         let deadline = deadline(timeout);
         let socket = connect_any(&resolved, deadline)?;
         set_options(&socket, address)?;
+        Network::secure(socket, address, deadline, tls)
+    }
+
+    /// Connects to `address` through a tunnel, which resolves names by itself.
+    pub(crate) fn through(
+        tunnel: &dyn crate::pipe::Tunnel,
+        address: &str,
+        timeout: Duration,
+        tls: Option<&TlsConfig>,
+    ) -> io::Result<Network> {
+        let address = pinned(address).map_or(address, |(name, _)| name);
+        let deadline = deadline(timeout);
+        let socket = Socket::from(tunnel.open(address, timeout)?);
+        socket.set_nonblocking(false)?;
+        // Abstract sockets never use TLS.
+        let tls = tls.filter(|_| !address.starts_with('@'));
+        Network::secure(socket, address, deadline, tls)
+    }
+
+    /// Completes a connection with the TLS handshake, if there is one.
+    fn secure(
+        socket: Socket,
+        address: &str,
+        deadline: Instant,
+        tls: Option<&TlsConfig>,
+    ) -> io::Result<Network> {
         let mut stream = Network { socket, tls: None };
         if let Some(tls) = tls {
             let left = deadline.saturating_duration_since(Instant::now());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use dq_tls::TlsConfig;
 
 use crate::error::Result;
-use crate::pipe::Entrance;
+use crate::pipe::{Entrance, Tunnel};
 use crate::pool::Pool;
 use crate::retry::RetryPolicy;
 use crate::store::NodeStore;
@@ -31,6 +31,7 @@ pub struct Config {
     pub(crate) setup: Option<Arc<str>>,
     pub(crate) read_only: bool,
     pub(crate) entrance: Option<Arc<dyn Entrance>>,
+    pub(crate) tunnel: Option<Arc<dyn Tunnel>>,
 }
 
 impl Default for Config {
@@ -52,6 +53,7 @@ impl Default for Config {
             setup: None,
             read_only: false,
             entrance: None,
+            tunnel: None,
         }
     }
 }
@@ -173,6 +175,13 @@ impl Config {
     #[doc(hidden)]
     pub fn entrance(mut self, entrance: Arc<dyn Entrance>) -> Config {
         self.entrance = Some(entrance);
+        self
+    }
+
+    /// Opens all sockets with the dialer of a node.
+    #[doc(hidden)]
+    pub fn tunnel(mut self, tunnel: Arc<dyn Tunnel>) -> Config {
+        self.tunnel = Some(tunnel);
         self
     }
 

@@ -22,6 +22,15 @@ pub trait Entrance: fmt::Debug + Send + Sync {
     fn enter(&self, address: &str) -> Option<ClientEnd>;
 }
 
+/// The way in which a node reaches other nodes, if its program opens the connections.
+pub trait Tunnel: fmt::Debug + Send + Sync {
+    /// Returns a connected stream socket to the node at `address`.
+    ///
+    /// # Errors
+    /// The reason why there is no connection.
+    fn open(&self, address: &str, timeout: Duration) -> io::Result<std::os::fd::OwnedFd>;
+}
+
 /// Returns the ends of a new connection.
 pub fn pair() -> (ClientEnd, NodeEnd) {
     let pipe = Arc::new(Pipe::default());

@@ -17,10 +17,15 @@ pub(crate) enum Stream {
 impl Stream {
     pub(crate) fn connect(config: &Config, address: &str, timeout: Duration) -> io::Result<Stream> {
         let entrance = config.entrance.as_ref();
-        match entrance.and_then(|entrance| entrance.enter(address)) {
-            Some(pipe) => Ok(Stream::Pipe(pipe)),
-            None => Network::connect(address, timeout, config.tls.as_ref()).map(Stream::Network),
+        if let Some(pipe) = entrance.and_then(|entrance| entrance.enter(address)) {
+            return Ok(Stream::Pipe(pipe));
         }
+        let tls = config.tls.as_ref();
+        let network = match &config.tunnel {
+            Some(tunnel) => Network::through(&**tunnel, address, timeout, tls),
+            None => Network::connect(address, timeout, tls),
+        };
+        network.map(Stream::Network)
     }
 
     /// Reads what has arrived, without blocking.

@@ -13,7 +13,7 @@ use dq_raft::{
     SnapshotMeta,
 };
 use dq_vfs::Vfs;
-use dq_wire::Configuration;
+use dq_wire::{Configuration, EntryKind};
 
 use crate::config::Settings;
 use crate::handle::StartError;
@@ -48,6 +48,8 @@ pub struct Loaded<D: Disk> {
     pub hard_state: (u64, u64),
     /// The newest configuration in the directory; empty without one.
     pub members: Configuration,
+    /// The addresses in all configurations in the directory.
+    pub earlier_addresses: BTreeSet<String>,
     /// The identity of its cluster.
     pub cluster: Option<ClusterId>,
     /// Members that a recovery has left out.
@@ -109,6 +111,7 @@ impl Boot<'_> {
             writer,
             hard_state: (recovered.term, recovered.vote),
             members: identity::configuration(&recovered).unwrap_or_default(),
+            earlier_addresses: all_addresses(&recovered),
             cluster: ClusterId::read(disk).map_err(StartError::disk)?,
             left_out: succession::left_out(disk).map_err(StartError::disk)?,
             databases,
@@ -134,6 +137,21 @@ impl Boot<'_> {
             Some(meta) => snapshot::load_snapshot(disk, meta).map_err(StartError::Snapshot),
         }
     }
+}
+
+/// Returns the addresses in all configurations of a log and its snapshot.
+fn all_addresses(recovered: &Recovered) -> BTreeSet<String> {
+    let in_log = (recovered.entries.iter())
+        .filter(|entry| entry.kind == EntryKind::Change)
+        .filter_map(|entry| Configuration::decode(&entry.payload.to_bytes()).ok());
+    let in_snapshot = recovered
+        .snapshot
+        .iter()
+        .map(|meta| meta.configuration.clone());
+    let servers = in_log
+        .chain(in_snapshot)
+        .flat_map(|members| members.servers);
+    servers.map(|server| server.address).collect()
 }
 
 impl<D: Disk> Loaded<D> {

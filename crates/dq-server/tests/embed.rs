@@ -5,13 +5,14 @@ mod common;
 use std::fs::OpenOptions;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
 use common::{address, alone, alone_with, builder, connect, execute};
 use dq_client::{Cluster, Config, MemStore, Role, TxMode};
-use dq_server::{BindAddr, Node, StartError};
+use dq_server::{BindAddr, Dial, Node, PlainDialer, StartError};
 use dq_wire::header::request_type;
 
 fn use_it(node: &Node) {
@@ -51,6 +52,33 @@ fn a_node_listens_on_ipv4_ipv6_host_names_and_abstract_sockets() {
         let node = start().expect("it starts again");
         use_it(&node);
     }
+}
+
+#[test]
+fn a_dialer_also_carries_the_search_for_the_cluster() {
+    /// Knows another name for an address.
+    #[derive(Debug)]
+    struct Alias(String, String);
+
+    impl Dial for Alias {
+        fn dial(&self, address: &str, timeout: Duration) -> std::io::Result<OwnedFd> {
+            let Alias(name, real) = self;
+            PlainDialer.dial(if address == name { real } else { address }, timeout)
+        }
+    }
+
+    let (first, _dir, _pool) = alone();
+    let name = format!("@dq-alias-{}", std::process::id());
+    let alias = Alias(name.clone(), first.address().to_owned());
+    let (second, _second_dir) = builder(2);
+    let second = second
+        .join([name])
+        .dialer(alias)
+        .start()
+        .expect("it starts");
+    second
+        .wait_ready(Duration::from_secs(60))
+        .expect("it joins");
 }
 
 #[test]

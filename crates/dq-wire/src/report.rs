@@ -41,6 +41,9 @@ pub struct NodeReport {
     /// The id of the leader that the node follows, or 0. Unlike the response to LEADER, it is also set on a standby.
     #[prost(uint64, optional, tag = "9")]
     pub follows: Option<u64>,
+    /// The term of the last entry in the node's log; absent from earlier releases.
+    #[prost(uint64, optional, tag = "10")]
+    pub last_term: Option<u64>,
 }
 
 /// Numbers of requests by duration: those up to 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000 and 5000 ms, and

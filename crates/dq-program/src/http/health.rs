@@ -25,6 +25,9 @@ const REPORT_FRESH: Duration = Duration::from_millis(500);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const SYNC_POLL: Duration = Duration::from_millis(20);
 
+/// Time that the leader has to tell the length of its log, even if `timeout` is shorter.
+const SYNC_TIMEOUT_MIN: Duration = Duration::from_millis(250);
+
 /// Answers questions about the state.
 pub(super) struct Health {
     meter: Meter,
@@ -100,30 +103,38 @@ impl Health {
     }
 
     /// Tells a load balancer whether the node can serve: it needs a leader, unless `noleader` is given. With `sync`
-    /// it also needs the data.
+    /// it also needs the data, which a spare never has.
     pub(super) async fn readyz(&self, parameters: &Parameters) -> Result<Answer, Failure> {
+        let timeout = if parameters.has("sync") {
+            Some(parameters.duration("timeout")?.unwrap_or(SYNC_TIMEOUT))
+        } else {
+            None
+        };
         let metrics = self.read().await?;
         let status = &metrics.status;
-        if parameters.has("noleader") {
-            return Ok(text(StatusCode::OK, "[+]node ok\n"));
-        }
-        if status.leading || status.leader.is_some() || self.is_spare().await {
-            let ready = "[+]node ok\n[+]leader ok\n";
-            if !parameters.has("sync") {
-                return Ok(text(StatusCode::OK, ready));
-            }
-            let timeout = parameters.duration("timeout")?.unwrap_or(SYNC_TIMEOUT);
-            return Ok(match self.catch_up(timeout).await {
-                Ok(()) => text(StatusCode::OK, format!("{ready}[+]sync ok\n")),
-                Err(why) => text(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    format!("{ready}[-]sync {why}\n"),
-                ),
-            });
-        }
-        let why = status.waits_because.as_deref().unwrap_or("not known yet");
-        let lines = format!("[+]node ok\n[-]leader does not exist: {why}\n");
-        Ok(text(StatusCode::SERVICE_UNAVAILABLE, lines))
+        let knows_leader = status.leading || status.leader.is_some();
+        let ready = if parameters.has("noleader") {
+            "[+]node ok\n"
+        } else if knows_leader || timeout.is_none() && self.is_spare().await {
+            "[+]node ok\n[+]leader ok\n"
+        } else if timeout.is_some() && status.waits_because.is_none() {
+            // Perhaps a spare. The search for its leader could outlast the timeout, and `sync` fails anyway.
+            "[+]node ok\n"
+        } else {
+            let why = status.waits_because.as_deref().unwrap_or("not known yet");
+            let lines = format!("[+]node ok\n[-]leader does not exist: {why}\n");
+            return Ok(text(StatusCode::SERVICE_UNAVAILABLE, lines));
+        };
+        let Some(timeout) = timeout else {
+            return Ok(text(StatusCode::OK, ready));
+        };
+        Ok(match self.catch_up(timeout).await {
+            Ok(()) => text(StatusCode::OK, format!("{ready}[+]sync ok\n")),
+            Err(why) => text(
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!("{ready}[-]sync {why}\n"),
+            ),
+        })
     }
 
     /// Waits until the node has applied all that the leader has in its log now.
@@ -134,16 +145,17 @@ impl Health {
             Ok::<_, &str>(metrics.status.clone())
         };
         let own = status().await?;
-        let (_, leader) = own
-            .leader
-            .ok_or("the node gets no data: it is a spare, or has not joined yet")?;
+        let (_, leader) = own.leader.ok_or(
+            "the node gets no data: it is a spare, has not joined yet, or knows no leader",
+        )?;
         let cluster = self.cluster.clone();
         let asked = spawn_blocking(move || {
             cluster
                 .status_at(&leader)
                 .map_err(|error| error.to_string())
-        })
-        .await;
+        });
+        let asked = tokio::time::timeout(timeout.max(SYNC_TIMEOUT_MIN), asked).await;
+        let asked = asked.map_err(|_| "the leader does not answer in time")?;
         let goal = match asked.map_err(|error| error.to_string())?? {
             Some(leader) => leader.last_index,
             // C dqlite does not tell, but sends all that a follower lacks at once.

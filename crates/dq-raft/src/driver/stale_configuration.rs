@@ -24,6 +24,17 @@ use crate::message::AppendEntries;
 use crate::types::SnapshotMeta;
 
 impl Driver {
+    /// Reports that another member has a later configuration than this log, which is therefore an old copy; before
+    /// [`Driver::start`]. A sole voter would otherwise elect itself before any leader could reach it.
+    pub fn mark_as_old_copy(&mut self) {
+        self.catch_up_to(None);
+    }
+
+    /// Returns the term and the index of the last entry. Of two logs, the one with the greater pair is more up to date.
+    pub fn log_end(&self) -> (u64, u64) {
+        rank(self.view().last)
+    }
+
     /// Looks for a stale configuration before the entries of an append are stored. `matches` is set if they will be.
     pub(super) fn check_append_for_stale_configuration(
         &mut self,

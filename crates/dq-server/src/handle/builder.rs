@@ -12,7 +12,7 @@ use dq_tls::TlsConfig;
 use super::StartError;
 use crate::config::Settings;
 use crate::io::address::{check_form, check_reachable};
-use crate::io::dial::{Dial, PlainDialer};
+use crate::io::dial::Dial;
 use crate::io::listener::{BindAddr, UnixPeers};
 use crate::join;
 use crate::roles::RoleTargets;
@@ -40,7 +40,7 @@ pub struct NodeBuilder {
     pub(super) log_memory: u64,
     pub(super) memory: Option<u64>,
     pub(super) bootstrap: bool,
-    pub(super) dialer: Arc<dyn Dial>,
+    pub(super) dialer: Option<Arc<dyn Dial>>,
     pub(super) tls: Option<TlsConfig>,
     pub(super) extension: Option<dq_vfs::Extension>,
     pub(super) search: join::Search,
@@ -72,7 +72,7 @@ impl NodeBuilder {
             log_memory: super::load::LOG_BYTES_MAX,
             memory: None,
             bootstrap: true,
-            dialer: Arc::new(PlainDialer),
+            dialer: None,
             tls: None,
             extension: None,
             search: join::Search::default(),
@@ -337,7 +337,7 @@ impl NodeBuilder {
 
     /// Sets how connections to other nodes are opened; plain TCP and abstract unix sockets unless set.
     pub fn dialer(mut self, dialer: impl Dial) -> NodeBuilder {
-        self.dialer = Arc::new(dialer);
+        self.dialer = Some(Arc::new(dialer));
         self
     }
 

@@ -1,7 +1,9 @@
 //! The start of a node: its directory is read, then its threads begin.
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use crossbeam_channel::bounded;
 use dq_client::Config;
@@ -17,7 +19,7 @@ use crate::boot::Boot;
 use crate::config::Settings;
 use crate::io::background::Background;
 use crate::io::clock;
-use crate::io::dial::Connector;
+use crate::io::dial::{Connector, Dial, PlainDialer};
 use crate::io::event_loop::{EventLoop, Parts, WAKER};
 use crate::io::handshakes::Handshakes;
 use crate::io::host::Host;
@@ -53,6 +55,16 @@ fn files_for_connections(others: u64) -> usize {
     usize::try_from(files - reserved).unwrap_or(usize::MAX)
 }
 
+/// The program's dialer, for the client that asks other nodes about their cluster.
+#[derive(Debug)]
+struct Tunnel(Arc<dyn Dial>);
+
+impl dq_client::pipe::Tunnel for Tunnel {
+    fn open(&self, address: &str, timeout: Duration) -> io::Result<OwnedFd> {
+        self.0.dial(address, timeout)
+    }
+}
+
 /// A node whose directory has been read, before it has threads.
 struct Prepared {
     machine: node::Node,
@@ -67,6 +79,7 @@ struct Prepared {
 impl NodeBuilder {
     /// Starts the node. It is of use when it is [ready](Node::wait_ready); a sole voter is when this returns.
     /// A member of a cluster first asks the other members whether it may take part, and waits 2 s for those that are silent.
+    /// The only voter of several members waits 10 s when its address has changed, in case it is a copy.
     ///
     /// # Errors
     /// See [`StartError`]; nothing of the node is left running.
@@ -107,9 +120,14 @@ impl NodeBuilder {
         };
         let (listener, prepared) = if self.identity {
             // Until the checks have passed, connections are refused: nodes that start together must not wait for each other.
-            let prepared = self.prepare()?;
-            let client = self.with_tls(Config::new());
-            join::check_before_start(&prepared.candidate, client).map_err(StartError::Foreign)?;
+            let mut prepared = self.prepare()?;
+            let (candidate, given) = (&prepared.candidate, self.search.addresses());
+            let checked =
+                join::check_before_start(candidate, given, self.peer_client(), &self.peer_dialer());
+            if checked.map_err(StartError::Foreign)? {
+                prepared.machine.mark_as_old_copy();
+                prepared.candidate.is_catching_up = true;
+            }
             (listen(socket)?, prepared)
         } else {
             (listen(socket)?, self.prepare()?)
@@ -190,6 +208,8 @@ impl NodeBuilder {
             members: loaded.members.clone(),
             cluster: loaded.cluster,
             is_catching_up: loaded.driver.has_lost_log(),
+            log_end: loaded.driver.log_end(),
+            earlier_addresses: loaded.earlier_addresses.clone(),
             process: clock::seed(),
             disk: dir.disk().clone(),
             dir: self.dir.clone(),
@@ -230,7 +250,7 @@ impl NodeBuilder {
         } = prepared;
         let (id, address) = (candidate.id, candidate.address.clone());
         let known = self.known(&candidate);
-        let client = self.with_tls(Config::new());
+        let client = self.peer_client();
         let poll = Poll::new().map_err(StartError::Io)?;
         let waker = Waker::new(poll.registry(), WAKER).map_err(StartError::Io)?;
         let (mailbox, mail) = Mailbox::new(waker);
@@ -252,7 +272,7 @@ impl NodeBuilder {
         let log = log_writer.queue();
         let background = Background::start(disk, compression, log, host.clone(), mailbox.clone());
         let (election_ms, heartbeat_ms) = self.timeouts();
-        let connector = Connector::new(id, &address, self.dialer, self.tls.clone());
+        let connector = Connector::new(id, &address, self.peer_dialer(), self.tls.clone());
         let questions = Questions::new(connector.clone(), election_ms, mailbox.clone());
         let values_max = self.settings.client_memory_max;
         let workers = Workers::start(self.sql_threads, &mailbox);
@@ -325,6 +345,18 @@ impl NodeBuilder {
         let given = self.search.addresses().cloned();
         let own = std::iter::once(candidate.address.clone());
         own.chain(given).chain(members).collect()
+    }
+
+    fn peer_dialer(&self) -> Arc<dyn Dial> {
+        self.dialer.clone().unwrap_or_else(|| Arc::new(PlainDialer))
+    }
+
+    /// Returns the settings of a client that reaches other nodes in the same way as Raft does.
+    fn peer_client(&self) -> Config {
+        self.with_tls(match &self.dialer {
+            Some(dialer) => Config::new().tunnel(Arc::new(Tunnel(dialer.clone()))),
+            None => Config::new(),
+        })
     }
 
     fn with_tls(&self, client: Config) -> Config {

@@ -44,7 +44,7 @@ const ROUND: Duration = Duration::from_secs(1);
 /// this node by its address, dial it once a second.
 const QUIET: Duration = Duration::from_millis(1200);
 
-/// Time that another process at this node's address gets to end: a stop may take 9 s.
+/// Time that another process with this node's address or id gets to end, or to start: a stop may take 9 s.
 const LINGER: Duration = Duration::from_secs(10);
 
 /// Time after which an unchanged reason to wait is logged again.
@@ -84,6 +84,10 @@ pub(crate) struct Candidate {
     pub(crate) cluster: Option<ClusterId>,
     /// Its log is known to be incomplete.
     pub(crate) is_catching_up: bool,
+    /// The term and the index of its last entry.
+    pub(crate) log_end: (u64, u64),
+    /// The addresses of all members that its log has ever named.
+    pub(crate) earlier_addresses: BTreeSet<String>,
     /// The number that STATUS reports as this process's.
     pub(crate) process: u64,
     /// The directory, and its path.
@@ -424,8 +428,8 @@ impl Joiner {
             found.and_then(|found| plan::claimed(&us, known.is_empty, &found))
         } else {
             // The other members may know better, so they are asked before the node ends.
-            plan::left_behind(&us, &[heard])
-                .and_then(|_| plan::left_behind(&us, &self.probe.hear_members(&us)))
+            plan::left_behind(&us, known.log_end, &[heard])
+                .and_then(|_| plan::left_behind(&us, known.log_end, &self.probe.hear_members(&us)))
         };
         if let Some(why) = why {
             self.mailbox.send(Mail::Refused(self.node.end(&why)));

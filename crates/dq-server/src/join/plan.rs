@@ -32,6 +32,19 @@ impl Us {
         !self.is_catching_up && ids.eq([self.id])
     }
 
+    /// Returns whether this node leads without anybody's vote, although it has other members.
+    fn is_sole_voter_of_several(&self) -> bool {
+        let servers = &self.members.servers;
+        let voters = servers.iter().filter(|server| server.role == Role::Voter);
+        servers.len() > 1 && voters.map(|server| server.id).eq([self.id])
+    }
+
+    /// Returns the address that its directory has for this node, if it runs at another one.
+    pub fn moved_from(&self) -> Option<&String> {
+        let known = &self.members.server(self.id)?.address;
+        (*known != self.address).then_some(known)
+    }
+
     /// Returns the addresses of the other members.
     pub fn other_members(&self) -> impl Iterator<Item = &String> {
         let others = self
@@ -61,12 +74,28 @@ pub struct Heard {
     pub cluster: Option<ClusterId>,
     /// The id of the leader that it knows, or 0.
     pub leader: u64,
+    /// Its log is incomplete, so it does not vote, and may not have noticed the end of its leader.
+    pub is_catching_up: bool,
+    /// The index of its last entry; 0 from C dqlite.
+    pub last_index: u64,
+    /// The term of that entry; earlier releases do not tell.
+    pub last_term: Option<u64>,
 }
 
 impl Heard {
     /// Returns whether one of the members that it knows has this address.
     pub fn lists(&self, address: &str) -> bool {
         self.members.iter().any(|member| member.address == address)
+    }
+
+    /// Returns whether it knows a member with this id at this address.
+    fn has_member(&self, id: u64, address: &str) -> bool {
+        (self.members.iter()).any(|member| member.id == id && member.address == address)
+    }
+
+    /// Returns whether its log is more up to date than one with this last term and index, so that it knows the members better.
+    fn is_ahead_of(&self, log_end: (u64, u64)) -> bool {
+        (self.last_term.unwrap_or(log_end.0), self.last_index) > log_end
     }
 }
 
@@ -79,6 +108,23 @@ pub enum Answers {
     AnotherNode,
     /// A node with another id.
     AnotherId,
+    /// A process that accepts connections and does not respond, such as a paused node.
+    Stalled,
+}
+
+/// The result of the checks before Raft starts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    /// The node takes part.
+    Start,
+    /// Its directory is an old copy. It takes part, but neither votes nor leads until it has caught up.
+    CatchUp,
+    /// Check again, for this reason.
+    Wait(String),
+    /// The node does not start this time, for this reason.
+    Refuse(String),
+    /// The node stops for good, for this reason.
+    End(String),
 }
 
 /// The next step.
@@ -210,32 +256,91 @@ fn copied(id: u64, address: &str) -> String {
     )
 }
 
+/// Returns the nodes to ask before Raft starts: the other members. A recovered node at a new address also asks the
+/// `earlier` ones, which its log or its command line name.
+pub fn addresses_to_hear<'a>(
+    us: &'a Us,
+    earlier: impl Iterator<Item = &'a String>,
+) -> BTreeSet<String> {
+    let is_recovered = us.cluster.is_some_and(ClusterId::is_after_recovery);
+    let earlier = earlier.filter(|_| is_recovered && us.moved_from().is_some());
+    let all = us.other_members().chain(earlier);
+    all.filter(|other| **other != us.address).cloned().collect()
+}
+
 /// Returns the addresses at which the original would run if this node were a copy, and that have to be checked before
 /// raft starts.
 ///
 /// Only a sole voter needs that: it leads at once, in a term that the original uses too. Any other copy needs votes, and
 /// does not get them.
 pub fn addresses_of_original(us: &Us, heard: &[Heard]) -> BTreeSet<String> {
-    let servers = &us.members.servers;
-    let voters = servers.iter().filter(|server| server.role == Role::Voter);
-    if servers.len() < 2 || !voters.map(|server| server.id).eq([us.id]) {
+    if !us.is_sole_voter_of_several() {
         return BTreeSet::new();
     }
     let ours = heard.iter().filter(|heard| heard.cluster == us.cluster);
     let told = ours
         .flat_map(|heard| &heard.members)
         .filter(|member| member.id == us.id);
-    let known = us.members.server(us.id).map(|server| &server.address);
     let all = told
         .map(|member| &member.address)
-        .chain(known)
+        .chain(us.moved_from())
         .chain([&us.address]);
     all.cloned().collect()
 }
 
-/// Returns why this node must not start, if `address` is one of [`addresses_of_original`] and `there` answers at it.
-pub fn objection_as_copy(us: &Us, address: &str, there: Answers) -> Option<String> {
-    (there == Answers::AnotherNode).then(|| copied(us.id, address))
+/// Decides whether a node takes part in Raft, from what it has `heard` at [`addresses_to_hear`] and what `answers` at
+/// [`addresses_of_original`]. It `has_waited` for long enough that a node which started at the same time is listening.
+/// `log_end` is the term and the index of its last entry.
+pub fn verdict(
+    us: &Us,
+    log_end: (u64, u64),
+    heard: &[Heard],
+    answers: &[(String, Answers)],
+    has_waited: bool,
+) -> Verdict {
+    if let Some(why) = left_behind(us, log_end, heard) {
+        return Verdict::End(why);
+    }
+    if let Some(why) = objection_to_move(us, heard) {
+        return Verdict::Refuse(why);
+    }
+    if !us.is_sole_voter_of_several() {
+        return Verdict::Start;
+    }
+    let find = |wanted| answers.iter().find(|(_, there)| *there == wanted);
+    if let Some((address, _)) = find(Answers::AnotherNode) {
+        return Verdict::Refuse(copied(us.id, address));
+    }
+    if heard
+        .iter()
+        .any(|other| other.is_ahead_of(log_end) && has_other_voter(us, other))
+    {
+        return Verdict::CatchUp;
+    }
+    match (us.moved_from(), find(Answers::Stalled)) {
+        (Some(former), _) if !has_waited => Verdict::Wait(format!(
+            "has moved from {former}: waits a moment in case this is a copy, and the original starts there"
+        )),
+        (_, Some((address, _))) => Verdict::Refuse(format!(
+            "{address}, the other address of node {}, accepts connections but does not respond, so this directory may \
+             be a copy of a running node's: stop that process, and start this node again",
+            us.id
+        )),
+        _ => Verdict::Start,
+    }
+}
+
+/// Returns whether a node of this cluster knows another voter. In a more up-to-date log, that proves a sole voter's
+/// directory to be an old copy: only the sole voter can have given that vote, and it stores a change before it sends it.
+fn has_other_voter(us: &Us, other: &Heard) -> bool {
+    let is_ours = match (us.cluster, other.cluster) {
+        (Some(ours), Some(theirs)) => ours == theirs,
+        // The entry of a recovery need not be ahead of the logs that it leaves out.
+        (Some(ours), None) if ours.is_after_recovery() => false,
+        _ => other.has_member(us.id, &us.address),
+    };
+    let is_other_voter = |member: &Member| member.role == Role::Voter && member.id != us.id;
+    is_ours && other.members.iter().any(is_other_voter)
 }
 
 /// What a node learns from the identity of another one's cluster, before it opens a stream to it.
@@ -272,18 +377,23 @@ pub fn meet_asked<E>(
 /// Returns why the cluster of `us` has gone on without it: an operator has given it other members, as the majority was
 /// lost. Raft does not notice that, and the members that were left out still have a majority among themselves.
 ///
-/// A recovery of any copy of a directory makes a later identity, so only a current member is believed.
-pub fn left_behind(us: &Us, heard: &[Heard]) -> Option<String> {
+/// A recovery of any copy of a directory makes a later identity, so only a current member is believed. `log_end` is
+/// the term and the index of the last entry of `us`.
+pub fn left_behind(us: &Us, log_end: (u64, u64), heard: &[Heard]) -> Option<String> {
     let is_member = |other: &Heard| {
         let address = &other.address;
+        let mut known = us.members.servers.iter();
+        let Some(member) = known.find(|server| server.id != us.id && server.address == *address)
+        else {
+            return false;
+        };
         // This node may have missed the member's removal.
         let knows_better = |third: &Heard| {
-            third.cluster == us.cluster && third.leader != 0 && !third.lists(address)
+            let is_informed = third.leader != 0 || third.is_ahead_of(log_end);
+            third.cluster == us.cluster && is_informed && !third.has_member(member.id, address)
         };
-        // A node that does not claim the address was reached through a stale name.
-        us.other_members().any(|member| member == address)
-            && other.lists(address)
-            && !heard.iter().any(knows_better)
+        // The address may lead to another node: through a stale name, or because the machine has been reused.
+        other.has_member(member.id, address) && !heard.iter().any(knows_better)
     };
     let mut witnesses = heard
         .iter()
@@ -355,38 +465,64 @@ pub fn objection_to_recovery(
     wanted: &Configuration,
     heard: &[Heard],
 ) -> Option<String> {
-    let is_ours = |heard: &&Heard| {
-        !heard.members.is_empty() && meet(cluster, heard.cluster) != Meeting::Foreign
-    };
-    let ours: Vec<&Heard> = heard.iter().filter(is_ours).collect();
-    let leads = |heard: &&&Heard| {
-        (heard.members.iter()).any(|m| m.id == heard.leader && m.address == heard.address)
-    };
-    let has_majority = |heard: &&&Heard| {
-        let voters = heard
-            .members
-            .iter()
-            .filter(|member| member.role == Role::Voter);
-        let running = voters
-            .clone()
-            .filter(|voter| ours.iter().any(|other| other.address == voter.address));
-        2 * running.count() > voters.count()
-    };
-    let best_informed = (ours.iter().find(leads))
-        .or_else(|| ours.iter().find(|heard| heard.leader != 0))
-        .or_else(|| ours.iter().find(has_majority))?;
+    let ours = heard
+        .iter()
+        .filter(|heard| meet(cluster, heard.cluster) != Meeting::Foreign);
+    let working = with_majority(ours)?;
     let is_wanted = |member: &&Member| {
         wanted
             .servers
             .iter()
             .any(|server| server.address == member.address)
     };
-    let Member { id, address, .. } = best_informed.members.iter().find(is_wanted)?;
+    Some(still_dialled(
+        working,
+        working.members.iter().find(is_wanted)?,
+    ))
+}
+
+/// Returns why a recovered node must not move to its present address: `recover` would have refused that address.
+fn objection_to_move(us: &Us, heard: &[Heard]) -> Option<String> {
+    let (recovered_at, ours) = us.moved_from().zip(us.cluster)?;
+    let is_predecessor = |heard: &&Heard| match heard.cluster {
+        Some(theirs) => ours.succeeds(theirs),
+        None => ours.is_first_after_recovery(),
+    };
+    let working = with_majority(heard.iter().filter(is_predecessor))?;
+    let is_us = |member: &&Member| member.id == us.id && member.address == us.address;
+    let why = still_dialled(working, working.members.iter().find(is_us)?);
     Some(format!(
+        "this directory was recovered, and has the address {recovered_at}; {why}"
+    ))
+}
+
+/// Returns the best informed of these nodes of one cluster, if that has a leader or the votes to elect one.
+fn with_majority<'a>(nodes: impl Iterator<Item = &'a Heard>) -> Option<&'a Heard> {
+    let has_log = |heard: &&Heard| !heard.members.is_empty() && !heard.is_catching_up;
+    let nodes: Vec<&Heard> = nodes.filter(has_log).collect();
+    let leads = |heard: &&Heard| heard.has_member(heard.leader, &heard.address);
+    let has_majority = |heard: &&Heard| {
+        let voters = heard
+            .members
+            .iter()
+            .filter(|member| member.role == Role::Voter);
+        let running = voters
+            .clone()
+            .filter(|voter| nodes.iter().any(|other| other.address == voter.address));
+        2 * running.count() > voters.count()
+    };
+    let all = || nodes.iter().copied();
+    (all().find(leads))
+        .or_else(|| all().find(|heard| heard.leader != 0))
+        .or_else(|| all().find(has_majority))
+}
+
+fn still_dialled(working: &Heard, Member { id, address, .. }: &Member) -> String {
+    format!(
         "the cluster at {} still has a majority, and {address} as member {id}; its nodes would stop for good: use another \
          address, or run `dq-server member remove {id}` there first",
-        best_informed.address
-    ))
+        working.address
+    )
 }
 
 /// Returns the members that these nodes know. If any node is of this one's cluster, the others are ignored: `--peers`

@@ -1,17 +1,23 @@
 //! Questions to other nodes about their cluster, and the checks that a node with members makes before raft starts.
 
+use std::sync::Arc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::unbounded;
-use dq_client::{Cluster, Config, MemStore, Member, NodeStatus};
+use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, NodeStatus};
 use dq_raft::log::identity::ClusterId;
 
-use super::Candidate;
-use super::plan::{self, Answers, Found, Heard};
+use super::plan::{self, Answers, Found, Heard, Verdict};
+use super::{Candidate, LINGER};
+use crate::io::dial::Dial;
 use crate::io::threads;
 
 /// Time that a node may take to answer.
 pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Pause before the checks at the start are repeated.
+const PAUSE: Duration = Duration::from_millis(200);
 
 /// Asks other nodes over the client protocol.
 #[derive(Debug, Clone)]
@@ -52,7 +58,7 @@ impl Probe {
 
     /// Returns what the other members of this node's configuration know, as far as they answer in time.
     pub(super) fn hear_members(&self, us: &plan::Us) -> Vec<Heard> {
-        self.ask_all(us.other_members().cloned(), Probe::hear)
+        self.ask_all(us.other_members().cloned(), PATIENCE, Probe::hear)
     }
 
     /// Returns a node's status, with all defaults for C dqlite; `None` if it does not answer.
@@ -63,25 +69,44 @@ impl Probe {
 
     /// Returns what answers at an address.
     pub(super) fn at(&self, address: &str) -> Answers {
-        match self.status(address) {
-            None => Answers::NoAnswer,
-            Some(status) if status.process == Some(self.process) => Answers::ThisNode,
-            Some(status) if status.report.id.is_some_and(|id| id != self.id) => Answers::AnotherId,
-            Some(_) => Answers::AnotherNode,
+        self.status(address)
+            .map_or(Answers::NoAnswer, |status| self.identify(&status))
+    }
+
+    /// As [`Probe::at`], but tells a process that does not respond from an address that cannot be reached.
+    fn at_or_stalled(&self, address: &str, dialer: &dyn Dial) -> Answers {
+        if dialer.dial(address, PATIENCE).is_err() {
+            return Answers::NoAnswer;
+        }
+        match self.quick().status_at(address) {
+            Ok(status) => self.identify(&status.unwrap_or_default()),
+            Err(error) if error.kind() == ErrorKind::Timeout => Answers::Stalled,
+            Err(_) => Answers::NoAnswer,
         }
     }
 
-    /// Asks all addresses at once, and returns the results that arrive within [`PATIENCE`]. The threads are not waited
+    fn identify(&self, status: &NodeStatus) -> Answers {
+        if status.process == Some(self.process) {
+            Answers::ThisNode
+        } else if status.report.id.is_some_and(|id| id != self.id) {
+            Answers::AnotherId
+        } else {
+            Answers::AnotherNode
+        }
+    }
+
+    /// Asks all addresses at once, and returns the results that arrive `within` the time. The threads are not waited
     /// for, because name resolution has no time limit.
     fn ask_all<T: Send + 'static>(
         &self,
         addresses: impl IntoIterator<Item = String>,
-        ask: fn(&Probe, &str) -> Option<T>,
+        within: Duration,
+        ask: impl Fn(&Probe, &str) -> Option<T> + Clone + Send + 'static,
     ) -> Vec<T> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + within;
         let (sender, results) = unbounded();
         for address in addresses {
-            let (probe, sender) = (self.clone(), sender.clone());
+            let (probe, sender, ask) = (self.clone(), sender.clone(), ask.clone());
             let work = move || drop(sender.send(ask(&probe, &address)));
             // Without a thread to ask it, a node counts as silent.
             let _ = threads::named_thread("dq-join").spawn(work);
@@ -106,6 +131,9 @@ impl Heard {
         if !heard.members.is_empty() {
             heard.cluster = client.identity_at(address)?.map(ClusterId);
             heard.leader = client.leader_at(address)?.map_or(0, |leader| leader.id);
+            let status = client.status_at(address)?.unwrap_or_default();
+            heard.is_catching_up = status.has_no_vote;
+            (heard.last_index, heard.last_term) = (status.last_index, status.report.last_term);
         }
         Ok(heard)
     }
@@ -119,23 +147,46 @@ pub(super) fn find(cluster: &Cluster<'_>) -> dq_client::Result<Found> {
     Ok(Found { members, cluster })
 }
 
-/// Checks that a node may take part in raft: its cluster has not gone on without it, and it is not a copy of a sole voter
-/// that is running. Members that do not answer are met again later.
+/// Checks that a node may take part in Raft; see [`plan::verdict`]. `given` are the addresses on its command line. Members
+/// that do not answer are met again later. Returns true if the directory is an old copy.
 ///
 /// # Errors
 /// The reason why the node must not start, and the next step.
-pub(crate) fn check_before_start(node: &Candidate, client: Config) -> Result<(), String> {
+pub(crate) fn check_before_start<'a>(
+    node: &'a Candidate,
+    given: impl Iterator<Item = &'a String>,
+    client: Config,
+    dialer: &Arc<dyn Dial>,
+) -> Result<bool, String> {
     let (probe, us) = (Probe::new(client, node), node.describe(false));
-    let heard = probe.hear_members(&us);
-    if let Some(why) = plan::left_behind(&us, &heard) {
-        return Err(node.end(&why));
+    let earlier: Vec<&String> = given.chain(&node.earlier_addresses).collect();
+    let asked = plan::addresses_to_hear(&us, earlier.into_iter());
+    let (began, mut is_logged) = (Instant::now(), false);
+    loop {
+        let has_waited = began.elapsed() >= LINGER;
+        let heard = probe.ask_all(asked.iter().cloned(), PATIENCE, Probe::hear);
+        let (former, dialer) = (us.moved_from().cloned(), dialer.clone());
+        let look = move |probe: &Probe, address: &str| {
+            // At its present address, a proxy may be waiting for this very node.
+            let there = if former.as_deref() == Some(address) {
+                probe.at_or_stalled(address, &*dialer)
+            } else {
+                probe.at(address)
+            };
+            Some((address.to_owned(), there))
+        };
+        let answers = probe.ask_all(plan::addresses_of_original(&us, &heard), 2 * PATIENCE, look);
+        match plan::verdict(&us, node.log_end, &heard, &answers, has_waited) {
+            Verdict::Start => return Ok(false),
+            Verdict::CatchUp => return Ok(true),
+            Verdict::Refuse(why) => return Err(why),
+            Verdict::End(why) => return Err(node.end(&why)),
+            Verdict::Wait(why) => {
+                if !std::mem::replace(&mut is_logged, true) {
+                    log::info!("node {}: {why}", us.id);
+                }
+                thread::sleep(PAUSE);
+            }
+        }
     }
-    let answers = probe.ask_all(
-        plan::addresses_of_original(&us, &heard),
-        |probe, address| Some((address.to_owned(), probe.at(address))),
-    );
-    let objection = answers
-        .iter()
-        .find_map(|(address, there)| plan::objection_as_copy(&us, address, *there));
-    objection.map_or(Ok(()), Err)
 }

@@ -25,6 +25,8 @@ pub struct Membership {
     pub is_empty: bool,
     /// The log is incomplete, so the members may be those of long ago.
     pub is_catching_up: bool,
+    /// The term and the index of the last entry.
+    pub log_end: (u64, u64),
 }
 
 /// The identity of this node's cluster, as far as known.
@@ -87,6 +89,16 @@ impl Node {
         self.raft.members.cluster.left_out = ids;
     }
 
+    /// Keeps a node that has not been started from voting and leading until a leader has sent it the current log.
+    pub fn mark_as_old_copy(&mut self) {
+        log::warn!(
+            "node {}: its directory is an old copy, from when it was the only voter; no vote until the leader has sent \
+             the full log",
+            self.settings.id
+        );
+        self.raft.driver.mark_as_old_copy();
+    }
+
     /// Returns the members and the cluster that this node knows.
     pub fn known_cluster(&self) -> Membership {
         Membership {
@@ -94,6 +106,7 @@ impl Node {
             cluster: self.cluster_id(),
             is_empty: self.is_blank(),
             is_catching_up: self.raft.driver.has_lost_log(),
+            log_end: self.raft.driver.log_end(),
         }
     }
 

@@ -113,6 +113,7 @@ impl Node {
         report.id = Some(self.settings.id);
         report.address = Some(self.settings.address.clone());
         report.follows = Some(self.raft.driver.leader_id());
+        report.last_term = Some(self.raft.driver.log_end().0);
         report.host = self.settings.host.clone();
         let counters = self.counters();
         let mut requests = RequestReport::default();

@@ -4,11 +4,11 @@
 //! A client adds the members here, so a node that would request that waits.
 
 use dq_client::Member;
-use dq_raft::log::succession;
+use dq_raft::log::{lost, succession};
 use dq_server::internals::offline;
 use dq_server::internals::plan::{
-    Answers, Found, Heard, Step, Us, addresses_of_original, begins, claimed, left_behind,
-    members_to_ask, next_step, objection_as_copy,
+    Answers, Found, Heard, Step, Us, Verdict, addresses_of_original, addresses_to_hear, begins,
+    claimed, left_behind, members_to_ask, next_step, verdict,
 };
 
 use super::*;
@@ -110,21 +110,43 @@ impl World {
             .collect()
     }
 
-    /// Makes the checks before raft starts. Returns false if the node is refused.
+    /// Makes the checks before raft starts. Returns false if the node does not start now.
     pub(super) fn passes_start_checks(&mut self, node: usize, process: &Process) -> bool {
         let Some(Search { us, .. }) = &process.search else {
             return true;
         };
-        let heard = self.hear_members(node, us);
-        if let Some(why) = left_behind(us, &heard) {
-            self.end_for_good(node, &why);
-            return false;
+        let earlier = self.shared.borrow().addresses.clone();
+        let asked = addresses_to_hear(us, earlier.iter());
+        let heard = asked.iter().filter_map(|address| self.hear(node, address));
+        let heard: Vec<Heard> = heard.collect();
+        let look = |address: String| (address.clone(), self.answers_at(node, &address));
+        let answers: Vec<_> = addresses_of_original(us, &heard)
+            .into_iter()
+            .map(look)
+            .collect();
+        // No original is gone for good here, so a copy never has waited long enough.
+        match verdict(
+            us,
+            process.machine.driver().log_end(),
+            &heard,
+            &answers,
+            false,
+        ) {
+            Verdict::Start => return true,
+            Verdict::CatchUp if us.is_catching_up => return true,
+            Verdict::CatchUp => {
+                // The same state as that of `Node::mark_as_old_copy`. If the disk fails, the next start tries again.
+                let _ = lost::store(&self.nodes[node].disk, Some((0, 0)));
+                self.boot_in(node, MS);
+            }
+            Verdict::Wait(_) => self.boot_in(node, ROUND),
+            Verdict::Refuse(_) if node < self.plan.nodes && us.moved_from().is_some() => {
+                self.end_recovery_beside()
+            }
+            Verdict::Refuse(why) => self.turned_away(node, &why),
+            Verdict::End(why) => self.end_for_good(node, &why),
         }
-        let originals = addresses_of_original(us, &heard);
-        let objection =
-            |address: &String| objection_as_copy(us, address, self.answers_at(node, address));
-        let why = originals.iter().find_map(objection);
-        why.map(|why| self.turned_away(node, &why)).is_none()
+        false
     }
 
     /// Returns what a node tells about its cluster, if it runs.
@@ -144,7 +166,14 @@ impl World {
             address: server.address,
             role: server.role,
         });
+        let driver = slot
+            .process
+            .as_ref()
+            .map(|process| process.machine.driver());
         Some(Heard {
+            is_catching_up: driver.is_some_and(|driver| driver.has_lost_log()),
+            last_index: driver.map_or(0, |driver| driver.last_index()),
+            last_term: driver.map(|driver| driver.log_end().0),
             address: slot.us.address.clone(),
             members: members.collect(),
             cluster,
@@ -208,7 +237,8 @@ impl World {
             let found = self.find(node, &others);
             found.and_then(|found| claimed(&us, membership.is_empty, &found))
         } else {
-            left_behind(&us, &[heard]).and_then(|_| left_behind(&us, &self.hear_members(node, &us)))
+            left_behind(&us, membership.log_end, &[heard])
+                .and_then(|_| left_behind(&us, membership.log_end, &self.hear_members(node, &us)))
         };
         if let Some(why) = why {
             self.end_for_good(node, &why);

@@ -8,6 +8,9 @@ const A: &str = "10.0.0.1:9000";
 const B: &str = "10.0.0.2:9000";
 const C: &str = "10.0.0.3:9000";
 
+/// The end of the log of the node under test.
+const END: (u64, u64) = (2, 10);
+
 fn us(id: u64, address: &str, members: &[(u64, &str)]) -> Us {
     let servers = members.iter().map(|(id, address)| Server {
         id: *id,
@@ -49,6 +52,7 @@ fn heard_at(
         members: found(members).members,
         cluster,
         leader,
+        ..Heard::default()
     }
 }
 
@@ -136,16 +140,16 @@ fn members_that_a_recovery_has_left_out_learn_of_their_end() {
     for (ours, unrelated) in [(Some(former), ClusterId::new([5 << 16, 9])), (None, former)] {
         node.cluster = ours;
         let recovered = Some(ClusterId::after_recovery(ours, 5));
-        let why = left_behind(&node, &heard(&[(1, A)], recovered, 1)).expect("a reason");
+        let why = left_behind(&node, END, &heard(&[(1, A)], recovered, 1)).expect("a reason");
         assert!(
             why.contains("node 1 at 10.0.0.1:9000") && why.contains("empty"),
             "{why}"
         );
         for same in [ours, None, Some(unrelated)] {
-            assert_eq!(left_behind(&node, &heard(&all, same, 1)), None);
+            assert_eq!(left_behind(&node, END, &heard(&all, same, 1)), None);
         }
         assert_eq!(
-            left_behind(&us(2, B, &[]), &heard(&[(1, A)], recovered, 1)),
+            left_behind(&us(2, B, &[]), END, &heard(&[(1, A)], recovered, 1)),
             None
         );
     }
@@ -153,11 +157,11 @@ fn members_that_a_recovery_has_left_out_learn_of_their_end() {
         // A node without the identity was left out before it had learnt it, or was added since.
         let recovered = Some(ClusterId::after_recovery(former, 5));
         assert_eq!(meet(None, recovered), Meeting::Doubtful);
-        assert!(left_behind(&node, &heard(&[(1, A)], recovered, 1)).is_some());
-        assert_eq!(left_behind(&node, &heard(&all, recovered, 1)), None);
+        assert!(left_behind(&node, END, &heard(&[(1, A)], recovered, 1)).is_some());
+        assert_eq!(left_behind(&node, END, &heard(&all, recovered, 1)), None);
     }
     let removed = heard(&[(1, A)], Some(former), 1);
-    assert_eq!(left_behind(&node, &removed), None);
+    assert_eq!(left_behind(&node, END, &removed), None);
 }
 
 #[test]
@@ -168,22 +172,41 @@ fn a_recovery_is_believed_only_from_a_current_member() {
     let mut node = us(1, A, &[(1, A), (2, B), (3, C)]);
     node.cluster = ours;
     let recovered = heard_at(C, &[(3, C)], later, 3);
-    assert!(left_behind(&node, std::slice::from_ref(&recovered)).is_some());
+    assert!(left_behind(&node, END, std::slice::from_ref(&recovered)).is_some());
     let former_peer = heard_at(D, &[(4, D)], later, 4);
-    assert_eq!(left_behind(&node, std::slice::from_ref(&former_peer)), None);
-    let stale_name = heard_at(C, &[(3, D)], later, 3);
-    assert_eq!(left_behind(&node, &[stale_name]), None);
-    let knows_removal = heard_at(B, &[(1, A), (2, B)], ours, 2);
     assert_eq!(
-        left_behind(&node, &[recovered.clone(), knows_removal.clone()]),
+        left_behind(&node, END, std::slice::from_ref(&former_peer)),
         None
     );
+    let stale_name = heard_at(C, &[(3, D)], later, 3);
+    assert_eq!(left_behind(&node, END, &[stale_name]), None);
+    let knows_removal = heard_at(B, &[(1, A), (2, B)], ours, 2);
+    assert_eq!(
+        left_behind(&node, END, &[recovered.clone(), knows_removal.clone()]),
+        None
+    );
+    let new_id = heard_at(C, &[(3, D), (77, C)], later, 3);
+    assert_eq!(left_behind(&node, END, &[new_id]), None);
+    for (last_term, last_index, ends) in
+        [(2, 11, false), (3, 5, false), (2, 9, true), (1, 99, true)]
+    {
+        let leaderless = Heard {
+            leader: 0,
+            last_index,
+            last_term: Some(last_term),
+            ..knows_removal.clone()
+        };
+        assert_eq!(
+            left_behind(&node, END, &[recovered.clone(), leaderless]).is_some(),
+            ends
+        );
+    }
     assert_eq!(
         members_to_ask(&node, &[former_peer, knows_removal.clone()]),
         knows_removal.members
     );
     node.is_catching_up = true;
-    assert_eq!(left_behind(&node, &[recovered]), None);
+    assert_eq!(left_behind(&node, END, &[recovered]), None);
 }
 
 #[test]
@@ -204,12 +227,67 @@ fn a_sole_voter_looks_for_its_original() {
     );
     copy.members.servers[1].role = Role::Standby;
     assert!(addresses_of_original(&copy, &[]).iter().eq([A, C]));
-    assert!(objection_as_copy(&copy, A, Answers::AnotherNode).is_some());
-    assert_eq!(objection_as_copy(&copy, A, Answers::AnotherId), None);
+    let decide = |there, has_waited| verdict(&copy, END, &[], &[(A.to_owned(), there)], has_waited);
+    assert!(matches!(
+        decide(Answers::AnotherNode, false),
+        Verdict::Refuse(_)
+    ));
+    for there in [Answers::NoAnswer, Answers::AnotherId, Answers::Stalled] {
+        assert!(matches!(decide(there, false), Verdict::Wait(_)));
+    }
+    assert!(matches!(decide(Answers::Stalled, true), Verdict::Refuse(_)));
+    assert_eq!(decide(Answers::NoAnswer, true), Verdict::Start);
+    assert_eq!(decide(Answers::AnotherId, true), Verdict::Start);
     assert!(
         addresses_of_original(&us(1, C, &[(1, A)]), &[]).is_empty(),
         "it can harm nobody"
     );
+}
+
+#[test]
+fn a_sole_voter_catches_up_if_a_later_log_has_other_voters() {
+    let ours = Some(ClusterId([1, 1]));
+    let mut node = us(1, A, &[(1, A), (2, B)]);
+    (node.cluster, node.members.servers[1].role) = (ours, Role::Standby);
+    let member = |last_term, last_index| Heard {
+        last_term,
+        last_index,
+        ..heard_at(B, &[(1, A), (2, B), (3, C)], ours, 0)
+    };
+    let decide = |heard| verdict(&node, END, &[heard], &[], false);
+    assert_eq!(decide(member(Some(2), 11)), Verdict::CatchUp);
+    assert_eq!(decide(member(None, 11)), Verdict::CatchUp);
+    // A deposed leader, from before the cluster shrank.
+    assert_eq!(decide(member(Some(1), 99)), Verdict::Start);
+    let mut foreign = member(Some(2), 11);
+    foreign.cluster = Some(ClusterId([2, 2]));
+    assert_eq!(decide(foreign), Verdict::Start);
+    // A standby has entries that a crash has taken from their leader.
+    let mut standby = member(Some(2), 11);
+    standby.members[1..]
+        .iter_mut()
+        .for_each(|member| member.role = Role::Standby);
+    assert_eq!(decide(standby), Verdict::Start);
+}
+
+#[test]
+fn a_recovered_node_does_not_move_to_its_address_in_a_working_cluster() {
+    let all = [(1, A), (2, B), (3, C)];
+    let earlier = [A, B, C].map(str::to_owned);
+    for former in [Some(ClusterId::new([7 << 16, 9])), None] {
+        let mut node = us(3, C, &[(3, "10.0.0.5:9000")]);
+        node.cluster = Some(ClusterId::after_recovery(former, 5));
+        assert!(addresses_to_hear(&node, earlier.iter()).iter().eq([A, B]));
+        let decide = |heard| verdict(&node, END, &[heard], &[], false);
+        assert!(matches!(
+            decide(heard_at(A, &all, former, 1)),
+            Verdict::Refuse(_)
+        ));
+        assert_eq!(decide(heard_at(A, &all, former, 0)), Verdict::Start);
+        assert_eq!(decide(heard_at(A, &all[..2], former, 1)), Verdict::Start);
+        node.members.servers[0].address = C.to_owned();
+        assert!(addresses_to_hear(&node, earlier.iter()).is_empty());
+    }
 }
 
 #[test]
@@ -307,4 +385,11 @@ fn recovery_keeps_no_address_of_a_cluster_with_a_majority() {
         "it was removed"
     );
     assert!(!refuses(&[heard_at(A, &all, Some(ClusterId([2, 2])), 1)]));
+    for leader in [0, 3] {
+        let without_vote = |address| Heard {
+            is_catching_up: true,
+            ..heard_at(address, &all, ours, leader)
+        };
+        assert!(!refuses(&[without_vote(A), without_vote(B)]));
+    }
 }
