@@ -1,25 +1,29 @@
-//! Interruptions of writes while three nodes change their leader, and the processor time of three idle nodes.
+//! The pause in writes when the leader of three nodes fails or hands over, and the CPU time of three idle nodes.
 //!
-//! One client writes rows one after the other, and tries again whenever it is refused. A gap lasts from the last
-//! acknowledged row under the old leader to the first one under the new. The leader changes in three ways: by a
-//! transfer (TRANSFER), a stop (SIGTERM) and a kill (SIGKILL). After each the old leader is started again, and the next
-//! way waits until all three nodes run and agree on a leader.
+//! There are two kinds of client. With `dq-client`, one pool writes row after row to dq or C dqlite; the pause is the
+//! longest time between two acknowledged rows, so it includes the time that the pool needs to follow. Over HTTP, dq and
+//! etcd get a new request every 10 ms on the two surviving nodes, so that no client's timeout is measured; the pause
+//! lasts from the failure to the first acknowledged write.
+//!
+//! SIGKILL is a crashed process, whose machine still responds. SIGSTOP stands for a machine that has gone silent.
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use compat_tests::kit;
-use compat_tests::servers::{self, Server, probe_leader};
+use compat_tests::servers::{self, Kind, Server, probe_leader};
 use dq_client::{Config, Pool, RetryPolicy};
+use nix::sys::signal::Signal;
 
 use crate::document;
 use crate::figures::{median, short};
-use crate::load::{Variant, start_cluster, variants};
+use crate::load::{C, OURS, OURS_LEASE, Variant, start_cluster};
+use crate::peers::product::{Cluster, DQ, ETCD, Product, Setup};
 
 /// Rounds, timeouts, and places of the data.
 #[derive(Args)]
@@ -27,13 +31,9 @@ pub(crate) struct Options {
     /// Rounds of each kind; an odd number has a median.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Network latency settings in milliseconds, which determine the timeouts; 0 for the default of each kind.
-    #[arg(
-        long,
-        value_name = "MS,MS",
-        value_delimiter = ',',
-        default_value = "0,20"
-    )]
+    /// Network latency settings in milliseconds, which determine the timeouts of dq and C dqlite: a table for each. 0
+    /// is the default of each store.
+    #[arg(long, value_name = "MS,MS", value_delimiter = ',', default_value = "0")]
     latency: Vec<u32>,
     /// Seconds for measuring idle nodes.
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
@@ -55,99 +55,223 @@ const LOOK: Duration = Duration::from_millis(1);
 /// Rows that are written before the leader changes, and after.
 const ROWS_AROUND: usize = 50;
 
-/// The results of one cluster.
+/// Interval of the requests over HTTP, and their timeout.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The results of one subject in one round.
 #[derive(Debug, Clone, Copy, Default)]
 struct Round {
-    /// Processor time of the three in ms per second.
+    crash_ms: f64,
+    silence_ms: f64,
+    transfer_ms: Option<f64>,
+    stop_ms: Option<f64>,
+    /// CPU time of the three in ms per second.
     idle_ms: f64,
-    transfer_ms: f64,
-    stop_ms: f64,
-    kill_ms: f64,
 }
 
-type Column = fn(&Round) -> f64;
+type Figure = fn(&Round) -> Option<f64>;
 
-const COLUMNS: [Column; 4] = [
-    |round| round.idle_ms,
-    |round| round.transfer_ms,
-    |round| round.stop_ms,
-    |round| round.kill_ms,
+const ROWS: [(&str, Figure); 5] = [
+    ("the process crashes, ms", |round| Some(round.crash_ms)),
+    ("the machine goes silent, ms", |round| {
+        Some(round.silence_ms)
+    }),
+    ("planned transfer, ms", |round| round.transfer_ms),
+    ("the leader is stopped (SIGTERM), ms", |round| round.stop_ms),
+    ("idle: CPU ms per s, all three", |round| Some(round.idle_ms)),
 ];
 
+/// A column of the table.
+#[derive(Clone, Copy)]
+enum Subject {
+    Http(&'static Product),
+    Pool(Variant),
+}
+
+impl Subject {
+    /// Returns those that are installed.
+    fn all() -> Vec<Subject> {
+        let http = [DQ, ETCD].into_iter().filter(|product| product.is_there());
+        let is_built = |variant: &Variant| variant.kind.program().is_some();
+        let pools = [OURS, OURS_LEASE, C].into_iter().filter(is_built);
+        http.map(Subject::Http)
+            .chain(pools.map(Subject::Pool))
+            .collect()
+    }
+
+    fn name(self) -> io::Result<String> {
+        Ok(match self {
+            Subject::Http(product) => format!("{}, HTTP", product.version()),
+            Subject::Pool(C) => format!("C dqlite {}, pool", c_version()?),
+            Subject::Pool(OURS_LEASE) => "dq `--reads lease`, pool".to_owned(),
+            Subject::Pool(variant) => format!("{}, pool", variant.name),
+        })
+    }
+}
+
+/// Returns the version of the C library, which a node prints as one number when it starts.
+fn c_version() -> io::Result<String> {
+    let log = Server::start_single(Kind::C)?.log();
+    let number = || {
+        log.split_once("(version ")?
+            .1
+            .split_once(')')?
+            .0
+            .parse()
+            .ok()
+    };
+    let number: u32 = number().ok_or_else(|| io::Error::other("c-node states no version"))?;
+    let (major, minor, patch) = (number / 10_000, number / 100 % 100, number % 100);
+    Ok(format!("{major}.{minor}.{patch}"))
+}
+
 pub(crate) fn run(options: &Options) -> io::Result<()> {
-    let variants = variants()?;
+    let subjects = Subject::all();
+    let names = subjects.iter().map(|subject| subject.name());
+    let names = names.collect::<io::Result<Vec<_>>>()?;
     let rounds = options.rounds.max(1);
-    let mut text = format!(
-        "3 nodes, one client that writes; medians (lowest–highest) of {rounds} rounds.\n\n\
-         | latency setting | server | idle: CPU ms per s, all three | hand-over: ms without writes | stop \
-         (SIGTERM) | kill -9 |\n\
-         |---|---|---:|---:|---:|---:|\n"
-    );
+    let mut text = String::new();
     for &latency in &options.latency {
         let latency = (latency > 0).then_some(latency);
-        let mut seen: Vec<Vec<Round>> = vec![Vec::new(); variants.len()];
+        let mut seen = vec![Vec::new(); subjects.len()];
         for round in 0..rounds {
-            let mut order: Vec<usize> = (0..variants.len()).collect();
-            if round % 2 == 1 {
-                order.reverse();
-            }
-            for index in order {
-                let variant = variants[index];
-                let one = measure(options, variant, latency)?;
-                eprintln!("round {}, {}: {one:?}", round + 1, variant.name);
-                seen[index].push(one);
+            for turn in 0..subjects.len() {
+                // Each one is the first in turn.
+                let at = (round + turn) % subjects.len();
+                let one = match subjects[at] {
+                    Subject::Http(product) => measure_http(options, product, latency)?,
+                    Subject::Pool(variant) => measure_pool(options, variant, latency)?,
+                };
+                eprintln!("round {}, {}: {one:.1?}", round + 1, names[at]);
+                seen[at].push(one);
             }
         }
-        let setting = latency.map_or("default".to_owned(), |ms| format!("{ms} ms"));
-        for (variant, rounds) in variants.iter().zip(&seen) {
-            text += &row(&setting, variant.name, rounds);
-        }
+        let setting = latency.map_or("default settings".to_owned(), |ms| {
+            format!("a network latency setting of {ms} ms")
+        });
+        text += &format!(
+            "Time without writes on three nodes with {setting}; median (worst) of {rounds} rounds.\n\n\
+             | | {} |\n|---|{}\n",
+            names.join(" | "),
+            "---:|".repeat(names.len())
+        );
+        text.extend(ROWS.map(|(name, figure)| row(name, figure, &seen)));
+        text.push('\n');
+    }
+    if !ETCD.is_there() {
+        text += "etcd was not measured: it is not in PATH.\n";
     }
     document::publish(options.update.as_deref(), "failover", &text)
 }
 
-fn row(setting: &str, name: &str, rounds: &[Round]) -> String {
-    let mut text = format!("| {setting} | {name}");
-    for column in COLUMNS {
-        let mut figures: Vec<f64> = rounds.iter().map(column).collect();
-        figures.sort_by(f64::total_cmp);
-        let (Some(low), Some(high)) = (figures.first(), figures.last()) else {
-            continue;
-        };
-        let (low, high) = (short(*low), short(*high));
-        text += &format!(" | {} ({low}–{high})", short(median(figures)));
-    }
-    text + " |\n"
+/// Returns a line of the table, from the rounds of each subject.
+fn row(name: &str, figure: Figure, subjects: &[Vec<Round>]) -> String {
+    let cell = |rounds: &Vec<Round>| {
+        let figures: Vec<f64> = rounds.iter().filter_map(figure).collect();
+        match figures.iter().copied().reduce(f64::max) {
+            Some(worst) => format!("{} ({})", short(median(figures)), short(worst)),
+            None => "–".to_owned(),
+        }
+    };
+    let cells: Vec<String> = subjects.iter().map(cell).collect();
+    format!("| {name} | {} |\n", cells.join(" | "))
 }
 
-fn measure(options: &Options, variant: Variant, latency_ms: Option<u32>) -> io::Result<Round> {
-    let setup = servers::Options {
-        latency_ms,
-        ..servers::Options::default()
+fn measure_http(
+    options: &Options,
+    product: &'static Product,
+    latency_ms: Option<u32>,
+) -> io::Result<Round> {
+    let start = || {
+        let mut setup = Setup::default();
+        if let Some(ms) = latency_ms.filter(|_| product.name == DQ.name) {
+            setup.arguments = vec![format!("--network-latency-ms={ms}")];
+        }
+        let cluster = Cluster::start(product, &options.dir, setup)?;
+        cluster.wait_for_voters()?;
+        // Each node has served a client before, as in real use.
+        let (path, body) = product.write(0);
+        for at in 0..3 {
+            cluster.connect(at, PATIENCE)?.post(path, &body)?;
+        }
+        thread::sleep(Duration::from_secs(1));
+        io::Result::Ok(cluster)
     };
-    let mut servers = start_cluster(variant, 3, &options.dir, setup);
-    settle(&servers)?;
-    let pool = writer(&servers)?;
-    let create = "CREATE TABLE rows_written (id INTEGER PRIMARY KEY, at INTEGER)";
-    pool.execute(create, ()).map_err(io::Error::other)?;
-    let idle_ms = idle(&servers, options.idle.max(1));
-    let transfer_ms = gap(&pool, || {
-        let at = settle(&servers)?;
-        let to = servers[(at + 1) % servers.len()].id();
-        kit::cluster(&servers)
-            .transfer(Some(to))
-            .map_err(io::Error::other)
-    })?;
+    let cluster = start()?;
+    let idle_ms = idle(&cluster.pids(), options.idle.max(1));
+    Ok(Round {
+        idle_ms,
+        crash_ms: http_gap(cluster, Signal::SIGKILL)?,
+        silence_ms: http_gap(start()?, Signal::SIGSTOP)?,
+        ..Round::default()
+    })
+}
+
+/// Sends a signal to the leader, and returns the milliseconds until another node acknowledges a write.
+fn http_gap(cluster: Cluster, signal: Signal) -> io::Result<f64> {
+    let leader = cluster.leader()?;
+    let leader = leader.ok_or_else(|| io::Error::other("no node leads"))?;
+    let acknowledged = OnceLock::new();
+    let write = |number: usize| {
+        let (path, body) = cluster.product.write(number as u64);
+        let survivor = (leader + 1 + number % 2) % 3;
+        let connection = cluster.connect(survivor, REQUEST_TIMEOUT);
+        if connection.and_then(|mut it| it.post(path, &body)).is_ok() {
+            acknowledged.get_or_init(Instant::now);
+        }
+    };
+    let failed = Instant::now();
+    cluster.signal(leader, signal)?;
+    thread::scope(|scope| {
+        for number in 1.. {
+            // Before the first request too, so that the signal has taken effect.
+            thread::sleep(REQUEST_INTERVAL);
+            if acknowledged.get().is_some() || failed.elapsed() > PATIENCE {
+                break;
+            }
+            scope.spawn(move || write(number));
+        }
+    });
+    let acknowledged = acknowledged.get();
+    let at = acknowledged.ok_or_else(|| io::Error::other("writes are not acknowledged"))?;
+    Ok((*at - failed).as_secs_f64() * 1000.0)
+}
+
+fn measure_pool(options: &Options, variant: Variant, latency_ms: Option<u32>) -> io::Result<Round> {
+    let start = || {
+        let setup = servers::Options {
+            latency_ms,
+            ..servers::Options::default()
+        };
+        let servers = start_cluster(variant, 3, &options.dir, setup);
+        settle(&servers)?;
+        let pool = writer(&servers)?;
+        let create = "CREATE TABLE rows_written (id INTEGER PRIMARY KEY, at INTEGER)";
+        pool.execute(create, ()).map_err(io::Error::other)?;
+        io::Result::Ok((servers, pool))
+    };
+    let (mut servers, pool) = start()?;
+    let pids: Vec<u32> = servers.iter().filter_map(Server::pid).collect();
+    let idle_ms = idle(&pids, options.idle.max(1));
+    let to = servers[(settle(&servers)? + 1) % servers.len()].id();
+    let transfer = || kit::cluster(&servers).transfer(Some(to));
+    let transfer_ms = gap(&pool, || transfer().map_err(io::Error::other))?;
     let at = settle(&servers)?;
     let stop_ms = gap(&pool, || servers[at].stop())?;
     servers[at].start_again()?;
     let at = settle(&servers)?;
-    let kill_ms = gap(&pool, || servers[at].kill())?;
+    let crash_ms = gap(&pool, || servers[at].kill())?;
+    drop(servers);
+
+    let (servers, pool) = start()?;
+    let at = settle(&servers)?;
     Ok(Round {
+        crash_ms,
+        silence_ms: gap(&pool, || servers[at].pause())?,
+        transfer_ms: Some(transfer_ms),
+        stop_ms: Some(stop_ms),
         idle_ms,
-        transfer_ms,
-        stop_ms,
-        kill_ms,
     })
 }
 
@@ -180,9 +304,8 @@ fn settle(servers: &[Server]) -> io::Result<usize> {
     Err(io::Error::other("the nodes do not agree on a leader"))
 }
 
-/// Returns the processor time of all servers without load, in ms per second.
-fn idle(servers: &[Server], seconds: u64) -> f64 {
-    let pids: Vec<u32> = servers.iter().filter_map(Server::pid).collect();
+/// Returns the processor time of these processes, in ms per second.
+fn idle(pids: &[u32], seconds: u64) -> f64 {
     let used = || pids.iter().map(|&pid| run_ns(pid)).sum::<u64>();
     let (begin, start) = (used(), Instant::now());
     thread::sleep(Duration::from_secs(seconds));
@@ -269,13 +392,13 @@ mod tests {
     }
 
     #[test]
-    fn a_row_has_the_median_and_both_ends_of_each_figure() {
-        let rounds = [3.0, 1.0, 2.0].map(|kill_ms| Round {
-            kill_ms,
+    fn a_row_has_the_median_and_the_worst_case_of_each_subject() {
+        let rounds = [3.0, 1.0, 2.0].map(|ms| Round {
+            transfer_ms: Some(ms),
             ..Round::default()
         });
-        let text = row("20 ms", "dq", &rounds);
-        assert!(text.ends_with("| 2.0 (1.0–3.0) |\n"), "{text}");
-        assert_eq!(text.matches('|').count(), 7, "{text}");
+        let subjects = [rounds.to_vec(), vec![Round::default()]];
+        let text = row("transfer", |round| round.transfer_ms, &subjects);
+        assert_eq!(text, "| transfer | 2.0 (3.0) | – |\n");
     }
 }

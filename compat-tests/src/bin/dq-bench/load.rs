@@ -29,9 +29,9 @@ const fn variant(name: &'static str, kind: Kind, arguments: &'static [&'static s
     }
 }
 
-const C: Variant = variant("C", Kind::C, &[]);
-const OURS: Variant = variant("dq", Kind::Ours, &[]);
-const OURS_LEASE: Variant = variant("dq lease", Kind::Ours, &["--reads", "lease"]);
+pub(crate) const C: Variant = variant("C", Kind::C, &[]);
+pub(crate) const OURS: Variant = variant("dq", Kind::Ours, &[]);
+pub(crate) const OURS_LEASE: Variant = variant("dq lease", Kind::Ours, &["--reads", "lease"]);
 
 /// C dqlite with TCP_NODELAY on its sockets, from a preloaded library.
 const C_NODELAY: Variant = variant("C nodelay", Kind::C, &[]);

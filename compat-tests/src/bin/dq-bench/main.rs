@@ -7,6 +7,7 @@
 //!   dq-bench service service.rs ─┬▶ cluster.rs ─▶ Markdown
 //!   dq-bench soak    soak.rs    ─┘
 //!   dq-bench failover failover.rs ─▶ Markdown
+//!   dq-bench stability stability.rs ─▶ Markdown, and an exit status
 //!   dq-bench memory  memory.rs  ─▶ Markdown
 //!   dq-bench reads   reads.rs   ─▶ Markdown
 //!   dq-bench sql     sql.rs     ─▶ Markdown
@@ -37,6 +38,7 @@ mod service;
 mod size;
 mod soak;
 mod sql;
+mod stability;
 mod stall;
 mod watches;
 
@@ -67,6 +69,8 @@ enum What {
     Soak(soak::Options),
     /// Changes the leader of three nodes in several ways, and measures the interruption of writes.
     Failover(failover::Options),
+    /// Counts the leader changes of dq and of etcd under stress, and fails if dq has more. Needs root.
+    Stability(stability::Options),
     /// Runs dq with databases of several times the memory that it may use.
     Memory(memory::Options),
     /// Reads a row by its key: in the process of a node of dq, and as a client of C dqlite.
@@ -146,6 +150,7 @@ fn main() -> ExitCode {
         Some(What::Service(options)) => service::run(options),
         Some(What::Soak(options)) => soak::run(options),
         Some(What::Failover(options)) => failover::run(options),
+        Some(What::Stability(options)) => stability::run(options),
         Some(What::Memory(options)) => memory::run(options),
         Some(What::Reads(options)) => reads::run(options),
         Some(What::Sql(options)) => sql::run(options),

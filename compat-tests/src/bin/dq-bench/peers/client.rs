@@ -12,30 +12,37 @@ use super::product::Cluster;
 const WARM_UP: Duration = Duration::from_millis(500);
 
 /// Longest wait for an answer.
-const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// An open connection.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     stream: BufReader<TcpStream>,
     host: String,
 }
 
 impl Connection {
-    pub(super) fn open(address: &str) -> io::Result<Connection> {
+    pub(super) fn open(address: &str, timeout: Duration) -> io::Result<Connection> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(timeout))?;
         Ok(Connection {
             stream: BufReader::new(stream),
             host: address.to_owned(),
         })
     }
 
+    /// Gets a path, and returns the whole response, after which the server closes the connection.
+    pub(super) fn get(mut self, path: &str) -> io::Result<String> {
+        let request = format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.host);
+        self.stream.get_mut().write_all(request.as_bytes())?;
+        io::read_to_string(self.stream)
+    }
+
     /// Posts JSON, and returns the content of the answer.
     ///
     /// # Errors
     /// The answer has another status than 200, or names an error.
-    pub(super) fn post(&mut self, path: &str, body: &str) -> io::Result<Vec<u8>> {
+    pub(crate) fn post(&mut self, path: &str, body: &str) -> io::Result<Vec<u8>> {
         let request = format!(
             "POST {path} HTTP/1.1\r\nHost: {}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             self.host,
@@ -75,7 +82,7 @@ pub(super) fn measure(
 ) -> io::Result<f64> {
     let (count, ended) = (AtomicU64::new(0), AtomicBool::new(false));
     let client = |first: u64| -> io::Result<()> {
-        let mut connection = Connection::open(&cluster.leader)?;
+        let mut connection = cluster.connect(cluster.first_leader, PATIENCE)?;
         let mut number = first << 32;
         while !ended.load(Ordering::Relaxed) {
             number += 1;

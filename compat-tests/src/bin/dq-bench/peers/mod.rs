@@ -3,8 +3,8 @@
 //! Three nodes of each on this machine, which make every write durable. Over HTTP the same client (`client.rs`) talks to
 //! the leader, on connections that stay open. A store whose program is missing is left out.
 
-mod client;
-mod product;
+pub(crate) mod client;
+pub(crate) mod product;
 
 use std::io;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use compat_tests::servers::find_in_path;
 
 use crate::document;
 use crate::figures::{median, short};
-use product::{Cluster, PRODUCTS, Product};
+use product::{Cluster, PRODUCTS, Product, Setup};
 
 /// Rounds, duration, and place of the data.
 #[derive(Args)]
@@ -75,7 +75,7 @@ impl Store {
     fn measure(&self, options: &Options) -> io::Result<Vec<f64>> {
         match self {
             Store::Http(product) => {
-                let cluster = Cluster::start(product, &options.dir)?;
+                let cluster = Cluster::start(product, &options.dir, Setup::default())?;
                 let duration = Duration::from_secs_f64(options.duration);
                 let rate =
                     |(_, writes, clients)| client::measure(&cluster, writes, clients, duration);

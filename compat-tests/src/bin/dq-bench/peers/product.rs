@@ -6,9 +6,12 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use compat_tests::faults::namespace::{self, Namespace};
 use compat_tests::servers::{Kind, find_in_path, free_address};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
-use super::client::Connection;
+use super::client::{self, Connection};
 
 /// Longest time for a cluster to form.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -32,10 +35,13 @@ pub(super) const PRODUCTS: [Product; 3] = [
     },
 ];
 
+pub(crate) const DQ: &Product = &PRODUCTS[0];
+pub(crate) const ETCD: &Product = &PRODUCTS[2];
+
 /// A store.
 #[derive(Debug)]
-pub(super) struct Product {
-    pub(super) name: &'static str,
+pub(crate) struct Product {
+    pub(crate) name: &'static str,
     program: &'static str,
     version: &'static str,
 }
@@ -45,13 +51,36 @@ struct Node {
     http: String,
     peers: String,
     dir: PathBuf,
+    namespace: Option<Namespace>,
+}
+
+impl Node {
+    /// Runs `act` in the node's network.
+    fn within<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
+        match &self.namespace {
+            Some(namespace) => namespace.within(act),
+            None => act(),
+        }
+    }
+}
+
+/// How nodes are started; `Default` is the store's own settings, on the loopback device.
+#[derive(Default)]
+pub(crate) struct Setup {
+    /// More arguments for each node.
+    pub(crate) arguments: Vec<String>,
+    /// A command that replaces itself with the command line that follows it.
+    pub(crate) wrapper: Vec<String>,
+    /// A namespace for each node, numbered from 0.
+    pub(crate) namespaces: Vec<Namespace>,
 }
 
 /// Three nodes. Their data goes with them.
-pub(super) struct Cluster {
-    pub(super) product: &'static Product,
-    /// Where the leader serves clients.
-    pub(super) leader: String,
+pub(crate) struct Cluster {
+    pub(crate) product: &'static Product,
+    /// The position of the node that was elected at the start.
+    pub(crate) first_leader: usize,
+    nodes: Vec<Node>,
     children: Vec<Child>,
     _dir: tempfile::TempDir,
 }
@@ -75,7 +104,7 @@ impl Product {
     }
 
     /// Returns whether the program can be run; says so if not.
-    pub(super) fn is_there(&self) -> bool {
+    pub(crate) fn is_there(&self) -> bool {
         let found = self.path().is_some();
         if !found {
             eprintln!(
@@ -87,7 +116,7 @@ impl Product {
     }
 
     /// Returns the name with the version that the program states.
-    pub(super) fn version(&self) -> String {
+    pub(crate) fn version(&self) -> String {
         let output =
             (self.path()).and_then(|path| Command::new(path).arg(self.version).output().ok());
         let text = output.map(|output| output.stdout).unwrap_or_default();
@@ -103,7 +132,7 @@ impl Product {
     }
 
     /// Returns the request that writes a value under a new key.
-    pub(super) fn write(&self, number: u64) -> (&'static str, String) {
+    pub(crate) fn write(&self, number: u64) -> (&'static str, String) {
         match self.name {
             // Digits are their own Base64.
             "etcd" => {
@@ -128,8 +157,16 @@ impl Product {
         }
     }
 
-    fn command(&self, nodes: &[Node], at: usize) -> Command {
-        let mut command = Command::new(self.path().expect("it was found before"));
+    fn command(&self, nodes: &[Node], at: usize, setup: &Setup) -> Command {
+        let program = self.path().expect("it was found before");
+        let mut command = match setup.wrapper.split_first() {
+            Some((wrapper, arguments)) => {
+                let mut command = Command::new(wrapper);
+                command.args(arguments).arg(program);
+                command
+            }
+            None => Command::new(program),
+        };
         let node = &nodes[at];
         let peers = |form: fn(usize, &Node) -> String| {
             let all = nodes.iter().enumerate().map(|(at, node)| form(at, node));
@@ -163,12 +200,13 @@ impl Product {
                     .arg(&node.dir)
             }
         };
+        command.args(&setup.arguments);
         command
     }
 
     /// Returns whether this node leads, and serves clients.
     fn leads(&self, node: &Node) -> io::Result<bool> {
-        let mut connection = Connection::open(&node.http)?;
+        let mut connection = Connection::open(&node.http, client::PATIENCE)?;
         if self.name == "etcd" {
             let status = connection.post("/v3/maintenance/status", "{}")?;
             let status = String::from_utf8_lossy(&status).into_owned();
@@ -194,40 +232,117 @@ impl Product {
 
 impl Cluster {
     /// Starts three nodes, and waits for a leader.
-    pub(super) fn start(product: &'static Product, dir: &Path) -> io::Result<Cluster> {
+    pub(crate) fn start(
+        product: &'static Product,
+        dir: &Path,
+        setup: Setup,
+    ) -> io::Result<Cluster> {
         let dir = tempfile::Builder::new().prefix("peers").tempdir_in(dir)?;
-        let node = |at: usize| -> io::Result<Node> {
+        let node = |at: u8| -> io::Result<Node> {
+            let namespace = setup.namespaces.get(usize::from(at)).cloned();
             Ok(Node {
                 http: free_address()?,
-                peers: free_address()?,
+                peers: match namespace {
+                    Some(_) => format!("{}:9000", namespace::address(at)),
+                    None => free_address()?,
+                },
                 dir: dir.path().join(at.to_string()),
+                namespace,
             })
         };
-        let nodes = (0..3).map(node).collect::<io::Result<Vec<_>>>()?;
         let mut cluster = Cluster {
             product,
-            leader: String::new(),
+            first_leader: 0,
+            nodes: (0..3).map(node).collect::<io::Result<_>>()?,
             children: Vec::new(),
             _dir: dir,
         };
-        for at in 0..nodes.len() {
-            let mut command = product.command(&nodes, at);
+        for (at, node) in cluster.nodes.iter().enumerate() {
+            let mut command = product.command(&cluster.nodes, at, &setup);
             let command = command.stdout(Stdio::null()).stderr(Stdio::null());
-            cluster.children.push(command.spawn()?);
+            cluster.children.push(node.within(|| command.spawn())?);
         }
+        let leads = |node: &Node| node.within(|| product.leads(node).unwrap_or(false));
         let began = Instant::now();
-        while cluster.leader.is_empty() {
+        cluster.first_leader = loop {
             if began.elapsed() > PATIENCE {
                 return Err(io::Error::other(format!("{} has no leader", product.name)));
             }
             thread::sleep(Duration::from_millis(200));
-            let leader = nodes
-                .iter()
-                .find(|node| product.leads(node).unwrap_or(false));
-            cluster.leader = leader.map_or_else(String::new, |node| node.http.clone());
-        }
+            if let Some(at) = cluster.nodes.iter().position(leads) {
+                break at;
+            }
+        };
         // All nodes have votes by then.
         thread::sleep(Duration::from_secs(2));
         Ok(cluster)
+    }
+
+    /// Connects to a node. A request fails if its response takes longer than `timeout`.
+    pub(crate) fn connect(&self, at: usize, timeout: Duration) -> io::Result<Connection> {
+        let node = &self.nodes[at];
+        node.within(|| Connection::open(&node.http, timeout))
+    }
+
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.children.iter().map(Child::id).collect()
+    }
+
+    pub(crate) fn signal(&self, at: usize, signal: Signal) -> io::Result<()> {
+        Ok(kill(
+            Pid::from_raw(self.children[at].id().cast_signed()),
+            signal,
+        )?)
+    }
+
+    /// Waits until three nodes of dq vote, which can take long on slow disks. Those of etcd vote at once.
+    pub(crate) fn wait_for_voters(&self) -> io::Result<()> {
+        if self.product.name != DQ.name {
+            return Ok(());
+        }
+        let (node, began) = (&self.nodes[0], Instant::now());
+        let store = dq_client::MemStore::new(self.nodes.iter().map(|node| &node.peers));
+        let client = dq_client::Cluster::new(dq_client::Config::new(), store);
+        let votes = |member: &&dq_client::Member| member.role == dq_client::Role::Voter;
+        while began.elapsed() < PATIENCE {
+            let members = node.within(|| client.members()).unwrap_or_default();
+            if members.iter().filter(votes).count() == self.nodes.len() {
+                return Ok(());
+            }
+            thread::sleep(Duration::from_millis(200));
+        }
+        Err(io::Error::other("dq does not get three voters"))
+    }
+
+    /// Returns the position of the node of dq or etcd that leads now.
+    pub(crate) fn leader(&self) -> io::Result<Option<usize>> {
+        let name = match self.product.name {
+            "etcd" => "etcd_server_is_leader",
+            _ => "dq_leading",
+        };
+        Ok(self.metric(name)?.iter().position(|&leads| leads == 1))
+    }
+
+    /// Returns the number of leaders that dq or etcd has had. For etcd, only those count that all nodes have seen.
+    pub(crate) fn leaderships(&self) -> io::Result<u64> {
+        Ok(match self.product.name {
+            "etcd" => {
+                let seen = self.metric("etcd_server_leader_changes_seen_total")?;
+                seen.into_iter().min().unwrap_or_default()
+            }
+            _ => self.metric("dq_leaderships_total")?.into_iter().sum(),
+        })
+    }
+
+    /// Returns each node's value of a metric without labels.
+    fn metric(&self, name: &str) -> io::Result<Vec<u64>> {
+        let of = |at| {
+            let text = self.connect(at, client::PATIENCE)?.get("/metrics")?;
+            let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
+            let missing =
+                || io::Error::other(format!("{} has no metric {name}", self.product.name));
+            text.lines().find_map(value).ok_or_else(missing)
+        };
+        (0..self.nodes.len()).map(of).collect()
     }
 }
