@@ -8,6 +8,7 @@ mod disk;
 mod driver;
 mod histories;
 mod known;
+mod membership;
 mod proofs;
 mod sessions;
 mod simulator;
@@ -118,6 +119,7 @@ fn each_mutant_can_be_made_and_has_a_case() {
         disk::MUTANTS,
         driver::MUTANTS,
         histories::MUTANTS,
+        membership::MUTANTS,
         proofs::MUTANTS,
         sessions::MUTANTS,
         simulator::MUTANTS,

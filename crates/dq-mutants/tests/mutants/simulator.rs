@@ -445,6 +445,30 @@ found! {
     a_copy_that_leads_beside_its_original: CopyLeads within 10, |plan| {
         plan.add_mistake(Fault::CopyOfSoleVoter);
     };
+    a_copy_that_starts_before_its_original: CopyStartsAtOnce within 10, |plan| {
+        plan.add_mistake(Fault::CopyOfSoleVoter);
+    };
+    an_old_copy_of_a_sole_voter_that_leads: OldSoleVoterLeads within 10, |plan| {
+        plan.think = 50 * MS;
+        plan.add_mistake(Fault::HalfLog);
+    };
+    a_recovered_member_at_its_old_address: RecoveredMovesBack within 10, |plan| {
+        slow_operators(plan);
+        plan.faults = vec![Fault::RecoverBeside];
+    };
+    a_new_id_that_is_taken_for_a_member: BelieveAnyId within 10, |plan| {
+        slow_operators(plan);
+        plan.faults = vec![Fault::RecoverBeside];
+    };
+    a_removal_that_only_a_leader_can_confirm: RemovalNeedsLeader within 40, |plan| {
+        slow_operators(plan);
+        plan.nodes = 5;
+        plan.faults = vec![Fault::RecoverBeside];
+    };
+    a_majority_without_votes: CountVotersWithoutLog within 20, |plan| {
+        slow_operators(plan);
+        plan.faults = vec![Fault::LeftOut];
+    };
     writes_that_are_set_aside_unasked: SetAsideWrites within 20, |plan| {
         slow_operators(plan);
         plan.faults = vec![Fault::FirstAlone];
@@ -460,6 +484,19 @@ found! {
     };
     a_leader_that_yields_to_equally_slow_disks: YieldToSlowDisks within 10, |plan| {
         plan.think = 100 * MS;
+        plan.add_mistake(Fault::AllDisksSlow);
+    };
+    a_leader_that_yields_to_disks_too_slow_to_elect: YieldToAnyFasterDisk within 10, |plan| {
+        plan.think = 100 * MS;
+        plan.add_mistake(Fault::AllDisksSlow);
+    };
+    a_leader_that_stays_after_a_common_stall: TimeDisksOnce within 10, |plan| {
+        plan.think = 100 * MS;
+        plan.add_mistake(Fault::AllDisksSlow);
+    };
+    stalled_followers_that_fall_silent: SilentWhileStalled within 20, |plan| {
+        plan.think = 100 * MS;
+        plan.limits.unstored = 1;
         plan.add_mistake(Fault::AllDisksSlow);
     };
     a_standby_that_is_promoted_for_ever: PromoteSameStandby within 10, |plan| {

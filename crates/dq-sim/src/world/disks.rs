@@ -19,7 +19,7 @@ impl World {
     pub(super) fn disk_time(&mut self, node: usize) -> u64 {
         let (shortest, longest) = self.plan.disk;
         let time = self.rng.between(shortest, longest);
-        if let Some(stall) = self.trials.stall(self.now) {
+        if let Some(stall) = self.trials.stall(node, self.now) {
             time + stall
         } else if self.nodes[node].slow_until > self.now {
             time * 100
@@ -74,6 +74,7 @@ impl World {
         let flow = match done {
             Ok(mail) => {
                 process.mail.extend(mail);
+                self.copy_if_sole_voter(node, &process);
                 self.watch_space(node, &mut process);
                 self.start_disk(node, &mut process)
             }

@@ -223,7 +223,12 @@ impl World {
 
     /// Starts a second process on a copy of a member's directory.
     pub(crate) fn start_copy(&mut self, node: usize) -> bool {
-        self.start_with_id_of(node, self.nodes[node].disk.fork(), 0)
+        let is_started = self.start_with_id_of(node, self.nodes[node].disk.fork(), 0);
+        // The original of a sole voter sometimes restarts at the same moment.
+        if is_started && self.plan.standbys && self.nodes[node].runs() && self.rng.chance(300) {
+            self.die(node, Death::Kill);
+        }
+        is_started
     }
 
     fn start_with_id_of(&mut self, node: usize, disk: SimDisk, cluster: usize) -> bool {

@@ -18,13 +18,16 @@ pub(crate) struct Trials {
     stall: Option<Stall>,
     /// By then, three voters have to run again.
     promotion_due: Option<u64>,
+    /// By then, this leader has to have given way.
+    failover_due: Option<(u64, usize)>,
 }
 
 /// All disks are slow.
 #[derive(Debug, Clone, Copy)]
 struct Stall {
-    /// The time that is added to each piece of work.
+    /// The time that is added to each piece of the leader's work, and to that of the others.
     each: u64,
+    others: u64,
     until: u64,
     /// The leader, which has to stay.
     leader: usize,
@@ -32,16 +35,25 @@ struct Stall {
 
 impl Trials {
     /// Returns the time that a stall adds to disk work which begins now.
-    pub(super) fn stall(&self, now: u64) -> Option<u64> {
-        self.stall
-            .filter(|stall| now < stall.until)
-            .map(|stall| stall.each)
+    pub(super) fn stall(&self, node: usize, now: u64) -> Option<u64> {
+        self.stall.filter(|stall| now < stall.until).map(|stall| {
+            if node == stall.leader {
+                stall.each
+            } else {
+                stall.others
+            }
+        })
     }
 }
 
 impl World {
-    /// Takes the first node's vote, or its directory.
+    /// Takes the first node's vote or its directory, or restores a copy from when it was the only voter.
     pub(crate) fn refill_first_node(&mut self) -> bool {
+        if let Some(again) = self.nodes[0].copy.as_ref().map(SimDisk::fork) {
+            let is_restored = self.put_copy_back(0);
+            self.nodes[0].copy = Some(again);
+            return is_restored;
+        }
         let Some(leader) = self.serving().filter(|_| self.is_undamaged()) else {
             return false;
         };
@@ -76,6 +88,23 @@ impl World {
         }
     }
 
+    /// Copies the first node's directory while it is the only voter of several members, if the plan restores that copy.
+    pub(super) fn copy_if_sole_voter(&mut self, node: usize, process: &Process) {
+        // The copy relies on an answer when it starts.
+        let is_wanted =
+            self.plan.early_log && self.plan.lost_questions == 0 && self.seed.is_multiple_of(3);
+        let (driver, slot) = (process.machine.driver(), &mut self.nodes[node]);
+        if node == 0
+            && is_wanted
+            && slot.copy.is_none()
+            && process.disk_queue.is_empty()
+            && driver.is_sole_voter()
+            && driver.configuration().servers.len() > 1
+        {
+            slot.copy = Some(slot.disk.fork());
+        }
+    }
+
     pub(crate) fn restart_with_stale_names(&mut self) {
         for node in 0..self.plan.nodes {
             if self.nodes[node].runs() {
@@ -95,18 +124,28 @@ impl World {
     }
 
     pub(crate) fn stall_all_disks(&mut self) -> bool {
-        let Some(leader) = self.leader().filter(|_| self.trials.stall.is_none()) else {
+        let Some(leader) = self
+            .leader()
+            .filter(|_| self.trials.stall.is_none() && self.trials.failover_due.is_none())
+        else {
             return false;
         };
         let patience = (2 * self.plan.election_ms * MS).max(2 * SECOND);
         let each = self.rng.between(patience + patience / 8, 2 * patience);
         let until = self.now + 3 * each;
+        let election = self.plan.election_ms * MS;
         // The last piece of work has to be done when the faults end.
-        if until + 2 * each > self.phase_since + self.plan.chaos {
+        let end = until + 2 * each + 10 * election;
+        if end > self.phase_since + self.plan.chaos {
             return false;
+        }
+        if self.seed % 3 == 1 {
+            self.nodes[leader].hangs_until = end;
+            self.trials.failover_due = Some((end, leader));
         }
         self.trials.stall = Some(Stall {
             each,
+            others: if self.seed % 3 == 2 { election } else { each },
             until,
             leader,
         });
@@ -155,13 +194,28 @@ impl World {
             each,
             until,
             leader,
+            ..
         }) = self.trials.stall
         {
             if now < until && self.leader() != Some(leader) {
-                self.fail_at(leader, "has given way although no other disk is faster");
+                self.fail_at(
+                    leader,
+                    "has given way although no other disk is fast enough",
+                );
             } else if now > until + 2 * each {
                 self.trials.stall = None;
             }
+        }
+        if let Some((_, leader)) = self.trials.failover_due.take_if(|(due, _)| *due <= now)
+            && self.nodes[leader]
+                .process
+                .as_ref()
+                .is_some_and(|process| process.machine.is_serving())
+        {
+            self.fail_at(
+                leader,
+                "stays on a hung disk although the others have recovered",
+            );
         }
         if self
             .trials

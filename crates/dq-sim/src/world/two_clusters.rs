@@ -8,7 +8,7 @@
 
 use dq_raft::DataDir;
 use dq_raft::log::data_dir::last_entry;
-use dq_raft::log::succession;
+use dq_raft::log::{identity, lost, succession};
 use dq_server::internals::plan::objection_to_recovery;
 use dq_wire::{Configuration, Role, Server};
 
@@ -18,6 +18,9 @@ use super::*;
 
 /// The cluster that the first node begins by mistake, in [`World::checks`].
 const ACCIDENTAL: usize = 1;
+
+/// An address that no member has.
+const ELSEWHERE: &str = "10.0.0.98:9000";
 
 /// The database of the client that uses it.
 const OWN: &str = "own";
@@ -103,7 +106,10 @@ impl World {
         let best = (0..self.plan.nodes).max_by_key(|node| last(&self.nodes[*node]).ok());
         let Some(best) = best else { return false };
         self.trace(|| format!("n{} is all that is left", best + 1));
-        self.recover(best);
+        if self.seed.is_multiple_of(4) {
+            self.ask_voters_without_logs(best);
+        }
+        self.recover(best, &self.only(best));
         for node in (0..self.plan.nodes).filter(|node| *node != best) {
             let away = self.rng.below(10 * SECOND);
             let id = self.nodes[node].us.id;
@@ -119,6 +125,37 @@ impl World {
         true
     }
 
+    /// Checks that `recover` on a stopped node would not be refused if the others ran, but had lost a part of their logs.
+    fn ask_voters_without_logs(&mut self, node: usize) {
+        let others: Vec<usize> = (0..self.plan.nodes)
+            .filter(|other| *other != node)
+            .collect();
+        let mut goals = Vec::new();
+        for &other in &others {
+            let disk = &self.nodes[other].disk;
+            goals.push(lost::read(disk).expect("the disk is intact"));
+            lost::store(disk, Some((0, 0))).expect("the disk is intact");
+            self.boot(other);
+        }
+        if let Some(why) = self.objection_to_recovering(node) {
+            self.fail(format!(
+                "a recovery is refused although nobody can lead: {why}"
+            ));
+        }
+        for (other, goal) in others.into_iter().zip(goals) {
+            self.die(other, Death::Kill);
+            lost::store(&self.nodes[other].disk, goal).expect("the disk is intact");
+        }
+    }
+
+    fn objection_to_recovering(&self, node: usize) -> Option<String> {
+        let heard: Vec<_> = (0..self.plan.nodes)
+            .filter_map(|other| self.told_by(other))
+            .collect();
+        let cluster = ClusterId::read(&self.nodes[node].disk).ok().flatten();
+        objection_to_recovery(cluster, &self.only(node), &heard)
+    }
+
     /// Returns the members of a cluster that has only this node.
     fn only(&self, node: usize) -> Configuration {
         let Identity { id, address } = self.nodes[node].us.clone();
@@ -128,12 +165,12 @@ impl World {
         }
     }
 
-    /// Makes a stopped node the only member.
-    fn recover(&mut self, node: usize) {
-        let (members, options) = (self.only(node), recover_options(self.plan.segment_size));
+    /// Gives a stopped node new members.
+    fn recover(&mut self, node: usize, members: &Configuration) {
+        let options = recover_options(self.plan.segment_size);
         let dir = DataDir::with_disk(self.nodes[node].disk.clone());
         let recovered =
-            dir.map(|dir| succession::replace_members(&dir, &members, self.rng.word(), &options));
+            dir.map(|dir| succession::replace_members(&dir, members, self.rng.word(), &options));
         if !matches!(recovered, Ok(Ok(_))) {
             self.fail(format!("a recovery fails: {recovered:?}"));
         }
@@ -183,20 +220,31 @@ impl World {
         if self.shared.borrow().ids[node] != id && !self.serving().is_some_and(is_committed) {
             return; // `member remove` has not returned
         }
-        let heard: Vec<_> = (0..self.plan.nodes)
-            .filter_map(|other| self.told_by(other))
-            .collect();
-        let cluster = ClusterId::read(&self.nodes[node].disk).ok().flatten();
-        if objection_to_recovery(cluster, &self.only(node), &heard).is_some() {
+        let is_refused = self.objection_to_recovering(node).is_some();
+        let is_member = is_refused && self.shared.borrow().ids[node] == id;
+        let is_moved = is_member && self.seed % 4 == 1 && self.plan.lost_questions == 0;
+        let mut members = self.only(node);
+        if is_moved {
+            // It gets another address, but is then started with its usual command.
+            ELSEWHERE.clone_into(&mut members.servers[0].address);
+        } else if is_member && self.seed % 4 == 2 {
+            // The same state as when a new node joins the recovered cluster at this address, and is left alone in it.
+            let slot = &mut self.nodes[node];
+            (slot.us.id, slot.said) = (id + NEXT_ID, Said::default());
+            identity::write(&slot.disk, slot.us.id).expect("the disk is intact");
+            members = self.only(node);
+        } else if is_refused {
             // The administrator removes the member, and does not add its successor yet.
             let mut shared = self.shared.borrow_mut();
             shared.ids[node] = id + NEXT_ID;
             shared.left_out.insert(id + NEXT_ID);
             shared.disordered = true;
             return;
+        } else if self.seed % 4 == 3 {
+            self.return_without_leader((node + 1) % self.plan.nodes);
         }
         self.trace(|| format!("n{} becomes a cluster of its own", node + 1));
-        self.recover(node);
+        self.recover(node, &members);
         self.checks[ACCIDENTAL] = Checks::default();
         let until = self.now
             + self
@@ -204,9 +252,20 @@ impl World {
                 .between(2 * SECOND, 30 * self.plan.election_ms * MS);
         let slot = &mut self.nodes[node];
         (slot.damage, slot.cluster) = (Some(Damage::Recovered(until)), ACCIDENTAL);
-        // It is started without --peers, as the manual says.
-        (slot.away_until, slot.booting, slot.searches) = (0, false, false);
+        // Otherwise it is started without --peers, as the manual says.
+        (slot.away_until, slot.booting, slot.searches) = (0, false, is_moved);
         self.boot_in(node, MS);
+    }
+
+    /// Lets a member that is away return when the others have no leader, and no majority without it.
+    fn return_without_leader(&mut self, away: usize) {
+        let back = self.now + 4 * self.plan.election_ms * MS;
+        if let Some(leader) = self.leader().filter(|_| !self.nodes[away].runs()) {
+            self.die(leader, Death::Kill);
+            self.nodes[leader].away_until = back + SECOND;
+            (self.nodes[away].away_until, self.nodes[away].booting) = (back, false);
+            self.boot_in(away, MS);
+        }
     }
 
     /// Gives the machine of the recovered member back to the cluster, with an empty directory.

@@ -1,0 +1,60 @@
+//! Mutants of membership rules that a single node shows.
+
+use std::collections::BTreeSet;
+
+use dq_fuzz::shell::{Setup, Shell};
+use dq_raft::kit::{bootstrapped, configuration, options};
+use dq_raft::log::identity::ClusterId;
+use dq_raft::{ChangeError, ChangeToken, Driver, Effect};
+use dq_wire::Role;
+use dq_wire::raft_rpc::Greeting;
+
+use crate::{cases, is_found};
+
+cases! {
+    a_left_out_id_that_is_refused_for_ever: LeftOutForEver => |mutant| {
+        is_found(mutant, 1, |_| (!admits_left_out_id(true)).then(|| "it is refused".to_owned()));
+    };
+    a_left_out_node_that_is_admitted: AdmitLeftOut => |mutant| {
+        is_found(mutant, 1, |_| admits_left_out_id(false).then(|| "it is admitted".to_owned()));
+    };
+    a_stuck_promotion_that_blocks_the_operator: PromotionLocksOut => |mutant| {
+        is_found(mutant, 1, |_| remove_during_promotion().err().map(|error| error.to_string()));
+    };
+}
+
+/// Returns whether a recovered node keeps a Raft stream from an id that the recovery has left out. The sender has joined
+/// the recovered cluster since, or names no cluster.
+fn admits_left_out_id(has_joined: bool) -> bool {
+    let recovered = ClusterId::after_recovery(None, 5);
+    let mut shell = Shell::start(Setup::of(0, true));
+    shell.machine.identify(Some(recovered), None);
+    shell.machine.leave_out(BTreeSet::from([2]));
+    let greeting = Greeting {
+        cluster: has_joined.then_some(recovered.0),
+        to: shell.machine.driver().id(),
+        dialled: b"1",
+    };
+    let mut hello = Vec::new();
+    greeting.encode_connect(&mut hello, 2, b"2");
+    let stream = shell.connect_peer(2);
+    shell.send(stream, &hello);
+    shell.settle();
+    shell.connections().contains(&stream)
+}
+
+/// Removes a silent standby while role management is promoting it.
+fn remove_during_promotion() -> Result<ChangeToken, ChangeError> {
+    let members = configuration(&[(1, Role::Voter), (2, Role::Standby)]);
+    let mut driver = Driver::new(options(1), bootstrapped(&members)).expect("a log");
+    driver.start(0);
+    let mut effects = Vec::new();
+    driver.ready(&mut effects);
+    for effect in effects {
+        if let Effect::Persist(persist) = effect {
+            driver.durable(persist.id);
+        }
+    }
+    driver.assign_preemptibly(1, 2, Role::Voter)?;
+    driver.remove(2, 2)
+}
