@@ -394,7 +394,7 @@ mod tests {
 
     #[test]
     fn a_stream_is_stale_when_the_peer_has_closed_or_spoken() {
-        let (mut stream, accepted) = pair();
+        let (stream, accepted) = pair();
         assert!(!stream.is_stale());
         drop(accepted);
         // The blocking read returns when the close has arrived.
@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn reads_time_out() {
-        let (mut stream, _accepted) = pair();
+        let (stream, _accepted) = pair();
         stream.set_timeout(Some(Duration::ZERO)).expect("set");
         let error = stream.read(&mut [0]).expect_err("nothing comes");
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
