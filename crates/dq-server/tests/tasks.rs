@@ -93,7 +93,7 @@ async fn only_point_reads_run_on_the_tasks_thread() {
     for sql in [
         "SELECT * FROM user WHERE name = ? LIMIT 1",
         "/* first */ SELECT value FROM setting WHERE key = ?",
-        "SELECT upper(name), score * 2, value FROM user LEFT JOIN setting ON key = name WHERE id = ?",
+        "SELECT name || 1, score * 2, value FROM user LEFT JOIN setting ON key = name WHERE id = ?",
     ] {
         assert!(runs_on_task(&reader, sql).await, "{sql}");
     }
@@ -103,6 +103,7 @@ async fn only_point_reads_run_on_the_tasks_thread() {
         "SELECT name FROM user WHERE team = ?",
         "SELECT (SELECT count(*) FROM user), ?",
         "SELECT value FROM json_each(?)",
+        "SELECT ? LIKE '%1%'",
         "WITH RECURSIVE c(n) AS (SELECT ? UNION ALL SELECT n + 1 FROM c WHERE n < 100000) SELECT n FROM c",
     ] {
         assert!(!runs_on_task(&reader, sql).await, "{sql}");

@@ -2,7 +2,7 @@
 //!
 //! A tokio task cannot give up its thread in the middle of a statement, and aborting one to run it again elsewhere is not safe,
 //! because SQLite swallows the interrupt in places. So a task runs only statements whose work is bounded whatever the parameters
-//! and the data are: lookups by row id or by a unique key, and expressions over their rows.
+//! and the data are: lookups by row id or by a unique key, and arithmetic over their rows.
 
 use dq_vfs::{ColumnRef, Db, Step};
 
@@ -24,15 +24,14 @@ pub(super) fn is_point_read(db: &mut Db, sql: &str) -> bool {
     }
 }
 
-/// Returns whether an opcode neither advances a cursor nor scans a table.
+/// Returns whether an opcode neither advances a cursor, nor scans a table, nor calls a function, which could take any time.
 fn is_bounded(opcode: &[u8]) -> bool {
     const CONTROL: &str = "Init Transaction Goto Halt ResultRow Noop Explain Once BeginSubrtn Return If IfNot IfPos \
         IfNullRow IsNull NotNull IsType DecrJumpZero Eq Ne Lt Le Gt Ge";
     const LOOKUPS: &str = "OpenRead ReopenIdx Close SeekRowid NotExists SeekGE SeekLE IdxGT IdxLT IdxRowid DeferredSeek \
         NullRow Column Rowid";
     const VALUES: &str = "Variable Null Integer Int64 Real String String8 Blob Copy SCopy Move Affinity RealAffinity \
-        MustBeInt Cast CollSeq Concat Add Subtract Multiply Divide Remainder And Or Not IsTrue ZeroOrNull BitAnd BitOr \
-        Function PureFunc ClrSubtype";
+        MustBeInt Cast CollSeq Concat Add Subtract Multiply Divide Remainder And Or Not IsTrue ZeroOrNull BitAnd BitOr";
     let mut known = [CONTROL, LOOKUPS, VALUES]
         .into_iter()
         .flat_map(str::split_whitespace);
