@@ -152,19 +152,20 @@ fn oversized_result_tells_the_outcome_of_its_transaction() {
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a)");
-    // It fits on the node, but not in base64.
-    let large = "INSERT INTO t VALUES (1) RETURNING zeroblob(14000000)";
-    let undone = results(&http, "request?transaction", &json!([large, "nonsense"]));
-    assert_eq!(
-        errors(&undone)[0],
-        "the answer has more than 16 MiB: ask for fewer rows"
-    );
-    assert_eq!(pool.number("SELECT count(*) FROM t"), 0);
-    let body = json!(["INSERT INTO t VALUES (1)", "SELECT zeroblob(14000000)"]);
-    let done = results(&http, "request?transaction", &body);
+    // These fit as values, but not as JSON.
+    for large in ["zeroblob(14000000)", "printf('%.3000000c', char(1))"] {
+        let body = json!(["INSERT INTO t VALUES (1)", format!("SELECT {large}")]);
+        let undone = results(&http, "request?transaction", &body);
+        assert_eq!(
+            errors(&undone),
+            ["", "the answer has more than 16 MiB: ask for fewer rows"]
+        );
+        assert_eq!(pool.number("SELECT count(*) FROM t"), 0);
+    }
+    // The node does not know that blobs become arrays. Once it has committed, the rows must not turn into an error.
+    let body = json!(["INSERT INTO t VALUES (1)", "SELECT zeroblob(9000000)"]);
+    let done = results(&http, "request?transaction&blob_array", &body);
     assert_eq!(errors(&done), ["", ""]);
-    let blob = done[1]["values"][0][0].as_str().expect("base64");
-    assert_eq!(blob.len(), 14_000_000usize.div_ceil(3) * 4);
     assert_eq!(pool.number("SELECT count(*) FROM t"), 1);
     check_repeated_names(&http, &server);
 }
@@ -215,6 +216,23 @@ fn request_runs_each_query_once() {
         [""; 2]
     );
     assert_eq!(pool.number("SELECT count(*) FROM t, sqlite_stat1"), 1);
+}
+
+#[test]
+fn request_on_a_stale_node_sends_conditional_ddl_to_the_leader() {
+    needs!(Kind::Ours);
+    let (leader, _) = start(1);
+    let (_spare, http) = start_with(Options::quick(2).with(&["--join", leader.address()]));
+    let pool = pool([&leader], "app");
+    pool.run("CREATE TABLE t (a); CREATE TRIGGER g AFTER INSERT ON t BEGIN SELECT 1; END");
+    // A spare has no data, so for its SQLite this does nothing.
+    let done = results(
+        &http,
+        "request?level=none",
+        &json!(["DROP TRIGGER IF EXISTS g"]),
+    );
+    assert_eq!(errors(&done), [""]);
+    assert_eq!(pool.number("SELECT count(*) FROM sqlite_schema"), 1);
 }
 
 #[test]

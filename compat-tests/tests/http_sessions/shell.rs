@@ -63,6 +63,8 @@ fn reconnect_restores_settings_or_stops() {
         let said = across_restart(&mut server, before, after);
         assert!(said.contains(reason) && said.lines().count() == 1, "{said}");
     }
+    let table = "CREATE TABLE changes (a); INSERT INTO changes (a) VALUES (1)";
+    assert_eq!(across_restart(&mut server, "UPDATE c SET p = p", table), "");
     let anew = "INSERT INTO p VALUES (5); DELETE FROM c WHERE p > last_insert_rowid()";
     assert_eq!(
         across_restart(&mut server, "INSERT INTO p VALUES (4)", anew),

@@ -62,6 +62,18 @@ const COUNTERS: [&str; 3] = ["last_insert_rowid", "changes", "total_changes"];
 const COUNT_OBJECTS: &str = "SELECT (SELECT count(*) FROM sqlite_temp_master) + \
     (SELECT count(*) FROM pragma_database_list WHERE name NOT IN ('main', 'temp'))";
 
+/// Tokens after which a name with parentheses is a table's, not a function's.
+const BEFORE_TABLE: [&str; 8] = [
+    ".",
+    "EXISTS",
+    "INTO",
+    "RECURSIVE",
+    "REFERENCES",
+    "TABLE",
+    "VIEW",
+    "WITH",
+];
+
 /// The state of the script's connection.
 #[derive(Debug, Default)]
 pub(super) struct Settings {
@@ -147,10 +159,13 @@ impl Settings {
         let mut lost = functions.zip(self.lost_counters).filter(|(_, lost)| *lost);
         let is_called = |name: &str| {
             let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
-            let mut before = "";
+            let mut before = ["", ""];
             tokens.map(|(_, place)| &sql[place]).any(|token| {
-                let word = std::mem::replace(&mut before, token);
-                token == "(" && is_in(&[name], word.trim_matches(['"', '`', '[', ']']))
+                let [keyword, word] = before;
+                before = [word, token];
+                token == "("
+                    && is_in(&[name], word.trim_matches(['"', '`', '[', ']']))
+                    && !is_in(&BEFORE_TABLE, keyword)
             })
         };
         lost.find(|(name, _)| is_called(name)).map(|(name, _)| name)

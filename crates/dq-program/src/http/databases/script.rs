@@ -33,7 +33,6 @@ pub(super) fn run(input: impl Read, session: &mut Session) -> Result<(), String>
         // As in `sqlite3`: in a dump, rows may come before those that they refer to.
         wants_foreign_keys: false,
         has_foreign_keys: None,
-        deferral: Deferral::Off,
     };
     statements(input, |statement| script.add(&statement))?;
     script.finish()
@@ -53,16 +52,12 @@ struct Script<'s> {
     wants_foreign_keys: bool,
     /// The setting with which the transaction of the load has begun, if it has.
     has_foreign_keys: Option<bool>,
-    deferral: Deferral,
 }
 
-/// The state of `PRAGMA defer_foreign_keys`, which SQLite switches off at the end of each transaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Deferral {
-    Off,
-    On,
-    /// The script's transaction has ended, but the PRAGMA is still on in ours.
-    Expired,
+/// Returns whether a statement switches `PRAGMA defer_foreign_keys` off.
+fn ends_deferral(sql: &str) -> bool {
+    matches!(pragma(sql), Some((name, Some(value)))
+        if name == "defer_foreign_keys" && !dq_vfs::is_true(value.as_bytes()))
 }
 
 impl Script<'_> {
@@ -71,7 +66,7 @@ impl Script<'_> {
         let was_open = self.transaction != Transaction::None;
         let effect = Effect::of(sql);
         let is_replaced = matches!(effect, Effect::Begins | Effect::Commits | Effect::RollsBack);
-        if (is_replaced || foreign_keys(sql).is_some())
+        if (is_replaced || foreign_keys(sql).is_some() || ends_deferral(sql))
             && let Err(error) = self.parser.prepare(sql.as_bytes())
         {
             return refuse(&error.to_string());
@@ -86,9 +81,6 @@ impl Script<'_> {
                 "PRAGMA foreign_keys has changed before this statement, but a load is one transaction: \
                  load the parts one after the other",
             );
-        }
-        if self.deferral == Deferral::Expired {
-            self.end_deferral(*line)?;
         }
         match (&effect, was_open) {
             (Effect::Begins, true) => {
@@ -106,6 +98,8 @@ impl Script<'_> {
         match effect {
             Effect::Begins | Effect::Commits => {}
             Effect::RollsBack => self.push(&format!("ROLLBACK TO {SAVEPOINT};"), *line)?,
+            // SQLite would forget the violations that it has counted, which only the load's own COMMIT checks.
+            _ if ends_deferral(sql) => {}
             // Earlier nodes take a PRAGMA only alone.
             _ if pragma(sql).is_some() => {
                 self.send()?;
@@ -121,34 +115,7 @@ impl Script<'_> {
         if was_open && self.transaction == Transaction::None {
             self.push(&format!("RELEASE {SAVEPOINT};"), *line)?;
         }
-        match pragma(sql) {
-            Some((name, Some(value))) if name == "defer_foreign_keys" => {
-                let is_on = self.wants_foreign_keys && dq_vfs::is_true(value.as_bytes());
-                self.deferral = if is_on { Deferral::On } else { Deferral::Off };
-            }
-            None if self.deferral == Deferral::On && self.transaction == Transaction::None => {
-                self.deferral = Deferral::Expired;
-            }
-            _ => {}
-        }
         Ok(())
-    }
-
-    /// Switches `defer_foreign_keys` off. SQLite then forgets the violations that it has counted, so this first makes
-    /// the check that the script's COMMIT would have made.
-    fn end_deferral(&mut self, line: usize) -> Result<(), String> {
-        self.send()?;
-        let check = "SELECT EXISTS (SELECT 1 FROM pragma_foreign_key_check)";
-        let why = match self.session.query_one::<i64>(check, ()) {
-            Ok(0) => {
-                self.deferral = Deferral::Off;
-                self.push("PRAGMA defer_foreign_keys=OFF;", line)?;
-                return self.send();
-            }
-            Ok(_) => "FOREIGN KEY constraint failed".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        bail!("before line {line}: {why}; nothing was loaded")
     }
 
     /// Begins the transaction of the load, unless it has begun. Returns whether foreign keys are on in it.

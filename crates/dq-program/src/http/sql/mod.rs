@@ -45,7 +45,7 @@ use super::client::Client;
 use super::members::Known;
 use super::parameters::Parameters;
 use super::quota::{Permit, Quota};
-use crate::sql::effect::Nature;
+use crate::sql::effect::{Nature, controls_transaction};
 use crate::sql::link::explain;
 use crate::sql::splitter;
 
@@ -297,13 +297,15 @@ impl Sql {
             return false;
         };
         let mut codes = results::error_codes(&encoded);
-        statements.iter().all(|statement| match codes.next() {
-            Some(None) => true,
-            None | Some(Some(READ_ONLY)) => false,
-            // SQLite cannot prepare it, perhaps because this node lacks the newest schema. Only the words can tell then.
-            Some(Some(_)) if statement.sql.len() > CHUNK => false,
-            Some(Some(_)) => {
-                splitter::split(&statement.sql).all(|it| Nature::of(&it.sql) == Nature::Reads)
+        // The local schema may be stale. Then `DROP TRIGGER IF EXISTS` compiles to a read-only no-op, and a query may not
+        // compile at all, so the keywords have to agree.
+        statements.iter().all(|statement| {
+            let mut parts = splitter::split(&statement.sql);
+            match codes.next() {
+                None | Some(Some(READ_ONLY)) => false,
+                Some(None) => parts
+                    .all(|it| Nature::of(&it.sql) != Nature::Acts || controls_transaction(&it.sql)),
+                Some(Some(_)) => parts.all(|it| Nature::of(&it.sql) == Nature::Reads),
             }
         })
     }

@@ -8,7 +8,7 @@
 //!
 //! The node limits rows and error messages to [`ANSWER_MAX`] bytes together, by the sizes of their values. Escapes and
 //! base64 add to that, so the limit is checked again here, except for a transaction that has committed: an error in a
-//! transaction always means that it was rolled back.
+//! transaction always means that it was rolled back. For that reason the node counts them itself in a write transaction.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -416,7 +416,10 @@ impl Run<'_> {
         // A write runs to its end even if its rows are lost, unless the error rolls it back anyway.
         let must_finish = writes && !options.transaction;
         while has_row(stepped, rows).inspect_err(|_| results.encoder.discard_rows())? {
-            let size = content_size(&prepared.stmt).saturating_add(results.row_overhead);
+            let mut size = content_size(&prepared.stmt).saturating_add(results.row_overhead);
+            if options.transaction && !options.read_only && size <= options.rows_limit as usize {
+                size += json_growth(&prepared.stmt);
+            }
             if results.reserve(size, options) {
                 let values = prepared.classes.values(&prepared.stmt, TypedNull::Exact);
                 results.encoder.push_row(values);
@@ -461,6 +464,29 @@ fn content_size(stmt: &Stmt) -> usize {
     };
     let sizes = (0..stmt.column_count()).map(size);
     sizes.fold(2, usize::saturating_add)
+}
+
+/// Returns how much the current row may exceed its [`content_size`] as JSON. A write transaction counts this too, because its
+/// results cannot be refused once it has committed.
+fn json_growth(stmt: &Stmt) -> usize {
+    let escapes = |chunk: std::str::Utf8Chunk<'_>| {
+        let extra = chunk.valid().bytes().map(|byte| match byte {
+            b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 1,
+            ..b' ' => 5,
+            _ => 0,
+        });
+        extra.sum::<usize>() + 2 * chunk.invalid().len()
+    };
+    let growth = |at| match stmt.column(at) {
+        ColumnRef::Null => 2,
+        ColumnRef::Integer(number) => {
+            number.unsigned_abs().checked_ilog10().unwrap_or(0) as usize + 1
+        }
+        ColumnRef::Float(_) => 23,
+        ColumnRef::Text(text) => text.utf8_chunks().map(escapes).sum(),
+        ColumnRef::Blob(blob) => blob.len() / 3 + 3,
+    };
+    (0..stmt.column_count()).map(growth).sum()
 }
 
 /// Returns an upper bound for the size of the first statement, so that the short statements of a long script need not go
