@@ -1,8 +1,4 @@
-//! `dq-server backup` and `export`: databases as SQLite files, from a running cluster or a stopped node.
-//!
-//! ```text
-//!   leader, or a stopped node's directory ─▶ Version ─▶ file (folder.rs)
-//! ```
+//! `dq-server backup` and `export`: write databases as SQLite files, from a running cluster or a stopped node.
 
 use std::error::Error;
 use std::io::{self, Write};
@@ -22,13 +18,13 @@ use crate::status::SEARCH;
 use crate::tls::Tls;
 use crate::{Result, progress};
 
-/// The code with which a node refuses a database that it does not have.
+/// The error code for a database that does not exist.
 const NOT_FOUND: i32 = 1002;
 
 /// The cluster or directory that databases are read from.
 #[derive(Debug, Args)]
 pub(crate) struct Source {
-    /// Members of a running cluster, separated by commas. One that answers is enough.
+    /// Comma-separated members of a running cluster. One that responds is enough.
     #[arg(
         long,
         value_delimiter = ',',
@@ -51,7 +47,7 @@ pub(crate) struct Backup {
     /// Name of a database; can be repeated. Default: all databases.
     #[arg(long, value_name = "NAME")]
     database: Vec<String>,
-    /// Folder for a file of each database; with one --database, the file itself. It must not exist.
+    /// Directory to create, with one file per database. With a single --database, the file itself. It must not exist.
     path: PathBuf,
 }
 
@@ -102,7 +98,8 @@ impl Backup {
         }
     }
 
-    /// Writes these databases, or all. Returns the number of damaged ones, and those that the leader does not hand out.
+    /// Writes the named databases, or all of them. Returns how many are corrupt, and those that the leader refused to
+    /// send.
     fn write_folder(
         &self,
         vfs: &Arc<Vfs>,
@@ -146,7 +143,7 @@ impl Backup {
 }
 
 impl Export {
-    /// As a backup of one database, but damage is no failure: a repair needs the file as it is.
+    /// Like a backup of one database, except that corruption is not a failure: a repair needs the file as it is.
     pub(crate) fn run(&self) -> Result<()> {
         refuse_existing(&self.out)?;
         let vfs = Vfs::register()?;
@@ -163,8 +160,8 @@ impl Export {
 }
 
 impl Source {
-    /// Reads the databases, or finds the server to read them from. Pages that memory has no room for go beside the
-    /// path that is to be written: there has to be room, and a data directory may be read-only.
+    /// Reads the data directory, or connects to the cluster. Pages that do not fit in memory spill next to the output
+    /// path, which must have free space anyway, whereas the data directory may be read-only.
     fn open(&self, vfs: &Arc<Vfs>, path: &Path) -> Result<Opened> {
         page_memory::limit(None, parent(path))?;
         let Some(dir) = &self.dir else {
@@ -216,8 +213,8 @@ impl Opened {
         version.ok_or_else(|| self.without(name).into())
     }
 
-    /// Returns the committed version of a database; from a directory, with all entries of its log. `None` if there is
-    /// no such database.
+    /// Returns the committed version of a database, or `None` if it does not exist. From a data directory, it includes
+    /// every entry of the log.
     fn version(&self, name: &[u8]) -> Result<Option<Version>> {
         match self {
             Opened::Cluster(cluster) => fetch(cluster, name),
@@ -228,7 +225,7 @@ impl Opened {
         }
     }
 
-    /// Returns an error that there is no such database, with the names of those that exist.
+    /// Returns the error for a missing database, listing those that exist.
     fn without(&self, name: &str) -> String {
         let Ok(names) = self.names() else {
             return format!("there is no database {name:?}");
@@ -239,7 +236,7 @@ impl Opened {
     }
 }
 
-/// Returns whether the leader has refused one request, and may answer others.
+/// Returns whether the leader refused just this request, so that others may still succeed.
 fn is_refusal(error: &(dyn Error + 'static)) -> bool {
     let error = error.downcast_ref::<dq_client::Error>();
     error.is_some_and(|error| error.sqlite_code().is_some())
@@ -258,7 +255,7 @@ pub(crate) fn fetch(cluster: &Cluster<'_>, name: &[u8]) -> Result<Option<Version
         file.map_or(&[][..], |file| &file.data)
     };
     let version = snapshot::image(file(&name), file(&format!("{name}-wal")))?;
-    // C dqlite up to 1.18.2 answers with an empty database if it does not have this one.
+    // C dqlite up to 1.18.2 returns an empty database if this one does not exist.
     Ok(Some(version).filter(|version| version.page_count() > 0))
 }
 
@@ -269,7 +266,7 @@ fn refuse_existing(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Prints that a database was written; returns false if it is damaged.
+/// Prints the result for one database. Returns false if it is corrupt.
 fn report(name: &str, written: &Written) -> Result<bool> {
     writeln!(io::stdout(), "{name}: {} bytes", written.bytes)?;
     if let Some(complaint) = &written.complaint {

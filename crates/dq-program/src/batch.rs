@@ -1,17 +1,17 @@
-//! Rows that are sent with one INSERT.
+//! Multi-row INSERTs, which save round trips when loading data.
 
 use dq_client::{Session, Value};
 
-/// Largest number of parameters in a statement: C dqlite before 1.14 accepts at most 255.
+/// Maximum parameters per statement. C dqlite before 1.14 accepts at most 255.
 const PARAMS_MAX: usize = 250;
 
-/// Bytes of rows that are sent at once, unless a single row is larger.
+/// Maximum bytes per INSERT, unless a single row is larger.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Largest row, bytes; a node accepts requests of 64 MiB.
+/// Maximum bytes per row. A node accepts requests of up to 64 MiB.
 pub(crate) const ROW_BYTES_MAX: usize = 63 << 20;
 
-/// Rows of one table that wait to be sent.
+/// Buffered rows of one table.
 pub(crate) struct Batch {
     head: String,
     places: String,
@@ -20,7 +20,7 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// Returns an empty batch for a table and a list of its columns, both as SQL text.
+    /// Returns an empty batch. The table and the column list are SQL, already quoted.
     pub(crate) fn new(table: &str, columns: &str) -> Batch {
         Batch {
             head: format!("INSERT INTO {table}({columns}) VALUES "),
@@ -30,7 +30,7 @@ impl Batch {
         }
     }
 
-    /// Adds a row of this many bytes, after sending the rows before it if there is no room.
+    /// Adds a row of this many bytes, first sending the buffered rows if it does not fit.
     pub(crate) fn add(
         &mut self,
         target: &mut Session,
@@ -53,7 +53,7 @@ impl Batch {
         Ok(())
     }
 
-    /// Sends the rows that wait.
+    /// Sends the buffered rows.
     pub(crate) fn send(&mut self, target: &mut Session) -> dq_client::Result<()> {
         if !self.values.is_empty() {
             let sql = format!("{}{}", self.head, self.places);
@@ -65,12 +65,12 @@ impl Batch {
         Ok(())
     }
 
-    /// Returns the number of values that wait.
+    /// Returns the number of buffered values.
     pub(crate) fn values(&self) -> usize {
         self.values.len()
     }
 
-    /// Returns the index of the row that a table has refused, after sending has failed. Nothing is changed.
+    /// After a failed send, finds the index of the offending row by retrying row by row. Leaves the table unchanged.
     pub(crate) fn find_refused(&self, target: &mut Session, columns: usize) -> Option<usize> {
         // With ON CONFLICT FAIL, the rows before it are in the table.
         let kept: i64 = target.query_one("SELECT changes()", ()).ok()?;
@@ -82,7 +82,7 @@ impl Batch {
             let sql = format!("{}({places})", self.head);
             target.execute(&sql, *values).is_err()
         });
-        // If this fails, SQLite has undone the whole transaction.
+        // If this fails, SQLite has already rolled back the whole transaction.
         let _ = target.execute("ROLLBACK TO \".row\"; RELEASE \".row\"", ());
         refused.map(|(index, _)| index)
     }
@@ -98,12 +98,12 @@ impl Cell {
     pub(crate) fn text(text: &[u8]) -> Cell {
         match std::str::from_utf8(text) {
             Ok(text) if !text.contains('\0') => Value::Text(text.to_owned()).into(),
-            // Texts in the protocol end at the first zero; those of SQLite need not.
+            // Text in the wire protocol ends at the first NUL, whereas SQLite's may contain NULs.
             Ok(text) if !text.contains(char::MAX) => Cell {
                 place: "replace(?,char(1114111),char(0))",
                 value: Value::Text(text.replace('\0', &char::MAX.to_string())),
             },
-            // In a database with another encoding, it would be another text. But there, all texts are valid.
+            // The cast would give different text in a UTF-16 database, but there all text is valid and never gets here.
             _ => Cell {
                 place: "CAST(? AS TEXT)",
                 value: Value::Blob(text.to_vec()),

@@ -1,9 +1,9 @@
-//! `dq-server cert`: an authority, and certificates for nodes and clients.
+//! `dq-server cert`: creates a CA, and certificates for nodes and clients.
 //!
-//! All certificates begin with the same DNS name, which clients accept for any host (see `dq_tls`): a node can move without a
-//! new certificate. A client's certificate is of no use to a node.
+//! Every certificate has the same first DNS name, which clients accept for any host (see `dq_tls`), so a node can move
+//! without a new certificate. A client certificate cannot be used by a node.
 //!
-//! Left out: requests for other authorities, and lists of revoked certificates.
+//! Signing requests for other CAs and revocation lists are not supported.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -22,7 +22,7 @@ use rcgen::{
 use crate::Result;
 use crate::folder::at;
 
-/// The subject of authorities. Certificates name it as their issuer, so it is the same for all.
+/// The subject of every CA. Certificates name it as their issuer, so it has to be known without parsing ca.crt.
 const AUTHORITY: &str = "dq authority";
 
 #[derive(Debug, Subcommand)]
@@ -39,7 +39,7 @@ pub(crate) enum Cert {
 
 #[derive(Debug, Args)]
 pub(crate) struct Authority {
-    /// Folder for the files.
+    /// Directory to write the files to.
     #[arg(long, value_name = "FOLDER", default_value = ".")]
     out: PathBuf,
     /// Days until it expires.
@@ -49,17 +49,17 @@ pub(crate) struct Authority {
 
 #[derive(Debug, Args)]
 pub(crate) struct Leaf {
-    /// Name of the files, without an ending.
+    /// Base name of the files.
     name: String,
-    /// Host names and IP addresses of the owner, without ports. Other programs than dq may look for them.
+    /// The owner's host names and IP addresses, without ports. Clients other than dq's may check them.
     hosts: Vec<String>,
-    /// DNS name that all certificates of the cluster begin with.
+    /// First DNS name of every certificate in the cluster.
     #[arg(long, value_name = "NAME", default_value = "dq")]
     cluster: String,
-    /// Folder with ca.crt and ca.key.
+    /// Directory that contains ca.crt and ca.key.
     #[arg(long, value_name = "FOLDER", default_value = ".")]
     ca: PathBuf,
-    /// Folder for the files.
+    /// Directory to write the files to.
     #[arg(long, value_name = "FOLDER", default_value = ".")]
     out: PathBuf,
     /// Days until it expires.
@@ -118,7 +118,7 @@ impl Leaf {
         let certificate = params.signed_by(&key, &Issuer::new(authority(), signs))?;
         let files = Files::new(&self.out, &self.name);
         files.write(&certificate.pem(), &key.serialize_pem())?;
-        // The authority may be another one, or have expired.
+        // ca.crt may belong to a different key, or have expired.
         if let Err(error) = TlsConfig::from_pem(&files.cert, &files.key, &ca.cert) {
             files.remove();
             let (cert, key) = (ca.cert.display(), ca.key.display());
@@ -134,7 +134,7 @@ impl Leaf {
     }
 }
 
-/// Returns the authority's own settings, without its dates.
+/// Returns the CA's parameters, without its validity period.
 fn authority() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
@@ -146,7 +146,7 @@ fn authority() -> CertificateParams {
     params
 }
 
-/// Makes a certificate valid from yesterday, since clocks differ, for so many days.
+/// Makes a certificate valid for this many days, starting yesterday to allow for clock skew.
 fn last(params: &mut CertificateParams, days: i32) -> Result<()> {
     let today = Timestamp::now().to_zoned(TimeZone::UTC).date();
     let midnight =
@@ -156,7 +156,7 @@ fn last(params: &mut CertificateParams, days: i32) -> Result<()> {
     Ok(())
 }
 
-/// Refuses what is neither an IP address nor a DNS name.
+/// Rejects anything that is neither an IP address nor a DNS name.
 fn check_host(host: &str) -> Result<(), String> {
     let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*');
     let is_name = !host.is_empty() && host.chars().all(is_letter);
@@ -182,7 +182,7 @@ impl Files {
         }
     }
 
-    /// Writes both files, or none. Existing ones stay.
+    /// Writes both files or neither, and never overwrites.
     fn write(&self, cert: &str, key: &str) -> Result<()> {
         let create = |path: &Path, mode| -> Result<File> {
             let file = OpenOptions::new()

@@ -1,6 +1,6 @@
-//! `dq-server check`: reports the contents of a data directory, as text and as JSON.
+//! `dq-server check`: reports the contents of a data directory, as text or JSON.
 //!
-//! It only reads, and takes no lock, so it can run on the directory of a running node; the report on files that are
+//! It only reads and takes no lock, so it can run on the directory of a running node. The report on files that are
 //! being written may then be wrong.
 
 use std::fmt;
@@ -16,7 +16,7 @@ use dq_wire::disk::names::{FileName, LOCK_FILE};
 
 use crate::json::{Maybe, Text, array, texts};
 
-/// Exit status if something is damaged.
+/// Exit status if something is corrupt.
 const DAMAGED: u8 = 1;
 
 /// Exit status if the directory cannot be read.
@@ -29,7 +29,7 @@ pub(crate) struct Check {
     /// Print one JSON object instead of text.
     #[arg(long)]
     json: bool,
-    /// Report the result of a start as the node with this id.
+    /// Also report whether a node with this id would start.
     #[arg(long, requires = "address")]
     id: Option<u64>,
     /// Address of that node.
@@ -38,7 +38,7 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    /// Prints the report; the exit code tells whether the directory is sound.
+    /// Prints the report. The exit code says whether the directory is intact.
     pub(crate) fn run(&self) -> ExitCode {
         let disk = match FsDisk::new(&self.dir) {
             Ok(disk) => disk,
@@ -74,13 +74,13 @@ impl Check {
     }
 }
 
-/// Returns the process that has locked a directory, if the system tells.
+/// Returns the process that has locked a directory, if the system reveals it.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn holder(_: &Path) -> Option<u32> {
     None
 }
 
-/// Returns the process that has locked a directory, if the system tells.
+/// Returns the process that has locked a directory, if the system reveals it.
 #[cfg(target_os = "linux")]
 pub(crate) fn holder(dir: &Path) -> Option<u32> {
     use nix::sys::stat::{major, minor, stat};

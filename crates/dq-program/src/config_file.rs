@@ -6,7 +6,7 @@
 //!          └──────────── all of them as one command line ◀─────────┘
 //! ```
 //!
-//! Keys, their types and their values are those of the options, from the same definitions. There is no second list.
+//! The keys, their types and their allowed values come from the definitions of the options, so the two cannot diverge.
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -21,26 +21,26 @@ use toml::de::{DeTable, DeValue};
 const COMMAND: &str = "run";
 const OPTION: &str = "config";
 
-/// The configuration of the packaged service, which names the node of this machine.
+/// The packaged service's configuration, from which other commands learn the local node's address.
 const SERVICE_FILE: &str = "/etc/dq/dq-server.toml";
 
 /// The options that a file sets.
 #[derive(Debug, Default)]
 struct Settings {
-    /// As on a command line.
+    /// In command-line form.
     arguments: Vec<OsString>,
-    /// The places of all keys in the file.
+    /// The file and line of each key.
     places: Vec<(String, String)>,
 }
 
-/// Parses the program's arguments, with those of the configuration file. Exits if they are wrong, or only ask for help.
+/// Parses the process's arguments together with the configuration file. Exits on an error or after printing help.
 pub(crate) fn parse(command: Command) -> ArgMatches {
     let arguments: Vec<OsString> = std::env::args_os().collect();
     parse_from(&command, arguments).unwrap_or_else(|error| error.exit())
 }
 
 fn parse_from(command: &Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
-    // Errors are found below, with the options of the file.
+    // This pass only finds the file. Errors are reported below, once its options have been added.
     let lenient = command.clone().ignore_errors(true);
     let all = lenient.try_get_matches_from(arguments.clone()).ok();
     let given = all.as_ref().and_then(|all| all.subcommand_matches(COMMAND));
@@ -64,7 +64,7 @@ fn parse_from(command: &Command, mut arguments: Vec<OsString>) -> Result<ArgMatc
         let variable = variable.filter(|members| option == "server" && !members.is_empty());
         let found = server(Path::new(SERVICE_FILE), variable, option, &arguments);
         let found = found.map_err(|why| with_note(error, &why))?;
-        // All that follows two dashes is no option.
+        // Nothing after `--` is an option.
         let end = arguments.iter().position(|argument| argument == "--");
         let end = end.unwrap_or(arguments.len());
         arguments.splice(end..end, found);
@@ -73,7 +73,7 @@ fn parse_from(command: &Command, mut arguments: Vec<OsString>) -> Result<ArgMatc
     parsed.map_err(|error| with_places(error, &settings.places))
 }
 
-/// Returns the option that says which nodes a command asks, if it is missing.
+/// Returns `server` or `address` if the error says that this option is missing.
 fn lacked_address(error: &clap::Error, arguments: &[OsString]) -> Option<&'static str> {
     let is_health = arguments.get(1).is_some_and(|command| command == "health");
     let option = if is_health { "address" } else { "server" };
@@ -86,11 +86,11 @@ fn lacked_address(error: &clap::Error, arguments: &[OsString]) -> Option<&'stati
         .then_some(option)
 }
 
-/// Returns this option for a command without it: the value of the variable, or else the node that this file configures,
-/// with those of its certificates that are not `given`.
+/// Returns arguments that supply the missing option: from the environment variable, or else from the node that `file`
+/// configures, together with those of its TLS options that are not in `given`.
 ///
 /// # Errors
-/// The reason why the file names no node.
+/// Why the file does not name a node.
 fn server(
     file: &Path,
     variable: Option<String>,
@@ -127,7 +127,7 @@ fn server(
     Ok(arguments)
 }
 
-/// Returns the text of a file in UTF-8, or as its byte order mark says.
+/// Reads a file as UTF-8, or in the encoding of its byte order mark.
 fn text(path: &Path) -> Result<String, String> {
     let file = path.display();
     let bytes = std::fs::read(path)
@@ -149,7 +149,7 @@ fn table<'t>(path: &Path, text: &'t str) -> Result<DeTable<'t>, String> {
     Ok(table.into_inner())
 }
 
-/// Returns the line of an offset, from 1.
+/// Returns the 1-based line number of an offset.
 fn line(text: &str, at: usize) -> usize {
     text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1
 }
@@ -193,7 +193,7 @@ fn option<'c>(run: &'c Command, name: &str) -> Result<&'c Arg, String> {
     })
 }
 
-/// Returns an option with a value of the file as an argument; `None` for a switch that is off.
+/// Turns a value from the file into a command-line argument. `None` for a flag that is false.
 fn argument(option: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String>, String> {
     let is_switch = matches!(option.get_action(), ArgAction::SetTrue);
     let parser = option.get_value_parser().type_id();
@@ -227,7 +227,7 @@ fn wrong_type(expected: &str, found: &DeValue<'_>) -> String {
     format!("expected {expected}, found: {}", found.type_str())
 }
 
-/// Adds the places in the file of the options that an error is about.
+/// Adds the file and line of each option that an error mentions.
 fn with_places(error: clap::Error, places: &[(String, String)]) -> clap::Error {
     let about: Vec<&str> = [ContextKind::InvalidArg, ContextKind::PriorArg]
         .into_iter()

@@ -9,10 +9,10 @@ use dq_vfs::{ColumnRef, Db, Step, Stmt, Vfs};
 use crate::Result;
 use crate::names::{literal, quoted};
 
-/// SQLITE_ERROR, with which SQLite refuses a statement that needs a function, collation or module that it lacks.
+/// SQLITE_ERROR, which SQLite returns for a statement that needs a missing function, collation or module.
 const ERROR: i32 = 1;
 
-/// Selects the tables of a file's program from `sqlite_schema s` and `pragma_table_list l`.
+/// Selects the application's tables from `sqlite_schema s` and `pragma_table_list l`.
 const TABLES: &str = "FROM sqlite_schema s \
                       JOIN pragma_table_list l ON l.schema = 'main' AND l.name = s.name \
                       WHERE s.type = 'table' AND s.name NOT LIKE 'sqlite\\_%' ESCAPE '\\' \
@@ -48,7 +48,7 @@ pub(crate) struct SqliteFile {
 }
 
 impl SqliteFile {
-    /// Opens a file. A file that is no database fails at the first statement.
+    /// Opens a file. If it is not a database, the first statement fails.
     pub(crate) fn open(vfs: &Arc<Vfs>, path: &Path) -> Result<SqliteFile> {
         Ok(SqliteFile {
             db: Db::open_file(vfs, path)?,
@@ -57,11 +57,11 @@ impl SqliteFile {
         })
     }
 
-    /// Checks the whole file for damage with SQLite. Returns its complaint if that is no damage of the file: ordinary SQL
-    /// can leave a full-text index behind its content, and a schema may need the functions of an extension.
+    /// Runs SQLite's integrity check on the whole file. A finding that does not mean corruption is returned as a
+    /// warning: ordinary SQL can leave a full-text index out of date, and a schema may need an extension's functions.
     ///
     /// # Errors
-    /// The first damage found.
+    /// The first corruption found.
     pub(crate) fn check(&mut self) -> Result<Option<String>> {
         let Err(complaint) = self.verify(b"PRAGMA integrity_check(1)") else {
             return Ok(None);
@@ -87,8 +87,8 @@ impl SqliteFile {
         Ok(Some(text))
     }
 
-    /// Returns whether a finding is about an index of FTS4 whose content is another table. The program has to keep such an
-    /// index up to date, and SQLite reports any difference.
+    /// Returns whether a finding concerns an FTS4 index with external content. Keeping such an index current is up to
+    /// the application, yet SQLite reports any difference.
     fn is_about_external_content(&mut self, finding: &str) -> Result<bool> {
         let Some(table) = finding.strip_prefix("malformed inverted index for FTS4 table main.")
         else {
@@ -99,14 +99,14 @@ impl SqliteFile {
         Ok(self.rows(sql.as_bytes())?.is_empty())
     }
 
-    /// Makes the most thorough check that needs nothing of an extension.
+    /// Runs the most thorough check that works without the missing extension.
     fn check_pages(&mut self) -> Result<()> {
         for sql in ["PRAGMA integrity_check(1)", "PRAGMA quick_check(1)"] {
             if unless_lacking(self.verify(sql.as_bytes()))?.is_some() {
                 return Ok(());
             }
         }
-        // Even the quick check needs the collations of indices. That of the schema includes the free pages.
+        // Even the quick check needs the indexes' collations. Checking `sqlite_schema` also covers the freelist.
         let each = "SELECT 'PRAGMA quick_check(' || quote(name) || ')' FROM sqlite_schema WHERE type = 'table'";
         self.verify(b"PRAGMA quick_check(sqlite_schema)")?;
         for row in self.rows(each.as_bytes())? {
@@ -137,7 +137,7 @@ impl SqliteFile {
         Ok(())
     }
 
-    /// Returns the rows of a query as texts, which need not be UTF-8; NULL becomes an empty text.
+    /// Returns a query's values as byte strings, which need not be UTF-8. NULL becomes an empty string.
     fn rows(&mut self, sql: &[u8]) -> Result<Vec<Vec<Vec<u8>>>> {
         let mut stmt = self.prepare(sql)?;
         let mut rows = Vec::new();
@@ -153,7 +153,7 @@ impl SqliteFile {
         Ok(rows)
     }
 
-    /// Returns the rows of a query about the schema as texts; NULL becomes an empty text.
+    /// Returns the values of a schema query as strings. NULL becomes an empty string.
     pub(crate) fn texts(&mut self, sql: &str) -> Result<Vec<Vec<String>>> {
         let text = |bytes| {
             String::from_utf8(bytes).map_err(|error| {
@@ -203,13 +203,13 @@ impl SqliteFile {
         Ok(tables)
     }
 
-    /// Returns the stored columns of a table, quoted; with the row id, if no column is an alias of it.
+    /// Returns the quoted names of a table's stored columns, plus the rowid unless a column is an alias for it.
     pub(crate) fn columns(&mut self, table: &Table) -> Result<Vec<String>> {
         let name = literal(&table.name);
         let sql = format!("SELECT name, type, pk, hidden FROM pragma_table_xinfo({name})");
         let rows = self.texts(&sql)?;
         let keys = rows.iter().filter(|row| row[2] != "0").count();
-        // A key with an index of its own (`INTEGER PRIMARY KEY DESC`) is no row id.
+        // A key with its own index (`INTEGER PRIMARY KEY DESC`) is not a rowid alias.
         let sql = format!("SELECT 1 FROM pragma_index_list({name}) WHERE origin = 'pk'");
         let has_index = !self.texts(&sql)?.is_empty();
         let is_row_id = |row: &Vec<String>| {
@@ -228,13 +228,13 @@ impl SqliteFile {
     }
 }
 
-/// Returns whether a statement has failed for want of something that the schema names.
+/// Returns whether a statement failed because a function, collation or module of the schema is missing.
 fn is_lack(error: &(dyn Error + 'static)) -> bool {
     let error = error.downcast_ref::<dq_vfs::Error>();
     error.is_some_and(|error| error.code & 0xff == ERROR)
 }
 
-/// Returns `None` for the result of such a statement.
+/// Turns that kind of failure into `None`.
 fn unless_lacking<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if is_lack(&*error) => Ok(None),

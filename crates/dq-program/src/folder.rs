@@ -1,11 +1,11 @@
-//! Writes databases as SQLite files, into a folder or alone.
+//! Writes databases as SQLite files, into a directory or singly.
 //!
 //! ```text
-//!   Version ─▶ .unfinished ─▶ PRAGMA integrity_check ─▶ NAME      in a folder
-//!   Version ─▶ PATH.unfinished ─▶ PRAGMA integrity_check ─▶ PATH  alone
+//!   Version ─▶ .unfinished ─▶ PRAGMA integrity_check ─▶ NAME      in a directory
+//!   Version ─▶ PATH.unfinished ─▶ PRAGMA integrity_check ─▶ PATH  single file
 //! ```
 //!
-//! A file or a folder has its final name once all of it is on the disk.
+//! A file or directory is renamed to its final name only once all of it is durable.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -19,13 +19,13 @@ use indicatif::ProgressBar;
 use crate::file::SqliteFile;
 use crate::{Result, names};
 
-/// End of the name of a file or folder that is being written.
+/// Suffix of a file or directory that is still being written.
 pub(crate) const UNFINISHED: &str = ".unfinished";
 
-/// Bytes written between two syncs. A node on the same disk waits for one at most.
+/// Bytes between two syncs. This bounds how long a node on the same disk can be stalled.
 const SYNC_INTERVAL: usize = 16 << 20;
 
-/// A folder of databases that is being written. Dropping it deletes it.
+/// A directory of databases that is being written. It is deleted on drop unless it was finished.
 #[derive(Debug)]
 pub(crate) struct Folder {
     path: PathBuf,
@@ -36,14 +36,14 @@ pub(crate) struct Folder {
 #[derive(Debug)]
 pub(crate) struct Written {
     pub(crate) bytes: u64,
-    /// The first damage that SQLite has found in the file.
+    /// The first corruption that SQLite found in the file.
     pub(crate) damage: Option<String>,
-    /// A complaint of SQLite that is no damage of the file.
+    /// A finding of SQLite's check that does not mean corruption.
     pub(crate) complaint: Option<String>,
 }
 
 impl Folder {
-    /// Creates the folder for a path, under its temporary name.
+    /// Creates the directory under the temporary name for this path.
     pub(crate) fn create(path: &Path) -> Result<Folder> {
         let path = unfinished(path);
         let made = DirBuilder::new().mode(0o700).create(&path);
@@ -54,7 +54,7 @@ impl Folder {
         })
     }
 
-    /// Creates a folder of this process among the temporary files.
+    /// Creates a directory for this process in the system's temporary directory.
     pub(crate) fn temporary(purpose: &str) -> Result<Folder> {
         let name = format!("dq-{purpose}-{}", std::process::id());
         Folder::create(&std::env::temp_dir().join(name))
@@ -78,8 +78,7 @@ impl Folder {
         write_through(vfs, version, &self.path.join(UNFINISHED), &path, bar)
     }
 
-    /// Returns the path for a database. Some file systems refuse characters that others take, or do not tell upper case
-    /// from lower case.
+    /// Chooses the path for a database. Some file systems reject certain characters, or are case-insensitive.
     fn place(&self, name: &[u8]) -> Result<PathBuf> {
         let usual = self.path.join(names::file(name));
         if self.check_is_free(&usual).is_ok() {
@@ -89,14 +88,14 @@ impl Folder {
         self.check_is_free(&other).map(|()| other)
     }
 
-    /// Checks that a new file can have this path, and creates the folders before it.
+    /// Checks that a new file can be created at this path, and creates its parent directories.
     fn check_is_free(&self, path: &Path) -> Result<()> {
         self.create_parents(path)?;
         let made = File::create_new(path).and_then(|_| fs::remove_file(path));
         made.map_err(|error| at(path, &error).into())
     }
 
-    /// Creates the folders between this one and a file, durably.
+    /// Durably creates the directories between this one and a file.
     fn create_parents(&self, path: &Path) -> Result<()> {
         let between = path.ancestors().skip(1);
         let between: Vec<&Path> = between.take_while(|path| *path != self.path).collect();
@@ -110,7 +109,7 @@ impl Folder {
         Ok(())
     }
 
-    /// Gives the folder its final path.
+    /// Renames the directory to its final path.
     pub(crate) fn finish(mut self, path: &Path) -> Result<()> {
         rename(&self.path, path)?;
         self.is_finished = true;
@@ -121,7 +120,7 @@ impl Folder {
 impl Drop for Folder {
     fn drop(&mut self) {
         if !self.is_finished {
-            // The error that comes before this one is reported.
+            // The error that caused the drop is the one worth reporting.
             let _ = fs::remove_dir_all(&self.path);
         }
     }
@@ -137,7 +136,7 @@ pub(crate) fn write_file(
     write_through(vfs, version, &unfinished(path), path, bar)
 }
 
-/// Writes a database into a file that has a temporary path until it is complete.
+/// Writes a database under a temporary path, and renames it once it is complete.
 fn write_through(
     vfs: &Arc<Vfs>,
     version: &Version,
@@ -190,20 +189,20 @@ fn write_pages(version: &Version, file: File, bar: &ProgressBar) -> io::Result<u
     Ok(bytes)
 }
 
-/// Returns the pages of a database as a file has them.
+/// Returns a database's pages as they appear in a standalone file.
 pub(crate) fn file_pages(version: &Version) -> impl Iterator<Item = [u8; PAGE_SIZE]> {
     version.scan().enumerate().map(|(index, page)| {
         let mut page = *page.bytes();
         if index == 0 {
-            // Replicas are in WAL mode. A file without a WAL has to open read-only too, so its header says that it
-            // has a rollback journal.
+            // Replicas are in WAL mode, but a file without a WAL must also open read-only, so the header is set to
+            // rollback-journal mode.
             page[18..20].fill(1);
         }
         page
     })
 }
 
-/// Returns whether a path is that of something that was not written to its end.
+/// Returns whether a path has the suffix of something that was never completed.
 pub(crate) fn is_unfinished(path: &Path) -> bool {
     let name = path.file_name().map(|name| name.as_encoded_bytes());
     name.is_some_and(|name| name.ends_with(UNFINISHED.as_bytes()))
@@ -226,7 +225,7 @@ fn in_the_way(path: &Path, error: &io::Error) -> String {
     }
 }
 
-/// Returns an error with its path, and with advice if there is any.
+/// Formats an I/O error with its path and, where possible, what to do about it.
 pub(crate) fn at(path: &Path, error: &io::Error) -> String {
     let advice = match error.kind() {
         io::ErrorKind::NotFound => ": create the folder, or mount its disk",
@@ -240,7 +239,7 @@ pub(crate) fn at(path: &Path, error: &io::Error) -> String {
     format!("{}: {error}{advice}", path.display())
 }
 
-/// Returns the folder that contains a path.
+/// Returns the directory that contains a path.
 pub(crate) fn parent(path: &Path) -> &Path {
     let parent = path.parent();
     let named = parent.filter(|parent| !parent.as_os_str().is_empty());

@@ -1,11 +1,11 @@
-//! A guide in Markdown as a manual page, for machines without a browser.
+//! Converts a Markdown guide to a manual page, for machines without a browser.
 //!
-//! Headings, paragraphs, lists, tables and code are known, which is what the manual of this project consists of. A row of a
-//! table becomes a term with its explanation.
+//! It supports what dq's manual uses: headings, paragraphs, lists, tables and code. Each table row becomes a tagged
+//! paragraph.
 
 use std::fmt::Write;
 
-/// The page's text in roff, and its present paragraph.
+/// The roff output so far, and the current paragraph.
 #[derive(Default)]
 struct Page {
     out: String,
@@ -13,7 +13,7 @@ struct Page {
     begin: String,
     text: String,
     is_code: bool,
-    /// The names of the present table's columns.
+    /// The column names of the current table.
     columns: Option<Vec<String>>,
 }
 
@@ -44,7 +44,7 @@ impl Page {
         self.out.push('\n');
     }
 
-    /// Takes a line outside of a fence.
+    /// Handles a line outside a code fence.
     fn markdown(&mut self, line: &str) {
         let text = line.trim();
         let number = text
@@ -132,7 +132,7 @@ impl Page {
         self.line(&term);
     }
 
-    /// Writes the present paragraph.
+    /// Writes the current paragraph.
     fn end(&mut self) {
         self.columns = None;
         let text = std::mem::take(&mut self.text);
@@ -155,7 +155,7 @@ impl Page {
     }
 }
 
-/// Returns text as a line that is no request.
+/// Formats text as a line that roff will not take for a request.
 fn text_line(text: &str) -> String {
     guarded(inline(text))
 }
@@ -168,7 +168,7 @@ fn guarded(line: String) -> String {
     }
 }
 
-/// Returns text without a meaning for roff.
+/// Escapes the characters that are special to roff.
 fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -185,7 +185,7 @@ fn escaped(text: &str) -> String {
     out
 }
 
-/// Returns a paragraph with its code, emphasis and the texts of its links.
+/// Converts inline code, emphasis and link texts.
 fn inline(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
@@ -203,7 +203,7 @@ fn inline(text: &str) -> String {
             .split_once(mark)
             .filter(|(inner, _)| !inner.is_empty())
         else {
-            // It stands for itself.
+            // An unmatched marker is a literal character.
             out.push_str(&escaped(&rest[..1]));
             rest = &rest[1..];
             continue;

@@ -1,4 +1,4 @@
-//! `dq-server health`: whether a node answers, for supervisors of containers.
+//! `dq-server health`: a liveness probe for container runtimes.
 
 use std::io::{self, Write};
 
@@ -19,7 +19,7 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// Asks the node for the leader. A node without one is healthy: a restart would not help.
+    /// Asks the node who leads. A node without a leader counts as healthy, since restarting it would not help.
     pub(crate) fn run(&self) -> Result<()> {
         let config = quick(self.tls.client()?);
         let cluster = Cluster::new(config, MemStore::new([self.address.clone()]));

@@ -1,12 +1,11 @@
 //! Loads an SQLite file into a database of a running cluster.
 //!
-//! A leader that runs dq takes the file's pages (`pages.rs`). One with C dqlite takes only SQL, and so does each one if
-//! parts are requested: then the file is read table by table and sent as INSERTs. Tables come first, with their
-//! rows, then objects that would slow the INSERTs down or fire on them: indices, views, triggers. All of it is one
-//! transaction, unless parts are requested.
+//! A dq leader accepts the file's pages. For a C dqlite leader, or with `--in-parts`, the file is read table by table
+//! and sent as INSERTs. Tables and their rows come first, then the objects that would slow the INSERTs down or fire on
+//! them: indexes, views and triggers. Everything runs in one transaction, except with `--in-parts`.
 //!
-//! Virtual tables (full text, R-trees) keep their data in tables of their own. Creating a virtual table creates these
-//! too, and they then get the file's rows.
+//! Virtual tables (full text, R-trees) keep their data in shadow tables. Creating the virtual table creates these too,
+//! and they are then filled from the file.
 
 use std::error::Error;
 use std::path::Path;
@@ -21,23 +20,22 @@ use crate::file::{Counts, Kind, SqliteFile, Table};
 use crate::names::{literal, quoted};
 use crate::pages::{self, Image};
 
-/// Bytes of rows after which a part is committed. Each row may change a page of each index, and with members that run C
-/// dqlite a transaction may change 256 MiB of pages.
+/// With `--in-parts`, commit after this many bytes. Each row may change a page in every index, and a transaction may
+/// change only 256 MiB of pages if a member runs C dqlite.
 const PART_BYTES: usize = 16 << 20;
 
 /// SQLITE_FULL.
 const FULL: i32 = 13;
 
-/// Settings of the session, so that each row that the file has is accepted. As in SQLite's own dumps, rows may come before
-/// those that they refer to. C dqlite (1.11.1 at least) fails with code 522 once a transaction has more pages than SQLite's
-/// cache.
+/// Session settings under which every row of the file is accepted. As in SQLite's own dumps, a row may precede the row
+/// that it refers to. C dqlite (1.11.1 at least) fails with code 522 once a transaction outgrows SQLite's page cache.
 const SETTINGS: [&str; 3] = [
     "PRAGMA foreign_keys=OFF",
     "PRAGMA ignore_check_constraints=ON",
     "PRAGMA cache_size=-65536",
 ];
 
-/// The tables of a database, virtual ones first: dropping them drops the tables with their data too.
+/// Lists a database's tables, virtual ones first, since dropping those also drops their shadow tables.
 const EXISTING: &str = "SELECT type, name FROM sqlite_schema WHERE type IN ('table', 'view') \
                         AND (name NOT LIKE 'sqlite\\_%' ESCAPE '\\' OR name LIKE 'sqlite\\_stat%' ESCAPE '\\') \
                         ORDER BY type = 'table', sql NOT LIKE 'CREATE VIRTUAL%'";
@@ -54,7 +52,7 @@ pub(crate) struct Options {
 /// Loads a file into the database that a session has open.
 ///
 /// # Errors
-/// Nothing was loaded, and nothing dropped; in parts, some of it may have been. The text says which.
+/// Nothing was loaded or dropped, except with `in_parts`. The message says which.
 pub(crate) fn load(
     file: &mut SqliteFile,
     path: &Path,
@@ -62,7 +60,8 @@ pub(crate) fn load(
     options: Options,
     bar: &ProgressBar,
 ) -> Result<Counts> {
-    // A copy of damaged pages would be as damaged, while SQL makes new indices. It also does without room for a copy.
+    // Copying corrupt pages would copy the corruption, whereas SQL rebuilds the indexes. SQL also needs no space for a
+    // temporary copy.
     let is_sound = |file: &mut SqliteFile| options.replace || file.check().is_ok();
     let image = if !options.in_parts && pages::are_taken(session) && is_sound(file) {
         Image::of(file, path).ok()
@@ -117,7 +116,7 @@ struct Loader<'l> {
 }
 
 impl Loader<'_> {
-    /// Puts the file in place of the database: its pages if there is an image, or else as SQL.
+    /// Replaces the database with the file: by pages if there is an image, and otherwise by SQL.
     fn fill(&mut self, image: Option<(Image, Counts)>, replace: bool) -> Result<Counts> {
         if !replace && size_of_schema(self.target)? != 0 {
             bail!("the database is not empty, and --replace was not given");
@@ -206,7 +205,7 @@ impl Loader<'_> {
 
     /// Copies the highest row ids ever used, and the results of ANALYZE.
     fn load_statistics(&mut self) -> Result<()> {
-        // SQLite creates these tables, each with its first use, and keeps them empty.
+        // SQLite creates each of these tables on first use, and keeps it when it is empty.
         for (name, create) in [
             (
                 "sqlite_sequence",
@@ -222,7 +221,7 @@ impl Loader<'_> {
             if self.sql_of(name)?.is_none() {
                 self.target.execute(create, ())?;
             }
-            // An SQLite without these statistics can do without.
+            // The server's SQLite may be built without these statistics.
             if self.sql_of(name)?.is_some() {
                 self.target.execute(&format!("DELETE FROM {name}"), ())?;
                 self.load_rows(&Table {
@@ -260,7 +259,7 @@ impl Loader<'_> {
         Ok(count)
     }
 
-    /// Counts sent bytes, and commits a part that is large enough.
+    /// Counts the bytes sent, and commits the current part once it is large enough.
     fn sent(&mut self, bytes: usize) -> Result<()> {
         if let Some(part) = &mut self.part {
             *part += bytes;

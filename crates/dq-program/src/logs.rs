@@ -1,4 +1,4 @@
-//! The log of `dq-server run`, on standard error, and the last events before a failure.
+//! Logging for `dq-server run`, with a ring buffer of recent events that is dumped after a failure.
 //!
 //! ```text
 //!   log::debug! … log::error! ─┬─▶ lines that RUST_LOG selects, as text or JSON
@@ -23,10 +23,10 @@ use crate::lock;
 /// Number of events kept.
 const EVENTS_MAX: usize = 200;
 
-/// Longest text of an event that is kept, bytes.
+/// Buffered messages are truncated to this many bytes.
 const TEXT_MAX: usize = 1000;
 
-/// Only this program's own events are kept at level debug: those of libraries are many.
+/// Only dq's own debug events are buffered, since libraries emit too many.
 const OWN: &str = "dq_";
 
 /// The format of log lines.
@@ -53,12 +53,12 @@ struct Event {
     text: String,
 }
 
-/// Starts the log of a command that is no node: lines of text, and no events in memory.
+/// Sets up logging for commands other than `run`: plain text and no ring buffer.
 pub(crate) fn start_plain() {
     builder().init();
 }
 
-/// Starts the log of a node.
+/// Sets up logging for a node.
 pub(crate) fn start(format: Format) {
     let mut builder = builder();
     if format == Format::Json {
@@ -98,7 +98,7 @@ fn panicked(info: &PanicHookInfo<'_>) -> String {
     }
 }
 
-/// Writes the last events to the log, and forgets them.
+/// Dumps and clears the ring buffer.
 pub(crate) fn write_last_events() {
     let Some(logs) = LOGS.get() else { return };
     let events = std::mem::take(&mut *lock(&logs.last));
@@ -112,7 +112,7 @@ pub(crate) fn write_last_events() {
             Format::Json => format!("{{{},\"before_failure\":true}}\n", event.json()),
         });
     }
-    // Without standard error there is no place to report this.
+    // If standard error fails, there is nowhere to report that.
     let _ = io::stderr().write_all(text.as_bytes());
 }
 
@@ -123,7 +123,7 @@ impl Log for Logs {
 
     fn log(&self, record: &Record<'_>) {
         if is_kept(record.metadata()) {
-            // Formatted before the lock is taken: that may panic.
+            // Formatting may panic, so do it before taking the lock.
             let event = Event::new(record, TEXT_MAX);
             let mut last = lock(&self.last);
             if last.len() == EVENTS_MAX {

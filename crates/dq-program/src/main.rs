@@ -1,4 +1,4 @@
-//! `dq-server`: a dqlite node as a process.
+//! The `dq-server` binary: runs a node, and provides the SQL shell and the operator's commands.
 
 #[macro_use]
 mod common;
@@ -48,10 +48,10 @@ use sd_notify::NotifyState;
 
 use crate::common::{Result, lock};
 
-/// The program's name.
+/// The binary's name.
 const NAME: &str = "dq-server";
 
-/// A dqlite node: SQLite, replicated with raft.
+/// Replicated SQLite, compatible with dqlite.
 #[derive(Debug, Parser)]
 #[command(name = NAME, version)]
 struct Cli {
@@ -63,71 +63,73 @@ struct Cli {
 enum Command {
     /// Run a node.
     ///
-    /// SIGTERM and SIGINT stop it, SIGHUP reloads its certificates. Each option can also be set in the environment,
-    /// --busy-timeout-ms as DQ_BUSY_TIMEOUT_MS, or in a file (--config). The exit status is 0 after a stop, 1 after a
-    /// failure, 2 if an option is wrong.
+    /// SIGTERM and SIGINT stop it, and SIGHUP reloads its certificates. Every option can also be set in the environment
+    /// (--busy-timeout-ms as DQ_BUSY_TIMEOUT_MS) or in a file (--config). The exit status is 0 after a clean stop, 1
+    /// after a failure, and 2 if an option is invalid.
     Run(Box<Run>),
-    /// Report the contents of a data directory, any damage, and the result of a start.
+    /// Inspect a data directory: its contents, any corruption, and whether a node would start from it.
     ///
-    /// The directory is not changed. The exit status is 0 if it is sound, 1 if something is damaged, 2 if it cannot be
-    /// read.
+    /// The directory is not modified. The exit status is 0 if it is intact, 1 if something is corrupt, and 2 if it
+    /// cannot be read.
     Check(check::Check),
-    /// Show the members of a cluster, their states, and the next step for an operator.
+    /// Show the members of a cluster, their state, and what to do about any problem.
     ///
-    /// The exit status is 0 if all is well, 1 if a member is down or cannot acknowledge writes, 2 without a leader.
+    /// The exit status is 0 if the cluster is healthy, 1 if a member is down or cannot acknowledge writes, and 2 if
+    /// there is no leader.
     Status(status::Status),
-    /// Show the statements and open transactions of clients, the longest first, or end one.
+    /// List clients' running statements and open transactions, oldest first, or cancel one.
     ///
-    /// The exit status is 0 if all members answer, 1 if not, 2 if an option is wrong.
+    /// The exit status is 0 if all members respond, 1 if not, and 2 if an option is invalid.
     Statements(statements::Statements),
-    /// Check that a node answers.
+    /// Check that a node responds.
     ///
-    /// The exit status is 0 if it does, with or without a leader, and 1 if not. Each option can also be set in the
-    /// environment, with the names that `run` has: --address as DQ_ADDRESS.
+    /// The exit status is 0 if it does, with or without a leader, and 1 if not. Options can be set with the same
+    /// environment variables as for `run`: --address as DQ_ADDRESS.
     Health(health::Health),
-    /// Run SQL on a cluster, in a shell or from a script.
+    /// Run SQL on a cluster, interactively or from a script.
     ///
-    /// The exit status is 0 if all statements succeed, 1 if one fails, 2 if there is no leader.
+    /// The exit status is 0 if all statements succeed, 1 if one fails, and 2 if there is no leader.
     Sql(sql::Sql),
-    /// Add, remove or change members, or move leadership.
+    /// Add, remove or change members, or transfer leadership.
     #[command(subcommand)]
     Member(member::Member),
-    /// Give new members to a cluster that has lost its majority, on the stopped node with the latest data.
+    /// Replace the membership of a cluster that has lost its majority. Run it on the stopped node with the newest data.
     Recover(recover::Recover),
     /// Write databases to SQLite files, from a running cluster or a stopped node.
     ///
-    /// SQLite checks each file. The exit status is 0 if all databases are written and sound, 1 if not, 2 if an option is
-    /// wrong. `run --backup-to` does the same regularly.
+    /// SQLite checks each file's integrity. The exit status is 0 if all databases were written and are intact, 1 if
+    /// not, and 2 if an option is invalid. For scheduled backups, use `run --backup-to`.
     Backup(backup::Backup),
     /// Load SQLite files into databases of a running cluster.
     ///
-    /// The exit status is 0 if all files are loaded, 1 if not, 2 if an option is wrong.
+    /// The exit status is 0 if all files were loaded, 1 if not, and 2 if an option is invalid.
     Restore(restore::Restore),
-    /// Write one database to an SQLite file, even if it is damaged.
+    /// Write one database to an SQLite file, even if it is corrupt.
     Export(backup::Export),
     /// Load one SQLite file into a new database, in one transaction.
     Import(restore::Import),
-    /// Create a CA, or the certificate of a node or client.
+    /// Create a CA, or a certificate for a node or client.
     ///
-    /// Existing files are not changed. The exit status is 0 if the files are written, 1 if not, 2 if an option is wrong.
+    /// Existing files are never overwritten. The exit status is 0 if the files were written, 1 if not, and 2 if an
+    /// option is invalid.
     #[command(subcommand)]
     Cert(cert::Cert),
-    /// Write the manual pages.
+    /// Generate the manual pages.
     Manual(manual::Manual),
-    /// Write the completions for a shell to standard output.
+    /// Print a completion script for a shell.
     Completions(manual::Completions),
 }
 
 #[derive(Debug, Args)]
 struct Run {
-    /// Configuration file in TOML. Its keys are the options without the dashes: busy-timeout-ms = 500. The command line
-    /// comes first, then the environment, then the file.
+    /// Configuration file in TOML. Its keys are the options without the leading dashes: busy-timeout-ms = 500. The
+    /// command line overrides the environment, which overrides the file.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Id of the node, unique in the cluster. Default: chosen at the first start, and kept in the directory.
+    /// Node id, unique in the cluster. Default: chosen at the first start and stored in the data directory.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
-    /// Address by which clients and other nodes reach this node: HOST:PORT or @NAME.
+    /// Address at which clients and other nodes reach this node: HOST:PORT or @NAME.
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
     /// Data directory; created if it does not exist.
@@ -140,22 +142,21 @@ struct Run {
     /// 500 and 3000 ms. The same on all nodes.
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
     network_latency_ms: Option<u64>,
-    /// Longest wait of a writer for the open transaction of another connection, in ms.
+    /// How long a writer waits for another connection's open transaction, in ms.
     #[arg(long, default_value_t = 0, value_name = "MS")]
     busy_timeout_ms: u64,
-    /// Longest time for which a client may leave its transaction open between requests while others wait to write, in ms.
-    /// Then its connection is closed. 0: without limit.
+    /// How long a client may leave a transaction idle while other writers wait, in ms, before its connection is closed.
+    /// 0 means no limit.
     #[arg(long, default_value_t = 60_000, value_name = "MS")]
     idle_transaction_timeout_ms: u64,
-    /// Longest duration of a statement, in ms; above it, the statement fails with code 9. 0: without limit.
+    /// How long a statement may run, in ms, before it fails with code 9. 0 means no limit.
     #[arg(long, default_value_t = 0, value_name = "MS")]
     statement_timeout: u64,
-    /// Duration from which a statement is logged as slow, in ms, and listed on the page at --http.
+    /// Log statements that take at least this many ms, and list them on the dashboard.
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..))]
     slow_statement_ms: Option<u64>,
-    /// Addresses of all nodes of the cluster, this one included: HOST:PORT, separated by commas, the same on each node.
-    /// A node without data joins the cluster of the others. If none of them has data, the first one creates the
-    /// cluster.
+    /// Comma-separated addresses of all nodes, including this one. Use the same list on every node. A node without data
+    /// joins the others' cluster. If none has data, the first in the list bootstraps it.
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -164,62 +165,62 @@ struct Run {
         conflicts_with = "join"
     )]
     peers: Vec<String>,
-    /// Members of the cluster to join: HOST:PORT, separated by commas. A node that is a member already ignores this.
+    /// Comma-separated addresses of members of the cluster to join. Ignored if this node is already a member.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = trimmed)]
     join: Vec<String>,
-    /// Ask to be added again after this node was removed from its cluster.
+    /// Join again after this node was removed from its cluster.
     #[arg(long)]
     rejoin: bool,
-    /// Management of the members' roles. The same on all nodes.
+    /// Automatic role management. Use the same value on all nodes.
     #[arg(long, value_enum, default_value_t = Roles::On, value_name = "MODE")]
     roles: Roles,
-    /// Number of log entries between two snapshots, at least.
+    /// Minimum number of log entries between two snapshots.
     #[arg(long, default_value_t = 1024, value_name = "NUMBER")]
     snapshot_threshold: u64,
-    /// Number of log entries kept before a snapshot, for members that lag: at least the threshold, and 4.
+    /// Number of log entries to keep before a snapshot, for lagging members. At least the threshold, and at least 4.
     #[arg(long, default_value_t = 8192, value_name = "NUMBER")]
     snapshot_trailing: u64,
-    /// Memory for the pages of databases, such as 512M or 4G. Further pages are in a file in the data directory. Default:
-    /// half of the memory that the machine or the control group allows.
+    /// Memory for database pages, such as 512M or 4G. Pages beyond it spill to a file in the data directory. Default:
+    /// half of the machine's memory or of the cgroup's limit.
     #[arg(long, value_name = "SIZE", value_parser = dq_server::internals::page_memory::parse)]
     memory: Option<u64>,
-    /// Memory for the log, in KiB. Older entries are read from the disk for members that lag.
+    /// Memory for caching the log, in KiB. Lagging members get older entries from disk.
     #[arg(long, default_value_t = 16 << 10, value_name = "KIB")]
     log_memory_kib: u64,
-    /// Memory for the requests of all clients together, in MiB, and the same again for unread responses.
+    /// Memory for all clients' requests together, in MiB. Unread responses may use the same amount again.
     #[arg(long, default_value_t = 256, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
     client_memory_mib: u32,
-    /// Memory for old pages that only readers of earlier versions need, in MiB; above it, the oldest reader fails with
+    /// Memory for old pages that only long-running readers still need, in MiB. Above it, the oldest reader fails with
     /// code 10.
     #[arg(long, default_value_t = 256, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
     old_pages_mib: u32,
-    /// Set a damaged end of the log aside, and start without it. This loses entries, perhaps acknowledged ones: only for a
-    /// member of a cluster whose other members are sound.
+    /// Set a corrupt tail of the log aside and start without it. This may lose acknowledged entries, so use it only if
+    /// the cluster's other members are intact.
     #[arg(long)]
     auto_recovery: bool,
-    /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL. Without this option it is sent as false
-    /// or as an empty date, as C dqlite 1.18.6 does. The same on all nodes.
+    /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL. By default it is sent as false or as
+    /// an empty date, as in C dqlite 1.18.6. Use the same setting on all nodes.
     #[arg(long)]
     null_in_typed_columns: bool,
     #[command(flatten)]
     http: http::Options,
-    /// Confirmation of the leader before it answers reads. The same on all nodes.
+    /// How a leader confirms its leadership before it serves a read. Use the same value on all nodes.
     #[arg(long, value_enum, default_value_t = Reads::Quorum, value_name = "MODE")]
     reads: Reads,
     #[command(flatten)]
     backups: schedule::Schedule,
-    /// Format of the log, on standard error.
+    /// Format of the log on standard error.
     #[arg(long, value_enum, default_value_t = logs::Format::Text, value_name = "FORMAT")]
     log_format: logs::Format,
     #[command(flatten)]
     tls: tls::Tls,
-    /// DNS name that the certificates of all nodes have to contain, for a CA that allows every certificate to be a
-    /// server's. Without this option, any such certificate can be a node's. The same on all nodes.
+    /// DNS name that every node certificate must contain. Use it with a CA that issues server certificates to others
+    /// too, since any of those could otherwise act as a node. Use the same value on all nodes.
     #[arg(long, value_name = "NAME", requires = "tls_cert")]
     tls_node_name: Option<String>,
 }
 
-/// Management of the members' roles.
+/// Whether the leader manages the members' roles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Roles {
     /// The leader keeps three voters and up to three standbys.
@@ -228,14 +229,15 @@ enum Roles {
     Off,
 }
 
-/// Confirmation of the leader before it answers reads.
+/// How a leader confirms its leadership before it serves a read.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Reads {
-    /// A majority confirms the leader; reads at the same time share one round trip.
+    /// A majority confirms the leader, and concurrent reads share one round trip.
     Quorum,
-    /// The leader has a lease, in which followers do not vote. Needs clocks that go on while a machine is stopped.
+    /// The leader holds a lease, during which followers do not vote. Needs clocks that keep running while a machine is
+    /// paused.
     Lease,
-    /// None, as in C dqlite: reads may return old data.
+    /// No confirmation, as in C dqlite, so reads may be stale.
     Leader,
 }
 
@@ -284,7 +286,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns the program's options; those of `run` and `health` also have names in the environment.
+/// Returns the command-line definition, with environment variables for the options of `run` and `health`.
 fn command_line() -> clap::Command {
     let with_variable = |option: Arg| {
         let Some(name) = option.get_long() else {
@@ -303,12 +305,12 @@ fn command_line() -> clap::Command {
     })
 }
 
-/// Returns an item of a list without the space behind its comma.
+/// Trims a list item, so that a space may follow each comma.
 fn trimmed(item: &str) -> Result<String, std::convert::Infallible> {
     Ok(item.trim().to_owned())
 }
 
-/// Returns the settings of the node, after a look at its addresses.
+/// Validates the addresses and turns the options into a node builder.
 fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
     for (option, addresses) in [
         ("address", std::slice::from_ref(&run.address)),
@@ -365,7 +367,7 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
 }
 
 fn serve(run: &Run) -> Result<()> {
-    // Blocked before any thread starts, so that only one takes them.
+    // Block these before any thread starts, so that only the signal thread receives them.
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     signals.thread_block()?;
     let signals = arriving(signals)?;
@@ -398,14 +400,14 @@ fn serve(run: &Run) -> Result<()> {
     let http = http.serve(&node, latency)?;
     let announced = writeln!(std::io::stdout(), "listening on {}", node.local_addr());
     if let Err(error) = announced.and_then(|()| std::io::stdout().flush()) {
-        // Standard output may be a file on a full disk: reads are served all the same.
+        // Standard output may be a file on a full disk, which should not stop the node from serving reads.
         log::warn!("cannot write to standard output: {error}");
     }
     tell_systemd(NotifyState::Ready);
     let _backups = run.backups.start(&node, &run.dir)?;
 
     loop {
-        // If the node fails by itself, the process must end too.
+        // Poll, so that the process exits if the node fails.
         match signals.recv_timeout(Duration::from_millis(500)).ok() {
             Some(Signal::SIGHUP) => match &tls {
                 Some(tls) => tls.reload(),
@@ -424,13 +426,13 @@ fn serve(run: &Run) -> Result<()> {
                 logs::write_last_events();
                 return Ok(node.stop()?);
             }
-            // Certificates may expire while there are no connections, which look at them otherwise.
+            // Expiry is otherwise checked only when someone connects.
             None => drop(tls.as_ref().map(TlsConfig::expiries)),
         }
     }
 }
 
-/// Reports a change to systemd, if it has started this process as a service of type `notify`.
+/// Notifies systemd, if it started this process as a service of type `notify`.
 fn tell_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(false, &[state]) {
         log::warn!("cannot tell systemd that the node is ready or stops: {error}");
@@ -445,7 +447,7 @@ fn is_reachable(address: &BindAddr) -> bool {
     }
 }
 
-/// Returns the error with its place and the next step for the operator, in one line.
+/// Returns a start-up error as one line, with the path concerned and what to do next.
 fn explain(error: &StartError, run: &Run) -> String {
     let dir = run.dir.display();
     match error {
@@ -480,7 +482,7 @@ fn explain(error: &StartError, run: &Run) -> String {
     }
 }
 
-/// Returns these signals as they arrive. All threads block them.
+/// Starts a thread that forwards these signals, which all threads must have blocked.
 fn arriving(signals: SigSet) -> std::io::Result<Receiver<Signal>> {
     let (sender, arrived) = unbounded();
     let pass_on = move || {

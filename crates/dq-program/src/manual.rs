@@ -1,4 +1,4 @@
-//! Manual pages, the tables of docs/REFERENCE.md and completions, made from the definitions of the options.
+//! Generates manual pages, the tables of docs/REFERENCE.md and shell completions from the option definitions.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,13 +15,13 @@ use crate::{NAME, Result, guide};
 /// Options of `dq-server manual`.
 #[derive(Debug, Args)]
 pub(crate) struct Manual {
-    /// Folder for the pages, one for each command, such as `dq-server-run.1`.
+    /// Directory to write the pages to, one per command, such as `dq-server-run.1`.
     #[arg(required_unless_present = "options")]
     dir: Option<PathBuf>,
-    /// Write this guide in Markdown as dq-server.7 instead; several follow each other.
+    /// Convert this Markdown guide to dq-server.7 instead. Several guides are concatenated.
     #[arg(long, value_name = "FILE", requires = "dir")]
     guide: Vec<PathBuf>,
-    /// Write the options of all commands to standard output, in Markdown.
+    /// Print the options of all commands as Markdown.
     #[arg(long, conflicts_with = "dir")]
     options: bool,
 }
@@ -49,10 +49,10 @@ impl Manual {
     }
 }
 
-/// Number of commands from which an option that they share is described once.
+/// An option that at least this many commands share is described only once.
 const SHARED_MIN: usize = 4;
 
-/// Returns a table of options for each command, after one of those that many commands share.
+/// Returns a table of the shared options, followed by one for each command.
 fn options(program: &Command) -> String {
     let mut commands = Vec::new();
     collect(program, "", &mut commands);
@@ -85,7 +85,7 @@ fn options(program: &Command) -> String {
     text.trim_start().to_owned()
 }
 
-/// Returns the name of a shared option; those of TLS have one together.
+/// Returns the name of a shared option. The TLS options are grouped under one.
 fn family(option: &str) -> String {
     if option.starts_with("tls-") {
         "`--tls-*`".to_owned()
@@ -94,7 +94,7 @@ fn family(option: &str) -> String {
     }
 }
 
-/// Collects the commands that do something, with their names.
+/// Collects the runnable commands with their full names.
 fn collect<'a>(command: &'a Command, before: &str, found: &mut Vec<(String, &'a Command)>) {
     let name = format!("{before}{}", command.get_name());
     if !command.has_subcommands() || command.get_arguments().next().is_some() {
@@ -148,7 +148,7 @@ fn label(option: &Arg) -> String {
 /// Options of `dq-server completions`.
 #[derive(Debug, Args)]
 pub(crate) struct Completions {
-    /// Shell that reads the completions.
+    /// Shell to generate completions for.
     shell: Shell,
 }
 

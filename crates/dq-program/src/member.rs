@@ -1,4 +1,4 @@
-//! `dq-server member`: changes of the membership, by an operator.
+//! `dq-server member`: membership changes for operators.
 
 use std::io::Write;
 
@@ -11,7 +11,7 @@ use crate::status::Target;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Member {
-    /// Add a node that runs and waits to be added.
+    /// Add a node that is running and waiting to be added.
     Add {
         /// Id of the node.
         id: u64,
@@ -29,22 +29,24 @@ pub(crate) enum Member {
         id: u64,
         #[command(flatten)]
         target: Target,
-        /// Remove the member even if the remaining voters that answer are no majority.
+        /// Remove the member even if the remaining reachable voters are not a majority.
         #[arg(long)]
         force: bool,
     },
-    /// Replace a member by another node, which gets its role and its data; then the member is removed.
+    /// Replace a member with another node, which takes over its role and receives the data before the member is
+    /// removed.
     Replace {
         /// Id of the old member.
         old: u64,
         /// Id of the new node.
         new: u64,
-        /// Address of the new node, if it is no member yet: HOST:PORT or @NAME. It has to run and wait to be added.
+        /// Address of the new node, if it is not yet a member: HOST:PORT or @NAME. It must be running and waiting to be
+        /// added.
         address: Option<String>,
         #[command(flatten)]
         target: Target,
     },
-    /// Change the address of a member that was moved. Nodes of dq do that by themselves when they start.
+    /// Change the address of a member that has moved. dq nodes do this themselves when they start.
     Move {
         /// Id of the member.
         id: u64,
@@ -74,11 +76,11 @@ pub(crate) enum Member {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum RoleName {
-    /// Its disk counts towards the majority, and it may lead.
+    /// Counts towards the majority, and may lead.
     Voter,
-    /// It gets the data, and does not vote.
+    /// Replicates the data, but does not vote.
     Standby,
-    /// It gets no data until it has another role.
+    /// Receives no data until it is promoted.
     Spare,
 }
 
@@ -111,7 +113,7 @@ impl Member {
         }
     }
 
-    /// Carries the change out, and returns its result in words.
+    /// Applies the change and returns a message for the operator.
     fn change(&self) -> Result<String> {
         let target = self.target();
         Ok(match self {
@@ -119,7 +121,7 @@ impl Member {
                 id, address, role, ..
             } => {
                 check_reachable(address)?;
-                // A new voter is answered when it has the data.
+                // For a new voter, the response comes only once it has caught up.
                 let cluster = target.cluster()?.timeout(None);
                 cluster.add(*id, address, (*role).into())?;
                 format!("node {id} at {address} is a member")
@@ -167,7 +169,7 @@ fn replace(target: &Target, old: u64, new: u64, address: Option<&str>) -> Result
     let report = target.report()?;
     let role = report.member(old).map(|member| member.role);
     let role = role.ok_or_else(|| format!("node {old} is no member"))?;
-    // A new voter is answered when it has the data.
+    // For a new voter, the response comes only once it has caught up.
     let cluster = target.cluster()?.timeout(None);
     match (report.member(new), address) {
         (None, None) => bail!("node {new} is no member: give its address as well"),

@@ -1,25 +1,24 @@
-//! Names in SQL text, and file names of databases.
+//! Quoting for SQL, and the mapping between database names and file names.
 //!
-//! A file has the name of its database. Characters that a file name cannot contain, or that would hide the file, are
-//! written as `%` and two hexadecimal digits, as in URLs. A name that is too long for a file is a path of folders whose
-//! names end in `%`.
+//! A file is named after its database. Characters that a file name cannot contain, or that would hide the file, are
+//! percent-encoded. A name that is too long for one file is split into nested directories whose names end in `%`.
 
 use std::path::PathBuf;
 
-/// Longest name of a file, bytes.
+/// Maximum length of a file name in bytes.
 const FILE_NAME_MAX: usize = 255;
 
-/// Returns a name as an SQL identifier.
+/// Quotes a name as an SQL identifier.
 pub(crate) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Returns a text as an SQL literal.
+/// Quotes a string as an SQL literal.
 pub(crate) fn literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
-/// Returns the path of a database's file in a folder of databases.
+/// Returns the relative path of a database's file in a backup.
 pub(crate) fn file(database: &[u8]) -> PathBuf {
     let is_special = |c: char| c == '/' || c == '%' || c.is_ascii_control();
     let name = encoded(database, is_special);
@@ -29,12 +28,12 @@ pub(crate) fn file(database: &[u8]) -> PathBuf {
     }
 }
 
-/// Returns another path for the same database, for file systems to which upper and lower case are the same.
+/// Returns an alternative path for the same database, for case-insensitive file systems.
 pub(crate) fn other_file(database: &[u8]) -> PathBuf {
     parts(encoded(database, |c| c.is_ascii()))
 }
 
-/// Returns a name with codes for these ASCII characters, and for bytes that are not UTF-8.
+/// Percent-encodes the selected ASCII characters, and bytes that are not UTF-8.
 fn encoded(database: &[u8], is_special: impl Fn(char) -> bool) -> String {
     let mut name = String::with_capacity(database.len());
     for chunk in database.utf8_chunks() {
@@ -52,12 +51,12 @@ fn encoded(database: &[u8], is_special: impl Fn(char) -> bool) -> String {
     name
 }
 
-/// Cuts a name into parts that are short enough for a file system.
+/// Splits a name into path components that are short enough for a file system.
 fn parts(name: String) -> PathBuf {
     if name.len() <= FILE_NAME_MAX {
         return PathBuf::from(name);
     }
-    // No part may be hidden, or lead out of the folder.
+    // No component may be hidden or escape from the directory.
     let name = name.replace('.', "%2E");
     let mut rest = name.as_str();
     let mut path = PathBuf::new();
@@ -73,7 +72,7 @@ fn parts(name: String) -> PathBuf {
     path.join(rest)
 }
 
-/// Returns the database name of a file. A `%` without two digits stands for itself.
+/// Decodes a file name. A `%` without two hex digits is literal.
 pub(crate) fn database(file: &str) -> Vec<u8> {
     let mut parts = file.split('%');
     let mut name = parts.next().unwrap_or_default().as_bytes().to_vec();

@@ -1,5 +1,5 @@
-//! Makes a database an exact copy of a file, page by page. That works for every schema, also for those that no SQL can
-//! create again.
+//! Restores a database as an exact page-by-page copy of a file. This works for every schema, even one that SQL cannot
+//! recreate.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -14,10 +14,10 @@ use crate::file::SqliteFile;
 use crate::folder::{Folder, at};
 use crate::names::literal;
 
-/// Pages that are sent at once: 1 MiB.
+/// Pages per request: 1 MiB.
 const SENT_PAGES: usize = 256;
 
-/// Bytes 16 to 19 of files that can be sent as they are: pages of 4096 bytes, and no WAL.
+/// Header bytes 16 to 19 of a file that can be sent unchanged: 4096-byte pages and no WAL.
 const HEADER: [u8; 4] = [0x10, 0, 1, 1];
 
 /// Offset of the size in the header.
@@ -26,14 +26,13 @@ const SIZE_OFFSET: usize = 28;
 /// A file that consists of the pages of a database.
 pub(crate) struct Image {
     path: PathBuf,
-    /// Size of the database, bytes. The file may be longer: SQLite can be told to enlarge files in advance.
+    /// Size of the database in bytes. The file may be longer, since SQLite can preallocate.
     bytes: u64,
-    /// The folder of a copy, which is deleted with this.
+    /// Keeps a temporary copy alive.
     _copy: Option<Folder>,
 }
 
-/// Returns whether the node behind a session takes pages. Nodes of C dqlite, and those that embed an older release, take
-/// only SQL.
+/// Returns whether the node behind a session accepts pages. C dqlite and older releases of dq accept only SQL.
 pub(crate) fn are_taken(session: &mut Session) -> bool {
     let sql = "SELECT count(*) FROM pragma_function_list WHERE name = 'dq_put_pages'";
     let count = session.query_row(sql, (), |row| row.get::<i64>(0));
@@ -72,7 +71,7 @@ impl Image {
         })
     }
 
-    /// Sends all pages, within a transaction whose COMMIT puts them in place of the database.
+    /// Sends all pages inside a transaction, whose COMMIT replaces the database with them.
     pub(crate) fn send(&self, session: &mut Session, bar: &ProgressBar) -> Result<()> {
         let bytes = self.bytes;
         let file = File::open(&self.path).map_err(|error| at(&self.path, &error))?;
@@ -88,7 +87,7 @@ impl Image {
                 return Ok(());
             }
             if next == 1 {
-                // Programs other than SQLite's need not set it.
+                // Writers other than SQLite may leave the size unset.
                 pages[SIZE_OFFSET..SIZE_OFFSET + 4].copy_from_slice(&size.to_be_bytes());
             }
             let count = (pages.len() / PAGE_SIZE) as i64;

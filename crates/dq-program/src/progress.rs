@@ -1,13 +1,13 @@
-//! Progress of long commands, on a terminal; elsewhere nothing is shown.
+//! Progress bars for long commands. They appear only on a terminal.
 
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// Time between two drawings while a step makes no progress that can be counted.
+/// Redraw interval, for steps whose progress cannot be measured.
 const TICK: Duration = Duration::from_millis(200);
 
-/// Returns a bar for a database whose bytes are counted.
+/// Returns a bar that counts a database's bytes.
 pub(crate) fn bytes(database: &str) -> ProgressBar {
     let template = "{prefix} {wide_bar} {bytes}/{total_bytes} {binary_bytes_per_sec} {eta} {msg}";
     let bar = bar(database, template);
@@ -15,7 +15,7 @@ pub(crate) fn bytes(database: &str) -> ProgressBar {
     bar
 }
 
-/// Returns a line for a database whose rows are counted.
+/// Returns a spinner that counts a database's rows.
 pub(crate) fn rows(database: &str) -> ProgressBar {
     bar(
         database,

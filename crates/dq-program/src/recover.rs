@@ -1,5 +1,5 @@
-//! `dq-server recover`: writes other members for a cluster that has lost its majority into the directory of a
-//! surviving node.
+//! `dq-server recover`: writes a new membership into a surviving node's directory, after the cluster has lost its
+//! majority.
 
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
@@ -24,7 +24,7 @@ use crate::{Result, check};
 
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
-    /// Data directory of the remaining node with the latest data. The node must be stopped.
+    /// Data directory of the surviving node with the newest data. The node must be stopped.
     dir: PathBuf,
     /// New member; can be repeated. Default role: voter.
     #[arg(long = "member", value_name = "ID=ADDRESS[=voter|standby|spare]")]
@@ -37,10 +37,11 @@ pub(crate) struct Recover {
         required_unless_present = "list"
     )]
     members: Option<PathBuf>,
-    /// Report the change without making it.
+    /// Show the change without making it.
     #[arg(long)]
     dry_run: bool,
-    /// Keep a member's address although the other members still run. They stop for good when they meet the recovered node.
+    /// Keep a member's address even though the other members are still running. They stop permanently when they meet
+    /// the recovered node.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -135,8 +136,8 @@ impl Recover {
         Ok(())
     }
 
-    /// Refuses members at addresses that a running cluster still dials: its nodes would take the recovery for the end of
-    /// their cluster.
+    /// Refuses addresses that a running cluster still dials, since its nodes would conclude that a recovery has
+    /// replaced them.
     fn check_majority_is_lost(
         &self,
         old: &Configuration,
@@ -153,7 +154,7 @@ impl Recover {
         let keeps_address = old.servers.iter().any(|server| is_wanted(&server.address));
         let ask = |address: &str| match Heard::ask(&client, address) {
             Ok(heard) => Ok(Some(heard)),
-            // A node that listens may lead, whatever keeps it from answering.
+            // A node that accepts connections may be the leader, even if it does not respond.
             Err(error)
                 if keeps_address
                     && !is_wanted(address)

@@ -1,4 +1,4 @@
-//! `dq-server restore` and `import`: SQLite files into databases of a running cluster.
+//! `dq-server restore` and `import`: load SQLite files into databases of a running cluster.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -15,16 +15,16 @@ use crate::load::{self, Options};
 use crate::status::Target;
 use crate::{Result, names, progress};
 
-/// Longest wait for an answer of the cluster; the COMMIT of much data takes a while.
+/// Request timeout. Committing a large database takes a while.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// Suffixes of files that SQLite and its tools keep beside a database.
+/// Suffixes of the auxiliary files that SQLite keeps next to a database.
 const COMPANIONS: [&str; 3] = ["-journal", "-shm", "-wal"];
 
 /// The first bytes of a database file.
 const MAGIC: &[u8] = b"SQLite format 3\0";
 
-/// Longest path that SQLite opens, bytes.
+/// Maximum length in bytes of a path that SQLite can open.
 const PATH_MAX: usize = 511;
 
 /// Files, with the names of their databases, which need not be UTF-8.
@@ -34,17 +34,17 @@ type Files = Vec<(Vec<u8>, PathBuf)>;
 pub(crate) struct Restore {
     #[command(flatten)]
     target: Target,
-    /// Name of a database; can be repeated. Default: the names of the files, and all files of a folder.
+    /// Name of a database; can be repeated. Default: every file in the backup, under its own name.
     #[arg(long, value_name = "NAME")]
     database: Vec<String>,
-    /// Replace the content of the databases. Without this option they must have no tables.
+    /// Replace the contents of the databases. Without this option, they must have no tables.
     #[arg(long)]
     replace: bool,
-    /// Use several transactions for each database, which may then have more than 256 MiB even if a member runs C dqlite.
-    /// Clients see incomplete data meanwhile, and an error leaves a part.
+    /// Use several transactions per database, so that it can exceed 256 MiB even if a member runs C dqlite. Clients see
+    /// incomplete data meanwhile, and an error leaves the database partly loaded.
     #[arg(long)]
     in_parts: bool,
-    /// Folder of a backup, backup in S3 (s3://BUCKET/PREFIX/NAME), or SQLite file. No process may write to it meanwhile.
+    /// Backup directory, backup in S3 (s3://BUCKET/PREFIX/NAME), or SQLite file. Nothing may write to it meanwhile.
     path: PathBuf,
 }
 
@@ -55,18 +55,18 @@ pub(crate) struct Import {
     /// Name of the database. It must have no tables.
     #[arg(long)]
     database: String,
-    /// File to load. No process may write to it meanwhile.
+    /// File to load. Nothing may write to it meanwhile.
     file: PathBuf,
 }
 
 impl Restore {
     pub(crate) fn run(&self) -> Result<()> {
         let vfs = Vfs::register()?;
-        // A link, or `.`, may stand for the backup.
+        // The path may be a symbolic link or `.`.
         let real = self.path.canonicalize();
         let is_unfinished =
             is_unfinished(&self.path) || real.is_ok_and(|path| is_unfinished(&path));
-        // A file may have the name of its database.
+        // A single file may just be named after a database that ends in this suffix.
         if is_unfinished && (self.database.is_empty() || self.path.is_dir()) {
             let path = self.path.display();
             bail!("{path}: this backup was interrupted, and is not complete: restore another one");
@@ -100,7 +100,7 @@ impl Restore {
         }
     }
 
-    /// Returns the selected files of a folder, with their databases.
+    /// Returns the selected files of a backup directory, with their database names.
     fn folder(&self, path: &Path) -> Result<Files> {
         let folder = self.path.display();
         let mut found = Vec::new();
@@ -138,7 +138,7 @@ fn file_name(path: &Path) -> Result<&str> {
     name.ok_or_else(|| format!("{}: its name is no text: use --database", path.display()).into())
 }
 
-/// Finds the databases in a folder. `begin` is the beginning of their names, if these are longer than a file's.
+/// Finds the databases in a directory. `begin` is the part of a long name that the parent directories hold.
 fn find(folder: &Path, begin: &str, found: &mut Files) -> Result<()> {
     for entry in fs::read_dir(folder).map_err(|error| at(folder, &error))? {
         let path = entry.map_err(|error| at(folder, &error))?.path();
@@ -159,7 +159,7 @@ fn find(folder: &Path, begin: &str, found: &mut Files) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether a file begins as those of SQLite do.
+/// Returns whether a file starts with SQLite's magic string.
 pub(crate) fn is_database(path: &Path) -> Result<bool> {
     let mut begin = Vec::new();
     File::open(path)
@@ -168,8 +168,8 @@ pub(crate) fn is_database(path: &Path) -> Result<bool> {
     Ok(begin == MAGIC)
 }
 
-/// Loads files into databases, after checking that all files can be read and all databases may be written. A database
-/// that fails does not keep back those after it.
+/// Loads files into databases, after checking that every file is readable and every database may be overwritten. A
+/// failure in one database does not stop the others.
 fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) -> Result<()> {
     let config = target.patient_config()?.request_timeout(Some(PATIENCE));
     let connect = |name: &[u8]| config.clone().connect_named(target.store(), name);
@@ -209,8 +209,8 @@ fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) 
     }
 }
 
-/// Gives files other paths if theirs are too long for SQLite. Returns the folder of the copies, which is deleted when it is
-/// dropped.
+/// Links or copies files whose paths are too long for SQLite into a temporary directory, which lives as long as the
+/// result.
 fn shorten(files: &mut [(Vec<u8>, PathBuf)]) -> Result<Option<Folder>> {
     let mut copies = None;
     for (index, (_, path)) in files.iter_mut().enumerate() {
@@ -232,7 +232,8 @@ fn shorten(files: &mut [(Vec<u8>, PathBuf)]) -> Result<Option<Folder>> {
 
 /// Checks that a file can be restored.
 fn open(vfs: &Arc<Vfs>, path: &Path, options: Options) -> Result<()> {
-    // SQLite takes an empty file for an empty database. No backup has one, but copies on a full disk are like that.
+    // SQLite treats an empty file as an empty database. No backup contains one, but copying to a full disk produces
+    // them.
     if path.metadata().is_ok_and(|file| file.len() == 0) {
         bail!("the file is empty: this copy is not complete");
     }
@@ -243,7 +244,7 @@ fn open(vfs: &Arc<Vfs>, path: &Path, options: Options) -> Result<()> {
         file.run("SELECT count(*) FROM sqlite_schema")?;
     }
     if options.replace {
-        // Existing tables are not replaced by those of a damaged file.
+        // Never replace existing tables with those of a corrupt file.
         file.check()
             .map_err(|error| format!("it is damaged, and nothing was replaced: {error}"))?;
     }

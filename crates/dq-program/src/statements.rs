@@ -1,4 +1,4 @@
-//! `dq-server statements`: what the clients of a cluster run and wait for, and the end of one of these statements.
+//! `dq-server statements`: lists what a cluster's clients are running or waiting for, and cancels statements.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -26,9 +26,9 @@ pub(crate) struct Statements {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// End a statement, or roll back an open transaction.
+    /// Cancel a statement, or roll back an open transaction.
     ///
-    /// The statement fails with code 9. A client that does not read its rows, or has only a transaction open, is
+    /// The statement fails with code 9. A client that is not reading its rows, or only has a transaction open, is
     /// disconnected.
     End {
         /// Id of the statement, as listed.
@@ -91,8 +91,8 @@ impl Statements {
     }
 }
 
-/// Asks these members. Returns the statements of all, each with the id of its member and the longest first, and why some
-/// members have told none.
+/// Queries these members. Returns all their statements, oldest first and each with its member's id, and the errors of
+/// members that could not list theirs.
 pub(crate) fn gather<'m>(
     cluster: &Cluster<'_>,
     members: impl IntoIterator<Item = &'m Member>,
@@ -160,7 +160,7 @@ fn id(member: u64, statement: &ActiveStatement) -> Id {
     }
 }
 
-/// Returns a state, in which a node names another connection by its number, with the connection's id.
+/// Rewrites a state that ends in another connection's number to use that connection's full id.
 fn state(member: u64, state: &str) -> String {
     match state.rsplit_once(' ') {
         Some((words, number)) if number.parse::<u64>().is_ok() => {
@@ -170,7 +170,7 @@ fn state(member: u64, state: &str) -> String {
     }
 }
 
-/// Returns a text on one line, without control characters.
+/// Collapses text to one line without control characters.
 fn line(text: &str) -> String {
     let words = text.split(|c: char| c.is_whitespace() || c.is_control());
     let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();

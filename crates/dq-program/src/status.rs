@@ -1,7 +1,7 @@
-//! `dq-server status`: the members of a cluster, and their state.
+//! `dq-server status`: the members of a cluster and their state.
 //!
 //! ```text
-//!   --server ─▶ the members, from the leader or any that answers ─▶ each is asked for the leader ─▶ Report
+//!   --server ─▶ member list, from the leader or any node ─▶ ask each member who leads ─▶ Report
 //! ```
 
 use std::time::Duration;
@@ -18,21 +18,21 @@ mod output;
 pub(crate) use command::{PATIENCE, SEARCH, Status, Target, quick};
 pub(crate) use output::Json;
 
-/// A member's answer.
+/// A member's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
     /// The id of the leader that the member knows.
     Answers(Option<u64>),
-    /// The reason why there is no answer.
+    /// Why there was no response.
     Silent(String),
 }
 
-/// A member and its answer.
+/// A member and its response.
 #[derive(Debug)]
 pub(crate) struct Seen {
     pub(crate) member: Member,
     state: State,
-    /// Further data of the member; nodes of C dqlite do not report them.
+    /// Details, which C dqlite does not report.
     pub(crate) node: Option<NodeStatus>,
 }
 
@@ -77,7 +77,8 @@ impl Seen {
         (State::Answers(leader.or(follows)), node)
     }
 
-    /// Returns whether this is a standby that cannot say whom it follows: C dqlite, or an earlier release.
+    /// Returns whether this is a standby that cannot say whom it follows, because it runs C dqlite or an earlier
+    /// release.
     fn hides_leader(&self) -> bool {
         let tells = |node: &NodeStatus| node.report.follows.is_some();
         self.member.role == Role::Standby && !self.node.as_ref().is_some_and(tells)
@@ -87,7 +88,7 @@ impl Seen {
         self.node.as_ref()?.report.host.as_ref()
     }
 
-    /// Returns the trouble with the member's disk.
+    /// Returns the problem with the member's disk, if any.
     fn disk(&self) -> Option<&str> {
         self.node.as_ref()?.disk.as_deref()
     }
@@ -96,7 +97,7 @@ impl Seen {
         self.node.as_ref()?.report.no_leader_because.as_deref()
     }
 
-    /// Returns the reason why the member does not answer; `None` if it does.
+    /// Returns why the member did not respond, or `None` if it did.
     pub(crate) fn silence(&self) -> Option<&str> {
         match &self.state {
             State::Answers(_) => None,
@@ -105,19 +106,19 @@ impl Seen {
     }
 }
 
-/// The state of a node that answers and knows no members, and the next step.
+/// The message for a node that responds but knows no members.
 const NO_CLUSTER: &str =
     "the node runs, and has no cluster yet: start all of its --peers, or the members at --join";
 
-/// The members and their answers.
+/// The members and their responses.
 #[derive(Debug)]
 pub(crate) struct Report(Vec<Seen>);
 
 impl Report {
-    /// Asks all members of a cluster, of which these nodes are some.
+    /// Queries every member of the cluster that these servers belong to.
     ///
     /// # Errors
-    /// No node answers.
+    /// No node responds.
     pub(crate) fn of(cluster: &Cluster<'_>, servers: &[String]) -> Result<Report> {
         let mut members = cluster.members().unwrap_or_default();
         let mut reasons = Vec::new();
@@ -149,12 +150,12 @@ impl Report {
         })))
     }
 
-    /// Returns the members with their answers.
+    /// Returns the members with their responses.
     pub(crate) fn seen(&self) -> &[Seen] {
         &self.0
     }
 
-    /// Returns the leader, if it answers as such.
+    /// Returns the member that reports itself as the leader.
     pub(crate) fn leader(&self) -> Option<u64> {
         let says_so = |seen: &&Seen| seen.state == State::Answers(Some(seen.member.id));
         self.0.iter().find(says_so).map(|seen| seen.member.id)
@@ -179,7 +180,7 @@ impl Report {
         members.find(|member| member.id == seen.member.id)
     }
 
-    /// Returns how many entries of the leader's log a member lacks, or has not acknowledged.
+    /// Returns how many entries of the leader's log a member is missing or has not acknowledged.
     fn lag(&self, seen: &Seen) -> Option<u64> {
         let has = match self.told_by_leader(seen) {
             Some(member) => member.acknowledged_index,
@@ -188,7 +189,7 @@ impl Report {
         Some(self.leader_status()?.last_index.saturating_sub(has))
     }
 
-    /// Returns for how long the leader has not heard from a member, if that is too long.
+    /// Returns how long the leader has not heard from a member, if that is abnormally long.
     fn silent_for(&self, seen: &Seen) -> Option<Duration> {
         let ms = self.told_by_leader(seen)?.silent_ms?;
         Some(Duration::from_millis(ms))
@@ -198,8 +199,8 @@ impl Report {
         self.0.iter().filter(|seen| seen.silence().is_some())
     }
 
-    /// Returns whether a voter acknowledges what the leader writes. One that answers may not: its disk is full, or the leader
-    /// does not reach it.
+    /// Returns whether a voter acknowledges the leader's writes. It may respond to us and still not do so, if its disk
+    /// is full or the leader cannot reach it.
     fn acknowledges(&self, seen: &Seen) -> bool {
         let leader = self.leader();
         let knows_leader =
@@ -207,7 +208,7 @@ impl Report {
         knows_leader && !self.is_unwell(seen)
     }
 
-    /// Returns whether a member is down, or runs and cannot do its part.
+    /// Returns whether a member is down, or is running but cannot do its job.
     fn is_unwell(&self, seen: &Seen) -> bool {
         let is_unheard = |leader: &NodeStatus| leader.silent.contains(&seen.member.id);
         let has_trouble = |own: &NodeStatus| {
@@ -219,20 +220,20 @@ impl Report {
             || seen.node.as_ref().is_some_and(has_trouble)
     }
 
-    /// Returns whether a member answers the leader, and does not catch up.
+    /// Returns whether a member responds to the leader but is not catching up.
     fn is_behind(&self, seen: &Seen) -> bool {
         self.told_by_leader(seen)
             .is_some_and(|told| told.is_behind && told.silent_ms.is_none())
     }
 
-    /// Returns whether all is well, a new cluster has its members and voters, and each member with data follows the leader.
+    /// Returns whether the cluster is healthy, has finished forming, and every member with data follows the leader.
     fn is_settled(&self) -> bool {
         let follows = |seen: &Seen| seen.member.role == Role::Spare || self.acknowledges(seen);
         let is_complete = self.missing_members().is_none() && self.missing_voters().is_none();
         self.exit_code() == 0 && is_complete && self.0.iter().all(follows)
     }
 
-    /// Returns the numbers of all voters and of those that acknowledge writes, without the one with this id.
+    /// Returns the number of voters and how many of them acknowledge writes, excluding the given member.
     fn voters_without(&self, id: Option<u64>) -> (usize, usize) {
         let is_voter = |seen: &&Seen| seen.member.role == Role::Voter && Some(seen.member.id) != id;
         let voters: Vec<&Seen> = self.0.iter().filter(is_voter).collect();
@@ -240,7 +241,7 @@ impl Report {
         (voters.len(), good)
     }
 
-    /// Returns how many more voters may fail; `None` if too many have already.
+    /// Returns how many more voters can fail, or `None` if the majority is already lost.
     fn spared(&self) -> Option<usize> {
         let (all, answer) = self.voters_without(None);
         answer.checked_sub(all / 2 + 1)
@@ -262,7 +263,7 @@ fn name(seen: &Seen) -> String {
     format!("node {} at {}", seen.member.id, seen.member.address)
 }
 
-/// Returns the state of a disk as a predicate.
+/// Phrases a disk's state so that it can follow "its disk".
 fn is(disk: &str) -> String {
     match disk {
         "full" => "is full".to_owned(),
@@ -286,8 +287,8 @@ pub(crate) mod tests {
     use super::advice::EXPIRED;
     use super::*;
 
-    /// Returns a report on members 1, 2 and so on: `v`, `b` or `s` for the role, a capital letter for one that does
-    /// not answer.
+    /// Builds a report on members 1, 2 and so on. Each letter is a role (`v`oter, stand`b`y, `s`pare), and is upper
+    /// case for a member that does not respond.
     pub(crate) fn report(roles: &str, leader: Option<u64>) -> Report {
         let members = roles.chars().zip(1..).map(|(role, id)| {
             let member = Member {
@@ -375,7 +376,7 @@ pub(crate) mod tests {
             let mut report = report("vvv", Some(1));
             for (at, seen) in report.0.iter_mut().enumerate() {
                 let mut node = seen.node.take().expect("it answers");
-                // The leader tells of node 3, and that one of itself.
+                // The leader reports on node 3, and node 3 on itself.
                 if at != 1 {
                     change(seen, &mut node);
                 }
@@ -422,7 +423,7 @@ pub(crate) mod tests {
         assert!(!text.contains("start"), "{text}");
     }
 
-    /// Replaces a member's answers: it names no leader to clients, and has this status.
+    /// Replaces a member's responses: it names no leader to clients, and has this status.
     fn answers(seen: &mut Seen, change: impl Fn(&mut NodeStatus)) {
         let mut node = seen.node.take().expect("it answers");
         change(&mut node);

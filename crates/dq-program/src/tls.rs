@@ -1,4 +1,4 @@
-//! The options for TLS, of every command that connects or is connected to.
+//! The TLS options, shared by every command that connects or listens.
 
 use std::path::PathBuf;
 
@@ -6,14 +6,14 @@ use clap::Args;
 use dq_client::Config;
 use dq_server::{TlsConfig, TlsError};
 
-/// All or none of them.
+/// Either all are given, or none.
 #[derive(Debug, Args)]
 pub(crate) struct Tls {
-    /// Certificate of this side, in PEM, followed by intermediate ones if there are any. With TLS, both sides of a TCP
-    /// connection show a certificate, which has to be signed by a trusted CA. Changed files are reloaded.
+    /// Own certificate in PEM, followed by any intermediates. TLS is mutual: both ends of a TCP connection present a
+    /// certificate signed by a trusted CA. Files are reloaded when they change.
     #[arg(long, value_name = "FILE", env = "DQ_TLS_CERT", requires_all = ["tls_key", "tls_ca"])]
     tls_cert: Option<PathBuf>,
-    /// Key of the certificate, in PEM, without a passphrase.
+    /// Private key in PEM, without a passphrase.
     #[arg(long, value_name = "FILE", env = "DQ_TLS_KEY", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
     /// Certificates of the trusted CAs, in PEM.

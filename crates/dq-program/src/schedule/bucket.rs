@@ -1,13 +1,13 @@
-//! Backups in S3, or in a store with the same interface.
+//! Backups in S3 or a compatible object store.
 //!
 //! ```text
-//!   PREFIX/NAME/FILE      the files
-//!   PREFIX/NAME.complete  sent last, deleted first: without it, the files are no backup
-//!   PREFIX/dq-cluster     the cluster whose backups are there
+//!   PREFIX/NAME/FILE      the database files
+//!   PREFIX/NAME.complete  written last and deleted first: without it, the files are not a backup
+//!   PREFIX/dq-cluster     the cluster that owns these backups
 //! ```
 //!
-//! Endpoint, region and credentials come from the environment (`AWS_…`), or from the machine's role. Only the oldest requests
-//! of S3 are used, which all stores with its interface know.
+//! The endpoint, region and credentials come from the `AWS_…` environment variables or the instance's role. Only the
+//! oldest S3 operations are used, which every compatible store supports.
 
 use std::error::Error;
 use std::fmt;
@@ -24,16 +24,16 @@ use tokio::runtime::{Builder, Runtime};
 use crate::Result;
 use crate::folder::{Folder, UNFINISHED, at};
 
-/// End of the name of the object that makes a backup complete.
+/// Suffix of the object that marks a backup as complete.
 const COMPLETE: &str = ".complete";
 
-/// Smallest size of a part that is sent or read at once, bytes.
+/// Minimum size in bytes of an uploaded or downloaded part.
 const PART_MIN: u64 = 8 << 20;
 
-/// Longest time for a request, unless AWS_TIMEOUT is set: for a part over a slow uplink.
+/// Request timeout unless AWS_TIMEOUT is set. It allows for one part over a slow uplink.
 const TIMEOUT: &str = "10m";
 
-/// Largest number of parts of an object.
+/// Maximum number of parts in a multipart upload.
 const PARTS_MAX: u64 = 10_000;
 
 /// A prefix of a bucket.
@@ -45,7 +45,7 @@ pub(crate) struct Bucket {
 }
 
 impl Bucket {
-    /// Returns the place that `s3://BUCKET/PREFIX` names. Does not connect.
+    /// Opens `s3://BUCKET/PREFIX`, without connecting.
     pub(crate) fn open(url: &str) -> Result<Bucket> {
         let place = url.strip_prefix("s3://").unwrap_or(url);
         let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
@@ -58,7 +58,7 @@ impl Bucket {
     }
 
     fn with(settings: AmazonS3Builder, bucket: &str, prefix: &str, url: &str) -> Result<Bucket> {
-        // An earlier one is as good.
+        // A provider that is already installed will do.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let endpoint = settings.get_config_value(&AmazonS3ConfigKey::Endpoint);
         let settings = match endpoint.filter(|endpoint| endpoint.starts_with("http://")) {
@@ -87,7 +87,7 @@ impl Bucket {
         })
     }
 
-    /// Returns the names of all backups, with [`UNFINISHED`] at the end of those that are not complete.
+    /// Returns the names of all backups. Incomplete ones end in [`UNFINISHED`].
     pub(crate) fn list(&self) -> Result<Vec<String>> {
         let found = self.runtime.block_on(self.below(&self.prefix))?;
         let is_complete = |name: &str| {
@@ -99,7 +99,7 @@ impl Bucket {
         Ok(names.map(|name| format!("{name}{}", end(name))).collect())
     }
 
-    /// Sends a folder of files, and reads them back.
+    /// Uploads a directory of files, and verifies them by reading them back.
     pub(crate) fn upload(&self, folder: &Path, name: &str) -> Result<()> {
         let mut folders = vec![(folder.to_owned(), name.to_owned())];
         while let Some((folder, name)) = folders.pop() {
@@ -120,12 +120,12 @@ impl Bucket {
         Ok(())
     }
 
-    /// Makes the files that were sent a backup.
+    /// Marks the uploaded files as a complete backup.
     pub(crate) fn complete(&self, name: &str) -> Result<()> {
         self.write_beside(&format!("{name}{COMPLETE}"), name.to_owned())
     }
 
-    /// Writes a small object beside the backups.
+    /// Writes a small object next to the backups.
     pub(crate) fn write_beside(&self, name: &str, content: String) -> Result<()> {
         let key = self.key("", name)?;
         let sent = self.runtime.block_on(self.store.put(&key, content.into()));
@@ -133,7 +133,7 @@ impl Bucket {
             .map_err(|error| self.failed("write to", &error).into())
     }
 
-    /// Reads an object beside the backups; `None` if there is none.
+    /// Reads an object next to the backups, or returns `None` if it does not exist.
     pub(crate) fn read_beside(&self, name: &str) -> Result<Option<bytes::Bytes>> {
         let key = self.key("", name)?;
         let read = async { self.store.get(&key).await?.bytes().await };
@@ -144,7 +144,7 @@ impl Bucket {
         }
     }
 
-    /// Reads a backup into a new folder.
+    /// Downloads a backup into a new directory.
     pub(crate) fn download(&self, name: &str, folder: &Path) -> Result<()> {
         let is_complete = |found: &String| found == name && !name.ends_with(UNFINISHED);
         if !self.list()?.iter().any(is_complete) {
@@ -221,7 +221,7 @@ impl Bucket {
             return Ok(());
         }
         let mut upload = self.store.put_multipart(key).await.map_err(failed)?;
-        // One after the other: each has the whole uplink, and as much time as a request may take.
+        // Sequentially, so that each part has the whole uplink and the full request timeout.
         let sent = async {
             for _ in 0..size.div_ceil(part) {
                 upload.put_part(next()?.into()).await.map_err(failed)?;
@@ -229,7 +229,7 @@ impl Bucket {
             upload.complete().await.map_err(failed)
         };
         if let Err(error) = sent.await {
-            // Parts that were sent would be paid for.
+            // The store would charge for orphaned parts.
             let _ = upload.abort().await;
             return Err(error.into());
         }
@@ -260,7 +260,7 @@ impl Bucket {
         part.map_err(|error| self.failed("read", &error).into())
     }
 
-    /// Returns the key of a file in a folder, or beside all folders.
+    /// Returns the key of a file in a backup, or directly under the prefix if `folder` is empty.
     fn key(&self, folder: &str, file: &str) -> Result<Key> {
         let parts = [self.prefix.as_ref(), folder, file];
         let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
@@ -277,13 +277,13 @@ impl Bucket {
             }
             cause = error.source();
         }
-        // Servers answer with XML of several lines.
+        // Error responses are multi-line XML.
         let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
         format!("cannot {what} {self}: {line}: {}", advice(&text))
     }
 }
 
-/// Returns the next step after an error.
+/// Returns advice for an error.
 fn advice(error: &str) -> &'static str {
     let has = |part| error.contains(part);
     if has("Content-MD5") || has("x-amz-checksum") {
@@ -301,7 +301,7 @@ impl fmt::Display for Bucket {
     }
 }
 
-/// Reads the backup at `s3://BUCKET/PREFIX/NAME` into a folder, which is deleted when the result is dropped.
+/// Downloads `s3://BUCKET/PREFIX/NAME` into a temporary directory, which lives as long as the result.
 pub(crate) fn fetch(url: &str) -> Result<Folder> {
     let parts = url.trim_end_matches('/').rsplit_once('/');
     let (place, name) = parts.unwrap_or((url, ""));

@@ -1,14 +1,14 @@
-//! Which backups of a target are kept.
+//! The retention policy for scheduled backups.
 
 use std::time::{Duration, SystemTime};
 
 use super::target::{Entry, State};
 
-/// Returns the entries that are of no use any more after `made` has been completed: good ones above the number to keep,
-/// and others that are older than the newest complete one.
+/// Returns the entries to delete now that `made` is complete: good ones beyond the number to keep, and corrupt or
+/// unfinished ones that are older than the newest complete one.
 ///
-/// All others are older than `made`, whatever their names say. Those with a later time were made while a clock was wrong,
-/// and count as the oldest.
+/// Every other entry is older than `made`, whatever its name says. Those with a later time were made while a clock was
+/// wrong, and count as the oldest.
 pub(super) fn obsolete(mut entries: Vec<Entry>, made: &Entry, keep: usize) -> Vec<Entry> {
     let age = |entry: &Entry| {
         let is_from_future = entry.time > made.time;
@@ -34,7 +34,7 @@ pub(super) fn obsolete(mut entries: Vec<Entry>, made: &Entry, keep: usize) -> Ve
     entries
 }
 
-/// Returns the first second from `now` on whose name is free: a clock that was set back gives times again.
+/// Returns the first second from `now` on that no backup is named after. Times repeat when a clock is set back.
 pub(super) fn free_time(now: SystemTime, entries: &[Entry]) -> SystemTime {
     let since = now.duration_since(SystemTime::UNIX_EPOCH);
     let mut time = now - Duration::from_nanos(since.unwrap_or_default().subsec_nanos().into());

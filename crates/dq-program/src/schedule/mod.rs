@@ -1,17 +1,17 @@
-//! Backups that the cluster makes by itself (`--backup-to`): one copy, written by the leader.
+//! Scheduled backups (`--backup-to`), which the leader takes for the whole cluster.
 //!
 //! ```text
-//!   leads? ─▶ newest backup in the target is old enough? ─▶ databases as of now ─▶ files, checked (folder.rs)
-//!                                                                                        │
-//!   old backups deleted ◀─ final name ◀─ still leads, and the target has no newer one? ◀─┘
+//!   leader? ─▶ newest backup in the target old enough? ─▶ current versions ─▶ files, checked
+//!                                                                                   │
+//!   delete old backups ◀─ final name ◀─ still leader, and no newer backup there? ◀──┘
 //! ```
 //!
-//! The schedule has no other memory than the target, so the next leader goes on with it. The target belongs to one
-//! cluster (`owner.rs`).
+//! The target is the schedule's only state, so the next leader simply continues. A target belongs to one cluster
+//! (`owner.rs`).
 //!
-//! Clocks may be wrong: names with a time that is still to come count as the oldest backups, and hold up nothing.
+//! Clocks may be wrong, so backups dated in the future count as the oldest and never delay the next one.
 //!
-//! Left out: backups of single databases, and of the members.
+//! A backup always contains all databases, and never the membership.
 
 use std::cell::Cell;
 use std::os::unix::fs::MetadataExt;
@@ -42,23 +42,23 @@ mod keep;
 mod owner;
 mod target;
 
-/// Longest time between two looks at whether this node leads.
+/// Maximum interval between checks of whether this node leads.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// Smallest and largest value of `--backup-every`.
+/// The range of `--backup-every`.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 
-/// Longest time between a failure and the next attempt, and between the clocks of two nodes.
+/// Maximum delay before retrying a failed backup. Also the clock skew tolerated between nodes.
 const RETRY: Duration = Duration::from_secs(5 * 60);
 
-/// Space that a backup leaves free on the disk of the data directory, bytes.
+/// Bytes that a backup leaves free on the data directory's disk.
 const FREE_MIN: u64 = 512 << 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct Schedule {
-    /// Back up all databases regularly, to this folder or to s3://BUCKET/PREFIX. The leader does it, so all nodes need
-    /// the same option, and access to the same folder. Each backup is a folder for `dq-server restore`.
+    /// Back up all databases regularly, to this directory or to s3://BUCKET/PREFIX. The leader takes the backups, so
+    /// every node needs the same option and access to the same directory. `dq-server restore` loads one.
     #[arg(long, value_name = "FOLDER|URL", value_parser = target::parse)]
     backup_to: Option<target::Place>,
     /// Time between two backups, such as 30m, 6h or 1d.
@@ -78,16 +78,16 @@ fn interval(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The thread that makes backups. It ends when this is dropped; a backup that it is writing then is not finished.
+/// A handle to the backup thread. Dropping it stops the thread, and a backup in progress stays unfinished.
 #[derive(Debug)]
 pub(crate) struct Backups(#[expect(dead_code, reason = "dropping it ends the thread")] Sender<()>);
 
 impl Schedule {
-    /// Starts making backups of a node's cluster, if they are wanted.
+    /// Starts the backup thread if `--backup-to` is set.
     ///
     /// # Errors
-    /// The settings for S3 are incomplete, or the thread cannot be started. An error of the target is only logged: the
-    /// node can serve without.
+    /// The S3 settings are incomplete, or the thread cannot be started. A problem with the target is only logged, since
+    /// the node can serve without backups.
     pub(crate) fn start(&self, node: &Node, dir: &Path) -> Result<Option<Backups>> {
         let Some(place) = &self.backup_to else {
             return Ok(None);
@@ -98,7 +98,7 @@ impl Schedule {
             keep: self.backup_keep as usize,
             vfs: Vfs::register()?,
             meter: node.meter().clone(),
-            // For requests to the cluster: it opens no database.
+            // Only used for cluster requests, so the database is never opened.
             pool: node.pool("none"),
             dir: dir.to_owned(),
             metrics: Cell::default(),
@@ -152,7 +152,7 @@ impl Worker {
 
     /// Makes a backup if the newest one is old enough. Returns the time of the next attempt.
     fn back_up_if_due(&self, now: SystemTime) -> SystemTime {
-        // A panic is a failed backup too: the next one may succeed.
+        // Treat a panic as a failed backup, since the next one may succeed.
         let attempt = caught(|| match self.newest()? {
             Some(newest) if now < newest + self.every => {
                 Ok((newest + self.every).min(now + self.every))
@@ -197,7 +197,7 @@ impl Worker {
             return Err(error);
         }
         let entries = self.target.list()?;
-        // One from the future would stop the schedule: a clock was wrong.
+        // A backup dated in the future, by a wrong clock, would stall the schedule.
         let limit = SystemTime::now() + self.every.min(RETRY);
         let newest = |is_counted: fn(State) -> bool| {
             let counted = entries.iter().filter(|entry| is_counted(entry.state));
@@ -208,7 +208,7 @@ impl Worker {
         Ok(newest(|state| state != State::Unfinished))
     }
 
-    /// Checks that the target does not have another cluster's backups.
+    /// Checks that the target does not hold another cluster's backups.
     fn check_owner(&self) -> Result<()> {
         let Some(owner) = self.target.owner()? else {
             return Ok(());
@@ -227,7 +227,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Marks the target as that of this cluster.
+    /// Marks the target as owned by this cluster.
     fn claim(&self) -> Result<()> {
         self.check_owner()?;
         let before = self.target.owner()?;
@@ -310,7 +310,7 @@ impl Worker {
         Ok(true)
     }
 
-    /// Writes databases, and returns the damaged ones.
+    /// Writes the databases and returns the corrupt ones.
     fn write(&self, folder: &Folder, databases: Databases) -> Result<Vec<String>> {
         let mut damaged = Vec::new();
         for (name, version) in databases {
@@ -340,7 +340,7 @@ impl Worker {
     }
 }
 
-/// Runs a function, and returns an error if it panics. The panic itself is in the log.
+/// Turns a panic, which has already been logged, into an error.
 fn caught<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
     let caught = catch_unwind(AssertUnwindSafe(run));
     caught.unwrap_or_else(|_| Err("a fault of this program; please report the panic above".into()))
@@ -351,7 +351,7 @@ fn size(databases: &Databases) -> u64 {
     pages.map(u64::from).sum::<u64>() * PAGE_SIZE as u64
 }
 
-/// Checks that there is room in a folder, so that a backup fills no disk, least of all that of the node.
+/// Checks for free space, so that a backup does not fill a disk, least of all the node's own.
 fn check_room(folder: &Path, data: &Path, bytes: u64) -> Result<()> {
     let device = |path: &Path| Some(path.metadata().ok()?.dev());
     let system = nix::sys::statvfs::statvfs(folder).map_err(|error| at(folder, &error.into()))?;
@@ -370,7 +370,7 @@ fn check_room(folder: &Path, data: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the time of the next attempt is still to come. If it is further away than any attempt is planned, the
+/// Returns whether the next attempt is still in the future. If it is further away than any attempt is ever planned, the
 /// clock has been set back.
 fn is_ahead(next: SystemTime, now: SystemTime, every: Duration) -> bool {
     now < next && next <= now + every.max(LOOK)
@@ -412,7 +412,7 @@ mod tests {
         let node = node(&data);
         let worker = Worker {
             target: Target::Folder(to),
-            // No clock has the time of the next backup, so that adding it panics.
+            // Adding this interval to a time overflows, and so panics.
             every: Duration::MAX,
             keep: 1,
             vfs: Vfs::register().expect("registered"),

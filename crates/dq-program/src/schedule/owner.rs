@@ -1,13 +1,13 @@
-//! The cluster that a place for backups belongs to, as a file there says.
+//! The marker file that says which cluster owns a backup target.
 //!
 //! ```text
-//!   IDENTITY IDENTITY      twice, or `-` for a cluster without
-//!   ID ADDRESS             a line for each member at the last backup
+//!   IDENTITY IDENTITY      twice, or `-` for a cluster that has none
+//!   ID ADDRESS             one line per member at the last backup
 //! ```
 //!
-//! Two clusters in one place would delete each other's backups, or take those of the other for their own. Clusters that C
-//! dqlite has begun have no identity, and not each node of a cluster knows it. Then the place belongs to the cluster if one
-//! of its members was there at the last backup.
+//! Two clusters sharing a target would delete each other's backups, or mistake them for their own. A cluster that C
+//! dqlite bootstrapped has no identity, and a node may not know its cluster's yet. In that case the cluster owns the
+//! target if one of its members is listed in the file.
 
 use std::fmt::Write;
 
@@ -22,7 +22,7 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    /// Reads the file; `None` if it is damaged.
+    /// Parses the file, or returns `None` if it is corrupt.
     pub(super) fn decode(content: &[u8]) -> Option<Owner> {
         let mut lines = std::str::from_utf8(content).ok()?.lines();
         let cluster = match lines.next()? {
@@ -44,8 +44,8 @@ impl Owner {
         text
     }
 
-    /// Returns whether this is the cluster with this identity, perhaps from before a recovery; `None` if the members have to
-    /// tell.
+    /// Returns whether the owner is the cluster with this identity, or its predecessor before a recovery. `None` if an
+    /// identity is missing and the members have to decide.
     pub(super) fn is(&self, cluster: Option<ClusterId>) -> Option<bool> {
         let (before, now) = (self.cluster?, cluster?);
         Some(now == before || now.succeeds(before))

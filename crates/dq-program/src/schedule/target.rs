@@ -1,12 +1,12 @@
-//! Places for backups, and the names that backups have there.
+//! Backup targets, and how backups are named in them.
 //!
 //! ```text
-//!   FOLDER/2026-12-19T18-00-05Z/NAME            a good backup: a file for each database
-//!   FOLDER/2026-12-19T18-00-05Z.damaged/NAME    all databases, but SQLite finds damage in one
-//!   FOLDER/2026-12-19T18-00-05Z.unfinished/     being written, or interrupted
+//!   DIR/2026-12-19T18-00-05Z/NAME            a good backup, with one file per database
+//!   DIR/2026-12-19T18-00-05Z.damaged/NAME    all databases, but SQLite found corruption in one
+//!   DIR/2026-12-19T18-00-05Z.unfinished/     being written, or interrupted
 //! ```
 //!
-//! Other names are left alone. `FOLDER/dq-cluster` says which cluster the backups belong to.
+//! Other names are left alone. `DIR/dq-cluster` says which cluster owns the backups.
 
 use std::fmt;
 use std::fs;
@@ -23,22 +23,22 @@ use super::owner::Owner;
 use crate::Result;
 use crate::folder::{Folder, UNFINISHED, at};
 
-/// End of the name of a backup with a damaged database.
+/// Suffix of a backup that contains a corrupt database.
 const DAMAGED: &str = ".damaged";
 
-/// Length of a time in a name.
+/// Length of the timestamp in a name.
 const TIME: usize = "2026-12-19T18-00-05Z".len();
 
 /// The value of `--backup-to`.
 #[derive(Debug, Clone)]
 pub(crate) enum Place {
     Folder(PathBuf),
-    /// The URL of a place in S3.
+    /// An S3 URL.
     #[cfg(feature = "s3")]
     Bucket(String),
 }
 
-/// Reads the value of `--backup-to`.
+/// Parses the value of `--backup-to`.
 pub(crate) fn parse(text: &str) -> Result<Place, String> {
     match text.split_once("://") {
         #[cfg(feature = "s3")]
@@ -51,13 +51,13 @@ pub(crate) fn parse(text: &str) -> Result<Place, String> {
     }
 }
 
-/// A place for backups.
+/// Where backups are stored.
 pub(crate) enum Target {
     Folder(PathBuf),
     #[cfg(feature = "s3")]
     Bucket {
         bucket: Bucket,
-        /// The folder for files that are sent next, in the data directory.
+        /// Staging directory for uploads, inside the data directory.
         stage: PathBuf,
     },
 }
@@ -85,11 +85,11 @@ impl Entry {
             State::Damaged => DAMAGED,
             State::Unfinished => UNFINISHED,
         };
-        // Colons have a meaning in some file systems and commands.
+        // Colons are special in some file systems and commands.
         format!("{}{end}", time.replace(':', "-"))
     }
 
-    /// Returns the backup of a name; `None` if it is that of something else.
+    /// Parses a backup's name, or returns `None` for any other name.
     pub(crate) fn parse(name: &str) -> Option<Entry> {
         let (time, end) = name.split_at_checked(TIME)?;
         let state = match end {
@@ -107,7 +107,7 @@ impl Entry {
 }
 
 impl Target {
-    /// Returns the target at a place, for a node with this data directory.
+    /// Opens the target for a node with this data directory.
     pub(crate) fn open(place: &Place, dir: &Path) -> Result<Target> {
         // Only files for S3 are staged there.
         let _ = dir;
@@ -121,7 +121,7 @@ impl Target {
         })
     }
 
-    /// Deletes what an earlier process of this node has left in its own directory.
+    /// Deletes staged files that an earlier run of this node left behind.
     pub(crate) fn prepare(&self) -> Result<()> {
         match self {
             Target::Folder(_) => Ok(()),
@@ -138,7 +138,7 @@ impl Target {
         }
     }
 
-    /// Returns the cluster whose backups are there; `None` if nothing says so.
+    /// Returns the cluster that owns the target, if one is recorded.
     pub(super) fn owner(&self) -> Result<Option<Owner>> {
         let content = match self {
             Target::Folder(folder) => match fs::read(folder.join(CLUSTER_FILE)) {
@@ -152,7 +152,7 @@ impl Target {
         Ok(content.and_then(|content: bytes::Bytes| Owner::decode(&content)))
     }
 
-    /// Writes which cluster that is.
+    /// Records the owning cluster.
     pub(super) fn set_owner(&self, owner: &Owner) -> Result<()> {
         match self {
             Target::Folder(folder) => {
@@ -195,7 +195,8 @@ impl Target {
         }
     }
 
-    /// Makes a complete backup of a folder of files, if `is_wanted` is true right before. Returns whether it was.
+    /// Publishes the files as a complete backup, provided that `is_wanted` still holds just before. Returns whether it
+    /// did.
     pub(crate) fn publish(
         &self,
         files: Folder,
@@ -223,7 +224,7 @@ impl Target {
         }
     }
 
-    /// Deletes a backup. If that is interrupted, the rest counts as unfinished.
+    /// Deletes a backup. If this is interrupted, what remains counts as unfinished.
     pub(crate) fn delete(&self, entry: &Entry) -> Result<()> {
         match self {
             Target::Folder(folder) => {

@@ -1,11 +1,11 @@
-//! The next step for the operator, in words.
+//! Advice for the operator.
 
 use dq_client::{Member, Role};
 
 use super::{Report, Seen, is, name};
 
 impl Report {
-    /// Returns why a member must not be removed: without it, the voters that are left are no majority.
+    /// Returns why a member must not be removed, if the remaining voters would not form a majority.
     pub(crate) fn objection_to_removal(&self, id: u64) -> Option<String> {
         if self.spared().is_none() {
             return Some(format!(
@@ -22,7 +22,7 @@ impl Report {
         })
     }
 
-    /// Returns the next step without a majority.
+    /// Returns what to do when the majority is lost.
     fn way_out(&self) -> String {
         let missing: Vec<String> = self.silent().map(name).collect();
         let start = if missing.is_empty() {
@@ -35,7 +35,7 @@ impl Report {
         )
     }
 
-    /// Returns the state of the cluster in words, and the next step for the operator.
+    /// Summarises the cluster's health and what to do next.
     pub(super) fn verdict(&self) -> String {
         let spared = match self.spared() {
             None => "The cluster has no majority".to_owned(),
@@ -46,7 +46,7 @@ impl Report {
         let mut steps: Vec<String> = self.0.iter().filter_map(|seen| self.remedy(seen)).collect();
         let is_gone = |seen: &&Seen| !has_expired(seen);
         let gone: Vec<String> = self.silent().filter(is_gone).map(name).collect();
-        // Voters without their logs wait for a leader, which cannot be elected without them.
+        // Voters that lost their logs wait for a leader, which cannot be elected without them.
         let lacks_log = |seen: &Seen| {
             seen.member.role == Role::Voter
                 && seen.node.as_ref().is_some_and(|node| node.has_no_vote)
@@ -73,7 +73,7 @@ impl Report {
         }
     }
 
-    /// Returns what a member needs that runs, and does not do its part.
+    /// Returns the remedy for a member that is running but not doing its job.
     fn remedy(&self, seen: &Seen) -> Option<String> {
         let Member { id, address, role } = &seen.member;
         if has_expired(seen) {
@@ -107,5 +107,5 @@ fn has_expired(seen: &Seen) -> bool {
     seen.silence().is_some_and(|why| why.contains(EXPIRED))
 }
 
-/// The words of a client whose server has a certificate that is not valid at this time.
+/// Part of the client's error message for a server certificate outside its validity period.
 pub(super) const EXPIRED: &str = "certificate is not valid now";

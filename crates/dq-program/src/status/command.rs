@@ -1,4 +1,4 @@
-//! The options of `dq-server status`, and those with which other commands name a cluster.
+//! The `dq-server status` command, and the options with which commands select a cluster.
 
 use std::error::Error;
 use std::io::{self, Write};
@@ -13,22 +13,22 @@ use crate::tls::Tls;
 
 use super::{Json, Report};
 
-/// Time that a node may take to connect, and to answer.
+/// Timeout for connecting to a node and for its response.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Time that commands which need a leader search for it: an election is over by then.
+/// How long commands that need a leader look for one. Any election is over by then.
 pub(crate) const SEARCH: Duration = Duration::from_secs(15);
 
-/// Time between two looks of `--wait`.
+/// Polling interval of `--wait`.
 const AGAIN: Duration = Duration::from_millis(250);
 
-/// Time between two reports of `--watch`.
+/// Refresh interval of `--watch`.
 const REPEAT: Duration = Duration::from_secs(2);
 
-/// Which cluster.
+/// The cluster to connect to.
 #[derive(Debug, Args)]
 pub(crate) struct Target {
-    /// Members of the cluster, separated by commas. One that answers is enough. Default: DQ_SERVER in the environment, or
+    /// Comma-separated members of the cluster. One that responds is enough. Default: DQ_SERVER from the environment, or
     /// else the node that /etc/dq/dq-server.toml configures.
     #[arg(long, value_delimiter = ',', required = true, value_name = "HOST:PORT", value_parser = crate::trimmed)]
     server: Vec<String>,
@@ -37,7 +37,7 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Returns the settings of clients that search the leader for [`SEARCH`].
+    /// Returns a client configuration that looks for the leader for up to [`SEARCH`].
     pub(crate) fn patient_config(&self) -> Result<Config> {
         let config = quick(self.tls.client()?);
         Ok(config.acquire_timeout(SEARCH).attempt_timeout(SEARCH))
@@ -52,15 +52,15 @@ impl Target {
         Ok(Cluster::new(quick(self.tls.client()?), self.store()))
     }
 
-    /// Asks the cluster.
+    /// Queries the cluster.
     ///
     /// # Errors
-    /// No node answers, or the certificates cannot be read.
+    /// No node responds, or the certificates cannot be read.
     pub(crate) fn report(&self) -> Result<Report> {
         Report::of(&self.cluster()?, &self.server)
     }
 
-    /// Adds the next step to an error that says that there is no leader.
+    /// Adds advice to a "no leader" error.
     pub(crate) fn with_advice(&self, error: Box<dyn Error>) -> Box<dyn Error> {
         let kind = error.downcast_ref().map(dq_client::Error::kind);
         if kind == Some(ErrorKind::NoLeader)
@@ -72,7 +72,7 @@ impl Target {
     }
 }
 
-/// Returns settings of clients that wait for [`PATIENCE`].
+/// Sets all of a client's timeouts to [`PATIENCE`].
 pub(crate) fn quick(config: Config) -> Config {
     config
         .dial_timeout(PATIENCE)
@@ -88,10 +88,10 @@ pub(crate) struct Status {
     /// Print one JSON object instead of text.
     #[arg(long)]
     json: bool,
-    /// Repeat the report every two seconds, until interrupted.
+    /// Refresh the report every two seconds, until interrupted.
     #[arg(long, conflicts_with = "json")]
     watch: bool,
-    /// Report when all members are up, or after so many seconds.
+    /// Wait up to this many seconds for all members to be up before reporting.
     #[arg(long, value_name = "SECONDS", conflicts_with = "watch")]
     wait: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! The lines under the report: one for each thing that will need an operator, though all is well now.
+//! Warnings below the report, about things that work now but will need an operator soon.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -6,21 +6,21 @@ use dq_client::{HostReport, Role};
 
 use super::{Report, Seen, name, size};
 
-/// Free space below which a large disk is low, bytes; a small one is low with less than a quarter free. Large databases
-/// need more: a snapshot is as large as they are.
+/// A large disk is low on space below this many free bytes, and a small one below a quarter of its size. Large
+/// databases need more, since a snapshot is as large as they are.
 const FREE_MIN: u64 = 1 << 30;
 
-/// Free space below which each disk is low, bytes: the next segments of the log take that.
+/// Any disk is low below this many free bytes, which the next log segments need.
 const FREE_FOR_LOG: u64 = 64 << 20;
 
-/// Time before its expiry from which a certificate should be replaced.
+/// Warn this long before a certificate expires.
 const CERTIFICATE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// Entries that a member may lack under load. It gets a snapshot if it lacks some thousands.
+/// A lag of this many entries is normal under load. At a few thousand, the member needs a snapshot.
 const LAG_MAX: u64 = 1000;
 
 impl Report {
-    /// Returns the lines.
+    /// Returns the warnings.
     pub(crate) fn notes(&self, now: SystemTime) -> Vec<String> {
         let mut notes = Vec::new();
         for seen in &self.0 {
@@ -41,7 +41,7 @@ impl Report {
         notes
     }
 
-    /// Returns the time of the last good backup. Not each member knows it.
+    /// Returns the time of the last good backup, which not every member knows.
     pub(crate) fn last_backup(&self) -> Option<u64> {
         let hosts = self.0.iter().filter_map(Seen::host);
         hosts.filter_map(|host| host.last_backup).max()
@@ -71,14 +71,14 @@ impl Report {
         ))
     }
 
-    /// Returns how many of its first nodes a new cluster lacks.
+    /// Reports how many of a new cluster's initial nodes have not joined yet.
     pub(super) fn missing_members(&self) -> Option<String> {
         let count = self.leader_status()?.report.members_awaited;
         (count > 0)
             .then(|| format!("the new cluster still waits for {count} of its --peers to join"))
     }
 
-    /// Returns which members get a vote as soon as they have the data.
+    /// Reports which members will be promoted to voter once they have caught up.
     pub(super) fn missing_voters(&self) -> Option<String> {
         let wanted = self.leader_status()?.report.voters_wanted?;
         let is_voter = |seen: &&Seen| seen.member.role == Role::Voter;
@@ -103,7 +103,7 @@ impl Report {
 
 fn low_disk(seen: &Seen, host: &HostReport) -> Option<String> {
     let (free, all) = (host.disk_free?, host.disk_size?);
-    // A full disk is in the line above.
+    // A full disk is already reported in the table.
     let node = seen.node.as_ref().filter(|node| node.disk.is_none())?;
     let snapshot = node.database_bytes;
     let is_low = free < (all / 4).clamp(FREE_FOR_LOG, FREE_MIN).max(snapshot);
@@ -141,7 +141,7 @@ mod tests {
 
     const DAY: u64 = 86_400;
 
-    /// Returns the notes on a cluster led by node 1 in which something is changed.
+    /// Returns the warnings for a cluster led by node 1, after applying a change to it.
     fn notes(roles: &str, change: impl Fn(u64, &mut NodeStatus, &mut HostReport)) -> Vec<String> {
         let mut report = report(roles, Some(1));
         for seen in &mut report.0 {

@@ -1,4 +1,4 @@
-//! A report as a table, and as JSON.
+//! Formats a report as a table or as JSON.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -55,7 +55,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Returns the version of a node's program, with its commit if that is known.
+/// Returns a node's version, with its commit if known.
 fn release(node: &NodeStatus) -> String {
     match &node.report.host {
         Some(host) if !host.commit.is_empty() => format!("{}+{}", node.version, host.commit),

@@ -1,4 +1,4 @@
-//! A store for tests: as much of S3 as backups need, in memory, on loopback. It refuses one request of the test's choice.
+//! An in-memory S3 server for tests, with only what backups need. It can refuse one chosen request.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -62,7 +62,7 @@ impl Store {
     }
 }
 
-/// Answers one request; the client opens a connection for each.
+/// Serves one request. The client opens a new connection for each.
 fn serve(stream: TcpStream, content: &Mutex<Content>) -> io::Result<()> {
     let request = read(&mut BufReader::new(&stream))?;
     let (status, headers, body) = content.lock().expect("not poisoned").answer(&request);
@@ -140,7 +140,7 @@ impl Content {
                 ))
             }
             ("PUT", Some(id)) => {
-                // Numbers of one digit are in order as texts.
+                // Single-digit part numbers sort correctly as strings.
                 let part = query["partNumber"].clone();
                 let upload = self.uploads.get_mut(id).expect("begun");
                 upload.insert(part, body.clone());
