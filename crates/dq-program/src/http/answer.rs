@@ -1,4 +1,4 @@
-//! Answers and their forms.
+//! HTTP responses and errors.
 
 use bytes::Bytes;
 use http_body_util::{Either, Full};
@@ -10,7 +10,7 @@ use crate::json::Text;
 
 pub(super) type Answer = Response<Either<Full<Bytes>, Stream>>;
 
-/// The format of Prometheus' text.
+/// Prometheus' text exposition format.
 pub(super) const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 pub(super) const HTML: &str = "text/html; charset=utf-8";
@@ -21,12 +21,12 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 pub(super) const DEFECT: &str = "a defect of dq-server, see its log";
 
-/// A refused or failed request. The client gets the message as JSON.
+/// A refused or failed request. The client receives the message as JSON.
 #[derive(Debug)]
 pub(super) struct Failure {
     status: StatusCode,
     message: String,
-    /// The methods that the path has.
+    /// The methods that the path allows.
     allow: Option<&'static str>,
 }
 
@@ -39,32 +39,32 @@ impl Failure {
         }
     }
 
-    /// The request has a mistake.
+    /// The request is invalid.
     pub(super) fn bad(message: impl ToString) -> Failure {
         Failure::new(StatusCode::BAD_REQUEST, message)
     }
 
-    /// The node cannot do it now.
+    /// The node cannot serve the request at the moment.
     pub(super) fn unavailable(message: impl ToString) -> Failure {
         Failure::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 
-    /// The work has panicked.
+    /// The handler panicked.
     pub(super) fn defect<E>(_: E) -> Failure {
         Failure::unavailable(DEFECT)
     }
 
-    /// The body has not arrived in time.
+    /// The body did not arrive in time.
     pub(super) fn late<E>(_: E) -> Failure {
         Failure::new(StatusCode::REQUEST_TIMEOUT, "the body has taken too long")
     }
 
-    /// The connection has failed within the body.
+    /// The connection failed in the middle of the body.
     pub(super) fn incomplete(error: hyper::Error) -> Failure {
         Failure::bad(format!("the body is incomplete: {error}"))
     }
 
-    /// The path has only these methods.
+    /// The path allows only these methods.
     pub(super) fn method(allow: &'static str) -> Failure {
         let message = format!("the method has to be {allow}");
         Failure {
@@ -86,7 +86,7 @@ impl From<Failure> for Answer {
     }
 }
 
-/// Returns an answer with content of this type, which is not to be kept.
+/// Returns an uncacheable response with this content type.
 pub(super) fn answer(content_type: &'static str, content: impl Into<Bytes>) -> Answer {
     let mut answer = Response::new(Either::Left(Full::new(content.into())));
     let headers = answer.headers_mut();
@@ -106,10 +106,10 @@ pub(super) fn text(status: StatusCode, content: impl Into<Bytes>) -> Answer {
     answer
 }
 
-/// The largest response to a request with SQL, and the largest that is indented, in bytes.
+/// Maximum bytes of an SQL response, and of one that is pretty-printed.
 pub(super) const ANSWER_MAX: usize = 16 << 20;
 
-/// Returns JSON with a line for each value, or as it is if that would be too large.
+/// Pretty-prints JSON, or returns it unchanged if the result would be too large.
 pub(super) fn indented(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(ANSWER_MAX.min(json.len() * 2));
     let (mut depth, mut in_text, mut escaped) = (0, false, false);

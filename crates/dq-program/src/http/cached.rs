@@ -1,4 +1,4 @@
-//! Values that take work to get, and are shared by requests of the same moment.
+//! A short-lived cache, so that concurrent requests share one expensive computation.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-/// The last value, and its time. However many requests want it, one thread at a time makes it.
+/// The last value and when it was computed. Only one thread computes it at a time (single flight).
 #[derive(Debug)]
 pub(super) struct Cached<T> {
     fresh: Duration,
@@ -14,7 +14,7 @@ pub(super) struct Cached<T> {
 }
 
 impl<T: Clone + Send + 'static> Cached<T> {
-    /// Returns a cache whose values are good for this long.
+    /// Returns a cache whose values stay fresh for this long.
     pub(super) fn new(fresh: Duration) -> Cached<T> {
         Cached {
             fresh,
@@ -22,7 +22,7 @@ impl<T: Clone + Send + 'static> Cached<T> {
         }
     }
 
-    /// Returns the value, which `make` makes unless there is a fresh one. `None` if that has panicked.
+    /// Returns the cached value if it is fresh, and otherwise calls `make`. `None` if that panics.
     pub(super) async fn get(&self, make: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let mut last = self.last.clone().lock_owned().await;
         if let Some((since, value)) = &*last
@@ -30,7 +30,8 @@ impl<T: Clone + Send + 'static> Cached<T> {
         {
             return Some(value.clone());
         }
-        // The lock goes along: a request whose client leaves does not let the next one begin the same work.
+        // The lock moves into the task, so that a client that disconnects does not let the next one start the same
+        // work.
         let made = spawn_blocking(move || {
             let value = make();
             *last = Some((Instant::now(), value.clone()));

@@ -1,4 +1,4 @@
-//! The client behind a connection.
+//! Per-connection state of an HTTP client.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 
-/// A client, as far as it decides which connection is closed for others, and which request is served next.
+/// What the server needs to know about a client to choose which connection to evict, and to enforce per-client limits.
 #[derive(Debug)]
 pub(super) struct Client {
     address: IpAddr,
-    /// A request has arrived completely, and is not answered.
+    /// A request has arrived completely and has no response yet.
     is_waiting: AtomicBool,
-    /// Shared by what keeps the connection beyond that.
+    /// Cloned by long responses, which keep the connection busy after their handler returns.
     kept: Arc<()>,
     stopping: watch::Receiver<bool>,
 }
@@ -28,11 +28,11 @@ impl Client {
         }
     }
 
-    /// Returns when the server stops, for answers without an end.
+    /// Resolves when the server stops, for endless responses.
     pub(super) fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut stopping = self.stopping.clone();
         async move {
-            // An error means that it has stopped.
+            // An error also means that it has stopped.
             let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
         }
     }
@@ -41,29 +41,29 @@ impl Client {
         self.address
     }
 
-    /// Returns whether the connection has a request that is being answered. One that is still being sent does not count:
-    /// clients could keep others out with it.
+    /// Returns whether a request is in flight. One that is still being sent does not count, or slow clients could lock
+    /// others out.
     pub(super) fn is_waiting(&self) -> bool {
         self.is_waiting.load(Ordering::Relaxed) || Arc::strong_count(&self.kept) > 1
     }
 
-    /// Lets the connection count as one with a request, until the returned value is dropped: for long answers.
+    /// Marks the connection as busy until the returned guard is dropped.
     pub(super) fn keep(&self) -> Arc<()> {
         self.kept.clone()
     }
 
-    /// Notes that a request has arrived completely.
+    /// Records that a request has arrived completely.
     pub(super) fn has_asked(&self) {
         self.is_waiting.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that the request is answered, when the returned value is dropped.
+    /// Returns a guard that marks the request as finished when it is dropped.
     pub(super) fn serve(&self) -> Served<'_> {
         Served(self)
     }
 }
 
-/// The time in which a request is served.
+/// A guard for a request that is being served.
 pub(super) struct Served<'c>(&'c Client);
 
 impl Drop for Served<'_> {

@@ -1,4 +1,4 @@
-//! Contents that are made while they are sent, so that their size does not matter.
+//! Streaming response bodies, with backpressure.
 
 use std::io::{self, BufWriter, Write};
 use std::pin::Pin;
@@ -8,22 +8,22 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-/// Bytes that are sent at once.
+/// Bytes per chunk.
 const CHUNK: usize = 64 << 10;
 
-/// Chunks that wait for the client.
+/// Chunks buffered for the client.
 const WAITING_MAX: usize = 4;
 
-/// A content that another thread writes.
+/// A body that another thread writes.
 #[derive(Debug)]
 pub(super) struct Stream(Receiver<io::Result<Bytes>>);
 
-/// The way to a [`Stream`]. It blocks while the client does not read.
+/// The writing end of a [`Stream`]. It blocks while the client is not reading.
 #[derive(Debug)]
 pub(super) struct StreamWriter(Sender<io::Result<Bytes>>);
 
 impl Stream {
-    /// Returns a stream, and the place for its content.
+    /// Returns both ends of a new stream.
     pub(super) fn new() -> (StreamWriter, Stream) {
         let (sender, receiver) = channel(WAITING_MAX);
         (StreamWriter(sender), Stream(receiver))
@@ -31,22 +31,22 @@ impl Stream {
 }
 
 impl StreamWriter {
-    /// Sends a part when the client has read those before.
+    /// Sends a chunk, waiting for the client to read earlier ones.
     ///
     /// # Errors
-    /// The client has gone.
+    /// The client has disconnected.
     pub(super) async fn send(&self, part: Bytes) -> Result<(), &'static str> {
         let sent = self.0.send(Ok(part)).await;
         sent.map_err(|_| "the client has gone")
     }
 
-    /// Returns when the client has gone.
+    /// Resolves when the client has disconnected.
     pub(super) async fn closed(&self) {
         self.0.closed().await;
     }
 
-    /// Writes the whole content. If that fails, the client's connection ends in the middle, so that the client does not
-    /// take a part for the whole.
+    /// Writes the whole body. On failure the connection is aborted, so that the client cannot mistake a part for the
+    /// whole.
     pub(super) fn fill(self, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) {
         let failed = self.0.clone();
         let mut out = BufWriter::with_capacity(CHUNK, self);

@@ -1,9 +1,10 @@
-//! Keeps pages of other sites away from the node, which a user's browser may reach where they cannot.
+//! Protection against cross-site request forgery and DNS rebinding: a user's browser may reach the node where an
+//! attacker cannot.
 //!
-//! A browser says of each request which site it comes from, in one of several ways. An old one does not, but asks before
-//! it sends JSON for another site; the answer to that question is no. A site may also give its own name the node's address (DNS
-//! rebinding). Then browsers take the node for a part of that site, but the request still has the site's name in `Host`,
-//! and it is not among the node's names.
+//! Browsers state where a request comes from, in `Sec-Fetch-Site` or `Origin`. Old ones do not, but they send a CORS
+//! preflight before posting JSON cross-site, which the node refuses. With DNS rebinding, a site points its own name at
+//! the node, so the browser treats the request as same-origin. Its `Host` header then still has the site's name, which
+//! is not one of the node's.
 
 use std::net::IpAddr;
 
@@ -13,16 +14,16 @@ use hyper::{HeaderMap, Method, StatusCode};
 
 use super::answer::Failure;
 
-/// Refuses requests that other sites may have caused.
+/// Refuses cross-site requests.
 #[derive(Debug)]
 pub(super) struct Guard {
-    /// Host names of the node, in lower case, beside `localhost`. `None` with TLS: another site has no certificate for
-    /// its name that this node could show.
+    /// The node's host names besides `localhost`, in lower case. `None` with TLS, since the node has no certificate for
+    /// another site's name.
     pub(super) names: Option<Vec<String>>,
 }
 
 impl Guard {
-    /// Refuses requests that a page of another site may have caused.
+    /// Refuses a request that another site's page may have caused.
     pub(super) fn check(&self, request: &Parts) -> Result<(), Failure> {
         let refuse = |message: String| Err(Failure::new(StatusCode::FORBIDDEN, message));
         let headers = &request.headers;
@@ -34,7 +35,7 @@ impl Guard {
                 "{host} is no name of this node: use an address, or --http-name"
             ));
         }
-        // Links from one node's page to another's are not harmful: what they open is a page.
+        // Links from one node's dashboard to another's are harmless, since they only open a page.
         let is_link = request.uri.path() == "/" && text(headers, &FETCH_MODE) == Some("navigate");
         let site = text(headers, &FETCH_SITE).unwrap_or("none");
         if !is_link && !matches!(site, "none" | "same-origin") {
@@ -46,7 +47,7 @@ impl Guard {
                 return refuse(format!("this request comes from a page of {origin}"));
             }
         }
-        // Browsers say what they are, and a page cannot change that.
+        // Browsers identify themselves, and a page cannot change that.
         let is_browser =
             text(headers, &USER_AGENT).is_some_and(|name| name.starts_with("Mozilla/"));
         let is_silent = !headers.contains_key(ORIGIN);
@@ -67,12 +68,12 @@ impl Guard {
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
 
-/// Returns a header; one that is no text is as good as an unknown one.
+/// Returns a header's value. One that is not text matches nothing.
 fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
     headers.get(name).map(|value| value.to_str().unwrap_or("?"))
 }
 
-/// Returns whether a request's content has this type.
+/// Returns whether a request's body has this content type.
 pub(super) fn is_of_type(headers: &HeaderMap, wanted: &str) -> bool {
     let content_type = text(headers, &CONTENT_TYPE).unwrap_or_default();
     let kind = content_type.split(';').next().unwrap_or_default().trim();
@@ -163,12 +164,12 @@ mod tests {
                 "GET /db/query?q=x\nHost: 127.0.0.1:4001\nSec-Fetch-Site: cross-site\nSec-Fetch-Mode: no-cors",
                 403,
             ),
-            // A link to anything but the page.
+            // A link to anything but the dashboard.
             (
                 "GET /db/query?q=x\nHost: 127.0.0.1:4001\nSec-Fetch-Site: cross-site\nSec-Fetch-Mode: navigate",
                 403,
             ),
-            // A browser that says nothing of the site asks before it sends JSON; other types need no question.
+            // A browser that does not state the origin sends a preflight for JSON, but not for these types.
             (
                 "POST /db/execute\nHost: 127.0.0.1:4001\nUser-Agent: Mozilla/5.0\nContent-Type: text/plain",
                 415,

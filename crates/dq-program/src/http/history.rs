@@ -1,4 +1,4 @@
-//! Rates and durations of the last hour, from the counters of this node and of the leader.
+//! Throughput and latency over the last hour, sampled from the counters of this node and the leader.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -13,7 +13,7 @@ use crate::lock;
 /// Time between two samples.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Samples that are kept: an hour.
+/// One hour of samples.
 const SAMPLES_MAX: usize = 361;
 
 /// The counters of each sample, the oldest first.
@@ -30,7 +30,7 @@ struct Sample {
 pub(super) type Counters = (u64, RequestReport);
 
 impl History {
-    /// Adds the present counters.
+    /// Records a sample.
     pub(super) fn record(&self, at: Instant, nodes: Vec<Counters>) {
         let mut samples = lock(&self.0);
         if samples.len() == SAMPLES_MAX {
@@ -39,8 +39,8 @@ impl History {
         samples.push_back(Sample { at, nodes });
     }
 
-    /// Returns a JSON array with an element for each interval: seconds before `now`, writes per second, reads per second,
-    /// and the 99th percentiles of their durations in ms, or null.
+    /// Returns one element per interval: seconds before `now`, writes per second, reads per second, and the 99th
+    /// percentile latency of each in ms, or null.
     pub(super) fn json(&self, now: Instant) -> String {
         let samples = lock(&self.0);
         let intervals = samples.iter().zip(samples.iter().skip(1));
@@ -60,14 +60,14 @@ impl History {
     }
 }
 
-/// The durations of one interval.
+/// The latency histogram of one interval.
 struct Part {
     counts: [u64; BOUNDS_US.len() + 1],
     count: u64,
 }
 
 impl Part {
-    /// Sums up the nodes of which both samples have counters.
+    /// Sums the differences for the nodes that appear in both samples.
     fn between(before: &Sample, after: &Sample, which: fn(&RequestReport) -> &Vec<u64>) -> Part {
         let mut counts = [0; BOUNDS_US.len() + 1];
         for (id, requests) in &after.nodes {
@@ -76,7 +76,7 @@ impl Part {
             };
             let pairs = which(requests).iter().zip(which(earlier));
             for (count, (now, then)) in counts.iter_mut().zip(pairs) {
-                // They begin again when the node starts. They may come from elsewhere, so they can have any size.
+                // Saturate: counters reset when a node restarts, and another node may send any value.
                 *count = now.saturating_sub(*then).saturating_add(*count);
             }
         }
@@ -86,7 +86,7 @@ impl Part {
         }
     }
 
-    /// Returns the 99th percentile in ms as JSON, as exact as the buckets are.
+    /// Returns the 99th percentile in ms, interpolated within its bucket.
     fn percentile(&self) -> String {
         if self.count == 0 {
             return "null".to_owned();

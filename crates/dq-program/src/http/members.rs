@@ -1,4 +1,4 @@
-//! The way to the leader, and changes of the cluster: `/remove`, and POST of `/leader`.
+//! Leader discovery for HTTP's clients, and membership changes: `/remove` and `POST /leader`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -15,10 +15,10 @@ use tokio::time::timeout;
 
 use super::answer::{Answer, Failure, json};
 
-/// Longest time for a change: a voter that takes over may have to catch up before.
+/// Timeout for a change. A voter that takes over may have to catch up first.
 const TIME: Duration = Duration::from_secs(30);
 
-/// Largest body, bytes.
+/// Maximum bytes of a body.
 const BODY_MAX: usize = 4096;
 
 const FORM: &str = "the body has to be {\"id\": \"ID\"}, with the id of a member";
@@ -47,8 +47,8 @@ impl Known {
     }
 }
 
-/// The members that a client has learned of, and the leader that this node knows. A node without a vote knows it too, but
-/// tells clients of none, as in C dqlite.
+/// The members that a client has learned of, plus the leader that this node knows. A non-voter knows the leader too
+/// but, as in C dqlite, does not tell clients.
 pub(super) struct Store {
     meter: Meter,
     members: MemStore,
@@ -72,7 +72,7 @@ impl NodeStore for Store {
     }
 }
 
-/// Changes the cluster.
+/// Applies membership changes.
 pub(super) struct Changes(Arc<Cluster<'static>>);
 
 impl Changes {
@@ -89,7 +89,7 @@ impl Changes {
         }
     }
 
-    /// Makes the voter that the body names the leader; without a body, any other voter.
+    /// Transfers leadership to the voter that the body names or, without a body, to any other voter.
     pub(super) async fn step_down(&self, body: Incoming) -> Result<Answer, Failure> {
         let id = named(body).await?;
         self.run(move |cluster| cluster.transfer(id)).await

@@ -1,15 +1,15 @@
-//! HTTP: a page for people, SQL as JSON, the state of the cluster, and metrics.
+//! The HTTP server: a dashboard, SQL as JSON, cluster status, and metrics.
 //!
 //! ```text
-//!   connections (server.rs) ─▶ site.rs ─┬─ guard.rs    no pages of other sites
-//!                                       ├─▶ page.rs    /, with history.rs and page.html
-//!                                       ├─▶ health.rs  /metrics, /livez, /readyz, /status, /nodes, /leader
-//!                                       ├─▶ members.rs /remove, and POST of /leader
-//!                                       ├─▶ databases/ /db/backup, /db/load
-//!                                       └─▶ sql/       /db/execute, /db/query, /db/request, /db/watch
+//!   connections (server.rs) ─▶ router.rs ─┬─ csrf.rs      refuses cross-site requests
+//!                                         ├─▶ dashboard/  /
+//!                                         ├─▶ health.rs   /metrics, /livez, /readyz, /status, /nodes, /leader
+//!                                         ├─▶ members.rs  /remove, POST /leader
+//!                                         ├─▶ databases/  /db/backup, /db/load
+//!                                         └─▶ sql/        /db/execute, /db/query, /db/request, /db/watch
 //! ```
 //!
-//! Nothing here runs on the node's event loop. It is asked in the same way as by other threads and clients.
+//! Nothing here runs on the node's event loop. It talks to the node as any other thread or client does.
 
 mod answer;
 mod cached;
@@ -48,34 +48,35 @@ use self::site::{Scope, Site};
 use self::sql::Sql;
 use crate::status;
 
-/// Connections of scrapers and probes at the same time.
+/// Maximum concurrent connections on the metrics port.
 const HEALTH_CONNECTIONS_MAX: usize = 16;
 
-/// Connections of other clients at the same time.
+/// Maximum concurrent connections on the HTTP port.
 const CONNECTIONS_MAX: usize = 128;
 
-/// Files that may be open for HTTP: connections of clients, and those to the leader.
+/// File descriptors that HTTP may use: for clients, and for connections to the leader.
 pub(crate) const FILES_MAX: u64 = (CONNECTIONS_MAX + sql::SESSIONS_MAX) as u64;
 
-/// Time to find the leader, for SQL: an election is over by then. It grows with the network's latency.
+/// How long SQL requests look for a leader; any election is over by then. It scales with the configured network
+/// latency.
 const SEARCH: Duration = Duration::from_secs(8);
 
-/// The shortest time to find the leader.
+/// The lower bound of that time.
 const SEARCH_MIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Serve HTTP at this HOST:PORT: a page about the cluster, SQL as JSON with the paths of rqlite, and metrics. With
-    /// --tls-cert over TLS, for clients with a certificate.
+    /// Serve HTTP at this HOST:PORT: a dashboard, SQL as JSON with rqlite's API, and metrics. With --tls-cert it uses
+    /// TLS and requires a client certificate.
     #[arg(long, value_name = "HOST:PORT")]
     http: Option<String>,
-    /// Whether HTTP runs SQL, for every client that can connect.
+    /// Whether HTTP accepts SQL, from any client that can connect.
     #[arg(long, value_enum, default_value_t = SqlAccess::Auto, value_name = "MODE")]
     http_sql: SqlAccess,
-    /// Database of the requests over HTTP that name none.
+    /// Database for HTTP requests that do not name one.
     #[arg(long, value_name = "NAME", default_value = "app")]
     http_database: String,
-    /// Host names, separated by commas, by which HTTP without TLS may be reached, beside those in --http and --address.
+    /// Comma-separated host names by which plain HTTP may be reached, besides those in --http and --address.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     http_name: Vec<String>,
     /// Serve only /metrics, /livez and /readyz at this HOST:PORT, without TLS.
@@ -86,13 +87,13 @@ pub(crate) struct Options {
 /// Whether SQL is served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum SqlAccess {
-    /// On a loopback address, and with TLS.
+    /// Only on a loopback address or with TLS.
     Auto,
     On,
     Off,
 }
 
-/// The sockets, before the node runs.
+/// The listening sockets, bound before the node starts.
 #[derive(Debug)]
 pub(crate) struct Sockets<'o> {
     options: &'o Options,
@@ -102,10 +103,10 @@ pub(crate) struct Sockets<'o> {
 }
 
 impl Options {
-    /// Opens the sockets.
+    /// Binds the sockets.
     ///
     /// # Errors
-    /// An address is not valid, or in use.
+    /// An address is invalid or in use.
     pub(crate) fn bind(&self, tls: Option<&TlsConfig>) -> Result<Sockets<'_>, String> {
         let open = |option: &str, address: &Option<String>| {
             let Some(address) = address else {
@@ -155,11 +156,11 @@ impl Options {
 }
 
 impl Sockets<'_> {
-    /// Returns the URL for others, of a node with this address.
+    /// Returns the URL that others should use for the node with this address.
     pub(crate) fn url(&self, node: &str) -> Option<String> {
         let (_, local) = self.http.as_ref()?;
         let given = self.options.http.as_deref()?;
-        // A node that listens on all addresses is reached at its own.
+        // A node that listens on all interfaces is reached at its advertised host.
         let host = if local.ip().is_unspecified() {
             host_of(node)
         } else {
@@ -169,10 +170,10 @@ impl Sockets<'_> {
         Some(format!("{scheme}://{host}:{}", local.port()))
     }
 
-    /// Serves HTTP, if that is wanted. `latency` is that of the network, if it is known.
+    /// Starts the HTTP server if any port is configured. `latency` is the configured network latency.
     ///
     /// # Errors
-    /// No thread can be started.
+    /// The thread cannot be started.
     pub(crate) fn serve(
         self,
         node: &Node,

@@ -1,6 +1,6 @@
-//! The page for people, and the facts that it asks for beside the state of the cluster.
+//! The dashboard, and the data that it polls besides the cluster's status.
 //!
-//! It is one file without parts from elsewhere. Its policy allows the browser to run the script in that file and to ask
+//! It is a single self-contained file. Its content security policy lets the browser run the embedded script and contact
 //! this node, and nothing else.
 
 use std::sync::Arc;
@@ -21,13 +21,13 @@ use crate::statements;
 
 const PAGE: &str = include_str!("page.html");
 
-/// Time for which the same list of databases is sent.
+/// How long the list of databases is cached.
 const DATABASES_FRESH: Duration = Duration::from_secs(5);
 
-/// Time for which the same list of statements is sent.
+/// How long the list of statements is cached.
 const STATEMENTS_FRESH: Duration = Duration::from_secs(1);
 
-/// Serves the page.
+/// Serves the dashboard.
 pub(super) struct Page {
     policy: HeaderValue,
     history: History,
@@ -36,7 +36,7 @@ pub(super) struct Page {
     databases: Cached<Option<Arc<Vec<Database>>>>,
     /// The statements of all clients, as JSON.
     statements: Cached<Arc<str>>,
-    /// The database that statements typed on the page run on; `None` if SQL is not allowed.
+    /// The database for the dashboard's SQL console, or `None` if SQL is disabled.
     sql: Option<String>,
 }
 
@@ -52,7 +52,7 @@ impl Page {
         }
     }
 
-    /// Adds the present counters of some nodes to the history.
+    /// Adds a sample of these nodes' counters to the history.
     pub(super) fn record(&self, nodes: Vec<Counters>) {
         self.history.record(Instant::now(), nodes);
     }
@@ -74,7 +74,7 @@ impl Page {
             let members = cluster.members().unwrap_or_default();
             statements::json(&statements::gather(&cluster, &members).0).into()
         };
-        // Their literals are data.
+        // Statements contain data as literals, so they are shown only where SQL is allowed.
         let statements = match self.sql {
             Some(_) => self.statements.get(list).await,
             None => None,
@@ -112,7 +112,7 @@ fn slow_statements(metrics: &Metrics) -> String {
     })
 }
 
-/// Returns the policy for browsers, which names the page's script and style by their hashes.
+/// Returns the content security policy, which allows the page's script and style by their hashes.
 fn policy() -> HeaderValue {
     let hash = |begin, end| {
         let part = PAGE

@@ -1,10 +1,10 @@
-//! The parameters in a URL.
+//! Query string parameters.
 
 use std::time::Duration;
 
 use super::answer::Failure;
 
-/// Names and values behind the question mark.
+/// The name-value pairs of a query string.
 #[derive(Debug, Default)]
 pub(super) struct Parameters(Vec<(String, String)>);
 
@@ -26,15 +26,15 @@ impl Parameters {
         found.map(|(_, value)| value.as_str())
     }
 
-    /// Returns whether a switch is there; it has no value.
+    /// Returns whether a flag is present. Its value is ignored.
     pub(super) fn has(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
-    /// Returns a duration, written as in Go: 500ms, 1.5s or 1m30s. A negative one is 0.
+    /// Returns a duration in Go's syntax: 500ms, 1.5s or 1m30s. A negative one counts as 0.
     ///
     /// # Errors
-    /// It is written in another way.
+    /// The syntax is invalid.
     pub(super) fn duration(&self, name: &str) -> Result<Option<Duration>, Failure> {
         let wrong = |text| {
             let message = format!("{name}={text}: a duration is written as in 500ms, 2s or 1m30s");
@@ -61,7 +61,7 @@ fn duration(given: &str) -> Option<Duration> {
         let (unit, rest) = rest.split_at(unit.unwrap_or(rest.len()));
         let seconds = match unit {
             "ns" => 1e-9,
-            // Two characters are in use for it.
+            // Both the micro sign and the Greek mu are in use.
             "us" | "\u{b5}s" | "\u{3bc}s" => 1e-6,
             "ms" => 0.001,
             "s" => 1.0,

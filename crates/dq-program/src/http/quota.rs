@@ -1,4 +1,4 @@
-//! A limit on a resource, such as bytes or streams, in total and for each client.
+//! A semaphore with a per-client cap, for resources such as bytes or streams.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 use crate::lock;
 
-/// An amount of which one client may have three quarters. Clones share it.
+/// A total of which one client may hold three quarters. Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct Quota(Arc<Shared>);
 
@@ -26,7 +26,7 @@ struct Usage {
     by_client: HashMap<IpAddr, usize>,
 }
 
-/// A part of a [`Quota`], which is released when this is dropped.
+/// A share of a [`Quota`], released on drop.
 #[derive(Debug)]
 pub(super) struct Permit {
     quota: Quota,

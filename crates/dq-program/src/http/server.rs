@@ -1,9 +1,9 @@
-//! Connections: accepting, TLS, HTTP/1.1, and their bounds.
+//! Accepts HTTP/1.1 connections, with optional TLS, and enforces their limits.
 //!
-//! One thread serves all of them; work that may block goes to other threads of its runtime. The number of connections
-//! is bounded: one more closes one without a request at work, so that idle connections keep no client out. If there is
-//! none, the new one is for probes only. Time is bounded for the handshake, for a request's head, for its body, and for a
-//! client that does not read its answer.
+//! One thread serves all connections, and blocking work goes to its runtime's thread pool. At the connection limit, a
+//! new connection evicts an idle one, so idle connections never lock a client out. If none is idle, the new one may
+//! serve only probes. There are timeouts for the handshake, the request head, the body, and for a client that does not
+//! read its response.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -31,32 +31,32 @@ use super::client::Client;
 use super::history;
 use super::site::{Scope, Site};
 
-/// Threads for work that may block. Some are left for requests without SQL.
+/// Threads for blocking work, with a few spare for requests without SQL.
 const THREADS_MAX: usize = super::sql::THREADS_MAX + super::databases::THREADS_MAX + 8;
 
-/// Connections that are accepted while requests of all others are at work, for probes.
+/// Connections reserved for probes while all others have requests in flight.
 const RESERVE: usize = 16;
 
-/// Longest duration of a TLS handshake.
+/// Timeout for a TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// Longest time for the head of a request, also of the next one on a connection.
+/// Timeout for a request head, which also limits idle time between requests.
 const HEAD: Duration = Duration::from_secs(30);
 
-/// Largest head of a request, bytes: a query may be in its first line.
+/// Maximum bytes of a request head. The request line may contain a query.
 const HEAD_MAX: usize = 64 * 1024;
 
-/// Time after which a client that reads nothing of its answer is disconnected.
+/// A client that reads nothing of its response for this long is disconnected.
 #[cfg(target_os = "linux")]
 const UNREAD: Duration = Duration::from_secs(30);
 
-/// Pause after a connection could not be accepted, as when the process has no file descriptors left.
+/// Back-off after a failed accept, such as when file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Time for requests at work when the server stops.
+/// Grace period for requests in flight when the server stops.
 const STOP: Duration = Duration::from_secs(2);
 
-/// A socket that listens, and its part of the site.
+/// A listening socket, and the routes that it serves.
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) listener: std::net::TcpListener,
@@ -65,7 +65,7 @@ pub(super) struct Port {
     pub(super) connections_max: usize,
 }
 
-/// The threads that serve HTTP. Dropping this ends them.
+/// The HTTP server's threads, which stop when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Server {
     stop: watch::Sender<bool>,
@@ -73,7 +73,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Serves a site on these ports.
+    /// Starts serving on these ports.
     pub(super) fn start(ports: Vec<Port>, site: Site) -> io::Result<Server> {
         let runtime = Builder::new_current_thread()
             .enable_io()
@@ -96,7 +96,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.stop.send_replace(true);
         if let Some(thread) = self.thread.take() {
-            // A panic of the thread is in the log.
+            // A panic in the thread has already been logged.
             let _ = thread.join();
         }
     }
@@ -132,8 +132,7 @@ struct Open {
     scope: Scope,
 }
 
-/// Closes a connection that has no request at work, if there is one: the oldest one of the client that has the most.
-/// Those for probes come last.
+/// Closes an idle connection, if there is one: the oldest of the client that has the most. Probe connections go last.
 fn close_idle(open: &mut Vec<Open>) {
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
     for one in open.iter() {
@@ -141,7 +140,7 @@ fn close_idle(open: &mut Vec<Open>) {
     }
     let idle = open.iter().enumerate();
     let idle = idle.filter(|(_, one)| !one.client.is_waiting());
-    // The last one of the largest: so backwards.
+    // `max_by_key` returns the last maximum, so iterate backwards to get the oldest.
     let idle = idle.rev().max_by_key(|(_, one)| {
         let count = counts[&one.client.address()];
         (one.scope != Scope::Probes, count)
@@ -207,7 +206,7 @@ async fn listen(
     drop(listener);
     let all = async {
         for one in &mut open {
-            // A connection's errors are in the log.
+            // The connection has logged its own errors.
             let _ = (&mut one.task).await;
         }
     };
@@ -226,7 +225,7 @@ struct Connection {
 impl Connection {
     async fn serve(self, stream: TcpStream, tls: Option<TlsConfig>) {
         let peer = self.peer;
-        // If this kind of socket lacks an option, that costs time, not correctness.
+        // A socket without these options is slower, but still correct.
         let _ = stream.set_nodelay(true);
         #[cfg(target_os = "linux")]
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD));

@@ -1,4 +1,4 @@
-//! The paths of all ports.
+//! Routes requests to their handlers.
 
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderName, HeaderValue};
@@ -15,21 +15,21 @@ use super::page::Page;
 use super::parameters::Parameters;
 use super::sql::{Endpoint, Sql};
 
-/// The header in which rqlite's clients look for its version, and the version whose interface this is.
+/// The header in which rqlite's clients look for its version, and the version whose API this is.
 const VERSION: HeaderName = HeaderName::from_static("x-rqlite-version");
 const RQLITE: &str = concat!("v10.0.0+dq.", env!("CARGO_PKG_VERSION"));
 
-/// The part of the site that a port serves.
+/// The routes that a connection may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
     /// Metrics and probes.
     Health,
-    /// All, but only metrics and probes now: requests of all other connections are at work.
+    /// Like `Health`, on the main port, because all other connections have requests in flight.
     Probes,
     All,
 }
 
-/// Everything that is served.
+/// The handlers of all routes.
 pub(super) struct Site {
     pub(super) guard: Guard,
     pub(super) page: Page,
@@ -42,7 +42,7 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Adds the present counters to the history of the page.
+    /// Samples the counters for the dashboard's history.
     pub(super) async fn record(&self) {
         self.page.record(self.health.counters().await);
     }
@@ -125,7 +125,7 @@ impl Site {
         }
     }
 
-    /// Sends or takes a whole database.
+    /// Downloads or uploads a whole database.
     async fn transfer(
         &self,
         parts: &Parts,
@@ -142,7 +142,7 @@ impl Site {
         }
     }
 
-    /// Changes the cluster, for clients that may change its data.
+    /// Changes the membership, which is allowed wherever SQL is.
     async fn change(&self, parts: &Parts, body: Incoming) -> Result<Answer, Failure> {
         self.sql()?;
         match (parts.uri.path(), &parts.method) {

@@ -1,4 +1,4 @@
-//! One value as text.
+//! Formats a single value as text.
 
 use std::borrow::Cow;
 
@@ -23,7 +23,7 @@ pub(super) fn plain<'v>(value: &ValueRef<'v>) -> Cow<'v, [u8]> {
     }
 }
 
-/// Returns a value as text on one line, without control characters.
+/// Formats a value on one line, with control characters escaped.
 pub(super) fn shown(value: &ValueRef<'_>) -> String {
     match value {
         ValueRef::Blob(bytes) => {
@@ -34,7 +34,7 @@ pub(super) fn shown(value: &ValueRef<'_>) -> String {
     }
 }
 
-/// Returns a text with its control characters escaped.
+/// Escapes the control characters in a string.
 pub(super) fn visible(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
@@ -47,7 +47,7 @@ pub(super) fn visible(text: &str) -> String {
     shown
 }
 
-/// Returns a field of CSV, quoted in the same cases as by `sqlite3`.
+/// Formats a CSV field, quoting it in the same cases as `sqlite3` does.
 pub(super) fn quoted<'f>(field: &'f [u8], separator: &[u8]) -> Cow<'f, [u8]> {
     let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"'".contains(byte);
     let has_separator =
@@ -58,7 +58,7 @@ pub(super) fn quoted<'f>(field: &'f [u8], separator: &[u8]) -> Cow<'f, [u8]> {
     enclosed(field, b'"').into()
 }
 
-/// Returns bytes between two quotes, with the quotes within doubled.
+/// Wraps bytes in quotes, doubling any quotes inside.
 pub(super) fn enclosed(bytes: &[u8], quote: u8) -> Vec<u8> {
     let mut enclosed = Vec::with_capacity(bytes.len() + 2);
     enclosed.push(quote);

@@ -1,4 +1,4 @@
-//! The commands that begin with a dot, as in `sqlite3`.
+//! The shell's dot-commands, modelled on those of `sqlite3`.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -15,7 +15,7 @@ use super::words::{Options, is_on, split};
 use super::{Next, Problem, Shell, source};
 use crate::names::literal;
 
-/// The commands: name, arguments, meaning.
+/// Each command's name, arguments and description.
 pub(crate) const COMMANDS: [(&str, &str, &str); 23] = [
     (".bail", "on|off", "Stop at the first statement that fails"),
     (
@@ -86,7 +86,7 @@ pub(crate) const COMMANDS: [(&str, &str, &str); 23] = [
     (".indices", "?PATTERN?", "The same as .indexes"),
 ];
 
-/// The options of `.import`, and whether they have a value.
+/// The options of `.import`, and whether each takes a value.
 const IMPORT_OPTIONS: [(&str, bool); 9] = [
     ("ascii", false),
     ("csv", false),
@@ -99,13 +99,13 @@ const IMPORT_OPTIONS: [(&str, bool); 9] = [
     ("trim", false),
 ];
 
-/// Commands that come first if an abbreviation stands for several.
+/// Commands that win when an abbreviation is ambiguous.
 const FREQUENT: [&str; 2] = [".import", ".schema"];
 
-/// Width of a terminal, in columns, for the list of tables.
+/// Assumed terminal width for the list of tables.
 const LINE_WIDTH: usize = 80;
 
-/// Largest width of a column.
+/// Maximum width of a column.
 const WIDTH_MAX: i32 = 10_000;
 
 impl<W: Write> Shell<'_, W> {
@@ -125,7 +125,7 @@ impl<W: Write> Shell<'_, W> {
         Ok(next)
     }
 
-    /// Runs a command that changes a setting; returns false for any other.
+    /// Runs a command if it changes a setting, and returns whether it did.
     fn change_setting(&mut self, name: &str, arguments: &[&str]) -> Result<bool, Problem> {
         let output = &mut self.output;
         match (name, arguments) {
@@ -210,7 +210,7 @@ impl<W: Write> Shell<'_, W> {
         };
         let separator = match chosen.map(str::as_bytes) {
             Some([separator]) => *separator,
-            // In single quotes, as messages have it.
+            // Error messages suggest `'\t'`, and single quotes suppress escapes.
             Some(b"\\t") => b'\t',
             Some(_) => bail!("a separator for .import is one character"),
             None if self.output.mode == Mode::Tabs && !options.has("csv") => b'\t',
@@ -242,7 +242,7 @@ impl<W: Write> Shell<'_, W> {
         self.import(Path::new(file), table, import)
     }
 
-    /// Writes to a file from now on, or once.
+    /// Redirects output to a file, from now on or for one statement.
     fn write_to(&mut self, file: &str, once: bool) -> Result<(), Problem> {
         refuse_program(file)?;
         if file.starts_with('-') {
@@ -252,7 +252,7 @@ impl<W: Write> Shell<'_, W> {
         opened.map_err(|error| wrong(format!("{file}: {error}")))
     }
 
-    /// Returns the rows of a query as texts; NULL becomes an empty text.
+    /// Returns the values of a query as strings. NULL becomes an empty string.
     pub(super) fn texts(&mut self, sql: &str) -> Result<Vec<Vec<String>>, Problem> {
         let mut found = Vec::new();
         self.link.run(sql, |rows| {
@@ -318,7 +318,7 @@ impl<W: Write> Shell<'_, W> {
         ))
     }
 
-    /// Writes names below each other, in as many columns as fit on a line.
+    /// Lists names in column-major order, in as many columns as fit on a line.
     fn write_names(&mut self, sql: &str) -> Result<(), Problem> {
         let names = self.list(sql)?;
         let width = names.iter().map(|name| name.chars().count()).max();
@@ -353,7 +353,7 @@ fn find(given: &str) -> Result<&'static str, Problem> {
 /// Returns the mode with this name or abbreviation.
 fn find_mode(given: &str) -> Result<Mode, Problem> {
     let begun = given.to_ascii_lowercase();
-    // Other names that `sqlite3` takes.
+    // Aliases that `sqlite3` accepts.
     let begun = match begun.as_str() {
         "tab" => "tabs",
         "columns" => "column",
@@ -371,7 +371,7 @@ fn find_mode(given: &str) -> Result<Mode, Problem> {
     }
 }
 
-/// Refuses `|PROGRAM` in place of a file: SQL from elsewhere could start any program.
+/// Refuses `|PROGRAM` in place of a file, since an untrusted script could use it to run anything.
 fn refuse_program(file: &str) -> Result<(), Problem> {
     if file.starts_with('|') {
         bail!(

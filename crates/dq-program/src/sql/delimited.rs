@@ -1,33 +1,33 @@
-//! Rows of values between separators: CSV and its relatives.
+//! A reader for CSV and similar delimited formats.
 //!
-//! Crates for CSV drop empty lines, which are values in a file of one column, and take a quote that is never closed for
-//! the rest of the file. Both would lose rows without a word.
+//! The CSV crates drop empty lines, which are values in a one-column file, and let an unclosed quote swallow the rest
+//! of the file. Both would silently lose rows.
 
 use std::io::{self, BufRead};
 
-/// How values are written.
+/// The file's dialect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Format {
     pub(super) separator: u8,
-    /// The end of a row, if it is not that of a line.
+    /// The row terminator, if it is not a line ending.
     pub(super) row_end: Option<u8>,
-    /// Set if values in double quotes may contain separators and lines.
+    /// Whether double quotes can enclose separators and line breaks.
     pub(super) quotes: bool,
-    /// Set if spaces around values are left out.
+    /// Whether spaces around values are dropped.
     pub(super) trim: bool,
 }
 
-/// Separators of files whose values may have commas without quotes, as in `1;1,50`.
+/// Separators of files whose values may contain unquoted commas, as in `1;1,50`.
 pub(super) const OTHERS: [u8; 2] = *b";\t";
 
-/// A row, and the line of its start.
+/// A row, and the line on which it starts.
 #[derive(Debug, Default)]
 pub(super) struct Row {
     pub(super) line: usize,
     bytes: Vec<u8>,
     /// The end of each value in `bytes`.
     ends: Vec<usize>,
-    /// How often each of [`OTHERS`] is within values without quotes.
+    /// How often each of [`OTHERS`] occurs in unquoted values.
     pub(super) others: [usize; 2],
 }
 
@@ -42,7 +42,7 @@ impl Row {
         (starts.zip(&self.ends)).map(|(start, end)| &self.bytes[start..*end])
     }
 
-    /// Returns the size of all values.
+    /// Returns the total size of the values.
     pub(super) fn size(&self) -> usize {
         self.bytes.len()
     }
@@ -57,7 +57,7 @@ impl Row {
         self.len() > 1 && self.bytes.trim_ascii().is_empty()
     }
 
-    /// Returns the value that has not ended.
+    /// Returns the value that is still being read.
     fn unfinished(&self) -> &[u8] {
         &self.bytes[self.ends.last().copied().unwrap_or(0)..]
     }
@@ -74,35 +74,35 @@ impl Row {
     }
 }
 
-/// The reason why there is no next row.
+/// Why the next row could not be read.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// The input failed in this line, behind this many characters.
+    /// Reading failed on this line, after this many characters.
     Input(usize, usize, io::Error),
     /// A quote in this line and column is never closed.
     Open(usize, usize),
-    /// Something other than a separator is before or behind quotes, up to this place.
+    /// Something other than a separator is adjacent to a quoted value.
     Beside {
         line: usize,
         column: usize,
-        /// The byte at this place.
+        /// The offending byte.
         byte: u8,
-        /// The line in which the quotes begin.
+        /// The line of the opening quote.
         opened: usize,
     },
     /// The row that begins in this line is too large.
     Large(usize),
 }
 
-/// The place within a value.
+/// The scanner's state within a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Place {
     Start,
     Plain,
     Quoted,
-    /// Behind a quote, which may be doubled or closing.
+    /// After a quote, which is either doubled or closing.
     Quote,
-    /// Behind a closing quote and a space.
+    /// After a closing quote and a space.
     Closed,
 }
 
@@ -136,8 +136,8 @@ impl<R: BufRead> Reader<R> {
         self.scanner.format.separator = separator;
     }
 
-    /// Reads a row that is not wanted, as one value; returns false at the end. It may be a title, in which quotes are
-    /// characters like others, unless they are around values.
+    /// Reads a row that is to be skipped, as a single value, or returns false at the end. It may be a title, so quotes
+    /// count as ordinary characters unless they enclose a value.
     pub(super) fn skip(&mut self, row: &mut Row) -> Result<bool, Failure> {
         let format = self.scanner.format;
         self.scanner.format = Format {
@@ -155,7 +155,7 @@ impl<R: BufRead> Reader<R> {
         while self.read(row)? {
             text.extend_from_slice(&row.values().collect::<Vec<_>>().join(&format.separator));
             match Reader::new(&text[..], format, self.size_max).read(&mut Row::default()) {
-                // A value may have several lines.
+                // A quoted value may span lines.
                 Err(Failure::Open(_, column)) if text.len() < self.size_max => {
                     opened.get_or_insert(column);
                     text.push(b'\n');
@@ -223,13 +223,13 @@ impl<R: BufRead> Reader<R> {
     }
 }
 
-/// The state between two bytes.
+/// A byte-at-a-time state machine.
 struct Scanner {
     format: Format,
     /// The current line, from 1, and the number of its characters so far.
     line: usize,
     column: usize,
-    /// The last byte was a carriage return outside of quotes, whose line feed may follow.
+    /// The last byte was an unquoted carriage return, which a line feed may follow.
     returned: bool,
     /// The same within quotes.
     returned_within: bool,
@@ -239,7 +239,7 @@ struct Scanner {
 }
 
 impl Scanner {
-    /// Returns whether the byte belongs to the end of the last row.
+    /// Returns whether the byte is the line feed of the CRLF that ended the previous row.
     fn ends_return(&mut self, byte: u8) -> bool {
         std::mem::take(&mut self.returned) && byte == b'\n'
     }
@@ -265,7 +265,7 @@ impl Scanner {
         row.end_value();
     }
 
-    /// Adds a byte to the row, and returns whether it ends there.
+    /// Adds a byte to the row, and returns whether it ends the row.
     fn take(&mut self, byte: u8, row: &mut Row) -> Result<bool, Failure> {
         self.column += usize::from(byte & 0xC0 != 0x80);
         let is_end = match self.format.row_end {
@@ -300,7 +300,7 @@ impl Scanner {
                 Place::Quoted
             }
             _ => {
-                // A tab before a value may be there for the eye.
+                // A leading tab may only be there for alignment.
                 let is_padding = self.place == Place::Start && byte == b'\t';
                 for (count, other) in row.others.iter_mut().zip(OTHERS) {
                     *count += usize::from(byte == other && !is_padding);
@@ -313,7 +313,7 @@ impl Scanner {
         Ok(is_end && self.place == Place::Start)
     }
 
-    /// Counts lines as editors do: a carriage return and its line feed are one end.
+    /// Counts lines as editors do, with CRLF as a single line ending.
     fn count_line(&mut self, byte: u8) {
         let is_within = byte == b'\r' && self.place == Place::Quoted;
         let is_counted = std::mem::replace(&mut self.returned_within, is_within);
@@ -337,7 +337,7 @@ mod tests {
 
     /// Returns the rows as `LINE:value|value`, and the failure that ends them.
     fn rows(text: &str, format: Format) -> (Vec<String>, Option<Failure>) {
-        // Two bytes at a time: every state is reached at the end of a chunk.
+        // Read two bytes at a time, so that every state occurs at a chunk boundary.
         let input = io::BufReader::with_capacity(2, text.as_bytes());
         let mut reader = Reader::new(input, format, 1000);
         let (mut found, mut row) = (Vec::new(), Row::default());

@@ -1,4 +1,4 @@
-//! `.dump`: a database as SQL, which `sqlite3` reads as well.
+//! `.dump`: writes a database as SQL that `sqlite3` can load too.
 
 use std::io::Write;
 
@@ -16,12 +16,12 @@ use crate::names::{literal, quoted};
 /// The options of `.dump`.
 const OPTIONS: [(&str, bool); 2] = [("data-only", false), ("nosys", false)];
 
-/// SQL for a literal that preserves a value, also a text with a zero character, at which `quote` ends.
+/// An SQL expression that renders a value as a literal. `quote` alone would truncate text at a NUL.
 const LITERAL: &str = "CASE WHEN typeof(?)='text' AND instr(?,char(0)) \
                        THEN 'CAST('||quote(CAST(? AS BLOB))||' AS TEXT)' ELSE quote(?) END";
 
-/// The same for a database in UTF-16, whose bytes would be another text in a new database. A node sends a text with a
-/// zero character as a blob of its UTF-8.
+/// The same for a UTF-16 database, whose bytes would mean different text in a new database. A node sends text that
+/// contains a NUL as a blob of its UTF-8.
 const LITERAL_UTF16: &str =
     "CASE WHEN typeof(?)='text' AND instr(?,char(0)) THEN ? ELSE quote(?) END";
 
@@ -29,7 +29,7 @@ fn has_word(sql: &str, wanted: &str) -> bool {
     words(sql).any(|word| word.eq_ignore_ascii_case(wanted))
 }
 
-/// Writes a database as SQL: all of it, or these tables with what belongs to them.
+/// Writes a whole database as SQL, or only these tables and their dependent objects.
 pub(crate) fn write_dump(
     pool: Pool,
     tables: &[String],
@@ -48,8 +48,8 @@ pub(crate) fn write_dump(
     Ok(shell.output.out.flush()?)
 }
 
-/// Returns a condition on the row `s` of the schema: `is_chosen` holds for its name, or for that of its table. The rows of
-/// a virtual table are in shadow tables, whose names are its own with one more word.
+/// Returns a condition on the schema row `s`: `is_chosen` holds for its name or its table's. It also selects a virtual
+/// table's shadow tables, which are named after it with one more word.
 fn objects(is_chosen: impl Fn(&str) -> String) -> String {
     let [own, table, owner] = ["s.name", "s.tbl_name", "v.name"].map(is_chosen);
     format!(
@@ -60,8 +60,7 @@ fn objects(is_chosen: impl Fn(&str) -> String) -> String {
 }
 
 impl<W: Write> Shell<'_, W> {
-    /// Writes SQL that recreates the objects whose names match one of the patterns, and those that belong to them, in a
-    /// consistent state.
+    /// Writes SQL that recreates the objects matching any of the patterns, and their dependent objects.
     pub(super) fn dump(&mut self, arguments: &[&str]) -> Result<(), Problem> {
         let options = Options::parse(arguments, &OPTIONS)?;
         let is_like = |name: &str| {
@@ -79,7 +78,7 @@ impl<W: Write> Shell<'_, W> {
         self.dump_chosen(&chosen, !options.has("data-only"))
     }
 
-    /// Writes the objects for which this condition holds, all of the same moment.
+    /// Writes the objects that satisfy this condition, from one consistent snapshot.
     fn dump_chosen(&mut self, chosen: &str, create: bool) -> Result<(), Problem> {
         let within = self.link.is_in_transaction();
         if !within {
@@ -109,9 +108,9 @@ impl<W: Write> Shell<'_, W> {
         Ok(writeln!(self.output.out, "COMMIT;")?)
     }
 
-    /// Writes the rows of tables and, with `create`, the statements that make them.
+    /// Writes the tables' rows and, with `create`, their CREATE statements.
     fn dump_tables(&mut self, chosen: &str, create: bool) -> Result<(), Problem> {
-        // Creating a virtual table creates the tables with its data, which are then filled like others.
+        // Creating a virtual table creates its shadow tables, which are then filled like any other.
         let tables = self.texts(&format!(
             "SELECT s.name, s.sql, l.type FROM sqlite_schema s \
              JOIN pragma_table_list l ON l.schema = 'main' AND l.name = s.name \

@@ -1,4 +1,5 @@
-//! What the words of a statement tell about its rows, and about its transaction.
+//! Classifies statements by their keywords, for what the wire protocol cannot tell a client: whether a statement may be
+//! retried, and whether a transaction is open.
 
 use dq_wire::sql::{Lexeme, lexemes};
 
@@ -7,7 +8,7 @@ use super::splitter::{is_in, words};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Transaction {
     None,
-    /// Open, with its savepoints if one of them began it: the release of that one commits.
+    /// Open. If a savepoint began it, this lists the savepoints, since releasing the first one commits.
     Open(Vec<String>),
     Lost,
 }
@@ -24,14 +25,14 @@ pub(crate) enum Effect {
     RollsBackTo(String),
 }
 
-/// The effect of a statement, as far as its words tell. SQLite decides whether there are columns.
+/// What a statement does, judging by its keywords. SQLite still decides whether it has result columns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Nature {
-    /// It changes nothing, so it can be repeated if its answer is lost.
+    /// It changes nothing, so it can be retried if its response is lost.
     Reads,
-    /// It may change something, and has columns.
+    /// It may change something, and has result columns.
     Answers,
-    /// It has no columns. C dqlite 1.11.1 does not accept it as a query.
+    /// It has no result columns. C dqlite 1.11.1 does not accept it as a query.
     Acts,
 }
 
@@ -60,7 +61,7 @@ pub(crate) fn controls_transaction(sql: &str) -> bool {
     Effect::of(sql) != Effect::None
 }
 
-/// Returns the name of a PRAGMA in lower case, and its argument. SQLite carries some out even behind EXPLAIN.
+/// Returns a PRAGMA's name in lower case, and its argument. SQLite executes some PRAGMAs even under EXPLAIN.
 pub(crate) fn pragma(sql: &str) -> Option<(String, Option<&str>)> {
     let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
     let mut tokens = tokens.map(|(_, place)| &sql[place]);
@@ -79,7 +80,7 @@ pub(crate) fn pragma(sql: &str) -> Option<(String, Option<&str>)> {
     Some((name.trim_matches(quotes).to_ascii_lowercase(), argument))
 }
 
-/// Returns the setting that a statement gives to `PRAGMA foreign_keys`, if it does.
+/// Returns the value that a statement assigns to `PRAGMA foreign_keys`, if any.
 pub(crate) fn foreign_keys(sql: &str) -> Option<bool> {
     let (name, argument) = pragma(sql)?;
     (name == "foreign_keys").then_some(dq_vfs::is_true(argument?.as_bytes()))
@@ -109,7 +110,7 @@ impl Effect {
             (_, Transaction::Open(names)) if !names.is_empty() => names,
             (_, before) => return before,
         };
-        // A name may be used again, and then means the newest savepoint.
+        // Names can be reused, and refer to the newest savepoint.
         let newest = |name: &String| names.iter().rposition(|other| other == name);
         match self {
             Effect::Savepoint(name) => names.push(name),
@@ -179,7 +180,8 @@ mod tests {
         prepared.stmt.expect("a statement").step().is_ok()
     }
 
-    /// Tries all ways to go on behind these statements with `more` that succeed, and returns their number.
+    /// Checks every successful continuation of these statements by up to `more` others, and returns how many there
+    /// were.
     fn compare(db: &mut Db, before: &mut Vec<&'static str>, more: usize) -> usize {
         succeeds(db, "ROLLBACK");
         if !before.iter().all(|sql| succeeds(db, sql)) {

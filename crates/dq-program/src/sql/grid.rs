@@ -1,24 +1,24 @@
-//! Tables of characters.
+//! Draws text tables.
 
 use std::io::{self, Write};
 
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
-/// The characters around the cells of a table.
+/// The border style of a table.
 pub(super) struct Grid {
-    /// Rules above and below the names, and below the last row: left, crossing, right.
+    /// The rules above and below the header and below the last row, each as left end, crossing and right end.
     pub(super) top: Option<[&'static str; 3]>,
     pub(super) middle: Option<[&'static str; 3]>,
     pub(super) bottom: Option<[&'static str; 3]>,
-    /// The characters that rules consist of.
+    /// The character that rules are drawn with.
     fill: &'static str,
     /// Left of, between and right of the cells.
     bars: [&'static str; 3],
-    /// The difference between the widths of a rule and of its cell.
+    /// How much wider a rule segment is than its cell.
     padding: usize,
-    /// Set if column names are centred.
+    /// Whether column names are centred.
     centred: bool,
-    /// What separates rows if some have several lines.
+    /// What separates rows if any of them spans several lines.
     between: Between,
 }
 
@@ -33,9 +33,9 @@ enum Between {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Width {
     pub(super) width: usize,
-    /// Set if values stand on the right.
+    /// Whether values are right-aligned.
     pub(super) right: bool,
-    /// Set if longer values are wrapped.
+    /// Whether longer values are wrapped.
     pub(super) wraps: bool,
 }
 
@@ -87,7 +87,7 @@ impl Grid {
         let [left, between, right] = self.bars.map(UnicodeWidthStr::width);
         let bars = left + between * widths.len().saturating_sub(1) + right;
         let room = line.saturating_sub(bars);
-        // Widths that the user has chosen stay.
+        // Widths that the user chose are kept.
         let narrowed = |column: &Width, most: usize| {
             if column.wraps {
                 column.width
@@ -127,7 +127,7 @@ impl Grid {
         writeln!(out, "{left}{parts}{right}")
     }
 
-    /// Writes the names of columns, of which long ones are cut off.
+    /// Writes the header, truncating long names.
     pub(super) fn names(
         &self,
         out: &mut impl Write,
@@ -188,7 +188,7 @@ impl Grid {
             };
             let after = gap - before;
             let bar = if index == 0 { left } else { between };
-            // A width in a format may have 16 bits.
+            // Widths in format strings are limited to 16 bits.
             let [before, after] = [before, after].map(|spaces| " ".repeat(spaces));
             write!(out, "{bar}{before}{cell}{after}")?;
         }
@@ -196,7 +196,7 @@ impl Grid {
     }
 }
 
-/// Returns the lines of a text in a column; there is at least one.
+/// Wraps text to a column's width. Returns at least one line.
 fn wrap(text: &str, column: &Width) -> Vec<String> {
     if !column.wraps {
         return vec![text.to_owned()];

@@ -1,12 +1,12 @@
-//! Names of columns from the first row of a file.
+//! Derives column names from a file's header row.
 
 use std::collections::{HashMap, HashSet};
 
-/// The name of a column without one.
+/// The name of an unnamed column.
 const UNNAMED: &str = "?";
 
-/// Returns names without repetitions, as `sqlite3` makes them: each of several equal names gets the number of its
-/// column, with as many zeros as it takes to differ from all others.
+/// Makes names unique as `sqlite3` does: each duplicate gets its column number, with as many leading zeros as it takes
+/// to avoid a clash.
 pub(super) fn unique(names: &[String]) -> Vec<String> {
     let names = names.iter().map(|name| match name.as_str() {
         "" => UNNAMED,
@@ -27,7 +27,7 @@ pub(super) fn unique(names: &[String]) -> Vec<String> {
         });
         named.collect()
     };
-    // Each name excludes one number of digits at most.
+    // Each name can rule out at most one padding width.
     (1..=names.len() + 1)
         .map(numbered)
         .find(|names| are_unique(names))

@@ -1,8 +1,8 @@
-//! Causes of errors that SQLite's message does not show.
+//! Hints for errors whose cause SQLite's message does not reveal.
 
 use super::splitter::words;
 
-/// Characters that word processors and web pages put in the place of spaces and quotes. To SQLite they are letters.
+/// Characters that word processors and web pages substitute for spaces and quotes. SQLite treats them as letters.
 const TYPOGRAPHIC: [(char, &str); 5] = [
     ('\u{a0}', "a no-break space"),
     ('\u{2018}', "a typographic quote"),
@@ -11,7 +11,7 @@ const TYPOGRAPHIC: [(char, &str); 5] = [
     ('\u{201d}', "a typographic quote"),
 ];
 
-/// Returns the likely cause why a statement has failed, with the next step.
+/// Returns the likely cause of a statement's failure, and what to do about it.
 pub(crate) fn of(sql: &str) -> Option<String> {
     let mut begin = words(sql).map(str::to_ascii_uppercase);
     if begin.next()? == "PRAGMA" && begin.next()? == "WRITABLE_SCHEMA" {

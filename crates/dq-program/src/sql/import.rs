@@ -1,7 +1,7 @@
-//! `.import`: loads a file of separated values into a table, as a whole or not at all.
+//! `.import`: loads a CSV or similar file into a table, atomically.
 //!
-//! Files come from spreadsheets and people. A row that does not fit is never guessed at or left out: the file is
-//! refused, with the line and the option that decides.
+//! These files come from spreadsheets and from people. A row that does not fit is never guessed at or skipped. The file
+//! is rejected instead, with the line number and the option that would resolve the problem.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -17,26 +17,26 @@ use super::{Problem, Shell, complain, header, source};
 use crate::batch::{Batch, Cell, ROW_BYTES_MAX};
 use crate::names::{literal, quoted};
 
-/// Separators that files commonly have.
+/// Common separators.
 const SEPARATORS: [u8; 4] = *b";\t|,";
 
 /// How to read a file.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Import {
     pub(super) format: Format,
-    /// Set if the user has chosen the separator.
+    /// Whether the user chose the separator.
     pub(super) separator_is_chosen: bool,
-    /// Number of rows before the first one.
+    /// Number of leading rows to skip.
     pub(super) skip: usize,
-    /// Set if values that are missing at the end of a row are NULL.
+    /// Whether missing values at the end of a row become NULL.
     pub(super) fill: bool,
     pub(super) encoding: Option<&'static Encoding>,
 }
 
-/// The reason why a file is not imported.
+/// Why a file was not imported.
 enum Refusal {
     Problem(Problem),
-    /// A problem, and what the user can do.
+    /// A problem, and what the user can do about it.
     Decide(String, String),
 }
 
@@ -54,7 +54,7 @@ impl From<dq_client::Error> for Refusal {
 
 type Rows = Reader<source::Text<File>>;
 
-/// The columns that rows go to.
+/// The target columns.
 struct Columns {
     table: String,
     /// Their names, quoted.
@@ -63,7 +63,7 @@ struct Columns {
     line: Option<usize>,
 }
 
-/// Rows on their way to a table.
+/// Inserts rows in batches, and remembers their line numbers for errors.
 struct Sender<'s> {
     session: &'s mut Session,
     batch: Batch,
@@ -72,12 +72,13 @@ struct Sender<'s> {
     lines: VecDeque<usize>,
 }
 
-/// Other separators that each row so far has equally often: the file may be meant to be read with one of them.
+/// Tracks other separators that occur equally often in every row so far, which suggests that one of them is the real
+/// separator.
 #[derive(Default)]
 struct Doubt(Option<(usize, [usize; 2])>);
 
 impl<W: Write> Shell<'_, W> {
-    /// Loads a file. If the table does not exist it is created, and the first row has the names of its columns.
+    /// Loads a file. If the table does not exist, it is created with column names from the first row.
     pub(super) fn import(
         &mut self,
         file: &Path,
@@ -88,7 +89,7 @@ impl<W: Write> Shell<'_, W> {
         let opened = File::open(file).map_err(|error| wrong(format!("{name}: {error}")))?;
         let text = source::text(opened, import.encoding.or(self.encoding));
         let mut rows = Reader::new(text, import.format, ROW_BYTES_MAX);
-        // If this fails, an open transaction of the user stays as it was.
+        // A failed import must leave the user's open transaction as it was.
         let within = self.link.is_in_transaction();
         let [begin, end] = if within {
             ["SAVEPOINT \".import\"", "RELEASE \".import\""]
@@ -98,7 +99,7 @@ impl<W: Write> Shell<'_, W> {
         self.link.run(begin, |_| Ok(()))?;
         let refusal = match self.load(&mut rows, (schema, table), import) {
             Ok(()) => match self.link.run(end, |_| Ok(())) {
-                // A deferred foreign key refuses the commit, and leaves the transaction open.
+                // A deferred foreign key violation fails the commit but leaves the transaction open.
                 Err(problem) if self.link.has_open_transaction() => problem.into(),
                 ended => return ended,
             },
@@ -183,7 +184,7 @@ impl<W: Write> Shell<'_, W> {
         doubt.refusal(import).map_or_else(|| sender.finish(), Err)
     }
 
-    /// Creates a table whose columns have the names in this row, and returns them, quoted.
+    /// Creates a table with the column names in this row, and returns them quoted.
     fn create(
         &mut self,
         (table, full_name): (&str, &str),
@@ -210,7 +211,7 @@ impl<W: Write> Shell<'_, W> {
         Ok(columns)
     }
 
-    /// Returns the writable columns of a table, quoted; none if there is no such table.
+    /// Returns a table's writable columns, quoted. The result is empty if the table does not exist.
     fn columns(&mut self, schema: Option<&str>, table: &str) -> Result<Vec<String>, Problem> {
         let names = [Some(table), schema].into_iter().flatten().map(literal);
         let sql = format!(
@@ -236,7 +237,7 @@ impl Sender<'_> {
         sent.map_err(|error| self.with_line(error))
     }
 
-    /// Adds the line of the row to a table's objection.
+    /// Adds the offending row's line number to a constraint or SQL error.
     fn with_line(&mut self, error: dq_client::Error) -> Refusal {
         if !matches!(error.kind(), ErrorKind::Constraint | ErrorKind::Sql) {
             return error.into();
@@ -278,7 +279,7 @@ fn choose_separator(other: u8, import: Import) -> String {
     format!("add --separator '{other}', or --separator '{used}' if it is right")
 }
 
-/// Reads the first row behind those that are skipped. Returns false if there is none.
+/// Reads the first row after the skipped ones. Returns false if there is none.
 fn begin(rows: &mut Rows, row: &mut Row, import: Import) -> Result<bool, Refusal> {
     let mut left = import.skip;
     let read = |rows: &mut Rows, row: &mut Row, left| match left {
@@ -286,7 +287,7 @@ fn begin(rows: &mut Rows, row: &mut Row, import: Import) -> Result<bool, Refusal
         _ => rows.skip(row).map_err(refusal),
     };
     let mut more = read(rows, row, left)?;
-    // Excel writes the separator into a line of its own.
+    // Excel may declare the separator on a line of its own.
     if let Some(separator) = stated_separator(row) {
         if !import.separator_is_chosen {
             rows.separate_by(separator);
@@ -300,7 +301,7 @@ fn begin(rows: &mut Rows, row: &mut Row, import: Import) -> Result<bool, Refusal
     Ok(more)
 }
 
-/// Returns the separator that a row `sep=;` states.
+/// Returns the separator that a row such as `sep=;` declares.
 fn stated_separator(row: &Row) -> Option<u8> {
     let mut values = row.values();
     match (values.next()?, values.next(), values.next()) {
@@ -355,14 +356,14 @@ fn quotes(problem: String) -> Refusal {
     Refusal::Decide(problem, advice.to_owned())
 }
 
-/// Returns whether a row consists of these names, which are quoted.
+/// Returns whether a row consists of these quoted column names.
 fn has_names(row: &Row, names: &[String]) -> bool {
     let values = row.values().map(String::from_utf8_lossy);
     row.len() == names.len()
         && (values.zip(names)).all(|(value, name)| quoted(&value).eq_ignore_ascii_case(name))
 }
 
-/// Returns the reason why a row may be something else than the names of columns.
+/// Returns a refusal if this row does not look like a header.
 fn doubtful_header(row: &Row, import: Import) -> Option<Refusal> {
     let line = row.line;
     let named = row.values().filter(|name| !name.trim_ascii().is_empty());
@@ -381,7 +382,7 @@ fn doubtful_header(row: &Row, import: Import) -> Option<Refusal> {
     ))
 }
 
-/// Returns the separator that a row of one value probably has, and how often.
+/// Guesses the real separator of a single-value row, and returns it with its count.
 fn other_separator(row: &Row, import: Import) -> Option<(u8, usize)> {
     if row.len() > 1 || import.separator_is_chosen {
         return None;

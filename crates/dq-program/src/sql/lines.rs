@@ -1,10 +1,10 @@
-//! Reads the lines of the input, with any line ends.
+//! Reads input line by line, with any line endings.
 
 use std::io::{self, BufRead, Read};
 
 use super::STATEMENT_BYTES_MAX;
 
-/// Returns the last character of the lines: a line feed, or in files of old Macs a carriage return.
+/// Detects the line terminator: a line feed, or a carriage return in classic Mac files.
 fn end_of_lines(input: &mut impl BufRead) -> io::Result<u8> {
     let start = input.fill_buf()?;
     let returned = start.iter().position(|byte| *byte == b'\r');
@@ -16,8 +16,8 @@ fn end_of_lines(input: &mut impl BufRead) -> io::Result<u8> {
     })
 }
 
-/// Returns the next line without its `end`, which the first line decides. Together with `pending` bytes it may have
-/// [`STATEMENT_BYTES_MAX`].
+/// Returns the next line without its terminator `end`, which is detected on the first call. The line and the `pending`
+/// bytes together may not exceed [`STATEMENT_BYTES_MAX`].
 pub(super) fn read_line(
     input: &mut impl BufRead,
     end: &mut Option<u8>,

@@ -1,4 +1,4 @@
-//! Values as SQL.
+//! Formats names and values as SQL.
 
 use std::borrow::Cow;
 
@@ -35,7 +35,7 @@ pub(super) fn value<'v>(value: &ValueRef<'v>) -> Cow<'v, [u8]> {
         ValueRef::Float(x) if x.is_infinite() => {
             (if *x > 0.0 { "1e999" } else { "-1e999" }).to_owned()
         }
-        // As short as it can be read back; a negative zero is a zero to SQLite.
+        // The shortest form that round-trips. SQLite treats negative zero as zero.
         ValueRef::Float(x) => format!("{:?}", x + 0.0),
         ValueRef::Blob(bytes) => blob(bytes),
         ValueRef::Text(bytes) | ValueRef::Iso8601(bytes) => return enclosed(bytes, b'\'').into(),
@@ -49,8 +49,8 @@ fn blob(bytes: &[u8]) -> String {
     format!("X'{digits}'")
 }
 
-/// Returns an SQL literal so that it survives a file that people and other programs read: `sqlite3` drops a carriage
-/// return at the end of a line, and a file in two encodings is none.
+/// Rewrites a text literal so that it survives editors and other programs: `sqlite3` drops a carriage return at the end
+/// of a line, and bytes that are not UTF-8 would corrupt the file's encoding.
 pub(super) fn portable(literal: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     let is_text = literal.first() == Some(&b'\'');
     if !is_text || (!literal.contains(&b'\r') && std::str::from_utf8(&literal).is_ok()) {
@@ -61,7 +61,7 @@ pub(super) fn portable(literal: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
         let mut bytes = Vec::with_capacity(inner.len());
         let mut quoted = false;
         for &byte in inner {
-            // The second of two quotes stands for both.
+            // A doubled quote stands for one.
             quoted = byte == b'\'' && !quoted;
             if !quoted {
                 bytes.push(byte);

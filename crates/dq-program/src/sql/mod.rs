@@ -1,4 +1,4 @@
-//! `dq-server sql`: a shell on a running cluster.
+//! `dq-server sql`: an SQL shell for a running cluster.
 //!
 //! ```text
 //!   terminal, -c, files, pipes ──lines──▶ splitter ──statements──▶ link ──▶ the leader
@@ -50,23 +50,23 @@ use self::source::Text;
 use self::splitter::{MARK, Splitter, Statement};
 use crate::status::{SEARCH, Target};
 
-/// The exit status after a statement has failed.
+/// Exit status if a statement failed.
 const FAILED: u8 = 1;
 
-/// Exit status if there is no leader at the start.
+/// Exit status if no leader is found at the start.
 const UNREACHABLE: u8 = 2;
 
-/// Largest statement, bytes; a node accepts requests of 64 MiB.
+/// Maximum bytes per statement. A node accepts requests of up to 64 MiB.
 const STATEMENT_BYTES_MAX: usize = 63 << 20;
 
-/// Largest nesting of files that read each other.
+/// Maximum nesting of `.read`.
 const DEPTH_MAX: u32 = 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct Sql {
     #[command(flatten)]
     target: Target,
-    /// Name of the database. A new one is created with its first table.
+    /// Name of the database. It is created with its first table.
     #[arg(long, value_name = "NAME")]
     database: String,
     /// SQL to run instead of standard input; can be repeated.
@@ -79,22 +79,22 @@ pub(crate) struct Sql {
         allow_hyphen_values = true
     )]
     commands: Vec<String>,
-    /// The same without an option, as for sqlite3.
+    /// SQL to run, given as arguments as with sqlite3.
     #[arg(value_name = "SQL", conflicts_with_all = ["commands", "files"])]
     sql: Vec<String>,
     /// File to run instead of standard input; can be repeated.
     #[arg(short, long = "file", value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Format of rows. Default: table on a terminal, otherwise list.
+    /// Output format. Default: table on a terminal, otherwise list.
     #[arg(long, value_enum)]
     mode: Option<Mode>,
-    /// Write the names of columns in the modes list, csv and tabs, too.
+    /// Also print column names in the list, csv and tabs modes.
     #[arg(long)]
     headers: bool,
     /// Stop at the first statement that fails.
     #[arg(long)]
     bail: bool,
-    /// Encoding of files and of standard input, such as windows-1252. Default: UTF-8, or what a byte order mark says.
+    /// Encoding of files and standard input, such as windows-1252. Default: UTF-8, or that of a byte order mark.
     #[arg(long, value_name = "NAME", value_parser = source::encoding)]
     encoding: Option<&'static Encoding>,
 }
@@ -102,20 +102,20 @@ pub(crate) struct Sql {
 /// An error of the shell.
 #[derive(Debug)]
 pub(crate) enum Problem {
-    /// A statement or a command failed; the next one can be tried.
+    /// A statement or command failed, and the shell can continue.
     Statement(String),
     /// Output cannot be written.
     Output(io::Error),
 }
 
-/// The next step after a line.
+/// What to do after a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
     Line,
     End,
 }
 
-/// A database and the settings of its user.
+/// The shell's connection and the user's settings.
 struct Shell<'s, W> {
     link: Link,
     /// Connects to another database.
@@ -125,15 +125,15 @@ struct Shell<'s, W> {
     output: Output<W>,
     /// The encoding of files, unless it is UTF-8.
     encoding: Option<&'static Encoding>,
-    /// Statements that are sent together with the next ones.
+    /// Statements waiting to be sent as one batch.
     queue: Queue,
     timer: bool,
-    /// Set to write how many rows statements change.
+    /// Whether to print how many rows each statement changes.
     changes: bool,
     bail: bool,
     /// Set once a statement has failed.
     failed: bool,
-    /// Number of files that are being read.
+    /// Current nesting of `.read`.
     depth: u32,
 }
 
@@ -143,13 +143,13 @@ impl Sql {
         self.commands.is_empty() && self.sql.is_empty() && self.files.is_empty()
     }
 
-    /// Runs all input; the exit code tells whether all of it succeeded.
+    /// Runs all input. The exit code says whether all of it succeeded.
     pub(crate) fn run(&self) -> ExitCode {
         let on_terminal = io::stdout().is_terminal();
         let interactive = on_terminal && io::stdin().is_terminal() && self.takes_input();
         let interrupt = link::SharedInterrupt::default();
         if interactive {
-            // Before any other thread starts, so that only one takes the signal.
+            // Before any other thread starts, so that only one thread receives the signal.
             terminal::on_interrupt(&interrupt);
         }
         let config = match self.target.patient_config() {
@@ -190,7 +190,7 @@ impl Sql {
             Ok(()) if shell.failed && !interactive => ExitCode::from(FAILED),
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
-                // A reader that closes its pipe has read enough.
+                // A reader that closes its pipe, such as `head`, is not an error worth printing.
                 if error.kind() != io::ErrorKind::BrokenPipe {
                     complain("standard output", &error);
                 }
@@ -218,7 +218,7 @@ impl Sql {
     }
 }
 
-/// Says that there is no leader if the returned value lives for about a second.
+/// Tells the user that there is no leader yet, unless the result is dropped within about a second.
 fn announce_wait() -> Sender<Infallible> {
     let (connecting, ended) = bounded(0);
     std::thread::spawn(move || {
@@ -232,11 +232,11 @@ fn announce_wait() -> Sender<Infallible> {
     connecting
 }
 
-/// Reads the statements of an SQL file in UTF-8, or as its byte order mark says, and passes them to `f` up to its first
-/// error.
+/// Splits an SQL file into statements and passes each to `f`, stopping at the first error. The file is UTF-8 unless it
+/// has a byte order mark.
 ///
 /// # Errors
-/// That of `f`, or the file cannot be read.
+/// `f` fails, or the file cannot be read.
 pub(crate) fn statements(
     input: impl Read,
     mut f: impl FnMut(Statement) -> Result<(), String>,
@@ -297,7 +297,7 @@ impl<'s, W: Write> Shell<'s, W> {
         Ok(done?)
     }
 
-    /// Goes on with another database of the cluster.
+    /// Switches to another database of the cluster.
     fn open(&mut self, database: &str) -> Result<(), Problem> {
         if self.link.is_in_transaction() {
             bail!("a transaction is open: end it with COMMIT or ROLLBACK first");
@@ -307,7 +307,7 @@ impl<'s, W: Write> Shell<'s, W> {
         Ok(())
     }
 
-    /// Runs all lines of a text with this name.
+    /// Runs a script. `name` identifies it in error messages.
     fn run_text(&mut self, name: &str, input: Text<impl Read>) -> io::Result<Next> {
         match self.run_lines(name, input)? {
             Next::Line => self.run_queue(name),
@@ -319,7 +319,7 @@ impl<'s, W: Write> Shell<'s, W> {
         let mut splitter = Splitter::default();
         let mut end = None;
         for number in 1.. {
-            // Another program may wait for the effect of what it has written so far.
+            // Flush before blocking on input: the program at the other end of a pipe may be waiting for the effect.
             if !input.buffer().contains(&end.unwrap_or(b'\n')) && self.run_queue(name)? == Next::End
             {
                 return Ok(Next::End);
@@ -409,17 +409,17 @@ impl<'s, W: Write> Shell<'s, W> {
         Ok(())
     }
 
-    /// Reports an error, and returns whether to go on.
+    /// Reports any error, and returns whether to continue.
     fn conclude(&mut self, place: &str, done: Result<Next, Problem>) -> io::Result<Next> {
         match done {
             Ok(next) => Ok(next),
             Err(Problem::Output(error)) => Err(error),
             Err(Problem::Statement(text)) => {
-                // Keeps results and errors in order where both go to one terminal.
+                // Keeps results and errors in order when both go to one terminal.
                 self.output.out.flush()?;
                 complain(place, &text);
                 self.failed = true;
-                // A person at a terminal can decide how to go on.
+                // An interactive user can decide how to continue.
                 let is_stranded = self.link.is_stranded() && !self.link.announces_waits;
                 Ok(if self.bail || is_stranded {
                     Next::End
@@ -430,7 +430,7 @@ impl<'s, W: Write> Shell<'s, W> {
         }
     }
 
-    /// Ends the input. A transaction that is still open is rolled back with its session.
+    /// Finishes the input. A transaction that is still open is rolled back when the session closes.
     fn finish(&mut self) -> io::Result<()> {
         if self.link.is_in_transaction() {
             let text = "the transaction was not committed, and is rolled back";
@@ -451,7 +451,7 @@ fn with_hint(done: Result<(), Problem>, sql: &str) -> Result<(), Problem> {
     }
 }
 
-/// Returns the place of a line for messages. Typed lines have no name, as they are right above.
+/// Formats a location for messages. Interactive input needs none.
 fn place(name: &str, line: usize) -> String {
     match name {
         "" => "error".to_owned(),

@@ -1,4 +1,4 @@
-//! Rows as text, in the output modes of `sqlite3`.
+//! Formats results in the output modes of `sqlite3`.
 
 use std::borrow::Cow;
 use std::io::{self, Write};
@@ -16,31 +16,31 @@ use super::{Problem, literal, plan};
 use crate::json::Text;
 use crate::lock;
 
-/// Number of rows that determine the widths of a table's columns; later rows do not change them.
+/// The first this many rows determine a table's column widths.
 const MEASURED_ROWS: usize = 10_000;
 
-/// How rows are written.
+/// An output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Mode {
-    /// Values between bars.
+    /// Values separated by bars.
     List,
     /// A table of ASCII characters.
     Table,
-    /// A table with lines.
+    /// A table drawn with box characters.
     Box,
-    /// Columns below their names.
+    /// Aligned columns.
     Column,
-    /// A table for Markdown.
+    /// A Markdown table.
     Markdown,
     /// Comma-separated values.
     Csv,
-    /// Values between tabs.
+    /// Tab-separated values.
     Tabs,
     /// An array of objects.
     Json,
-    /// A line for each value.
+    /// One line per value.
     Line,
-    /// Values as SQL.
+    /// SQL literals.
     Quote,
     /// INSERT statements.
     Insert,
@@ -57,7 +57,7 @@ impl Mode {
         }
     }
 
-    /// Returns what is written between the values and behind the rows of this mode, if anything.
+    /// Returns this mode's default separators, if it uses any.
     fn separators(self) -> Option<Separators> {
         let (column, row) = match self {
             Mode::List => ("|", "\n"),
@@ -74,12 +74,12 @@ impl Mode {
     }
 }
 
-/// What is written between values and behind rows.
+/// The column and row separators.
 #[derive(Debug, Clone)]
 pub(crate) struct Separators {
     pub(crate) column: String,
     pub(crate) row: String,
-    /// Set if the user has chosen them.
+    /// Whether the user chose them.
     pub(crate) are_chosen: bool,
 }
 
@@ -88,22 +88,22 @@ pub(crate) struct Output<W> {
     pub(crate) out: Sink<W>,
     pub(super) mode: Mode,
     pub(super) separators: Separators,
-    /// Set to write column names or not; unless set, the mode decides.
+    /// Whether to print column names. By default, the mode decides.
     pub(crate) headers: Option<bool>,
     /// The text for NULL.
     pub(super) null: String,
-    /// Widths of columns as `.width` takes them: 0 for any, negative to write on the right.
+    /// Column widths as given to `.width`: 0 is automatic, and negative is right-aligned.
     pub(super) wanted_widths: Vec<i32>,
-    /// Width of the terminal, if the rows are for one.
+    /// Width of the terminal, if output goes to one.
     pub(super) line_width: Option<usize>,
-    /// The table of INSERT statements.
+    /// The table name for INSERT statements.
     pub(super) table: String,
     names: Vec<String>,
-    /// Rows of the result that have been written or wait in `cells`.
+    /// Rows of the current result so far, whether printed or buffered in `cells`.
     count: usize,
     cells: Vec<Vec<String>>,
     widths: Vec<Width>,
-    /// Ends a result in its middle.
+    /// Stops the output of a long result.
     pub(super) interrupt: SharedInterrupt,
 }
 
@@ -127,7 +127,7 @@ impl<W: Write> Output<W> {
         }
     }
 
-    /// Changes the mode, and the separators to those of the mode.
+    /// Changes the mode, and resets the separators to its defaults.
     pub(super) fn set_mode(&mut self, mode: Mode) {
         self.mode = mode;
         if let Some(separators) = mode.separators() {
@@ -166,7 +166,7 @@ impl<W: Write> Output<W> {
     pub(crate) fn rows(&mut self, rows: &mut Rows<'_>) -> Result<(), Problem> {
         self.begin(rows.columns().iter().map(Column::name));
         while let Some(row) = rows.next()? {
-            // Rows that have arrived already may take long to write.
+            // Printing rows that have already arrived can take long.
             if lock(&self.interrupt).state == Activity::Interrupted {
                 bail!("interrupted");
             }
@@ -185,7 +185,7 @@ impl<W: Write> Output<W> {
         self.widths.clear();
     }
 
-    /// Writes one row, or keeps it until the widths of the columns are known.
+    /// Writes one row, or buffers it until the column widths are known.
     pub(crate) fn row(&mut self, values: &[ValueRef<'_>]) -> io::Result<()> {
         let first = self.count == 0;
         self.count += 1;
@@ -310,7 +310,7 @@ impl<W: Write> Output<W> {
         }
     }
 
-    /// Returns the widths of the columns with these names and the rows that wait.
+    /// Computes the column widths from these names and the buffered rows.
     fn measure(&self, names: &[String]) -> Vec<Width> {
         let width = |index: usize| {
             let wanted = self.wanted_widths.get(index).copied().unwrap_or(0);
@@ -330,7 +330,7 @@ impl<W: Write> Output<W> {
         (0..names.len()).map(width).collect()
     }
 
-    /// Writes the table rows that wait, with the header before the first ones.
+    /// Writes the buffered rows, preceded by the header the first time.
     fn flush_cells(&mut self) -> io::Result<()> {
         let Some(grid) = self.mode.grid() else {
             return Ok(());
@@ -338,7 +338,7 @@ impl<W: Write> Output<W> {
         if self.widths.is_empty() {
             let names: Vec<String> = self.names.iter().map(|name| visible(name)).collect();
             self.widths = self.measure(&names);
-            // Markdown has no lines within a cell.
+            // Markdown cells cannot wrap.
             if let Some(most) = self.line_width.filter(|_| !self.out.is_file())
                 && self.mode != Mode::Markdown
             {

@@ -6,32 +6,32 @@ use unicode_width::UnicodeWidthStr;
 
 use super::splitter::words;
 
-/// The question that a statement asks about another one.
+/// Which kind of EXPLAIN a statement is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Explained {
     No,
-    /// EXPLAIN: the instructions that SQLite runs.
+    /// EXPLAIN: the bytecode program.
     Program,
     /// EXPLAIN QUERY PLAN.
     Plan,
 }
 
-/// Widths of a program's columns, unless a value is wider.
+/// Minimum widths of a program's columns.
 const WIDTHS: [usize; 8] = [4, 13, 4, 4, 4, 13, 2, 13];
 
-/// The columns of the address, of the instruction, and of its first two operands.
+/// Column indexes of the address, the opcode and the first two operands.
 const ADDRESS: usize = 0;
 const OPCODE: usize = 1;
 const P1: usize = 2;
 const P2: usize = 3;
 
-/// Instructions that end a loop, or a subroutine, whose begin is their second operand.
+/// Opcodes that end a loop or subroutine whose start is their second operand.
 const NEXT: [&str; 6] = ["Next", "Prev", "Return", "SorterNext", "VNext", "VPrev"];
 
-/// Instructions at which a Goto may end a loop.
+/// Opcodes that begin a loop which a Goto closes.
 const BEGINS: [&str; 5] = ["Rewind", "RowSetRead", "SeekGT", "SeekLT", "Yield"];
 
-/// Returns what a statement asks.
+/// Returns which kind of EXPLAIN a statement is.
 pub(super) fn explained(sql: &str) -> Explained {
     let mut words = words(sql);
     let mut next_is = |wanted: &str| {
@@ -45,7 +45,7 @@ pub(super) fn explained(sql: &str) -> Explained {
     }
 }
 
-/// Writes a program: a line for each instruction, those within a loop to the right of it.
+/// Writes a program with one instruction per line, indenting loop bodies.
 pub(super) fn write_program(
     out: &mut impl Write,
     names: &[&str],
@@ -89,7 +89,7 @@ fn write_line<'t>(
     Ok(())
 }
 
-/// Returns the number of spaces before each instruction.
+/// Returns the indentation of each instruction.
 fn indents(program: &[Vec<String>]) -> Vec<usize> {
     let mut indents = vec![0; program.len()];
     let is_in = |list: &[&str], at: usize| list.contains(&program[at][OPCODE].as_str());
@@ -98,7 +98,7 @@ fn indents(program: &[Vec<String>]) -> Vec<usize> {
         if program[at].len() <= P2 {
             continue;
         }
-        // The programs of triggers follow the first one, each with addresses of its own.
+        // Trigger programs follow the main one, each with its own addresses.
         let first = at.saturating_sub(operand(at, ADDRESS));
         let begin: usize = first + operand(at, P2);
         let ends_loop = match program[at][OPCODE].as_str() {
@@ -117,7 +117,7 @@ fn indents(program: &[Vec<String>]) -> Vec<usize> {
 /// A step of a plan.
 pub(super) struct Step {
     pub(super) id: i64,
-    /// The id of the step that it belongs to, or 0.
+    /// The id of the parent step, or 0.
     pub(super) parent: i64,
     pub(super) detail: String,
 }
@@ -128,7 +128,7 @@ pub(super) fn write(out: &mut impl Write, steps: &[Step]) -> io::Result<()> {
         return Ok(());
     }
     writeln!(out, "QUERY PLAN")?;
-    // Steps come before those that belong to them. Each waits with the branches to its left.
+    // A depth-first traversal. Each stack entry carries the branches to draw on its left.
     let mut waiting = children(steps, 0, "");
     while let Some((step, branches, is_last)) = waiting.pop() {
         let (turn, below) = if is_last {
@@ -142,7 +142,7 @@ pub(super) fn write(out: &mut impl Write, steps: &[Step]) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the steps that belong to one, the last one first. They have larger ids.
+/// Returns a step's children in reverse order. Their ids are larger than their parent's.
 fn children<'s>(steps: &'s [Step], parent: i64, branches: &str) -> Vec<(&'s Step, String, bool)> {
     let steps = steps
         .iter()

@@ -1,17 +1,17 @@
-//! Statements that are sent together: most of the time for a small one is spent on its way.
+//! Batching of small writes, whose time is mostly round trips.
 //!
-//! Within a transaction, changes wait for each other and go to the node as one batch. It runs them one after the other,
-//! and stops at the first that fails or returns rows. From there on they are sent one by one. No statement runs twice.
+//! Inside a transaction, writes are queued and sent to the node as one batch. It runs them in order, and stops at the
+//! first one that fails or returns rows. The rest are then sent one by one. No statement runs twice.
 
 use std::io::{self, Write};
 
 use super::splitter::{Statement, begins_with};
 use super::{Next, Shell, place, with_hint};
 
-/// Bytes of statements that are sent at once, unless a single one is larger.
+/// Maximum bytes per batch.
 const BYTES: usize = 256 << 10;
 
-/// Statements that wait.
+/// Queued statements.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     statements: Vec<Statement>,
@@ -26,7 +26,7 @@ impl Queue {
 }
 
 impl<W: Write> Shell<'_, W> {
-    /// Returns whether a statement can wait for the next ones.
+    /// Returns whether a statement can be queued.
     pub(super) fn can_wait(&self, statement: &Statement) -> bool {
         let is_observed = self.timer || self.changes;
         !is_observed
@@ -35,7 +35,7 @@ impl<W: Write> Shell<'_, W> {
             && begins_with(&statement.sql, &["INSERT", "REPLACE", "UPDATE", "DELETE"])
     }
 
-    /// Runs the statements that wait, which come from the text with this name.
+    /// Runs the queued statements, which come from the script with this name.
     pub(super) fn run_queue(&mut self, name: &str) -> io::Result<Next> {
         let Queue { statements, .. } = std::mem::take(&mut self.queue);
         let (count, done) = match statements.len() {

@@ -1,4 +1,4 @@
-//! The place of the shell's output: standard output, or a file for a while.
+//! The destination of the shell's output: standard output, or temporarily a file.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -8,7 +8,7 @@ use std::path::Path;
 pub(crate) struct Sink<W> {
     pub(crate) main: W,
     file: Option<BufWriter<File>>,
-    /// Number of statements and commands after which the file is closed, if it is not open for good.
+    /// For `.once`: the number of statements and commands until the file is closed.
     left: Option<u8>,
 }
 
@@ -21,11 +21,11 @@ impl<W: Write> Sink<W> {
         }
     }
 
-    /// Writes to a new file: all that follows, or the output of one statement or command.
+    /// Redirects output to a new file, from now on or for one statement or command.
     pub(super) fn open(&mut self, path: &Path, once: bool) -> io::Result<()> {
         self.close()?;
         self.file = Some(BufWriter::new(File::create(path)?));
-        // The command that opens it counts, too.
+        // The command that opens the file counts too.
         self.left = once.then_some(2);
         Ok(())
     }
@@ -44,7 +44,7 @@ impl<W: Write> Sink<W> {
         self.file.is_some()
     }
 
-    /// Ends the output of a statement or command.
+    /// Marks the end of a statement's or command's output.
     pub(super) fn step(&mut self) -> io::Result<()> {
         match &mut self.left {
             None => Ok(()),

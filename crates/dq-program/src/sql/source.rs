@@ -1,43 +1,43 @@
-//! Input as UTF-8: byte order marks, other encodings, and the place of bytes that are in neither.
+//! Decodes input to UTF-8. Handles byte order marks and other encodings, and reports bytes that cannot be decoded.
 
 use std::io::{self, BufReader, Read};
 
 use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 
-/// Bytes that are read at a time.
+/// Bytes per read.
 const CHUNK: usize = 64 << 10;
 
-/// Decoded bytes that are kept: a character has no more.
+/// Already decoded bytes that are kept for error messages: the length of the longest character.
 const KEPT: usize = 4;
 
-/// Most bytes that one byte of the input becomes, in any encoding.
+/// Maximum UTF-8 bytes per input byte, in any encoding.
 const GROWTH: usize = 3;
 
-/// Input whose content is UTF-8, in a buffer.
+/// Buffered, decoded input.
 pub(super) type Text<R> = BufReader<Source<R>>;
 
-/// Decodes its input. A byte order mark is dropped, and decides if there is one.
+/// A decoding reader. A byte order mark overrides the encoding, and is dropped.
 pub(super) struct Source<R> {
     input: R,
     decoder: Decoder,
-    /// The encoding that the user has named.
+    /// The encoding that the user chose.
     named: Option<&'static Encoding>,
-    /// Bytes that were read, and the number of those that are decoded.
+    /// The bytes read, and how many of them have been decoded.
     raw: Vec<u8>,
     done: usize,
-    /// Decoded text that has not been taken, from an offset on.
+    /// Decoded text, and how much of it has been consumed.
     text: Vec<u8>,
     taken: usize,
     /// Nothing is left to read.
     ended: bool,
     /// Nothing has been read yet.
     fresh: bool,
-    /// The reason why the rest cannot be decoded.
+    /// Why the rest cannot be decoded.
     broken: Option<String>,
 }
 
-/// Returns an input as text. Unless an encoding is given it is UTF-8, or what a byte order mark says.
+/// Wraps an input in a decoder. The default encoding is UTF-8, or that of a byte order mark.
 pub(super) fn text<R: Read>(input: R, encoding: Option<&'static Encoding>) -> Text<R> {
     let source = Source {
         input,
@@ -86,7 +86,7 @@ impl<R: Read> Read for Source<R> {
 
 impl<R: Read> Source<R> {
     fn fill(&mut self) -> io::Result<()> {
-        // A message may be about a byte that was decoded last.
+        // An error message may need a byte from the end of the previous chunk.
         let kept = self.raw.len().min(KEPT);
         self.raw.drain(..self.raw.len() - kept);
         self.raw.extend_from_slice(&[0; CHUNK]);
@@ -141,7 +141,7 @@ impl<R: Read> Source<R> {
     }
 }
 
-/// Returns the encoding if this is UTF-16 without a byte order mark: every other byte of ordinary text is zero then.
+/// Detects UTF-16 without a byte order mark, in which every other byte of ordinary text is zero.
 fn unmarked_utf16(raw: &[u8]) -> Option<&'static Encoding> {
     let zeros = |offset| {
         let bytes = raw.iter().skip(offset).step_by(2);
@@ -169,7 +169,7 @@ mod tests {
         Ok(all)
     }
 
-    /// Gives one byte at a time, as a slow pipe does.
+    /// Yields one byte at a time, like a slow pipe.
     struct Slow<'a>(&'a [u8]);
 
     impl Read for Slow<'_> {

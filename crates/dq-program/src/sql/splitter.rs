@@ -1,15 +1,15 @@
-//! Splits SQL text into statements.
+//! Splits a script into statements.
 //!
-//! Servers run one statement at a time for its rows, so a text is split here, by the rules of `sqlite3_complete`: a
-//! statement ends at a semicolon outside of quotes and comments, CREATE TRIGGER at `; END;`. Nothing else is parsed.
-//! Each byte is scanned once, even if the text arrives in parts.
+//! A server returns rows for only one statement at a time, so scripts are split here, by the rules of
+//! `sqlite3_complete`: a statement ends at a semicolon outside quotes and comments, and CREATE TRIGGER ends at
+//! `; END;`. Nothing else is parsed. Each byte is scanned once, even if the script arrives in parts.
 
 use dq_wire::sql::{self, Lexeme};
 
 /// The byte order mark.
 pub(crate) const MARK: char = '\u{feff}';
 
-/// A statement and the line of its start.
+/// A statement, and the line on which it starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Statement {
     /// The text, from its first token to its semicolon.
@@ -22,20 +22,20 @@ pub(crate) struct Statement {
 #[derive(Debug, Default)]
 pub(crate) struct Splitter {
     text: String,
-    /// The bytes before it have been scanned.
+    /// The scan position.
     at: usize,
     /// Number of the line that was added last.
     line: usize,
-    /// Offset and line of the first token of the statement that is not complete.
+    /// Offset and line of the first token of the current, incomplete statement.
     begins: Option<(usize, usize)>,
-    /// The text that ends the quotes or comment around `at`.
+    /// The delimiter that closes the quote or comment around `at`.
     until: Option<&'static str>,
     place: Place,
-    /// The byte that ends the lines of the input, if it is known.
+    /// The input's line terminator, if known.
     pub(crate) line_end: Option<u8>,
 }
 
-/// The part of a statement that has been scanned.
+/// What has been scanned of the current statement.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum Place {
     /// Nothing.
@@ -49,17 +49,17 @@ enum Place {
     Trigger,
     /// A semicolon within CREATE TRIGGER.
     TriggerStep,
-    /// END behind it.
+    /// END after that semicolon.
     TriggerEnd,
     /// Any other statement.
     Other,
 }
 
 impl Splitter {
-    /// Adds a line, without its end. The line before it has been scanned.
+    /// Adds a line, without its terminator. The previous line must have been scanned completely.
     pub(crate) fn push(&mut self, number: usize, line: &str) {
         self.line = number;
-        // Inside quotes the end of the last line is data, and stays what it was.
+        // Inside quotes, the previous line's terminator is data and must be preserved.
         if self.line_end == Some(b'\r') && self.until.is_some_and(|end| !matches!(end, "\n" | "*/"))
         {
             self.text.pop();
@@ -110,7 +110,7 @@ impl Splitter {
         None
     }
 
-    /// Returns the rest at the end of the input: a statement without its semicolon.
+    /// At the end of the input, returns a last statement that has no semicolon.
     pub(crate) fn rest(&mut self) -> Option<Statement> {
         self.place = Place::Start;
         self.until = None;
@@ -135,7 +135,7 @@ impl Splitter {
 }
 
 impl Place {
-    /// Returns the place after a token.
+    /// Returns the state after a token.
     fn after(self, word: &str) -> Place {
         let is = |other: &str| word.eq_ignore_ascii_case(other);
         match self {
@@ -156,14 +156,14 @@ impl Place {
     }
 }
 
-/// Returns the statements of a text.
+/// Returns the statements of a script.
 pub(crate) fn split(text: &str) -> impl Iterator<Item = Statement> {
     let mut splitter = Splitter::default();
     splitter.push(1, text);
     std::iter::from_fn(move || splitter.next().or_else(|| splitter.rest()))
 }
 
-/// Returns a statement of the schema with its semicolon. SQLite keeps a comment at its end, which would hide that.
+/// Terminates a statement from the schema. SQLite preserves a trailing comment, which could swallow the semicolon.
 pub(crate) fn ended(sql: &str) -> String {
     let mut splitter = Splitter::default();
     splitter.push(1, &format!("{sql};"));
@@ -174,18 +174,18 @@ pub(crate) fn ended(sql: &str) -> String {
     }
 }
 
-/// Returns the words of a text outside of quotes and comments.
+/// Returns the words of SQL that are outside quotes and comments.
 pub(crate) fn words(text: &str) -> impl Iterator<Item = &str> {
     let words = sql::lexemes(text.as_bytes()).filter(|(lexeme, _)| *lexeme == Lexeme::Word);
     words.map(|(_, place)| &text[place])
 }
 
-/// Returns whether a word is one of these, without regard to case.
+/// Returns whether a word is in the list, ignoring case.
 pub(crate) fn is_in(list: &[&str], word: &str) -> bool {
     list.iter().any(|one| one.eq_ignore_ascii_case(word))
 }
 
-/// Returns whether the first word of a text is one of these.
+/// Returns whether the first word of a statement is in the list.
 pub(crate) fn begins_with(text: &str, list: &[&str]) -> bool {
     words(text).next().is_some_and(|first| is_in(list, first))
 }

@@ -1,4 +1,4 @@
-//! The shell on a terminal: editing, history and completion of lines.
+//! The interactive shell: line editing, history and completion.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
@@ -21,10 +21,10 @@ use super::{Next, Shell};
 use crate::lock;
 use crate::names::quoted;
 
-/// Time that a server has to end an interrupted statement.
+/// How long the server gets to cancel an interrupted statement.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Exit status of a program that SIGINT ends.
+/// The conventional exit status after SIGINT.
 const INTERRUPTED: i32 = 130;
 
 /// The history file, in the home directory.
@@ -108,7 +108,7 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
         let first = format!("{}{mark}> ", shell.database);
         let text = match statement(&mut editor, &first) {
             Ok(text) => text,
-            // The typed text is dropped.
+            // Discard what was typed.
             Err(ReadlineError::Interrupted) => continue,
             Err(ReadlineError::Eof) => return Ok(()),
             Err(error) => return Err(io::Error::other(error)),
@@ -131,13 +131,13 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
     }
 }
 
-/// Reads lines until no statement is incomplete. After the first one, the prompt says that more is expected.
+/// Reads lines until no statement is incomplete, with a continuation prompt after the first.
 fn statement(
     editor: &mut Editor<Assistant, FileHistory>,
     prompt: &str,
 ) -> rustyline::Result<String> {
     let mut text = editor.readline(prompt)?;
-    // The lines of a statement are below each other.
+    // Align the lines of a statement.
     let more = format!("{:>1$}", "...> ", prompt.width());
     while !is_complete(&text) {
         text.push('\n');
@@ -146,10 +146,10 @@ fn statement(
     Ok(text)
 }
 
-/// Makes SIGINT interrupt the running statement. Call it before any other thread starts.
+/// Makes SIGINT cancel the running statement. Call it before any other thread starts.
 ///
-/// Servers end a statement that has sent rows. For other statements, the connection is closed after a moment. Without
-/// a connection, as no leader is found, the process ends.
+/// Servers can cancel a statement that has begun sending rows. For any other, the connection is closed after a grace
+/// period. If there is no connection yet because no leader was found, the process exits.
 pub(super) fn on_interrupt(interrupt: &SharedInterrupt) {
     let signals = SigSet::from(Signal::SIGINT);
     if signals.thread_block().is_err() {
@@ -169,7 +169,7 @@ pub(super) fn on_interrupt(interrupt: &SharedInterrupt) {
             match (state, handle) {
                 (Activity::Waits, _) => {}
                 (Activity::Works, Some(running)) => {
-                    // If its connection is closed, the statement has ended.
+                    // If the connection is closed, the statement has already ended.
                     let _ = running.interrupt();
                     std::thread::sleep(GRACE);
                     running.give_up();
@@ -208,7 +208,7 @@ impl<W: Write> Shell<'_, W> {
     }
 }
 
-/// Completes typed text for the editor.
+/// Tab completion for the editor.
 struct Assistant {
     /// Tables, views and columns.
     names: Vec<String>,
@@ -282,7 +282,7 @@ impl Completer for Assistant {
 
 impl Validator for Assistant {}
 
-/// Returns whether Enter ends this text: no statement is incomplete.
+/// Returns whether Enter should submit this input, because no statement is incomplete.
 fn is_complete(text: &str) -> bool {
     if ["exit", "quit", "help"].contains(&text.trim()) {
         return true;

@@ -1,10 +1,10 @@
-//! The words of a command.
+//! Parses the arguments of dot-commands.
 
 use super::Problem;
 use super::commands::wrong;
 
-/// Returns the words of a command. Quoted words may contain spaces. A backslash begins a special character, as in
-/// `\t`, except in single quotes.
+/// Splits a command into words. Quoted words may contain spaces. A backslash begins an escape such as `\t`, except in
+/// single quotes.
 pub(super) fn split(line: &str) -> Result<Vec<String>, Problem> {
     let mut words = Vec::new();
     let mut rest = line.trim();
@@ -41,7 +41,7 @@ fn closing_quote(text: &str) -> Option<usize> {
     found.map(|(at, _)| at)
 }
 
-/// Replaces special characters as in C.
+/// Resolves C-style escapes.
 fn resolve(word: &str) -> String {
     let mut text = String::with_capacity(word.len());
     let mut chars = word.chars();
@@ -77,14 +77,14 @@ pub(super) fn is_on(switch: &str) -> Result<bool, Problem> {
     }
 }
 
-/// The options among the arguments of a command, and the other arguments.
+/// A command's options and its remaining arguments.
 pub(super) struct Options<'a> {
     found: Vec<(&'a str, &'a str)>,
     pub(super) rest: Vec<&'a str>,
 }
 
 impl<'a> Options<'a> {
-    /// Finds options by their names, which may follow one dash or two. Those with `true` have a value.
+    /// Parses options, which may have one dash or two. Those marked `true` take a value.
     pub(super) fn parse(
         arguments: &[&'a str],
         known: &[(&str, bool)],
