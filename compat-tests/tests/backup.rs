@@ -83,7 +83,7 @@ fn a_folder_of_all_databases_is_written_and_restored() {
     cluster.run("backup", &folder);
     assert_eq!(names(&folder), ["app.db", "odd%2Fname"]);
     assert_eq!(names(cluster.dir.path()), ["all"]);
-    cluster.refuses("backup", &folder, "exists already");
+    cluster.refuses("backup", &folder, "already exists");
     let file = cluster.path("one file");
     cluster.run("backup --database app.db", &file);
     let read = |file: &Path| fs::read(file).expect("it is there");
@@ -158,7 +158,7 @@ fn a_large_database_is_restored_in_parts() {
     let (succeeds, text) = restore.outcome();
     assert!(!succeeds, "{text}");
     assert_contains!(text, "NOT NULL constraint failed: u.a");
-    assert_contains!(text, "what was loaded before stays");
+    assert_contains!(text, "the rows loaded so far remain");
     assert_eq!(cluster.number("broken", "SELECT count(*) > 0 FROM t"), 1);
 }
 
@@ -194,7 +194,7 @@ fn the_next_leader_goes_on_with_the_backups() {
     // The folder's disk is not there yet: all nodes say so, and the cluster serves.
     wait_for_log(DEADLINE, &servers[0], "failed: ");
     for server in &servers {
-        wait_for_log(DEADLINE, server, "create the folder, or mount its disk");
+        wait_for_log(DEADLINE, server, "create the directory, or mount its disk");
     }
     fs::create_dir(&folder).expect("created");
     fs::create_dir(folder.join("2020-01-01T00-00-00Z.unfinished")).expect("created");
@@ -293,14 +293,14 @@ fn what_is_not_complete_is_not_restored() {
     let unfinished = cluster.path("all.unfinished");
     fs::rename(&all, &unfinished).expect("renamed");
     cluster.refuses("restore --replace", &unfinished, "interrupted");
-    cluster.refuses("restore --replace", cluster.dir.path(), "is no backup");
+    cluster.refuses("restore --replace", cluster.dir.path(), "is not a backup");
     let newest = cluster.path("newest");
     std::os::unix::fs::symlink(&unfinished, &newest).expect("linked");
     cluster.refuses("restore --replace", &newest, "interrupted");
     cluster.refuses(
         "backup",
         &cluster.path("mine.unfinished"),
-        "choose another one",
+        "choose another name",
     );
     fs::rename(&unfinished, &all).expect("renamed");
 

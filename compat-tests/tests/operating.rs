@@ -70,7 +70,7 @@ fn status_and_member_commands_work(kind: Kind) {
     expect("status", &servers[0], 1, &gone);
     let unsafe_removal = ["1 of 2 voters answer", "--force"];
     expect("member remove 1", &servers[0], 1, &unsafe_removal);
-    let removed = ["node 3 is no member any more"];
+    let removed = ["node 3 is no longer a member"];
     expect("member remove 3", &servers[0], 0, &removed);
     let json = ["\"leader\":2,\"voters_that_may_fail\":0"];
     expect("status --json", &servers[1], 0, &json);
@@ -101,16 +101,16 @@ fn members_are_replaced_and_moved() {
 
     // The leader is replaced by a node that waits to be added.
     let replace = format!("member replace 1 3 {}", servers[2].address());
-    let done = ["node 3 is in the place of node 1", servers[2].address()];
+    let done = ["node 3 has replaced node 1", servers[2].address()];
     expect(&replace, &servers[1], 0, &done);
     let (code, text) = dq_server(["status", "--server", servers[1].address()]).ends();
     assert!(code.is_some(), "a signal has ended it");
     assert!(!text.contains(servers[0].address()), "{text}");
-    let unknown = ["node 9 is no member"];
+    let unknown = ["node 9 is not a member"];
     expect("member replace 2 9", &servers[1], 1, &unknown);
     expect("member replace 9 3", &servers[1], 1, &unknown);
     let again = format!("member replace 2 4 {}", servers[2].address());
-    expect(&again, &servers[1], 1, &["has a cluster already"]);
+    expect(&again, &servers[1], 1, &["already belongs to a cluster"]);
 
     let spare = ["node 2 is a spare"];
     expect("member role 2 spare", &servers[2], 0, &spare);

@@ -112,7 +112,7 @@ fn imported_databases_are_exported_unchanged() {
     );
     files
         .export(&online, "db", "online")
-        .fails_with("exists already");
+        .fails_with("already exists");
     let (done, text) = files.export(&online, "other", "none").outcome();
     assert!(!done && !files.path("none").exists(), "{text}");
 

@@ -110,7 +110,7 @@ fn a_file_that_can_be_read_in_two_ways_is_refused_with_the_option_that_decides()
     let file = dir.path().join("doubtful.csv");
     let (semicolon, comma, tab) = ("--separator ';'", "--separator ','", "--separator '\\t'");
     let (no_quotes, skip) = ("--no-quotes", "--skip 1");
-    let (one_value, all_rows) = ("line 1 is one value", "line 1 and the rows behind it");
+    let (one_value, all_rows) = ("line 1 is one value", "line 1 and the rows after it");
     for (content, reason, option, rows) in [
         (&b"a;b\n1;2\n"[..], one_value, semicolon, "1|2"),
         (b"a;b\n1;2\n", one_value, comma, "1;2"),
@@ -214,7 +214,7 @@ fn rows_end_as_the_shell_was_told() {
     let script = format!(
         ".separator , ;\n.import '{path}' t\nSELECT b FROM t;\n.import --skip 9 '{path}' t\n"
     );
-    let said = "t: the file has no rows behind --skip 9\n";
+    let said = "t: the file has no rows after --skip 9\n";
     let got = run(&mut shell(&server, "ends"), &script);
     assert_eq!(got, (0, "2;4;".to_owned(), said.to_owned()));
 }

@@ -150,7 +150,7 @@ fn a_dump_and_an_import_carry_everything_over() {
     assert_eq!((code, printed.as_str()), (1, "4|2\n0\n"), "{said}");
     assert_contains!(
         said,
-        "line 1 has 2 fields, and table three 3 columns; nothing was imported"
+        "line 1 has 2 fields, but table three has 3 columns; nothing was imported"
     );
 
     let more = "CREATE TABLE odd(\"a b\" INTEGER PRIMARY KEY AUTOINCREMENT, x, twice AS (x || x), y BOOLEAN);

@@ -184,7 +184,7 @@ fn sighup_reads_certificates_again_and_ends_no_node() {
 
     let plain = Server::start_single(Kind::Ours).expect("starts");
     plain.reload().expect("it runs");
-    logs(&plain, "there are no certificates to read again", 1);
+    logs(&plain, "there are no certificates to reload", 1);
     plain.wait_leader(plain.address()).expect("it still leads");
 }
 

@@ -69,7 +69,7 @@ impl Backup {
         refuse_existing(&self.path)?;
         if self.database.len() != 1 && is_unfinished(&self.path) {
             let path = self.path.display();
-            bail!("{path}: such a name marks an interrupted backup: choose another one");
+            bail!("{path}: this suffix marks an interrupted backup: choose another name");
         }
         let source = self.source.open(&vfs, &self.path)?;
         let (damaged, unread) = match &self.database[..] {
@@ -123,7 +123,7 @@ impl Backup {
                 Err(error) => return Err(error),
                 Ok(None) if !names.is_empty() => return Err(source.without(&text).into()),
                 Ok(None) => {
-                    writeln!(io::stdout(), "{text}: deleted meanwhile")?;
+                    writeln!(io::stdout(), "{text}: deleted during the backup")?;
                     continue;
                 }
             };
@@ -232,7 +232,7 @@ impl Opened {
         };
         let names: Vec<_> = names.iter().map(|n| String::from_utf8_lossy(n)).collect();
         let names = names.join(", ");
-        format!("there is no database {name:?}; there are: {names}")
+        format!("there is no database {name:?}; the databases are: {names}")
     }
 }
 
@@ -261,7 +261,7 @@ pub(crate) fn fetch(cluster: &Cluster<'_>, name: &[u8]) -> Result<Option<Version
 
 fn refuse_existing(path: &Path) -> Result<()> {
     if path.try_exists()? {
-        bail!("{} exists already", path.display());
+        bail!("{} already exists: choose another path", path.display());
     }
     Ok(())
 }

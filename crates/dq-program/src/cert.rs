@@ -40,7 +40,7 @@ pub(crate) enum Cert {
 #[derive(Debug, Args)]
 pub(crate) struct Authority {
     /// Directory to write the files to.
-    #[arg(long, value_name = "FOLDER", default_value = ".")]
+    #[arg(long, value_name = "DIR", default_value = ".")]
     out: PathBuf,
     /// Days until it expires.
     #[arg(long, value_name = "NUMBER", default_value_t = 3650, value_parser = clap::value_parser!(i32).range(1..=36_500))]
@@ -57,10 +57,10 @@ pub(crate) struct Leaf {
     #[arg(long, value_name = "NAME", default_value = "dq")]
     cluster: String,
     /// Directory that contains ca.crt and ca.key.
-    #[arg(long, value_name = "FOLDER", default_value = ".")]
+    #[arg(long, value_name = "DIR", default_value = ".")]
     ca: PathBuf,
     /// Directory to write the files to.
-    #[arg(long, value_name = "FOLDER", default_value = ".")]
+    #[arg(long, value_name = "DIR", default_value = ".")]
     out: PathBuf,
     /// Days until it expires.
     #[arg(long, value_name = "NUMBER", default_value_t = 365, value_parser = clap::value_parser!(i32).range(1..=36_500))]
@@ -93,7 +93,7 @@ impl Authority {
 impl Leaf {
     fn create(&self, usages: &[ExtendedKeyUsagePurpose]) -> Result<()> {
         if self.name.is_empty() || self.name.contains('/') {
-            bail!("{:?} is no name of a file", self.name);
+            bail!("{:?} is not a valid file name", self.name);
         }
         let mut names = vec![self.cluster.clone()];
         names.extend_from_slice(&self.hosts);
@@ -122,7 +122,7 @@ impl Leaf {
         if let Err(error) = TlsConfig::from_pem(&files.cert, &files.key, &ca.cert) {
             files.remove();
             let (cert, key) = (ca.cert.display(), ca.key.display());
-            bail!("{cert} does not accept what {key} signs: {error}");
+            bail!("{cert} does not accept certificates signed with {key}: {error}");
         }
         let options = format!(
             "--tls-cert {} --tls-key {} --tls-ca {}",
@@ -161,7 +161,7 @@ fn check_host(host: &str) -> Result<(), String> {
     let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*');
     let is_name = !host.is_empty() && host.chars().all(is_letter);
     if !is_name && host.parse::<IpAddr>().is_err() {
-        bail!("{host:?} is no host: a DNS name or an IP address, without a port");
+        bail!("{host:?} is not a valid host: give a DNS name or an IP address, without a port");
     }
     Ok(())
 }

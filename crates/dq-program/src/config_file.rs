@@ -100,7 +100,7 @@ fn server(
     if let Some(server) = variable {
         return Ok(vec![format!("--{option}={server}").into()]);
     }
-    let why = |why: String| format!("no node of this machine is known: {why}");
+    let why = |why: String| format!("cannot find a node on this machine: {why}");
     let text = text(file).map_err(why)?;
     let table = table(file, &text).map_err(why)?;
     let value = |key: &str| {
@@ -184,7 +184,7 @@ fn option<'c>(run: &'c Command, name: &str) -> Result<&'c Arg, String> {
     find(name).ok_or_else(|| {
         let similar = name.replace('_', "-").to_lowercase();
         match find(&similar) {
-            Some(_) => format!("unknown key {name:?}; there is {similar:?}"),
+            Some(_) => format!("unknown key {name:?}; did you mean {similar:?}?"),
             None => format!(
                 "unknown key {name:?}: the keys are the long options of `{} {COMMAND}`, without the dashes",
                 crate::NAME
@@ -203,7 +203,7 @@ fn argument(option: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<Stri
         _ if is_switch => return Err(wrong_type("true or false", value)),
         DeValue::Integer(number) if is_number => number.to_string(),
         DeValue::String(text) if is_number && text.parse::<u64>().is_ok() => {
-            bail!("a number stands without quotes: {name} = {text}");
+            bail!("write the number without quotes: {name} = {text}");
         }
         DeValue::String(text) => text.to_string(),
         DeValue::Array(items) => {
@@ -212,13 +212,13 @@ fn argument(option: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<Stri
                 .ok_or_else(|| wrong_type("one value", value))?;
             let texts = items.iter().map(|item| match item.get_ref() {
                 DeValue::String(text) => Ok(text.to_string()),
-                other => Err(wrong_type("a list of texts in quotes", other)),
+                other => Err(wrong_type("a list of strings in quotes", other)),
             });
             let texts: Result<Vec<String>, String> = texts.collect();
             texts?.join(&delimiter.to_string())
         }
         _ if is_number => return Err(wrong_type("a number", value)),
-        _ => return Err(wrong_type("a text in quotes", value)),
+        _ => return Err(wrong_type("a string in quotes", value)),
     };
     Ok(Some(format!("--{name}={text}")))
 }
@@ -366,9 +366,9 @@ mod tests {
             ("busy-timeout-ms = '5'", &["FILE:1", "without quotes"]),
             ("busy-timeout-ms = 1.5", &["FILE:1", "expected a number"]),
             ("rejoin = 'yes'", &["FILE:1", "expected true or false"]),
-            ("address = 5", &["FILE:1", "expected a text"]),
+            ("address = 5", &["FILE:1", "expected a string"]),
             ("address = ['a:1']", &["FILE:1", "expected one value"]),
-            ("peers = [5]", &["FILE:1", "expected a list of texts"]),
+            ("peers = [5]", &["FILE:1", "expected a list of strings"]),
             ("roles = 'maybe'", &["FILE:1", "roles", "maybe"]),
             ("address = 'a:1'\naddress = 'b:1'", &["FILE:2", "duplicate"]),
             ("address = ", &["FILE:1"]),

@@ -188,7 +188,7 @@ impl SqliteFile {
         let mut tables = Vec::new();
         for row in self.texts(&sql)? {
             let [name, sql, kind, without_rowid] = <[String; 4]>::try_from(row)
-                .map_err(|_| "SQLite answers with other columns than it was asked for")?;
+                .map_err(|_| "SQLite returned unexpected columns")?;
             tables.push(Table {
                 name,
                 sql,

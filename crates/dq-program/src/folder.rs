@@ -218,7 +218,7 @@ fn unfinished(path: &Path) -> PathBuf {
 fn in_the_way(path: &Path, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AlreadyExists => format!(
-            "{} is there: another backup writes it, or was interrupted; in that case delete it",
+            "{} already exists: another backup is writing it, or was interrupted; delete it if none is running",
             path.display()
         ),
         _ => at(path, error),
@@ -228,8 +228,8 @@ fn in_the_way(path: &Path, error: &io::Error) -> String {
 /// Formats an I/O error with its path and, where possible, what to do about it.
 pub(crate) fn at(path: &Path, error: &io::Error) -> String {
     let advice = match error.kind() {
-        io::ErrorKind::NotFound => ": create the folder, or mount its disk",
-        io::ErrorKind::PermissionDenied => ": give this process's user the right to write there",
+        io::ErrorKind::NotFound => ": create the directory, or mount its disk",
+        io::ErrorKind::PermissionDenied => ": give this process's user permission to write there",
         io::ErrorKind::ReadOnlyFilesystem => ": mount the file system for writing",
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             ": free some space there, or choose another disk"

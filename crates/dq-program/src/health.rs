@@ -25,7 +25,7 @@ impl Health {
         let cluster = Cluster::new(config, MemStore::new([self.address.clone()]));
         let text = match cluster.leader_at(&self.address)? {
             Some(leader) => format!("node {} at {} leads", leader.id, leader.address),
-            None => "the node answers, and knows no leader".to_owned(),
+            None => "the node is up, but knows no leader".to_owned(),
         };
         Ok(writeln!(io::stdout(), "{text}")?)
     }

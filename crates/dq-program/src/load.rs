@@ -73,7 +73,7 @@ pub(crate) fn load(
         session.execute(pragma, ())?;
     }
     let left = if options.in_parts {
-        "what was loaded before stays: repeat it with --replace"
+        "the rows loaded so far remain: try again with --replace"
     } else {
         "nothing was loaded"
     };
@@ -95,7 +95,7 @@ pub(crate) fn load(
         .map_err(|error| match error.outcome() {
             Outcome::NotDone => format!("{error}{}; {left}", hint(&error)),
             _ => format!(
-                "{error}; look whether the database has the file's tables: if so, it has all"
+                "{error}; check whether the database has the file's tables: if so, the load is complete"
             ),
         })?;
     Ok(loaded)
@@ -249,7 +249,7 @@ impl Loader<'_> {
             let size = (0..columns.len()).map(|index| rows.column_size(index));
             let size: usize = size.sum();
             if size > ROW_BYTES_MAX {
-                bail!("row {count} has {size} bytes, more than a request may");
+                bail!("row {count} has {size} bytes, more than a request can hold");
             }
             let row = (0..columns.len()).map(|index| cell(rows.column(index)));
             batch.add(self.target, row.collect(), size)?;

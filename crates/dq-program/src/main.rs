@@ -133,7 +133,7 @@ struct Run {
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
     /// Data directory; created if it does not exist.
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Address to listen on: HOST:PORT or @NAME. Default: the value of --address.
     #[arg(long, value_name = "HOST:PORT")]
@@ -391,7 +391,7 @@ fn serve(run: &Run) -> Result<()> {
     );
     if tls.is_none() && is_reachable(node.local_addr()) {
         log::warn!(
-            "no TLS on {}: every process that reaches this port can read and erase all databases; \
+            "no TLS on {}: any process that reaches this port can read and erase all databases; \
              use --tls-cert or a firewall",
             node.local_addr()
         );
@@ -411,7 +411,7 @@ fn serve(run: &Run) -> Result<()> {
         match signals.recv_timeout(Duration::from_millis(500)).ok() {
             Some(Signal::SIGHUP) => match &tls {
                 Some(tls) => tls.reload(),
-                None => log::info!("SIGHUP: there are no certificates to read again"),
+                None => log::info!("SIGHUP: there are no certificates to reload"),
             },
             Some(signal) => {
                 log::info!("{signal}: stopping");
@@ -435,7 +435,7 @@ fn serve(run: &Run) -> Result<()> {
 /// Notifies systemd, if it started this process as a service of type `notify`.
 fn tell_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(false, &[state]) {
-        log::warn!("cannot tell systemd that the node is ready or stops: {error}");
+        log::warn!("cannot tell systemd that the node is ready or stopping: {error}");
     }
 }
 
@@ -474,8 +474,8 @@ fn explain(error: &StartError, run: &Run) -> String {
                 " nothing was changed;"
             };
             format!(
-                "{error} (in {dir});{changed} in a cluster, move the directory aside and start again; a node \
-                 that is alone needs a backup; `dq-server check {dir}` lists all damage"
+                "{error} (in {dir});{changed} in a cluster, move the directory aside and start again; a single \
+                 node needs a backup; `dq-server check {dir}` lists all damage"
             )
         }
         other => other.to_string(),

@@ -133,13 +133,13 @@ impl Member {
                     return Err(why.into());
                 }
                 target.cluster()?.remove(*id)?;
-                format!("node {id} is no member any more")
+                format!("node {id} is no longer a member")
             }
             Member::Replace {
                 old, new, address, ..
             } => {
                 replace(target, *old, *new, address.as_deref())?;
-                format!("node {new} is in the place of node {old}")
+                format!("node {new} has replaced node {old}")
             }
             Member::Move { id, address, .. } => {
                 check_reachable(address)?;
@@ -168,19 +168,19 @@ impl Member {
 fn replace(target: &Target, old: u64, new: u64, address: Option<&str>) -> Result<()> {
     let report = target.report()?;
     let role = report.member(old).map(|member| member.role);
-    let role = role.ok_or_else(|| format!("node {old} is no member"))?;
+    let role = role.ok_or_else(|| format!("node {old} is not a member"))?;
     // For a new voter, the response comes only once it has caught up.
     let cluster = target.cluster()?.timeout(None);
     match (report.member(new), address) {
-        (None, None) => bail!("node {new} is no member: give its address as well"),
+        (None, None) => bail!("node {new} is not a member: give its address as well"),
         (None, Some(address)) => {
             check_reachable(address)?;
             let members = target.cluster()?.members_at(address);
             let members = members
-                .map_err(|error| format!("node {new} has to run before it is added: {error}"))?;
+                .map_err(|error| format!("node {new} must be running before it is added: {error}"))?;
             if !members.is_empty() {
                 bail!(
-                    "the node at {address} has a cluster already: start it in an empty directory with --join"
+                    "the node at {address} already belongs to a cluster: start it in an empty directory with --join"
                 );
             }
             cluster.add(new, address, role)?;
@@ -189,7 +189,7 @@ fn replace(target: &Target, old: u64, new: u64, address: Option<&str>) -> Result
         (Some(_), _) => {}
     }
     if let Some(why) = target.report()?.objection_to_removal(old) {
-        bail!("node {new} is a {role} now, and node {old} stays: {why}");
+        bail!("node {new} is now a {role}, but node {old} was not removed: {why}");
     }
     if report.leader() == Some(old) {
         target.cluster()?.transfer(None)?;

@@ -61,7 +61,7 @@ impl Image {
         }
         let folder = Folder::temporary("copy")?;
         let path = folder.path().join("copy");
-        let name = path.to_str().ok_or("TMPDIR is no text")?;
+        let name = path.to_str().ok_or("TMPDIR is not valid UTF-8")?;
         file.run(&format!("PRAGMA page_size = {PAGE_SIZE}"))?;
         file.run(&format!("VACUUM INTO {}", literal(name)))?;
         Ok(Image {

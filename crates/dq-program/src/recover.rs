@@ -56,14 +56,14 @@ impl FromStr for Member {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Member, String> {
-        let (id, rest) = text.split_once('=').ok_or("ID=ADDRESS is wanted")?;
-        let id = id.parse().map_err(|_| format!("{id:?} is no id"))?;
+        let (id, rest) = text.split_once('=').ok_or("expected ID=ADDRESS")?;
+        let id = id.parse().map_err(|_| format!("{id:?} is not a node id"))?;
         let (address, role) = rest.rsplit_once('=').unwrap_or((rest, "voter"));
         let role = match role {
             "voter" => Role::Voter,
             "standby" | "stand-by" => Role::Standby,
             "spare" => Role::Spare,
-            other => bail!("{other:?} is no role"),
+            other => bail!("{other:?} is not a role: use voter, standby or spare"),
         };
         let address = address.to_owned();
         Ok(Member(Server { id, address, role }))
@@ -106,7 +106,7 @@ impl Recover {
         if let Some(missing) = analysis.missing_entries() {
             writeln!(
                 text,
-                "warning: {missing}: take another survivor, if there is one"
+                "warning: {missing}: use another survivor, if there is one"
             )?;
         }
         let old = identity::configuration(&analysis.recovered).unwrap_or_default();
@@ -161,7 +161,7 @@ impl Recover {
                     && connect_tcp(address, PATIENCE).is_ok() =>
             {
                 Err(format!(
-                    "{address} accepts connections, but does not tell whether it has a leader ({error}): stop that node, or \
+                    "{address} accepts connections, but does not say whether it has a leader ({error}): stop that node, or \
                  give --tls-cert, --tls-key and --tls-ca if it needs them"
                 ))
             }
@@ -180,7 +180,7 @@ impl Recover {
             objection_to_recovery(identity, wanted, &heard)
         });
         match objection {
-            Some(why) => bail!("{why}; --force recovers all the same (nothing was changed)"),
+            Some(why) => bail!("{why}; --force recovers anyway (nothing was changed)"),
             None => Ok(()),
         }
     }
@@ -221,7 +221,7 @@ pub(crate) fn locked(error: &OpenError, dir: &Path) -> String {
 
 fn damaged(error: &dyn std::fmt::Display, dir: &Path) -> String {
     format!(
-        "{error} (in {}); nothing was changed; take another survivor, or see `dq-server check`",
+        "{error} (in {}); nothing was changed; use another survivor, or see `dq-server check`",
         dir.display()
     )
 }

@@ -96,7 +96,7 @@ impl Restore {
         match &self.database[..] {
             [name] => Ok(name.clone().into_bytes()),
             [] => Ok(names::database(file_name(&self.path)?)),
-            _ => Err(format!("{} is one file, and has one database", self.path.display()).into()),
+            _ => Err(format!("{} is a single file: give --database only once", self.path.display()).into()),
         }
     }
 
@@ -135,7 +135,7 @@ impl Import {
 
 fn file_name(path: &Path) -> Result<&str> {
     let name = path.file_name().and_then(|name| name.to_str());
-    name.ok_or_else(|| format!("{}: its name is no text: use --database", path.display()).into())
+    name.ok_or_else(|| format!("{}: its name is not valid UTF-8: use --database", path.display()).into())
 }
 
 /// Finds the databases in a directory. `begin` is the part of a long name that the parent directories hold.
@@ -146,7 +146,7 @@ fn find(folder: &Path, begin: &str, found: &mut Files) -> Result<()> {
         if path.is_dir() {
             let part = name.strip_suffix('%').ok_or_else(|| {
                 let (folder, name) = (folder.display(), path.display());
-                format!("{folder} is no backup, since it has folders: if {name} is one, name that")
+                format!("{folder} is not a backup, since it has subdirectories: if {name} is one, give that path")
             })?;
             find(&path, &format!("{begin}{part}"), found)?;
         } else if name == UNFINISHED {
@@ -204,7 +204,7 @@ fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) 
         [error] => Err(error.as_str().into()),
         errors => {
             let (count, all, errors) = (errors.len(), files.len(), errors.join("\n"));
-            bail!("{count} of {all} databases are not restored:\n{errors}")
+            bail!("{count} of {all} databases were not restored:\n{errors}")
         }
     }
 }

@@ -103,7 +103,7 @@ pub(crate) fn gather<'m>(
             Ok(Some(statements)) => {
                 listed.extend(statements.into_iter().map(|statement| (*id, statement)));
             }
-            Ok(None) => silent.push(format!("node {id} is of a release that does not list them")),
+            Ok(None) => silent.push(format!("node {id} runs a release that cannot list statements")),
             Err(error) => silent.push(format!("node {id} at {address}: {error}")),
         }
     }
@@ -117,7 +117,7 @@ fn end(target: &Target, id: Id) -> Result<()> {
     let member = member.ok_or_else(|| format!("there is no member {}", id.member))?;
     let cluster = target.cluster()?;
     cluster.end_statement_at(&member.address, id.connection)?;
-    writeln!(io::stdout(), "statement {id} is ended")?;
+    writeln!(io::stdout(), "statement {id} was cancelled")?;
     Ok(())
 }
 

@@ -364,7 +364,7 @@ pub(crate) mod tests {
             "follows node 2; its disk is full",
             "leads; its disk does not answer",
             "No further voter may fail: the disk of node 1 is full: free space there; the disk of node 2 does not answer: \
-             look at the machine's storage.",
+             check the machine's storage.",
         ] {
             assert_has(&text, &format!("{line}\n"));
         }

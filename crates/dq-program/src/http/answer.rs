@@ -19,7 +19,7 @@ const JSON: &str = "application/json; charset=utf-8";
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
-pub(super) const DEFECT: &str = "a defect of dq-server, see its log";
+pub(super) const DEFECT: &str = "internal error in dq-server: see its log";
 
 /// A refused or failed request. The client receives the message as JSON.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl Failure {
 
     /// The body did not arrive in time.
     pub(super) fn late<E>(_: E) -> Failure {
-        Failure::new(StatusCode::REQUEST_TIMEOUT, "the body has taken too long")
+        Failure::new(StatusCode::REQUEST_TIMEOUT, "timed out waiting for the request body")
     }
 
     /// The connection failed in the middle of the body.

@@ -32,7 +32,7 @@ impl Guard {
             && !is_known(names, host)
         {
             return refuse(format!(
-                "{host} is no name of this node: use an address, or --http-name"
+                "{host} is not a name of this node: use an address, or --http-name"
             ));
         }
         // Links from one node's dashboard to another's are harmless, since they only open a page.

@@ -136,7 +136,7 @@ impl Options {
         };
         match (runs_sql, is_safe) {
             (true, false) => log::warn!(
-                "no TLS on {local}: every process that reaches this port can run SQL; use --tls-cert or a firewall"
+                "no TLS on {local}: any process that reaches this port can run SQL; use --tls-cert or a firewall"
             ),
             (false, _) if self.http_sql == SqlAccess::Auto => log::info!(
                 "HTTP runs no SQL: {local} can be reached without a certificate; use --tls-cert, or --http-sql on"

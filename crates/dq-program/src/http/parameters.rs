@@ -37,7 +37,7 @@ impl Parameters {
     /// The syntax is invalid.
     pub(super) fn duration(&self, name: &str) -> Result<Option<Duration>, Failure> {
         let wrong = |text| {
-            let message = format!("{name}={text}: a duration is written as in 500ms, 2s or 1m30s");
+            let message = format!("{name}={text}: expected a duration such as 500ms, 2s or 1m30s");
             Failure::bad(message)
         };
         let parse = |text| duration(text).ok_or_else(|| wrong(text));

@@ -247,7 +247,7 @@ impl Bucket {
             file.read_exact(&mut buffer)
                 .map_err(|error| at(path, &error))?;
             if buffer != *part || part.is_empty() {
-                bail!("{}: {key} is not as it was sent", self.url);
+                bail!("{}: {key} differs from what was uploaded", self.url);
             }
             from += part.len() as u64;
         }

@@ -59,7 +59,7 @@ const FREE_MIN: u64 = 512 << 20;
 pub(crate) struct Schedule {
     /// Back up all databases regularly, to this directory or to s3://BUCKET/PREFIX. The leader takes the backups, so
     /// every node needs the same option and access to the same directory. `dq-server restore` loads one.
-    #[arg(long, value_name = "FOLDER|URL", value_parser = target::parse)]
+    #[arg(long, value_name = "DIR|URL", value_parser = target::parse)]
     backup_to: Option<target::Place>,
     /// Time between two backups, such as 30m, 6h or 1d.
     #[arg(long, value_name = "DURATION", default_value = "1d", requires = "backup_to", value_parser = interval)]
@@ -173,7 +173,7 @@ impl Worker {
             }
             Err(error) if !self.leads() => {
                 // The next leader deletes unfinished files.
-                log::info!("backup dropped, another node leads: {error}");
+                log::info!("backup abandoned, since another node leads: {error}");
                 now + LOOK
             }
             Err(error) => {
@@ -220,7 +220,7 @@ impl Worker {
         };
         if !is_ours {
             bail!(
-                "the backups there are those of another cluster: give this one a place of its own, or, if the other one \
+                "the backups there are those of another cluster: give this one its own location, or, if the other one \
                  is gone, delete {CLUSTER_FILE} there"
             );
         }
@@ -286,7 +286,7 @@ impl Worker {
         let entry = Entry { time, state };
         let is_wanted = || Ok(self.leads() && self.newest()? == before);
         if !self.target.publish(folder, &entry, is_wanted)? {
-            log::info!("backup dropped: another node leads, and makes the next one");
+            log::info!("backup abandoned: another node leads, and will take the next one");
             return Ok(false);
         }
         self.delete_old(&entry);
@@ -343,7 +343,7 @@ impl Worker {
 /// Turns a panic, which has already been logged, into an error.
 fn caught<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
     let caught = catch_unwind(AssertUnwindSafe(run));
-    caught.unwrap_or_else(|_| Err("a fault of this program; please report the panic above".into()))
+    caught.unwrap_or_else(|_| Err("this is a bug in dq-server; please report the panic above".into()))
 }
 
 fn size(databases: &Databases) -> u64 {

@@ -33,9 +33,9 @@ pub(crate) const COMMANDS: [(&str, &str, &str); 23] = [
         "?--data-only? ?--nosys? ?PATTERN...?",
         "Write the database as SQL",
     ),
-    (".exit", "", "End the shell"),
-    (".headers", "on|off", "Write the names of columns"),
-    (".help", "", "Show this"),
+    (".exit", "", "Exit the shell"),
+    (".headers", "on|off", "Print column names"),
+    (".help", "", "Show this list"),
     (
         ".import",
         "?OPTIONS? FILE TABLE",
@@ -45,9 +45,9 @@ pub(crate) const COMMANDS: [(&str, &str, &str); 23] = [
     (
         ".mode",
         "?MODE? ?TABLE?",
-        "How rows are written: list, table, box, column, markdown, csv, tabs, json, line, quote, insert",
+        "Output format: list, table, box, column, markdown, csv, tabs, json, line, quote, insert",
     ),
-    (".nullvalue", "TEXT", "Write this for NULL"),
+    (".nullvalue", "TEXT", "Print this for NULL"),
     (
         ".once",
         "FILE",
@@ -56,32 +56,32 @@ pub(crate) const COMMANDS: [(&str, &str, &str); 23] = [
     (
         ".open",
         "NAME",
-        "Go on with another database of the cluster",
+        "Switch to another database of the cluster",
     ),
     (
         ".output",
         "?FILE?",
         "Write to a file, or to standard output",
     ),
-    (".print", "TEXT...", "Write a text"),
-    (".quit", "", "End the shell"),
+    (".print", "TEXT...", "Print text"),
+    (".quit", "", "Exit the shell"),
     (".read", "FILE", "Run the statements and commands of a file"),
     (
         ".schema",
         "?PATTERN?",
-        "Show the statements that make the tables",
+        "Show the CREATE statements",
     ),
     (
         ".separator",
         "COLUMN ?ROW?",
-        "Write and import this between values, and ROW behind rows",
+        "Set the column and row separators for output and .import",
     ),
     (".tables", "?PATTERN?", "List tables and views"),
     (".timer", "on|off", "Show how long each statement takes"),
     (
         ".width",
         "?NUMBER...?",
-        "Widths of columns; 0 is any, negative ones are written on the right",
+        "Column widths; 0 is automatic, and negative is right-aligned",
     ),
     (".indices", "?PATTERN?", "The same as .indexes"),
 ];
@@ -212,7 +212,7 @@ impl<W: Write> Shell<'_, W> {
             Some([separator]) => *separator,
             // Error messages suggest `'\t'`, and single quotes suppress escapes.
             Some(b"\\t") => b'\t',
-            Some(_) => bail!("a separator for .import is one character"),
+            Some(_) => bail!("the separator for .import must be one character"),
             None if self.output.mode == Mode::Tabs && !options.has("csv") => b'\t',
             None => b',',
         };
@@ -221,10 +221,10 @@ impl<W: Write> Shell<'_, W> {
             _ if options.has("csv") => None,
             b"\n" | b"\r\n" => None,
             [end] => Some(*end),
-            _ => bail!("the end of a row for .import is one character"),
+            _ => bail!("the row separator for .import must be one character"),
         };
         let encoding = options.value("encoding").map(|name| {
-            source::encoding(name).map_err(|known| wrong(format!("no encoding {name}: {known}")))
+            source::encoding(name).map_err(|known| wrong(format!("unknown encoding {name}: {known}")))
         });
         let import = Import {
             format: Format {
@@ -375,7 +375,7 @@ fn find_mode(given: &str) -> Result<Mode, Problem> {
 fn refuse_program(file: &str) -> Result<(), Problem> {
     if file.starts_with('|') {
         bail!(
-            "programs are not started here: use a pipe around dq-server sql, with the file /dev/stdin or /dev/stdout"
+            "the shell does not run programs: use a pipe around dq-server sql, with the file /dev/stdin or /dev/stdout"
         );
     }
     Ok(())
@@ -389,7 +389,7 @@ fn usage(name: &str) -> Problem {
 
 fn number<N: std::str::FromStr>(text: &str) -> Result<N, Problem> {
     let parsed = text.parse();
-    parsed.map_err(|_| wrong(format!("{text} is no number")))
+    parsed.map_err(|_| wrong(format!("{text} is not a number")))
 }
 
 pub(super) fn wrong(text: String) -> Problem {

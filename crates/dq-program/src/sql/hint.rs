@@ -22,6 +22,6 @@ pub(crate) fn of(sql: &str) -> Option<String> {
     let (sign, name) = TYPOGRAPHIC.into_iter().find(is_there)?;
     let code = u32::from(sign);
     Some(format!(
-        "it has {name} (U+{code:04X}): type a plain one in its place"
+        "it has {name} (U+{code:04X}): replace it with a plain one"
     ))
 }

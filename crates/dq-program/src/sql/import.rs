@@ -150,10 +150,10 @@ impl<W: Write> Shell<'_, W> {
             doubt.add(&row, import);
             more = next(rows, &mut row)?;
         } else if more && has_names(&row, &columns.names) {
-            let text = "the first row has the names of the columns, and is imported too: --skip 1 leaves it out";
+            let text = "the first row has the names of the columns, and is imported too: add --skip 1 to leave it out";
             complain(table, &text);
         } else if !more && import.skip > 0 {
-            let text = format!("the file has no rows behind --skip {}", import.skip);
+            let text = format!("the file has no rows after --skip {}", import.skip);
             complain(table, &text);
         }
         let mut sender = Sender {
@@ -202,7 +202,7 @@ impl<W: Write> Shell<'_, W> {
             complain(table, &format!("column \"{before}\" is named \"{now}\""));
         }
         if names.iter().any(|name| name.trim() != name) {
-            let text = "names of columns begin or end with a space: --trim leaves it out";
+            let text = "some column names begin or end with a space: add --trim to remove it";
             complain(table, &text);
         }
         let columns: Vec<String> = unique.iter().map(|name| quoted(name)).collect();
@@ -268,7 +268,7 @@ impl Doubt {
         let (other, count) = others.find(|(_, count)| *count > 0)?;
         let name = other.escape_ascii();
         Some(Refusal::Decide(
-            format!("line {line} and the rows behind it have {count} times '{name}' each"),
+            format!("line {line} and the rows after it each have '{name}' {count} times"),
             choose_separator(other, import),
         ))
     }
@@ -331,7 +331,7 @@ fn refusal(failure: Failure) -> Refusal {
             opened,
         } => {
             let mut problem = format!(
-                "line {line}, column {column}: there is more than the quotes and their content"
+                "line {line}, column {column}: there is text outside the quotes"
             );
             if opened < line {
                 problem += &format!(", or a quote in line {opened} is not closed");
@@ -344,7 +344,7 @@ fn refusal(failure: Failure) -> Refusal {
             }
         }
         Failure::Large(line) => wrong(format!(
-            "line {line} has more than {ROW_BYTES_MAX} bytes, more than a request may"
+            "line {line} has more than {ROW_BYTES_MAX} bytes, more than a request can hold"
         ))
         .into(),
     }
@@ -352,7 +352,7 @@ fn refusal(failure: Failure) -> Refusal {
 
 fn quotes(problem: String) -> Refusal {
     let advice =
-        "--trim leaves spaces beside quotes out; with --no-quotes, quotes belong to the values";
+        "--trim removes spaces next to quotes, and --no-quotes treats quotes as data";
     Refusal::Decide(problem, advice.to_owned())
 }
 
@@ -370,14 +370,14 @@ fn doubtful_header(row: &Row, import: Import) -> Option<Refusal> {
     if row.len() > 1 && named.count() <= 1 {
         let count = row.len();
         return Some(Refusal::Decide(
-            format!("line {line} has names for less than two of {count} columns"),
-            format!("--skip {line} begins behind it; if it is right, create the table first"),
+            format!("line {line} has names for fewer than two of {count} columns"),
+            format!("--skip {line} starts after it; if it is right, create the table first"),
         ));
     }
     let (other, count) = other_separator(row, import)?;
     let name = other.escape_ascii();
     Some(Refusal::Decide(
-        format!("line {line} is one value with {count} times '{name}'"),
+        format!("line {line} is one value that has '{name}' {count} times"),
         choose_separator(other, import),
     ))
 }
@@ -410,13 +410,13 @@ impl Columns {
     fn misfit(&self, row: &Row, import: Import) -> Refusal {
         let (line, fields, count) = (row.line, row.len(), self.names.len());
         let table = &self.table;
-        let text = format!("line {line} has {fields} fields, and table {table} {count} columns");
+        let text = format!("line {line} has {fields} fields, but table {table} has {count} columns");
         let advice = match (other_separator(row, import), self.line) {
             (Some((other, _)), _) => format!("--separator '{}' may be right", other.escape_ascii()),
             (None, Some(names)) if fields > count => {
-                format!("the columns are those of line {names}; --skip {names} begins behind it")
+                format!("the columns are those of line {names}; --skip {names} starts after it")
             }
-            (None, _) if fields < count => "--fill takes NULL for missing values".to_owned(),
+            (None, _) if fields < count => "--fill uses NULL for missing values".to_owned(),
             _ => return Refusal::Problem(wrong(text)),
         };
         Refusal::Decide(text, advice)

@@ -225,7 +225,7 @@ fn announce_wait() -> Sender<Infallible> {
         if ended.recv_timeout(Duration::from_millis(950)) == Err(RecvTimeoutError::Timeout) {
             let limit = SEARCH.as_secs();
             let text =
-                format!("no leader yet: waits for {limit} s at most; `dq-server status` says why");
+                format!("no leader yet: waiting up to {limit} s; `dq-server status` says why");
             complain("dq-server sql", &text);
         }
     });
@@ -289,7 +289,7 @@ impl<'s, W: Write> Shell<'s, W> {
             bail!("{name} is a directory");
         }
         if self.depth == DEPTH_MAX {
-            bail!("{name}: more than {DEPTH_MAX} files read each other");
+            bail!("{name}: .read is nested more than {DEPTH_MAX} deep");
         }
         self.depth += 1;
         let done = self.run_text(&name, source::text(file, self.encoding));

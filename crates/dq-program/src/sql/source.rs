@@ -57,7 +57,7 @@ pub(super) fn text<R: Read>(input: R, encoding: Option<&'static Encoding>) -> Te
 /// Returns the encoding with this name.
 pub(super) fn encoding(name: &str) -> Result<&'static Encoding, String> {
     Encoding::for_label(name.as_bytes()).ok_or_else(|| {
-        "known are windows-1252, utf-16le, macintosh, shift_jis and others of the web".to_owned()
+        "use a web encoding name, such as windows-1252, utf-16le, macintosh or shift_jis".to_owned()
     })
 }
 

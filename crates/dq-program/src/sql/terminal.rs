@@ -85,7 +85,7 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
     };
     writeln!(
         shell.output.out,
-        "Database {}{empty}. Statements end with a semicolon; .help lists commands, .quit ends the shell.",
+        "Database {}{empty}. Statements end with a semicolon; .help lists commands, .quit exits.",
         shell.database
     )?;
     shell.output.out.flush()?;

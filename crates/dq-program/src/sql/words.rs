@@ -126,7 +126,7 @@ impl<'a> Options<'a> {
 
 fn list(known: &[(&str, bool)]) -> String {
     let names = known.iter().map(|(name, _)| format!("--{name}"));
-    format!("there are {}", names.collect::<Vec<_>>().join(", "))
+    format!("the options are {}", names.collect::<Vec<_>>().join(", "))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ impl Report {
     pub(crate) fn objection_to_removal(&self, id: u64) -> Option<String> {
         if self.spared().is_none() {
             return Some(format!(
-                "the cluster has no majority, and can remove no member: {}",
+                "the cluster has no majority, so no member can be removed: {}",
                 self.way_out()
             ));
         }
@@ -17,7 +17,7 @@ impl Report {
         (answer < all / 2 + 1).then(|| {
             format!(
                 "without node {id}, {answer} of {all} voters answer, and the cluster would have no majority: start the \
-                 others first, or remove those that are gone for good; `member remove --force` does it all the same"
+                 others first, or remove those that are gone for good; `member remove --force` removes it anyway"
             )
         })
     }
@@ -56,7 +56,7 @@ impl Report {
             (None, false) => steps.push(self.way_out()),
             (None, true) if is_stuck => steps.push(self.way_out()),
             (Some(_), false) => steps.push(format!(
-                "start {}; what is gone for good is removed with `dq-server member remove ID`",
+                "start {}; if a node is gone for good, remove it with `dq-server member remove ID`",
                 gone.join(", ")
             )),
             (_, true) if self.leader().is_none() && steps.is_empty() => {
@@ -82,7 +82,7 @@ impl Report {
         if let Some(disk) = seen.disk() {
             let remedy = match disk {
                 "full" => "free space there",
-                _ => "look at the machine's storage",
+                _ => "check the machine's storage",
             };
             return Some(format!("the disk of node {id} {}: {remedy}", is(disk)));
         }
@@ -90,13 +90,13 @@ impl Report {
             return None;
         }
         Some(if seen.node.as_ref().is_some_and(|node| node.has_no_vote) {
-            format!("node {id} votes again when a leader has sent it its log")
+            format!("node {id} votes again once a leader has sent it the log")
         } else if self.is_behind(seen) {
-            format!("node {id} at {address} does not catch up: look at its disk and its network")
+            format!("node {id} at {address} does not catch up: check its disk and its network")
         } else {
             let next = match seen.no_leader_because() {
                 Some(reason) => format!(", and says: {reason}"),
-                None => ": look at the network between them".to_owned(),
+                None => ": check the network between them".to_owned(),
             };
             format!("node {id} at {address} does not follow the leader{next}")
         })
