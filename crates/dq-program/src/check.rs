@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use dq_raft::log::check::{self, Report, StartReport, Starter};
+use dq_raft::log::check::{self, Starter};
 use dq_raft::{FsDisk, RecoverOptions};
 use dq_server::internals::snapshot;
-use dq_wire::disk::names::{FileName, LOCK_FILE};
+use dq_wire::disk::names::LOCK_FILE;
 
-use crate::json::{Maybe, Text, array, texts};
+mod json;
 
 /// Exit status if something is corrupt.
 const DAMAGED: u8 = 1;
@@ -54,7 +54,7 @@ impl Check {
         report.examine_snapshots(|name| snapshot::examine_snapshot(&disk, name));
         let holder = holder(&self.dir);
         let text = match (self.json, holder) {
-            (true, holder) => json(&report, holder) + "\n",
+            (true, holder) => json::report(&report, holder) + "\n",
             (false, None) => report.to_string(),
             (false, Some(process)) => format!(
                 "{LOCK_FILE}: locked by process {process}: a node uses the directory, so this \
@@ -100,90 +100,4 @@ pub(crate) fn holder(dir: &Path) -> Option<u32> {
             _ => None,
         }
     })
-}
-
-/// Returns a report as JSON, with the process that has locked the directory. Indexes and terms are numbers, which may
-/// exceed JavaScript's exact range.
-fn json(report: &Report, holder: Option<u32>) -> String {
-    let members = array(&report.members, |server| {
-        let (id, address, role) = (server.id, Text(&server.address), server.role);
-        format!("{{\"id\":{id},\"address\":{address},\"role\":\"{role}\"}}")
-    });
-    let metadata = array(&report.metadata, |metadata| {
-        let content = metadata.content.as_deref();
-        format!(
-            "{{\"file\":{},\"content\":{},\"problem\":{}}}",
-            Text(&metadata.file),
-            Maybe(content.ok().map(Text)),
-            Maybe(content.err().map(|problem| Text(problem)))
-        )
-    });
-    let snapshots = array(&report.snapshots, |snapshot| {
-        let (members, bytes) = (snapshot.members.as_ref(), snapshot.data.as_ref());
-        format!(
-            "{{\"file\":{},\"term\":{},\"index\":{},\"members\":{},\"bytes\":{},\"problem\":{}}}",
-            Text(&FileName::Snapshot(snapshot.name).to_string()),
-            snapshot.name.term,
-            snapshot.name.index,
-            Maybe(members.ok()),
-            Maybe(bytes.ok()),
-            Maybe(members.and(bytes).err().map(|problem| Text(problem)))
-        )
-    });
-    let segments = array(&report.segments, |segment| {
-        format!(
-            "{{\"file\":{},\"bytes\":{},\"entries\":{},\"first_term\":{},\"last_term\":{},\"problem\":{}}}",
-            Text(&segment.file),
-            segment.size,
-            segment.entries,
-            Maybe(segment.terms.map(|(first, _)| first)),
-            Maybe(segment.terms.map(|(_, last)| last)),
-            Maybe(segment.problem.as_deref().map(Text))
-        )
-    });
-    format!(
-        "{{\"sound\":{},\"in_use_by\":{},\"node\":{},\"members\":{members},\"last_index\":{},\"last_term\":{},\
-         \"metadata\":{metadata},\"snapshots\":{snapshots},\"segments\":{segments},\
-         \"leftovers\":{},\"set_aside\":{},\"others\":{},\"start\":{}}}",
-        report.is_sound(),
-        Maybe(holder),
-        Maybe(report.node),
-        Maybe(report.last.map(|(index, _)| index)),
-        Maybe(report.last.map(|(_, term)| term)),
-        texts(&report.leftovers),
-        texts(&report.set_aside),
-        texts(&report.others),
-        start(&report.start)
-    )
-}
-
-fn start(start: &StartReport) -> String {
-    match start {
-        StartReport::Starts {
-            term,
-            vote,
-            snapshot,
-            entries,
-            repairs,
-            notes,
-        } => format!(
-            "{{\"starts\":true,\"term\":{term},\"vote\":{vote},\"snapshot_index\":{},\
-             \"first_entry\":{},\"last_entry\":{},\"repairs\":{},\"notes\":{}}}",
-            Maybe(snapshot.map(|snapshot| snapshot.index)),
-            Maybe(entries.map(|(first, _)| first)),
-            Maybe(entries.map(|(_, last)| last)),
-            texts(repairs),
-            texts(notes)
-        ),
-        StartReport::Refuses {
-            file,
-            detail,
-            can_recover_automatically,
-        } => format!(
-            "{{\"starts\":false,\"file\":{},\"detail\":{},\
-             \"can_recover_automatically\":{can_recover_automatically}}}",
-            Text(file),
-            Text(detail)
-        ),
-    }
 }

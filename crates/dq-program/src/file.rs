@@ -187,8 +187,8 @@ impl SqliteFile {
         let sql = format!("SELECT s.name, s.sql, l.type, l.wr {TABLES}");
         let mut tables = Vec::new();
         for row in self.texts(&sql)? {
-            let [name, sql, kind, without_rowid] = <[String; 4]>::try_from(row)
-                .map_err(|_| "SQLite returned unexpected columns")?;
+            let [name, sql, kind, without_rowid] =
+                <[String; 4]>::try_from(row).map_err(|_| "SQLite returned unexpected columns")?;
             tables.push(Table {
                 name,
                 sql,

@@ -16,9 +16,9 @@ use std::time::SystemTime;
 
 use clap::ValueEnum;
 use log::{Level, LevelFilter, Log, Metadata, Record};
+use serde::Serialize;
 
-use crate::json::Text;
-use crate::lock;
+use crate::{json, lock};
 
 /// Number of events kept.
 const EVENTS_MAX: usize = 200;
@@ -64,7 +64,7 @@ pub(crate) fn start(format: Format) {
     if format == Format::Json {
         builder.format(|out, record| {
             let event = Event::new(record, usize::MAX);
-            writeln!(out, "{{{}}}", event.json())
+            writeln!(out, "{}", event.json(false))
         });
     }
     let logs = LOGS.get_or_init(|| Logs {
@@ -109,7 +109,7 @@ pub(crate) fn write_last_events() {
     for event in &events {
         text.push_str(&match logs.format {
             Format::Text => format!("  {event}\n"),
-            Format::Json => format!("{{{},\"before_failure\":true}}\n", event.json()),
+            Format::Json => event.json(true) + "\n",
         });
     }
     // If standard error fails, there is nowhere to report that.
@@ -163,15 +163,23 @@ impl Event {
         }
     }
 
-    /// Returns the members of the event's JSON object.
-    fn json(&self) -> String {
-        format!(
-            "\"time\":\"{}\",\"level\":\"{}\",\"target\":{},\"message\":{}",
-            humantime::format_rfc3339_millis(self.time),
-            self.level.as_str().to_lowercase(),
-            Text(&self.target),
-            Text(&self.text)
-        )
+    fn json(&self, before_failure: bool) -> String {
+        #[derive(Serialize)]
+        struct Line<'e> {
+            time: String,
+            level: String,
+            target: &'e str,
+            message: &'e str,
+            #[serde(skip_serializing_if = "std::ops::Not::not")]
+            before_failure: bool,
+        }
+        json::to_string(&Line {
+            time: humantime::format_rfc3339_millis(self.time).to_string(),
+            level: self.level.as_str().to_lowercase(),
+            target: &self.target,
+            message: &self.text,
+            before_failure,
+        })
     }
 }
 
@@ -197,8 +205,8 @@ mod tests {
     #[test]
     fn an_event_is_one_line_of_json() {
         assert_eq!(
-            event("a \"b\"\nc", 99).json(),
-            r#""time":"1970-01-01T00:00:00.000Z","level":"warn","target":"dq_server::node","message":"a \"b\"\nc""#
+            event("a \"b\"\nc", 99).json(false),
+            r#"{"time":"1970-01-01T00:00:00.000Z","level":"warn","target":"dq_server::node","message":"a \"b\"\nc"}"#
         );
     }
 

@@ -176,8 +176,9 @@ fn replace(target: &Target, old: u64, new: u64, address: Option<&str>) -> Result
         (None, Some(address)) => {
             check_reachable(address)?;
             let members = target.cluster()?.members_at(address);
-            let members = members
-                .map_err(|error| format!("node {new} must be running before it is added: {error}"))?;
+            let members = members.map_err(|error| {
+                format!("node {new} must be running before it is added: {error}")
+            })?;
             if !members.is_empty() {
                 bail!(
                     "the node at {address} already belongs to a cluster: start it in an empty directory with --join"

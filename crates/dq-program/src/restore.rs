@@ -96,7 +96,11 @@ impl Restore {
         match &self.database[..] {
             [name] => Ok(name.clone().into_bytes()),
             [] => Ok(names::database(file_name(&self.path)?)),
-            _ => Err(format!("{} is a single file: give --database only once", self.path.display()).into()),
+            _ => Err(format!(
+                "{} is a single file: give --database only once",
+                self.path.display()
+            )
+            .into()),
         }
     }
 
@@ -135,7 +139,13 @@ impl Import {
 
 fn file_name(path: &Path) -> Result<&str> {
     let name = path.file_name().and_then(|name| name.to_str());
-    name.ok_or_else(|| format!("{}: its name is not valid UTF-8: use --database", path.display()).into())
+    name.ok_or_else(|| {
+        format!(
+            "{}: its name is not valid UTF-8: use --database",
+            path.display()
+        )
+        .into()
+    })
 }
 
 /// Finds the databases in a directory. `begin` is the part of a long name that the parent directories hold.

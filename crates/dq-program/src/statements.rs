@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use dq_client::{ActiveStatement, Cluster, Member};
+use serde::Serialize;
 
 use crate::Result;
-use crate::json::{Maybe, Text, array};
+use crate::json;
 use crate::status::Target;
 
 #[derive(Debug, Args)]
@@ -79,7 +80,7 @@ impl Statements {
         let (listed, silent) = gather(&self.target.cluster()?, members);
         let mut out = io::stdout().lock();
         if self.json {
-            writeln!(out, "{}", json(&listed))?;
+            writeln!(out, "{}", json::to_string(&to_json(&listed)))?;
         } else {
             write!(out, "{}", Table(&listed))?;
         }
@@ -103,7 +104,9 @@ pub(crate) fn gather<'m>(
             Ok(Some(statements)) => {
                 listed.extend(statements.into_iter().map(|statement| (*id, statement)));
             }
-            Ok(None) => silent.push(format!("node {id} runs a release that cannot list statements")),
+            Ok(None) => silent.push(format!(
+                "node {id} runs a release that cannot list statements"
+            )),
             Err(error) => silent.push(format!("node {id} at {address}: {error}")),
         }
     }
@@ -186,18 +189,27 @@ fn duration(age: Duration) -> String {
     }
 }
 
-pub(crate) fn json(listed: &[(u64, ActiveStatement)]) -> String {
-    array(listed, |(member, statement)| {
-        format!(
-            "{{\"id\":\"{}\",\"ms\":{},\"client\":{},\"database\":{},\"state\":{},\"sql\":{}}}",
-            id(*member, statement),
-            statement.age.as_millis(),
-            Text(&statement.client),
-            Text(&statement.database),
-            Text(&state(*member, &statement.state)),
-            Maybe(statement.sql.as_deref().map(Text))
-        )
-    })
+/// A statement in `--json` output and on the dashboard.
+#[derive(Debug, Serialize)]
+pub(crate) struct StatementJson {
+    id: String,
+    ms: u128,
+    client: String,
+    database: String,
+    state: String,
+    sql: Option<String>,
+}
+
+pub(crate) fn to_json(listed: &[(u64, ActiveStatement)]) -> Vec<StatementJson> {
+    let one = |(member, statement): &(u64, ActiveStatement)| StatementJson {
+        id: id(*member, statement).to_string(),
+        ms: statement.age.as_millis(),
+        client: statement.client.clone(),
+        database: statement.database.clone(),
+        state: state(*member, &statement.state),
+        sql: statement.sql.clone(),
+    };
+    listed.iter().map(one).collect()
 }
 
 #[cfg(test)]
@@ -227,7 +239,7 @@ ID    TIME   CLIENT         DATABASE  STATE                       SQL
 1-8   1.5 s  10.0.0.9:5000  app       waits to write, after 1-57  INSERT INTO t [2J
 ";
         assert_eq!(Table(&listed).to_string(), want);
-        let json = json(&listed[1..]);
+        let json = json::to_string(&to_json(&listed[1..]));
         assert!(json.starts_with("[{\"id\":\"1-8\",\"ms\":1500,"), "{json}");
         assert!(json.contains("\"INSERT\\n  INTO t\\u001b[2J\""), "{json}");
     }

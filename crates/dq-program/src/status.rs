@@ -12,11 +12,12 @@ use crate::Result;
 
 mod advice;
 mod command;
+mod json;
 mod notes;
 mod output;
 
 pub(crate) use command::{PATIENCE, SEARCH, Status, Target, quick};
-pub(crate) use output::Json;
+pub(crate) use json::ReportJson;
 
 /// A member's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -478,7 +479,7 @@ pub(crate) mod tests {
 
     #[test]
     fn programs_get_json() {
-        let text = Json(&report("vV", Some(1))).to_string();
+        let text = crate::json::to_string(&report("vV", Some(1)).to_json());
         let begin = r#"{"leader":1,"voters_that_may_fail":null,"advice":""#;
         assert!(text.starts_with(begin), "{text}");
         let member = r#"{"id":2,"address":"10.0.0.2:9000","role":"voter","answers":false,"follows":null,"error":"refused","version":null,"database_bytes":null,"lag":null,"http_url":null,"disk":null,"commit":null,"disk_free":null,"disk_size":null,"certificate_expires":null,"silent_ms":null}"#;

@@ -6,7 +6,6 @@ use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, X_CONTENT_T
 use hyper::{Response, StatusCode};
 
 use super::content::Stream;
-use crate::json::Text;
 
 pub(super) type Answer = Response<Either<Full<Bytes>, Stream>>;
 
@@ -56,7 +55,10 @@ impl Failure {
 
     /// The body did not arrive in time.
     pub(super) fn late<E>(_: E) -> Failure {
-        Failure::new(StatusCode::REQUEST_TIMEOUT, "timed out waiting for the request body")
+        Failure::new(
+            StatusCode::REQUEST_TIMEOUT,
+            "timed out waiting for the request body",
+        )
     }
 
     /// The connection failed in the middle of the body.
@@ -76,7 +78,10 @@ impl Failure {
 
 impl From<Failure> for Answer {
     fn from(failure: Failure) -> Answer {
-        let mut answer = json(format!("{{\"error\":{}}}\n", Text(&failure.message)));
+        let mut answer = json(format!(
+            "{}\n",
+            serde_json::json!({ "error": failure.message })
+        ));
         *answer.status_mut() = failure.status;
         if let Some(allow) = failure.allow {
             let headers = answer.headers_mut();

@@ -1,34 +1,35 @@
 //! The state of the node and of the cluster: `/metrics`, `/livez`, `/readyz`, `/status`, `/nodes` and `/leader`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dq_client::{Cluster, Role};
 use dq_server::{Meter, Metrics};
 use hyper::StatusCode;
+use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use super::answer::{Answer, Failure, METRICS, answer, indented, json, text};
 use super::cached::Cached;
 use super::history::Counters;
 use super::parameters::Parameters;
-use crate::json::{Maybe, Text, array};
-use crate::status::{Json, Report, Seen};
+use crate::status::{Report, ReportJson, Seen};
 
-/// Time for which the same metrics are sent: each time costs the node as much as a small request.
+/// How long metrics are cached. Collecting them costs the node as much as a small request.
 const METRICS_FRESH: Duration = Duration::from_millis(10);
 
-/// Time for which the same state of the cluster is sent, for which all members are asked.
+/// How long the cluster's status is cached, since it takes a request to every member.
 const REPORT_FRESH: Duration = Duration::from_millis(500);
 
 /// Time that `/readyz?sync` waits for the node to catch up, unless `timeout` is given, and between two looks.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const SYNC_POLL: Duration = Duration::from_millis(20);
 
-/// Time that the leader has to tell the length of its log, even if `timeout` is shorter.
+/// How long the leader gets to report the length of its log, even if `timeout` is shorter.
 const SYNC_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
-/// Answers questions about the state.
+/// Serves the status routes.
 pub(super) struct Health {
     meter: Meter,
     metrics: Cached<Option<Arc<Metrics>>>,
@@ -61,7 +62,7 @@ impl Health {
             .ok_or_else(|| Failure::unavailable("the node does not answer"))
     }
 
-    /// Returns the counters of this node and of the leader, which carries out what clients send to others.
+    /// Returns the counters of this node and of the leader, which executes what clients send to any node.
     pub(super) async fn counters(&self) -> Vec<Counters> {
         let Ok(metrics) = self.read().await else {
             return Vec::new();
@@ -183,36 +184,37 @@ impl Health {
         self.is_spare.get(ask).await.unwrap_or(false)
     }
 
-    /// The report of `dq-server status --json`, and the leader where rqlite's clients look for it.
+    /// Serves the report of `dq-server status --json`.
     pub(super) async fn status(&self, parameters: &Parameters) -> Result<Answer, Failure> {
         let report = self.report().await?;
         let leader = report.leader().and_then(|id| report.member(id));
-        let (id, address) = match leader {
-            Some(leader) => (leader.id.to_string(), leader.address.as_str()),
-            None => (String::new(), ""),
+        let leader = StoreLeader {
+            node_id: leader
+                .map(|leader| leader.id.to_string())
+                .unwrap_or_default(),
+            addr: leader.map_or("", |leader| &leader.address),
         };
-        let out = format!(
-            "{{\"cluster\":{},\"store\":{{\"leader\":{{\"node_id\":\"{id}\",\"addr\":{}}}}}}}",
-            Json(&report),
-            Text(address)
-        );
-        Ok(form(out, parameters))
+        let status = Status {
+            cluster: report.to_json(),
+            store: Store { leader },
+        };
+        Ok(form(&status, parameters))
     }
 
-    /// The members as rqlite tells them: by id, or with `ver=2` as a list; voters, or with `nonvoters` all.
+    /// Lists the voters (with `nonvoters`, all members) as rqlite does: keyed by id or, with `ver=2`, as an array.
     pub(super) async fn nodes(&self, parameters: &Parameters) -> Result<Answer, Failure> {
         let report = self.report().await?;
         let leader = report.leader();
         let is_wanted =
             |seen: &&Seen| seen.member.role == Role::Voter || parameters.has("nonvoters");
         let wanted = report.seen().iter().filter(is_wanted);
-        let out = if parameters.get("ver") == Some("2") {
-            format!("{{\"nodes\":{}}}", array(wanted, |seen| node(seen, leader)))
+        let nodes = wanted.map(|seen| (seen.member.id, node(seen, leader)));
+        Ok(if parameters.get("ver") == Some("2") {
+            let nodes = nodes.map(|(_, node)| node).collect();
+            form(&NodeList { nodes }, parameters)
         } else {
-            let nodes = wanted.map(|seen| format!("\"{}\":{}", seen.member.id, node(seen, leader)));
-            format!("{{{}}}", nodes.collect::<Vec<_>>().join(","))
-        };
-        Ok(form(out, parameters))
+            form(&nodes.collect::<BTreeMap<_, _>>(), parameters)
+        })
     }
 
     /// The leader, in the form of `/nodes`.
@@ -221,33 +223,66 @@ impl Health {
         let leader = report.leader();
         let leads = |seen: &&Seen| Some(seen.member.id) == leader;
         match report.seen().iter().find(leads) {
-            Some(seen) => Ok(form(node(seen, leader), parameters)),
+            Some(seen) => Ok(form(&node(seen, leader), parameters)),
             None => Err(Failure::unavailable("there is no leader")),
         }
     }
 }
 
-/// Returns a member as JSON.
-fn node(seen: &Seen, leader: Option<u64>) -> String {
-    let member = &seen.member;
-    let node = seen.node.as_ref();
-    let url = node.and_then(|node| node.http_url.as_deref());
-    format!(
-        "{{\"id\":\"{}\",\"api_addr\":{},\"addr\":{},\"version\":{},\"voter\":{},\"reachable\":{},\"leader\":{},\
-         \"error\":{}}}",
-        member.id,
-        Text(url.unwrap_or_default()),
-        Text(&member.address),
-        Maybe(node.map(|node| Text(&node.version))),
-        member.role == Role::Voter,
-        // Without a URL there is no way for clients to reach it.
-        seen.silence().is_none() && url.is_some(),
-        leader == Some(member.id),
-        Maybe(seen.silence().map(Text)),
-    )
+/// The body of `/status`. `store.leader` is where rqlite's clients look for the leader.
+#[derive(Serialize)]
+struct Status<'r> {
+    cluster: ReportJson<'r>,
+    store: Store<'r>,
 }
 
-fn form(out: String, parameters: &Parameters) -> Answer {
+#[derive(Serialize)]
+struct Store<'r> {
+    leader: StoreLeader<'r>,
+}
+
+#[derive(Serialize)]
+struct StoreLeader<'r> {
+    node_id: String,
+    addr: &'r str,
+}
+
+#[derive(Serialize)]
+struct NodeList<'r> {
+    nodes: Vec<NodeJson<'r>>,
+}
+
+/// A member in rqlite's format.
+#[derive(Serialize)]
+struct NodeJson<'r> {
+    id: String,
+    api_addr: &'r str,
+    addr: &'r str,
+    version: Option<&'r str>,
+    voter: bool,
+    reachable: bool,
+    leader: bool,
+    error: Option<&'r str>,
+}
+
+fn node(seen: &Seen, leader: Option<u64>) -> NodeJson<'_> {
+    let (member, node) = (&seen.member, seen.node.as_ref());
+    let url = node.and_then(|node| node.http_url.as_deref());
+    NodeJson {
+        id: member.id.to_string(),
+        api_addr: url.unwrap_or_default(),
+        addr: &member.address,
+        version: node.map(|node| node.version.as_str()),
+        voter: member.role == Role::Voter,
+        // Without a URL, clients have no way to reach it.
+        reachable: seen.silence().is_none() && url.is_some(),
+        leader: leader == Some(member.id),
+        error: seen.silence(),
+    }
+}
+
+fn form(value: &impl Serialize, parameters: &Parameters) -> Answer {
+    let out = crate::json::to_string(value);
     if parameters.has("pretty") {
         json(indented(out.as_bytes()))
     } else {

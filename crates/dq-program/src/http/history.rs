@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use dq_client::RequestReport;
 use dq_server::metrics::BOUNDS_US;
 
-use crate::json::array;
 use crate::lock;
 
 /// Time between two samples.
@@ -29,6 +28,9 @@ struct Sample {
 /// The counters of the node with this id.
 pub(super) type Counters = (u64, RequestReport);
 
+/// An interval's age in seconds, its writes and reads per second, and the 99th percentile latency of each in ms.
+pub(super) type Point = (u64, f64, f64, Option<f64>, Option<f64>);
+
 impl History {
     /// Records a sample.
     pub(super) fn record(&self, at: Instant, nodes: Vec<Counters>) {
@@ -39,24 +41,25 @@ impl History {
         samples.push_back(Sample { at, nodes });
     }
 
-    /// Returns one element per interval: seconds before `now`, writes per second, reads per second, and the 99th
-    /// percentile latency of each in ms, or null.
-    pub(super) fn json(&self, now: Instant) -> String {
+    /// Returns one point per interval.
+    pub(super) fn points(&self, now: Instant) -> Vec<Point> {
         let samples = lock(&self.0);
         let intervals = samples.iter().zip(samples.iter().skip(1));
-        array(intervals, |(before, after)| {
+        let point = |(before, after): (&Sample, &Sample)| {
             let seconds = (after.at - before.at).as_secs_f64().max(0.001);
             let writes = Part::between(before, after, |requests| &requests.writes);
             let reads = Part::between(before, after, |requests| &requests.reads);
-            format!(
-                "[{:.0},{:.1},{:.1},{},{}]",
-                now.saturating_duration_since(after.at).as_secs_f64(),
-                writes.count as f64 / seconds,
-                reads.count as f64 / seconds,
+            let rate = |part: &Part| (part.count as f64 / seconds * 10.0).round() / 10.0;
+            let age = now.saturating_duration_since(after.at).as_secs();
+            (
+                age,
+                rate(&writes),
+                rate(&reads),
                 writes.percentile(),
-                reads.percentile()
+                reads.percentile(),
             )
-        })
+        };
+        intervals.map(point).collect()
     }
 }
 
@@ -87,9 +90,10 @@ impl Part {
     }
 
     /// Returns the 99th percentile in ms, interpolated within its bucket.
-    fn percentile(&self) -> String {
+    fn percentile(&self) -> Option<f64> {
+        let ms = |micros: f64| Some((micros / 10.0).round() / 100.0);
         if self.count == 0 {
-            return "null".to_owned();
+            return None;
         }
         let wanted = self.count as f64 * 0.99;
         let (mut seen, mut lower) = (0.0, 0.0);
@@ -98,11 +102,11 @@ impl Part {
             let (count, upper) = (count as f64, upper as f64);
             if seen + count >= wanted {
                 let part = (wanted - seen) / count;
-                return format!("{:.2}", (lower + (upper - lower) * part) / 1000.0);
+                return ms(lower + (upper - lower) * part);
             }
             (seen, lower) = (seen + count, upper);
         }
-        format!("{:.2}", lower / 1000.0)
+        ms(lower)
     }
 }
 
@@ -128,18 +132,18 @@ mod tests {
             Part::between(&sample(before), &sample(after), |r| &r.writes)
         };
         let (before, mut after) = (Histogram::default(), Histogram::default());
-        assert_eq!(between(&before, &after).percentile(), "null");
+        assert_eq!(between(&before, &after).percentile(), None);
         for micros in [200; 100] {
             after.record(micros);
         }
-        assert_eq!(between(&before, &after).percentile(), "0.25");
+        assert_eq!(between(&before, &after).percentile(), Some(0.25));
         for micros in [2_000; 100] {
             after.record(micros);
         }
-        assert_eq!(between(&before, &after).percentile(), "2.47");
+        assert_eq!(between(&before, &after).percentile(), Some(2.47));
         let mut slow = after;
         slow.record(9_000_000);
-        assert_eq!(between(&after, &slow).percentile(), "5000.00");
+        assert_eq!(between(&after, &slow).percentile(), Some(5000.0));
     }
 
     #[test]

@@ -106,7 +106,9 @@ impl Changes {
                 Err(Failure::unavailable(error))
             }
             Ok(Err(error)) => Err(Failure::new(StatusCode::INTERNAL_SERVER_ERROR, error)),
-            Err(_) => Err(Failure::unavailable("internal error in dq-server: see its log")),
+            Err(_) => Err(Failure::unavailable(
+                "internal error in dq-server: see its log",
+            )),
         }
     }
 }

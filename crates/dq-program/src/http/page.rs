@@ -12,12 +12,12 @@ use dq_client::{Cluster, Database};
 use dq_server::Metrics;
 use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY};
 use ring::digest::{SHA256, digest};
+use serde::Serialize;
 
 use super::answer::{Answer, HTML, answer, json};
 use super::cached::Cached;
-use super::history::{Counters, History};
-use crate::json::{Maybe, Text, array};
-use crate::statements;
+use super::history::{Counters, History, Point};
+use crate::statements::{self, StatementJson};
 
 const PAGE: &str = include_str!("page.html");
 
@@ -34,8 +34,8 @@ pub(super) struct Page {
     cluster: Arc<Cluster<'static>>,
     /// `None` without a leader that lists them.
     databases: Cached<Option<Arc<Vec<Database>>>>,
-    /// The statements of all clients, as JSON.
-    statements: Cached<Arc<str>>,
+    /// The statements of all clients.
+    statements: Cached<Arc<[StatementJson]>>,
     /// The database for the dashboard's SQL console, or `None` if SQL is disabled.
     sql: Option<String>,
 }
@@ -72,44 +72,67 @@ impl Page {
         let cluster = self.cluster.clone();
         let list = move || {
             let members = cluster.members().unwrap_or_default();
-            statements::json(&statements::gather(&cluster, &members).0).into()
+            statements::to_json(&statements::gather(&cluster, &members).0).into()
         };
         // Statements contain data as literals, so they are shown only where SQL is allowed.
         let statements = match self.sql {
             Some(_) => self.statements.get(list).await,
             None => None,
         };
-        let pair = |one: &Database| format!("[{},{}]", Text(&one.name), one.bytes);
-        json(format!(
-            "{{\"id\":\"{}\",\"address\":{},\"version\":\"{}\",\"history\":{},\"databases\":{},\"slow_ms\":{},\
-             \"slow\":{},\"sql\":{},\"statements\":{}}}",
-            metrics.id,
-            Text(&metrics.address),
-            env!("CARGO_PKG_VERSION"),
-            self.history.json(Instant::now()),
-            Maybe(databases.map(|list| array(list.iter(), pair))),
-            metrics.levels.slow_statement_ms.unwrap_or(0),
-            slow_statements(metrics),
-            Maybe(self.sql.as_deref().map(Text)),
-            Maybe(statements)
-        ))
+        let databases = databases.as_deref().map(|list| {
+            let pairs = list.iter().map(|one| (one.name.as_str(), one.bytes));
+            pairs.collect()
+        });
+        json(crate::json::to_string(&Facts {
+            id: metrics.id.to_string(),
+            address: &metrics.address,
+            version: env!("CARGO_PKG_VERSION"),
+            history: self.history.points(Instant::now()),
+            databases,
+            slow_ms: metrics.levels.slow_statement_ms.unwrap_or(0),
+            slow: slow_statements(metrics),
+            sql: self.sql.as_deref(),
+            statements: statements.as_deref(),
+        }))
     }
 }
 
-/// Returns the slow statements as JSON, the newest first.
-fn slow_statements(metrics: &Metrics) -> String {
+/// The body of `/page.json`.
+#[derive(Serialize)]
+struct Facts<'m> {
+    /// A string, since JavaScript's numbers cannot hold every id.
+    id: String,
+    address: &'m str,
+    version: &'static str,
+    history: Vec<Point>,
+    databases: Option<Vec<(&'m str, u64)>>,
+    slow_ms: u64,
+    slow: Vec<SlowStatement<'m>>,
+    sql: Option<&'m str>,
+    statements: Option<&'m [StatementJson]>,
+}
+
+#[derive(Serialize)]
+struct SlowStatement<'m> {
+    time_ms: u128,
+    ms: f64,
+    database: &'m str,
+    sql: &'m str,
+}
+
+/// Returns the slow statements, the newest first.
+fn slow_statements(metrics: &Metrics) -> Vec<SlowStatement<'_>> {
     let now = SystemTime::now();
-    array(metrics.levels.slow_statements.iter().rev(), |one| {
+    let statements = metrics.levels.slow_statements.iter().rev().map(|one| {
         let ended = now - Duration::from_micros(one.ago_us);
-        let ended = ended.duration_since(UNIX_EPOCH).unwrap_or_default();
-        format!(
-            "{{\"time_ms\":{},\"ms\":{},\"database\":{},\"sql\":{}}}",
-            ended.as_millis(),
-            one.duration_us as f64 / 1000.0,
-            Text(&one.database),
-            Text(&one.sql)
-        )
-    })
+        SlowStatement {
+            time_ms: (ended.duration_since(UNIX_EPOCH).unwrap_or_default()).as_millis(),
+            ms: one.duration_us as f64 / 1000.0,
+            database: &one.database,
+            sql: &one.sql,
+        }
+    });
+    statements.collect()
 }
 
 /// Returns the content security policy, which allows the page's script and style by their hashes.

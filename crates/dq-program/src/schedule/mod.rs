@@ -343,7 +343,8 @@ impl Worker {
 /// Turns a panic, which has already been logged, into an error.
 fn caught<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
     let caught = catch_unwind(AssertUnwindSafe(run));
-    caught.unwrap_or_else(|_| Err("this is a bug in dq-server; please report the panic above".into()))
+    caught
+        .unwrap_or_else(|_| Err("this is a bug in dq-server; please report the panic above".into()))
 }
 
 fn size(databases: &Databases) -> u64 {

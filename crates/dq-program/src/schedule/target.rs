@@ -45,7 +45,9 @@ pub(crate) fn parse(text: &str) -> Result<Place, String> {
         Some(("s3", _)) => Ok(Place::Bucket(text.to_owned())),
         #[cfg(not(feature = "s3"))]
         Some(("s3", _)) => Err("dq-server was built without S3 (cargo feature `s3`)".to_owned()),
-        Some((scheme, _)) => bail!("{scheme}: is not supported: give a directory or s3://BUCKET/PREFIX"),
+        Some((scheme, _)) => {
+            bail!("{scheme}: is not supported: give a directory or s3://BUCKET/PREFIX")
+        }
         None if text.is_empty() => Err("the directory name is empty".to_owned()),
         None => Ok(Place::Folder(PathBuf::from(text))),
     }

@@ -53,11 +53,7 @@ pub(crate) const COMMANDS: [(&str, &str, &str); 23] = [
         "FILE",
         "Write the output of the next statement to a file",
     ),
-    (
-        ".open",
-        "NAME",
-        "Switch to another database of the cluster",
-    ),
+    (".open", "NAME", "Switch to another database of the cluster"),
     (
         ".output",
         "?FILE?",
@@ -66,11 +62,7 @@ pub(crate) const COMMANDS: [(&str, &str, &str); 23] = [
     (".print", "TEXT...", "Print text"),
     (".quit", "", "Exit the shell"),
     (".read", "FILE", "Run the statements and commands of a file"),
-    (
-        ".schema",
-        "?PATTERN?",
-        "Show the CREATE statements",
-    ),
+    (".schema", "?PATTERN?", "Show the CREATE statements"),
     (
         ".separator",
         "COLUMN ?ROW?",
@@ -224,7 +216,8 @@ impl<W: Write> Shell<'_, W> {
             _ => bail!("the row separator for .import must be one character"),
         };
         let encoding = options.value("encoding").map(|name| {
-            source::encoding(name).map_err(|known| wrong(format!("unknown encoding {name}: {known}")))
+            source::encoding(name)
+                .map_err(|known| wrong(format!("unknown encoding {name}: {known}")))
         });
         let import = Import {
             format: Format {

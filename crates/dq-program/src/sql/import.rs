@@ -330,9 +330,8 @@ fn refusal(failure: Failure) -> Refusal {
             byte,
             opened,
         } => {
-            let mut problem = format!(
-                "line {line}, column {column}: there is text outside the quotes"
-            );
+            let mut problem =
+                format!("line {line}, column {column}: there is text outside the quotes");
             if opened < line {
                 problem += &format!(", or a quote in line {opened} is not closed");
             }
@@ -351,8 +350,7 @@ fn refusal(failure: Failure) -> Refusal {
 }
 
 fn quotes(problem: String) -> Refusal {
-    let advice =
-        "--trim removes spaces next to quotes, and --no-quotes treats quotes as data";
+    let advice = "--trim removes spaces next to quotes, and --no-quotes treats quotes as data";
     Refusal::Decide(problem, advice.to_owned())
 }
 
@@ -410,7 +408,8 @@ impl Columns {
     fn misfit(&self, row: &Row, import: Import) -> Refusal {
         let (line, fields, count) = (row.line, row.len(), self.names.len());
         let table = &self.table;
-        let text = format!("line {line} has {fields} fields, but table {table} has {count} columns");
+        let text =
+            format!("line {line} has {fields} fields, but table {table} has {count} columns");
         let advice = match (other_separator(row, import), self.line) {
             (Some((other, _)), _) => format!("--separator '{}' may be right", other.escape_ascii()),
             (None, Some(names)) if fields > count => {

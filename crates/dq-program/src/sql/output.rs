@@ -1,6 +1,7 @@
 //! Formats results in the output modes of `sqlite3`.
 
 use std::borrow::Cow;
+use std::fmt::{self, Write as _};
 use std::io::{self, Write};
 
 use clap::ValueEnum;
@@ -13,7 +14,6 @@ use super::link::{Activity, SharedInterrupt};
 use super::plan::Step;
 use super::sink::Sink;
 use super::{Problem, literal, plan};
-use crate::json::Text;
 use crate::lock;
 
 /// The first this many rows determine a table's column widths.
@@ -354,9 +354,37 @@ impl<W: Write> Output<W> {
     }
 }
 
+/// A JSON string with all control characters escaped, including those above ASCII that a terminal might act on.
+struct Text<'a>(&'a str);
+
+impl fmt::Display for Text<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_char('"')?;
+        for c in self.0.chars() {
+            match c {
+                '"' | '\\' => write!(f, "\\{c}")?,
+                '\n' => f.write_str("\\n")?,
+                '\r' => f.write_str("\\r")?,
+                '\t' => f.write_str("\\t")?,
+                c if c.is_control() => write!(f, "\\u{:04x}", u32::from(c))?,
+                c => f.write_char(c)?,
+            }
+        }
+        f.write_char('"')
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn json_strings_escape_control_characters() {
+        assert_eq!(
+            Text("a\"b\\c\n\u{7f}ü").to_string(),
+            r#""a\"b\\c\n\u007fü""#
+        );
+    }
 
     fn written(mode: Mode, rows: &[[ValueRef<'_>; 2]]) -> String {
         let mut output = Output::new(Vec::new(), mode, None);

@@ -11,7 +11,7 @@ use dq_client::{Cluster, Config, ErrorKind, MemStore};
 use crate::Result;
 use crate::tls::Tls;
 
-use super::{Json, Report};
+use super::Report;
 
 /// Timeout for connecting to a node and for its response.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
@@ -115,7 +115,7 @@ impl Status {
             let (shown, code) = match self.target.report() {
                 Ok(report) => {
                     let shown = if self.json {
-                        writeln!(out, "{}", Json(&report))
+                        writeln!(out, "{}", crate::json::to_string(&report.to_json()))
                     } else {
                         write!(out, "{report}")
                     };

@@ -1,4 +1,4 @@
-//! Formats a report as a table or as JSON.
+//! Formats a report as a table.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -6,7 +6,6 @@ use std::time::SystemTime;
 use dq_client::{Member, NodeStatus, Role};
 
 use super::{Report, State, is, notes, size};
-use crate::json::{Maybe, Text, texts};
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -60,61 +59,5 @@ fn release(node: &NodeStatus) -> String {
     match &node.report.host {
         Some(host) if !host.commit.is_empty() => format!("{}+{}", node.version, host.commit),
         _ => node.version.clone(),
-    }
-}
-
-/// A report as JSON.
-pub(crate) struct Json<'a>(pub(crate) &'a Report);
-
-impl fmt::Display for Json<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let report = self.0;
-        write!(
-            f,
-            "{{\"leader\":{},\"voters_that_may_fail\":{},\"advice\":{},\"all_well\":{},\"notes\":{},\"last_backup\":{},\"members\":[",
-            Maybe(report.leader()),
-            Maybe(report.spared()),
-            Text(&report.verdict()),
-            report.exit_code() == 0,
-            texts(&report.notes(SystemTime::now())),
-            Maybe(report.last_backup())
-        )?;
-        for (at, seen) in report.0.iter().enumerate() {
-            let Member { id, address, role } = &seen.member;
-            let (answers, follows, error) = match &seen.state {
-                State::Answers(leader) => (true, *leader, None),
-                State::Silent(why) => (false, None, Some(Text(why))),
-            };
-            let comma = if at > 0 { "," } else { "" };
-            write!(
-                f,
-                "{comma}{{\"id\":{id},\"address\":{},\"role\":\"{role}\",\"answers\":{answers}",
-                Text(address)
-            )?;
-            let node = seen.node.as_ref();
-            write!(
-                f,
-                ",\"follows\":{},\"error\":{},\"version\":{},\"database_bytes\":{},\"lag\":{},\"http_url\":{},\"disk\":{}",
-                Maybe(follows),
-                Maybe(error),
-                Maybe(node.map(|node| Text(&node.version))),
-                Maybe(node.map(|node| node.database_bytes)),
-                Maybe(report.lag(seen)),
-                Maybe(node.and_then(|node| node.http_url.as_deref()).map(Text)),
-                Maybe(seen.disk().map(Text))
-            )?;
-            let host = seen.host();
-            let commit = host.filter(|host| !host.commit.is_empty());
-            write!(
-                f,
-                ",\"commit\":{},\"disk_free\":{},\"disk_size\":{},\"certificate_expires\":{},\"silent_ms\":{}}}",
-                Maybe(commit.map(|host| Text(&host.commit))),
-                Maybe(host.and_then(|host| host.disk_free)),
-                Maybe(host.and_then(|host| host.disk_size)),
-                Maybe(host.and_then(|host| host.certificate_expires)),
-                Maybe(report.silent_for(seen).map(|time| time.as_millis()))
-            )?;
-        }
-        f.write_str("]}")
     }
 }
