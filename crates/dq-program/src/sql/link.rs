@@ -1,4 +1,4 @@
-//! The session that runs statements: it follows the leader between transactions, and never within one.
+//! The shell's connection. It follows the leader between transactions, but never within one.
 //!
 //! ```text
 //!          BEGIN             COMMIT, ROLLBACK
@@ -8,8 +8,8 @@
 //!            fails
 //! ```
 //!
-//! While a transaction is lost, its statements are refused: otherwise only a part of it would be carried out.
-//! A new session gets the settings of the last one; if that is not possible, all statements are refused.
+//! While a transaction is lost, its statements are refused, since otherwise only part of it would be applied. A new
+//! session gets the previous one's settings. If that is impossible, all statements are refused.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,10 +25,10 @@ use crate::lock;
 /// SQLITE_ERROR, which adds nothing to its message.
 const ERROR: i32 = 1;
 
-/// SQLITE_IOERR: raft has refused, without a reason.
+/// SQLITE_IOERR: Raft failed the commit, without giving a reason.
 const IOERR: i32 = 10;
 
-/// Largest number of attempts to send a statement that no leader has accepted.
+/// Maximum attempts at a statement that no leader has accepted.
 const ATTEMPTS: u32 = 10;
 
 /// The pause between attempts grows by this much each time. The first ones are short, since the pool waits for a leader.
@@ -42,15 +42,15 @@ pub(crate) struct Interrupt {
     pub(crate) state: Activity,
 }
 
-/// The activity of the shell.
+/// What the shell is doing.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Activity {
-    /// It starts, or runs typed input.
+    /// Starting, or running input.
     #[default]
     Works,
-    /// The same, and the user has interrupted it.
+    /// The same, but the user has interrupted it.
     Interrupted,
-    /// It waits for input.
+    /// Waiting for input.
     Waits,
 }
 
@@ -65,12 +65,12 @@ pub(crate) struct Link {
     is_stranded: bool,
     /// Cleared once the server has refused a batch.
     runs_batches: bool,
-    /// Set if the server takes every statement as a query. C dqlite does not.
+    /// Whether the server accepts any statement as a query. C dqlite does not.
     queries_all: bool,
     /// Set once a PRAGMA was run.
     has_settings: bool,
     transaction: Transaction,
-    /// Set if a person waits for the answers.
+    /// Whether the shell is interactive, and so reports waiting for a leader.
     pub(super) announces_waits: bool,
     pub(crate) interrupt: SharedInterrupt,
 }
@@ -78,7 +78,7 @@ pub(crate) struct Link {
 /// The reason why statements are refused while a transaction is lost.
 const LOST: &str = "the transaction is lost: statements are skipped up to COMMIT or ROLLBACK";
 
-/// The next step when a cluster has lost its leader.
+/// Advice for when a cluster has lost its leader.
 const NO_LEADER: &str = "`dq-server status` names the nodes to start; `dq-server recover` is for a majority that is gone for good";
 
 impl Link {
@@ -97,7 +97,7 @@ impl Link {
         }
     }
 
-    /// Goes on with another database. No transaction is open.
+    /// Switches to another database. No transaction may be open.
     pub(super) fn change_to(&mut self, pool: Pool) {
         self.connection = None;
         self.pool = pool;
@@ -119,8 +119,8 @@ impl Link {
         self.is_stranded
     }
 
-    /// Runs changes of an open transaction in one request, up to the first that fails or that has columns. Returns the
-    /// number of those that succeeded, and the problem of the next one. The rest have not run.
+    /// Runs writes of an open transaction in one request, up to the first that fails or has result columns. Returns how
+    /// many succeeded, and the next one's error. The rest have not run.
     pub(super) fn run_batch(&mut self, statements: &[Statement]) -> (usize, Result<(), Problem>) {
         self.look();
         let all: Vec<&str> = statements.iter().map(|it| it.sql.as_str()).collect();
@@ -146,7 +146,7 @@ impl Link {
         (count, error.map_or(Ok(()), failed))
     }
 
-    /// Goes back to a savepoint of the shell's own, and releases it.
+    /// Rolls back to one of the shell's own savepoints, and releases it.
     ///
     /// # Errors
     /// The transaction is lost: SQLite has rolled all of it back, or the session has ended.
@@ -210,7 +210,7 @@ impl Link {
         self.failed(effect, nature, &error)
     }
 
-    /// Returns the problem of a statement that has failed, and notes what has become of the transaction.
+    /// Returns a failed statement's error, and records what became of the transaction.
     fn failed(
         &mut self,
         effect: Effect,
@@ -229,15 +229,16 @@ impl Link {
         self.conclude(effect, Err(Problem::Statement(text)))
     }
 
-    /// Returns whether a statement is sent as a query although its words promise no rows, so that SQLite decides. Nodes
-    /// count queries as reads, so changes are not, unless a PRAGMA such as `count_changes` may have given them rows.
+    /// Returns whether to send a statement as a query although its keywords suggest no rows, so that SQLite decides.
+    /// Nodes count queries as reads, so writes are not sent this way unless a PRAGMA such as `count_changes` may have
+    /// given them rows.
     fn may_answer(&self, sql: &str) -> bool {
         const CHANGES: [&str; 5] = ["DELETE", "INSERT", "REPLACE", "UPDATE", "WITH"];
         self.queries_all && (self.has_settings || !begins_with(sql, &CHANGES))
     }
 
-    /// As [`Link::run`], for a statement of the user: if it should begin a transaction and fails, the transaction is
-    /// lost.
+    /// Like [`Link::run`], for a statement from the user. If it fails to begin a transaction, that transaction counts
+    /// as lost.
     pub(crate) fn run_typed(
         &mut self,
         sql: &str,
@@ -373,7 +374,7 @@ fn send(
     session.execute(sql, ()).map(|_| Ok(()))
 }
 
-/// Returns whether C dqlite 1.11.1 has refused a query, and not run it, as it has no columns.
+/// Returns whether C dqlite 1.11.1 refused a query, without running it, because it has no result columns.
 pub(crate) fn has_no_columns(error: &dq_client::Error) -> bool {
     error.sqlite_code() == Some(ERROR) && error.message() == "not an error"
 }
@@ -386,8 +387,8 @@ pub(crate) fn explain(error: &dq_client::Error) -> String {
     }
 }
 
-/// Returns whether a statement that failed may have been carried out. The client cannot tell for a text with a
-/// semicolon within, as it may be several statements; here it is one.
+/// Returns whether a single statement that failed may still have taken effect. The client library has to assume that
+/// SQL with a semicolon inside is several statements, so its outcome alone is too cautious.
 pub(crate) fn is_in_doubt(error: &dq_client::Error) -> bool {
     let refused = match error.kind() {
         ErrorKind::Busy | ErrorKind::Constraint | ErrorKind::NotLeader => true,

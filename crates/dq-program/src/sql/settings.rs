@@ -1,7 +1,7 @@
-//! The state that a script has given its connection. After a reconnect it is restored, or else the script cannot go on:
-//! its statements would mean something else.
+//! The state that a script has set on its connection. After a reconnect it is restored, or else the script cannot
+//! continue, since its statements would mean something else.
 //!
-//! The words of a statement only say when to look. The values, and whether there are temporary objects, come from SQLite.
+//! A statement's keywords only say when to check. The values, and whether temporary objects exist, come from SQLite.
 
 use std::collections::BTreeMap;
 

@@ -30,23 +30,23 @@ use crate::http::sql::{CloseOnDrop, refused};
 use crate::load::{self, Options};
 use crate::restore::is_database;
 
-/// Largest file, bytes.
+/// Maximum bytes of an upload.
 const BYTES_MAX: u64 = 1 << 30;
 
-/// Bytes that are written to the temporary file at once.
+/// Bytes per write to the temporary file.
 const PART: usize = 1 << 20;
 
-/// Longest time for a part to arrive.
+/// Timeout for receiving that many bytes.
 const PART_TIME: Duration = Duration::from_secs(30);
 
-/// A file that is deleted with its folder when this is dropped.
+/// A temporary file, deleted with its directory on drop.
 pub(super) struct TempFile {
     path: PathBuf,
     _folder: Folder,
 }
 
 impl Databases {
-    /// Puts the content of an SQLite file in place of a database, or runs SQL on it.
+    /// Replaces a database with an SQLite file, or runs an SQL script on it.
     pub(in crate::http) async fn load(
         &self,
         parameters: &Parameters,
@@ -67,7 +67,7 @@ impl Databases {
         let loaded = spawn_blocking(move || {
             let _permit = permit;
             let loaded = load_any(&received.path, &mut connection);
-            // Its settings are for this only.
+            // The load's settings must not reach the connection's next user.
             connection.close();
             loaded.map_err(Failure::bad)
         });
@@ -128,7 +128,7 @@ async fn receive(mut body: Incoming) -> Result<TempFile, Failure> {
 
 /// Creates a file to write and read.
 pub(super) fn temporary() -> io::Result<(TempFile, File)> {
-    // In a container, the process had the same number before a crash.
+    // In a container, a restarted process has the same pid as the one that crashed.
     let (process, now) = (std::process::id(), jiff::Timestamp::now().as_nanosecond());
     let name = format!("dq-load-{process}-{now}");
     let folder = Folder::create(&std::env::temp_dir().join(name));

@@ -1,9 +1,9 @@
 //! Whole databases: `/db/backup` and `/db/load`.
 //!
 //! ```text
-//!   this node's data, if they are the newest ─▶ pages ─┐
-//!   or else the leader's ─────────────────────▶ pages ─┼─▶ answer, while it is made
-//!   the leader ───────────────────────────▶ fmt=sql ───┘
+//!   this node's data, if it is current ─▶ pages ─┐
+//!   or else the leader's ───────────────▶ pages ─┼─▶ streamed response
+//!   the leader ─────────────────────▶ fmt=sql ───┘
 //!
 //!   body ─▶ temporary file ─▶ one transaction on the leader      (load.rs)
 //! ```
@@ -35,33 +35,33 @@ use super::quota::Quota;
 use crate::backup;
 use crate::folder::file_pages;
 
-/// Databases that are sent at the same time; others wait.
+/// Maximum concurrent downloads. Others wait.
 const SENT_MAX: usize = 4;
 
-/// Threads that this takes: one more for a database that is loaded.
+/// Threads needed: one per download, and one for a load.
 pub(super) const THREADS_MAX: usize = SENT_MAX + 1;
 
-/// Longest time to find out whether this node has the newest data.
+/// Timeout for confirming that this node's data is current.
 const CONFIRM: Duration = Duration::from_secs(2);
 
-/// A statement that reads, and that only this node's data can answer.
+/// A read that is never forwarded to the leader, so that success proves this node to be current.
 const PROBE: &str = "PRAGMA user_version";
 
 /// Returns 0 for a database that nothing was ever written to.
 const IS_WRITTEN: &str = "SELECT schema_version OR user_version OR application_id OR EXISTS (SELECT 1 FROM sqlite_schema) \
     FROM pragma_schema_version, pragma_user_version, pragma_application_id";
 
-/// Sends and takes databases.
+/// Serves downloads and uploads of databases.
 pub(super) struct Databases {
     source: Source,
-    /// The database of requests that name none.
+    /// The default database.
     database: String,
     sent: Quota,
     /// One database is loaded at a time.
     loaded: Arc<Semaphore>,
 }
 
-/// The places that hold databases.
+/// Where databases can be read from.
 #[derive(Clone)]
 struct Source {
     config: Config,
@@ -95,7 +95,8 @@ impl Databases {
         }
     }
 
-    /// Sends a database as SQLite file, or with `fmt=sql` as SQL. The client can always tell if it gets only a part.
+    /// Sends a database as an SQLite file or, with `fmt=sql`, as SQL. The client can always detect a truncated
+    /// response.
     pub(super) async fn send(
         &self,
         parameters: &Parameters,
@@ -121,7 +122,7 @@ impl Databases {
             let _held = held;
             let found = if is_sql {
                 let found = source.tables(&name, tables);
-                // HTTP/1.0, which proxies speak, has no chunks: only a length marks the end.
+                // HTTP/1.0, which proxies use, has no chunked encoding, so only a length can reveal truncation.
                 match version {
                     hyper::Version::HTTP_10 => found.and_then(Found::spool),
                     _ => found,
@@ -179,7 +180,7 @@ impl Source {
         Ok(Found::Sql(pool, tables))
     }
 
-    /// Returns the committed version of a database: the newest one, or the one that is here.
+    /// Returns the committed version of a database: the newest one, or the local one.
     fn version(&self, name: &str, newest: bool) -> Result<Version, Failure> {
         let is_here = !newest || self.is_newest(name)?;
         let version = if is_here {
@@ -194,8 +195,8 @@ impl Source {
         version.ok_or_else(|| not_found("database", name))
     }
 
-    /// Returns whether everything that was acknowledged is here. A spare has no data, and a leader that runs C dqlite does
-    /// not say which are the newest.
+    /// Returns whether this node has every acknowledged write. A spare has no data, and a C dqlite leader cannot
+    /// confirm it.
     fn is_newest(&self, name: &str) -> Result<bool, Failure> {
         let reader = self.readers.open(name);
         let reader = reader.map_err(|error| super::sql::refused(name, &error))?;
@@ -204,7 +205,7 @@ impl Source {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == ErrorKind::NoLeader => Ok(false),
             Err(error) if error.kind() == ErrorKind::Unsupported => Ok(false),
-            // The file is damaged. It is sent as it is.
+            // The database is corrupt, and is sent as it is.
             Err(error) if error.kind() == ErrorKind::Sql => Ok(true),
             Err(error) => Err(super::sql::refused(name, &error)),
         }
@@ -228,7 +229,7 @@ impl Found {
         }
     }
 
-    /// Writes the content to a temporary file, which has no name any more afterwards.
+    /// Writes the content to a temporary file, which is then unlinked.
     fn spool(self) -> Result<Found, Failure> {
         let write = || {
             let (_name, file) = load::temporary()?;

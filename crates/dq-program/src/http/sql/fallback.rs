@@ -1,7 +1,7 @@
-//! Runs a batch on a leader that knows no batches: C dqlite, or an earlier release of dq.
+//! Emulates a batch on a leader that does not support batches: C dqlite, or an earlier release of dq.
 //!
-//! It gets the statements one by one on one connection. Such a leader cannot say what they have left behind there, so
-//! the connection is never reused. It also cannot say what kind a statement is, which is therefore taken from its words.
+//! The statements are sent one by one on one connection. Such a leader cannot report what state they left there, so the
+//! connection is never reused. Nor can it classify a statement, so that is done by keywords.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,16 +26,16 @@ const NOT_RUN: &str = "not run: the connection to the leader was lost";
 
 const FULL: &str = "the answer is too large: this statement and the rest have not run";
 
-/// The pause before a statement that found the database locked is sent again.
+/// The delay before retrying a statement that found the database locked.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The results, and the size of the column names that their rows will repeat.
 type Output<'o> = (&'o mut ResultsEncoder, &'o mut usize);
 
-/// Returns the results as a node of dq would encode them.
+/// Returns the results as a dq node would encode them.
 ///
 /// # Errors
-/// The session has ended, and nothing has taken effect.
+/// The session ended, and nothing took effect.
 pub(super) async fn run(mut connection: Connection, batch: Arc<Encoded>) -> Result<Vec<u8>> {
     let _guard = CloseOnDrop(connection.interrupt_handle());
     let results = spawn_blocking(move || {
@@ -203,7 +203,7 @@ fn collect(
     let row_overhead: usize = names.map(|it| it.name().len()).sum();
     // Values take up to four times as much space here as in JSON.
     let mut fits = out.size() <= 4 * limit;
-    // Only at its end is it known whether a write has succeeded.
+    // Whether a write succeeded is known only after its last row.
     while (fits || writes)
         && let Some(row) = rows.next()?
     {
@@ -221,7 +221,7 @@ fn collect(
     Ok(())
 }
 
-/// Repeats a statement while another client's transaction is in its way.
+/// Retries a statement while another client's transaction holds the write lock.
 fn retry_busy<T>(options: &Options, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let end = Instant::now() + Duration::from_millis(options.busy_timeout_ms.into());
     loop {

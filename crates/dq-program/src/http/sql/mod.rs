@@ -49,28 +49,28 @@ use crate::sql::effect::{Nature, controls_transaction};
 use crate::sql::link::explain;
 use crate::sql::splitter;
 
-/// Blocking threads at the same time: each connection may need one to find the leader or to send a large request.
+/// Maximum blocking threads. Each connection may need one, to find the leader or to send a large request.
 pub(super) const THREADS_MAX: usize = CONNECTIONS_MAX + watch::THREADS_MAX;
 
-/// Connections to the leader at the same time.
+/// Maximum connections to the leader.
 pub(super) const SESSIONS_MAX: usize = sessions::POOL_SIZE * sessions::DATABASES_MAX;
 
-/// Largest body of a request, bytes.
+/// Maximum bytes of a request body.
 const BODY_MAX: usize = 16 << 20;
 
-/// Longest time for a body to arrive.
+/// Timeout for receiving a body.
 const BODY_TIME: Duration = Duration::from_secs(30);
 
-/// Memory for bodies, and for responses that wait to be read, bytes.
+/// Memory budget in bytes for request bodies and unread responses.
 const MEMORY: usize = 256 << 20;
 
-/// Memory that a body reserves at a time while it arrives, bytes. Larger JSON is parsed and written on another thread.
+/// A body reserves memory in steps of this many bytes. JSON larger than this is parsed and written on another thread.
 const CHUNK: usize = 64 << 10;
 
-/// Time for the statements of a request, unless `timeout` is given.
+/// Default timeout for a request's statements.
 const TIME: Duration = Duration::from_secs(60);
 
-/// Time for which a write waits for the open transaction of a client of the dqlite protocol, ms.
+/// How long a write waits for a wire client's open transaction, in ms.
 const BUSY_TIMEOUT_MS: u32 = 2500;
 
 /// SQLITE_READONLY.
@@ -78,7 +78,7 @@ const READ_ONLY: u64 = 8;
 
 const UNKNOWN: &str = "it may have been carried out all the same";
 
-/// The meaning of a path.
+/// One of the three SQL routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Endpoint {
     Execute,
@@ -91,13 +91,13 @@ pub(super) enum Endpoint {
 pub(super) struct Sql {
     sessions: Arc<Sessions>,
     readers: Readers,
-    /// The database of requests that name none.
+    /// The default database.
     database: String,
     streams: Quota,
-    /// The queries of streams that run at the same time.
+    /// Limits how many watched queries run at once.
     watched: Quota,
     memory: Quota,
-    /// Number of the last request that a client wanted to queue.
+    /// The sequence number of the last `?queue` request.
     sequence: AtomicU64,
 }
 
@@ -117,7 +117,7 @@ impl Sql {
         }
     }
 
-    /// Answers a query in the URL.
+    /// Serves a query given in the URL.
     pub(super) async fn query(
         &self,
         parameters: &Parameters,
@@ -132,7 +132,7 @@ impl Sql {
         }
     }
 
-    /// Answers a request with statements in its body: one script as text, or several as JSON.
+    /// Serves a request whose body is one script as plain text, or several statements as JSON.
     pub(super) async fn post(
         &self,
         endpoint: Endpoint,
@@ -154,7 +154,7 @@ impl Sql {
             .await
     }
 
-    /// Reads a body. It takes as much memory as has arrived, whatever its head promises.
+    /// Reads a body. Memory is reserved as data arrives, whatever `Content-Length` claims.
     async fn receive(&self, mut body: Incoming, client: &Client) -> Result<Held, Failure> {
         let too_large = || {
             let message = format!("a request has {} MiB at most", BODY_MAX >> 20);
@@ -226,7 +226,7 @@ impl Sql {
                 return Err(Failure::new(StatusCode::GATEWAY_TIMEOUT, message));
             }
         };
-        // A queued request is executed at once, which promises more.
+        // A queued request is executed immediately, which is a stronger guarantee than rqlite's.
         let is_queued = endpoint == Endpoint::Execute && parameters.has("queue");
         let sequence = is_queued.then(|| self.sequence.fetch_add(1, Ordering::Relaxed) + 1);
         let options = Options {
@@ -331,7 +331,7 @@ impl Drop for CloseOnDrop {
     }
 }
 
-/// Runs `f`, whose time depends on this many bytes, without holding up the other connections.
+/// Runs `f`, whose cost depends on this many bytes, without blocking the other connections.
 async fn compute<T: Send + 'static>(
     bytes: usize,
     f: impl FnOnce() -> T + Send + 'static,
@@ -342,7 +342,7 @@ async fn compute<T: Send + 'static>(
     spawn_blocking(f).await.map_err(Failure::defect)
 }
 
-/// Returns the response to a request of which nothing was done.
+/// Returns the response to a request that had no effect.
 pub(super) fn refused(database: &str, error: &dq_client::Error) -> Failure {
     const CANNOT_OPEN: i32 = 14;
     if error.sqlite_code() == Some(CANNOT_OPEN) || error.kind() == ErrorKind::Type {
@@ -356,8 +356,8 @@ fn crowded() -> Failure {
     Failure::unavailable("too many large requests at the same time")
 }
 
-/// Returns how old the data that a query reads may be; `None` for any age. As in rqlite, the case of the level does
-/// not matter, and an unknown one is no error.
+/// Returns how stale a query's data may be, or `None` for no limit. As in rqlite, the level is case-insensitive, and an
+/// unknown one is not an error.
 fn max_age(parameters: &Parameters) -> Result<Option<Duration>, Failure> {
     match parameters.get("level") {
         Some(level) if level.eq_ignore_ascii_case("none") => parameters.duration("freshness"),
@@ -365,7 +365,7 @@ fn max_age(parameters: &Parameters) -> Result<Option<Duration>, Failure> {
     }
 }
 
-/// Returns the longest time for the statements of a request.
+/// Returns the timeout for a request's statements.
 fn time(parameters: &Parameters) -> Result<Duration, Failure> {
     let given = [
         parameters.duration("timeout")?,

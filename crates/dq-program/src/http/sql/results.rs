@@ -26,7 +26,7 @@ use crate::http::answer::ANSWER_MAX;
 use crate::http::parameters::Parameters;
 use crate::sql::link::explain;
 
-/// The form of results that a client asks for.
+/// The result format that a client asked for.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Form {
     /// Rows as objects.
@@ -200,7 +200,7 @@ impl Results {
         Ok(serde_json::to_writer(self, value)?)
     }
 
-    /// Writes a comma behind an earlier result.
+    /// Writes a comma if an earlier result precedes.
     fn separate(&mut self) {
         if self.out.len() > HEAD.len() {
             self.put(",");
@@ -213,7 +213,8 @@ impl Results {
         }
     }
 
-    /// Writes a value, and returns its type's name. A blob in a column for texts is written as a text, if it is one.
+    /// Writes a value and returns the name of its type. In a text column, a blob that is valid UTF-8 is written as a
+    /// string.
     fn value(&mut self, value: ValueRef<'_>, holds_text: bool) -> io::Result<&'static str> {
         let (written, name) = match value {
             ValueRef::Null => (self.write_all(b"null"), ""),
@@ -302,7 +303,7 @@ pub(super) struct Table<'r> {
     start: usize,
     /// The declared type of each column, or else that of its first value that is not NULL.
     types: Vec<String>,
-    /// Whether each column was declared for texts.
+    /// Whether each column has a declared text type.
     hold_texts: Vec<bool>,
 }
 

@@ -39,8 +39,8 @@ pub(super) struct Sessions {
     address: String,
     /// The most recently used one is last.
     databases: Mutex<Vec<Arc<Database>>>,
-    /// This node could confirm the last time that it has all acknowledged writes. A spare never can, and neither can
-    /// a follower of C dqlite.
+    /// Whether this node's last attempt to confirm that it has all acknowledged writes succeeded. A spare never can,
+    /// and neither can a follower of C dqlite.
     is_current: AtomicBool,
     is_probing: AtomicBool,
 }
@@ -187,7 +187,7 @@ async fn run_on_leader(
     }
 }
 
-/// Returns whether a session has ended for a reason that another one need not share.
+/// Returns whether a session failed for a reason that a new session may not run into.
 pub(super) fn is_transient(error: &Error) -> bool {
     use ErrorKind::{Closed, Io, LeadershipLost, NotLeader};
     matches!(error.kind(), Closed | Io | LeadershipLost | NotLeader)

@@ -1,10 +1,10 @@
-//! Statements in the body of a request:
+//! Parses the statements in a request body:
 //!
 //! ```json
 //! ["SELECT 1", ["SELECT ?, ?", 1, "x"], ["SELECT :a", {"a": null}]]
 //! ```
 //!
-//! A blob is a text like `x'00ff'`, or an array of bytes.
+//! A blob is a string such as `x'00ff'`, or an array of bytes.
 
 use std::cell::Cell;
 use std::fmt;
@@ -17,7 +17,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visi
 
 use crate::sql::splitter::{is_in, words};
 
-/// Largest number of statements and values in a request: each takes more memory than its text.
+/// Maximum statements and values per request, since each takes more memory than its JSON.
 const PARTS_MAX: usize = 1_000_000;
 
 /// A statement with its parameters.
@@ -43,10 +43,10 @@ impl Statement {
         }
     }
 
-    /// Returns the SQL to run. Nodes refuse `PRAGMA read_uncommitted`, as C dqlite does, but it is SQLAlchemy's first
-    /// question. Connections to a node share no cache, so the answer is always 0.
+    /// Returns the SQL to run. Nodes refuse `PRAGMA read_uncommitted`, as C dqlite does, but it is the first thing that
+    /// SQLAlchemy sends. Connections to a node share no cache, so its value is always 0.
     ///
-    /// SQLite counts `PRAGMA journal_mode` as a write even if it only asks, so `/db/query` would refuse it.
+    /// SQLite counts `PRAGMA journal_mode` as a write even if it only reads the mode, so `/db/query` would refuse it.
     fn sql(&self) -> &str {
         let mut words = words(&self.sql);
         let mut next_is = |list| words.next().map(|word| is_in(list, word));
@@ -92,7 +92,7 @@ pub(super) fn encode(statements: &[Statement], options: &Options) -> Encoded {
     Encoded { body, read_only }
 }
 
-/// Returns the statement of a request that is a text.
+/// Returns the script in a plain-text body.
 ///
 /// # Errors
 /// It is not UTF-8.
@@ -103,10 +103,10 @@ pub(super) fn text(body: &[u8]) -> Result<Vec<Statement>, String> {
     }
 }
 
-/// Reads the statements of a request.
+/// Parses the statements in a JSON body.
 ///
 /// # Errors
-/// The text is no JSON, has another form, or too many parts.
+/// The body is not JSON, has the wrong shape, or has too many parts.
 pub(super) fn parse(body: &[u8]) -> Result<Vec<Statement>, String> {
     let left = Cell::new(PARTS_MAX);
     let mut json = serde_json::Deserializer::from_slice(body);
@@ -130,7 +130,7 @@ struct All<'l>(&'l Cell<usize>);
 struct One<'l>(&'l Cell<usize>);
 struct Item<'l>(&'l Cell<usize>);
 
-/// An element behind the SQL of a statement.
+/// An element that follows a statement's SQL.
 enum Given {
     Value(Value),
     Named(Vec<(String, Value)>),
@@ -264,7 +264,7 @@ impl<'de> Visitor<'de> for Item<'_> {
     }
 }
 
-/// Returns the bytes of a text like `x'00ff'`.
+/// Decodes a string such as `x'00ff'`.
 fn blob(text: &str) -> Option<Vec<u8>> {
     let digits = text.strip_prefix(['x', 'X'])?;
     let digits = digits.strip_prefix('\'')?.strip_suffix('\'')?.as_bytes();

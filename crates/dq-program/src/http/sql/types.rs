@@ -1,20 +1,19 @@
-//! The types that columns were declared with, and dates in their form for JSON.
+//! Declared column types, and the JSON form of dates.
 //!
-//! rqlite's clients read values by these types: a column declared `DATETIME` becomes a time in Go and Python.
+//! rqlite's clients convert values by these types: a column declared `DATETIME` becomes a time in Go and Python.
 
 use dq_client::{Result, Session};
 use dq_server::Reader;
 use jiff::{Timestamp, civil::DateTime};
 
-/// The function is that of `dq-vfs`, and nodes of C dqlite have none. Reading a table makes SQLite look at the newest
-/// schema.
+/// The function comes from `dq-vfs`, so C dqlite lacks it. Reading a table makes SQLite load the newest schema.
 const ASK: &str = "SELECT dq_declared_types(?), (SELECT 1 FROM sqlite_schema)";
 
 /// Numbers above this are milliseconds, not seconds.
 const SECONDS_MAX: i64 = 1_000_000_000_000;
 
-/// Returns the declared types of a statement's columns in lower case, empty for expressions. There are none if they
-/// are not known. This is for the results that come without them: those of an earlier release, and of watches.
+/// Returns the declared types of a statement's columns in lower case, with empty strings for expressions, or nothing if
+/// they are unknown. This is for results that come without types: those of earlier releases, and of watches.
 pub(super) fn of_session(session: &mut Session, sql: &str) -> Vec<String> {
     parse(session.query_one(ASK, (sql.trim(),))).unwrap_or_default()
 }
@@ -31,7 +30,7 @@ fn parse(answer: Result<(Option<Vec<u8>>, Option<i64>)>) -> Option<Vec<String>> 
     Some(types.split('\0').map(str::to_owned).collect())
 }
 
-/// Returns whether values of a column are texts for rqlite, also if they are stored as blobs.
+/// Returns whether rqlite treats a column's values as text, even those stored as blobs.
 pub(super) fn is_text(declared: &str) -> bool {
     const BEGIN: [&str; 6] = [
         "varchar",
@@ -44,7 +43,7 @@ pub(super) fn is_text(declared: &str) -> bool {
     matches!(declared, "text" | "json") || BEGIN.iter().any(|begin| declared.starts_with(begin))
 }
 
-/// Returns a date that is stored as a text, as in `2026-01-02T03:04:05Z`. Other texts stay as they are.
+/// Formats a date stored as text in RFC 3339, as in `2026-01-02T03:04:05Z`. Other text is returned unchanged.
 pub(super) fn date(text: &str) -> String {
     if text.parse::<Timestamp>().is_ok() {
         return text.replacen(' ', "T", 1);
@@ -55,7 +54,7 @@ pub(super) fn date(text: &str) -> String {
     }
 }
 
-/// Returns a date that is stored as a number of seconds or milliseconds since 1970; `None` if that is no date.
+/// Formats a date stored as seconds or milliseconds since 1970, or returns `None` if it is out of range.
 pub(super) fn unix_time(number: i64) -> Option<String> {
     let time = if number.unsigned_abs() > SECONDS_MAX.unsigned_abs() {
         Timestamp::from_millisecond(number)

@@ -1,12 +1,13 @@
-//! Rows that a client gets again whenever they have changed, as server-sent events: what browsers read with `EventSource`.
+//! Live queries: results are sent again whenever they change, as server-sent events that browsers read with
+//! `EventSource`.
 //!
 //! ```text
-//!   id: 2f1e0c3b5a697887-0      the results so far: a client that comes back with it gets no equal ones
+//!   id: 2f1e0c3b5a697887-0      hashes of the results so far: a client that reconnects with it gets only changes
 //!   data: {"query":0,"results":[{"columns":["n"],"types":["integer"],"values":[[1]]}]}
 //! ```
 //!
-//! A stream ends when the node stops, or when no leader confirms that the rows are the newest. Browsers then connect again,
-//! to whichever node their address leads to.
+//! A stream ends when the node stops, or when no leader confirms that the rows are current. Browsers then reconnect, to
+//! whichever node their address resolves to.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -28,16 +29,16 @@ use crate::http::parameters::Parameters;
 use crate::http::quota::Quota;
 use crate::lock;
 
-/// Streams at the same time.
+/// Maximum concurrent streams.
 pub(super) const STREAMS_MAX: usize = 64;
 
-/// Queries in one of them.
+/// Maximum queries per stream.
 const QUERIES_MAX: usize = 16;
 
-/// Watched queries that run at the same time.
+/// Maximum watched queries running at once.
 pub(super) const THREADS_MAX: usize = 4;
 
-/// Time between two signs of life, for proxies that close silent connections.
+/// Keep-alive interval, for proxies that close idle connections.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
 /// One query of a stream.
@@ -49,7 +50,7 @@ struct Query {
     watch: Watch,
 }
 
-/// The way to the client, for all queries of its stream.
+/// The client's event stream, shared by all of its queries.
 struct Way {
     out: StreamWriter,
     /// The hash of the last result of each query, 0 before the first.
@@ -59,7 +60,7 @@ struct Way {
     address: std::net::IpAddr,
 }
 
-/// Ends the queries of a stream with it.
+/// Cancels a stream's queries when it is dropped.
 #[derive(Default)]
 struct End(Interrupter);
 
@@ -70,7 +71,7 @@ impl Drop for End {
 }
 
 impl Sql {
-    /// Answers with a stream of results. `last` is the id of the last event that the client has got.
+    /// Responds with a stream of results. `last` is the id of the last event that the client received.
     pub(in crate::http) async fn watch(
         &self,
         parameters: &Parameters,
@@ -148,7 +149,7 @@ async fn follow(queries: Vec<Query>, way: &Arc<Way>) -> String {
             Some(ended) = running.join_next() => {
                 return ended.unwrap_or_else(|error| error.to_string());
             }
-            // The first comes at once, so that the client knows that it is connected.
+            // The first tick is immediate, so that the client knows that it is connected.
             _ = heartbeat.tick() => {
                 if let Err(why) = way.out.send(Bytes::from_static(b":\n\n")).await {
                     return why.to_owned();
@@ -159,7 +160,7 @@ async fn follow(queries: Vec<Query>, way: &Arc<Way>) -> String {
 }
 
 impl Query {
-    /// Refuses what will never have rows.
+    /// Refuses a statement that can never return rows.
     fn new(
         number: usize,
         sql: String,
@@ -174,7 +175,7 @@ impl Query {
                 let message = "only queries can be watched: SELECT, WITH or VALUES";
                 return Err(Failure::bad(message));
             }
-            // It may come.
+            // The table may be created later.
             Err(error) if error.message().starts_with("no such") => {}
             Err(error) => return Err(refused(error)),
         }
@@ -244,14 +245,14 @@ impl Query {
 }
 
 impl Way {
-    /// Sends a result, when the client has read those before.
+    /// Sends a result, waiting for the client to read earlier ones.
     async fn send(&self, number: usize, hash: Option<u64>, content: Vec<u8>) -> Result<(), String> {
         let id = {
             let mut seen = lock(&self.seen);
             seen[number] = hash.unwrap_or_default();
             id(&seen)
         };
-        // The result is an object, and gets the number of its query.
+        // Insert the query's number as the first key of the result object.
         let mut event = format!("id: {id}\ndata: {{\"query\":{number},").into_bytes();
         event.extend_from_slice(&content[1..]);
         event.extend_from_slice(b"\n\n");
@@ -269,7 +270,7 @@ fn id(seen: &[u64]) -> String {
     hashes.join("-")
 }
 
-/// Returns the hashes in an id. Those of another form count as unknown.
+/// Returns the hashes in an event id. A malformed id counts as no results seen.
 fn parse_id(id: Option<&str>, count: usize) -> Vec<u64> {
     let parts = id.unwrap_or_default().split('-');
     let seen: Result<Vec<u64>, _> = parts.map(|part| u64::from_str_radix(part, 16)).collect();
