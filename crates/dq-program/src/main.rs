@@ -4,48 +4,22 @@
 mod common;
 
 mod backup;
-mod batch;
-mod cert;
-mod check;
-mod config_file;
-mod file;
-mod folder;
-mod guide;
-mod health;
+mod cmd;
+mod connect;
 mod http;
 mod json;
-mod load;
-mod logs;
-mod manual;
-mod member;
-mod names;
-mod pages;
 mod progress;
-mod recover;
-mod restore;
-mod schedule;
+mod shell;
 mod sql;
-mod statements;
-mod status;
-mod tls;
 
-use std::io::Write;
-use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
-use clap::{Arg, ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
-use crossbeam_channel::{Receiver, unbounded};
-use dq_raft::{OpenError, RecoverError, SnapshotError};
-use dq_server::internals::address::check_reachable;
-use dq_server::{
-    BOOTSTRAP_ID, BindAddr, Node, NodeBuilder, ReadMode, RoleTargets, StartError, TlsConfig,
-};
-use dq_wire::disk::names::LOCK_FILE;
-use nix::sys::signal::{SigSet, Signal};
-use sd_notify::NotifyState;
+use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use crate::backup::restore;
+use crate::cmd::run::{self, Run, config_file, logs};
+use crate::cmd::{cert, check, health, manual, member, recover, statements, status};
 use crate::common::{Result, lock};
 
 /// The binary's name.
@@ -89,7 +63,7 @@ enum Command {
     /// Run SQL on a cluster, interactively or from a script.
     ///
     /// The exit status is 0 if all statements succeed, 1 if one fails, and 2 if there is no leader.
-    Sql(sql::Sql),
+    Sql(shell::Sql),
     /// Add, remove or change members, or transfer leadership.
     #[command(subcommand)]
     Member(member::Member),
@@ -120,137 +94,6 @@ enum Command {
     Completions(manual::Completions),
 }
 
-#[derive(Debug, Args)]
-struct Run {
-    /// Configuration file in TOML. Its keys are the options without the leading dashes: busy-timeout-ms = 500. The
-    /// command line overrides the environment, which overrides the file.
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Node id, unique in the cluster. Default: chosen at the first start and stored in the data directory.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    id: Option<u64>,
-    /// Address at which clients and other nodes reach this node: HOST:PORT or @NAME.
-    #[arg(long, value_name = "HOST:PORT")]
-    address: String,
-    /// Data directory; created if it does not exist.
-    #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
-    /// Address to listen on: HOST:PORT or @NAME. Default: the value of --address.
-    #[arg(long, value_name = "HOST:PORT")]
-    bind: Option<String>,
-    /// One-way latency of the network, in ms. The heartbeat is 1.5 times, the election timeout 15 times this. Default:
-    /// 500 and 3000 ms. The same on all nodes.
-    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
-    network_latency_ms: Option<u64>,
-    /// How long a writer waits for another connection's open transaction, in ms.
-    #[arg(long, default_value_t = 0, value_name = "MS")]
-    busy_timeout_ms: u64,
-    /// How long a client may leave a transaction idle while other writers wait, in ms, before its connection is closed.
-    /// 0 means no limit.
-    #[arg(long, default_value_t = 60_000, value_name = "MS")]
-    idle_transaction_timeout_ms: u64,
-    /// How long a statement may run, in ms, before it fails with code 9. 0 means no limit.
-    #[arg(long, default_value_t = 0, value_name = "MS")]
-    statement_timeout: u64,
-    /// Log statements that take at least this many ms, and list them on the dashboard.
-    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..))]
-    slow_statement_ms: Option<u64>,
-    /// Comma-separated addresses of all nodes, including this one. Use the same list on every node. A node without data
-    /// joins the others' cluster. If none has data, the first in the list bootstraps it.
-    #[arg(
-        long,
-        value_name = "HOST:PORT",
-        value_delimiter = ',',
-        value_parser = trimmed,
-        conflicts_with = "join"
-    )]
-    peers: Vec<String>,
-    /// Comma-separated addresses of members of the cluster to join. Ignored if this node is already a member.
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = trimmed)]
-    join: Vec<String>,
-    /// Join again after this node was removed from its cluster.
-    #[arg(long)]
-    rejoin: bool,
-    /// Automatic role management. Use the same value on all nodes.
-    #[arg(long, value_enum, default_value_t = Roles::On, value_name = "MODE")]
-    roles: Roles,
-    /// Minimum number of log entries between two snapshots.
-    #[arg(long, default_value_t = 1024, value_name = "NUMBER")]
-    snapshot_threshold: u64,
-    /// Number of log entries to keep before a snapshot, for lagging members. At least the threshold, and at least 4.
-    #[arg(long, default_value_t = 8192, value_name = "NUMBER")]
-    snapshot_trailing: u64,
-    /// Memory for database pages, such as 512M or 4G. Pages beyond it spill to a file in the data directory. Default:
-    /// half of the machine's memory or of the cgroup's limit.
-    #[arg(long, value_name = "SIZE", value_parser = dq_server::internals::page_memory::parse)]
-    memory: Option<u64>,
-    /// Memory for caching the log, in KiB. Lagging members get older entries from disk.
-    #[arg(long, default_value_t = 16 << 10, value_name = "KIB")]
-    log_memory_kib: u64,
-    /// Memory for all clients' requests together, in MiB. Unread responses may use the same amount again.
-    #[arg(long, default_value_t = 256, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
-    client_memory_mib: u32,
-    /// Memory for old pages that only long-running readers still need, in MiB. Above it, the oldest reader fails with
-    /// code 10.
-    #[arg(long, default_value_t = 256, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
-    old_pages_mib: u32,
-    /// Set a corrupt tail of the log aside and start without it. This may lose acknowledged entries, so use it only if
-    /// the cluster's other members are intact.
-    #[arg(long)]
-    auto_recovery: bool,
-    /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL. By default it is sent as false or as
-    /// an empty date, as in C dqlite 1.18.6. Use the same setting on all nodes.
-    #[arg(long)]
-    null_in_typed_columns: bool,
-    #[command(flatten)]
-    http: http::Options,
-    /// How a leader confirms its leadership before it serves a read. Use the same value on all nodes.
-    #[arg(long, value_enum, default_value_t = Reads::Quorum, value_name = "MODE")]
-    reads: Reads,
-    #[command(flatten)]
-    backups: schedule::Schedule,
-    /// Format of the log on standard error.
-    #[arg(long, value_enum, default_value_t = logs::Format::Text, value_name = "FORMAT")]
-    log_format: logs::Format,
-    #[command(flatten)]
-    tls: tls::Tls,
-    /// DNS name that every node certificate must contain. Use it with a CA that issues server certificates to others
-    /// too, since any of those could otherwise act as a node. Use the same value on all nodes.
-    #[arg(long, value_name = "NAME", requires = "tls_cert")]
-    tls_node_name: Option<String>,
-}
-
-/// Whether the leader manages the members' roles.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Roles {
-    /// The leader keeps three voters and up to three standbys.
-    On,
-    /// Clients assign the roles.
-    Off,
-}
-
-/// How a leader confirms its leadership before it serves a read.
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Reads {
-    /// A majority confirms the leader, and concurrent reads share one round trip.
-    Quorum,
-    /// The leader holds a lease, during which followers do not vote. Needs clocks that keep running while a machine is
-    /// paused.
-    Lease,
-    /// No confirmation, as in C dqlite, so reads may be stale.
-    Leader,
-}
-
-impl From<Reads> for ReadMode {
-    fn from(reads: Reads) -> ReadMode {
-        match reads {
-            Reads::Quorum => ReadMode::Quorum,
-            Reads::Lease => ReadMode::Lease,
-            Reads::Leader => ReadMode::Leader,
-        }
-    }
-}
-
 fn main() -> ExitCode {
     dq_vfs::map_large_buffers();
     dq_vfs::use_sqlite_exclusively();
@@ -266,7 +109,7 @@ fn main() -> ExitCode {
         Command::Sql(sql) => return sql.run(),
         Command::Statements(statements) => statements.run(),
         Command::Member(member) => member.run(),
-        Command::Run(run) => serve(&run),
+        Command::Run(run) => run::serve(&run),
         Command::Health(health) => health.run(),
         Command::Recover(recover) => recover.run(),
         Command::Backup(backup) => backup.run(),
@@ -303,194 +146,4 @@ fn command_line() -> clap::Command {
         "run" | "health" => command.mut_args(with_variable),
         _ => command,
     })
-}
-
-/// Trims a list item, so that a space may follow each comma.
-fn trimmed(item: &str) -> Result<String, std::convert::Infallible> {
-    Ok(item.trim().to_owned())
-}
-
-/// Validates the addresses and turns the options into a node builder.
-fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
-    for (option, addresses) in [
-        ("address", std::slice::from_ref(&run.address)),
-        ("peers", &run.peers),
-        ("join", &run.join),
-    ] {
-        for address in addresses {
-            check_reachable(address).map_err(|why| format!("--{option} {why}"))?;
-        }
-    }
-    std::fs::create_dir_all(&run.dir)
-        .map_err(|error| format!("data directory {}: {error}", run.dir.display()))?;
-    let mut builder = Node::builder(&run.dir)
-        .address(&run.address)
-        .busy_timeout(Duration::from_millis(run.busy_timeout_ms))
-        .idle_transaction_timeout(Duration::from_millis(run.idle_transaction_timeout_ms))
-        .statement_timeout(Duration::from_millis(run.statement_timeout))
-        .snapshots(run.snapshot_threshold, run.snapshot_trailing)
-        .log_memory(run.log_memory_kib.saturating_mul(1024))
-        .client_memory((run.client_memory_mib as usize) << 20)
-        .old_pages_memory((run.old_pages_mib as usize) << 20)
-        .auto_recovery(run.auto_recovery)
-        .read_mode(run.reads.into())
-        .null_in_typed_columns(run.null_in_typed_columns)
-        .roles((run.roles == Roles::On).then(RoleTargets::default))
-        .rejoin(run.rejoin);
-    if let Some(id) = run.id {
-        builder = builder.id(id);
-    }
-    builder = if !run.join.is_empty() {
-        builder.join(run.join.iter().cloned())
-    } else if !run.peers.is_empty() || run.id.is_none_or(|id| id == 1 || id == BOOTSTRAP_ID) {
-        builder.peers(run.peers.iter().cloned())
-    } else {
-        builder.bootstrap(false)
-    };
-    if let Some(tls) = tls {
-        builder = builder.tls(tls.clone());
-    }
-    if let Some(memory) = run.memory {
-        builder = builder.memory(memory);
-    }
-    if let Some(slow) = run.slow_statement_ms {
-        builder = builder.slow_statements(Duration::from_millis(slow));
-    }
-    if let Some(latency) = run.network_latency_ms {
-        builder = builder.network_latency(Duration::from_millis(latency));
-    }
-    if let Some(bind) = &run.bind {
-        let wrong = |error| format!("--bind {bind}: {error}: write HOST:PORT, as in 0.0.0.0:9000");
-        builder = builder.bind(BindAddr::parse(bind).map_err(wrong)?);
-    }
-    Ok(builder)
-}
-
-fn serve(run: &Run) -> Result<()> {
-    // Block these before any thread starts, so that only the signal thread receives them.
-    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
-    signals.thread_block()?;
-    let signals = arriving(signals)?;
-
-    let tls = match (run.tls.config()?, &run.tls_node_name) {
-        (Some(tls), Some(name)) => Some(tls.node_name(name)?),
-        (tls, _) => tls,
-    };
-    let mut builder = settings(run, tls.as_ref())?;
-    let http = run.http.bind(tls.as_ref())?;
-    if let Some(url) = http.url(&run.address) {
-        builder = builder.http_url(url).reserve_files(http::FILES_MAX);
-    }
-    let node = builder.start().map_err(|error| explain(&error, run))?;
-    log::info!(
-        "node {} starts at {}: dq {}, data in {}",
-        node.id(),
-        node.address(),
-        env!("CARGO_PKG_VERSION"),
-        run.dir.display()
-    );
-    if tls.is_none() && is_reachable(node.local_addr()) {
-        log::warn!(
-            "no TLS on {}: any process that reaches this port can read and erase all databases; \
-             use --tls-cert or a firewall",
-            node.local_addr()
-        );
-    }
-    let latency = run.network_latency_ms.map(Duration::from_millis);
-    let http = http.serve(&node, latency)?;
-    let announced = writeln!(std::io::stdout(), "listening on {}", node.local_addr());
-    if let Err(error) = announced.and_then(|()| std::io::stdout().flush()) {
-        // Standard output may be a file on a full disk, which should not stop the node from serving reads.
-        log::warn!("cannot write to standard output: {error}");
-    }
-    tell_systemd(NotifyState::Ready);
-    let _backups = run.backups.start(&node, &run.dir)?;
-
-    loop {
-        // Poll, so that the process exits if the node fails.
-        match signals.recv_timeout(Duration::from_millis(500)).ok() {
-            Some(Signal::SIGHUP) => match &tls {
-                Some(tls) => tls.reload(),
-                None => log::info!("SIGHUP: there are no certificates to reload"),
-            },
-            Some(signal) => {
-                log::info!("{signal}: stopping");
-                tell_systemd(NotifyState::Stopping);
-                drop(http);
-                let id = node.id();
-                node.stop()?;
-                log::info!("node {id} has stopped");
-                return Ok(());
-            }
-            None if node.is_finished() => {
-                logs::write_last_events();
-                return Ok(node.stop()?);
-            }
-            // Expiry is otherwise checked only when someone connects.
-            None => drop(tls.as_ref().map(TlsConfig::expiries)),
-        }
-    }
-}
-
-/// Notifies systemd, if it started this process as a service of type `notify`.
-fn tell_systemd(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(false, &[state]) {
-        log::warn!("cannot tell systemd that the node is ready or stopping: {error}");
-    }
-}
-
-/// Returns whether other machines may reach this address.
-fn is_reachable(address: &BindAddr) -> bool {
-    match address {
-        BindAddr::Tcp(address) => !address.ip().to_canonical().is_loopback(),
-        BindAddr::Abstract(_) => false,
-    }
-}
-
-/// Returns a start-up error as one line, with the path concerned and what to do next.
-fn explain(error: &StartError, run: &Run) -> String {
-    let dir = run.dir.display();
-    match error {
-        StartError::Directory(OpenError::Locked) => {
-            let who = check::holder(&run.dir).map_or("another node".to_owned(), |process| {
-                format!("process {process}")
-            });
-            format!(
-                "{error}: {dir}/{LOCK_FILE} is locked by {who}: stop that node, or give this one a \
-                 directory of its own"
-            )
-        }
-        StartError::Bind { .. } => {
-            let option = run.bind.as_ref().map_or("address", |_| "bind");
-            format!("{error}: give --{option} an address of this machine, with a free port")
-        }
-        // Some reasons begin with the bare name of a file in the directory.
-        StartError::Foreign(why) if why.starts_with("dq-") => format!("{dir}/{why}"),
-        StartError::Recover(RecoverError::Corrupt { .. })
-        | StartError::Snapshot(SnapshotError::Corrupt { .. }) => {
-            let changed = if run.auto_recovery {
-                ""
-            } else {
-                " nothing was changed;"
-            };
-            format!(
-                "{error} (in {dir});{changed} in a cluster, move the directory aside and start again; a single \
-                 node needs a backup; `dq-server check {dir}` lists all damage"
-            )
-        }
-        other => other.to_string(),
-    }
-}
-
-/// Starts a thread that forwards these signals, which all threads must have blocked.
-fn arriving(signals: SigSet) -> std::io::Result<Receiver<Signal>> {
-    let (sender, arrived) = unbounded();
-    let pass_on = move || {
-        while let Ok(signal) = signals.wait()
-            && sender.send(signal).is_ok()
-        {}
-    };
-    let thread = std::thread::Builder::new().name("dq-signals".to_owned());
-    thread.spawn(pass_on)?;
-    Ok(arrived)
 }

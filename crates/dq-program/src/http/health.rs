@@ -10,11 +10,11 @@ use hyper::StatusCode;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 
-use super::answer::{Answer, Failure, METRICS, answer, indented, json, text};
 use super::cached::Cached;
-use super::history::Counters;
+use super::dashboard::history::Counters;
 use super::parameters::Parameters;
-use crate::status::{Report, ReportJson, Seen};
+use super::response::{Answer, Failure, METRICS, answer, indented, json, text};
+use crate::cmd::status::{Report, ReportJson, Seen};
 
 /// How long metrics are cached. Collecting them costs the node as much as a small request.
 const METRICS_FRESH: Duration = Duration::from_millis(10);

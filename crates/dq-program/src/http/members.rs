@@ -13,7 +13,7 @@ use hyper::body::Incoming;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::answer::{Answer, Failure, json};
+use super::response::{Answer, Failure, json};
 
 /// Timeout for a change. A voter that takes over may have to catch up first.
 const TIME: Duration = Duration::from_secs(30);

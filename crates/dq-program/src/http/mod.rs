@@ -11,21 +11,20 @@
 //!
 //! Nothing here runs on the node's event loop. It talks to the node as any other thread or client does.
 
-mod answer;
 mod cached;
 mod client;
-mod content;
+mod csrf;
+mod dashboard;
 mod databases;
-mod guard;
 mod health;
-mod history;
 mod members;
-mod page;
 mod parameters;
 mod quota;
+mod response;
+mod router;
 mod server;
-mod site;
 mod sql;
+mod stream;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -37,16 +36,16 @@ use dq_client::{Cluster, Config};
 use dq_server::internals::listener;
 use dq_server::{Node, TlsConfig};
 
+use self::csrf::{Guard, host_of};
+use self::dashboard::Page;
 use self::databases::Databases;
-use self::guard::{Guard, host_of};
 use self::health::Health;
 use self::members::{Changes, Known};
-use self::page::Page;
+use self::router::{Scope, Site};
 use self::server::Port;
 pub(crate) use self::server::Server;
-use self::site::{Scope, Site};
 use self::sql::Sql;
-use crate::status;
+use crate::connect::quick;
 
 /// Maximum concurrent connections on the metrics port.
 const HEALTH_CONNECTIONS_MAX: usize = 16;
@@ -223,7 +222,7 @@ impl Sockets<'_> {
             return Ok(None);
         }
         let own = node.address().to_owned();
-        let (client, known) = (status::quick(client), Known::new(node));
+        let (client, known) = (quick(client), Known::new(node));
         let cluster = Arc::new(Cluster::new(client.clone(), known.store()));
         let database = sql.is_some().then(|| options.http_database.clone());
         let site = Site {

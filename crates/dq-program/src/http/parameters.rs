@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::answer::Failure;
+use super::response::Failure;
 
 /// The name-value pairs of a query string.
 #[derive(Debug, Default)]

@@ -28,8 +28,8 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::client::Client;
-use super::history;
-use super::site::{Scope, Site};
+use super::dashboard::history;
+use super::router::{Scope, Site};
 
 /// Threads for blocking work, with a few spare for requests without SQL.
 const THREADS_MAX: usize = super::sql::THREADS_MAX + super::databases::THREADS_MAX + 8;

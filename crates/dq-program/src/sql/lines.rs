@@ -18,7 +18,7 @@ fn end_of_lines(input: &mut impl BufRead) -> io::Result<u8> {
 
 /// Returns the next line without its terminator `end`, which is detected on the first call. The line and the `pending`
 /// bytes together may not exceed [`STATEMENT_BYTES_MAX`].
-pub(super) fn read_line(
+pub(crate) fn read_line(
     input: &mut impl BufRead,
     end: &mut Option<u8>,
     pending: usize,

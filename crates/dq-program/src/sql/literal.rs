@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use dq_client::ValueRef;
 
-use super::cell::{enclosed, is_null, plain};
+use super::format::{enclosed, is_null, plain};
 
 /// SQLite's keywords, which have to be quoted as names.
 const KEYWORDS: &str = " ABORT ACTION ADD AFTER ALL ALTER ALWAYS ANALYZE AND AS ASC ATTACH AUTOINCREMENT BEFORE BEGIN \
@@ -17,19 +17,29 @@ const KEYWORDS: &str = " ABORT ACTION ADD AFTER ALL ALTER ALWAYS ANALYZE AND AS 
     REPLACE RESTRICT RETURNING RIGHT ROLLBACK ROW ROWS SAVEPOINT SELECT SET TABLE TEMP TEMPORARY THEN TIES TO TRANSACTION \
     TRIGGER UNBOUNDED UNION UNIQUE UPDATE USING VACUUM VALUES VIEW VIRTUAL WHEN WHERE WINDOW WITH WITHOUT ";
 
+/// Quotes a name as an SQL identifier.
+pub(crate) fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// Quotes a string as an SQL literal.
+pub(crate) fn literal(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
+}
+
 /// Returns a name as an SQL identifier, in quotes only if it needs them.
-pub(super) fn name(name: &str) -> String {
+pub(crate) fn name(name: &str) -> String {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let is_plain = name.chars().all(is_word) && !name.starts_with(|c: char| c.is_ascii_digit());
     let is_keyword = KEYWORDS.contains(&format!(" {} ", name.to_ascii_uppercase()));
     if is_plain && !name.is_empty() && !is_keyword {
         return name.to_owned();
     }
-    crate::names::quoted(name)
+    quoted(name)
 }
 
 /// Returns a value as an SQL literal.
-pub(super) fn value<'v>(value: &ValueRef<'v>) -> Cow<'v, [u8]> {
+pub(crate) fn value<'v>(value: &ValueRef<'v>) -> Cow<'v, [u8]> {
     let text = match value {
         value if is_null(value) => "NULL".to_owned(),
         ValueRef::Float(x) if x.is_infinite() => {
@@ -51,7 +61,7 @@ fn blob(bytes: &[u8]) -> String {
 
 /// Rewrites a text literal so that it survives editors and other programs: `sqlite3` drops a carriage return at the end
 /// of a line, and bytes that are not UTF-8 would corrupt the file's encoding.
-pub(super) fn portable(literal: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
+pub(crate) fn portable(literal: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     let is_text = literal.first() == Some(&b'\'');
     if !is_text || (!literal.contains(&b'\r') && std::str::from_utf8(&literal).is_ok()) {
         return literal;

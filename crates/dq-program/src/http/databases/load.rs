@@ -21,14 +21,15 @@ use tokio::time::timeout;
 
 use super::{Databases, script};
 use crate::Result;
-use crate::file::SqliteFile;
-use crate::folder::Folder;
-use crate::http::answer::{Answer, Failure, json};
+use crate::backup::by_sql;
+use crate::backup::by_sql::Options;
+use crate::backup::restore::is_database;
+use crate::backup::sqlite_file::SqliteFile;
+use crate::backup::write::Folder;
 use crate::http::client::Client;
 use crate::http::parameters::Parameters;
+use crate::http::response::{Answer, Failure, json};
 use crate::http::sql::{CloseOnDrop, refused};
-use crate::load::{self, Options};
-use crate::restore::is_database;
 
 /// Maximum bytes of an upload.
 const BYTES_MAX: u64 = 1 << 30;
@@ -160,5 +161,5 @@ fn load_file(path: &Path, session: &mut Session) -> Result<()> {
         replace: true,
         in_parts: false,
     };
-    load::load(&mut file, path, session, options, &ProgressBar::hidden()).map(drop)
+    by_sql::load(&mut file, path, session, options, &ProgressBar::hidden()).map(drop)
 }

@@ -26,14 +26,14 @@ use hyper::header::CONTENT_LENGTH;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 
-use super::answer::{Answer, Failure, answer};
 use super::client::Client;
-use super::content::Stream;
 use super::members::Known;
 use super::parameters::Parameters;
 use super::quota::Quota;
-use crate::backup;
-use crate::folder::file_pages;
+use super::response::{Answer, Failure, answer};
+use super::stream::Stream;
+use crate::backup::write::file_pages;
+use crate::backup::{self, dump};
 
 /// Maximum concurrent downloads. Others wait.
 const SENT_MAX: usize = 4;
@@ -248,8 +248,10 @@ impl Found {
             Found::Pages(version) => file_pages(&version).try_for_each(|page| out.write_all(&page)),
             Found::Spooled(mut file, _) => io::copy(&mut file, out).map(drop),
             Found::Sql(pool, tables) => {
-                let written = crate::sql::dump::write_dump(pool, &tables, out);
-                written.map_err(|problem| io::Error::other(problem.to_string()))
+                dump::write_tables(&pool, &tables, out).map_err(|error| match error {
+                    dump::Error::Query(error) => io::Error::other(error),
+                    dump::Error::Output(error) => error,
+                })
             }
         }
     }

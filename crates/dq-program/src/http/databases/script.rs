@@ -7,7 +7,7 @@ use std::io::Read;
 use dq_client::{Outcome, Session};
 use dq_vfs::{Db, Version, Vfs};
 
-use crate::sql::effect::{Effect, Transaction, foreign_keys, pragma};
+use crate::sql::classify::{Effect, Transaction, foreign_keys, pragma};
 use crate::sql::splitter::Statement;
 use crate::sql::{hint, statements};
 

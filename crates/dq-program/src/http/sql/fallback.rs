@@ -15,9 +15,9 @@ use tokio::task::spawn_blocking;
 
 use super::sessions::is_transient;
 use super::{CloseOnDrop, READ_ONLY, UNKNOWN, types};
-use crate::sql::effect::{Nature, controls_transaction, foreign_keys};
-use crate::sql::link;
-use crate::sql::splitter::{self, begins_with};
+use crate::sql::classify::{Nature, controls_transaction, foreign_keys};
+use crate::sql::splitter::begins_with;
+use crate::sql::{errors, splitter};
 
 /// SQLITE_ERROR.
 const ERROR: u64 = 1;
@@ -43,7 +43,7 @@ pub(super) async fn run(mut connection: Connection, batch: Arc<Encoded>) -> Resu
         connection.close();
         results
     });
-    let defect = || Error::failure(10, crate::http::answer::DEFECT.as_bytes());
+    let defect = || Error::failure(10, crate::http::response::DEFECT.as_bytes());
     results.await.unwrap_or_else(|_| Err(defect()))
 }
 
@@ -73,7 +73,7 @@ fn run_scripts(session: &mut Session, encoded: &Encoded) -> Result<Vec<u8>> {
             continue;
         };
         let has_no_effect = options.read_only || options.transaction;
-        let is_in_doubt = !has_no_effect && link::is_in_doubt(&error);
+        let is_in_doubt = !has_no_effect && errors::is_in_doubt(&error);
         let is_first = index == 0 && completed == 0 && !is_in_doubt;
         if is_transient(&error) && (has_no_effect || is_first) {
             return Err(Error::new(error.kind(), error.to_string()));
@@ -88,14 +88,14 @@ fn run_scripts(session: &mut Session, encoded: &Encoded) -> Result<Vec<u8>> {
         && let Err(error) = session.execute("COMMIT", ())
     {
         out.truncate(empty);
-        fail(&mut out, &error, link::is_in_doubt(&error), 0);
+        fail(&mut out, &error, errors::is_in_doubt(&error), 0);
     }
     Ok(out.finish().split_off(empty))
 }
 
 fn fail(out: &mut ResultsEncoder, error: &Error, is_in_doubt: bool, completed: u32) {
     if is_in_doubt {
-        let message = format!("{}; {UNKNOWN}", link::explain(error));
+        let message = format!("{}; {UNKNOWN}", errors::explain(error));
         return out.failed(ERROR, message.as_bytes(), completed);
     }
     let code = error.sqlite_code().map_or(ERROR, |code| code as u64);
@@ -159,10 +159,10 @@ fn run_statement(
     if nature != Nature::Acts || options.read_only {
         let types = types::of_session(session, sql);
         match session.query(sql, &values) {
-            Err(error) if link::has_no_columns(&error) && options.read_only => {
+            Err(error) if errors::has_no_columns(&error) && options.read_only => {
                 return Err(Error::failure(READ_ONLY, error.message().as_bytes()));
             }
-            Err(error) if link::has_no_columns(&error) => {}
+            Err(error) if errors::has_no_columns(&error) => {}
             Err(error) => return Err(error),
             Ok(rows) => {
                 let writes = nature != Nature::Reads;

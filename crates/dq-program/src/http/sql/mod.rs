@@ -40,13 +40,13 @@ use self::results::{Form, Results};
 use self::sessions::Sessions;
 use self::statement::Statement;
 use super::CONNECTIONS_MAX;
-use super::answer::{ANSWER_MAX, Answer, Failure, indented, json};
 use super::client::Client;
 use super::members::Known;
 use super::parameters::Parameters;
 use super::quota::{Permit, Quota};
-use crate::sql::effect::{Nature, controls_transaction};
-use crate::sql::link::explain;
+use super::response::{ANSWER_MAX, Answer, Failure, indented, json};
+use crate::sql::classify::{Nature, controls_transaction};
+use crate::sql::errors::explain;
 use crate::sql::splitter;
 
 /// Maximum blocking threads. Each connection may need one, to find the leader or to send a large request.

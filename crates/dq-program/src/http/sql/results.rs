@@ -22,9 +22,9 @@ use dq_wire::{Rows, ValueRef};
 use serde::Serialize;
 
 use super::{READ_ONLY, UNKNOWN, types};
-use crate::http::answer::ANSWER_MAX;
 use crate::http::parameters::Parameters;
-use crate::sql::link::explain;
+use crate::http::response::ANSWER_MAX;
+use crate::sql::errors::explain;
 
 /// The result format that a client asked for.
 #[derive(Debug, Clone, Copy, Default)]

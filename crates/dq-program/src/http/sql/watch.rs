@@ -22,11 +22,11 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::results::{Form, Results, describe};
 use super::{Held, Sql, TIME, types};
-use crate::http::answer::{ANSWER_MAX, Answer, Failure, answer};
 use crate::http::client::Client;
-use crate::http::content::{Stream, StreamWriter};
 use crate::http::parameters::Parameters;
 use crate::http::quota::Quota;
+use crate::http::response::{ANSWER_MAX, Answer, Failure, answer};
+use crate::http::stream::{Stream, StreamWriter};
 use crate::lock;
 
 /// Maximum concurrent streams.

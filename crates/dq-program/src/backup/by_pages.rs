@@ -1,0 +1,101 @@
+//! Restores a database as an exact page-by-page copy of a file. This works for every schema, even one that SQL cannot
+//! recreate.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use dq_client::{Session, Value};
+use dq_vfs::PAGE_SIZE;
+use indicatif::{HumanBytes, ProgressBar};
+
+use super::sqlite_file::SqliteFile;
+use super::write::{Folder, at};
+use crate::Result;
+use crate::sql::literal::literal;
+
+/// Pages per request: 1 MiB.
+const SENT_PAGES: usize = 256;
+
+/// Header bytes 16 to 19 of a file that can be sent unchanged: 4096-byte pages and no WAL.
+const HEADER: [u8; 4] = [0x10, 0, 1, 1];
+
+/// Offset of the size in the header.
+const SIZE_OFFSET: usize = 28;
+
+/// A file that consists of the pages of a database.
+pub(crate) struct Image {
+    path: PathBuf,
+    /// Size of the database in bytes. The file may be longer, since SQLite can preallocate.
+    bytes: u64,
+    /// Keeps a temporary copy alive.
+    _copy: Option<Folder>,
+}
+
+/// Returns whether the node behind a session accepts pages. C dqlite and older releases of dq accept only SQL.
+pub(crate) fn are_taken(session: &mut Session) -> bool {
+    let sql = "SELECT count(*) FROM pragma_function_list WHERE name = 'dq_put_pages'";
+    let count = session.query_row(sql, (), |row| row.get::<i64>(0));
+    matches!(count, Ok(Some(count)) if count > 0)
+}
+
+impl Image {
+    /// Returns the pages of a file: the file itself, or a copy with pages of the right size.
+    pub(crate) fn of(file: &mut SqliteFile, path: &Path) -> Result<Image> {
+        let mut begin = [0; 20];
+        File::open(path)
+            .and_then(|mut file| file.read_exact(&mut begin))
+            .map_err(|error| at(path, &error))?;
+        let has = |end: &str| {
+            let mut name = path.as_os_str().to_owned();
+            name.push(end);
+            Path::new(&name).exists()
+        };
+        if begin[16..] == HEADER && !has("-journal") && !has("-wal") {
+            let pages: u64 = file.texts("PRAGMA page_count")?[0][0].parse()?;
+            return Ok(Image {
+                path: path.to_owned(),
+                bytes: pages * PAGE_SIZE as u64,
+                _copy: None,
+            });
+        }
+        let folder = Folder::temporary("copy")?;
+        let path = folder.path().join("copy");
+        let name = path.to_str().ok_or("TMPDIR is not valid UTF-8")?;
+        file.run(&format!("PRAGMA page_size = {PAGE_SIZE}"))?;
+        file.run(&format!("VACUUM INTO {}", literal(name)))?;
+        Ok(Image {
+            bytes: fs::metadata(&path)?.len(),
+            path,
+            _copy: Some(folder),
+        })
+    }
+
+    /// Sends all pages inside a transaction, whose COMMIT replaces the database with them.
+    pub(crate) fn send(&self, session: &mut Session, bar: &ProgressBar) -> Result<()> {
+        let bytes = self.bytes;
+        let file = File::open(&self.path).map_err(|error| at(&self.path, &error))?;
+        let mut file = file.take(bytes);
+        let size = u32::try_from(bytes / PAGE_SIZE as u64)?;
+        let mut next = 1;
+        loop {
+            let mut pages = Vec::with_capacity(SENT_PAGES * PAGE_SIZE);
+            let limit = (SENT_PAGES * PAGE_SIZE) as u64;
+            let read = file.by_ref().take(limit).read_to_end(&mut pages);
+            read.map_err(|error| at(&self.path, &error))?;
+            if pages.is_empty() {
+                return Ok(());
+            }
+            if next == 1 {
+                // Writers other than SQLite may leave the size unset.
+                pages[SIZE_OFFSET..SIZE_OFFSET + 4].copy_from_slice(&size.to_be_bytes());
+            }
+            let count = (pages.len() / PAGE_SIZE) as i64;
+            let sql = "SELECT dq_put_pages(?, ?)";
+            session.query_row(sql, [Value::Integer(next), Value::Blob(pages)], |_| Ok(()))?;
+            next += count;
+            let sent = (next - 1) as u64 * PAGE_SIZE as u64;
+            bar.set_message(format!("{} of {}", HumanBytes(sent), HumanBytes(bytes)));
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Writes a database as SQL that `sqlite3` can load too, for `.dump` and `/db/backup?fmt=sql`.
+
+use std::io::{self, Write};
+
+use dq_client::{Pool, Session, TxMode, ValueRef};
+
+use crate::sql::format::{plain, strings};
+use crate::sql::literal::{literal, portable, quoted, value};
+use crate::sql::splitter::{ended, words};
+
+/// An SQL expression that renders a value as a literal. `quote` alone would truncate text at a NUL.
+const LITERAL: &str = "CASE WHEN typeof(?)='text' AND instr(?,char(0)) \
+                       THEN 'CAST('||quote(CAST(? AS BLOB))||' AS TEXT)' ELSE quote(?) END";
+
+/// The same for a UTF-16 database, whose bytes would mean different text in a new database. A node sends text that
+/// contains a NUL as a blob of its UTF-8.
+const LITERAL_UTF16: &str =
+    "CASE WHEN typeof(?)='text' AND instr(?,char(0)) THEN ? ELSE quote(?) END";
+
+fn has_word(sql: &str, wanted: &str) -> bool {
+    words(sql).any(|word| word.eq_ignore_ascii_case(wanted))
+}
+
+/// Why a dump is incomplete.
+#[derive(Debug)]
+pub(crate) enum Error {
+    Query(dq_client::Error),
+    Output(io::Error),
+}
+
+impl From<dq_client::Error> for Error {
+    fn from(error: dq_client::Error) -> Error {
+        Error::Query(error)
+    }
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Error {
+        Error::Output(error)
+    }
+}
+
+/// Writes a whole database as SQL, or only these tables and their dependent objects.
+pub(crate) fn write_tables(
+    pool: &Pool,
+    tables: &[String],
+    out: &mut dyn Write,
+) -> Result<(), Error> {
+    let names: Vec<String> = tables.iter().map(|table| literal(table)).collect();
+    let names = names.join(",");
+    let chosen = match tables {
+        [] => "1".to_owned(),
+        _ => objects(|name| format!("{name} COLLATE NOCASE IN ({names})")),
+    };
+    let mut connection = pool.get()?;
+    let mut transaction = connection.begin(TxMode::Deferred)?;
+    write(&mut transaction, &chosen, true, out)?;
+    Ok(out.flush()?)
+}
+
+/// Writes the objects whose schema row `s` satisfies `chosen`; without `create`, only their rows. The session must be in a
+/// transaction, so that all queries see the same snapshot.
+pub(crate) fn write(
+    session: &mut Session,
+    chosen: &str,
+    create: bool,
+    out: &mut dyn Write,
+) -> Result<(), Error> {
+    let mut dump = Dump { session, out };
+    if create {
+        dump.dump_objects(chosen)
+    } else {
+        dump.dump_tables(chosen, false)
+    }
+}
+
+/// Returns a condition on the schema row `s`: `is_chosen` holds for its name or its table's. It also selects a virtual
+/// table's shadow tables, which are named after it with one more word.
+pub(crate) fn objects(is_chosen: impl Fn(&str) -> String) -> String {
+    let [own, table, owner] = ["s.name", "s.tbl_name", "v.name"].map(is_chosen);
+    format!(
+        "({own} OR {table} OR s.name IN (SELECT d.name FROM pragma_table_list v, pragma_table_list d \
+         WHERE v.type = 'virtual' AND ({owner}) AND d.type = 'shadow' \
+         AND rtrim(d.name, 'abcdefghijklmnopqrstuvwxyz') = v.name || '_'))"
+    )
+}
+
+struct Dump<'d> {
+    session: &'d mut Session,
+    out: &'d mut dyn Write,
+}
+
+impl Dump<'_> {
+    fn dump_objects(&mut self, chosen: &str) -> Result<(), Error> {
+        writeln!(self.out, "PRAGMA foreign_keys=OFF;")?;
+        writeln!(self.out, "BEGIN TRANSACTION;")?;
+        self.dump_tables(chosen, true)?;
+        let others = self.list(&format!(
+            "SELECT sql FROM sqlite_schema s WHERE sql IS NOT NULL AND type <> 'table' AND {chosen} ORDER BY rowid"
+        ))?;
+        for sql in others {
+            writeln!(self.out, "{}", ended(&sql))?;
+        }
+        Ok(writeln!(self.out, "COMMIT;")?)
+    }
+
+    /// Writes the tables' rows and, with `create`, their CREATE statements.
+    fn dump_tables(&mut self, chosen: &str, create: bool) -> Result<(), Error> {
+        // Creating a virtual table creates its shadow tables, which are then filled like any other.
+        let tables = texts(
+            self.session,
+            &format!(
+                "SELECT s.name, s.sql, l.type FROM sqlite_schema s \
+             JOIN pragma_table_list l ON l.schema = 'main' AND l.name = s.name \
+             WHERE s.type = 'table' AND {chosen} ORDER BY l.type <> 'virtual', s.name LIKE 'sqlite\\_%' ESCAPE '\\', s.rowid"
+            ),
+        )?;
+        let is_utf8 = self.list("PRAGMA encoding")? == ["UTF-8"];
+        for table in &tables {
+            let [name, sql, kind] = &table[..] else {
+                continue;
+            };
+            let before = match (kind.as_str(), name.as_str()) {
+                (_, "sqlite_stat1") => {
+                    "ANALYZE sqlite_schema;\nDELETE FROM sqlite_stat1;".to_owned()
+                }
+                // It outlives the last table with AUTOINCREMENT, but cannot be created without one.
+                (_, "sqlite_sequence") if create && !self.has_autoincrement()? => continue,
+                // The virtual table may have created it, or not yet, or a different one: a user's table can have such a name.
+                ("shadow", _) if create => {
+                    format!("DROP TABLE IF EXISTS {};\n{}", quoted(name), ended(sql))
+                }
+                ("shadow", _) | (_, "sqlite_sequence") => format!("DELETE FROM {};", quoted(name)),
+                // SQLite creates these itself.
+                (_, name) if name.starts_with("sqlite_") => continue,
+                _ if create => ended(sql),
+                _ => String::new(),
+            };
+            if !before.is_empty() {
+                writeln!(self.out, "{before}")?;
+            }
+            if kind == "virtual" {
+                continue;
+            }
+            let ignores_checks = has_word(sql, "CHECK") && self.violates_checks(name)?;
+            if ignores_checks {
+                writeln!(self.out, "PRAGMA ignore_check_constraints=ON;")?;
+            }
+            self.dump_rows(name, is_utf8)?;
+            if ignores_checks {
+                writeln!(self.out, "PRAGMA ignore_check_constraints=OFF;")?;
+            }
+        }
+        Ok(())
+    }
+
+    fn has_autoincrement(&mut self) -> Result<bool, Error> {
+        let tables = self.list("SELECT sql FROM sqlite_schema WHERE type = 'table'")?;
+        Ok(tables.iter().any(|sql| has_word(sql, "AUTOINCREMENT")))
+    }
+
+    /// Returns whether a table has rows that were written while its CHECK constraints were ignored.
+    fn violates_checks(&mut self, table: &str) -> Result<bool, Error> {
+        let found = self.list(&format!("PRAGMA quick_check({})", literal(table)))?;
+        Ok(found
+            .iter()
+            .any(|line| line.starts_with("CHECK constraint")))
+    }
+
+    fn dump_rows(&mut self, table: &str, is_utf8: bool) -> Result<(), Error> {
+        let name = literal(table);
+        let sql = format!("SELECT name, hidden FROM pragma_table_xinfo({name})");
+        let columns = texts(self.session, &sql)?;
+        let stored = columns.iter().filter(|column| column[1] == "0");
+        let stored: Vec<String> = stored.map(|column| quoted(&column[0])).collect();
+        let list = if stored.len() == columns.len() {
+            String::new()
+        } else {
+            format!("({})", stored.join(","))
+        };
+        let head = format!("INSERT INTO {}{list} VALUES(", quoted(table));
+        let template = if is_utf8 { LITERAL } else { LITERAL_UTF16 };
+        let values = stored.iter().map(|name| template.replace('?', name));
+        let values = values.collect::<Vec<_>>().join(",");
+        let sql = format!("SELECT {values} FROM {}", quoted(table));
+        let out = &mut *self.out;
+        let mut rows = self.session.query(&sql, ())?;
+        while let Some(row) = rows.next()? {
+            out.write_all(head.as_bytes())?;
+            for index in 0..stored.len() {
+                out.write_all(if index > 0 { b"," } else { b"" })?;
+                match row.get_ref(index)? {
+                    text @ ValueRef::Blob(_) => {
+                        out.write_all(&[b"CAST(", &*value(&text), b" AS TEXT)"].concat())?;
+                    }
+                    literal => out.write_all(&portable(plain(&literal)))?,
+                }
+            }
+            out.write_all(b");\n")?;
+        }
+        Ok(())
+    }
+
+    /// Returns the first column of a query's rows.
+    fn list(&mut self, sql: &str) -> Result<Vec<String>, Error> {
+        let rows = texts(self.session, sql)?.into_iter();
+        Ok(rows.filter_map(|row| row.into_iter().next()).collect())
+    }
+}
+
+fn texts(session: &mut Session, sql: &str) -> dq_client::Result<Vec<Vec<String>>> {
+    strings(&mut session.query(sql, ())?)
+}

@@ -1,0 +1,263 @@
+//! `dq-server restore` and `import`: load SQLite files into databases of a running cluster.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use dq_vfs::Vfs;
+
+use super::by_sql::Options;
+use super::sqlite_file::{Counts, SqliteFile};
+use super::write::{Folder, UNFINISHED, at, is_unfinished};
+use super::{by_sql, file_names};
+use crate::connect::Target;
+use crate::{Result, progress};
+
+/// Request timeout. Committing a large database takes a while.
+const PATIENCE: Duration = Duration::from_secs(600);
+
+/// Suffixes of the auxiliary files that SQLite keeps next to a database.
+const COMPANIONS: [&str; 3] = ["-journal", "-shm", "-wal"];
+
+/// The first bytes of a database file.
+const MAGIC: &[u8] = b"SQLite format 3\0";
+
+/// Maximum length in bytes of a path that SQLite can open.
+const PATH_MAX: usize = 511;
+
+/// Files, with the names of their databases, which need not be UTF-8.
+type Files = Vec<(Vec<u8>, PathBuf)>;
+
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    #[command(flatten)]
+    target: Target,
+    /// Name of a database; can be repeated. Default: every file in the backup, under its own name.
+    #[arg(long, value_name = "NAME")]
+    database: Vec<String>,
+    /// Replace the contents of the databases. Without this option, they must have no tables.
+    #[arg(long)]
+    replace: bool,
+    /// Use several transactions per database, so that it can exceed 256 MiB even if a member runs C dqlite. Clients see
+    /// incomplete data meanwhile, and an error leaves the database partly loaded.
+    #[arg(long)]
+    in_parts: bool,
+    /// Backup directory, backup in S3 (s3://BUCKET/PREFIX/NAME), or SQLite file. Nothing may write to it meanwhile.
+    path: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Import {
+    #[command(flatten)]
+    target: Target,
+    /// Name of the database. It must have no tables.
+    #[arg(long)]
+    database: String,
+    /// File to load. Nothing may write to it meanwhile.
+    file: PathBuf,
+}
+
+impl Restore {
+    pub(crate) fn run(&self) -> Result<()> {
+        let vfs = Vfs::register()?;
+        // The path may be a symbolic link or `.`.
+        let real = self.path.canonicalize();
+        let is_unfinished =
+            is_unfinished(&self.path) || real.is_ok_and(|path| is_unfinished(&path));
+        // A single file may just be named after a database that ends in this suffix.
+        if is_unfinished && (self.database.is_empty() || self.path.is_dir()) {
+            let path = self.path.display();
+            bail!("{path}: this backup was interrupted, and is not complete: restore another one");
+        }
+        #[cfg(feature = "s3")]
+        if let Some(url) = self.path.to_str().filter(|path| path.starts_with("s3://")) {
+            let folder = super::scheduled::s3::fetch(url)?;
+            return self.restore(&vfs, self.folder(folder.path())?);
+        }
+        let files = if self.path.is_dir() {
+            self.folder(&self.path)?
+        } else {
+            vec![(self.name_of_file()?, self.path.clone())]
+        };
+        self.restore(&vfs, files)
+    }
+
+    fn restore(&self, vfs: &Arc<Vfs>, files: Files) -> Result<()> {
+        let options = Options {
+            replace: self.replace,
+            in_parts: self.in_parts,
+        };
+        restore(vfs, &self.target, files, options)
+    }
+
+    fn name_of_file(&self) -> Result<Vec<u8>> {
+        match &self.database[..] {
+            [name] => Ok(name.clone().into_bytes()),
+            [] => Ok(file_names::database(file_name(&self.path)?)),
+            _ => Err(format!(
+                "{} is a single file: give --database only once",
+                self.path.display()
+            )
+            .into()),
+        }
+    }
+
+    /// Returns the selected files of a backup directory, with their database names.
+    fn folder(&self, path: &Path) -> Result<Files> {
+        let folder = self.path.display();
+        let mut found = Vec::new();
+        find(path, "", &mut found)?;
+        found.sort();
+        if let Some([(name, one), (_, other)]) =
+            found.windows(2).find(|pair| pair[0].0 == pair[1].0)
+        {
+            let (one, other) = (one.display(), other.display());
+            let name = String::from_utf8_lossy(name);
+            bail!("{one} and {other} are both named for database {name:?}");
+        }
+        let is_missing = |name: &&String| !found.iter().any(|(found, _)| found == name.as_bytes());
+        if let Some(name) = self.database.iter().find(is_missing) {
+            bail!("{folder} has no database {name:?}");
+        }
+        let is_selected = |name: &[u8]| self.database.iter().any(|one| one.as_bytes() == name);
+        found.retain(|(name, _)| self.database.is_empty() || is_selected(name));
+        if found.is_empty() {
+            bail!("{folder} has no files");
+        }
+        Ok(found)
+    }
+}
+
+impl Import {
+    pub(crate) fn run(&self) -> Result<()> {
+        let files = vec![(self.database.clone().into_bytes(), self.file.clone())];
+        restore(&Vfs::register()?, &self.target, files, Options::default())
+    }
+}
+
+fn file_name(path: &Path) -> Result<&str> {
+    let name = path.file_name().and_then(|name| name.to_str());
+    name.ok_or_else(|| {
+        format!(
+            "{}: its name is not valid UTF-8: use --database",
+            path.display()
+        )
+        .into()
+    })
+}
+
+/// Finds the databases in a directory. `begin` is the part of a long name that the parent directories hold.
+fn find(folder: &Path, begin: &str, found: &mut Files) -> Result<()> {
+    for entry in fs::read_dir(folder).map_err(|error| at(folder, &error))? {
+        let path = entry.map_err(|error| at(folder, &error))?.path();
+        let name = file_name(&path)?;
+        if path.is_dir() {
+            let part = name.strip_suffix('%').ok_or_else(|| {
+                let (folder, name) = (folder.display(), path.display());
+                format!("{folder} is not a backup, since it has subdirectories: if {name} is one, give that path")
+            })?;
+            find(&path, &format!("{begin}{part}"), found)?;
+        } else if name == UNFINISHED {
+            let folder = folder.display();
+            bail!("{folder} is not complete: restore another backup");
+        } else if !COMPANIONS.iter().any(|end| name.ends_with(end)) || is_database(&path)? {
+            found.push((file_names::database(&format!("{begin}{name}")), path));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a file starts with SQLite's magic string.
+pub(crate) fn is_database(path: &Path) -> Result<bool> {
+    let mut begin = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(MAGIC.len() as u64).read_to_end(&mut begin))
+        .map_err(|error| at(path, &error))?;
+    Ok(begin == MAGIC)
+}
+
+/// Loads files into databases, after checking that every file is readable and every database may be overwritten. A
+/// failure in one database does not stop the others.
+fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) -> Result<()> {
+    let config = target.patient_config()?.request_timeout(Some(PATIENCE));
+    let connect = |name: &[u8]| config.clone().connect_named(target.store(), name);
+    let _copies = shorten(&mut files)?;
+    for (name, path) in &files {
+        open(vfs, path, options).map_err(|error| format!("{}: {error}", path.display()))?;
+        if !options.replace && by_sql::size_of_schema(&mut *connect(name)?.get()?)? > 0 {
+            let name = String::from_utf8_lossy(name);
+            bail!("database {name:?} is not empty: `restore --replace` replaces its content");
+        }
+    }
+    let mut failed = Vec::new();
+    for (name, path) in &files {
+        let text = String::from_utf8_lossy(name);
+        let bar = progress::rows(&text);
+        let loaded = SqliteFile::open(vfs, path).and_then(|mut file| {
+            by_sql::load(&mut file, path, &mut *connect(name)?.get()?, options, &bar)
+        });
+        bar.finish_and_clear();
+        match loaded {
+            Ok(Counts { tables, rows }) => {
+                writeln!(io::stdout(), "{text}: {tables} tables, {rows} rows")?;
+            }
+            Err(error) => {
+                let path = path.display();
+                failed.push(format!("{path} into database {text:?}: {error}"));
+            }
+        }
+    }
+    match &failed[..] {
+        [] => Ok(()),
+        [error] => Err(error.as_str().into()),
+        errors => {
+            let (count, all, errors) = (errors.len(), files.len(), errors.join("\n"));
+            bail!("{count} of {all} databases were not restored:\n{errors}")
+        }
+    }
+}
+
+/// Links or copies files whose paths are too long for SQLite into a temporary directory, which lives as long as the
+/// result.
+fn shorten(files: &mut [(Vec<u8>, PathBuf)]) -> Result<Option<Folder>> {
+    let mut copies = None;
+    for (index, (_, path)) in files.iter_mut().enumerate() {
+        let full = path.canonicalize();
+        if full.is_ok_and(|path| path.as_os_str().len() <= PATH_MAX) || !path.exists() {
+            continue;
+        }
+        let folder = match &copies {
+            Some(folder) => folder,
+            None => copies.insert(Folder::temporary("long")?),
+        };
+        let copy = folder.path().join(index.to_string());
+        let made = fs::hard_link(&*path, &copy).or_else(|_| fs::copy(&*path, &copy).map(drop));
+        made.map_err(|error| at(&copy, &error))?;
+        *path = copy;
+    }
+    Ok(copies)
+}
+
+/// Checks that a file can be restored.
+fn open(vfs: &Arc<Vfs>, path: &Path, options: Options) -> Result<()> {
+    // SQLite treats an empty file as an empty database. No backup contains one, but copying to a full disk produces
+    // them.
+    if path.metadata().is_ok_and(|file| file.len() == 0) {
+        bail!("the file is empty: this copy is not complete");
+    }
+    let mut file = SqliteFile::open(vfs, path)?;
+    if options.in_parts {
+        file.tables()?;
+    } else {
+        file.run("SELECT count(*) FROM sqlite_schema")?;
+    }
+    if options.replace {
+        // Never replace existing tables with those of a corrupt file.
+        file.check()
+            .map_err(|error| format!("it is damaged, and nothing was replaced: {error}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,436 @@
+//! Scheduled backups (`--backup-to`), which the leader takes for the whole cluster.
+//!
+//! ```text
+//!   leader? ─▶ newest backup in the target old enough? ─▶ current versions ─▶ files, checked
+//!                                                                                   │
+//!   delete old backups ◀─ final name ◀─ still leader, and no newer backup there? ◀──┘
+//! ```
+//!
+//! The target is the schedule's only state, so the next leader simply continues. A target belongs to one cluster
+//! (`owner.rs`).
+//!
+//! Clocks may be wrong, so backups dated in the future count as the oldest and never delay the next one.
+//!
+//! A backup always contains all databases, and never the membership.
+
+use std::cell::Cell;
+use std::os::unix::fs::MetadataExt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use clap::Args;
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dq_client::Pool;
+use dq_raft::log::identity::{CLUSTER_FILE, ClusterId};
+use dq_server::internals::node::replay::Databases;
+use dq_server::metrics::BackupMetrics;
+use dq_server::{Meter, Node};
+use dq_vfs::{PAGE_SIZE, Vfs};
+use indicatif::{HumanBytes, ProgressBar};
+
+use super::write::{Folder, at, parent};
+use crate::Result;
+use owner::Owner;
+use retention::obsolete;
+use target::{Entry, State, Target};
+
+mod owner;
+mod retention;
+#[cfg(feature = "s3")]
+pub(crate) mod s3;
+mod target;
+
+/// Maximum interval between checks of whether this node leads.
+const LOOK: Duration = Duration::from_secs(5);
+
+/// The range of `--backup-every`.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MAX: Duration = Duration::from_secs(366 * 24 * 60 * 60);
+
+/// Maximum delay before retrying a failed backup. Also the clock skew tolerated between nodes.
+const RETRY: Duration = Duration::from_secs(5 * 60);
+
+/// Bytes that a backup leaves free on the data directory's disk.
+const FREE_MIN: u64 = 512 << 20;
+
+#[derive(Debug, Args)]
+pub(crate) struct Schedule {
+    /// Back up all databases regularly, to this directory or to s3://BUCKET/PREFIX. The leader takes the backups, so
+    /// every node needs the same option and access to the same directory. `dq-server restore` loads one.
+    #[arg(long, value_name = "DIR|URL", value_parser = target::parse)]
+    backup_to: Option<target::Place>,
+    /// Time between two backups, such as 30m, 6h or 1d.
+    #[arg(long, value_name = "DURATION", default_value = "1d", requires = "backup_to", value_parser = interval)]
+    backup_every: Duration,
+    /// Number of good backups to keep. Older ones are deleted after a new one is complete.
+    #[arg(long, value_name = "NUMBER", default_value_t = 7, requires = "backup_to",
+          value_parser = clap::value_parser!(u32).range(1..))]
+    backup_keep: u32,
+}
+
+fn interval(text: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(text) {
+        Ok(interval) if (INTERVAL_MIN..=INTERVAL_MAX).contains(&interval) => Ok(interval),
+        Ok(_) => Err("the duration has to be from one second to one year".to_owned()),
+        Err(_) => Err("a duration is a number with a unit, such as 30m, 6h or 1d".to_owned()),
+    }
+}
+
+/// A handle to the backup thread. Dropping it stops the thread, and a backup in progress stays unfinished.
+#[derive(Debug)]
+pub(crate) struct Backups(#[expect(dead_code, reason = "dropping it ends the thread")] Sender<()>);
+
+impl Schedule {
+    /// Starts the backup thread if `--backup-to` is set.
+    ///
+    /// # Errors
+    /// The S3 settings are incomplete, or the thread cannot be started. A problem with the target is only logged, since
+    /// the node can serve without backups.
+    pub(crate) fn start(&self, node: &Node, dir: &Path) -> Result<Option<Backups>> {
+        let Some(place) = &self.backup_to else {
+            return Ok(None);
+        };
+        let worker = Worker {
+            target: Target::open(place, dir)?,
+            every: self.backup_every,
+            keep: self.backup_keep as usize,
+            vfs: Vfs::register()?,
+            meter: node.meter().clone(),
+            // Only used for cluster requests, so the database is never opened.
+            pool: node.pool("none"),
+            dir: dir.to_owned(),
+            metrics: Cell::default(),
+        };
+        let (sender, stop) = bounded(0);
+        std::thread::Builder::new()
+            .name("dq-backup".to_owned())
+            .spawn(move || worker.run(&stop))?;
+        Ok(Some(Backups(sender)))
+    }
+}
+
+struct Worker {
+    target: Target,
+    every: Duration,
+    keep: usize,
+    vfs: Arc<Vfs>,
+    meter: Meter,
+    pool: Pool,
+    dir: PathBuf,
+    metrics: Cell<BackupMetrics>,
+}
+
+impl Worker {
+    fn run(self, stop: &Receiver<()>) {
+        if let Err(error) = caught(|| self.target.prepare().and_then(|()| self.newest())) {
+            let target = &self.target;
+            log::error!("cannot back up to {target} while this node leads: {error}");
+        }
+        // The time of the next attempt, while this node leads.
+        let mut next: Option<SystemTime> = None;
+        loop {
+            let now = SystemTime::now();
+            next = match next {
+                _ if !self.leads() => None,
+                Some(next) if is_ahead(next, now, self.every) => Some(next),
+                _ => Some(self.back_up_if_due(now)),
+            };
+            // A backup may have taken a while.
+            let left = |next: SystemTime| next.duration_since(SystemTime::now());
+            let wait = next.map_or(LOOK, |next| left(next).unwrap_or_default());
+            if stop.recv_timeout(wait.min(LOOK).min(self.every)) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+    }
+
+    fn leads(&self) -> bool {
+        self.meter.status().is_some_and(|status| status.leading)
+    }
+
+    /// Makes a backup if the newest one is old enough. Returns the time of the next attempt.
+    fn back_up_if_due(&self, now: SystemTime) -> SystemTime {
+        // Treat a panic as a failed backup, since the next one may succeed.
+        let attempt = caught(|| match self.newest()? {
+            Some(newest) if now < newest + self.every => {
+                Ok((newest + self.every).min(now + self.every))
+            }
+            newest => {
+                if self.back_up(now, newest)? {
+                    Ok(now + self.every)
+                } else {
+                    // Another node leads, or there are no databases yet.
+                    Ok(now + LOOK)
+                }
+            }
+        });
+        match attempt {
+            Ok(next) => {
+                self.meter.set_backup_failure(None);
+                next
+            }
+            Err(error) if !self.leads() => {
+                // The next leader deletes unfinished files.
+                log::info!("backup abandoned, since another node leads: {error}");
+                now + LOOK
+            }
+            Err(error) => {
+                self.report(|metrics| metrics.failures += 1);
+                self.meter.set_backup_failure(Some(error.to_string()));
+                let wait = RETRY.min(self.every);
+                log::error!(
+                    "backup to {} failed: {error}; the next attempt is in {}",
+                    self.target,
+                    humantime::format_duration(wait)
+                );
+                now + wait
+            }
+        }
+    }
+
+    /// Returns the time of the newest backup, and reports that of the newest good one.
+    fn newest(&self) -> Result<Option<SystemTime>> {
+        if let Err(error) = self.check_owner() {
+            self.report(|metrics| metrics.last_good = None);
+            return Err(error);
+        }
+        let entries = self.target.list()?;
+        // A backup dated in the future, by a wrong clock, would stall the schedule.
+        let limit = SystemTime::now() + self.every.min(RETRY);
+        let newest = |is_counted: fn(State) -> bool| {
+            let counted = entries.iter().filter(|entry| is_counted(entry.state));
+            let times = counted.map(|entry| entry.time);
+            times.filter(|time| *time <= limit).max()
+        };
+        self.report(|metrics| metrics.last_good = newest(|state| state == State::Good));
+        Ok(newest(|state| state != State::Unfinished))
+    }
+
+    /// Checks that the target does not hold another cluster's backups.
+    fn check_owner(&self) -> Result<()> {
+        let Some(owner) = self.target.owner()? else {
+            return Ok(());
+        };
+        let is_ours = match owner.is(self.cluster_id()?) {
+            Some(is_ours) => is_ours,
+            None if !self.leads() => true,
+            None => owner.had(&self.members()?),
+        };
+        if !is_ours {
+            bail!(
+                "the backups there are those of another cluster: give this one its own location, or, if the other one \
+                 is gone, delete {CLUSTER_FILE} there"
+            );
+        }
+        Ok(())
+    }
+
+    /// Marks the target as owned by this cluster.
+    fn claim(&self) -> Result<()> {
+        self.check_owner()?;
+        let before = self.target.owner()?;
+        let known = before.as_ref().and_then(|owner| owner.cluster);
+        let owner = Owner {
+            cluster: self.cluster_id()?.or(known),
+            members: self.members()?,
+        };
+        if before.as_ref() == Some(&owner) {
+            Ok(())
+        } else {
+            self.target.set_owner(&owner)
+        }
+    }
+
+    fn cluster_id(&self) -> Result<Option<ClusterId>> {
+        let id = self.meter.cluster_id();
+        id.ok_or_else(|| "the node does not answer".into())
+    }
+
+    /// Returns id and address of each member.
+    fn members(&self) -> Result<Vec<String>> {
+        let members = self.pool.cluster().members()?.into_iter();
+        let mut members: Vec<String> = members
+            .map(|member| format!("{} {}", member.id, member.address))
+            .collect();
+        members.sort();
+        Ok(members)
+    }
+
+    fn report(&self, change: impl FnOnce(&mut BackupMetrics)) {
+        let mut metrics = self.metrics.get();
+        change(&mut metrics);
+        self.metrics.set(metrics);
+        self.meter.set_backups(metrics);
+    }
+
+    /// Writes, checks and publishes a backup. Returns false if there is nothing to back up, or another node leads.
+    fn back_up(&self, now: SystemTime, before: Option<SystemTime>) -> Result<bool> {
+        let databases = self.meter.databases().ok_or("the node does not answer")?;
+        if databases.is_empty() {
+            return Ok(false);
+        }
+        self.claim()?;
+        let bytes = size(&databases);
+        let time = retention::free_time(now, &self.target.list()?);
+        let stage = self.target.stage(time);
+        check_room(parent(&stage), &self.dir, bytes)?;
+        let folder = Folder::create(&stage)?;
+        let damaged = self.write(&folder, databases)?;
+        let state = if damaged.is_empty() {
+            State::Good
+        } else {
+            State::Damaged
+        };
+        let entry = Entry { time, state };
+        let is_wanted = || Ok(self.leads() && self.newest()? == before);
+        if !self.target.publish(folder, &entry, is_wanted)? {
+            log::info!("backup abandoned: another node leads, and will take the next one");
+            return Ok(false);
+        }
+        self.delete_old(&entry);
+        self.newest()?;
+        let name = entry.name();
+        if !self.target.list()?.contains(&entry) {
+            bail!(
+                "{name} was complete, and has vanished: does another program delete files there?"
+            );
+        }
+        if !damaged.is_empty() {
+            bail!(
+                "{name} has all databases, but these are damaged: {}; repair them, see \"Repair a damaged database\" in \
+                 docs/OPERATING.md",
+                damaged.join(", ")
+            );
+        }
+        let took = now.elapsed().unwrap_or_default().as_secs_f32();
+        let (target, size) = (&self.target, HumanBytes(bytes));
+        log::info!("backup {name} is in {target}: {size}, written in {took:.1} s");
+        Ok(true)
+    }
+
+    /// Writes the databases and returns the corrupt ones.
+    fn write(&self, folder: &Folder, databases: Databases) -> Result<Vec<String>> {
+        let mut damaged = Vec::new();
+        for (name, version) in databases {
+            let written = folder.write(&self.vfs, &name, &version, &ProgressBar::hidden())?;
+            let name = String::from_utf8_lossy(&name);
+            if let Some(complaint) = written.complaint {
+                log::warn!("database {name:?} is whole, but SQLite's check reports: {complaint}");
+            }
+            if let Some(damage) = written.damage {
+                damaged.push(format!("{name:?} ({damage})"));
+            }
+        }
+        Ok(damaged)
+    }
+
+    fn delete_old(&self, newest: &Entry) {
+        let deleted = self.target.list().and_then(|entries| {
+            for entry in obsolete(entries, newest, self.keep) {
+                self.target.delete(&entry)?;
+                log::debug!("backup {} is deleted", entry.name());
+            }
+            Ok(())
+        });
+        if let Err(error) = deleted {
+            log::warn!("old backups in {} cannot be deleted: {error}", self.target);
+        }
+    }
+}
+
+/// Turns a panic, which has already been logged, into an error.
+fn caught<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
+    let caught = catch_unwind(AssertUnwindSafe(run));
+    caught
+        .unwrap_or_else(|_| Err("this is a bug in dq-server; please report the panic above".into()))
+}
+
+fn size(databases: &Databases) -> u64 {
+    let pages = databases.iter().map(|(_, version)| version.page_count());
+    pages.map(u64::from).sum::<u64>() * PAGE_SIZE as u64
+}
+
+/// Checks for free space, so that a backup does not fill a disk, least of all the node's own.
+fn check_room(folder: &Path, data: &Path, bytes: u64) -> Result<()> {
+    let device = |path: &Path| Some(path.metadata().ok()?.dev());
+    let system = nix::sys::statvfs::statvfs(folder).map_err(|error| at(folder, &error.into()))?;
+    let free = system.blocks_available() as u64 * system.fragment_size() as u64;
+    let needed = if device(folder) == device(data) {
+        bytes + FREE_MIN
+    } else {
+        bytes
+    };
+    if free < needed {
+        let (folder, free, needed) = (folder.display(), HumanBytes(free), HumanBytes(needed));
+        bail!(
+            "{folder} has {free} free, and a backup needs {needed}: free some space there, or keep fewer backups (--backup-keep)"
+        );
+    }
+    Ok(())
+}
+
+/// Returns whether the next attempt is still in the future. If it is further away than any attempt is ever planned, the
+/// clock has been set back.
+fn is_ahead(next: SystemTime, now: SystemTime, every: Duration) -> bool {
+    now < next && next <= now + every.max(LOOK)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_is_set_back_stops_no_schedule() {
+        let at = |hour: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(hour * 3600);
+        let day = Duration::from_secs(24 * 3600);
+        assert!(is_ahead(at(24), at(0), day));
+        assert!(!is_ahead(at(24), at(24), day));
+        assert!(!is_ahead(at(48), at(0), day));
+        assert!(is_ahead(at(0) + LOOK, at(0), Duration::from_secs(1)));
+    }
+
+    /// Returns a node that leads a cluster of one.
+    fn node(dir: &Path) -> Node {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("it is bound").to_string();
+        drop(listener);
+        let node = Node::builder(dir).id(1).address(address).start();
+        node.expect("it starts")
+    }
+
+    #[test]
+    fn a_panic_is_a_failed_backup_and_does_not_end_the_schedule() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let (data, to) = (dir.path().join("data"), dir.path().join("to"));
+        let now = SystemTime::now();
+        let newest = Entry {
+            time: now - Duration::from_secs(60),
+            state: State::Good,
+        };
+        std::fs::create_dir_all(to.join(newest.name())).expect("a backup");
+        let node = node(&data);
+        let worker = Worker {
+            target: Target::Folder(to),
+            // Adding this interval to a time overflows, and so panics.
+            every: Duration::MAX,
+            keep: 1,
+            vfs: Vfs::register().expect("registered"),
+            meter: node.meter().clone(),
+            pool: node.pool("none"),
+            dir: data,
+            metrics: Cell::default(),
+        };
+        assert_eq!(worker.back_up_if_due(now), now + RETRY);
+        assert_eq!(worker.metrics.get().failures, 1);
+    }
+
+    #[test]
+    fn intervals_have_a_unit() {
+        assert_eq!(interval("6h"), Ok(Duration::from_secs(6 * 3600)));
+        for text in ["6", "0s", "10ms", "2000years", "often"] {
+            assert!(interval(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! Writes databases as SQLite files, into a directory or singly.
+//!
+//! ```text
+//!   Version ─▶ .unfinished ─▶ PRAGMA integrity_check ─▶ NAME      in a directory
+//!   Version ─▶ PATH.unfinished ─▶ PRAGMA integrity_check ─▶ PATH  single file
+//! ```
+//!
+//! A file or directory is renamed to its final name only once all of it is durable.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use dq_vfs::{PAGE_SIZE, Version, Vfs};
+use indicatif::ProgressBar;
+
+use super::file_names;
+use super::sqlite_file::SqliteFile;
+use crate::Result;
+
+/// Suffix of a file or directory that is still being written.
+pub(crate) const UNFINISHED: &str = ".unfinished";
+
+/// Bytes between two syncs. This bounds how long a node on the same disk can be stalled.
+const SYNC_INTERVAL: usize = 16 << 20;
+
+/// A directory of databases that is being written. It is deleted on drop unless it was finished.
+#[derive(Debug)]
+pub(crate) struct Folder {
+    path: PathBuf,
+    is_finished: bool,
+}
+
+/// A database that was written.
+#[derive(Debug)]
+pub(crate) struct Written {
+    pub(crate) bytes: u64,
+    /// The first corruption that SQLite found in the file.
+    pub(crate) damage: Option<String>,
+    /// A finding of SQLite's check that does not mean corruption.
+    pub(crate) complaint: Option<String>,
+}
+
+impl Folder {
+    /// Creates the directory under the temporary name for this path.
+    pub(crate) fn create(path: &Path) -> Result<Folder> {
+        let path = unfinished(path);
+        let made = DirBuilder::new().mode(0o700).create(&path);
+        made.map_err(|error| in_the_way(&path, &error))?;
+        Ok(Folder {
+            path,
+            is_finished: false,
+        })
+    }
+
+    /// Creates a directory for this process in the system's temporary directory.
+    pub(crate) fn temporary(purpose: &str) -> Result<Folder> {
+        let name = format!("dq-{purpose}-{}", std::process::id());
+        Folder::create(&std::env::temp_dir().join(name))
+    }
+
+    /// Returns the temporary path.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Writes a database.
+    pub(crate) fn write(
+        &self,
+        vfs: &Arc<Vfs>,
+        name: &[u8],
+        version: &Version,
+        bar: &ProgressBar,
+    ) -> Result<Written> {
+        let path = self.place(name)?;
+        // A suffix could make the name too long.
+        write_through(vfs, version, &self.path.join(UNFINISHED), &path, bar)
+    }
+
+    /// Chooses the path for a database. Some file systems reject certain characters, or are case-insensitive.
+    fn place(&self, name: &[u8]) -> Result<PathBuf> {
+        let usual = self.path.join(file_names::file(name));
+        if self.check_is_free(&usual).is_ok() {
+            return Ok(usual);
+        }
+        let other = self.path.join(file_names::other_file(name));
+        self.check_is_free(&other).map(|()| other)
+    }
+
+    /// Checks that a new file can be created at this path, and creates its parent directories.
+    fn check_is_free(&self, path: &Path) -> Result<()> {
+        self.create_parents(path)?;
+        let made = File::create_new(path).and_then(|_| fs::remove_file(path));
+        made.map_err(|error| at(path, &error).into())
+    }
+
+    /// Durably creates the directories between this one and a file.
+    fn create_parents(&self, path: &Path) -> Result<()> {
+        let between = path.ancestors().skip(1);
+        let between: Vec<&Path> = between.take_while(|path| *path != self.path).collect();
+        for folder in between.into_iter().rev() {
+            let made = match DirBuilder::new().mode(0o700).create(folder) {
+                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+                _ => File::open(parent(folder)).and_then(|parent| parent.sync_all()),
+            };
+            made.map_err(|error| at(folder, &error))?;
+        }
+        Ok(())
+    }
+
+    /// Renames the directory to its final path.
+    pub(crate) fn finish(mut self, path: &Path) -> Result<()> {
+        rename(&self.path, path)?;
+        self.is_finished = true;
+        Ok(())
+    }
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            // The error that caused the drop is the one worth reporting.
+            let _ = fs::remove_dir_all(&self.path);
+        }
+    }
+}
+
+/// Writes a database into a file, and checks the file.
+pub(crate) fn write_file(
+    vfs: &Arc<Vfs>,
+    version: &Version,
+    path: &Path,
+    bar: &ProgressBar,
+) -> Result<Written> {
+    write_through(vfs, version, &unfinished(path), path, bar)
+}
+
+/// Writes a database under a temporary path, and renames it once it is complete.
+fn write_through(
+    vfs: &Arc<Vfs>,
+    version: &Version,
+    unfinished: &Path,
+    path: &Path,
+    bar: &ProgressBar,
+) -> Result<Written> {
+    let file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(unfinished);
+    let file = file.map_err(|error| in_the_way(unfinished, &error))?;
+    let written: Result<Written> = write_pages(version, file, bar)
+        .map_err(|error| at(path, &error).into())
+        .and_then(|bytes| {
+            bar.set_message("checking");
+            let checked = SqliteFile::open(vfs, unfinished).and_then(|mut file| file.check());
+            rename(unfinished, path)?;
+            Ok(Written {
+                bytes,
+                damage: checked.as_ref().err().map(ToString::to_string),
+                complaint: checked.unwrap_or_default(),
+            })
+        });
+    if written.is_err() {
+        // The first error is returned.
+        let _ = fs::remove_file(unfinished);
+    }
+    written
+}
+
+fn write_pages(version: &Version, file: File, bar: &ProgressBar) -> io::Result<u64> {
+    bar.set_length(u64::from(version.page_count()) * PAGE_SIZE as u64);
+    bar.set_message("");
+    let mut out = BufWriter::with_capacity(1 << 20, file);
+    let (mut bytes, mut unsynced) = (0, 0);
+    for page in file_pages(version) {
+        out.write_all(&page)?;
+        bytes += page.len() as u64;
+        unsynced += page.len();
+        if unsynced >= SYNC_INTERVAL {
+            out.flush()?;
+            out.get_ref().sync_data()?;
+            unsynced = 0;
+            bar.set_position(bytes);
+        }
+    }
+    out.into_inner()?.sync_all()?;
+    Ok(bytes)
+}
+
+/// Returns a database's pages as they appear in a standalone file.
+pub(crate) fn file_pages(version: &Version) -> impl Iterator<Item = [u8; PAGE_SIZE]> {
+    version.scan().enumerate().map(|(index, page)| {
+        let mut page = *page.bytes();
+        if index == 0 {
+            // Replicas are in WAL mode, but a file without a WAL must also open read-only, so the header is set to
+            // rollback-journal mode.
+            page[18..20].fill(1);
+        }
+        page
+    })
+}
+
+/// Returns whether a path has the suffix of something that was never completed.
+pub(crate) fn is_unfinished(path: &Path) -> bool {
+    let name = path.file_name().map(|name| name.as_encoded_bytes());
+    name.is_some_and(|name| name.ends_with(UNFINISHED.as_bytes()))
+}
+
+/// Returns the temporary name of a path that is being written.
+fn unfinished(path: &Path) -> PathBuf {
+    let mut name = path.components().as_path().as_os_str().to_owned();
+    name.push(UNFINISHED);
+    PathBuf::from(name)
+}
+
+fn in_the_way(path: &Path, error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::AlreadyExists => format!(
+            "{} already exists: another backup is writing it, or was interrupted; delete it if none is running",
+            path.display()
+        ),
+        _ => at(path, error),
+    }
+}
+
+/// Formats an I/O error with its path and, where possible, what to do about it.
+pub(crate) fn at(path: &Path, error: &io::Error) -> String {
+    let advice = match error.kind() {
+        io::ErrorKind::NotFound => ": create the directory, or mount its disk",
+        io::ErrorKind::PermissionDenied => ": give this process's user permission to write there",
+        io::ErrorKind::ReadOnlyFilesystem => ": mount the file system for writing",
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            ": free some space there, or choose another disk"
+        }
+        _ => "",
+    };
+    format!("{}: {error}{advice}", path.display())
+}
+
+/// Returns the directory that contains a path.
+pub(crate) fn parent(path: &Path) -> &Path {
+    let parent = path.parent();
+    let named = parent.filter(|parent| !parent.as_os_str().is_empty());
+    named.unwrap_or(Path::new("."))
+}
+
+/// Gives a path its final name, durably.
+fn rename(from: &Path, to: &Path) -> Result<()> {
+    let named = || {
+        if to.symlink_metadata().is_ok() {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        if from.is_dir() {
+            File::open(from)?.sync_all()?;
+        }
+        fs::rename(from, to)?;
+        File::open(parent(to))?.sync_all()
+    };
+    named().map_err(|error: io::Error| at(to, &error).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_that_a_file_system_takes_for_the_same_get_two_files() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let folder = Folder::create(&dir.path().join("all")).expect("created");
+        let first = folder.place(b"app").expect("free");
+        assert!(first.ends_with("app"));
+        // As if it were that of `App`.
+        fs::write(&first, "").expect("written");
+        let second = folder.place(b"app").expect("free");
+        let name = second.file_name().and_then(|name| name.to_str());
+        assert_eq!(name.map(file_names::database).as_deref(), Some(&b"app"[..]));
+        fs::write(&second, "").expect("written");
+        assert!(folder.place(b"app").is_err());
+        drop(folder);
+        assert!(fs::read_dir(dir.path()).expect("there").next().is_none());
+    }
+}

@@ -1,0 +1,245 @@
+//! `dq-server cert`: creates a CA, and certificates for nodes and clients.
+//!
+//! Every certificate has the same first DNS name, which clients accept for any host (see `dq_tls`), so a node can move
+//! without a new certificate. A client certificate cannot be used by a node.
+//!
+//! Signing requests for other CAs and revocation lists are not supported.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::net::IpAddr;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use dq_server::TlsConfig;
+use jiff::{Timestamp, ToSpan, civil::Date, tz::TimeZone};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, date_time_ymd,
+};
+
+use crate::Result;
+use crate::backup::write::at;
+
+/// The subject of every CA. Certificates name it as their issuer, so it has to be known without parsing ca.crt.
+const AUTHORITY: &str = "dq authority";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Cert {
+    /// Create a CA, which signs the certificates of nodes and clients: ca.crt and ca.key.
+    ///
+    /// Each node and client needs ca.crt. Keep ca.key on a machine that runs no node.
+    Ca(Authority),
+    /// Create the certificate and key of a node: NAME.crt and NAME.key.
+    Node(Leaf),
+    /// Create the certificate and key of a client: NAME.crt and NAME.key.
+    Client(Leaf),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Authority {
+    /// Directory to write the files to.
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    out: PathBuf,
+    /// Days until it expires.
+    #[arg(long, value_name = "NUMBER", default_value_t = 3650, value_parser = clap::value_parser!(i32).range(1..=36_500))]
+    days: i32,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Leaf {
+    /// Base name of the files.
+    name: String,
+    /// The owner's host names and IP addresses, without ports. Clients other than dq's may check them.
+    hosts: Vec<String>,
+    /// First DNS name of every certificate in the cluster.
+    #[arg(long, value_name = "NAME", default_value = "dq")]
+    cluster: String,
+    /// Directory that contains ca.crt and ca.key.
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    ca: PathBuf,
+    /// Directory to write the files to.
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    out: PathBuf,
+    /// Days until it expires.
+    #[arg(long, value_name = "NUMBER", default_value_t = 365, value_parser = clap::value_parser!(i32).range(1..=36_500))]
+    days: i32,
+}
+
+impl Cert {
+    pub(crate) fn run(&self) -> Result<()> {
+        use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+
+        match self {
+            Cert::Ca(authority) => authority.create(),
+            // Nodes are clients of each other.
+            Cert::Node(leaf) => leaf.create(&[ServerAuth, ClientAuth]),
+            Cert::Client(leaf) => leaf.create(&[ClientAuth]),
+        }
+    }
+}
+
+impl Authority {
+    fn create(&self) -> Result<()> {
+        let (mut params, key) = (authority(), KeyPair::generate()?);
+        last(&mut params, self.days)?;
+        let files = Files::new(&self.out, "ca");
+        files.write(&params.self_signed(&key)?.pem(), &key.serialize_pem())?;
+        files.tell("keep the key on a machine that runs no node")
+    }
+}
+
+impl Leaf {
+    fn create(&self, usages: &[ExtendedKeyUsagePurpose]) -> Result<()> {
+        if self.name.is_empty() || self.name.contains('/') {
+            bail!("{:?} is not a valid file name", self.name);
+        }
+        let mut names = vec![self.cluster.clone()];
+        names.extend_from_slice(&self.hosts);
+        for name in &names {
+            check_host(name)?;
+        }
+        let mut params = CertificateParams::new(names)?;
+        params
+            .distinguished_name
+            .push(DnType::CommonName, &*self.name);
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = usages.to_vec();
+        params.use_authority_key_identifier_extension = true;
+        last(&mut params, self.days)?;
+
+        let ca = Files::new(&self.ca, "ca");
+        let text = fs::read_to_string(&ca.key)
+            .map_err(|error| format!("{}: `dq-server cert ca` creates it", at(&ca.key, &error)))?;
+        let signs = KeyPair::from_pem(&text);
+        let signs = signs.map_err(|error| format!("{}: {error}", ca.key.display()))?;
+        let key = KeyPair::generate()?;
+        let certificate = params.signed_by(&key, &Issuer::new(authority(), signs))?;
+        let files = Files::new(&self.out, &self.name);
+        files.write(&certificate.pem(), &key.serialize_pem())?;
+        // ca.crt may belong to a different key, or have expired.
+        if let Err(error) = TlsConfig::from_pem(&files.cert, &files.key, &ca.cert) {
+            files.remove();
+            let (cert, key) = (ca.cert.display(), ca.key.display());
+            bail!("{cert} does not accept certificates signed with {key}: {error}");
+        }
+        let options = format!(
+            "--tls-cert {} --tls-key {} --tls-ca {}",
+            files.cert.display(),
+            files.key.display(),
+            ca.cert.display()
+        );
+        files.tell(&format!("use them with {options}"))
+    }
+}
+
+/// Returns the CA's parameters, without its validity period.
+fn authority() -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params
+        .distinguished_name
+        .push(DnType::CommonName, AUTHORITY);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
+/// Makes a certificate valid for this many days, starting yesterday to allow for clock skew.
+fn last(params: &mut CertificateParams, days: i32) -> Result<()> {
+    let today = Timestamp::now().to_zoned(TimeZone::UTC).date();
+    let midnight =
+        |date: Date| date_time_ymd(date.year().into(), date.month() as u8, date.day() as u8);
+    params.not_before = midnight(today.checked_sub(1.day())?);
+    params.not_after = midnight(today.checked_add((days + 1).days())?);
+    Ok(())
+}
+
+/// Rejects anything that is neither an IP address nor a DNS name.
+fn check_host(host: &str) -> Result<(), String> {
+    let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*');
+    let is_name = !host.is_empty() && host.chars().all(is_letter);
+    if !is_name && host.parse::<IpAddr>().is_err() {
+        bail!("{host:?} is not a valid host: give a DNS name or an IP address, without a port");
+    }
+    Ok(())
+}
+
+/// The files of a certificate.
+struct Files {
+    cert: PathBuf,
+    key: PathBuf,
+}
+
+impl Files {
+    fn new(folder: &Path, name: &str) -> Files {
+        // Without "./", the paths can be copied from the output.
+        let folder = folder.strip_prefix(".").unwrap_or(folder);
+        Files {
+            cert: folder.join(format!("{name}.crt")),
+            key: folder.join(format!("{name}.key")),
+        }
+    }
+
+    /// Writes both files or neither, and never overwrites.
+    fn write(&self, cert: &str, key: &str) -> Result<()> {
+        let create = |path: &Path, mode| -> Result<File> {
+            let file = OpenOptions::new()
+                .write(true)
+                .create_new(true)
+                .mode(mode)
+                .open(path);
+            Ok(file.map_err(|error| match error.kind() {
+                io::ErrorKind::AlreadyExists => {
+                    let path = path.display();
+                    format!("{path} exists: move it, or choose another --out")
+                }
+                _ => at(path, &error),
+            })?)
+        };
+        let mut cert_file = create(&self.cert, 0o644)?;
+        let written = create(&self.key, 0o600).map(|mut key_file| {
+            key_file.write_all(key.as_bytes())?;
+            cert_file.write_all(cert.as_bytes())
+        });
+        match written {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => {
+                self.remove();
+                Err(at(&self.cert, &error).into())
+            }
+            Err(error) => {
+                let _ = fs::remove_file(&self.cert);
+                Err(error)
+            }
+        }
+    }
+
+    /// Deletes files that were just written.
+    fn remove(&self) {
+        let _ = fs::remove_file(&self.cert);
+        let _ = fs::remove_file(&self.key);
+    }
+
+    fn tell(&self, next: &str) -> Result<()> {
+        let (cert, key) = (self.cert.display(), self.key.display());
+        writeln!(io::stdout(), "created {cert} and {key}: {next}")?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_are_names_or_addresses() {
+        for host in ["db1.example", "*.example", "10.0.0.1", "fd00::1", "dq"] {
+            assert_eq!(check_host(host), Ok(()));
+        }
+        for host in ["", "10.0.0.1:9000", "[fd00::1]", "a b", "größe"] {
+            assert!(check_host(host).is_err(), "{host}");
+        }
+    }
+}

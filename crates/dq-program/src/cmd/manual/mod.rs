@@ -1,0 +1,164 @@
+//! Generates manual pages, the tables of docs/REFERENCE.md and shell completions from the option definitions.
+
+mod roff;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs;
+use std::io::{self, Write};
+use std::mem;
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, Args, Command};
+use clap_complete::Shell;
+
+use crate::{NAME, Result};
+
+/// Options of `dq-server manual`.
+#[derive(Debug, Args)]
+pub(crate) struct Manual {
+    /// Directory to write the pages to, one per command, such as `dq-server-run.1`.
+    #[arg(required_unless_present = "options")]
+    dir: Option<PathBuf>,
+    /// Convert this Markdown guide to dq-server.7 instead. Several guides are concatenated.
+    #[arg(long, value_name = "FILE", requires = "dir")]
+    guide: Vec<PathBuf>,
+    /// Print the options of all commands as Markdown.
+    #[arg(long, conflicts_with = "dir")]
+    options: bool,
+}
+
+impl Manual {
+    /// Writes the pages, or the options.
+    pub(crate) fn run(&self, command: Command) -> Result<()> {
+        let Some(dir) = &self.dir else {
+            return Ok(io::stdout().write_all(options(&command).as_bytes())?);
+        };
+        let failed = |path: &Path, error| format!("{}: {error}", path.display());
+        fs::create_dir_all(dir).map_err(|error| failed(dir, error))?;
+        if self.guide.is_empty() {
+            let written = clap_mangen::generate_to(command, dir);
+            return Ok(written.map_err(|error| failed(dir, error))?);
+        }
+        let mut text = String::new();
+        for guide in &self.guide {
+            text += &fs::read_to_string(guide).map_err(|error| failed(guide, error))?;
+        }
+        let about = "how to operate a cluster, and what to do when something fails";
+        let page = dir.join(format!("{NAME}.7"));
+        let written = fs::write(&page, roff::page(NAME, about, &text));
+        Ok(written.map_err(|error| failed(&page, error))?)
+    }
+}
+
+/// An option that at least this many commands share is described only once.
+const SHARED_MIN: usize = 4;
+
+/// Returns a table of the shared options, followed by one for each command.
+fn options(program: &Command) -> String {
+    let mut commands = Vec::new();
+    collect(program, "", &mut commands);
+    let mut uses = BTreeMap::new();
+    let all = commands.iter().map(|(_, command)| command);
+    for option in all.flat_map(|command| command.get_arguments()) {
+        *uses.entry(row(option)).or_insert(0) += 1;
+    }
+    let is_shared = |option: &&Arg| uses[&row(option)] >= SHARED_MIN;
+    let shared = uses.iter().filter(|(_, uses)| **uses >= SHARED_MIN);
+    let shared = shared.map(|(row, _)| row.clone()).collect();
+    let mut text = table("Options of several commands", None, shared);
+    let mut above = Vec::new();
+    for (name, command) in commands {
+        let (shared, own): (Vec<&Arg>, Vec<&Arg>) = command.get_arguments().partition(is_shared);
+        let shared = shared.into_iter().filter_map(Arg::get_long);
+        let mut shared: Vec<String> = shared.map(family).collect();
+        shared.dedup();
+        let mut about = command.get_about().unwrap_or_default().to_string();
+        if !shared.is_empty() {
+            let _ = write!(about, ". Also takes {}", shared.join(", "));
+        }
+        let mut rows: Vec<String> = own.into_iter().map(row).collect();
+        if mem::replace(&mut above, rows.clone()) == rows && rows.len() > 1 {
+            about += ", with the options above";
+            rows.clear();
+        }
+        text += &table(&format!("`{name}`"), Some(&about), rows);
+    }
+    text.trim_start().to_owned()
+}
+
+/// Returns the name of a shared option. The TLS options are grouped under one.
+fn family(option: &str) -> String {
+    if option.starts_with("tls-") {
+        "`--tls-*`".to_owned()
+    } else {
+        format!("`--{option}`")
+    }
+}
+
+/// Collects the runnable commands with their full names.
+fn collect<'a>(command: &'a Command, before: &str, found: &mut Vec<(String, &'a Command)>) {
+    let name = format!("{before}{}", command.get_name());
+    if !command.has_subcommands() || command.get_arguments().next().is_some() {
+        found.push((name.clone(), command));
+    }
+    for inner in command.get_subcommands() {
+        collect(inner, &format!("{name} "), found);
+    }
+}
+
+fn table(title: &str, about: Option<&str>, rows: Vec<String>) -> String {
+    let mut text = format!("\n### {title}\n");
+    if let Some(about) = about {
+        let _ = write!(text, "\n{about}.\n");
+    }
+    if !rows.is_empty() {
+        let _ = write!(text, "\n| option | |\n|---|---|\n{}", rows.concat());
+    }
+    text
+}
+
+/// Returns the line of an option in its table.
+fn row(option: &Arg) -> String {
+    let help = option.get_long_help().or(option.get_help());
+    let mut text = help.map(ToString::to_string).unwrap_or_default();
+    if option.get_action().takes_values() {
+        for value in option.get_possible_values() {
+            let help = value.get_help().map(|help| format!(": {help}"));
+            let _ = write!(text, ". `{}`{}", value.get_name(), help.unwrap_or_default());
+        }
+        if let [default] = option.get_default_values() {
+            let _ = write!(text, ". Default: `{}`", default.display());
+        }
+    }
+    let cells = [label(option), text].map(|cell| cell.replace('|', "\\|"));
+    format!("| {} | {}. |\n", cells[0], cells[1])
+}
+
+/// Returns the names of an option, with its value.
+fn label(option: &Arg) -> String {
+    let short = option.get_short().map(|short| format!("`-{short}`, "));
+    let long = option.get_long().map(|long| format!("--{long}"));
+    let value = match option.get_value_names() {
+        Some([value]) if option.get_action().takes_values() => Some(value.to_string()),
+        _ => None,
+    };
+    let words = [long, value].into_iter().flatten().collect::<Vec<_>>();
+    format!("{}`{}`", short.unwrap_or_default(), words.join(" "))
+}
+
+/// Options of `dq-server completions`.
+#[derive(Debug, Args)]
+pub(crate) struct Completions {
+    /// Shell to generate completions for.
+    shell: Shell,
+}
+
+impl Completions {
+    /// Writes them to standard output.
+    pub(crate) fn run(&self, mut command: Command) -> Result<()> {
+        let mut script = Vec::new();
+        clap_complete::generate(self.shell, &mut command, NAME, &mut script);
+        Ok(io::stdout().write_all(&script)?)
+    }
+}

@@ -1,0 +1,199 @@
+//! `dq-server member`: membership changes for operators.
+
+use std::io::Write;
+
+use clap::{Subcommand, ValueEnum};
+use dq_client::Role;
+use dq_server::internals::address::check_reachable;
+
+use crate::Result;
+use crate::connect::Target;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Member {
+    /// Add a node that is running and waiting to be added.
+    Add {
+        /// Id of the node.
+        id: u64,
+        /// Address of the node: HOST:PORT or @NAME.
+        address: String,
+        /// Role of the node. With `--roles on` the leader may change it.
+        #[arg(long, value_enum, default_value_t = RoleName::Spare)]
+        role: RoleName,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Remove a member. It stays out until it is started with --rejoin or in an empty directory.
+    Remove {
+        /// Id of the member.
+        id: u64,
+        #[command(flatten)]
+        target: Target,
+        /// Remove the member even if the remaining reachable voters are not a majority.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Replace a member with another node, which takes over its role and receives the data before the member is
+    /// removed.
+    Replace {
+        /// Id of the old member.
+        old: u64,
+        /// Id of the new node.
+        new: u64,
+        /// Address of the new node, if it is not yet a member: HOST:PORT or @NAME. It must be running and waiting to be
+        /// added.
+        address: Option<String>,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Change the address of a member that has moved. dq nodes do this themselves when they start.
+    Move {
+        /// Id of the member.
+        id: u64,
+        /// New address of the member: HOST:PORT or @NAME.
+        address: String,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Change the role of a member. With `--roles on` the leader may change it again.
+    Role {
+        /// Id of the member.
+        id: u64,
+        /// New role.
+        #[arg(value_enum)]
+        role: RoleName,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Transfer leadership to a voter.
+    Lead {
+        /// Id of the voter. Default: the leader chooses.
+        id: Option<u64>,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum RoleName {
+    /// Counts towards the majority, and may lead.
+    Voter,
+    /// Replicates the data, but does not vote.
+    Standby,
+    /// Receives no data until it is promoted.
+    Spare,
+}
+
+impl From<RoleName> for Role {
+    fn from(name: RoleName) -> Role {
+        match name {
+            RoleName::Voter => Role::Voter,
+            RoleName::Standby => Role::Standby,
+            RoleName::Spare => Role::Spare,
+        }
+    }
+}
+
+impl Member {
+    pub(crate) fn run(&self) -> Result<()> {
+        let target = self.target();
+        let done = self.change().map_err(|error| target.with_advice(error))?;
+        writeln!(std::io::stdout(), "{done}\n\n{}", target.report()?)?;
+        Ok(())
+    }
+
+    fn target(&self) -> &Target {
+        match self {
+            Member::Add { target, .. }
+            | Member::Remove { target, .. }
+            | Member::Replace { target, .. }
+            | Member::Move { target, .. }
+            | Member::Role { target, .. }
+            | Member::Lead { target, .. } => target,
+        }
+    }
+
+    /// Applies the change and returns a message for the operator.
+    fn change(&self) -> Result<String> {
+        let target = self.target();
+        Ok(match self {
+            Member::Add {
+                id, address, role, ..
+            } => {
+                check_reachable(address)?;
+                // For a new voter, the response comes only once it has caught up.
+                let cluster = target.cluster()?.timeout(None);
+                cluster.add(*id, address, (*role).into())?;
+                format!("node {id} at {address} is a member")
+            }
+            Member::Remove { id, force, .. } => {
+                if let Some(why) = target.report()?.objection_to_removal(*id)
+                    && !force
+                {
+                    return Err(why.into());
+                }
+                target.cluster()?.remove(*id)?;
+                format!("node {id} is no longer a member")
+            }
+            Member::Replace {
+                old, new, address, ..
+            } => {
+                replace(target, *old, *new, address.as_deref())?;
+                format!("node {new} has replaced node {old}")
+            }
+            Member::Move { id, address, .. } => {
+                check_reachable(address)?;
+                target.cluster()?.change_address(*id, address)?;
+                format!("node {id} is at {address}")
+            }
+            Member::Role { id, role, .. } => {
+                let role = Role::from(*role);
+                target.cluster()?.timeout(None).assign(*id, role)?;
+                format!("node {id} is a {role}")
+            }
+            Member::Lead { id, .. } => {
+                let cluster = target.cluster()?;
+                let is_voter = |member: &&dq_client::Member| member.role == Role::Voter;
+                if id.is_none() && cluster.members()?.iter().filter(is_voter).count() < 2 {
+                    bail!("the leader is the only voter: no other member can lead");
+                }
+                cluster.transfer(*id)?;
+                "leadership has moved".to_owned()
+            }
+        })
+    }
+}
+
+/// Gives `new` the role of `old`, and removes `old`.
+fn replace(target: &Target, old: u64, new: u64, address: Option<&str>) -> Result<()> {
+    let report = target.report()?;
+    let role = report.member(old).map(|member| member.role);
+    let role = role.ok_or_else(|| format!("node {old} is not a member"))?;
+    // For a new voter, the response comes only once it has caught up.
+    let cluster = target.cluster()?.timeout(None);
+    match (report.member(new), address) {
+        (None, None) => bail!("node {new} is not a member: give its address as well"),
+        (None, Some(address)) => {
+            check_reachable(address)?;
+            let members = target.cluster()?.members_at(address);
+            let members = members.map_err(|error| {
+                format!("node {new} must be running before it is added: {error}")
+            })?;
+            if !members.is_empty() {
+                bail!(
+                    "the node at {address} already belongs to a cluster: start it in an empty directory with --join"
+                );
+            }
+            cluster.add(new, address, role)?;
+        }
+        (Some(member), _) if member.role != role => cluster.assign(new, role)?,
+        (Some(_), _) => {}
+    }
+    if let Some(why) = target.report()?.objection_to_removal(old) {
+        bail!("node {new} is now a {role}, but node {old} was not removed: {why}");
+    }
+    if report.leader() == Some(old) {
+        target.cluster()?.transfer(None)?;
+    }
+    Ok(target.cluster()?.remove(old)?)
+}

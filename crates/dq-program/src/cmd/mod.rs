@@ -1,0 +1,11 @@
+//! The operator's commands. `backup` and `restore` are in [`crate::backup`], and `sql` is [`crate::shell`].
+
+pub(crate) mod cert;
+pub(crate) mod check;
+pub(crate) mod health;
+pub(crate) mod manual;
+pub(crate) mod member;
+pub(crate) mod recover;
+pub(crate) mod run;
+pub(crate) mod statements;
+pub(crate) mod status;

@@ -1,0 +1,248 @@
+//! `dq-server recover`: writes a new membership into a surviving node's directory, after the cluster has lost its
+//! majority.
+
+use std::fmt::Write as _;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use clap::Args;
+use dq_client::{Cluster, MemStore, NodeStore, YamlStore, connect_tcp};
+use dq_raft::log::data_dir::check_members;
+use dq_raft::log::identity::{self, ClusterId};
+use dq_raft::log::{recover::analyze, succession};
+use dq_raft::{DataDir, OpenError, RecoverError, RecoverOptions};
+use dq_server::internals::clock;
+use dq_server::internals::plan::{Heard, objection_to_recovery};
+use dq_server::internals::snapshot;
+use dq_wire::disk::names::LOCK_FILE;
+use dq_wire::{Configuration, Role, Server};
+
+use super::check;
+use crate::Result;
+use crate::connect::{PATIENCE, Tls, quick};
+
+#[derive(Debug, Args)]
+pub(crate) struct Recover {
+    /// Data directory of the surviving node with the newest data. The node must be stopped.
+    dir: PathBuf,
+    /// New member; can be repeated. Default role: voter.
+    #[arg(long = "member", value_name = "ID=ADDRESS[=voter|standby|spare]")]
+    list: Vec<Member>,
+    /// File with the new members, in the format of go-dqlite's cluster.yaml.
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with = "list",
+        required_unless_present = "list"
+    )]
+    members: Option<PathBuf>,
+    /// Show the change without making it.
+    #[arg(long)]
+    dry_run: bool,
+    /// Keep a member's address even though the other members are still running. They stop permanently when they meet
+    /// the recovered node.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    tls: Tls,
+}
+
+/// A member as written on the command line.
+#[derive(Debug, Clone)]
+struct Member(Server);
+
+impl FromStr for Member {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Member, String> {
+        let (id, rest) = text.split_once('=').ok_or("expected ID=ADDRESS")?;
+        let id = id.parse().map_err(|_| format!("{id:?} is not a node id"))?;
+        let (address, role) = rest.rsplit_once('=').unwrap_or((rest, "voter"));
+        let role = match role {
+            "voter" => Role::Voter,
+            "standby" | "stand-by" => Role::Standby,
+            "spare" => Role::Spare,
+            other => bail!("{other:?} is not a role: use voter, standby or spare"),
+        };
+        let address = address.to_owned();
+        Ok(Member(Server { id, address, role }))
+    }
+}
+
+impl Recover {
+    pub(crate) fn run(&self) -> Result<()> {
+        let wanted = self.wanted()?;
+        let path = self.dir.display();
+        let dir =
+            DataDir::look(&self.dir).and_then(|disk| DataDir::with_disk(disk.keeping_owner()));
+        let dir = dir.map_err(|error| locked(&error, &self.dir))?;
+        let options = RecoverOptions::default();
+        let analysis = analyze(dir.disk(), &options).map_err(|error| damaged(&error, &self.dir))?;
+        if analysis.recovered.term == 0 {
+            bail!("{path}: {}", RecoverError::NeverStarted);
+        }
+        // A node starts from the newest snapshot.
+        if let Some(name) = analysis.snapshots().last() {
+            let examined = snapshot::examine_snapshot(dir.disk(), *name);
+            examined.map_err(|error| damaged(&error, &self.dir))?;
+        }
+        let node = identity::read(dir.disk())?;
+        if let Some(id) = node
+            && !wanted.servers.iter().any(|server| server.id == id)
+        {
+            bail!(
+                "{path}: this is the directory of node {id}, which is not among the new members: it \
+                 has to be one of them (nothing was changed)"
+            );
+        }
+
+        let (index, term) = analysis.last_entry();
+        let mut text = String::new();
+        if let Some(id) = node {
+            writeln!(text, "node {id}")?;
+        }
+        writeln!(text, "last entry: term {term}, index {index}")?;
+        if let Some(missing) = analysis.missing_entries() {
+            writeln!(
+                text,
+                "warning: {missing}: use another survivor, if there is one"
+            )?;
+        }
+        let old = identity::configuration(&analysis.recovered).unwrap_or_default();
+        for (word, servers) in [("was", &old.servers), ("will be", &wanted.servers)] {
+            for Server { id, address, role } in servers {
+                writeln!(text, "{word}: node {id} at {address}, {role}")?;
+            }
+        }
+        io::stdout().write_all(text.as_bytes())?;
+        if !self.force {
+            self.check_majority_is_lost(&old, ClusterId::read(dir.disk())?, &wanted)?;
+        }
+        if self.dry_run {
+            return Ok(writeln!(io::stdout(), "nothing was changed")?);
+        }
+        let (index, term) = succession::replace_members(&dir, &wanted, clock::seed(), &options)
+            .map_err(|error| damaged(&error, &self.dir))?;
+        // A voter without the log would wait for a leader, which needs its vote.
+        let next = match wanted.servers.len() {
+            1 => "start this node, and then add others with --join",
+            _ => "copy this directory for each other member, and start each with its --id",
+        };
+        writeln!(
+            io::stdout(),
+            "done: the members are entry {index}, term {term}; {next}"
+        )?;
+        Ok(())
+    }
+
+    /// Refuses addresses that a running cluster still dials, since its nodes would conclude that a recovery has
+    /// replaced them.
+    fn check_majority_is_lost(
+        &self,
+        old: &Configuration,
+        identity: Option<ClusterId>,
+        wanted: &Configuration,
+    ) -> Result<()> {
+        let client = Cluster::new(quick(self.tls.client()?), MemStore::new([""; 0]));
+        let is_wanted = |address: &str| {
+            wanted
+                .servers
+                .iter()
+                .any(|server| server.address == address)
+        };
+        let keeps_address = old.servers.iter().any(|server| is_wanted(&server.address));
+        let ask = |address: &str| match Heard::ask(&client, address) {
+            Ok(heard) => Ok(Some(heard)),
+            // A node that accepts connections may be the leader, even if it does not respond.
+            Err(error)
+                if keeps_address
+                    && !is_wanted(address)
+                    && connect_tcp(address, PATIENCE).is_ok() =>
+            {
+                Err(format!(
+                    "{address} accepts connections, but does not say whether it has a leader ({error}): stop that node, or \
+                 give --tls-cert, --tls-key and --tls-ca if it needs them"
+                ))
+            }
+            Err(_) => Ok(None),
+        };
+        let heard: Result<Vec<Heard>, String> = std::thread::scope(|scope| {
+            let asked: Vec<_> = (old.servers.iter())
+                .map(|server| scope.spawn(|| ask(&server.address)))
+                .collect();
+            asked
+                .into_iter()
+                .filter_map(|one| one.join().ok()?.transpose())
+                .collect()
+        });
+        let objection = heard.map_or_else(Some, |heard| {
+            objection_to_recovery(identity, wanted, &heard)
+        });
+        match objection {
+            Some(why) => bail!("{why}; --force recovers anyway (nothing was changed)"),
+            None => Ok(()),
+        }
+    }
+
+    fn wanted(&self) -> Result<Configuration> {
+        let servers: Vec<Server> = match &self.members {
+            None => self.list.iter().map(|member| member.0.clone()).collect(),
+            Some(file) => {
+                let members = YamlStore::new(file).get()?;
+                if members.is_empty() {
+                    bail!("{}: no members", file.display());
+                }
+                let server = |member: dq_client::Member| Server {
+                    id: member.id,
+                    address: member.address,
+                    role: member.role,
+                };
+                members.into_iter().map(server).collect()
+            }
+        };
+        let wanted = Configuration { servers };
+        check_members(&wanted)?;
+        Ok(wanted)
+    }
+}
+
+/// Returns the error for a directory that cannot be opened, with the process that uses it, if that is the cause.
+pub(crate) fn locked(error: &OpenError, dir: &Path) -> String {
+    let path = dir.display();
+    match (error, check::holder(dir)) {
+        (OpenError::Locked, Some(process)) => format!(
+            "{error}: {path}/{LOCK_FILE} is locked by process {process}: stop that node first"
+        ),
+        (OpenError::Locked, None) => format!("{error}: {path}: stop the node there first"),
+        _ => error.to_string(),
+    }
+}
+
+fn damaged(error: &dyn std::fmt::Display, dir: &Path) -> String {
+    format!(
+        "{error} (in {}); nothing was changed; use another survivor, or see `dq-server check`",
+        dir.display()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_are_written_as_id_address_and_role() {
+        let read = |text: &str| text.parse::<Member>().map(|member| member.0);
+        for (text, id, address, role) in [
+            ("1=a:1", 1, "a:1", Role::Voter),
+            ("2=[::1]:9=spare", 2, "[::1]:9", Role::Spare),
+            ("3=@x=stand-by", 3, "@x", Role::Standby),
+        ] {
+            let address = address.to_owned();
+            assert_eq!(read(text), Ok(Server { id, address, role }));
+        }
+        for text in ["", "1", "x=a:1", "1=a:1=king", "-1=a:1"] {
+            assert!(read(text).is_err(), "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Advice for the operator.
+
+use dq_client::{Member, Role};
+
+use super::{Report, Seen, is, name};
+
+impl Report {
+    /// Returns why a member must not be removed, if the remaining voters would not form a majority.
+    pub(crate) fn objection_to_removal(&self, id: u64) -> Option<String> {
+        if self.spared().is_none() {
+            return Some(format!(
+                "the cluster has no majority, so no member can be removed: {}",
+                self.way_out()
+            ));
+        }
+        let (all, answer) = self.voters_without(Some(id));
+        (answer < all / 2 + 1).then(|| {
+            format!(
+                "without node {id}, {answer} of {all} voters answer, and the cluster would have no majority: start the \
+                 others first, or remove those that are gone for good; `member remove --force` removes it anyway"
+            )
+        })
+    }
+
+    /// Returns what to do when the majority is lost.
+    fn way_out(&self) -> String {
+        let missing: Vec<String> = self.silent().map(name).collect();
+        let start = if missing.is_empty() {
+            String::new()
+        } else {
+            format!("start {}; ", missing.join(", "))
+        };
+        format!(
+            "{start}if the majority is gone for good, stop the node with the latest data, and run `dq-server recover` there"
+        )
+    }
+
+    /// Summarises the cluster's health and what to do next.
+    pub(crate) fn verdict(&self) -> String {
+        let spared = match self.spared() {
+            None => "The cluster has no majority".to_owned(),
+            Some(0) => "No further voter may fail".to_owned(),
+            Some(1) => "1 more voter may fail".to_owned(),
+            Some(count) => format!("{count} more voters may fail"),
+        };
+        let mut steps: Vec<String> = self.0.iter().filter_map(|seen| self.remedy(seen)).collect();
+        let is_gone = |seen: &&Seen| !has_expired(seen);
+        let gone: Vec<String> = self.silent().filter(is_gone).map(name).collect();
+        // Voters that lost their logs wait for a leader, which cannot be elected without them.
+        let lacks_log = |seen: &Seen| {
+            seen.member.role == Role::Voter
+                && seen.node.as_ref().is_some_and(|node| node.has_no_vote)
+        };
+        let is_stuck = self.leader().is_none() && self.0.iter().any(lacks_log);
+        match (self.spared(), gone.is_empty()) {
+            (None, false) => steps.push(self.way_out()),
+            (None, true) if is_stuck => steps.push(self.way_out()),
+            (Some(_), false) => steps.push(format!(
+                "start {}; if a node is gone for good, remove it with `dq-server member remove ID`",
+                gone.join(", ")
+            )),
+            (_, true) if self.leader().is_none() && steps.is_empty() => {
+                let reason = self.0.iter().find_map(Seen::no_leader_because);
+                let unknown = "there is no leader yet: the log of each member says why";
+                steps.push(reason.unwrap_or(unknown).to_owned());
+            }
+            (_, true) => {}
+        }
+        if steps.is_empty() {
+            format!("{spared}.")
+        } else {
+            format!("{spared}: {}.", steps.join("; "))
+        }
+    }
+
+    /// Returns the remedy for a member that is running but not doing its job.
+    fn remedy(&self, seen: &Seen) -> Option<String> {
+        let Member { id, address, role } = &seen.member;
+        if has_expired(seen) {
+            return Some(format!("give node {id} at {address} a new certificate"));
+        }
+        if let Some(disk) = seen.disk() {
+            let remedy = match disk {
+                "full" => "free space there",
+                _ => "check the machine's storage",
+            };
+            return Some(format!("the disk of node {id} {}: {remedy}", is(disk)));
+        }
+        if seen.silence().is_some() || *role != Role::Voter || self.acknowledges(seen) {
+            return None;
+        }
+        Some(if seen.node.as_ref().is_some_and(|node| node.has_no_vote) {
+            format!("node {id} votes again once a leader has sent it the log")
+        } else if self.is_behind(seen) {
+            format!("node {id} at {address} does not catch up: check its disk and its network")
+        } else {
+            let next = match seen.no_leader_because() {
+                Some(reason) => format!(", and says: {reason}"),
+                None => ": check the network between them".to_owned(),
+            };
+            format!("node {id} at {address} does not follow the leader{next}")
+        })
+    }
+}
+
+fn has_expired(seen: &Seen) -> bool {
+    seen.silence().is_some_and(|why| why.contains(EXPIRED))
+}
+
+/// Part of the client's error message for a server certificate outside its validity period.
+pub(super) const EXPIRED: &str = "certificate is not valid now";

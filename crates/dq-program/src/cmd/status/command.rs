@@ -1,0 +1,67 @@
+//! The options of `dq-server status`, and its polling loop.
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+
+use crate::connect::Target;
+
+/// Polling interval of `--wait`.
+const AGAIN: Duration = Duration::from_millis(250);
+
+/// Refresh interval of `--watch`.
+const REPEAT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+pub(crate) struct Status {
+    #[command(flatten)]
+    target: Target,
+    /// Print one JSON object instead of text.
+    #[arg(long)]
+    json: bool,
+    /// Refresh the report every two seconds, until interrupted.
+    #[arg(long, conflicts_with = "json")]
+    watch: bool,
+    /// Wait up to this many seconds for all members to be up before reporting.
+    #[arg(long, value_name = "SECONDS", conflicts_with = "watch")]
+    wait: Option<u64>,
+}
+
+impl Status {
+    pub(crate) fn run(&self) -> ExitCode {
+        let began = Instant::now();
+        let patience = Duration::from_secs(self.wait.unwrap_or(0));
+        let is_settled = || self.target.report().is_ok_and(|report| report.is_settled());
+        while began.elapsed() < patience && !is_settled() {
+            std::thread::sleep(AGAIN);
+        }
+        loop {
+            let mut out = io::stdout().lock();
+            let written = if self.watch {
+                // Moves to the top and clears the screen.
+                out.write_all(b"\x1b[H\x1b[J")
+            } else {
+                Ok(())
+            };
+            let (shown, code) = match self.target.report() {
+                Ok(report) => {
+                    let shown = if self.json {
+                        writeln!(out, "{}", crate::json::to_string(&report.to_json()))
+                    } else {
+                        write!(out, "{report}")
+                    };
+                    let has_timed_out = self.wait.is_some() && !report.is_settled();
+                    (shown, report.exit_code().max(has_timed_out.into()))
+                }
+                Err(error) => (writeln!(io::stderr(), "{error}"), 2),
+            };
+            if !self.watch || written.and(shown).and_then(|()| out.flush()).is_err() {
+                return ExitCode::from(code);
+            }
+            drop(out);
+            std::thread::sleep(REPEAT);
+        }
+    }
+}

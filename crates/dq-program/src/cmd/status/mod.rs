@@ -1,0 +1,488 @@
+//! `dq-server status`: the members of a cluster and their state.
+//!
+//! ```text
+//!   --server ─▶ member list, from the leader or any node ─▶ ask each member who leads ─▶ Report
+//! ```
+
+use std::time::Duration;
+
+use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Role, endpoints};
+
+use crate::Result;
+
+mod advice;
+mod command;
+mod json;
+mod notes;
+mod output;
+
+pub(crate) use command::Status;
+pub(crate) use json::ReportJson;
+
+/// A member's response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum State {
+    /// The id of the leader that the member knows.
+    Answers(Option<u64>),
+    /// Why there was no response.
+    Silent(String),
+}
+
+/// A member and its response.
+#[derive(Debug)]
+pub(crate) struct Seen {
+    pub(crate) member: Member,
+    state: State,
+    /// Details, which C dqlite does not report.
+    pub(crate) node: Option<NodeStatus>,
+}
+
+impl Seen {
+    fn ask(cluster: &Cluster<'_>, member: Member) -> Seen {
+        let (state, node) = match cluster.leader_at(&member.address) {
+            Ok(leader) => {
+                let node = cluster.status_at(&member.address).ok().flatten();
+                Seen::interpret(&member, leader.map(|leader| leader.id), node)
+            }
+            Err(error) => (State::Silent(error.to_string()), None),
+        };
+        Seen {
+            member,
+            state,
+            node,
+        }
+    }
+
+    /// Returns the state of a member, from the responses to LEADER and STATUS at its address.
+    fn interpret(
+        member: &Member,
+        leader: Option<u64>,
+        node: Option<NodeStatus>,
+    ) -> (State, Option<NodeStatus>) {
+        let report = node.as_ref().map(|node| &node.report);
+        if let Some(other) = report
+            .and_then(|report| report.id)
+            .filter(|id| *id != member.id)
+        {
+            let why = match node {
+                Some(NodeStatus { last_index: 0, .. }) => {
+                    format!("node {other} runs there, in an empty directory")
+                }
+                _ => format!("its address leads to node {other}"),
+            };
+            return (State::Silent(why), None);
+        }
+        // Only voters name the leader to clients.
+        let follows = report.and_then(|report| report.follows);
+        let follows = follows.filter(|id| *id != 0 && member.role == Role::Standby);
+        (State::Answers(leader.or(follows)), node)
+    }
+
+    /// Returns whether this is a standby that cannot say whom it follows, because it runs C dqlite or an earlier
+    /// release.
+    fn hides_leader(&self) -> bool {
+        let tells = |node: &NodeStatus| node.report.follows.is_some();
+        self.member.role == Role::Standby && !self.node.as_ref().is_some_and(tells)
+    }
+
+    fn host(&self) -> Option<&HostReport> {
+        self.node.as_ref()?.report.host.as_ref()
+    }
+
+    /// Returns the problem with the member's disk, if any.
+    fn disk(&self) -> Option<&str> {
+        self.node.as_ref()?.disk.as_deref()
+    }
+
+    fn no_leader_because(&self) -> Option<&str> {
+        self.node.as_ref()?.report.no_leader_because.as_deref()
+    }
+
+    /// Returns why the member did not respond, or `None` if it did.
+    pub(crate) fn silence(&self) -> Option<&str> {
+        match &self.state {
+            State::Answers(_) => None,
+            State::Silent(why) => Some(why),
+        }
+    }
+}
+
+/// The message for a node that responds but knows no members.
+const NO_CLUSTER: &str =
+    "the node runs, and has no cluster yet: start all of its --peers, or the members at --join";
+
+/// The members and their responses.
+#[derive(Debug)]
+pub(crate) struct Report(Vec<Seen>);
+
+impl Report {
+    /// Queries every member of the cluster that these servers belong to.
+    ///
+    /// # Errors
+    /// No node responds.
+    pub(crate) fn of(cluster: &Cluster<'_>, servers: &[String]) -> Result<Report> {
+        let mut members = cluster.members().unwrap_or_default();
+        let mut reasons = Vec::new();
+        for name in servers {
+            if !members.is_empty() {
+                break;
+            }
+            for address in &endpoints(name) {
+                match cluster.members_at(address) {
+                    Ok(found) if found.is_empty() => {
+                        reasons.push(format!("{address}: {NO_CLUSTER}"));
+                    }
+                    Ok(found) => {
+                        members = found;
+                        break;
+                    }
+                    Err(error) => reasons.push(format!("{address}: {error}")),
+                }
+            }
+        }
+        if members.is_empty() {
+            bail!("cannot list the members: {}", reasons.join("; "));
+        }
+        Ok(Report(std::thread::scope(|scope| {
+            let ask = |member| scope.spawn(move || Seen::ask(cluster, member));
+            let asked: Vec<_> = members.into_iter().map(ask).collect();
+            let answers = asked.into_iter().filter_map(|one| one.join().ok());
+            answers.collect()
+        })))
+    }
+
+    /// Returns the members with their responses.
+    pub(crate) fn seen(&self) -> &[Seen] {
+        &self.0
+    }
+
+    /// Returns the member that reports itself as the leader.
+    pub(crate) fn leader(&self) -> Option<u64> {
+        let says_so = |seen: &&Seen| seen.state == State::Answers(Some(seen.member.id));
+        self.0.iter().find(says_so).map(|seen| seen.member.id)
+    }
+
+    /// Returns the member with this id.
+    pub(crate) fn member(&self, id: u64) -> Option<&Member> {
+        let mut members = self.0.iter().map(|seen| &seen.member);
+        members.find(|member| member.id == id)
+    }
+
+    /// Returns what the leader says about itself and the others.
+    fn leader_status(&self) -> Option<&NodeStatus> {
+        let leader = self.leader()?;
+        let mut seen = self.0.iter();
+        seen.find(|seen| seen.member.id == leader)?.node.as_ref()
+    }
+
+    /// Returns what the leader says about another member; nothing if it runs an earlier release.
+    fn told_by_leader(&self, seen: &Seen) -> Option<&MemberReport> {
+        let mut members = self.leader_status()?.report.members.iter();
+        members.find(|member| member.id == seen.member.id)
+    }
+
+    /// Returns how many entries of the leader's log a member is missing or has not acknowledged.
+    fn lag(&self, seen: &Seen) -> Option<u64> {
+        let has = match self.told_by_leader(seen) {
+            Some(member) => member.acknowledged_index,
+            None => seen.node.as_ref()?.last_index,
+        };
+        Some(self.leader_status()?.last_index.saturating_sub(has))
+    }
+
+    /// Returns how long the leader has not heard from a member, if that is abnormally long.
+    fn silent_for(&self, seen: &Seen) -> Option<Duration> {
+        let ms = self.told_by_leader(seen)?.silent_ms?;
+        Some(Duration::from_millis(ms))
+    }
+
+    fn silent(&self) -> impl Iterator<Item = &Seen> {
+        self.0.iter().filter(|seen| seen.silence().is_some())
+    }
+
+    /// Returns whether a voter acknowledges the leader's writes. It may respond to us and still not do so, if its disk
+    /// is full or the leader cannot reach it.
+    fn acknowledges(&self, seen: &Seen) -> bool {
+        let leader = self.leader();
+        let knows_leader =
+            leader.is_none() || seen.state == State::Answers(leader) || seen.hides_leader();
+        knows_leader && !self.is_unwell(seen)
+    }
+
+    /// Returns whether a member is down, or is running but cannot do its job.
+    fn is_unwell(&self, seen: &Seen) -> bool {
+        let is_unheard = |leader: &NodeStatus| leader.silent.contains(&seen.member.id);
+        let has_trouble = |own: &NodeStatus| {
+            own.disk.is_some() || own.has_no_vote && seen.member.role == Role::Voter
+        };
+        seen.silence().is_some()
+            || self.leader_status().is_some_and(is_unheard)
+            || self.is_behind(seen)
+            || seen.node.as_ref().is_some_and(has_trouble)
+    }
+
+    /// Returns whether a member responds to the leader but is not catching up.
+    fn is_behind(&self, seen: &Seen) -> bool {
+        self.told_by_leader(seen)
+            .is_some_and(|told| told.is_behind && told.silent_ms.is_none())
+    }
+
+    /// Returns whether the cluster is healthy, has finished forming, and every member with data follows the leader.
+    fn is_settled(&self) -> bool {
+        let follows = |seen: &Seen| seen.member.role == Role::Spare || self.acknowledges(seen);
+        let is_complete = self.missing_members().is_none() && self.missing_voters().is_none();
+        self.exit_code() == 0 && is_complete && self.0.iter().all(follows)
+    }
+
+    /// Returns the number of voters and how many of them acknowledge writes, excluding the given member.
+    fn voters_without(&self, id: Option<u64>) -> (usize, usize) {
+        let is_voter = |seen: &&Seen| seen.member.role == Role::Voter && Some(seen.member.id) != id;
+        let voters: Vec<&Seen> = self.0.iter().filter(is_voter).collect();
+        let good = voters.iter().filter(|seen| self.acknowledges(seen)).count();
+        (voters.len(), good)
+    }
+
+    /// Returns how many more voters can fail, or `None` if the majority is already lost.
+    fn spared(&self) -> Option<usize> {
+        let (all, answer) = self.voters_without(None);
+        answer.checked_sub(all / 2 + 1)
+    }
+
+    fn exit_code(&self) -> u8 {
+        let fails = |seen: &Seen| match seen.member.role {
+            Role::Voter => !self.acknowledges(seen),
+            _ => self.is_unwell(seen),
+        };
+        match self.leader() {
+            None => 2,
+            Some(_) => self.0.iter().any(fails).into(),
+        }
+    }
+}
+
+fn name(seen: &Seen) -> String {
+    format!("node {} at {}", seen.member.id, seen.member.address)
+}
+
+/// Phrases a disk's state so that it can follow "its disk".
+fn is(disk: &str) -> String {
+    match disk {
+        "full" => "is full".to_owned(),
+        other => other.to_owned(),
+    }
+}
+
+/// Formats a number of bytes with a unit.
+fn size(bytes: u64) -> String {
+    match bytes >> 10 {
+        kib @ ..10_000 => format!("{kib} KiB"),
+        kib => match kib >> 10 {
+            mib @ ..10_000 => format!("{mib} MiB"),
+            mib => format!("{} GiB", mib >> 10),
+        },
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::advice::EXPIRED;
+
+    /// Builds a report on members 1, 2 and so on. Each letter is a role (`v`oter, stand`b`y, `s`pare), and is upper
+    /// case for a member that does not respond.
+    pub(crate) fn report(roles: &str, leader: Option<u64>) -> Report {
+        let members = roles.chars().zip(1..).map(|(role, id)| {
+            let member = Member {
+                id,
+                address: format!("10.0.0.{id}:9000"),
+                role: match role.to_ascii_lowercase() {
+                    'v' => Role::Voter,
+                    'b' => Role::Standby,
+                    _ => Role::Spare,
+                },
+            };
+            let state = if role.is_ascii_uppercase() {
+                State::Silent("refused".to_owned())
+            } else {
+                State::Answers(leader.filter(|_| role != 's'))
+            };
+            let node = matches!(state, State::Answers(_)).then(|| {
+                let mut node = NodeStatus::default();
+                node.version = "0.1.0".to_owned();
+                node.last_index = 1000 - id;
+                node.database_bytes = id << 20;
+                node
+            });
+            Seen {
+                member,
+                state,
+                node,
+            }
+        });
+        Report(members.collect())
+    }
+
+    #[track_caller]
+    fn assert_has(text: &str, part: &str) {
+        assert!(text.contains(part), "{part}\n{text}");
+    }
+
+    #[test]
+    fn a_report_says_who_leads_who_is_missing_and_what_to_do() {
+        let well = report("vvvs", Some(2));
+        assert_eq!(well.exit_code(), 0);
+        let text = well.to_string();
+        for line in [
+            "ID          ADDRESS        ROLE     VERSION       DATA    LAG  STATE",
+            "2           10.0.0.2:9000  voter    0.1.0     2048 KiB      0  leads",
+            "3           10.0.0.3:9000  voter    0.1.0     3072 KiB      1  follows node 2",
+            "4           10.0.0.4:9000  spare    0.1.0     4096 KiB      2  answers",
+            "1 more voter may fail.",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line}\n{text}");
+        }
+        let missing = report("vvV", Some(1));
+        assert_eq!(missing.exit_code(), 1);
+        let text = missing.verdict();
+        assert!(text.starts_with("No further voter may fail: start node 3 at 10.0.0.3:9000"));
+        let lost = report("vVV", None);
+        assert_eq!(lost.exit_code(), 2);
+        let text = lost.verdict();
+        assert!(text.starts_with("The cluster has no majority: start node 2"));
+    }
+
+    #[test]
+    fn a_report_names_disks_in_trouble_and_what_to_do() {
+        let mut report = report("vvvvv", Some(2));
+        for (seen, disk) in report.0.iter_mut().zip(["full", "does not answer"]) {
+            if let Some(node) = &mut seen.node {
+                node.disk = Some(disk.to_owned());
+            }
+        }
+        assert_eq!(report.exit_code(), 1);
+        let text = report.to_string();
+        for line in [
+            "follows node 2; its disk is full",
+            "leads; its disk does not answer",
+            "No further voter may fail: the disk of node 1 is full: free space there; the disk of node 2 does not answer: \
+             check the machine's storage.",
+        ] {
+            assert_has(&text, &format!("{line}\n"));
+        }
+    }
+
+    #[test]
+    fn voters_that_answer_and_acknowledge_nothing_do_not_count() {
+        let spared = |change: fn(&mut Seen, &mut NodeStatus)| {
+            let mut report = report("vvv", Some(1));
+            for (at, seen) in report.0.iter_mut().enumerate() {
+                let mut node = seen.node.take().expect("it answers");
+                // The leader reports on node 3, and node 3 on itself.
+                if at != 1 {
+                    change(seen, &mut node);
+                }
+                seen.node = Some(node);
+            }
+            assert_eq!(report.is_settled(), report.spared() == Some(1));
+            assert_eq!(report.exit_code() == 0, report.spared() == Some(1));
+            (report.spared(), report.verdict())
+        };
+        assert_eq!(spared(|_, _| {}).0, Some(1));
+        let (left, verdict) = spared(|_, node| node.silent = vec![3]);
+        assert_eq!(left, Some(0));
+        assert_has(&verdict, "node 3 at 10.0.0.3:9000 does not follow");
+        let (left, verdict) = spared(|seen, node| node.has_no_vote = seen.member.id == 3);
+        assert_eq!(left, Some(0));
+        assert_has(&verdict, "node 3 votes again");
+        let (left, verdict) = spared(|_, node| {
+            let mut member = MemberReport::default();
+            (member.id, member.is_behind) = (3, true);
+            node.report.members = vec![member];
+        });
+        assert_eq!(left, Some(0));
+        assert_has(&verdict, ":9000 does not catch up");
+        let (left, _) = spared(|seen, _| {
+            if seen.member.id == 3 {
+                seen.state = State::Answers(None);
+            }
+        });
+        assert_eq!(left, Some(0));
+    }
+
+    #[test]
+    fn without_a_majority_the_way_out_is_recover() {
+        let lost = report("vVV", Some(1));
+        let why = lost.objection_to_removal(3).expect("there is no majority");
+        for text in [why, lost.verdict()] {
+            assert_has(&text, "`dq-server recover`");
+            assert!(!text.contains("member remove"), "{text}");
+        }
+        let mut expired = report("vvV", Some(1));
+        expired.0[2].state = State::Silent(format!("connect: its {EXPIRED}: it has expired"));
+        let text = expired.verdict();
+        assert_has(&text, "give node 3 at 10.0.0.3:9000 a new certificate");
+        assert!(!text.contains("start"), "{text}");
+    }
+
+    /// Replaces a member's responses: it names no leader to clients, and has this status.
+    fn answers(seen: &mut Seen, change: impl Fn(&mut NodeStatus)) {
+        let mut node = seen.node.take().expect("it answers");
+        change(&mut node);
+        (seen.state, seen.node) = Seen::interpret(&seen.member, None, Some(node));
+    }
+
+    #[test]
+    fn a_standby_reports_its_leader_in_its_status() {
+        for (follows, is_settled, text) in [
+            (Some(1), true, "follows node 1"),
+            (Some(0), false, "knows no leader"),
+            (None, true, "answers"),
+        ] {
+            let mut report = report("vvvb", Some(1));
+            answers(&mut report.0[3], |node| node.report.follows = follows);
+            assert_eq!(report.is_settled(), is_settled, "{follows:?}");
+            assert_has(&report.to_string(), &format!("3  {text}\n"));
+        }
+    }
+
+    #[test]
+    fn voters_in_empty_directories_are_no_majority() {
+        for keeps_id in [true, false] {
+            let mut report = report("vvv", None);
+            for seen in &mut report.0[1..] {
+                let id = if keeps_id { seen.member.id } else { 77 };
+                answers(seen, |node| {
+                    (node.report.id, node.last_index, node.has_no_vote) = (Some(id), 0, true)
+                });
+            }
+            let text = report.verdict();
+            assert!(text.starts_with("The cluster has no majority"), "{text}");
+            assert_has(&text, "`dq-server recover`");
+        }
+    }
+
+    #[test]
+    fn a_leader_that_does_not_answer_is_none() {
+        let report = report("Vvv", Some(1));
+        assert_eq!((report.leader(), report.exit_code()), (None, 2));
+    }
+
+    #[test]
+    fn a_member_whose_vote_is_needed_is_not_removed() {
+        let missing = report("vvV", Some(1));
+        let why = missing.objection_to_removal(2).expect("it is needed");
+        assert_has(&why, "1 of 2 voters");
+        assert_eq!(missing.objection_to_removal(3), None);
+        assert_eq!(report("vvv", Some(1)).objection_to_removal(1), None);
+        assert!(report("vss", Some(1)).objection_to_removal(1).is_some());
+    }
+
+    #[test]
+    fn programs_get_json() {
+        let text = crate::json::to_string(&report("vV", Some(1)).to_json());
+        let begin = r#"{"leader":1,"voters_that_may_fail":null,"advice":""#;
+        assert!(text.starts_with(begin), "{text}");
+        let member = r#"{"id":2,"address":"10.0.0.2:9000","role":"voter","answers":false,"follows":null,"error":"refused","version":null,"database_bytes":null,"lag":null,"http_url":null,"disk":null,"commit":null,"disk_free":null,"disk_size":null,"certificate_expires":null,"silent_ms":null}"#;
+        assert!(text.ends_with(&format!("{member}]}}")), "{text}");
+    }
+}

@@ -1,0 +1,112 @@
+//! The options with which commands select a cluster and connect to it.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use dq_client::{Cluster, Config, ErrorKind, MemStore};
+use dq_server::{TlsConfig, TlsError};
+
+use crate::Result;
+use crate::cmd::status::Report;
+
+/// Timeout for connecting to a node and for its response.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+
+/// How long commands that need a leader look for one. Any election is over by then.
+pub(crate) const SEARCH: Duration = Duration::from_secs(15);
+
+/// The cluster to connect to.
+#[derive(Debug, Args)]
+pub(crate) struct Target {
+    /// Comma-separated members of the cluster. One that responds is enough. Default: DQ_SERVER from the environment, or
+    /// else the node that /etc/dq/dq-server.toml configures.
+    #[arg(long, value_delimiter = ',', required = true, value_name = "HOST:PORT", value_parser = trimmed)]
+    server: Vec<String>,
+    #[command(flatten)]
+    tls: Tls,
+}
+
+impl Target {
+    /// Returns a client configuration that looks for the leader for up to [`SEARCH`].
+    pub(crate) fn patient_config(&self) -> Result<Config> {
+        let config = quick(self.tls.client()?);
+        Ok(config.acquire_timeout(SEARCH).attempt_timeout(SEARCH))
+    }
+
+    /// Returns the members given on the command line.
+    pub(crate) fn store(&self) -> MemStore {
+        MemStore::new(self.server.iter().cloned())
+    }
+
+    pub(crate) fn cluster(&self) -> Result<Cluster<'static>> {
+        Ok(Cluster::new(quick(self.tls.client()?), self.store()))
+    }
+
+    /// Queries the cluster.
+    ///
+    /// # Errors
+    /// No node responds, or the certificates cannot be read.
+    pub(crate) fn report(&self) -> Result<Report> {
+        Report::of(&self.cluster()?, &self.server)
+    }
+
+    /// Adds advice to a "no leader" error.
+    pub(crate) fn with_advice(&self, error: Box<dyn Error>) -> Box<dyn Error> {
+        let kind = error.downcast_ref().map(dq_client::Error::kind);
+        if kind == Some(ErrorKind::NoLeader)
+            && let Ok(report) = self.report()
+        {
+            return format!("{error}. {}", report.verdict()).into();
+        }
+        error
+    }
+}
+
+/// Sets all of a client's timeouts to [`PATIENCE`].
+pub(crate) fn quick(config: Config) -> Config {
+    config
+        .dial_timeout(PATIENCE)
+        .attempt_timeout(PATIENCE)
+        .acquire_timeout(PATIENCE)
+        .request_timeout(Some(PATIENCE))
+}
+
+/// Trims a list item, so that a space may follow each comma.
+pub(crate) fn trimmed(item: &str) -> Result<String, std::convert::Infallible> {
+    Ok(item.trim().to_owned())
+}
+
+/// The TLS options. Either all are given, or none.
+#[derive(Debug, Args)]
+pub(crate) struct Tls {
+    /// Own certificate in PEM, followed by any intermediates. TLS is mutual: both ends of a TCP connection present a
+    /// certificate signed by a trusted CA. Files are reloaded when they change.
+    #[arg(long, value_name = "FILE", env = "DQ_TLS_CERT", requires_all = ["tls_key", "tls_ca"])]
+    tls_cert: Option<PathBuf>,
+    /// Private key in PEM, without a passphrase.
+    #[arg(long, value_name = "FILE", env = "DQ_TLS_KEY", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// Certificates of the trusted CAs, in PEM.
+    #[arg(long, value_name = "FILE", env = "DQ_TLS_CA", requires = "tls_cert")]
+    tls_ca: Option<PathBuf>,
+}
+
+impl Tls {
+    /// Reads the files, if any were given.
+    pub(crate) fn config(&self) -> Result<Option<TlsConfig>, TlsError> {
+        match (&self.tls_cert, &self.tls_key, &self.tls_ca) {
+            (Some(cert), Some(key), Some(ca)) => TlsConfig::from_pem(cert, key, ca).map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns client settings with these certificates.
+    pub(crate) fn client(&self) -> Result<Config, TlsError> {
+        Ok(match self.config()? {
+            Some(tls) => Config::new().tls(tls),
+            None => Config::new(),
+        })
+    }
+}

@@ -1,0 +1,173 @@
+//! The dashboard, and the data that it polls besides the cluster's status.
+//!
+//! It is a single self-contained file. Its content security policy lets the browser run the embedded script and contact
+//! this node, and nothing else.
+
+pub(super) mod history;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use dq_client::{Cluster, Database};
+use dq_server::Metrics;
+use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY};
+use ring::digest::{SHA256, digest};
+use serde::Serialize;
+
+use self::history::{Counters, History, Point};
+use super::cached::Cached;
+use super::response::{Answer, HTML, answer, json};
+use crate::cmd::statements;
+use crate::cmd::statements::StatementJson;
+
+const PAGE: &str = include_str!("page.html");
+
+/// How long the list of databases is cached.
+const DATABASES_FRESH: Duration = Duration::from_secs(5);
+
+/// How long the list of statements is cached.
+const STATEMENTS_FRESH: Duration = Duration::from_secs(1);
+
+/// Serves the dashboard.
+pub(crate) struct Page {
+    policy: HeaderValue,
+    history: History,
+    cluster: Arc<Cluster<'static>>,
+    /// `None` without a leader that lists them.
+    databases: Cached<Option<Arc<Vec<Database>>>>,
+    /// The statements of all clients.
+    statements: Cached<Arc<[StatementJson]>>,
+    /// The database for the dashboard's SQL console, or `None` if SQL is disabled.
+    sql: Option<String>,
+}
+
+impl Page {
+    pub(crate) fn new(cluster: Arc<Cluster<'static>>, sql: Option<String>) -> Page {
+        Page {
+            policy: policy(),
+            history: History::default(),
+            cluster,
+            databases: Cached::new(DATABASES_FRESH),
+            statements: Cached::new(STATEMENTS_FRESH),
+            sql,
+        }
+    }
+
+    /// Adds a sample of these nodes' counters to the history.
+    pub(crate) fn record(&self, nodes: Vec<Counters>) {
+        self.history.record(Instant::now(), nodes);
+    }
+
+    pub(crate) fn html(&self) -> Answer {
+        let mut answer = answer(HTML, PAGE);
+        let headers = answer.headers_mut();
+        headers.insert(CONTENT_SECURITY_POLICY, self.policy.clone());
+        headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+        answer
+    }
+
+    pub(crate) async fn facts(&self, metrics: &Metrics) -> Answer {
+        let cluster = self.cluster.clone();
+        let list = move || cluster.databases().ok().map(Arc::new);
+        let databases = self.databases.get(list).await.flatten();
+        let cluster = self.cluster.clone();
+        let list = move || {
+            let members = cluster.members().unwrap_or_default();
+            statements::to_json(&statements::gather(&cluster, &members).0).into()
+        };
+        // Statements contain data as literals, so they are shown only where SQL is allowed.
+        let statements = match self.sql {
+            Some(_) => self.statements.get(list).await,
+            None => None,
+        };
+        let databases = databases.as_deref().map(|list| {
+            let pairs = list.iter().map(|one| (one.name.as_str(), one.bytes));
+            pairs.collect()
+        });
+        json(crate::json::to_string(&Facts {
+            id: metrics.id.to_string(),
+            address: &metrics.address,
+            version: env!("CARGO_PKG_VERSION"),
+            history: self.history.points(Instant::now()),
+            databases,
+            slow_ms: metrics.levels.slow_statement_ms.unwrap_or(0),
+            slow: slow_statements(metrics),
+            sql: self.sql.as_deref(),
+            statements: statements.as_deref(),
+        }))
+    }
+}
+
+/// The body of `/page.json`.
+#[derive(Serialize)]
+struct Facts<'m> {
+    /// A string, since JavaScript's numbers cannot hold every id.
+    id: String,
+    address: &'m str,
+    version: &'static str,
+    history: Vec<Point>,
+    databases: Option<Vec<(&'m str, u64)>>,
+    slow_ms: u64,
+    slow: Vec<SlowStatement<'m>>,
+    sql: Option<&'m str>,
+    statements: Option<&'m [StatementJson]>,
+}
+
+#[derive(Serialize)]
+struct SlowStatement<'m> {
+    time_ms: u128,
+    ms: f64,
+    database: &'m str,
+    sql: &'m str,
+}
+
+/// Returns the slow statements, the newest first.
+fn slow_statements(metrics: &Metrics) -> Vec<SlowStatement<'_>> {
+    let now = SystemTime::now();
+    let statements = metrics.levels.slow_statements.iter().rev().map(|one| {
+        let ended = now - Duration::from_micros(one.ago_us);
+        SlowStatement {
+            time_ms: (ended.duration_since(UNIX_EPOCH).unwrap_or_default()).as_millis(),
+            ms: one.duration_us as f64 / 1000.0,
+            database: &one.database,
+            sql: &one.sql,
+        }
+    });
+    statements.collect()
+}
+
+/// Returns the content security policy, which allows the page's script and style by their hashes.
+fn policy() -> HeaderValue {
+    let hash = |begin, end| {
+        let part = PAGE
+            .split_once(begin)
+            .and_then(|(_, rest)| rest.split_once(end));
+        let (part, _) = part.expect("the page has it");
+        STANDARD.encode(digest(&SHA256, part.as_bytes()))
+    };
+    let policy = format!(
+        "default-src 'none'; connect-src 'self'; img-src data:; script-src 'sha256-{}'; style-src 'sha256-{}'; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+        hash("<script>", "</script>"),
+        hash("<style>", "</style>")
+    );
+    HeaderValue::from_str(&policy).expect("it is ASCII")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_needs_nothing_from_elsewhere() {
+        assert_eq!(PAGE.matches("<script").count(), 1);
+        assert_eq!(PAGE.matches("<style").count(), 1);
+        for part in ["src=", "@import", "url(", " style=", " onclick="] {
+            assert!(!PAGE.contains(part), "{part}");
+        }
+        let policy = policy().to_str().expect("text").to_owned();
+        assert!(policy.contains("script-src 'sha256-"));
+    }
+}

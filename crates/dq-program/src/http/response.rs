@@ -1,0 +1,175 @@
+//! HTTP responses and errors.
+
+use bytes::Bytes;
+use http_body_util::{Either, Full};
+use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use hyper::{Response, StatusCode};
+
+use super::stream::Stream;
+
+pub(super) type Answer = Response<Either<Full<Bytes>, Stream>>;
+
+/// Prometheus' text exposition format.
+pub(super) const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+pub(super) const HTML: &str = "text/html; charset=utf-8";
+
+const JSON: &str = "application/json; charset=utf-8";
+
+const TEXT: &str = "text/plain; charset=utf-8";
+
+pub(super) const DEFECT: &str = "internal error in dq-server: see its log";
+
+/// A refused or failed request. The client receives the message as JSON.
+#[derive(Debug)]
+pub(super) struct Failure {
+    status: StatusCode,
+    message: String,
+    /// The methods that the path allows.
+    allow: Option<&'static str>,
+}
+
+impl Failure {
+    pub(super) fn new(status: StatusCode, message: impl ToString) -> Failure {
+        Failure {
+            status,
+            message: message.to_string(),
+            allow: None,
+        }
+    }
+
+    /// The request is invalid.
+    pub(super) fn bad(message: impl ToString) -> Failure {
+        Failure::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    /// The node cannot serve the request at the moment.
+    pub(super) fn unavailable(message: impl ToString) -> Failure {
+        Failure::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    /// The handler panicked.
+    pub(super) fn defect<E>(_: E) -> Failure {
+        Failure::unavailable(DEFECT)
+    }
+
+    /// The body did not arrive in time.
+    pub(super) fn late<E>(_: E) -> Failure {
+        Failure::new(
+            StatusCode::REQUEST_TIMEOUT,
+            "timed out waiting for the request body",
+        )
+    }
+
+    /// The connection failed in the middle of the body.
+    pub(super) fn incomplete(error: hyper::Error) -> Failure {
+        Failure::bad(format!("the body is incomplete: {error}"))
+    }
+
+    /// The path allows only these methods.
+    pub(super) fn method(allow: &'static str) -> Failure {
+        let message = format!("the method has to be {allow}");
+        Failure {
+            allow: Some(allow),
+            ..Failure::new(StatusCode::METHOD_NOT_ALLOWED, message)
+        }
+    }
+}
+
+impl From<Failure> for Answer {
+    fn from(failure: Failure) -> Answer {
+        let mut answer = json(format!(
+            "{}\n",
+            serde_json::json!({ "error": failure.message })
+        ));
+        *answer.status_mut() = failure.status;
+        if let Some(allow) = failure.allow {
+            let headers = answer.headers_mut();
+            headers.insert(ALLOW, HeaderValue::from_static(allow));
+        }
+        answer
+    }
+}
+
+/// Returns an uncacheable response with this content type.
+pub(super) fn answer(content_type: &'static str, content: impl Into<Bytes>) -> Answer {
+    let mut answer = Response::new(Either::Left(Full::new(content.into())));
+    let headers = answer.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    answer
+}
+
+pub(super) fn json(content: impl Into<Bytes>) -> Answer {
+    answer(JSON, content)
+}
+
+pub(super) fn text(status: StatusCode, content: impl Into<Bytes>) -> Answer {
+    let mut answer = answer(TEXT, content);
+    *answer.status_mut() = status;
+    answer
+}
+
+/// Maximum bytes of an SQL response, and of one that is pretty-printed.
+pub(super) const ANSWER_MAX: usize = 16 << 20;
+
+/// Pretty-prints JSON, or returns it unchanged if the result would be too large.
+pub(super) fn indented(json: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(ANSWER_MAX.min(json.len() * 2));
+    let (mut depth, mut in_text, mut escaped) = (0, false, false);
+    let line = |out: &mut Vec<u8>, depth: usize| {
+        out.push(b'\n');
+        out.resize(out.len() + 4 * depth, b' ');
+    };
+    for (at, &byte) in json.iter().enumerate() {
+        if out.len() > ANSWER_MAX {
+            return json.to_vec();
+        }
+        if in_text {
+            in_text = escaped || byte != b'"';
+            escaped = !escaped && byte == b'\\';
+            out.push(byte);
+            continue;
+        }
+        let is_empty = |end| json.get(at + 1) == Some(&end);
+        match byte {
+            b'{' | b'[' => {
+                out.push(byte);
+                if !is_empty(byte + 2) {
+                    depth += 1;
+                    line(&mut out, depth);
+                }
+            }
+            b'}' | b']' => {
+                if json[at - 1] != byte - 2 {
+                    depth -= 1;
+                    line(&mut out, depth);
+                }
+                out.push(byte);
+            }
+            b',' => {
+                out.push(byte);
+                line(&mut out, depth);
+            }
+            b':' => out.extend_from_slice(b": "),
+            _ => {
+                in_text = byte == b'"';
+                out.push(byte);
+            }
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_is_indented_outside_of_texts() {
+        let json = br#"{"a":["x\"],{",1],"b":{},"c":[]}"#;
+        let want = "{\n    \"a\": [\n        \"x\\\"],{\",\n        1\n    ],\n    \"b\": {},\n    \"c\": []\n}";
+        assert_eq!(String::from_utf8(indented(json)).expect("text"), want);
+    }
+}

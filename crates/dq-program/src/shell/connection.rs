@@ -1,0 +1,370 @@
+//! The shell's connection. It follows the leader between transactions, but never within one.
+//!
+//! ```text
+//!          BEGIN             COMMIT, ROLLBACK
+//!   None ────┬────▶ Open ────────────────────────▶ None
+//!            │       │ the session ends             ▲
+//!            └───────┴─────────▶ Lost ──────────────┘ COMMIT (fails), ROLLBACK
+//!            fails
+//! ```
+//!
+//! While a transaction is lost, its statements are refused, since otherwise only part of it would be applied. A new
+//! session gets the previous one's settings. If that is impossible, all statements are refused.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use dq_client::{Cluster, Connection, ErrorKind, InterruptHandle, Pool, Rows, Session};
+
+use super::settings::Settings;
+use super::{Problem, announce_wait};
+use crate::lock;
+use crate::sql::classify::{Effect, Nature, Transaction};
+use crate::sql::errors::{explain, has_no_columns, is_in_doubt};
+use crate::sql::splitter::{Statement, begins_with};
+
+/// Maximum attempts at a statement that no leader has accepted.
+const ATTEMPTS: u32 = 10;
+
+/// The pause between attempts grows by this much each time. The first ones are short, since the pool waits for a leader.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// State that the shell shares with the thread that handles SIGINT.
+#[derive(Default)]
+pub(crate) struct Interrupt {
+    /// The handle of the last session.
+    pub(crate) handle: Option<InterruptHandle>,
+    pub(crate) state: Activity,
+}
+
+/// What the shell is doing.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Activity {
+    /// Starting, or running input.
+    #[default]
+    Works,
+    /// The same, but the user has interrupted it.
+    Interrupted,
+    /// Waiting for input.
+    Waits,
+}
+
+/// An [`Interrupt`] for both threads.
+pub(crate) type SharedInterrupt = Arc<Mutex<Interrupt>>;
+
+pub(crate) struct Link {
+    pool: Pool,
+    connection: Option<Connection>,
+    settings: Settings,
+    /// Set once a session has ended whose state cannot be restored.
+    is_stranded: bool,
+    /// Cleared once the server has refused a batch.
+    runs_batches: bool,
+    /// Whether the server accepts any statement as a query. C dqlite does not.
+    queries_all: bool,
+    /// Set once a PRAGMA was run.
+    has_settings: bool,
+    transaction: Transaction,
+    /// Whether the shell is interactive, and so reports waiting for a leader.
+    pub(super) announces_waits: bool,
+    pub(crate) interrupt: SharedInterrupt,
+}
+
+/// The reason why statements are refused while a transaction is lost.
+const LOST: &str = "the transaction is lost: statements are skipped up to COMMIT or ROLLBACK";
+
+/// Advice for when a cluster has lost its leader.
+const NO_LEADER: &str = "`dq-server status` names the nodes to start; `dq-server recover` is for a majority that is gone for good";
+
+impl Link {
+    pub(crate) fn new(pool: Pool, interrupt: SharedInterrupt) -> Link {
+        Link {
+            pool,
+            connection: None,
+            settings: Settings::default(),
+            is_stranded: false,
+            runs_batches: true,
+            queries_all: false,
+            has_settings: false,
+            announces_waits: false,
+            transaction: Transaction::None,
+            interrupt,
+        }
+    }
+
+    /// Switches to another database. No transaction may be open.
+    pub(super) fn change_to(&mut self, pool: Pool) {
+        self.connection = None;
+        self.pool = pool;
+        self.settings = Settings::default();
+        self.is_stranded = false;
+    }
+
+    pub(crate) fn cluster(&self) -> Cluster<'_> {
+        self.pool.cluster()
+    }
+
+    /// Returns whether statements belong to a transaction that is open, and not lost.
+    pub(super) fn has_open_transaction(&self) -> bool {
+        matches!(self.transaction, Transaction::Open(_))
+    }
+
+    /// Returns whether a script has to stop: its connection has ended, and a new one would not be the same.
+    pub(super) fn is_stranded(&self) -> bool {
+        self.is_stranded
+    }
+
+    /// Runs writes of an open transaction in one request, up to the first that fails or has result columns. Returns how
+    /// many succeeded, and the next one's error. The rest have not run.
+    pub(super) fn run_batch(&mut self, statements: &[Statement]) -> (usize, Result<(), Problem>) {
+        self.look();
+        let all: Vec<&str> = statements.iter().map(|it| it.sql.as_str()).collect();
+        let uses_lost = all
+            .iter()
+            .any(|sql| self.settings.lost_function(sql).is_some());
+        let can_run = self.runs_batches && self.has_open_transaction() && !uses_lost;
+        let Some(session) = self.connection.as_mut().filter(|_| can_run) else {
+            return (0, Ok(()));
+        };
+        let (count, error) = match session.execute_each(&all) {
+            Ok(Some(ran)) => ran,
+            Ok(None) => {
+                self.runs_batches = false;
+                (0, None)
+            }
+            Err(error) => (0, Some(error)),
+        };
+        all[..count.min(all.len())]
+            .iter()
+            .for_each(|sql| self.settings.observe_change(sql));
+        let failed = |error| self.failed(Effect::None, Nature::Acts, &error);
+        (count, error.map_or(Ok(()), failed))
+    }
+
+    /// Rolls back to one of the shell's own savepoints, and releases it.
+    ///
+    /// # Errors
+    /// The transaction is lost: SQLite has rolled all of it back, or the session has ended.
+    pub(super) fn undo(&mut self, savepoint: &str) -> Result<(), Problem> {
+        let sql = format!("ROLLBACK TO \"{savepoint}\"; RELEASE \"{savepoint}\"");
+        if self.session()?.execute(&sql, ()).is_ok() {
+            return Ok(());
+        }
+        self.transaction = Transaction::Lost;
+        Err(Problem::Statement(LOST.to_owned()))
+    }
+
+    pub(crate) fn is_in_transaction(&self) -> bool {
+        self.transaction != Transaction::None
+    }
+
+    /// Runs one statement and passes its rows to `f`.
+    pub(crate) fn run(
+        &mut self,
+        sql: &str,
+        mut f: impl FnMut(&mut Rows<'_>) -> Result<(), Problem>,
+    ) -> Result<(), Problem> {
+        let (effect, nature) = (Effect::of(sql), Nature::of(sql));
+        self.look();
+        if self.transaction == Transaction::Lost {
+            return self.skip(&effect);
+        }
+        self.has_settings |= begins_with(sql, &["PRAGMA"]);
+        let mut attempt = 1;
+        let error = loop {
+            self.session()?;
+            if let (Some(_), Some(session)) =
+                (self.settings.lost_function(sql), &mut self.connection)
+            {
+                self.settings.check_row_id(session);
+            }
+            if let Some(function) = self.settings.lost_function(sql) {
+                bail!("the connection has ended, and the value of {function}() with it");
+            }
+            let is_query = nature != Nature::Acts || effect == Effect::None && self.may_answer(sql);
+            let error = match send(self.session()?, sql, is_query, &mut f) {
+                Ok(done) => {
+                    let in_transaction = self.is_in_transaction();
+                    if let (Ok(()), Some(session)) = (&done, &mut self.connection) {
+                        self.settings.observe(session, sql, in_transaction);
+                    }
+                    return self.conclude(effect, done);
+                }
+                Err(error) => error,
+            };
+            let harmless = !is_in_doubt(&error) || nature == Nature::Reads;
+            let wanted = lock(&self.interrupt).state != Activity::Interrupted;
+            let again = wanted && harmless && self.has_ended() && !self.is_in_transaction();
+            if !again || attempt == ATTEMPTS {
+                break error;
+            }
+            log::debug!("attempt {attempt}: {error}");
+            std::thread::sleep(PAUSE * (attempt - 1));
+            attempt += 1;
+        };
+        self.failed(effect, nature, &error)
+    }
+
+    /// Returns a failed statement's error, and records what became of the transaction.
+    fn failed(
+        &mut self,
+        effect: Effect,
+        nature: Nature,
+        error: &dq_client::Error,
+    ) -> Result<(), Problem> {
+        let interrupted = lock(&self.interrupt).state == Activity::Interrupted;
+        let mut text = if interrupted && self.has_ended() {
+            "interrupted".to_owned()
+        } else {
+            explain(error)
+        };
+        if is_in_doubt(error) && nature != Nature::Reads {
+            text += "; it may have been carried out all the same";
+        }
+        self.conclude(effect, Err(Problem::Statement(text)))
+    }
+
+    /// Returns whether to send a statement as a query although its keywords suggest no rows, so that SQLite decides.
+    /// Nodes count queries as reads, so writes are not sent this way unless a PRAGMA such as `count_changes` may have
+    /// given them rows.
+    fn may_answer(&self, sql: &str) -> bool {
+        const CHANGES: [&str; 5] = ["DELETE", "INSERT", "REPLACE", "UPDATE", "WITH"];
+        self.queries_all && (self.has_settings || !begins_with(sql, &CHANGES))
+    }
+
+    /// Like [`Link::run`], for a statement from the user. If it fails to begin a transaction, that transaction counts
+    /// as lost.
+    pub(crate) fn run_typed(
+        &mut self,
+        sql: &str,
+        f: impl FnMut(&mut Rows<'_>) -> Result<(), Problem>,
+    ) -> Result<(), Problem> {
+        let done = self.run(sql, f);
+        let begins = matches!(Effect::of(sql), Effect::Begins | Effect::Savepoint(_));
+        match done {
+            Err(Problem::Statement(text)) if begins && self.transaction == Transaction::None => {
+                self.transaction = Transaction::Lost;
+                Err(Problem::Statement(format!("{text}; {LOST}")))
+            }
+            done => done,
+        }
+    }
+
+    /// Returns the session: that of the transaction if one is open, otherwise one with the leader.
+    ///
+    /// # Errors
+    /// There is no leader, or the transaction's session has ended.
+    pub(crate) fn session(&mut self) -> Result<&mut Session, Problem> {
+        self.look();
+        if self.transaction == Transaction::Lost {
+            return Err(Problem::Statement(LOST.to_owned()));
+        }
+        let connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => self.connect()?,
+        };
+        Ok(self.connection.insert(connection))
+    }
+
+    fn connect(&mut self) -> Result<Connection, Problem> {
+        if let Some(lost) = self.settings.unrestorable() {
+            self.is_stranded = true;
+            bail!(
+                "the connection has ended, and its {lost} cannot be restored: no further statement runs before .open"
+            );
+        }
+        let announced = self.announces_waits.then(announce_wait);
+        let mut connection = self.pool.get().map_err(|error| match error.kind() {
+            ErrorKind::NoLeader => Problem::Statement(format!("{error}; {NO_LEADER}")),
+            _ => error.into(),
+        })?;
+        drop(announced);
+        let address = connection.address();
+        let status = self.pool.cluster().status_at(address);
+        self.queries_all = status.is_ok_and(|status| status.is_some());
+        self.runs_batches = self.queries_all;
+        if let Err(error) = self.settings.restore(&mut connection) {
+            connection.close();
+            // The next statement tries again.
+            bail!("cannot restore the settings on a new connection: {error}");
+        }
+        lock(&self.interrupt).handle = Some(connection.interrupt_handle());
+        Ok(connection)
+    }
+
+    /// Drops a session that has ended, and the transaction with it.
+    fn look(&mut self) {
+        if self.has_ended() {
+            self.connection = None;
+            if self.is_in_transaction() {
+                self.transaction = Transaction::Lost;
+            }
+        }
+    }
+
+    fn has_ended(&self) -> bool {
+        let ended = |connection: &Connection| connection.is_closed() || connection.is_stale();
+        self.connection.as_ref().is_some_and(ended)
+    }
+
+    /// Records the effect of a statement on the transaction.
+    fn conclude(&mut self, effect: Effect, done: Result<(), Problem>) -> Result<(), Problem> {
+        let before = std::mem::replace(&mut self.transaction, Transaction::None);
+        let problem = match done {
+            Ok(()) => {
+                self.transaction = effect.on(before);
+                return Ok(());
+            }
+            Err(problem) => problem,
+        };
+        let ends = matches!(effect, Effect::Commits | Effect::RollsBack);
+        if !self.has_ended() {
+            // SQLite may have rolled the transaction back by itself before.
+            if !(ends && problem.to_string().contains("no transaction is active")) {
+                self.transaction = before;
+            }
+            return Err(problem);
+        }
+        self.connection = None;
+        match (before, effect) {
+            (Transaction::None, _) | (_, Effect::Commits) => Err(problem),
+            (_, Effect::RollsBack) => Ok(()),
+            _ => {
+                self.transaction = Transaction::Lost;
+                Err(Problem::Statement(format!("{problem}; {LOST}")))
+            }
+        }
+    }
+
+    /// Refuses a statement of a lost transaction.
+    fn skip(&mut self, effect: &Effect) -> Result<(), Problem> {
+        let why = match effect {
+            Effect::RollsBack => {
+                self.transaction = Transaction::None;
+                return Ok(());
+            }
+            Effect::Commits => {
+                self.transaction = Transaction::None;
+                "nothing was committed: the transaction was lost"
+            }
+            _ => LOST,
+        };
+        Err(Problem::Statement(why.to_owned()))
+    }
+}
+
+/// Sends a statement once, and returns the result of `f`, which gets the rows of a query.
+fn send(
+    session: &mut Session,
+    sql: &str,
+    is_query: bool,
+    f: impl FnOnce(&mut Rows<'_>) -> Result<(), Problem>,
+) -> dq_client::Result<Result<(), Problem>> {
+    if is_query {
+        match session.query(sql, ()).map(|mut rows| f(&mut rows)) {
+            Err(error) if has_no_columns(&error) => {}
+            queried => return queried,
+        }
+    }
+    session.execute(sql, ()).map(|_| Ok(()))
+}

@@ -1,0 +1,453 @@
+//! `dq-server sql`: an SQL shell for a running cluster.
+//!
+//! ```text
+//!   terminal, -c, files, pipes ──lines──▶ splitter ──statements──▶ link ──▶ the leader
+//!                                  └─ lines with a dot ─▶ commands ──▲       │ rows
+//!                                                          output ◀──────────┘
+//! ```
+
+mod arguments;
+mod commands;
+mod connection;
+mod csv_import;
+mod output;
+mod queue;
+mod settings;
+mod terminal;
+
+use std::convert::Infallible;
+use std::fmt;
+use std::fs::File;
+use std::io::{self, IsTerminal, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use dq_client::Pool;
+use encoding_rs::Encoding;
+
+use self::connection::Link;
+use self::output::plan;
+use self::output::plan::Explained;
+use self::output::{Mode, Output};
+use self::queue::Queue;
+use crate::connect::{SEARCH, Target};
+use crate::sql::decode::Text;
+use crate::sql::lines::read_line;
+use crate::sql::splitter::{MARK, Splitter, Statement};
+use crate::sql::{decode, errors, hint};
+
+/// Exit status if a statement failed.
+const FAILED: u8 = 1;
+
+/// Exit status if no leader is found at the start.
+const UNREACHABLE: u8 = 2;
+
+/// Maximum nesting of `.read`.
+const DEPTH_MAX: u32 = 20;
+
+#[derive(Debug, Args)]
+pub(crate) struct Sql {
+    #[command(flatten)]
+    target: Target,
+    /// Name of the database. It is created with its first table.
+    #[arg(long, value_name = "NAME")]
+    database: String,
+    /// SQL to run instead of standard input; can be repeated.
+    // SQL may begin with a comment.
+    #[arg(
+        short,
+        long = "command",
+        value_name = "SQL",
+        conflicts_with = "files",
+        allow_hyphen_values = true
+    )]
+    commands: Vec<String>,
+    /// SQL to run, given as arguments as with sqlite3.
+    #[arg(value_name = "SQL", conflicts_with_all = ["commands", "files"])]
+    sql: Vec<String>,
+    /// File to run instead of standard input; can be repeated.
+    #[arg(short, long = "file", value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Output format. Default: table on a terminal, otherwise list.
+    #[arg(long, value_enum)]
+    mode: Option<Mode>,
+    /// Also print column names in the list, csv and tabs modes.
+    #[arg(long)]
+    headers: bool,
+    /// Stop at the first statement that fails.
+    #[arg(long)]
+    bail: bool,
+    /// Encoding of files and standard input, such as windows-1252. Default: UTF-8, or that of a byte order mark.
+    #[arg(long, value_name = "NAME", value_parser = decode::encoding)]
+    encoding: Option<&'static Encoding>,
+}
+
+/// An error of the shell.
+#[derive(Debug)]
+pub(crate) enum Problem {
+    /// A statement or command failed, and the shell can continue.
+    Statement(String),
+    /// Output cannot be written.
+    Output(io::Error),
+}
+
+/// What to do after a line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Line,
+    End,
+}
+
+/// The shell's connection and the user's settings.
+struct Shell<'s, W> {
+    link: Link,
+    /// Connects to another database.
+    connect: &'s dyn Fn(&str) -> dq_client::Result<Pool>,
+    /// The name of the database.
+    database: String,
+    output: Output<W>,
+    /// The encoding of files, unless it is UTF-8.
+    encoding: Option<&'static Encoding>,
+    /// Statements waiting to be sent as one batch.
+    queue: Queue,
+    timer: bool,
+    /// Whether to print how many rows each statement changes.
+    changes: bool,
+    bail: bool,
+    /// Set once a statement has failed.
+    failed: bool,
+    /// Current nesting of `.read`.
+    depth: u32,
+}
+
+impl Sql {
+    /// Returns whether the SQL comes from standard input.
+    fn takes_input(&self) -> bool {
+        self.commands.is_empty() && self.sql.is_empty() && self.files.is_empty()
+    }
+
+    /// Runs all input. The exit code says whether all of it succeeded.
+    pub(crate) fn run(&self) -> ExitCode {
+        let on_terminal = io::stdout().is_terminal();
+        let interactive = on_terminal && io::stdin().is_terminal() && self.takes_input();
+        let interrupt = connection::SharedInterrupt::default();
+        if interactive {
+            // Before any other thread starts, so that only one thread receives the signal.
+            terminal::on_interrupt(&interrupt);
+        }
+        let config = match self.target.patient_config() {
+            Ok(config) => config.request_timeout(None).pool_size(1),
+            Err(error) => {
+                complain("dq-server sql", &error);
+                return ExitCode::from(UNREACHABLE);
+            }
+        };
+        let connect = |database: &str| config.clone().connect(self.target.store(), database);
+        let connected = {
+            let _announced = announce_wait();
+            connect(&self.database)
+        };
+        let pool = match connected {
+            Ok(pool) => pool,
+            Err(error) => {
+                complain("dq-server sql", &self.target.with_advice(error.into()));
+                return ExitCode::from(UNREACHABLE);
+            }
+        };
+        let default = if on_terminal { Mode::Table } else { Mode::List };
+        let output = Output::new(
+            io::BufWriter::new(io::stdout()),
+            self.mode.unwrap_or(default),
+            self.headers.then_some(true),
+        );
+        let mut link = Link::new(pool, interrupt);
+        link.announces_waits = interactive;
+        let mut shell = Shell::new(link, &connect, &self.database, output);
+        (shell.encoding, shell.bail) = (self.encoding, self.bail);
+        let done = if interactive {
+            terminal::run(&mut shell)
+        } else {
+            self.run_input(&mut shell).and_then(|()| shell.finish())
+        };
+        match done {
+            Ok(()) if shell.failed && !interactive => ExitCode::from(FAILED),
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => {
+                // A reader that closes its pipe, such as `head`, is not an error worth printing.
+                if error.kind() != io::ErrorKind::BrokenPipe {
+                    complain("standard output", &error);
+                }
+                ExitCode::from(FAILED)
+            }
+        }
+    }
+
+    fn run_input(&self, shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
+        for text in self.commands.iter().chain(&self.sql) {
+            if shell.run_text("-c", decode::text(text.as_bytes(), None))? == Next::End {
+                return Ok(());
+            }
+        }
+        for file in &self.files {
+            let done = shell.run_file(file);
+            if shell.conclude("dq-server sql", done)? == Next::End {
+                return Ok(());
+            }
+        }
+        if self.takes_input() {
+            shell.run_text("stdin", decode::text(io::stdin().lock(), self.encoding))?;
+        }
+        Ok(())
+    }
+}
+
+/// Tells the user that there is no leader yet, unless the result is dropped within about a second.
+fn announce_wait() -> Sender<Infallible> {
+    let (connecting, ended) = bounded(0);
+    std::thread::spawn(move || {
+        if ended.recv_timeout(Duration::from_millis(950)) == Err(RecvTimeoutError::Timeout) {
+            let limit = SEARCH.as_secs();
+            let text =
+                format!("no leader yet: waiting up to {limit} s; `dq-server status` says why");
+            complain("dq-server sql", &text);
+        }
+    });
+    connecting
+}
+
+impl<'s, W: Write> Shell<'s, W> {
+    fn new(
+        link: Link,
+        connect: &'s dyn Fn(&str) -> dq_client::Result<Pool>,
+        database: &str,
+        mut output: Output<W>,
+    ) -> Shell<'s, W> {
+        output.interrupt = link.interrupt.clone();
+        Shell {
+            link,
+            connect,
+            database: database.to_owned(),
+            output,
+            encoding: None,
+            queue: Queue::default(),
+            timer: false,
+            changes: false,
+            bail: false,
+            failed: false,
+            depth: 0,
+        }
+    }
+
+    /// Runs the statements and commands of a file.
+    fn run_file(&mut self, path: &Path) -> Result<Next, Problem> {
+        let name = path.display().to_string();
+        let failed = |error: io::Error| Problem::Statement(format!("{name}: {error}"));
+        let file = File::open(path).map_err(failed)?;
+        if file.metadata().map_err(failed)?.is_dir() {
+            bail!("{name} is a directory");
+        }
+        if self.depth == DEPTH_MAX {
+            bail!("{name}: .read is nested more than {DEPTH_MAX} deep");
+        }
+        self.depth += 1;
+        let done = self.run_text(&name, decode::text(file, self.encoding));
+        self.depth -= 1;
+        Ok(done?)
+    }
+
+    /// Switches to another database of the cluster.
+    fn open(&mut self, database: &str) -> Result<(), Problem> {
+        if self.link.is_in_transaction() {
+            bail!("a transaction is open: end it with COMMIT or ROLLBACK first");
+        }
+        self.link.change_to((self.connect)(database)?);
+        self.database = database.to_owned();
+        Ok(())
+    }
+
+    /// Runs a script. `name` identifies it in error messages.
+    fn run_text(&mut self, name: &str, input: Text<impl Read>) -> io::Result<Next> {
+        match self.run_lines(name, input)? {
+            Next::Line => self.run_queue(name),
+            Next::End => Ok(Next::End),
+        }
+    }
+
+    fn run_lines(&mut self, name: &str, mut input: Text<impl Read>) -> io::Result<Next> {
+        let mut splitter = Splitter::default();
+        let mut end = None;
+        for number in 1.. {
+            // Flush before blocking on input: the program at the other end of a pipe may be waiting for the effect.
+            if !input.buffer().contains(&end.unwrap_or(b'\n')) && self.run_queue(name)? == Next::End
+            {
+                return Ok(Next::End);
+            }
+            let line = match read_line(&mut input, &mut end, splitter.pending()) {
+                Ok(Some(line)) => line,
+                Ok(None) => break,
+                Err(error) => {
+                    self.conclude(&place(name, number), Err(error.to_string().into()))?;
+                    return Ok(Next::End);
+                }
+            };
+            splitter.line_end = end;
+            if self.run_line(&mut splitter, &line, name, number)? == Next::End {
+                return Ok(Next::End);
+            }
+        }
+        match splitter.rest() {
+            Some(statement) => self.run_statement(&statement, name),
+            None => Ok(Next::Line),
+        }
+    }
+
+    /// Runs one line: a command, or a part of one or more statements.
+    fn run_line(
+        &mut self,
+        splitter: &mut Splitter,
+        line: &str,
+        name: &str,
+        number: usize,
+    ) -> io::Result<Next> {
+        let start = splitter.is_empty().then(|| line.trim_start_matches(MARK));
+        if start.is_some_and(|line| line.starts_with('#')) {
+            return Ok(Next::Line);
+        }
+        if let Some(line) = start.filter(|line| line.starts_with('.')) {
+            if self.run_queue(name)? == Next::End {
+                return Ok(Next::End);
+            }
+            let done = self.command(line);
+            return self.conclude(&place(name, number), done);
+        }
+        splitter.push(number, line);
+        while let Some(statement) = splitter.next() {
+            if self.can_wait(&statement) {
+                self.queue.push(statement);
+                continue;
+            }
+            if self.run_queue(name)? == Next::End
+                || self.run_statement(&statement, name)? == Next::End
+            {
+                return Ok(Next::End);
+            }
+        }
+        Ok(Next::Line)
+    }
+
+    fn run_statement(&mut self, statement: &Statement, name: &str) -> io::Result<Next> {
+        let begun = Instant::now();
+        let output = &mut self.output;
+        let explained = plan::explained(&statement.sql);
+        let done = self.link.run_typed(&statement.sql, |rows| match explained {
+            Explained::Plan => output.plan(rows),
+            Explained::Program => output.program(rows),
+            Explained::No => output.rows(rows),
+        });
+        let mut done = with_hint(done, &statement.sql);
+        if self.changes && done.is_ok() {
+            done = self.write_changes();
+        }
+        if self.timer {
+            let seconds = begun.elapsed().as_secs_f64();
+            writeln!(self.output.out, "Run Time: real {seconds:.3}")?;
+            self.output.out.flush()?;
+        }
+        self.output.out.step()?;
+        self.conclude(&place(name, statement.line), done.map(|()| Next::Line))
+    }
+
+    fn write_changes(&mut self) -> Result<(), Problem> {
+        let counts = self.texts("SELECT changes(), total_changes()")?;
+        if let Some([changes, total]) = counts.first().map(Vec::as_slice) {
+            let out = &mut self.output.out;
+            writeln!(out, "changes: {changes}   total_changes: {total}")?;
+            out.flush()?;
+        }
+        Ok(())
+    }
+
+    /// Reports any error, and returns whether to continue.
+    fn conclude(&mut self, place: &str, done: Result<Next, Problem>) -> io::Result<Next> {
+        match done {
+            Ok(next) => Ok(next),
+            Err(Problem::Output(error)) => Err(error),
+            Err(Problem::Statement(text)) => {
+                // Keeps results and errors in order when both go to one terminal.
+                self.output.out.flush()?;
+                complain(place, &text);
+                self.failed = true;
+                // An interactive user can decide how to continue.
+                let is_stranded = self.link.is_stranded() && !self.link.announces_waits;
+                Ok(if self.bail || is_stranded {
+                    Next::End
+                } else {
+                    Next::Line
+                })
+            }
+        }
+    }
+
+    /// Finishes the input. A transaction that is still open is rolled back when the session closes.
+    fn finish(&mut self) -> io::Result<()> {
+        if self.link.is_in_transaction() {
+            let text = "the transaction was not committed, and is rolled back";
+            self.conclude("end of input", Err(Problem::Statement(text.to_owned())))?;
+        }
+        self.output.out.flush()
+    }
+}
+
+/// Adds the likely cause to the error of a statement.
+fn with_hint(done: Result<(), Problem>, sql: &str) -> Result<(), Problem> {
+    match done {
+        Err(Problem::Statement(text)) => Err(Problem::Statement(match hint::of(sql) {
+            Some(hint) => format!("{text}; {hint}"),
+            None => text,
+        })),
+        done => done,
+    }
+}
+
+/// Formats a location for messages. Interactive input needs none.
+fn place(name: &str, line: usize) -> String {
+    match name {
+        "" => "error".to_owned(),
+        name => format!("{name}:{line}"),
+    }
+}
+
+/// Writes to standard error, ignoring errors.
+fn complain(place: &str, problem: &dyn fmt::Display) {
+    let _ = writeln!(io::stderr(), "{place}: {problem}");
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Problem::Statement(text) => f.write_str(text),
+            Problem::Output(error) => error.fmt(f),
+        }
+    }
+}
+
+impl From<String> for Problem {
+    fn from(text: String) -> Problem {
+        Problem::Statement(text)
+    }
+}
+
+impl From<io::Error> for Problem {
+    fn from(error: io::Error) -> Problem {
+        Problem::Output(error)
+    }
+}
+
+impl From<dq_client::Error> for Problem {
+    fn from(error: dq_client::Error) -> Problem {
+        Problem::Statement(errors::explain(&error))
+    }
+}

@@ -1,0 +1,175 @@
+//! The state that a script has set on its connection. After a reconnect it is restored, or else the script cannot
+//! continue, since its statements would mean something else.
+//!
+//! A statement's keywords only say when to check. The values, and whether temporary objects exist, come from SQLite.
+
+use std::collections::BTreeMap;
+
+use dq_client::Session;
+use dq_wire::sql::lexemes;
+
+use crate::sql::classify::pragma;
+use crate::sql::splitter::{begins_with, is_in};
+
+/// Settings of a connection that can be read, and set again to the same number.
+const RESTORABLE: [&str; 19] = [
+    "analysis_limit",
+    "automatic_index",
+    "cache_size",
+    "cache_spill",
+    "cell_size_check",
+    "count_changes",
+    "empty_result_callbacks",
+    "foreign_keys",
+    "full_column_names",
+    "ignore_check_constraints",
+    "legacy_alter_table",
+    "mmap_size",
+    "query_only",
+    "recursive_triggers",
+    "reverse_unordered_selects",
+    "short_column_names",
+    "temp_store",
+    "threads",
+    "trusted_schema",
+];
+
+/// PRAGMAs with an argument that leave nothing on the connection, or nothing that outlasts its transaction. Any that is
+/// in neither list counts as a setting that cannot be restored.
+const STATELESS: [&str; 17] = [
+    "application_id",
+    "auto_vacuum",
+    "defer_foreign_keys",
+    "encoding",
+    "foreign_key_check",
+    "foreign_key_list",
+    "incremental_vacuum",
+    "index_info",
+    "index_list",
+    "index_xinfo",
+    "integrity_check",
+    "optimize",
+    "quick_check",
+    "table_info",
+    "table_list",
+    "table_xinfo",
+    "user_version",
+];
+
+/// The functions whose values end with a connection.
+const COUNTERS: [&str; 3] = ["last_insert_rowid", "changes", "total_changes"];
+
+const COUNT_OBJECTS: &str = "SELECT (SELECT count(*) FROM sqlite_temp_master) + \
+    (SELECT count(*) FROM pragma_database_list WHERE name NOT IN ('main', 'temp'))";
+
+/// Tokens after which a name with parentheses is a table's, not a function's.
+const BEFORE_TABLE: [&str; 8] = [
+    ".",
+    "EXISTS",
+    "INTO",
+    "RECURSIVE",
+    "REFERENCES",
+    "TABLE",
+    "VIEW",
+    "WITH",
+];
+
+/// The state of the script's connection.
+#[derive(Debug, Default)]
+pub(super) struct Settings {
+    values: BTreeMap<String, i64>,
+    /// A setting that cannot be restored.
+    unrestorable: Option<String>,
+    /// There are temporary objects or attached databases.
+    has_objects: bool,
+    /// Whether a statement on this connection may have set each of the [`COUNTERS`].
+    counters: [bool; 3],
+    /// The same for an earlier connection, until a statement on this one replaces the value. None replaces the total.
+    lost_counters: [bool; 3],
+}
+
+impl Settings {
+    /// Takes note of a statement that has succeeded on this session.
+    pub(super) fn observe(&mut self, session: &mut Session, sql: &str, in_transaction: bool) {
+        if let Some((name, Some(_))) = pragma(sql) {
+            let read = |session: &mut Session| session.query_one(&format!("PRAGMA {name}"), ());
+            match is_in(&RESTORABLE, &name).then(|| read(session)) {
+                Some(Ok(value)) => drop(self.values.insert(name, value)),
+                _ if is_in(&STATELESS, &name) => {}
+                _ => self.unrestorable = Some(name),
+            }
+        } else if begins_with(sql, &["CREATE", "ATTACH"])
+            || self.has_objects && !in_transaction && begins_with(sql, &["DROP", "DETACH"])
+        {
+            // Inside a transaction, a rollback may bring back what was dropped.
+            let has_none = session
+                .query_one(COUNT_OBJECTS, ())
+                .is_ok_and(|count: i64| count == 0);
+            self.has_objects = !has_none || self.has_objects && in_transaction;
+        } else {
+            self.observe_change(sql);
+        }
+    }
+
+    /// As [`Settings::observe`], for a statement that is not DDL or a PRAGMA.
+    pub(super) fn observe_change(&mut self, sql: &str) {
+        let inserts = begins_with(sql, &["INSERT", "REPLACE"]);
+        let changes = inserts || begins_with(sql, &["UPDATE", "DELETE"]);
+        // A WITH clause may belong to any of them.
+        let may_change = begins_with(sql, &["WITH"]);
+        for (at, is_set) in [inserts, changes, changes].into_iter().enumerate() {
+            self.counters[at] |= is_set || may_change;
+        }
+        self.lost_counters[1] &= !changes;
+    }
+
+    /// Returns what a new connection could not have, if there is such a thing.
+    pub(super) fn unrestorable(&self) -> Option<String> {
+        match &self.unrestorable {
+            Some(name) => Some(format!("PRAGMA {name}")),
+            None => (self.has_objects).then(|| "temporary tables or attached databases".to_owned()),
+        }
+    }
+
+    /// Gives a new connection the settings of the last one.
+    pub(super) fn restore(&mut self, session: &mut Session) -> dq_client::Result<()> {
+        for (lost, counter) in self.lost_counters.iter_mut().zip(&mut self.counters) {
+            *lost |= std::mem::take(counter);
+        }
+        for (name, value) in &self.values {
+            let sql = format!("PRAGMA {name} = {value}");
+            // Some return their new value.
+            match session.query(&sql, ()).map(drop) {
+                Err(error) if crate::sql::errors::has_no_columns(&error) => {
+                    session.execute_batch(&sql)?
+                }
+                done => done?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks whether this session has a row id of its own by now. An INSERT need not have inserted anything.
+    pub(super) fn check_row_id(&mut self, session: &mut Session) {
+        let id = session.query_one("SELECT last_insert_rowid()", ());
+        self.lost_counters[0] &= !id.is_ok_and(|id: i64| id != 0);
+    }
+
+    /// Returns the function that a statement calls for a value that was lost with an earlier connection.
+    pub(super) fn lost_function(&self, sql: &str) -> Option<&'static str> {
+        let functions = COUNTERS.into_iter();
+        let mut lost = functions.zip(self.lost_counters).filter(|(_, lost)| *lost);
+        let is_called = |name: &str| {
+            let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
+            let mut before = ["", ""];
+            tokens.map(|(_, place)| &sql[place]).any(|token| {
+                let [keyword, word] = before;
+                before = [word, token];
+                token == "("
+                    && is_in(&[name], word.trim_matches(['"', '`', '[', ']']))
+                    && !is_in(&BEFORE_TABLE, keyword)
+            })
+        };
+        lost.find(|(name, _)| is_called(name)).map(|(name, _)| name)
+    }
+}

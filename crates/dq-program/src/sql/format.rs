@@ -1,0 +1,136 @@
+//! Formats a single value as text.
+
+use std::borrow::Cow;
+
+use dq_client::{Rows, ValueRef};
+
+/// Returns whether a value is NULL. Servers send an empty date for it unless configured otherwise.
+pub(crate) fn is_null(value: &ValueRef<'_>) -> bool {
+    matches!(value, ValueRef::Null | ValueRef::Iso8601(b""))
+}
+
+/// Returns a value as SQLite converts it to text.
+pub(crate) fn plain<'v>(value: &ValueRef<'v>) -> Cow<'v, [u8]> {
+    match value {
+        ValueRef::Null => Cow::from(&b""[..]),
+        ValueRef::Integer(n) | ValueRef::UnixTime(n) => n.to_string().into_bytes().into(),
+        // The stored number, bit for bit.
+        ValueRef::Boolean(word) => (*word as i64).to_string().into_bytes().into(),
+        ValueRef::Float(x) => real(*x).into_bytes().into(),
+        ValueRef::Text(bytes) | ValueRef::Iso8601(bytes) | ValueRef::Blob(bytes) => {
+            Cow::from(*bytes)
+        }
+    }
+}
+
+/// Reads the rest of a result as strings. NULL becomes an empty string.
+pub(crate) fn strings(rows: &mut Rows<'_>) -> dq_client::Result<Vec<Vec<String>>> {
+    let mut all = Vec::new();
+    while let Some(row) = rows.next()? {
+        let string = |at| Ok(String::from_utf8_lossy(&plain(&row.get_ref(at)?)).into_owned());
+        let row: dq_client::Result<_> = (0..row.columns().len()).map(string).collect();
+        all.push(row?);
+    }
+    Ok(all)
+}
+
+/// Formats a value on one line, with control characters escaped.
+pub(crate) fn shown(value: &ValueRef<'_>) -> String {
+    match value {
+        ValueRef::Blob(bytes) => {
+            let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+            format!("x'{digits}'")
+        }
+        value => visible(&String::from_utf8_lossy(&plain(value))),
+    }
+}
+
+/// Escapes the control characters in a string.
+pub(crate) fn visible(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        if c.is_control() {
+            shown.extend(c.escape_default())
+        } else {
+            shown.push(c)
+        }
+    }
+    shown
+}
+
+/// Formats a CSV field, quoting it in the same cases as `sqlite3` does.
+pub(crate) fn quoted<'f>(field: &'f [u8], separator: &[u8]) -> Cow<'f, [u8]> {
+    let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"'".contains(byte);
+    let has_separator =
+        !separator.is_empty() && field.windows(separator.len()).any(|part| part == separator);
+    if !field.is_empty() && field.iter().all(is_plain) && !has_separator {
+        return Cow::from(field);
+    }
+    enclosed(field, b'"').into()
+}
+
+/// Wraps bytes in quotes, doubling any quotes inside.
+pub(crate) fn enclosed(bytes: &[u8], quote: u8) -> Vec<u8> {
+    let mut enclosed = Vec::with_capacity(bytes.len() + 2);
+    enclosed.push(quote);
+    for &byte in bytes {
+        if byte == quote {
+            enclosed.push(quote);
+        }
+        enclosed.push(byte);
+    }
+    enclosed.push(quote);
+    enclosed
+}
+
+/// Formats a number with 15 digits, as SQLite does: `%!.15g`.
+fn real(x: f64) -> String {
+    if x.is_infinite() {
+        return if x > 0.0 { "Inf" } else { "-Inf" }.to_owned();
+    }
+    // Turns negative zero into zero.
+    let x = x + 0.0;
+    let scientific = format!("{x:.14e}");
+    let (digits, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
+    let exponent: i32 = exponent.parse().unwrap_or(0);
+    let text = match exponent {
+        -4..15 => format!("{x:.*}", usize::try_from(14 - exponent).unwrap_or(0)),
+        _ => digits.to_owned(),
+    };
+    let mut text = if text.contains('.') {
+        text.trim_end_matches('0').to_owned()
+    } else {
+        text + "."
+    };
+    if text.ends_with('.') {
+        text.push('0');
+    }
+    match exponent {
+        -4..15 => text,
+        _ if exponent < 0 => format!("{text}e-{:02}", -exponent),
+        _ => format!("{text}e+{exponent:02}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_look_as_those_of_sqlite() {
+        for (x, want) in [
+            (1.0, "1.0"),
+            (-0.0, "0.0"),
+            (0.1 + 0.2, "0.3"),
+            (1e300, "1.0e+300"),
+            (1e15, "1.0e+15"),
+            (123_456_789_012_345.0, "123456789012345.0"),
+            (0.0001, "0.0001"),
+            (-1.25e-5, "-1.25e-05"),
+            (1e23, "1.0e+23"),
+            (f64::NEG_INFINITY, "-Inf"),
+        ] {
+            assert_eq!(real(x), want);
+        }
+    }
+}
