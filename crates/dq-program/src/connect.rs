@@ -12,10 +12,10 @@ use crate::Result;
 use crate::cmd::status::Report;
 
 /// Timeout for connecting to a node and for its response.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long commands that need a leader look for one. Any election is over by then.
-pub(crate) const SEARCH: Duration = Duration::from_secs(15);
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The cluster to connect to.
 #[derive(Debug, Args)]
@@ -29,10 +29,12 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Returns a client configuration that looks for the leader for up to [`SEARCH`].
-    pub(crate) fn patient_config(&self) -> Result<Config> {
+    /// Returns a client configuration that looks for the leader for up to [`LEADER_TIMEOUT`].
+    pub(crate) fn leader_config(&self) -> Result<Config> {
         let config = quick(self.tls.client()?);
-        Ok(config.acquire_timeout(SEARCH).attempt_timeout(SEARCH))
+        Ok(config
+            .acquire_timeout(LEADER_TIMEOUT)
+            .attempt_timeout(LEADER_TIMEOUT))
     }
 
     /// Returns the members given on the command line.
@@ -64,13 +66,13 @@ impl Target {
     }
 }
 
-/// Sets all of a client's timeouts to [`PATIENCE`].
+/// Sets all of a client's timeouts to [`REQUEST_TIMEOUT`].
 pub(crate) fn quick(config: Config) -> Config {
     config
-        .dial_timeout(PATIENCE)
-        .attempt_timeout(PATIENCE)
-        .acquire_timeout(PATIENCE)
-        .request_timeout(Some(PATIENCE))
+        .dial_timeout(REQUEST_TIMEOUT)
+        .attempt_timeout(REQUEST_TIMEOUT)
+        .acquire_timeout(REQUEST_TIMEOUT)
+        .request_timeout(Some(REQUEST_TIMEOUT))
 }
 
 /// Trims a list item, so that a space may follow each comma.

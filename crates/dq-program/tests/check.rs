@@ -44,7 +44,7 @@ fn state(dir: &Path) -> (SystemTime, BTreeMap<PathBuf, (SystemTime, Vec<u8>)>) {
 }
 
 #[test]
-fn sound_directories_are_reported_with_status_0_and_not_changed() {
+fn intact_directory_exits_0_unchanged() {
     for name in ["killed", "stopped", "snapshots-killed", "snapshots-stopped"] {
         let copy = copy_of(name);
         let before = state(copy.path());
@@ -58,7 +58,7 @@ fn sound_directories_are_reported_with_status_0_and_not_changed() {
 }
 
 #[test]
-fn damage_is_named_with_status_1_and_left_as_it_is() {
+fn corrupt_directory_exits_1_unchanged() {
     let copy = copy_of("stopped");
     let segment = "0000000000000001-0000000000000001";
     let path = copy.path().join(segment);
@@ -78,7 +78,7 @@ fn damage_is_named_with_status_1_and_left_as_it_is() {
 }
 
 #[test]
-fn a_directory_that_is_not_there_gives_status_2_and_is_not_made() {
+fn missing_directory_exits_2() {
     let parent = tempfile::tempdir().expect("a directory can be made");
     let dir = parent.path().join("none");
     assert_eq!(check(&["--json"], &dir, 2), "");

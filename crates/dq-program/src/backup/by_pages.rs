@@ -10,7 +10,7 @@ use dq_vfs::PAGE_SIZE;
 use indicatif::{HumanBytes, ProgressBar};
 
 use super::sqlite_file::SqliteFile;
-use super::write::{Folder, at};
+use super::write::{StagingDir, at};
 use crate::Result;
 use crate::sql::literal::literal;
 
@@ -29,11 +29,11 @@ pub(crate) struct Image {
     /// Size of the database in bytes. The file may be longer, since SQLite can preallocate.
     bytes: u64,
     /// Keeps a temporary copy alive.
-    _copy: Option<Folder>,
+    _copy: Option<StagingDir>,
 }
 
 /// Returns whether the node behind a session accepts pages. C dqlite and older releases of dq accept only SQL.
-pub(crate) fn are_taken(session: &mut Session) -> bool {
+pub(crate) fn are_supported(session: &mut Session) -> bool {
     let sql = "SELECT count(*) FROM pragma_function_list WHERE name = 'dq_put_pages'";
     let count = session.query_row(sql, (), |row| row.get::<i64>(0));
     matches!(count, Ok(Some(count)) if count > 0)
@@ -59,7 +59,7 @@ impl Image {
                 _copy: None,
             });
         }
-        let folder = Folder::temporary("copy")?;
+        let folder = StagingDir::temporary("copy")?;
         let path = folder.path().join("copy");
         let name = path.to_str().ok_or("TMPDIR is not valid UTF-8")?;
         file.run(&format!("PRAGMA page_size = {PAGE_SIZE}"))?;

@@ -64,7 +64,7 @@ pub(crate) fn load(
     // Copying corrupt pages would copy the corruption, whereas SQL rebuilds the indexes. SQL also needs no space for a
     // temporary copy.
     let is_sound = |file: &mut SqliteFile| options.replace || file.check().is_ok();
-    let image = if !options.in_parts && by_pages::are_taken(session) && is_sound(file) {
+    let image = if !options.in_parts && by_pages::are_supported(session) && is_sound(file) {
         Image::of(file, path).ok()
     } else {
         None
@@ -156,7 +156,7 @@ impl Loader<'_> {
         for table in &tables {
             if table.kind != Kind::Shadow {
                 let made = self.target.execute(&table.sql, ());
-                made.map_err(|error| said(table, &error))?;
+                made.map_err(|error| table_error(table, &error))?;
             }
         }
         for table in &tables {
@@ -169,11 +169,11 @@ impl Loader<'_> {
                     None => table.sql.clone(),
                 };
                 let made = self.target.execute(&sql, ());
-                made.map_err(|error| said(table, &error))?;
+                made.map_err(|error| table_error(table, &error))?;
             }
             if table.kind != Kind::Virtual {
                 let loaded = self.load_rows(table);
-                rows += loaded.map_err(|error| said(table, &*error))?;
+                rows += loaded.map_err(|error| table_error(table, &*error))?;
             }
         }
         self.load_statistics()?;
@@ -274,7 +274,7 @@ impl Loader<'_> {
 }
 
 /// Returns the error message for a table.
-fn said(table: &Table, error: &(dyn Error + 'static)) -> String {
+fn table_error(table: &Table, error: &(dyn Error + 'static)) -> String {
     format!("table {}: {error}{}", table.name, hint(error))
 }
 

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_files_lead_back_to_databases() {
+    fn file_names_round_trip() {
         for (name, want) in [
             ("app.db", "app.db"),
             ("../a/b", "%2E.%2Fa%2Fb"),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_names_become_paths() {
+    fn long_names_become_paths() {
         for name in [
             "n".repeat(255),
             "n".repeat(256),

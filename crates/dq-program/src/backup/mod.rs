@@ -21,9 +21,9 @@ use dq_server::internals::page_memory;
 use dq_server::internals::snapshot;
 use dq_vfs::{Version, Vfs};
 
-use self::write::{Folder, Written, is_unfinished, parent, write_file};
+use self::write::{StagingDir, Written, is_unfinished, parent, write_file};
 use crate::cmd::recover::locked;
-use crate::connect::{SEARCH, Tls};
+use crate::connect::{LEADER_TIMEOUT, Tls};
 use crate::{Result, progress};
 
 /// The error code for a database that does not exist.
@@ -88,7 +88,7 @@ impl Backup {
                 bar.finish_and_clear();
                 (usize::from(!report(name, &written)?), Vec::new())
             }
-            names => self.write_folder(&vfs, &source, names)?,
+            names => self.write_directory(&vfs, &source, names)?,
         };
         let path = self.path.display();
         if !unread.is_empty() {
@@ -108,7 +108,7 @@ impl Backup {
 
     /// Writes the named databases, or all of them. Returns how many are corrupt, and those that the leader refused to
     /// send.
-    fn write_folder(
+    fn write_directory(
         &self,
         vfs: &Arc<Vfs>,
         source: &Opened,
@@ -118,7 +118,7 @@ impl Backup {
             [] => source.names()?,
             names => names.iter().map(|name| name.clone().into_bytes()).collect(),
         };
-        let folder = Folder::create(&self.path)?;
+        let folder = StagingDir::create(&self.path)?;
         let (mut written, mut damaged, mut unread) = (0, 0, Vec::new());
         for name in &listed {
             let text = String::from_utf8_lossy(name);
@@ -173,7 +173,7 @@ impl Source {
     fn open(&self, vfs: &Arc<Vfs>, path: &Path) -> Result<Opened> {
         page_memory::limit(None, parent(path))?;
         let Some(dir) = &self.dir else {
-            let config = self.tls.client()?.acquire_timeout(SEARCH);
+            let config = self.tls.client()?.acquire_timeout(LEADER_TIMEOUT);
             let store = MemStore::new(self.server.iter().cloned());
             return Ok(Opened::Cluster(Cluster::new(config, store)));
         };
@@ -277,10 +277,10 @@ fn refuse_existing(path: &Path) -> Result<()> {
 /// Prints the result for one database. Returns false if it is corrupt.
 fn report(name: &str, written: &Written) -> Result<bool> {
     writeln!(io::stdout(), "{name}: {} bytes", written.bytes)?;
-    if let Some(complaint) = &written.complaint {
+    if let Some(warning) = &written.warning {
         writeln!(
             io::stderr(),
-            "warning: database {name:?} is whole, but SQLite's check reports: {complaint}"
+            "warning: database {name:?} is whole, but SQLite's check reports: {warning}"
         )?;
     }
     if let Some(damage) = &written.damage {

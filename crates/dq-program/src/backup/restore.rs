@@ -11,13 +11,13 @@ use dq_vfs::Vfs;
 
 use super::by_sql::Options;
 use super::sqlite_file::{Counts, SqliteFile};
-use super::write::{Folder, UNFINISHED, at, is_unfinished};
+use super::write::{StagingDir, UNFINISHED, at, is_unfinished};
 use super::{by_sql, file_names};
 use crate::connect::Target;
 use crate::{Result, progress};
 
 /// Request timeout. Committing a large database takes a while.
-const PATIENCE: Duration = Duration::from_secs(600);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Suffixes of the auxiliary files that SQLite keeps next to a database.
 const COMPANIONS: [&str; 3] = ["-journal", "-shm", "-wal"];
@@ -182,7 +182,9 @@ pub(crate) fn is_database(path: &Path) -> Result<bool> {
 /// Loads files into databases, after checking that every file is readable and every database may be overwritten. A
 /// failure in one database does not stop the others.
 fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) -> Result<()> {
-    let config = target.patient_config()?.request_timeout(Some(PATIENCE));
+    let config = target
+        .leader_config()?
+        .request_timeout(Some(COMMIT_TIMEOUT));
     let connect = |name: &[u8]| config.clone().connect_named(target.store(), name);
     let _copies = shorten(&mut files)?;
     for (name, path) in &files {
@@ -222,7 +224,7 @@ fn restore(vfs: &Arc<Vfs>, target: &Target, mut files: Files, options: Options) 
 
 /// Links or copies files whose paths are too long for SQLite into a temporary directory, which lives as long as the
 /// result.
-fn shorten(files: &mut [(Vec<u8>, PathBuf)]) -> Result<Option<Folder>> {
+fn shorten(files: &mut [(Vec<u8>, PathBuf)]) -> Result<Option<StagingDir>> {
     let mut copies = None;
     for (index, (_, path)) in files.iter_mut().enumerate() {
         let full = path.canonicalize();
@@ -231,7 +233,7 @@ fn shorten(files: &mut [(Vec<u8>, PathBuf)]) -> Result<Option<Folder>> {
         }
         let folder = match &copies {
             Some(folder) => folder,
-            None => copies.insert(Folder::temporary("long")?),
+            None => copies.insert(StagingDir::temporary("long")?),
         };
         let copy = folder.path().join(index.to_string());
         let made = fs::hard_link(&*path, &copy).or_else(|_| fs::copy(&*path, &copy).map(drop));

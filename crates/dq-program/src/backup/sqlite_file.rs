@@ -63,11 +63,11 @@ impl SqliteFile {
     /// # Errors
     /// The first corruption found.
     pub(crate) fn check(&mut self) -> Result<Option<String>> {
-        let Err(complaint) = self.verify(b"PRAGMA integrity_check(1)") else {
+        let Err(warning) = self.verify(b"PRAGMA integrity_check(1)") else {
             return Ok(None);
         };
-        let text = complaint.to_string();
-        if is_lack(&*complaint) {
+        let text = warning.to_string();
+        if is_missing_extension(&*warning) {
             let mut plain = SqliteFile {
                 db: Db::open_file_without_modules(&self.vfs, &self.path)?,
                 vfs: Arc::clone(&self.vfs),
@@ -76,7 +76,7 @@ impl SqliteFile {
             return plain.check_pages().map(|()| Some(text));
         }
         if !self.is_about_external_content(&text)? {
-            return Err(complaint);
+            return Err(warning);
         }
         for row in self.rows(format!("PRAGMA integrity_check({})", i32::MAX).as_bytes())? {
             let finding = String::from_utf8_lossy(&row[0]);
@@ -102,7 +102,7 @@ impl SqliteFile {
     /// Runs the most thorough check that works without the missing extension.
     fn check_pages(&mut self) -> Result<()> {
         for sql in ["PRAGMA integrity_check(1)", "PRAGMA quick_check(1)"] {
-            if unless_lacking(self.verify(sql.as_bytes()))?.is_some() {
+            if unless_missing_extension(self.verify(sql.as_bytes()))?.is_some() {
                 return Ok(());
             }
         }
@@ -110,7 +110,7 @@ impl SqliteFile {
         let each = "SELECT 'PRAGMA quick_check(' || quote(name) || ')' FROM sqlite_schema WHERE type = 'table'";
         self.verify(b"PRAGMA quick_check(sqlite_schema)")?;
         for row in self.rows(each.as_bytes())? {
-            unless_lacking(self.verify(&row[0]))?;
+            unless_missing_extension(self.verify(&row[0]))?;
         }
         Ok(())
     }
@@ -175,7 +175,7 @@ impl SqliteFile {
         for table in self.rows(sql.as_bytes())? {
             counts.tables += usize::from(table[0] != b"shadow");
             if table[1] != b"0"
-                && let Some(rows) = unless_lacking(self.rows(&table[2]))?
+                && let Some(rows) = unless_missing_extension(self.rows(&table[2]))?
             {
                 counts.rows += str::from_utf8(&rows[0][0])?.parse::<u64>()?;
             }
@@ -229,15 +229,15 @@ impl SqliteFile {
 }
 
 /// Returns whether a statement failed because a function, collation or module of the schema is missing.
-fn is_lack(error: &(dyn Error + 'static)) -> bool {
+fn is_missing_extension(error: &(dyn Error + 'static)) -> bool {
     let error = error.downcast_ref::<dq_vfs::Error>();
     error.is_some_and(|error| error.code & 0xff == ERROR)
 }
 
 /// Turns that kind of failure into `None`.
-fn unless_lacking<T>(result: Result<T>) -> Result<Option<T>> {
+fn unless_missing_extension<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(error) if is_lack(&*error) => Ok(None),
+        Err(error) if is_missing_extension(&*error) => Ok(None),
         result => result.map(Some),
     }
 }

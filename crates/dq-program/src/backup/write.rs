@@ -28,7 +28,7 @@ const SYNC_INTERVAL: usize = 16 << 20;
 
 /// A directory of databases that is being written. It is deleted on drop unless it was finished.
 #[derive(Debug)]
-pub(crate) struct Folder {
+pub(crate) struct StagingDir {
     path: PathBuf,
     is_finished: bool,
 }
@@ -40,25 +40,25 @@ pub(crate) struct Written {
     /// The first corruption that SQLite found in the file.
     pub(crate) damage: Option<String>,
     /// A finding of SQLite's check that does not mean corruption.
-    pub(crate) complaint: Option<String>,
+    pub(crate) warning: Option<String>,
 }
 
-impl Folder {
+impl StagingDir {
     /// Creates the directory under the temporary name for this path.
-    pub(crate) fn create(path: &Path) -> Result<Folder> {
+    pub(crate) fn create(path: &Path) -> Result<StagingDir> {
         let path = unfinished(path);
         let made = DirBuilder::new().mode(0o700).create(&path);
-        made.map_err(|error| in_the_way(&path, &error))?;
-        Ok(Folder {
+        made.map_err(|error| create_error(&path, &error))?;
+        Ok(StagingDir {
             path,
             is_finished: false,
         })
     }
 
     /// Creates a directory for this process in the system's temporary directory.
-    pub(crate) fn temporary(purpose: &str) -> Result<Folder> {
+    pub(crate) fn temporary(purpose: &str) -> Result<StagingDir> {
         let name = format!("dq-{purpose}-{}", std::process::id());
-        Folder::create(&std::env::temp_dir().join(name))
+        StagingDir::create(&std::env::temp_dir().join(name))
     }
 
     /// Returns the temporary path.
@@ -118,7 +118,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for StagingDir {
     fn drop(&mut self) {
         if !self.is_finished {
             // The error that caused the drop is the one worth reporting.
@@ -150,7 +150,7 @@ fn write_through(
         .create_new(true)
         .mode(0o600)
         .open(unfinished);
-    let file = file.map_err(|error| in_the_way(unfinished, &error))?;
+    let file = file.map_err(|error| create_error(unfinished, &error))?;
     let written: Result<Written> = write_pages(version, file, bar)
         .map_err(|error| at(path, &error).into())
         .and_then(|bytes| {
@@ -160,7 +160,7 @@ fn write_through(
             Ok(Written {
                 bytes,
                 damage: checked.as_ref().err().map(ToString::to_string),
-                complaint: checked.unwrap_or_default(),
+                warning: checked.unwrap_or_default(),
             })
         });
     if written.is_err() {
@@ -216,7 +216,7 @@ fn unfinished(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-fn in_the_way(path: &Path, error: &io::Error) -> String {
+fn create_error(path: &Path, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AlreadyExists => format!(
             "{} already exists: another backup is writing it, or was interrupted; delete it if none is running",
@@ -267,9 +267,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_a_file_system_takes_for_the_same_get_two_files() {
+    fn colliding_names_get_separate_files() {
         let dir = tempfile::tempdir().expect("a folder");
-        let folder = Folder::create(&dir.path().join("all")).expect("created");
+        let folder = StagingDir::create(&dir.path().join("all")).expect("created");
         let first = folder.place(b"app").expect("free");
         assert!(first.ends_with("app"));
         // As if it were that of `App`.

@@ -83,7 +83,7 @@ impl Cert {
 impl Authority {
     fn create(&self) -> Result<()> {
         let (mut params, key) = (authority(), KeyPair::generate()?);
-        last(&mut params, self.days)?;
+        set_validity(&mut params, self.days)?;
         let files = Files::new(&self.out, "ca");
         files.write(&params.self_signed(&key)?.pem(), &key.serialize_pem())?;
         files.tell("keep the key on a machine that runs no node")
@@ -107,7 +107,7 @@ impl Leaf {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages.to_vec();
         params.use_authority_key_identifier_extension = true;
-        last(&mut params, self.days)?;
+        set_validity(&mut params, self.days)?;
 
         let ca = Files::new(&self.ca, "ca");
         let text = fs::read_to_string(&ca.key)
@@ -147,7 +147,7 @@ fn authority() -> CertificateParams {
 }
 
 /// Makes a certificate valid for this many days, starting yesterday to allow for clock skew.
-fn last(params: &mut CertificateParams, days: i32) -> Result<()> {
+fn set_validity(params: &mut CertificateParams, days: i32) -> Result<()> {
     let today = Timestamp::now().to_zoned(TimeZone::UTC).date();
     let midnight =
         |date: Date| date_time_ymd(date.year().into(), date.month() as u8, date.day() as u8);

@@ -20,7 +20,7 @@ use dq_wire::{Configuration, Role, Server};
 
 use super::check;
 use crate::Result;
-use crate::connect::{PATIENCE, Tls, quick};
+use crate::connect::{REQUEST_TIMEOUT, Tls, quick};
 
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
@@ -158,7 +158,7 @@ impl Recover {
             Err(error)
                 if keeps_address
                     && !is_wanted(address)
-                    && connect_tcp(address, PATIENCE).is_ok() =>
+                    && connect_tcp(address, REQUEST_TIMEOUT).is_ok() =>
             {
                 Err(format!(
                     "{address} accepts connections, but does not say whether it has a leader ({error}): stop that node, or \

@@ -244,7 +244,7 @@ ID    TIME   CLIENT         DATABASE  STATE                       SQL
     }
 
     #[test]
-    fn ids_are_read_as_they_are_shown() {
+    fn ids_round_trip() {
         let id: Id = "3-1234".parse().expect("valid");
         assert_eq!(id.to_string(), "3-1234");
         for text in ["", "3", "3-", "-3", "a-b", "3-1-2"] {

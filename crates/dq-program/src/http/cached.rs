@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fresh_value_is_not_made_again() {
+    fn fresh_value_is_reused() {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         runtime.expect("a runtime").block_on(async {
             for (seconds, second) in [(3600, 1), (0, 2)] {

@@ -53,7 +53,7 @@ impl Client {
     }
 
     /// Records that a request has arrived completely.
-    pub(super) fn has_asked(&self) {
+    pub(super) fn request_received(&self) {
         self.is_waiting.store(true, Ordering::Relaxed);
     }
 

@@ -1,7 +1,7 @@
 //! Protection against cross-site request forgery and DNS rebinding: a user's browser may reach the node where an
 //! attacker cannot.
 //!
-//! Browsers state where a request comes from, in `Sec-Fetch-Site` or `Origin`. Old ones do not, but they send a CORS
+//! Browsers state where a request comes from, in `Sec-Fetch-Router` or `Origin`. Old ones do not, but they send a CORS
 //! preflight before posting JSON cross-site, which the node refuses. With DNS rebinding, a site points its own name at
 //! the node, so the browser treats the request as same-origin. Its `Host` header then still has the site's name, which
 //! is not one of the node's.
@@ -16,13 +16,13 @@ use super::response::Failure;
 
 /// Refuses cross-site requests.
 #[derive(Debug)]
-pub(super) struct Guard {
+pub(super) struct CsrfGuard {
     /// The node's host names besides `localhost`, in lower case. `None` with TLS, since the node has no certificate for
     /// another site's name.
     pub(super) names: Option<Vec<String>>,
 }
 
-impl Guard {
+impl CsrfGuard {
     /// Refuses a request that another site's page may have caused.
     pub(super) fn check(&self, request: &Parts) -> Result<(), Failure> {
         let refuse = |message: String| Err(Failure::new(StatusCode::FORBIDDEN, message));
@@ -102,11 +102,11 @@ mod tests {
     use hyper::Request;
 
     use super::*;
-    use crate::http::response::Answer;
+    use crate::http::response::HttpResponse;
 
     /// Returns the status with which a request is refused; 200 if it is not.
     fn check(request: &str) -> u16 {
-        let guard = Guard {
+        let guard = CsrfGuard {
             names: Some(vec!["db1.example".to_owned()]),
         };
         let mut lines = request.lines();
@@ -118,12 +118,12 @@ mod tests {
             parts = parts.header(name, value);
         }
         let (parts, ()) = parts.body(()).expect("valid").into_parts();
-        let refusal = guard.check(&parts).err().map(Answer::from);
+        let refusal = guard.check(&parts).err().map(HttpResponse::from);
         refusal.map_or(200, |answer| answer.status().as_u16())
     }
 
     #[test]
-    fn programs_and_the_nodes_own_page_pass() {
+    fn same_origin_and_non_browser_requests_pass() {
         for request in [
             "GET /db/query?q=SELECT%201",
             "GET /status\nHost: localhost:4001",
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_other_sites_are_refused() {
+    fn cross_site_requests_are_refused() {
         for (request, status) in [
             // DNS rebinding.
             ("GET /db/query?q=x\nHost: evil.example:4001", 403),

@@ -13,8 +13,8 @@ use tokio::task::spawn_blocking;
 use super::cached::Cached;
 use super::dashboard::history::Counters;
 use super::parameters::Parameters;
-use super::response::{Answer, Failure, METRICS, answer, indented, json, text};
-use crate::cmd::status::{Report, ReportJson, Seen};
+use super::response::{Failure, HttpResponse, METRICS, answer, indented, json, text};
+use crate::cmd::status::{MemberState, Report, ReportJson};
 
 /// How long metrics are cached. Collecting them costs the node as much as a small request.
 const METRICS_FRESH: Duration = Duration::from_millis(10);
@@ -93,19 +93,19 @@ impl Health {
         }
     }
 
-    pub(super) async fn metrics(&self) -> Result<Answer, Failure> {
+    pub(super) async fn metrics(&self) -> Result<HttpResponse, Failure> {
         Ok(answer(METRICS, self.read().await?.to_string()))
     }
 
     /// Tells a supervisor whether to restart the node: only if its event loop hangs.
-    pub(super) async fn livez(&self) -> Result<Answer, Failure> {
+    pub(super) async fn livez(&self) -> Result<HttpResponse, Failure> {
         self.read().await?;
         Ok(text(StatusCode::OK, "[+]node ok\n"))
     }
 
     /// Tells a load balancer whether the node can serve: it needs a leader, unless `noleader` is given. With `sync`
     /// it also needs the data, which a spare never has.
-    pub(super) async fn readyz(&self, parameters: &Parameters) -> Result<Answer, Failure> {
+    pub(super) async fn readyz(&self, parameters: &Parameters) -> Result<HttpResponse, Failure> {
         let timeout = if parameters.has("sync") {
             Some(parameters.duration("timeout")?.unwrap_or(SYNC_TIMEOUT))
         } else {
@@ -185,7 +185,7 @@ impl Health {
     }
 
     /// Serves the report of `dq-server status --json`.
-    pub(super) async fn status(&self, parameters: &Parameters) -> Result<Answer, Failure> {
+    pub(super) async fn status(&self, parameters: &Parameters) -> Result<HttpResponse, Failure> {
         let report = self.report().await?;
         let leader = report.leader().and_then(|id| report.member(id));
         let leader = StoreLeader {
@@ -202,11 +202,11 @@ impl Health {
     }
 
     /// Lists the voters (with `nonvoters`, all members) as rqlite does: keyed by id or, with `ver=2`, as an array.
-    pub(super) async fn nodes(&self, parameters: &Parameters) -> Result<Answer, Failure> {
+    pub(super) async fn nodes(&self, parameters: &Parameters) -> Result<HttpResponse, Failure> {
         let report = self.report().await?;
         let leader = report.leader();
         let is_wanted =
-            |seen: &&Seen| seen.member.role == Role::Voter || parameters.has("nonvoters");
+            |seen: &&MemberState| seen.member.role == Role::Voter || parameters.has("nonvoters");
         let wanted = report.seen().iter().filter(is_wanted);
         let nodes = wanted.map(|seen| (seen.member.id, node(seen, leader)));
         Ok(if parameters.get("ver") == Some("2") {
@@ -218,10 +218,10 @@ impl Health {
     }
 
     /// The leader, in the form of `/nodes`.
-    pub(super) async fn leader(&self, parameters: &Parameters) -> Result<Answer, Failure> {
+    pub(super) async fn leader(&self, parameters: &Parameters) -> Result<HttpResponse, Failure> {
         let report = self.report().await?;
         let leader = report.leader();
-        let leads = |seen: &&Seen| Some(seen.member.id) == leader;
+        let leads = |seen: &&MemberState| Some(seen.member.id) == leader;
         match report.seen().iter().find(leads) {
             Some(seen) => Ok(form(&node(seen, leader), parameters)),
             None => Err(Failure::unavailable("there is no leader")),
@@ -265,7 +265,7 @@ struct NodeJson<'r> {
     error: Option<&'r str>,
 }
 
-fn node(seen: &Seen, leader: Option<u64>) -> NodeJson<'_> {
+fn node(seen: &MemberState, leader: Option<u64>) -> NodeJson<'_> {
     let (member, node) = (&seen.member, seen.node.as_ref());
     let url = node.and_then(|node| node.http_url.as_deref());
     NodeJson {
@@ -281,7 +281,7 @@ fn node(seen: &Seen, leader: Option<u64>) -> NodeJson<'_> {
     }
 }
 
-fn form(value: &impl Serialize, parameters: &Parameters) -> Answer {
+fn form(value: &impl Serialize, parameters: &Parameters) -> HttpResponse {
     let out = crate::json::to_string(value);
     if parameters.has("pretty") {
         json(indented(out.as_bytes()))

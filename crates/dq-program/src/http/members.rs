@@ -13,7 +13,7 @@ use hyper::body::Incoming;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::response::{Answer, Failure, json};
+use super::response::{Failure, HttpResponse, json};
 
 /// Timeout for a change. A voter that takes over may have to catch up first.
 const TIME: Duration = Duration::from_secs(30);
@@ -25,14 +25,14 @@ const FORM: &str = "the body has to be {\"id\": \"ID\"}, with the id of a member
 
 /// The nodes that can be asked for the leader.
 #[derive(Debug, Clone)]
-pub(super) struct Known {
+pub(super) struct KnownNodes {
     meter: Meter,
     addresses: Arc<[String]>,
 }
 
-impl Known {
-    pub(super) fn new(node: &Node) -> Known {
-        Known {
+impl KnownNodes {
+    pub(super) fn new(node: &Node) -> KnownNodes {
+        KnownNodes {
             meter: node.meter().clone(),
             addresses: node.readers().known().into(),
         }
@@ -73,16 +73,16 @@ impl NodeStore for Store {
 }
 
 /// Applies membership changes.
-pub(super) struct Changes(Arc<Cluster<'static>>);
+pub(super) struct Membership(Arc<Cluster<'static>>);
 
-impl Changes {
-    pub(super) fn new(config: Config, known: &Known) -> Changes {
+impl Membership {
+    pub(super) fn new(config: Config, known: &KnownNodes) -> Membership {
         let cluster = Cluster::new(config, known.store());
-        Changes(Arc::new(cluster.timeout(Some(TIME))))
+        Membership(Arc::new(cluster.timeout(Some(TIME))))
     }
 
     /// Removes the member that the body names.
-    pub(super) async fn remove(&self, body: Incoming) -> Result<Answer, Failure> {
+    pub(super) async fn remove(&self, body: Incoming) -> Result<HttpResponse, Failure> {
         match named(body).await? {
             Some(id) => self.run(move |cluster| cluster.remove(id)).await,
             None => Err(Failure::bad(FORM)),
@@ -90,7 +90,7 @@ impl Changes {
     }
 
     /// Transfers leadership to the voter that the body names or, without a body, to any other voter.
-    pub(super) async fn step_down(&self, body: Incoming) -> Result<Answer, Failure> {
+    pub(super) async fn step_down(&self, body: Incoming) -> Result<HttpResponse, Failure> {
         let id = named(body).await?;
         self.run(move |cluster| cluster.transfer(id)).await
     }
@@ -98,7 +98,7 @@ impl Changes {
     async fn run(
         &self,
         change: impl FnOnce(&Cluster<'_>) -> dq_client::Result<()> + Send + 'static,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<HttpResponse, Failure> {
         let cluster = self.0.clone();
         match spawn_blocking(move || change(&cluster)).await {
             Ok(Ok(())) => Ok(json("{}")),

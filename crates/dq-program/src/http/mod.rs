@@ -36,12 +36,12 @@ use dq_client::{Cluster, Config};
 use dq_server::internals::listener;
 use dq_server::{Node, TlsConfig};
 
-use self::csrf::{Guard, host_of};
-use self::dashboard::Page;
+use self::csrf::{CsrfGuard, host_of};
+use self::dashboard::Dashboard;
 use self::databases::Databases;
 use self::health::Health;
-use self::members::{Changes, Known};
-use self::router::{Scope, Site};
+use self::members::{KnownNodes, Membership};
+use self::router::{Router, Scope};
 use self::server::Port;
 pub(crate) use self::server::Server;
 use self::sql::Sql;
@@ -58,10 +58,10 @@ pub(crate) const FILES_MAX: u64 = (CONNECTIONS_MAX + sql::SESSIONS_MAX) as u64;
 
 /// How long SQL requests look for a leader; any election is over by then. It scales with the configured network
 /// latency.
-const SEARCH: Duration = Duration::from_secs(8);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The lower bound of that time.
-const SEARCH_MIN: Duration = Duration::from_secs(2);
+const LEADER_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -199,7 +199,9 @@ impl Sockets<'_> {
             log::info!("HTTP at {}", url.unwrap_or_default());
             if options.runs_sql(local, tls.is_some()) {
                 let database = options.http_database.clone();
-                let search = latency.map_or(SEARCH, |latency| (latency * 40).max(SEARCH_MIN));
+                let search = latency.map_or(LEADER_TIMEOUT, |latency| {
+                    (latency * 40).max(LEADER_TIMEOUT_MIN)
+                });
                 let config = client
                     .clone()
                     .entrance(node.entrance())
@@ -222,14 +224,14 @@ impl Sockets<'_> {
             return Ok(None);
         }
         let own = node.address().to_owned();
-        let (client, known) = (quick(client), Known::new(node));
+        let (client, known) = (quick(client), KnownNodes::new(node));
         let cluster = Arc::new(Cluster::new(client.clone(), known.store()));
         let database = sql.is_some().then(|| options.http_database.clone());
-        let site = Site {
-            guard: Guard { names },
-            page: Page::new(cluster.clone(), database),
+        let site = Router {
+            guard: CsrfGuard { names },
+            page: Dashboard::new(cluster.clone(), database),
             health: Health::new(node.meter().clone(), cluster, own),
-            changes: Changes::new(client, &known),
+            changes: Membership::new(client, &known),
             sql,
             databases,
         };

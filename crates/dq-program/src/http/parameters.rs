@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_have_no_value() {
+    fn flags_need_no_value() {
         let parameters = Parameters::parse(Some("pretty&q=SELECT+1%3B&level=none&level=weak"));
         assert!(parameters.has("pretty") && !parameters.has("timings"));
         assert_eq!(parameters.get("q"), Some("SELECT 1;"));

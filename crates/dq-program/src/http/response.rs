@@ -7,7 +7,7 @@ use hyper::{Response, StatusCode};
 
 use super::stream::Stream;
 
-pub(super) type Answer = Response<Either<Full<Bytes>, Stream>>;
+pub(super) type HttpResponse = Response<Either<Full<Bytes>, Stream>>;
 
 /// Prometheus' text exposition format.
 pub(super) const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -18,7 +18,7 @@ const JSON: &str = "application/json; charset=utf-8";
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
-pub(super) const DEFECT: &str = "internal error in dq-server: see its log";
+pub(super) const INTERNAL_ERROR: &str = "internal error in dq-server: see its log";
 
 /// A refused or failed request. The client receives the message as JSON.
 #[derive(Debug)]
@@ -49,8 +49,8 @@ impl Failure {
     }
 
     /// The handler panicked.
-    pub(super) fn defect<E>(_: E) -> Failure {
-        Failure::unavailable(DEFECT)
+    pub(super) fn internal<E>(_: E) -> Failure {
+        Failure::unavailable(INTERNAL_ERROR)
     }
 
     /// The body did not arrive in time.
@@ -76,8 +76,8 @@ impl Failure {
     }
 }
 
-impl From<Failure> for Answer {
-    fn from(failure: Failure) -> Answer {
+impl From<Failure> for HttpResponse {
+    fn from(failure: Failure) -> HttpResponse {
         let mut answer = json(format!(
             "{}\n",
             serde_json::json!({ "error": failure.message })
@@ -92,7 +92,7 @@ impl From<Failure> for Answer {
 }
 
 /// Returns an uncacheable response with this content type.
-pub(super) fn answer(content_type: &'static str, content: impl Into<Bytes>) -> Answer {
+pub(super) fn answer(content_type: &'static str, content: impl Into<Bytes>) -> HttpResponse {
     let mut answer = Response::new(Either::Left(Full::new(content.into())));
     let headers = answer.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -101,29 +101,29 @@ pub(super) fn answer(content_type: &'static str, content: impl Into<Bytes>) -> A
     answer
 }
 
-pub(super) fn json(content: impl Into<Bytes>) -> Answer {
+pub(super) fn json(content: impl Into<Bytes>) -> HttpResponse {
     answer(JSON, content)
 }
 
-pub(super) fn text(status: StatusCode, content: impl Into<Bytes>) -> Answer {
+pub(super) fn text(status: StatusCode, content: impl Into<Bytes>) -> HttpResponse {
     let mut answer = answer(TEXT, content);
     *answer.status_mut() = status;
     answer
 }
 
 /// Maximum bytes of an SQL response, and of one that is pretty-printed.
-pub(super) const ANSWER_MAX: usize = 16 << 20;
+pub(super) const RESPONSE_MAX: usize = 16 << 20;
 
 /// Pretty-prints JSON, or returns it unchanged if the result would be too large.
 pub(super) fn indented(json: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(ANSWER_MAX.min(json.len() * 2));
+    let mut out = Vec::with_capacity(RESPONSE_MAX.min(json.len() * 2));
     let (mut depth, mut in_text, mut escaped) = (0, false, false);
     let line = |out: &mut Vec<u8>, depth: usize| {
         out.push(b'\n');
         out.resize(out.len() + 4 * depth, b' ');
     };
     for (at, &byte) in json.iter().enumerate() {
-        if out.len() > ANSWER_MAX {
+        if out.len() > RESPONSE_MAX {
             return json.to_vec();
         }
         if in_text {
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_is_indented_outside_of_texts() {
+    fn pretty_printing_skips_strings() {
         let json = br#"{"a":["x\"],{",1],"b":{},"c":[]}"#;
         let want = "{\n    \"a\": [\n        \"x\\\"],{\",\n        1\n    ],\n    \"b\": {},\n    \"c\": []\n}";
         assert_eq!(String::from_utf8(indented(json)).expect("text"), want);

@@ -6,13 +6,13 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
 
 use super::client::Client;
-use super::csrf::{Guard, is_of_type};
-use super::dashboard::Page;
+use super::csrf::{CsrfGuard, is_of_type};
+use super::dashboard::Dashboard;
 use super::databases::Databases;
 use super::health::Health;
-use super::members::Changes;
+use super::members::Membership;
 use super::parameters::Parameters;
-use super::response::{Answer, Failure};
+use super::response::{Failure, HttpResponse};
 use super::sql::{Endpoint, Sql};
 
 /// The header in which rqlite's clients look for its version, and the version whose API this is.
@@ -30,18 +30,18 @@ pub(super) enum Scope {
 }
 
 /// The handlers of all routes.
-pub(super) struct Site {
-    pub(super) guard: Guard,
-    pub(super) page: Page,
+pub(super) struct Router {
+    pub(super) guard: CsrfGuard,
+    pub(super) page: Dashboard,
     pub(super) health: Health,
-    pub(super) changes: Changes,
+    pub(super) changes: Membership,
     /// `None` if SQL is not allowed.
     pub(super) sql: Option<Sql>,
     /// As `sql`.
     pub(super) databases: Option<Databases>,
 }
 
-impl Site {
+impl Router {
     /// Samples the counters for the dashboard's history.
     pub(super) async fn record(&self) {
         self.page.record(self.health.counters().await);
@@ -52,9 +52,9 @@ impl Site {
         request: Request<Incoming>,
         scope: Scope,
         client: &Client,
-    ) -> Answer {
+    ) -> HttpResponse {
         let served = self.serve(request, scope, client).await;
-        let mut answer = served.unwrap_or_else(Answer::from);
+        let mut answer = served.unwrap_or_else(HttpResponse::from);
         let headers = answer.headers_mut();
         headers.insert(VERSION, HeaderValue::from_static(RQLITE));
         if scope == Scope::Probes {
@@ -68,7 +68,7 @@ impl Site {
         request: Request<Incoming>,
         scope: Scope,
         client: &Client,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<HttpResponse, Failure> {
         let (parts, body) = request.into_parts();
         let parameters = Parameters::parse(parts.uri.query());
         let path = parts.uri.path();
@@ -132,7 +132,7 @@ impl Site {
         parameters: &Parameters,
         body: Incoming,
         client: &Client,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<HttpResponse, Failure> {
         let databases = self.databases.as_ref().ok_or_else(refused)?;
         match (parts.uri.path(), &parts.method) {
             ("/db/backup", &Method::GET) => databases.send(parameters, parts.version, client).await,
@@ -143,7 +143,7 @@ impl Site {
     }
 
     /// Changes the membership, which is allowed wherever SQL is.
-    async fn change(&self, parts: &Parts, body: Incoming) -> Result<Answer, Failure> {
+    async fn change(&self, parts: &Parts, body: Incoming) -> Result<HttpResponse, Failure> {
         self.sql()?;
         match (parts.uri.path(), &parts.method) {
             ("/leader", &Method::POST) => self.changes.step_down(body).await,

@@ -29,7 +29,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::client::Client;
 use super::dashboard::history;
-use super::router::{Scope, Site};
+use super::router::{Router, Scope};
 
 /// Threads for blocking work, with a few spare for requests without SQL.
 const THREADS_MAX: usize = super::sql::THREADS_MAX + super::databases::THREADS_MAX + 8;
@@ -74,7 +74,7 @@ pub(crate) struct Server {
 
 impl Server {
     /// Starts serving on these ports.
-    pub(super) fn start(ports: Vec<Port>, site: Site) -> io::Result<Server> {
+    pub(super) fn start(ports: Vec<Port>, site: Router) -> io::Result<Server> {
         let runtime = Builder::new_current_thread()
             .enable_io()
             .enable_time()
@@ -102,7 +102,7 @@ impl Drop for Server {
     }
 }
 
-fn run(runtime: Runtime, ports: Vec<Port>, site: Site, stopping: watch::Receiver<bool>) {
+fn run(runtime: Runtime, ports: Vec<Port>, site: Router, stopping: watch::Receiver<bool>) {
     runtime.block_on(async {
         let site = Arc::new(site);
         let recorded = site.clone();
@@ -152,7 +152,7 @@ fn close_idle(open: &mut Vec<Open>) {
 
 async fn listen(
     port: Port,
-    site: Arc<Site>,
+    site: Arc<Router>,
     mut stopping: watch::Receiver<bool>,
 ) -> io::Result<()> {
     port.listener.set_nonblocking(true)?;
@@ -215,7 +215,7 @@ async fn listen(
 }
 
 struct Connection {
-    site: Arc<Site>,
+    site: Arc<Router>,
     scope: Scope,
     peer: SocketAddr,
     client: Arc<Client>,
@@ -250,7 +250,7 @@ impl Connection {
         let service = service_fn(|request: Request<Incoming>| async move {
             let _served = client.serve();
             if request.body().is_end_stream() {
-                client.has_asked();
+                client.request_received();
             }
             Ok::<_, Infallible>(site.answer(request, scope, client).await)
         });

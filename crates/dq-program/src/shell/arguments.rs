@@ -1,11 +1,11 @@
 //! Parses the arguments of dot-commands.
 
-use super::Problem;
+use super::ShellError;
 use super::commands::wrong;
 
 /// Splits a command into words. Quoted words may contain spaces. A backslash begins an escape such as `\t`, except in
 /// single quotes.
-pub(super) fn split(line: &str) -> Result<Vec<String>, Problem> {
+pub(super) fn split(line: &str) -> Result<Vec<String>, ShellError> {
     let mut words = Vec::new();
     let mut rest = line.trim();
     while let Some(first) = rest.chars().next() {
@@ -26,7 +26,7 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, Problem> {
     Ok(words)
 }
 
-fn open(rest: &str) -> Problem {
+fn open(rest: &str) -> ShellError {
     wrong(format!("{rest}: the quote is not closed"))
 }
 
@@ -69,7 +69,7 @@ fn resolve(word: &str) -> String {
     text
 }
 
-pub(super) fn is_on(switch: &str) -> Result<bool, Problem> {
+pub(super) fn is_on(switch: &str) -> Result<bool, ShellError> {
     match switch.to_ascii_lowercase().as_str() {
         "on" | "yes" | "true" | "1" => Ok(true),
         "off" | "no" | "false" | "0" => Ok(false),
@@ -88,7 +88,7 @@ impl<'a> Options<'a> {
     pub(super) fn parse(
         arguments: &[&'a str],
         known: &[(&str, bool)],
-    ) -> Result<Options<'a>, Problem> {
+    ) -> Result<Options<'a>, ShellError> {
         let mut options = Options {
             found: Vec::new(),
             rest: Vec::new(),
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_may_be_quoted_and_have_special_characters() {
+    fn arguments_support_quotes_and_escapes() {
         let words = split(" .import  'a \\t file'\t\"b\\t\\\"\" \\t \\073 c\\ ")
             .expect("quotes are closed");
         assert_eq!(words, [".import", "a \\t file", "b\t\"", "\t", ";", "c\\"]);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn options_stand_anywhere_and_unknown_ones_are_errors() {
+    fn options_mix_with_arguments() {
         let known = [("csv", false), ("skip", true)];
         let options = Options::parse(&["a", "--skip", "2", "-csv", "b"], &known).expect("known");
         assert_eq!(options.rest, ["a", "b"]);

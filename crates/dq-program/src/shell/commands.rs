@@ -10,7 +10,7 @@ use super::arguments::{Options, is_on, split};
 use super::csv_import::Import;
 use super::csv_import::reader::Format;
 use super::output::{Mode, Separators};
-use super::{Next, Problem, Shell};
+use super::{Next, Shell, ShellError};
 use crate::backup::dump;
 use crate::sql::decode;
 use crate::sql::format::strings;
@@ -107,7 +107,7 @@ const WIDTH_MAX: i32 = 10_000;
 
 impl<W: Write> Shell<'_, W> {
     /// Runs a command.
-    pub(super) fn command(&mut self, line: &str) -> Result<Next, Problem> {
+    pub(super) fn command(&mut self, line: &str) -> Result<Next, ShellError> {
         let words = split(line)?;
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let (given, arguments) = words.split_first().unwrap_or((&".", &[]));
@@ -123,7 +123,7 @@ impl<W: Write> Shell<'_, W> {
     }
 
     /// Runs a command if it changes a setting, and returns whether it did.
-    fn change_setting(&mut self, name: &str, arguments: &[&str]) -> Result<bool, Problem> {
+    fn change_setting(&mut self, name: &str, arguments: &[&str]) -> Result<bool, ShellError> {
         let output = &mut self.output;
         match (name, arguments) {
             (".bail", [switch]) => self.bail = is_on(switch)?,
@@ -150,7 +150,7 @@ impl<W: Write> Shell<'_, W> {
             (".timer", [switch]) => self.timer = is_on(switch)?,
             (".width", widths) => {
                 let widths = widths.iter().map(|width| number::<i32>(width));
-                let widths: Result<Vec<i32>, Problem> = widths.collect();
+                let widths: Result<Vec<i32>, ShellError> = widths.collect();
                 let widths = widths?.into_iter();
                 output.wanted_widths = widths.map(|w| w.clamp(-WIDTH_MAX, WIDTH_MAX)).collect();
             }
@@ -159,7 +159,7 @@ impl<W: Write> Shell<'_, W> {
         Ok(true)
     }
 
-    fn act(&mut self, name: &str, arguments: &[&str]) -> Result<Next, Problem> {
+    fn act(&mut self, name: &str, arguments: &[&str]) -> Result<Next, ShellError> {
         match (name, arguments) {
             (".databases", []) => self.databases()?,
             (".dump", arguments) => self.dump(arguments)?,
@@ -191,7 +191,7 @@ impl<W: Write> Shell<'_, W> {
         Ok(Next::Line)
     }
 
-    fn import_file(&mut self, arguments: &[&str]) -> Result<(), Problem> {
+    fn import_file(&mut self, arguments: &[&str]) -> Result<(), ShellError> {
         let options = Options::parse(arguments, &IMPORT_OPTIONS)?;
         let [file, table] = options.rest[..] else {
             return Err(usage(".import"));
@@ -241,7 +241,7 @@ impl<W: Write> Shell<'_, W> {
     }
 
     /// Redirects output to a file, from now on or for one statement.
-    fn write_to(&mut self, file: &str, once: bool) -> Result<(), Problem> {
+    fn write_to(&mut self, file: &str, once: bool) -> Result<(), ShellError> {
         refuse_program(file)?;
         if file.starts_with('-') {
             bail!("no option {file}: for a file of this name, write ./{file}");
@@ -251,7 +251,7 @@ impl<W: Write> Shell<'_, W> {
     }
 
     /// Returns the values of a query as strings. NULL becomes an empty string.
-    pub(super) fn texts(&mut self, sql: &str) -> Result<Vec<Vec<String>>, Problem> {
+    pub(super) fn texts(&mut self, sql: &str) -> Result<Vec<Vec<String>>, ShellError> {
         let mut found = Vec::new();
         self.link.run(sql, |rows| {
             found = strings(rows)?;
@@ -261,14 +261,14 @@ impl<W: Write> Shell<'_, W> {
     }
 
     /// Returns the first column of a query's rows.
-    pub(super) fn list(&mut self, sql: &str) -> Result<Vec<String>, Problem> {
+    pub(super) fn list(&mut self, sql: &str) -> Result<Vec<String>, ShellError> {
         let rows = self.texts(sql)?;
         let first = rows.into_iter().filter_map(|row| row.into_iter().next());
         Ok(first.collect())
     }
 
     /// Writes SQL that recreates the objects matching any of the patterns, and their dependent objects.
-    fn dump(&mut self, arguments: &[&str]) -> Result<(), Problem> {
+    fn dump(&mut self, arguments: &[&str]) -> Result<(), ShellError> {
         let options = Options::parse(arguments, &DUMP_OPTIONS)?;
         let is_like = |name: &str| {
             let like = |pattern: &&str| format!("{name} LIKE {}", literal(pattern));
@@ -290,7 +290,7 @@ impl<W: Write> Shell<'_, W> {
         let done = self.link.session().and_then(|session| {
             dump::write(session, &chosen, create, out).map_err(|error| match error {
                 dump::Error::Query(error) => error.into(),
-                dump::Error::Output(error) => Problem::Output(error),
+                dump::Error::Output(error) => ShellError::Output(error),
             })
         });
         if !within {
@@ -299,7 +299,7 @@ impl<W: Write> Shell<'_, W> {
         done
     }
 
-    fn databases(&mut self) -> Result<(), Problem> {
+    fn databases(&mut self) -> Result<(), ShellError> {
         let databases = self.link.cluster().databases()?;
         self.output.begin(["name", "bytes"]);
         for database in databases {
@@ -318,7 +318,7 @@ impl<W: Write> Shell<'_, W> {
         Ok(())
     }
 
-    fn schema(&mut self, pattern: &str) -> Result<(), Problem> {
+    fn schema(&mut self, pattern: &str) -> Result<(), ShellError> {
         let pattern = literal(pattern);
         let sql = format!(
             "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND tbl_name LIKE {pattern} ORDER BY rowid"
@@ -329,7 +329,7 @@ impl<W: Write> Shell<'_, W> {
         Ok(())
     }
 
-    fn tables(&mut self, pattern: &str) -> Result<(), Problem> {
+    fn tables(&mut self, pattern: &str) -> Result<(), ShellError> {
         let pattern = literal(pattern);
         self.write_names(&format!(
             "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' \
@@ -337,7 +337,7 @@ impl<W: Write> Shell<'_, W> {
         ))
     }
 
-    fn indexes(&mut self, pattern: &str) -> Result<(), Problem> {
+    fn indexes(&mut self, pattern: &str) -> Result<(), ShellError> {
         let pattern = literal(pattern);
         self.write_names(&format!(
             "SELECT name FROM sqlite_schema WHERE type = 'index' AND tbl_name LIKE {pattern} ORDER BY 1"
@@ -345,7 +345,7 @@ impl<W: Write> Shell<'_, W> {
     }
 
     /// Lists names in column-major order, in as many columns as fit on a line.
-    fn write_names(&mut self, sql: &str) -> Result<(), Problem> {
+    fn write_names(&mut self, sql: &str) -> Result<(), ShellError> {
         let names = self.list(sql)?;
         let width = names.iter().map(|name| name.chars().count()).max();
         let width = width.unwrap_or(0);
@@ -361,7 +361,7 @@ impl<W: Write> Shell<'_, W> {
 }
 
 /// Returns the command with this name or abbreviation.
-fn find(given: &str) -> Result<&'static str, Problem> {
+fn find(given: &str) -> Result<&'static str, ShellError> {
     let names = COMMANDS.iter().map(|(name, ..)| *name);
     let mut found: Vec<&str> = names.filter(|name| name.starts_with(given)).collect();
     if found.len() > 1 && given.len() > 1 {
@@ -377,7 +377,7 @@ fn find(given: &str) -> Result<&'static str, Problem> {
 }
 
 /// Returns the mode with this name or abbreviation.
-fn find_mode(given: &str) -> Result<Mode, Problem> {
+fn find_mode(given: &str) -> Result<Mode, ShellError> {
     let begun = given.to_ascii_lowercase();
     // Aliases that `sqlite3` accepts.
     let begun = match begun.as_str() {
@@ -398,7 +398,7 @@ fn find_mode(given: &str) -> Result<Mode, Problem> {
 }
 
 /// Refuses `|PROGRAM` in place of a file, since an untrusted script could use it to run anything.
-fn refuse_program(file: &str) -> Result<(), Problem> {
+fn refuse_program(file: &str) -> Result<(), ShellError> {
     if file.starts_with('|') {
         bail!(
             "the shell does not run programs: use a pipe around dq-server sql, with the file /dev/stdin or /dev/stdout"
@@ -407,19 +407,19 @@ fn refuse_program(file: &str) -> Result<(), Problem> {
     Ok(())
 }
 
-fn usage(name: &str) -> Problem {
+fn usage(name: &str) -> ShellError {
     let usage = COMMANDS.iter().find(|(found, ..)| *found == name);
     let usage = usage.map_or("", |(_, usage, _)| usage);
     wrong(format!("usage: {name} {usage}"))
 }
 
-fn number<N: std::str::FromStr>(text: &str) -> Result<N, Problem> {
+fn number<N: std::str::FromStr>(text: &str) -> Result<N, ShellError> {
     let parsed = text.parse();
     parsed.map_err(|_| wrong(format!("{text} is not a number")))
 }
 
-pub(super) fn wrong(text: String) -> Problem {
-    Problem::Statement(text)
+pub(super) fn wrong(text: String) -> ShellError {
+    ShellError::Statement(text)
 }
 
 #[cfg(test)]

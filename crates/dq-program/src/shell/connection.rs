@@ -17,9 +17,9 @@ use std::time::Duration;
 use dq_client::{Cluster, Connection, ErrorKind, InterruptHandle, Pool, Rows, Session};
 
 use super::settings::Settings;
-use super::{Problem, announce_wait};
+use super::{ShellError, announce_wait};
 use crate::lock;
-use crate::sql::classify::{Effect, Nature, Transaction};
+use crate::sql::classify::{Effect, StatementKind, Transaction};
 use crate::sql::errors::{explain, has_no_columns, is_in_doubt};
 use crate::sql::splitter::{Statement, begins_with};
 
@@ -42,11 +42,11 @@ pub(crate) struct Interrupt {
 pub(crate) enum Activity {
     /// Starting, or running input.
     #[default]
-    Works,
+    Running,
     /// The same, but the user has interrupted it.
     Interrupted,
     /// Waiting for input.
-    Waits,
+    Idle,
 }
 
 /// An [`Interrupt`] for both threads.
@@ -116,7 +116,10 @@ impl Link {
 
     /// Runs writes of an open transaction in one request, up to the first that fails or has result columns. Returns how
     /// many succeeded, and the next one's error. The rest have not run.
-    pub(super) fn run_batch(&mut self, statements: &[Statement]) -> (usize, Result<(), Problem>) {
+    pub(super) fn run_batch(
+        &mut self,
+        statements: &[Statement],
+    ) -> (usize, Result<(), ShellError>) {
         self.look();
         let all: Vec<&str> = statements.iter().map(|it| it.sql.as_str()).collect();
         let uses_lost = all
@@ -137,7 +140,7 @@ impl Link {
         all[..count.min(all.len())]
             .iter()
             .for_each(|sql| self.settings.observe_change(sql));
-        let failed = |error| self.failed(Effect::None, Nature::Acts, &error);
+        let failed = |error| self.failed(Effect::None, StatementKind::NoRows, &error);
         (count, error.map_or(Ok(()), failed))
     }
 
@@ -145,13 +148,13 @@ impl Link {
     ///
     /// # Errors
     /// The transaction is lost: SQLite has rolled all of it back, or the session has ended.
-    pub(super) fn undo(&mut self, savepoint: &str) -> Result<(), Problem> {
+    pub(super) fn undo(&mut self, savepoint: &str) -> Result<(), ShellError> {
         let sql = format!("ROLLBACK TO \"{savepoint}\"; RELEASE \"{savepoint}\"");
         if self.session()?.execute(&sql, ()).is_ok() {
             return Ok(());
         }
         self.transaction = Transaction::Lost;
-        Err(Problem::Statement(LOST.to_owned()))
+        Err(ShellError::Statement(LOST.to_owned()))
     }
 
     pub(crate) fn is_in_transaction(&self) -> bool {
@@ -162,9 +165,9 @@ impl Link {
     pub(crate) fn run(
         &mut self,
         sql: &str,
-        mut f: impl FnMut(&mut Rows<'_>) -> Result<(), Problem>,
-    ) -> Result<(), Problem> {
-        let (effect, nature) = (Effect::of(sql), Nature::of(sql));
+        mut f: impl FnMut(&mut Rows<'_>) -> Result<(), ShellError>,
+    ) -> Result<(), ShellError> {
+        let (effect, kind) = (Effect::of(sql), StatementKind::of(sql));
         self.look();
         if self.transaction == Transaction::Lost {
             return self.skip(&effect);
@@ -181,7 +184,8 @@ impl Link {
             if let Some(function) = self.settings.lost_function(sql) {
                 bail!("the connection has ended, and the value of {function}() with it");
             }
-            let is_query = nature != Nature::Acts || effect == Effect::None && self.may_answer(sql);
+            let is_query =
+                kind != StatementKind::NoRows || effect == Effect::None && self.may_answer(sql);
             let error = match send(self.session()?, sql, is_query, &mut f) {
                 Ok(done) => {
                     let in_transaction = self.is_in_transaction();
@@ -192,7 +196,7 @@ impl Link {
                 }
                 Err(error) => error,
             };
-            let harmless = !is_in_doubt(&error) || nature == Nature::Reads;
+            let harmless = !is_in_doubt(&error) || kind == StatementKind::Query;
             let wanted = lock(&self.interrupt).state != Activity::Interrupted;
             let again = wanted && harmless && self.has_ended() && !self.is_in_transaction();
             if !again || attempt == ATTEMPTS {
@@ -202,26 +206,26 @@ impl Link {
             std::thread::sleep(PAUSE * (attempt - 1));
             attempt += 1;
         };
-        self.failed(effect, nature, &error)
+        self.failed(effect, kind, &error)
     }
 
     /// Returns a failed statement's error, and records what became of the transaction.
     fn failed(
         &mut self,
         effect: Effect,
-        nature: Nature,
+        kind: StatementKind,
         error: &dq_client::Error,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ShellError> {
         let interrupted = lock(&self.interrupt).state == Activity::Interrupted;
         let mut text = if interrupted && self.has_ended() {
             "interrupted".to_owned()
         } else {
             explain(error)
         };
-        if is_in_doubt(error) && nature != Nature::Reads {
+        if is_in_doubt(error) && kind != StatementKind::Query {
             text += "; it may have been carried out all the same";
         }
-        self.conclude(effect, Err(Problem::Statement(text)))
+        self.conclude(effect, Err(ShellError::Statement(text)))
     }
 
     /// Returns whether to send a statement as a query although its keywords suggest no rows, so that SQLite decides.
@@ -237,14 +241,14 @@ impl Link {
     pub(crate) fn run_typed(
         &mut self,
         sql: &str,
-        f: impl FnMut(&mut Rows<'_>) -> Result<(), Problem>,
-    ) -> Result<(), Problem> {
+        f: impl FnMut(&mut Rows<'_>) -> Result<(), ShellError>,
+    ) -> Result<(), ShellError> {
         let done = self.run(sql, f);
         let begins = matches!(Effect::of(sql), Effect::Begins | Effect::Savepoint(_));
         match done {
-            Err(Problem::Statement(text)) if begins && self.transaction == Transaction::None => {
+            Err(ShellError::Statement(text)) if begins && self.transaction == Transaction::None => {
                 self.transaction = Transaction::Lost;
-                Err(Problem::Statement(format!("{text}; {LOST}")))
+                Err(ShellError::Statement(format!("{text}; {LOST}")))
             }
             done => done,
         }
@@ -254,10 +258,10 @@ impl Link {
     ///
     /// # Errors
     /// There is no leader, or the transaction's session has ended.
-    pub(crate) fn session(&mut self) -> Result<&mut Session, Problem> {
+    pub(crate) fn session(&mut self) -> Result<&mut Session, ShellError> {
         self.look();
         if self.transaction == Transaction::Lost {
-            return Err(Problem::Statement(LOST.to_owned()));
+            return Err(ShellError::Statement(LOST.to_owned()));
         }
         let connection = match self.connection.take() {
             Some(connection) => connection,
@@ -266,7 +270,7 @@ impl Link {
         Ok(self.connection.insert(connection))
     }
 
-    fn connect(&mut self) -> Result<Connection, Problem> {
+    fn connect(&mut self) -> Result<Connection, ShellError> {
         if let Some(lost) = self.settings.unrestorable() {
             self.is_stranded = true;
             bail!(
@@ -275,7 +279,7 @@ impl Link {
         }
         let announced = self.announces_waits.then(announce_wait);
         let mut connection = self.pool.get().map_err(|error| match error.kind() {
-            ErrorKind::NoLeader => Problem::Statement(format!("{error}; {NO_LEADER}")),
+            ErrorKind::NoLeader => ShellError::Statement(format!("{error}; {NO_LEADER}")),
             _ => error.into(),
         })?;
         drop(announced);
@@ -308,7 +312,7 @@ impl Link {
     }
 
     /// Records the effect of a statement on the transaction.
-    fn conclude(&mut self, effect: Effect, done: Result<(), Problem>) -> Result<(), Problem> {
+    fn conclude(&mut self, effect: Effect, done: Result<(), ShellError>) -> Result<(), ShellError> {
         let before = std::mem::replace(&mut self.transaction, Transaction::None);
         let problem = match done {
             Ok(()) => {
@@ -331,13 +335,13 @@ impl Link {
             (_, Effect::RollsBack) => Ok(()),
             _ => {
                 self.transaction = Transaction::Lost;
-                Err(Problem::Statement(format!("{problem}; {LOST}")))
+                Err(ShellError::Statement(format!("{problem}; {LOST}")))
             }
         }
     }
 
     /// Refuses a statement of a lost transaction.
-    fn skip(&mut self, effect: &Effect) -> Result<(), Problem> {
+    fn skip(&mut self, effect: &Effect) -> Result<(), ShellError> {
         let why = match effect {
             Effect::RollsBack => {
                 self.transaction = Transaction::None;
@@ -349,7 +353,7 @@ impl Link {
             }
             _ => LOST,
         };
-        Err(Problem::Statement(why.to_owned()))
+        Err(ShellError::Statement(why.to_owned()))
     }
 }
 
@@ -358,8 +362,8 @@ fn send(
     session: &mut Session,
     sql: &str,
     is_query: bool,
-    f: impl FnOnce(&mut Rows<'_>) -> Result<(), Problem>,
-) -> dq_client::Result<Result<(), Problem>> {
+    f: impl FnOnce(&mut Rows<'_>) -> Result<(), ShellError>,
+) -> dq_client::Result<Result<(), ShellError>> {
     if is_query {
         match session.query(sql, ()).map(|mut rows| f(&mut rows)) {
             Err(error) if has_no_columns(&error) => {}

@@ -33,10 +33,10 @@ use self::output::plan;
 use self::output::plan::Explained;
 use self::output::{Mode, Output};
 use self::queue::Queue;
-use crate::connect::{SEARCH, Target};
+use crate::connect::{LEADER_TIMEOUT, Target};
 use crate::sql::decode::Text;
 use crate::sql::lines::read_line;
-use crate::sql::splitter::{MARK, Splitter, Statement};
+use crate::sql::splitter::{BOM, Splitter, Statement};
 use crate::sql::{decode, errors, hint};
 
 /// Exit status if a statement failed.
@@ -87,7 +87,7 @@ pub(crate) struct Sql {
 
 /// An error of the shell.
 #[derive(Debug)]
-pub(crate) enum Problem {
+pub(crate) enum ShellError {
     /// A statement or command failed, and the shell can continue.
     Statement(String),
     /// Output cannot be written.
@@ -138,7 +138,7 @@ impl Sql {
             // Before any other thread starts, so that only one thread receives the signal.
             terminal::on_interrupt(&interrupt);
         }
-        let config = match self.target.patient_config() {
+        let config = match self.target.leader_config() {
             Ok(config) => config.request_timeout(None).pool_size(1),
             Err(error) => {
                 complain("dq-server sql", &error);
@@ -209,7 +209,7 @@ fn announce_wait() -> Sender<Infallible> {
     let (connecting, ended) = bounded(0);
     std::thread::spawn(move || {
         if ended.recv_timeout(Duration::from_millis(950)) == Err(RecvTimeoutError::Timeout) {
-            let limit = SEARCH.as_secs();
+            let limit = LEADER_TIMEOUT.as_secs();
             let text =
                 format!("no leader yet: waiting up to {limit} s; `dq-server status` says why");
             complain("dq-server sql", &text);
@@ -242,9 +242,9 @@ impl<'s, W: Write> Shell<'s, W> {
     }
 
     /// Runs the statements and commands of a file.
-    fn run_file(&mut self, path: &Path) -> Result<Next, Problem> {
+    fn run_file(&mut self, path: &Path) -> Result<Next, ShellError> {
         let name = path.display().to_string();
-        let failed = |error: io::Error| Problem::Statement(format!("{name}: {error}"));
+        let failed = |error: io::Error| ShellError::Statement(format!("{name}: {error}"));
         let file = File::open(path).map_err(failed)?;
         if file.metadata().map_err(failed)?.is_dir() {
             bail!("{name} is a directory");
@@ -259,7 +259,7 @@ impl<'s, W: Write> Shell<'s, W> {
     }
 
     /// Switches to another database of the cluster.
-    fn open(&mut self, database: &str) -> Result<(), Problem> {
+    fn open(&mut self, database: &str) -> Result<(), ShellError> {
         if self.link.is_in_transaction() {
             bail!("a transaction is open: end it with COMMIT or ROLLBACK first");
         }
@@ -312,7 +312,7 @@ impl<'s, W: Write> Shell<'s, W> {
         name: &str,
         number: usize,
     ) -> io::Result<Next> {
-        let start = splitter.is_empty().then(|| line.trim_start_matches(MARK));
+        let start = splitter.is_empty().then(|| line.trim_start_matches(BOM));
         if start.is_some_and(|line| line.starts_with('#')) {
             return Ok(Next::Line);
         }
@@ -360,7 +360,7 @@ impl<'s, W: Write> Shell<'s, W> {
         self.conclude(&place(name, statement.line), done.map(|()| Next::Line))
     }
 
-    fn write_changes(&mut self) -> Result<(), Problem> {
+    fn write_changes(&mut self) -> Result<(), ShellError> {
         let counts = self.texts("SELECT changes(), total_changes()")?;
         if let Some([changes, total]) = counts.first().map(Vec::as_slice) {
             let out = &mut self.output.out;
@@ -371,11 +371,11 @@ impl<'s, W: Write> Shell<'s, W> {
     }
 
     /// Reports any error, and returns whether to continue.
-    fn conclude(&mut self, place: &str, done: Result<Next, Problem>) -> io::Result<Next> {
+    fn conclude(&mut self, place: &str, done: Result<Next, ShellError>) -> io::Result<Next> {
         match done {
             Ok(next) => Ok(next),
-            Err(Problem::Output(error)) => Err(error),
-            Err(Problem::Statement(text)) => {
+            Err(ShellError::Output(error)) => Err(error),
+            Err(ShellError::Statement(text)) => {
                 // Keeps results and errors in order when both go to one terminal.
                 self.output.out.flush()?;
                 complain(place, &text);
@@ -395,16 +395,16 @@ impl<'s, W: Write> Shell<'s, W> {
     fn finish(&mut self) -> io::Result<()> {
         if self.link.is_in_transaction() {
             let text = "the transaction was not committed, and is rolled back";
-            self.conclude("end of input", Err(Problem::Statement(text.to_owned())))?;
+            self.conclude("end of input", Err(ShellError::Statement(text.to_owned())))?;
         }
         self.output.out.flush()
     }
 }
 
 /// Adds the likely cause to the error of a statement.
-fn with_hint(done: Result<(), Problem>, sql: &str) -> Result<(), Problem> {
+fn with_hint(done: Result<(), ShellError>, sql: &str) -> Result<(), ShellError> {
     match done {
-        Err(Problem::Statement(text)) => Err(Problem::Statement(match hint::of(sql) {
+        Err(ShellError::Statement(text)) => Err(ShellError::Statement(match hint::of(sql) {
             Some(hint) => format!("{text}; {hint}"),
             None => text,
         })),
@@ -425,29 +425,29 @@ fn complain(place: &str, problem: &dyn fmt::Display) {
     let _ = writeln!(io::stderr(), "{place}: {problem}");
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ShellError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Problem::Statement(text) => f.write_str(text),
-            Problem::Output(error) => error.fmt(f),
+            ShellError::Statement(text) => f.write_str(text),
+            ShellError::Output(error) => error.fmt(f),
         }
     }
 }
 
-impl From<String> for Problem {
-    fn from(text: String) -> Problem {
-        Problem::Statement(text)
+impl From<String> for ShellError {
+    fn from(text: String) -> ShellError {
+        ShellError::Statement(text)
     }
 }
 
-impl From<io::Error> for Problem {
-    fn from(error: io::Error) -> Problem {
-        Problem::Output(error)
+impl From<io::Error> for ShellError {
+    fn from(error: io::Error) -> ShellError {
+        ShellError::Output(error)
     }
 }
 
-impl From<dq_client::Error> for Problem {
-    fn from(error: dq_client::Error) -> Problem {
-        Problem::Statement(errors::explain(&error))
+impl From<dq_client::Error> for ShellError {
+    fn from(error: dq_client::Error) -> ShellError {
+        ShellError::Statement(errors::explain(&error))
     }
 }

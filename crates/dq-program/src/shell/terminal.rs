@@ -89,7 +89,7 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
         shell.database
     )?;
     shell.output.out.flush()?;
-    editor.set_helper(Some(Assistant {
+    editor.set_helper(Some(Completions {
         names: names.unwrap_or_default(),
         files: FilenameCompleter::new(),
     }));
@@ -104,7 +104,7 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
         } else {
             ""
         };
-        lock(&shell.link.interrupt).state = Activity::Waits;
+        lock(&shell.link.interrupt).state = Activity::Idle;
         let first = format!("{}{mark}> ", shell.database);
         let text = match statement(&mut editor, &first) {
             Ok(text) => text,
@@ -116,7 +116,7 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
         let _ = editor.add_history_entry(&text);
         let size = editor.dimensions().filter(|_| io::stdout().is_terminal());
         shell.output.line_width = size.map(|(columns, _)| columns.into());
-        lock(&shell.link.interrupt).state = Activity::Works;
+        lock(&shell.link.interrupt).state = Activity::Running;
         if let Some(Err(error)) = history.as_ref().map(|path| editor.append_history(path)) {
             log::debug!("history: {error}");
         }
@@ -133,7 +133,7 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
 
 /// Reads lines until no statement is incomplete, with a continuation prompt after the first.
 fn statement(
-    editor: &mut Editor<Assistant, FileHistory>,
+    editor: &mut Editor<Completions, FileHistory>,
     prompt: &str,
 ) -> rustyline::Result<String> {
     let mut text = editor.readline(prompt)?;
@@ -161,14 +161,14 @@ pub(super) fn on_interrupt(interrupt: &SharedInterrupt) {
             let (state, handle) = {
                 let mut shared = lock(&interrupt);
                 let before = shared.state;
-                if before == Activity::Works {
+                if before == Activity::Running {
                     shared.state = Activity::Interrupted;
                 }
                 (before, shared.handle.clone())
             };
             match (state, handle) {
-                (Activity::Waits, _) => {}
-                (Activity::Works, Some(running)) => {
+                (Activity::Idle, _) => {}
+                (Activity::Running, Some(running)) => {
                     // If the connection is closed, the statement has already ended.
                     let _ = running.interrupt();
                     std::thread::sleep(GRACE);
@@ -209,13 +209,13 @@ impl<W: Write> Shell<'_, W> {
 }
 
 /// Tab completion for the editor.
-struct Assistant {
+struct Completions {
     /// Tables, views and columns.
     names: Vec<String>,
     files: FilenameCompleter,
 }
 
-impl Assistant {
+impl Completions {
     /// Returns the start of the word before `at`, and its completions.
     fn candidates(&self, line: &str, at: usize) -> (usize, Vec<String>) {
         let typed = &line[..at];
@@ -258,7 +258,7 @@ impl Assistant {
     }
 }
 
-impl Completer for Assistant {
+impl Completer for Completions {
     type Candidate = Pair;
 
     fn complete(
@@ -280,7 +280,7 @@ impl Completer for Assistant {
     }
 }
 
-impl Validator for Assistant {}
+impl Validator for Completions {}
 
 /// Returns whether Enter should submit this input, because no statement is incomplete.
 fn is_complete(text: &str) -> bool {
@@ -297,13 +297,13 @@ fn is_complete(text: &str) -> bool {
     splitter.is_empty()
 }
 
-impl Hinter for Assistant {
+impl Hinter for Completions {
     type Hint = String;
 }
 
-impl Highlighter for Assistant {}
+impl Highlighter for Completions {}
 
-impl Helper for Assistant {}
+impl Helper for Completions {}
 
 #[cfg(test)]
 mod tests {
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn tables_columns_and_commands_are_completed() {
-        let assistant = Assistant {
+        let assistant = Completions {
             names: ["orders", "order id", "Name"].map(str::to_owned).to_vec(),
             files: FilenameCompleter::new(),
         };
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn enter_ends_complete_texts_only() {
+    fn enter_submits_only_complete_input() {
         for text in [
             "SELECT 1;",
             ".tables",

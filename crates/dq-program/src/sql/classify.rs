@@ -27,17 +27,17 @@ pub(crate) enum Effect {
 
 /// What a statement does, judging by its keywords. SQLite still decides whether it has result columns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Nature {
+pub(crate) enum StatementKind {
     /// It changes nothing, so it can be retried if its response is lost.
-    Reads,
+    Query,
     /// It may change something, and has result columns.
-    Answers,
+    WriteWithRows,
     /// It has no result columns. C dqlite 1.11.1 does not accept it as a query.
-    Acts,
+    NoRows,
 }
 
-impl Nature {
-    pub(crate) fn of(sql: &str) -> Nature {
+impl StatementKind {
+    pub(crate) fn of(sql: &str) -> StatementKind {
         let has = |list: &[&str]| words(sql).any(|word| is_in(list, word));
         match words(sql)
             .next()
@@ -45,13 +45,13 @@ impl Nature {
             .to_ascii_uppercase()
             .as_str()
         {
-            "SELECT" | "VALUES" | "EXPLAIN" => Nature::Reads,
-            "PRAGMA" => Nature::Answers,
-            "WITH" if !has(&["DELETE", "INTO", "UPDATE"]) => Nature::Reads,
+            "SELECT" | "VALUES" | "EXPLAIN" => StatementKind::Query,
+            "PRAGMA" => StatementKind::WriteWithRows,
+            "WITH" if !has(&["DELETE", "INTO", "UPDATE"]) => StatementKind::Query,
             "WITH" | "INSERT" | "REPLACE" | "UPDATE" | "DELETE" if has(&["RETURNING"]) => {
-                Nature::Answers
+                StatementKind::WriteWithRows
             }
-            _ => Nature::Acts,
+            _ => StatementKind::NoRows,
         }
     }
 }
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_open_when_it_is_for_sqlite() {
+    fn transaction_state_matches_sqlite() {
         let vfs = Vfs::register().expect("SQLite starts");
         let pin = Version::empty(1);
         let mut db = Db::open(&vfs, b"d", pin.clone()).expect("it opens");
@@ -245,10 +245,10 @@ mod tests {
     }
 
     #[test]
-    fn statements_are_known_by_their_words() {
-        let check = |nature, statements: &[&str]| {
+    fn statement_kind_follows_keywords() {
+        let check = |kind, statements: &[&str]| {
             for sql in statements {
-                assert_eq!(Nature::of(sql), nature, "{sql}");
+                assert_eq!(StatementKind::of(sql), kind, "{sql}");
             }
         };
         let reads = [
@@ -257,14 +257,14 @@ mod tests {
             "EXPLAIN DELETE FROM t",
             "WITH a AS (SELECT replace('', 'into', '')) SELECT * FROM a",
         ];
-        check(Nature::Reads, &reads);
+        check(StatementKind::Query, &reads);
         let answers = [
             "PRAGMA table_info(t)",
             "PRAGMA analysis_limit=400",
             "WITH a AS (SELECT 1) DELETE FROM t RETURNING a",
             "INSERT INTO t VALUES (1) returning *",
         ];
-        check(Nature::Answers, &answers);
+        check(StatementKind::WriteWithRows, &answers);
         let acts = [
             "WITH a AS (SELECT 1) REPLACE INTO t SELECT * FROM a",
             "INSERT INTO t VALUES ('returning')",
@@ -272,6 +272,6 @@ mod tests {
             "COMMIT",
             "-- nothing",
         ];
-        check(Nature::Acts, &acts);
+        check(StatementKind::NoRows, &acts);
     }
 }

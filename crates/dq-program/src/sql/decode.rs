@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_dropped_and_decide() {
+    fn bom_selects_the_encoding() {
         for (bytes, want) in [
             (&b"a\xC3\xA4"[..], "aä"),
             (b"\xEF\xBB\xBFa\xC3\xA4", "aä"),
@@ -203,14 +203,14 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_the_named_encoding_is_refused() {
+    fn invalid_bytes_are_refused() {
         let error = read(b"a\0b\0\0\xD8c\0", Some("utf-16le")).expect_err("half a character");
         assert!(error.contains("is not UTF-16LE"), "{error}");
         assert!(read(b"a\xC3", None).is_err(), "the end is missing");
     }
 
     #[test]
-    fn utf16_without_a_mark_is_recognised() {
+    fn utf16_without_bom_is_detected() {
         assert_eq!(unmarked_utf16(b"i\0d\0,\0\xE4\0"), Some(UTF_16LE));
         assert_eq!(unmarked_utf16(b"\0i\0d\0,"), Some(UTF_16BE));
         assert_eq!(unmarked_utf16(b"id,name"), None);

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_look_as_those_of_sqlite() {
+    fn reals_are_formatted_like_sqlite() {
         for (x, want) in [
             (1.0, "1.0"),
             (-0.0, "0.0"),

@@ -14,7 +14,7 @@ pub(crate) const ROW_BYTES_MAX: usize = 63 << 20;
 /// Buffered rows of one table.
 pub(crate) struct Batch {
     head: String,
-    places: String,
+    placeholders: String,
     values: Vec<Value>,
     bytes: usize,
 }
@@ -24,7 +24,7 @@ impl Batch {
     pub(crate) fn new(table: &str, columns: &str) -> Batch {
         Batch {
             head: format!("INSERT INTO {table}({columns}) VALUES "),
-            places: String::new(),
+            placeholders: String::new(),
             values: Vec::new(),
             bytes: 0,
         }
@@ -41,14 +41,17 @@ impl Batch {
         if !fits {
             self.send(target)?;
         }
-        self.places
-            .push_str(if self.places.is_empty() { "(" } else { ",(" });
-        for (index, Cell { place, value }) in row.into_iter().enumerate() {
-            self.places.push_str(if index > 0 { "," } else { "" });
-            self.places.push_str(place);
+        self.placeholders.push_str(if self.placeholders.is_empty() {
+            "("
+        } else {
+            ",("
+        });
+        for (index, Cell { placeholder, value }) in row.into_iter().enumerate() {
+            self.placeholders.push_str(if index > 0 { "," } else { "" });
+            self.placeholders.push_str(placeholder);
             self.values.push(value);
         }
-        self.places.push(')');
+        self.placeholders.push(')');
         self.bytes += bytes;
         Ok(())
     }
@@ -56,10 +59,10 @@ impl Batch {
     /// Sends the buffered rows.
     pub(crate) fn send(&mut self, target: &mut Session) -> dq_client::Result<()> {
         if !self.values.is_empty() {
-            let sql = format!("{}{}", self.head, self.places);
+            let sql = format!("{}{}", self.head, self.placeholders);
             target.execute(&sql, &self.values)?;
         }
-        self.places.clear();
+        self.placeholders.clear();
         self.values.clear();
         self.bytes = 0;
         Ok(())
@@ -75,11 +78,13 @@ impl Batch {
         // With ON CONFLICT FAIL, the rows before it are in the table.
         let kept: i64 = target.query_one("SELECT changes()", ()).ok()?;
         target.execute("SAVEPOINT \".row\"", ()).ok()?;
-        let places = self.places.get(1..self.places.len().checked_sub(1)?)?;
-        let rows = places.split("),(").zip(self.values.chunks(columns));
+        let placeholders = self
+            .placeholders
+            .get(1..self.placeholders.len().checked_sub(1)?)?;
+        let rows = placeholders.split("),(").zip(self.values.chunks(columns));
         let mut rows = rows.enumerate().skip(usize::try_from(kept).unwrap_or(0));
-        let refused = rows.find(|(_, (places, values))| {
-            let sql = format!("{}({places})", self.head);
+        let refused = rows.find(|(_, (placeholders, values))| {
+            let sql = format!("{}({placeholders})", self.head);
             target.execute(&sql, *values).is_err()
         });
         // If this fails, SQLite has already rolled back the whole transaction.
@@ -90,7 +95,7 @@ impl Batch {
 
 /// A value, and the SQL expression for its parameter.
 pub(crate) struct Cell {
-    place: &'static str,
+    placeholder: &'static str,
     value: Value,
 }
 
@@ -100,12 +105,12 @@ impl Cell {
             Ok(text) if !text.contains('\0') => Value::Text(text.to_owned()).into(),
             // Text in the wire protocol ends at the first NUL, whereas SQLite's may contain NULs.
             Ok(text) if !text.contains(char::MAX) => Cell {
-                place: "replace(?,char(1114111),char(0))",
+                placeholder: "replace(?,char(1114111),char(0))",
                 value: Value::Text(text.replace('\0', &char::MAX.to_string())),
             },
             // The cast would give different text in a UTF-16 database, but there all text is valid and never gets here.
             _ => Cell {
-                place: "CAST(? AS TEXT)",
+                placeholder: "CAST(? AS TEXT)",
                 value: Value::Blob(text.to_vec()),
             },
         }
@@ -114,6 +119,9 @@ impl Cell {
 
 impl From<Value> for Cell {
     fn from(value: Value) -> Cell {
-        Cell { place: "?", value }
+        Cell {
+            placeholder: "?",
+            value,
+        }
     }
 }

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_survive_editors_and_other_programs() {
+    fn text_literals_are_portable() {
         let text = |bytes: &[u8]| {
             let literal = portable(value(&ValueRef::Text(bytes)));
             String::from_utf8(literal.into_owned()).expect("all of it is text")

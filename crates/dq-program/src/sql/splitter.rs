@@ -7,7 +7,7 @@
 use dq_wire::sql::{self, Lexeme};
 
 /// The byte order mark.
-pub(crate) const MARK: char = '\u{feff}';
+pub(crate) const BOM: char = '\u{feff}';
 
 /// A statement, and the line on which it starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,14 +30,14 @@ pub(crate) struct Splitter {
     begins: Option<(usize, usize)>,
     /// The delimiter that closes the quote or comment around `at`.
     until: Option<&'static str>,
-    place: Place,
+    place: ScanState,
     /// The input's line terminator, if known.
     pub(crate) line_end: Option<u8>,
 }
 
 /// What has been scanned of the current statement.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ScanState {
     /// Nothing.
     #[default]
     Start,
@@ -96,12 +96,12 @@ impl Splitter {
             } else {
                 self.place.after(&rest[..length])
             };
-            if place != Place::Start && self.begins.is_none() {
+            if place != ScanState::Start && self.begins.is_none() {
                 self.begins = Some((self.at, self.line));
             }
             self.at += length;
             self.place = place;
-            if place == Place::Start
+            if place == ScanState::Start
                 && let Some(statement) = self.take()
             {
                 return Some(statement);
@@ -112,7 +112,7 @@ impl Splitter {
 
     /// At the end of the input, returns a last statement that has no semicolon.
     pub(crate) fn rest(&mut self) -> Option<Statement> {
-        self.place = Place::Start;
+        self.place = ScanState::Start;
         self.until = None;
         self.take()
     }
@@ -134,24 +134,28 @@ impl Splitter {
     }
 }
 
-impl Place {
+impl ScanState {
     /// Returns the state after a token.
-    fn after(self, word: &str) -> Place {
+    fn after(self, word: &str) -> ScanState {
         let is = |other: &str| word.eq_ignore_ascii_case(other);
         match self {
-            Place::Trigger | Place::TriggerStep | Place::TriggerEnd if word == ";" => match self {
-                Place::TriggerEnd => Place::Start,
-                _ => Place::TriggerStep,
-            },
-            Place::TriggerStep if is("END") => Place::TriggerEnd,
-            Place::Trigger | Place::TriggerStep | Place::TriggerEnd => Place::Trigger,
-            _ if word == ";" => Place::Start,
-            Place::Start if is("EXPLAIN") => Place::Explain,
-            Place::Explain if is("QUERY") || is("PLAN") => Place::Explain,
-            Place::Start | Place::Explain if is("CREATE") => Place::Create,
-            Place::Create if is("TEMP") || is("TEMPORARY") => Place::Create,
-            Place::Create if is("TRIGGER") => Place::Trigger,
-            _ => Place::Other,
+            ScanState::Trigger | ScanState::TriggerStep | ScanState::TriggerEnd if word == ";" => {
+                match self {
+                    ScanState::TriggerEnd => ScanState::Start,
+                    _ => ScanState::TriggerStep,
+                }
+            }
+            ScanState::TriggerStep if is("END") => ScanState::TriggerEnd,
+            ScanState::Trigger | ScanState::TriggerStep | ScanState::TriggerEnd => {
+                ScanState::Trigger
+            }
+            _ if word == ";" => ScanState::Start,
+            ScanState::Start if is("EXPLAIN") => ScanState::Explain,
+            ScanState::Explain if is("QUERY") || is("PLAN") => ScanState::Explain,
+            ScanState::Start | ScanState::Explain if is("CREATE") => ScanState::Create,
+            ScanState::Create if is("TEMP") || is("TEMPORARY") => ScanState::Create,
+            ScanState::Create if is("TRIGGER") => ScanState::Trigger,
+            _ => ScanState::Other,
         }
     }
 }
@@ -224,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trigger_ends_with_its_end() {
+    fn trigger_ends_at_its_own_end() {
         let trigger =
             "create temp trigger t after insert on u begin\nselect 'end'; delete from v; end;";
         check(&format!("{trigger} x;"), &[(1, trigger), (2, "x;")]);
@@ -248,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_is_pending_until_its_semicolon() {
+    fn statement_is_pending_until_its_semicolon() {
         let mut splitter = Splitter::default();
         assert!(splitter.is_empty());
         splitter.push(1, "  SELECT 1,");

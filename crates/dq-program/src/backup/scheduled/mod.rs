@@ -30,7 +30,7 @@ use dq_server::{Meter, Node};
 use dq_vfs::{PAGE_SIZE, Vfs};
 use indicatif::{HumanBytes, ProgressBar};
 
-use super::write::{Folder, at, parent};
+use super::write::{StagingDir, at, parent};
 use crate::Result;
 use owner::Owner;
 use retention::obsolete;
@@ -43,7 +43,7 @@ pub(crate) mod s3;
 mod target;
 
 /// Maximum interval between checks of whether this node leads.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The range of `--backup-every`.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ pub(crate) struct Schedule {
     /// Back up all databases regularly, to this directory or to s3://BUCKET/PREFIX. The leader takes the backups, so
     /// every node needs the same option and access to the same directory. `dq-server restore` loads one.
     #[arg(long, value_name = "DIR|URL", value_parser = target::parse)]
-    backup_to: Option<target::Place>,
+    backup_to: Option<target::Location>,
     /// Time between two backups, such as 30m, 6h or 1d.
     #[arg(long, value_name = "DURATION", default_value = "1d", requires = "backup_to", value_parser = interval)]
     backup_every: Duration,
@@ -139,8 +139,10 @@ impl Worker {
             };
             // A backup may have taken a while.
             let left = |next: SystemTime| next.duration_since(SystemTime::now());
-            let wait = next.map_or(LOOK, |next| left(next).unwrap_or_default());
-            if stop.recv_timeout(wait.min(LOOK).min(self.every)) != Err(RecvTimeoutError::Timeout) {
+            let wait = next.map_or(POLL_INTERVAL, |next| left(next).unwrap_or_default());
+            if stop.recv_timeout(wait.min(POLL_INTERVAL).min(self.every))
+                != Err(RecvTimeoutError::Timeout)
+            {
                 return;
             }
         }
@@ -162,7 +164,7 @@ impl Worker {
                     Ok(now + self.every)
                 } else {
                     // Another node leads, or there are no databases yet.
-                    Ok(now + LOOK)
+                    Ok(now + POLL_INTERVAL)
                 }
             }
         });
@@ -174,7 +176,7 @@ impl Worker {
             Err(error) if !self.leads() => {
                 // The next leader deletes unfinished files.
                 log::info!("backup abandoned, since another node leads: {error}");
-                now + LOOK
+                now + POLL_INTERVAL
             }
             Err(error) => {
                 self.report(|metrics| metrics.failures += 1);
@@ -275,8 +277,8 @@ impl Worker {
         let bytes = size(&databases);
         let time = retention::free_time(now, &self.target.list()?);
         let stage = self.target.stage(time);
-        check_room(parent(&stage), &self.dir, bytes)?;
-        let folder = Folder::create(&stage)?;
+        check_free_space(parent(&stage), &self.dir, bytes)?;
+        let folder = StagingDir::create(&stage)?;
         let damaged = self.write(&folder, databases)?;
         let state = if damaged.is_empty() {
             State::Good
@@ -311,13 +313,13 @@ impl Worker {
     }
 
     /// Writes the databases and returns the corrupt ones.
-    fn write(&self, folder: &Folder, databases: Databases) -> Result<Vec<String>> {
+    fn write(&self, folder: &StagingDir, databases: Databases) -> Result<Vec<String>> {
         let mut damaged = Vec::new();
         for (name, version) in databases {
             let written = folder.write(&self.vfs, &name, &version, &ProgressBar::hidden())?;
             let name = String::from_utf8_lossy(&name);
-            if let Some(complaint) = written.complaint {
-                log::warn!("database {name:?} is whole, but SQLite's check reports: {complaint}");
+            if let Some(warning) = written.warning {
+                log::warn!("database {name:?} is whole, but SQLite's check reports: {warning}");
             }
             if let Some(damage) = written.damage {
                 damaged.push(format!("{name:?} ({damage})"));
@@ -353,7 +355,7 @@ fn size(databases: &Databases) -> u64 {
 }
 
 /// Checks for free space, so that a backup does not fill a disk, least of all the node's own.
-fn check_room(folder: &Path, data: &Path, bytes: u64) -> Result<()> {
+fn check_free_space(folder: &Path, data: &Path, bytes: u64) -> Result<()> {
     let device = |path: &Path| Some(path.metadata().ok()?.dev());
     let system = nix::sys::statvfs::statvfs(folder).map_err(|error| at(folder, &error.into()))?;
     let free = system.blocks_available() as u64 * system.fragment_size() as u64;
@@ -374,7 +376,7 @@ fn check_room(folder: &Path, data: &Path, bytes: u64) -> Result<()> {
 /// Returns whether the next attempt is still in the future. If it is further away than any attempt is ever planned, the
 /// clock has been set back.
 fn is_ahead(next: SystemTime, now: SystemTime, every: Duration) -> bool {
-    now < next && next <= now + every.max(LOOK)
+    now < next && next <= now + every.max(POLL_INTERVAL)
 }
 
 #[cfg(test)]
@@ -382,13 +384,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_set_back_stops_no_schedule() {
+    fn schedule_survives_a_clock_set_back() {
         let at = |hour: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(hour * 3600);
         let day = Duration::from_secs(24 * 3600);
         assert!(is_ahead(at(24), at(0), day));
         assert!(!is_ahead(at(24), at(24), day));
         assert!(!is_ahead(at(48), at(0), day));
-        assert!(is_ahead(at(0) + LOOK, at(0), Duration::from_secs(1)));
+        assert!(is_ahead(
+            at(0) + POLL_INTERVAL,
+            at(0),
+            Duration::from_secs(1)
+        ));
     }
 
     /// Returns a node that leads a cluster of one.
@@ -401,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_is_a_failed_backup_and_does_not_end_the_schedule() {
+    fn schedule_survives_a_panic() {
         let dir = tempfile::tempdir().expect("a folder");
         let (data, to) = (dir.path().join("data"), dir.path().join("to"));
         let now = SystemTime::now();
@@ -412,7 +418,7 @@ mod tests {
         std::fs::create_dir_all(to.join(newest.name())).expect("a backup");
         let node = node(&data);
         let worker = Worker {
-            target: Target::Folder(to),
+            target: Target::Directory(to),
             // Adding this interval to a time overflows, and so panics.
             every: Duration::MAX,
             keep: 1,

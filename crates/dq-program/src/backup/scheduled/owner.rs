@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_known_by_its_identity_or_by_its_members() {
+    fn owner_matches_by_identity_or_members() {
         let member = |id: u64| format!("{id} 10.0.0.{id}:9000");
         let ids = [ClusterId::new([1, 2]), ClusterId::new([3, 4])];
         for cluster in [None, Some(ids[0])] {

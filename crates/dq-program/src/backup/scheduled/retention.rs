@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_given_once() {
+    fn backup_names_are_unique() {
         let taken = entries(&[(1, Good), (2, Unfinished)]);
         let second = Duration::from_secs(1);
         let half = Duration::from_millis(500);

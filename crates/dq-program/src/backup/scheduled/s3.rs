@@ -22,7 +22,7 @@ use object_store::{ClientConfigKey, ListResult, MultipartUpload, ObjectStore, Ob
 use tokio::runtime::{Builder, Runtime};
 
 use crate::Result;
-use crate::backup::write::{Folder, UNFINISHED, at};
+use crate::backup::write::{StagingDir, UNFINISHED, at};
 
 /// Suffix of the object that marks a backup as complete.
 const COMPLETE: &str = ".complete";
@@ -122,11 +122,11 @@ impl Bucket {
 
     /// Marks the uploaded files as a complete backup.
     pub(crate) fn complete(&self, name: &str) -> Result<()> {
-        self.write_beside(&format!("{name}{COMPLETE}"), name.to_owned())
+        self.put_object(&format!("{name}{COMPLETE}"), name.to_owned())
     }
 
     /// Writes a small object next to the backups.
-    pub(crate) fn write_beside(&self, name: &str, content: String) -> Result<()> {
+    pub(crate) fn put_object(&self, name: &str, content: String) -> Result<()> {
         let key = self.key("", name)?;
         let sent = self.runtime.block_on(self.store.put(&key, content.into()));
         sent.map(drop)
@@ -134,7 +134,7 @@ impl Bucket {
     }
 
     /// Reads an object next to the backups, or returns `None` if it does not exist.
-    pub(crate) fn read_beside(&self, name: &str) -> Result<Option<bytes::Bytes>> {
+    pub(crate) fn get_object(&self, name: &str) -> Result<Option<bytes::Bytes>> {
         let key = self.key("", name)?;
         let read = async { self.store.get(&key).await?.bytes().await };
         match self.runtime.block_on(read) {
@@ -302,10 +302,10 @@ impl fmt::Display for Bucket {
 }
 
 /// Downloads `s3://BUCKET/PREFIX/NAME` into a temporary directory, which lives as long as the result.
-pub(crate) fn fetch(url: &str) -> Result<Folder> {
+pub(crate) fn fetch(url: &str) -> Result<StagingDir> {
     let parts = url.trim_end_matches('/').rsplit_once('/');
     let (place, name) = parts.unwrap_or((url, ""));
-    let folder = Folder::temporary("restore")?;
+    let folder = StagingDir::temporary("restore")?;
     Bucket::open(place)?.download(name, folder.path())?;
     Ok(folder)
 }
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_a_backup_once_all_are_there() {
+    fn backup_is_complete_only_with_its_marker() {
         let store: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
         for prefix in ["", "a/b"] {
             let bucket = Bucket::new(Arc::clone(&store), prefix, "s3://x/").expect("good");
@@ -387,10 +387,10 @@ mod tests {
             for unfinished in ["two", "two.unfinished"] {
                 assert!(bucket.download(unfinished, copy.path()).is_err());
             }
-            assert_eq!(bucket.read_beside("dq-cluster").expect("read"), None);
+            assert_eq!(bucket.get_object("dq-cluster").expect("read"), None);
             let mark = "content".to_owned();
-            bucket.write_beside("dq-cluster", mark).expect("written");
-            let read = bucket.read_beside("dq-cluster").expect("read");
+            bucket.put_object("dq-cluster", mark).expect("written");
+            let read = bucket.get_object("dq-cluster").expect("read");
             assert_eq!(read.as_deref(), Some(&b"content"[..]));
             bucket.delete("two.unfinished").expect("deleted");
             bucket.delete("one").expect("deleted");

@@ -21,7 +21,7 @@ use super::owner::Owner;
 #[cfg(feature = "s3")]
 use super::s3::Bucket;
 use crate::Result;
-use crate::backup::write::{Folder, UNFINISHED, at};
+use crate::backup::write::{StagingDir, UNFINISHED, at};
 
 /// Suffix of a backup that contains a corrupt database.
 const DAMAGED: &str = ".damaged";
@@ -31,31 +31,31 @@ const TIME: usize = "2026-12-19T18-00-05Z".len();
 
 /// The value of `--backup-to`.
 #[derive(Debug, Clone)]
-pub(crate) enum Place {
-    Folder(PathBuf),
+pub(crate) enum Location {
+    Directory(PathBuf),
     /// An S3 URL.
     #[cfg(feature = "s3")]
     Bucket(String),
 }
 
 /// Parses the value of `--backup-to`.
-pub(crate) fn parse(text: &str) -> Result<Place, String> {
+pub(crate) fn parse(text: &str) -> Result<Location, String> {
     match text.split_once("://") {
         #[cfg(feature = "s3")]
-        Some(("s3", _)) => Ok(Place::Bucket(text.to_owned())),
+        Some(("s3", _)) => Ok(Location::Bucket(text.to_owned())),
         #[cfg(not(feature = "s3"))]
         Some(("s3", _)) => Err("dq-server was built without S3 (cargo feature `s3`)".to_owned()),
         Some((scheme, _)) => {
             bail!("{scheme}: is not supported: give a directory or s3://BUCKET/PREFIX")
         }
         None if text.is_empty() => Err("the directory name is empty".to_owned()),
-        None => Ok(Place::Folder(PathBuf::from(text))),
+        None => Ok(Location::Directory(PathBuf::from(text))),
     }
 }
 
 /// Where backups are stored.
 pub(crate) enum Target {
-    Folder(PathBuf),
+    Directory(PathBuf),
     #[cfg(feature = "s3")]
     Bucket {
         bucket: Bucket,
@@ -110,13 +110,13 @@ impl Entry {
 
 impl Target {
     /// Opens the target for a node with this data directory.
-    pub(crate) fn open(place: &Place, dir: &Path) -> Result<Target> {
+    pub(crate) fn open(place: &Location, dir: &Path) -> Result<Target> {
         // Only files for S3 are staged there.
         let _ = dir;
         Ok(match place {
-            Place::Folder(folder) => Target::Folder(folder.clone()),
+            Location::Directory(folder) => Target::Directory(folder.clone()),
             #[cfg(feature = "s3")]
-            Place::Bucket(url) => Target::Bucket {
+            Location::Bucket(url) => Target::Bucket {
                 bucket: Bucket::open(url)?,
                 stage: dir.join("backup"),
             },
@@ -126,7 +126,7 @@ impl Target {
     /// Deletes staged files that an earlier run of this node left behind.
     pub(crate) fn prepare(&self) -> Result<()> {
         match self {
-            Target::Folder(_) => Ok(()),
+            Target::Directory(_) => Ok(()),
             #[cfg(feature = "s3")]
             Target::Bucket { stage, .. } => {
                 let left = stage.with_extension(&UNFINISHED[1..]);
@@ -143,13 +143,13 @@ impl Target {
     /// Returns the cluster that owns the target, if one is recorded.
     pub(super) fn owner(&self) -> Result<Option<Owner>> {
         let content = match self {
-            Target::Folder(folder) => match fs::read(folder.join(CLUSTER_FILE)) {
+            Target::Directory(folder) => match fs::read(folder.join(CLUSTER_FILE)) {
                 Ok(content) => Some(content.into()),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
                 Err(error) => return Err(at(folder, &error).into()),
             },
             #[cfg(feature = "s3")]
-            Target::Bucket { bucket, .. } => bucket.read_beside(CLUSTER_FILE)?,
+            Target::Bucket { bucket, .. } => bucket.get_object(CLUSTER_FILE)?,
         };
         Ok(content.and_then(|content: bytes::Bytes| Owner::decode(&content)))
     }
@@ -157,19 +157,19 @@ impl Target {
     /// Records the owning cluster.
     pub(super) fn set_owner(&self, owner: &Owner) -> Result<()> {
         match self {
-            Target::Folder(folder) => {
+            Target::Directory(folder) => {
                 let disk = FsDisk::new(folder).map_err(|error| at(folder, &error))?;
                 Ok(replace(&disk, CLUSTER_FILE, owner.encode().as_bytes())?)
             }
             #[cfg(feature = "s3")]
-            Target::Bucket { bucket, .. } => bucket.write_beside(CLUSTER_FILE, owner.encode()),
+            Target::Bucket { bucket, .. } => bucket.put_object(CLUSTER_FILE, owner.encode()),
         }
     }
 
     /// Returns all backups.
     pub(crate) fn list(&self) -> Result<Vec<Entry>> {
         match self {
-            Target::Folder(folder) => {
+            Target::Directory(folder) => {
                 let mut entries = Vec::new();
                 for file in fs::read_dir(folder).map_err(|error| at(folder, &error))? {
                     let name = file.map_err(|error| at(folder, &error))?.file_name();
@@ -188,7 +188,7 @@ impl Target {
     /// Returns the path where the files of a new backup are written.
     pub(crate) fn stage(&self, time: SystemTime) -> PathBuf {
         match self {
-            Target::Folder(folder) => {
+            Target::Directory(folder) => {
                 let state = State::Good;
                 folder.join(Entry { time, state }.name())
             }
@@ -201,13 +201,13 @@ impl Target {
     /// did.
     pub(crate) fn publish(
         &self,
-        files: Folder,
+        files: StagingDir,
         entry: &Entry,
         is_wanted: impl FnOnce() -> Result<bool>,
     ) -> Result<bool> {
         let name = entry.name();
         match self {
-            Target::Folder(folder) => {
+            Target::Directory(folder) => {
                 if is_wanted()? {
                     files.finish(&folder.join(name)).map(|()| true)
                 } else {
@@ -229,7 +229,7 @@ impl Target {
     /// Deletes a backup. If this is interrupted, what remains counts as unfinished.
     pub(crate) fn delete(&self, entry: &Entry) -> Result<()> {
         match self {
-            Target::Folder(folder) => {
+            Target::Directory(folder) => {
                 let state = State::Unfinished;
                 let unfinished = folder.join(Entry { state, ..*entry }.name());
                 let path = folder.join(entry.name());
@@ -245,7 +245,7 @@ impl Target {
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Target::Folder(folder) => write!(f, "{}", folder.display()),
+            Target::Directory(folder) => write!(f, "{}", folder.display()),
             #[cfg(feature = "s3")]
             Target::Bucket { bucket, .. } => write!(f, "{bucket}"),
         }
@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_of_backups_are_taken_for_backups() {
+    fn foreign_names_are_ignored() {
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(1_797_703_205);
         for (state, name) in [
             (State::Good, "2026-12-19T18-00-05Z"),
@@ -285,8 +285,8 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_a_folder_or_a_bucket() {
-        assert!(matches!(parse("/backup"), Ok(Place::Folder(_))));
+    fn target_is_a_directory_or_a_bucket() {
+        assert!(matches!(parse("/backup"), Ok(Location::Directory(_))));
         assert!(parse("ftp://host/dir").is_err());
         assert!(parse("").is_err());
     }

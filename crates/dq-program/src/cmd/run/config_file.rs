@@ -30,7 +30,7 @@ struct Settings {
     /// In command-line form.
     arguments: Vec<OsString>,
     /// The file and line of each key.
-    places: Vec<(String, String)>,
+    locations: Vec<(String, String)>,
 }
 
 /// Parses the process's arguments together with the configuration file. Exits on an error or after printing help.
@@ -58,7 +58,7 @@ fn parse_from(command: &Command, mut arguments: Vec<OsString>) -> Result<ArgMatc
     arguments.extend(settings.arguments);
     let mut parsed = command.clone().try_get_matches_from(arguments.clone());
     if let Err(error) = &parsed
-        && let Some(option) = lacked_address(error, &arguments)
+        && let Some(option) = missing_address_option(error, &arguments)
     {
         let variable = std::env::var("DQ_SERVER").ok();
         let variable = variable.filter(|members| option == "server" && !members.is_empty());
@@ -70,11 +70,11 @@ fn parse_from(command: &Command, mut arguments: Vec<OsString>) -> Result<ArgMatc
         arguments.splice(end..end, found);
         parsed = command.clone().try_get_matches_from(arguments);
     }
-    parsed.map_err(|error| with_places(error, &settings.places))
+    parsed.map_err(|error| with_locations(error, &settings.locations))
 }
 
 /// Returns `server` or `address` if the error says that this option is missing.
-fn lacked_address(error: &clap::Error, arguments: &[OsString]) -> Option<&'static str> {
+fn missing_address_option(error: &clap::Error, arguments: &[OsString]) -> Option<&'static str> {
     let is_health = arguments.get(1).is_some_and(|command| command == "health");
     let option = if is_health { "address" } else { "server" };
     let missing = match error.get(ContextKind::InvalidArg) {
@@ -165,7 +165,7 @@ fn read(run: &Command, given: &ArgMatches, path: &Path) -> Result<Settings, Stri
         let option = option(run, name).map_err(|error| format!("{place}: {error}"))?;
         let argument = argument(option, name, value.get_ref())
             .map_err(|error| format!("{place}: {name}: {error}"))?;
-        settings.places.push((name.to_owned(), place));
+        settings.locations.push((name.to_owned(), place));
         let source = given.value_source(option.get_id().as_str());
         let is_given = matches!(source, Some(CommandLine | EnvVariable));
         if !is_given {
@@ -228,7 +228,7 @@ fn wrong_type(expected: &str, found: &DeValue<'_>) -> String {
 }
 
 /// Adds the file and line of each option that an error mentions.
-fn with_places(error: clap::Error, places: &[(String, String)]) -> clap::Error {
+fn with_locations(error: clap::Error, locations: &[(String, String)]) -> clap::Error {
     let about: Vec<&str> = [ContextKind::InvalidArg, ContextKind::PriorArg]
         .into_iter()
         .filter_map(|kind| error.get(kind))
@@ -239,7 +239,7 @@ fn with_places(error: clap::Error, places: &[(String, String)]) -> clap::Error {
         })
         .filter_map(|text| text.strip_prefix("--")?.split([' ', '=', '[']).next())
         .collect();
-    let notes: Vec<String> = places
+    let notes: Vec<String> = locations
         .iter()
         .filter(|(name, _)| about.contains(&name.as_str()))
         .map(|(name, place)| format!("{name} is set at {place}"))
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_find_the_node_of_the_machine() {
+    fn commands_default_to_the_local_node() {
         let command = crate::command_line();
         for (words, lacks) in [
             (&["status"][..], true),
@@ -296,7 +296,7 @@ mod tests {
             let arguments = std::iter::once(&"dq-server").chain(words);
             let arguments: Vec<OsString> = arguments.map(OsString::from).collect();
             let error = command.clone().try_get_matches_from(&arguments);
-            let lacked = lacked_address(&error.expect_err("incomplete"), &arguments);
+            let lacked = missing_address_option(&error.expect_err("incomplete"), &arguments);
             assert_eq!(lacked.is_some(), lacks, "{words:?}");
         }
         let mut file = tempfile::NamedTempFile::new().expect("a file");
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_sets_what_the_command_line_does_not() {
+    fn command_line_overrides_the_file() {
         let file = "# A node.\naddress = \"10.0.0.1:9000\"\ndir = '/data'\npeers = [\"a:1\", \"b:2\"]\n\
                     busy-timeout-ms = 500\nrejoin = true\nauto-recovery = false\nmemory = \"4G\"\n";
         let run = run(file, &["--busy-timeout-ms", "7", "--dir", "/other"]).expect("good");
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_the_same_however_it_was_saved() {
+    fn file_accepts_bom_crlf_and_spacing() {
         let plain = "address = \"a:1\"\n# grüß\ndir = '/data'\n";
         for file in [
             format!("\u{feff}{plain}"),
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_utf16_is_read_and_one_in_latin_refused() {
+    fn file_may_be_utf16_but_not_latin1() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, b"\xFF\xFE#\0\xFC\0").expect("written");
         assert_eq!(text(file.path()).as_deref(), Ok("#ü"));

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_one_line_of_json() {
+    fn json_event_is_one_line() {
         assert_eq!(
             event("a \"b\"\nc", 99).json(false),
             r#"{"time":"1970-01-01T00:00:00.000Z","level":"warn","target":"dq_server::node","message":"a \"b\"\nc"}"#

@@ -215,7 +215,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
     // Block these before any thread starts, so that only the signal thread receives them.
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     signals.thread_block()?;
-    let signals = arriving(signals)?;
+    let signals = signal_channel(signals)?;
 
     let tls = match (run.tls.config()?, &run.tls_node_name) {
         (Some(tls), Some(name)) => Some(tls.node_name(name)?),
@@ -248,7 +248,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         // Standard output may be a file on a full disk, which should not stop the node from serving reads.
         log::warn!("cannot write to standard output: {error}");
     }
-    tell_systemd(NotifyState::Ready);
+    notify_systemd(NotifyState::Ready);
     let _backups = run.backups.start(&node, &run.dir)?;
 
     loop {
@@ -260,7 +260,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
             },
             Some(signal) => {
                 log::info!("{signal}: stopping");
-                tell_systemd(NotifyState::Stopping);
+                notify_systemd(NotifyState::Stopping);
                 drop(http);
                 let id = node.id();
                 node.stop()?;
@@ -278,7 +278,7 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
 }
 
 /// Notifies systemd, if it started this process as a service of type `notify`.
-fn tell_systemd(state: NotifyState<'_>) {
+fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(false, &[state]) {
         log::warn!("cannot tell systemd that the node is ready or stopping: {error}");
     }
@@ -328,7 +328,7 @@ fn explain(error: &StartError, run: &Run) -> String {
 }
 
 /// Starts a thread that forwards these signals, which all threads must have blocked.
-fn arriving(signals: SigSet) -> std::io::Result<Receiver<Signal>> {
+fn signal_channel(signals: SigSet) -> std::io::Result<Receiver<Signal>> {
     let (sender, arrived) = unbounded();
     let pass_on = move || {
         while let Ok(signal) = signals.wait()

@@ -2,15 +2,15 @@
 
 use dq_client::{Member, Role};
 
-use super::{Report, Seen, is, name};
+use super::{MemberState, Report, is, name};
 
 impl Report {
     /// Returns why a member must not be removed, if the remaining voters would not form a majority.
     pub(crate) fn objection_to_removal(&self, id: u64) -> Option<String> {
-        if self.spared().is_none() {
+        if self.failure_tolerance().is_none() {
             return Some(format!(
                 "the cluster has no majority, so no member can be removed: {}",
-                self.way_out()
+                self.recovery_advice()
             ));
         }
         let (all, answer) = self.voters_without(Some(id));
@@ -23,7 +23,7 @@ impl Report {
     }
 
     /// Returns what to do when the majority is lost.
-    fn way_out(&self) -> String {
+    fn recovery_advice(&self) -> String {
         let missing: Vec<String> = self.silent().map(name).collect();
         let start = if missing.is_empty() {
             String::new()
@@ -37,44 +37,44 @@ impl Report {
 
     /// Summarises the cluster's health and what to do next.
     pub(crate) fn verdict(&self) -> String {
-        let spared = match self.spared() {
+        let failure_tolerance = match self.failure_tolerance() {
             None => "The cluster has no majority".to_owned(),
             Some(0) => "No further voter may fail".to_owned(),
             Some(1) => "1 more voter may fail".to_owned(),
             Some(count) => format!("{count} more voters may fail"),
         };
         let mut steps: Vec<String> = self.0.iter().filter_map(|seen| self.remedy(seen)).collect();
-        let is_gone = |seen: &&Seen| !has_expired(seen);
+        let is_gone = |seen: &&MemberState| !has_expired(seen);
         let gone: Vec<String> = self.silent().filter(is_gone).map(name).collect();
         // Voters that lost their logs wait for a leader, which cannot be elected without them.
-        let lacks_log = |seen: &Seen| {
+        let lacks_log = |seen: &MemberState| {
             seen.member.role == Role::Voter
                 && seen.node.as_ref().is_some_and(|node| node.has_no_vote)
         };
         let is_stuck = self.leader().is_none() && self.0.iter().any(lacks_log);
-        match (self.spared(), gone.is_empty()) {
-            (None, false) => steps.push(self.way_out()),
-            (None, true) if is_stuck => steps.push(self.way_out()),
+        match (self.failure_tolerance(), gone.is_empty()) {
+            (None, false) => steps.push(self.recovery_advice()),
+            (None, true) if is_stuck => steps.push(self.recovery_advice()),
             (Some(_), false) => steps.push(format!(
                 "start {}; if a node is gone for good, remove it with `dq-server member remove ID`",
                 gone.join(", ")
             )),
             (_, true) if self.leader().is_none() && steps.is_empty() => {
-                let reason = self.0.iter().find_map(Seen::no_leader_because);
+                let reason = self.0.iter().find_map(MemberState::no_leader_because);
                 let unknown = "there is no leader yet: the log of each member says why";
                 steps.push(reason.unwrap_or(unknown).to_owned());
             }
             (_, true) => {}
         }
         if steps.is_empty() {
-            format!("{spared}.")
+            format!("{failure_tolerance}.")
         } else {
-            format!("{spared}: {}.", steps.join("; "))
+            format!("{failure_tolerance}: {}.", steps.join("; "))
         }
     }
 
     /// Returns the remedy for a member that is running but not doing its job.
-    fn remedy(&self, seen: &Seen) -> Option<String> {
+    fn remedy(&self, seen: &MemberState) -> Option<String> {
         let Member { id, address, role } = &seen.member;
         if has_expired(seen) {
             return Some(format!("give node {id} at {address} a new certificate"));
@@ -103,7 +103,7 @@ impl Report {
     }
 }
 
-fn has_expired(seen: &Seen) -> bool {
+fn has_expired(seen: &MemberState) -> bool {
     seen.silence().is_some_and(|why| why.contains(EXPIRED))
 }
 

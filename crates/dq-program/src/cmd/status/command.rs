@@ -9,10 +9,10 @@ use clap::Args;
 use crate::connect::Target;
 
 /// Polling interval of `--wait`.
-const AGAIN: Duration = Duration::from_millis(250);
+const WAIT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Refresh interval of `--watch`.
-const REPEAT: Duration = Duration::from_secs(2);
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct Status {
@@ -35,7 +35,7 @@ impl Status {
         let patience = Duration::from_secs(self.wait.unwrap_or(0));
         let is_settled = || self.target.report().is_ok_and(|report| report.is_settled());
         while began.elapsed() < patience && !is_settled() {
-            std::thread::sleep(AGAIN);
+            std::thread::sleep(WAIT_INTERVAL);
         }
         loop {
             let mut out = io::stdout().lock();
@@ -61,7 +61,7 @@ impl Status {
                 return ExitCode::from(code);
             }
             drop(out);
-            std::thread::sleep(REPEAT);
+            std::thread::sleep(WATCH_INTERVAL);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 
-use super::{Report, Seen, State};
+use super::{MemberState, Report, State};
 
 #[derive(Serialize)]
 pub(crate) struct ReportJson<'r> {
@@ -41,7 +41,7 @@ impl Report {
     pub(crate) fn to_json(&self) -> ReportJson<'_> {
         ReportJson {
             leader: self.leader(),
-            voters_that_may_fail: self.spared(),
+            voters_that_may_fail: self.failure_tolerance(),
             advice: self.verdict(),
             all_well: self.exit_code() == 0,
             notes: self.notes(SystemTime::now()),
@@ -50,7 +50,7 @@ impl Report {
         }
     }
 
-    fn member_json<'r>(&self, seen: &'r Seen) -> MemberJson<'r> {
+    fn member_json<'r>(&self, seen: &'r MemberState) -> MemberJson<'r> {
         let (node, host) = (seen.node.as_ref(), seen.host());
         MemberJson {
             id: seen.member.id,
@@ -58,8 +58,8 @@ impl Report {
             role: seen.member.role.to_string(),
             answers: seen.silence().is_none(),
             follows: match seen.state {
-                State::Answers(leader) => leader,
-                State::Silent(_) => None,
+                State::Responds(leader) => leader,
+                State::Unreachable(_) => None,
             },
             error: seen.silence(),
             version: node.map(|node| node.version.as_str()),

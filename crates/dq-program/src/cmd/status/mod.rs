@@ -23,30 +23,30 @@ pub(crate) use json::ReportJson;
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
     /// The id of the leader that the member knows.
-    Answers(Option<u64>),
+    Responds(Option<u64>),
     /// Why there was no response.
-    Silent(String),
+    Unreachable(String),
 }
 
 /// A member and its response.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct MemberState {
     pub(crate) member: Member,
     state: State,
     /// Details, which C dqlite does not report.
     pub(crate) node: Option<NodeStatus>,
 }
 
-impl Seen {
-    fn ask(cluster: &Cluster<'_>, member: Member) -> Seen {
+impl MemberState {
+    fn ask(cluster: &Cluster<'_>, member: Member) -> MemberState {
         let (state, node) = match cluster.leader_at(&member.address) {
             Ok(leader) => {
                 let node = cluster.status_at(&member.address).ok().flatten();
-                Seen::interpret(&member, leader.map(|leader| leader.id), node)
+                MemberState::interpret(&member, leader.map(|leader| leader.id), node)
             }
-            Err(error) => (State::Silent(error.to_string()), None),
+            Err(error) => (State::Unreachable(error.to_string()), None),
         };
-        Seen {
+        MemberState {
             member,
             state,
             node,
@@ -70,12 +70,12 @@ impl Seen {
                 }
                 _ => format!("its address leads to node {other}"),
             };
-            return (State::Silent(why), None);
+            return (State::Unreachable(why), None);
         }
         // Only voters name the leader to clients.
         let follows = report.and_then(|report| report.follows);
         let follows = follows.filter(|id| *id != 0 && member.role == Role::Standby);
-        (State::Answers(leader.or(follows)), node)
+        (State::Responds(leader.or(follows)), node)
     }
 
     /// Returns whether this is a standby that cannot say whom it follows, because it runs C dqlite or an earlier
@@ -101,8 +101,8 @@ impl Seen {
     /// Returns why the member did not respond, or `None` if it did.
     pub(crate) fn silence(&self) -> Option<&str> {
         match &self.state {
-            State::Answers(_) => None,
-            State::Silent(why) => Some(why),
+            State::Responds(_) => None,
+            State::Unreachable(why) => Some(why),
         }
     }
 }
@@ -113,7 +113,7 @@ const NO_CLUSTER: &str =
 
 /// The members and their responses.
 #[derive(Debug)]
-pub(crate) struct Report(Vec<Seen>);
+pub(crate) struct Report(Vec<MemberState>);
 
 impl Report {
     /// Queries every member of the cluster that these servers belong to.
@@ -144,7 +144,7 @@ impl Report {
             bail!("cannot list the members: {}", reasons.join("; "));
         }
         Ok(Report(std::thread::scope(|scope| {
-            let ask = |member| scope.spawn(move || Seen::ask(cluster, member));
+            let ask = |member| scope.spawn(move || MemberState::ask(cluster, member));
             let asked: Vec<_> = members.into_iter().map(ask).collect();
             let answers = asked.into_iter().filter_map(|one| one.join().ok());
             answers.collect()
@@ -152,13 +152,13 @@ impl Report {
     }
 
     /// Returns the members with their responses.
-    pub(crate) fn seen(&self) -> &[Seen] {
+    pub(crate) fn seen(&self) -> &[MemberState] {
         &self.0
     }
 
     /// Returns the member that reports itself as the leader.
     pub(crate) fn leader(&self) -> Option<u64> {
-        let says_so = |seen: &&Seen| seen.state == State::Answers(Some(seen.member.id));
+        let says_so = |seen: &&MemberState| seen.state == State::Responds(Some(seen.member.id));
         self.0.iter().find(says_so).map(|seen| seen.member.id)
     }
 
@@ -176,13 +176,13 @@ impl Report {
     }
 
     /// Returns what the leader says about another member; nothing if it runs an earlier release.
-    fn told_by_leader(&self, seen: &Seen) -> Option<&MemberReport> {
+    fn told_by_leader(&self, seen: &MemberState) -> Option<&MemberReport> {
         let mut members = self.leader_status()?.report.members.iter();
         members.find(|member| member.id == seen.member.id)
     }
 
     /// Returns how many entries of the leader's log a member is missing or has not acknowledged.
-    fn lag(&self, seen: &Seen) -> Option<u64> {
+    fn lag(&self, seen: &MemberState) -> Option<u64> {
         let has = match self.told_by_leader(seen) {
             Some(member) => member.acknowledged_index,
             None => seen.node.as_ref()?.last_index,
@@ -191,26 +191,26 @@ impl Report {
     }
 
     /// Returns how long the leader has not heard from a member, if that is abnormally long.
-    fn silent_for(&self, seen: &Seen) -> Option<Duration> {
+    fn silent_for(&self, seen: &MemberState) -> Option<Duration> {
         let ms = self.told_by_leader(seen)?.silent_ms?;
         Some(Duration::from_millis(ms))
     }
 
-    fn silent(&self) -> impl Iterator<Item = &Seen> {
+    fn silent(&self) -> impl Iterator<Item = &MemberState> {
         self.0.iter().filter(|seen| seen.silence().is_some())
     }
 
     /// Returns whether a voter acknowledges the leader's writes. It may respond to us and still not do so, if its disk
     /// is full or the leader cannot reach it.
-    fn acknowledges(&self, seen: &Seen) -> bool {
+    fn acknowledges(&self, seen: &MemberState) -> bool {
         let leader = self.leader();
         let knows_leader =
-            leader.is_none() || seen.state == State::Answers(leader) || seen.hides_leader();
-        knows_leader && !self.is_unwell(seen)
+            leader.is_none() || seen.state == State::Responds(leader) || seen.hides_leader();
+        knows_leader && !self.is_unhealthy(seen)
     }
 
     /// Returns whether a member is down, or is running but cannot do its job.
-    fn is_unwell(&self, seen: &Seen) -> bool {
+    fn is_unhealthy(&self, seen: &MemberState) -> bool {
         let is_unheard = |leader: &NodeStatus| leader.silent.contains(&seen.member.id);
         let has_trouble = |own: &NodeStatus| {
             own.disk.is_some() || own.has_no_vote && seen.member.role == Role::Voter
@@ -222,36 +222,38 @@ impl Report {
     }
 
     /// Returns whether a member responds to the leader but is not catching up.
-    fn is_behind(&self, seen: &Seen) -> bool {
+    fn is_behind(&self, seen: &MemberState) -> bool {
         self.told_by_leader(seen)
             .is_some_and(|told| told.is_behind && told.silent_ms.is_none())
     }
 
     /// Returns whether the cluster is healthy, has finished forming, and every member with data follows the leader.
     fn is_settled(&self) -> bool {
-        let follows = |seen: &Seen| seen.member.role == Role::Spare || self.acknowledges(seen);
+        let follows =
+            |seen: &MemberState| seen.member.role == Role::Spare || self.acknowledges(seen);
         let is_complete = self.missing_members().is_none() && self.missing_voters().is_none();
         self.exit_code() == 0 && is_complete && self.0.iter().all(follows)
     }
 
     /// Returns the number of voters and how many of them acknowledge writes, excluding the given member.
     fn voters_without(&self, id: Option<u64>) -> (usize, usize) {
-        let is_voter = |seen: &&Seen| seen.member.role == Role::Voter && Some(seen.member.id) != id;
-        let voters: Vec<&Seen> = self.0.iter().filter(is_voter).collect();
+        let is_voter =
+            |seen: &&MemberState| seen.member.role == Role::Voter && Some(seen.member.id) != id;
+        let voters: Vec<&MemberState> = self.0.iter().filter(is_voter).collect();
         let good = voters.iter().filter(|seen| self.acknowledges(seen)).count();
         (voters.len(), good)
     }
 
     /// Returns how many more voters can fail, or `None` if the majority is already lost.
-    fn spared(&self) -> Option<usize> {
+    fn failure_tolerance(&self) -> Option<usize> {
         let (all, answer) = self.voters_without(None);
         answer.checked_sub(all / 2 + 1)
     }
 
     fn exit_code(&self) -> u8 {
-        let fails = |seen: &Seen| match seen.member.role {
+        let fails = |seen: &MemberState| match seen.member.role {
             Role::Voter => !self.acknowledges(seen),
-            _ => self.is_unwell(seen),
+            _ => self.is_unhealthy(seen),
         };
         match self.leader() {
             None => 2,
@@ -260,7 +262,7 @@ impl Report {
     }
 }
 
-fn name(seen: &Seen) -> String {
+fn name(seen: &MemberState) -> String {
     format!("node {} at {}", seen.member.id, seen.member.address)
 }
 
@@ -302,18 +304,18 @@ pub(crate) mod tests {
                 },
             };
             let state = if role.is_ascii_uppercase() {
-                State::Silent("refused".to_owned())
+                State::Unreachable("refused".to_owned())
             } else {
-                State::Answers(leader.filter(|_| role != 's'))
+                State::Responds(leader.filter(|_| role != 's'))
             };
-            let node = matches!(state, State::Answers(_)).then(|| {
+            let node = matches!(state, State::Responds(_)).then(|| {
                 let mut node = NodeStatus::default();
                 node.version = "0.1.0".to_owned();
                 node.last_index = 1000 - id;
                 node.database_bytes = id << 20;
                 node
             });
-            Seen {
+            MemberState {
                 member,
                 state,
                 node,
@@ -328,7 +330,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_report_says_who_leads_who_is_missing_and_what_to_do() {
+    fn report_shows_leader_and_missing_members() {
         let well = report("vvvs", Some(2));
         assert_eq!(well.exit_code(), 0);
         let text = well.to_string();
@@ -352,7 +354,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_report_names_disks_in_trouble_and_what_to_do() {
+    fn report_shows_disk_problems() {
         let mut report = report("vvvvv", Some(2));
         for (seen, disk) in report.0.iter_mut().zip(["full", "does not answer"]) {
             if let Some(node) = &mut seen.node {
@@ -372,8 +374,8 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn voters_that_answer_and_acknowledge_nothing_do_not_count() {
-        let spared = |change: fn(&mut Seen, &mut NodeStatus)| {
+    fn voters_that_do_not_acknowledge_do_not_count() {
+        let failure_tolerance = |change: fn(&mut MemberState, &mut NodeStatus)| {
             let mut report = report("vvv", Some(1));
             for (at, seen) in report.0.iter_mut().enumerate() {
                 let mut node = seen.node.take().expect("it answers");
@@ -383,34 +385,38 @@ pub(crate) mod tests {
                 }
                 seen.node = Some(node);
             }
-            assert_eq!(report.is_settled(), report.spared() == Some(1));
-            assert_eq!(report.exit_code() == 0, report.spared() == Some(1));
-            (report.spared(), report.verdict())
+            assert_eq!(report.is_settled(), report.failure_tolerance() == Some(1));
+            assert_eq!(
+                report.exit_code() == 0,
+                report.failure_tolerance() == Some(1)
+            );
+            (report.failure_tolerance(), report.verdict())
         };
-        assert_eq!(spared(|_, _| {}).0, Some(1));
-        let (left, verdict) = spared(|_, node| node.silent = vec![3]);
+        assert_eq!(failure_tolerance(|_, _| {}).0, Some(1));
+        let (left, verdict) = failure_tolerance(|_, node| node.silent = vec![3]);
         assert_eq!(left, Some(0));
         assert_has(&verdict, "node 3 at 10.0.0.3:9000 does not follow");
-        let (left, verdict) = spared(|seen, node| node.has_no_vote = seen.member.id == 3);
+        let (left, verdict) =
+            failure_tolerance(|seen, node| node.has_no_vote = seen.member.id == 3);
         assert_eq!(left, Some(0));
         assert_has(&verdict, "node 3 votes again");
-        let (left, verdict) = spared(|_, node| {
+        let (left, verdict) = failure_tolerance(|_, node| {
             let mut member = MemberReport::default();
             (member.id, member.is_behind) = (3, true);
             node.report.members = vec![member];
         });
         assert_eq!(left, Some(0));
         assert_has(&verdict, ":9000 does not catch up");
-        let (left, _) = spared(|seen, _| {
+        let (left, _) = failure_tolerance(|seen, _| {
             if seen.member.id == 3 {
-                seen.state = State::Answers(None);
+                seen.state = State::Responds(None);
             }
         });
         assert_eq!(left, Some(0));
     }
 
     #[test]
-    fn without_a_majority_the_way_out_is_recover() {
+    fn lost_majority_suggests_recover() {
         let lost = report("vVV", Some(1));
         let why = lost.objection_to_removal(3).expect("there is no majority");
         for text in [why, lost.verdict()] {
@@ -418,21 +424,21 @@ pub(crate) mod tests {
             assert!(!text.contains("member remove"), "{text}");
         }
         let mut expired = report("vvV", Some(1));
-        expired.0[2].state = State::Silent(format!("connect: its {EXPIRED}: it has expired"));
+        expired.0[2].state = State::Unreachable(format!("connect: its {EXPIRED}: it has expired"));
         let text = expired.verdict();
         assert_has(&text, "give node 3 at 10.0.0.3:9000 a new certificate");
         assert!(!text.contains("start"), "{text}");
     }
 
     /// Replaces a member's responses: it names no leader to clients, and has this status.
-    fn answers(seen: &mut Seen, change: impl Fn(&mut NodeStatus)) {
+    fn answers(seen: &mut MemberState, change: impl Fn(&mut NodeStatus)) {
         let mut node = seen.node.take().expect("it answers");
         change(&mut node);
-        (seen.state, seen.node) = Seen::interpret(&seen.member, None, Some(node));
+        (seen.state, seen.node) = MemberState::interpret(&seen.member, None, Some(node));
     }
 
     #[test]
-    fn a_standby_reports_its_leader_in_its_status() {
+    fn standby_reports_its_leader() {
         for (follows, is_settled, text) in [
             (Some(1), true, "follows node 1"),
             (Some(0), false, "knows no leader"),
@@ -446,7 +452,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn voters_in_empty_directories_are_no_majority() {
+    fn empty_voters_are_not_a_majority() {
         for keeps_id in [true, false] {
             let mut report = report("vvv", None);
             for seen in &mut report.0[1..] {
@@ -462,13 +468,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_leader_that_does_not_answer_is_none() {
+    fn unreachable_leader_counts_as_none() {
         let report = report("Vvv", Some(1));
         assert_eq!((report.leader(), report.exit_code()), (None, 2));
     }
 
     #[test]
-    fn a_member_whose_vote_is_needed_is_not_removed() {
+    fn removal_that_loses_the_majority_is_refused() {
         let missing = report("vvV", Some(1));
         let why = missing.objection_to_removal(2).expect("it is needed");
         assert_has(&why, "1 of 2 voters");
@@ -478,7 +484,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn programs_get_json() {
+    fn json_report_has_stable_keys() {
         let text = crate::json::to_string(&report("vV", Some(1)).to_json());
         let begin = r#"{"leader":1,"voters_that_may_fail":null,"advice":""#;
         assert!(text.starts_with(begin), "{text}");

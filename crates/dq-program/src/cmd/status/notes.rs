@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dq_client::{HostReport, Role};
 
-use super::{Report, Seen, name, size};
+use super::{MemberState, Report, name, size};
 
 /// A large disk is low on space below this many free bytes, and a small one below a quarter of its size. Large
 /// databases need more, since a snapshot is as large as they are.
@@ -43,7 +43,7 @@ impl Report {
 
     /// Returns the time of the last good backup, which not every member knows.
     pub(crate) fn last_backup(&self) -> Option<u64> {
-        let hosts = self.0.iter().filter_map(Seen::host);
+        let hosts = self.0.iter().filter_map(MemberState::host);
         hosts.filter_map(|host| host.last_backup).max()
     }
 
@@ -60,7 +60,7 @@ impl Report {
         Some(format!("the last backup failed, and {before}: {why}"))
     }
 
-    fn long_lag(&self, seen: &Seen) -> Option<String> {
+    fn long_lag(&self, seen: &MemberState) -> Option<String> {
         // Spares get no data, and silent members are named elsewhere.
         let is_expected = seen.member.role == Role::Spare || seen.silence().is_some();
         let lag = self
@@ -81,9 +81,9 @@ impl Report {
     /// Reports which members will be promoted to voter once they have caught up.
     pub(super) fn missing_voters(&self) -> Option<String> {
         let wanted = self.leader_status()?.report.voters_wanted?;
-        let is_voter = |seen: &&Seen| seen.member.role == Role::Voter;
+        let is_voter = |seen: &&MemberState| seen.member.role == Role::Voter;
         let missing = (wanted as usize).checked_sub(self.0.iter().filter(is_voter).count())?;
-        let ready = |seen: &&Seen| !is_voter(seen) && seen.silence().is_none();
+        let ready = |seen: &&MemberState| !is_voter(seen) && seen.silence().is_none();
         let next = self.0.iter().filter(ready).take(missing);
         let next: Vec<String> = next.map(|seen| seen.member.id.to_string()).collect();
         // Two voters survive no more failures than one.
@@ -101,7 +101,7 @@ impl Report {
     }
 }
 
-fn low_disk(seen: &Seen, host: &HostReport) -> Option<String> {
+fn low_disk(seen: &MemberState, host: &HostReport) -> Option<String> {
     let (free, all) = (host.disk_free?, host.disk_size?);
     // A full disk is already reported in the table.
     let node = seen.node.as_ref().filter(|node| node.disk.is_none())?;
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_will_need_an_operator_has_a_line() {
+    fn warnings_cover_backups_disks_certificates_and_lag() {
         assert_eq!(notes("vvv", |_, _, _| {}), [""; 0]);
         let found = notes("vvv", |id, node, host| match id {
             1 => {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_disk_is_low_only_when_it_fills() {
+    fn low_disk_threshold_scales_with_size() {
         let is_low = |free: u64, all: u64, data: u64| {
             let found = notes("v", |_, node, host| {
                 (host.disk_free, host.disk_size) = (Some(free << 20), Some(all << 20));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_get_a_vote_soon_are_named() {
+    fn pending_promotions_are_listed() {
         let unchanged = |roles| notes(roles, |_, _, _| {});
         assert_eq!(unchanged("vss"), ["nodes 2 and 3 get a vote soon"]);
         assert_eq!(unchanged("vSs"), ["node 3 gets a vote soon"]);

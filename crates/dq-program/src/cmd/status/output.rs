@@ -30,13 +30,13 @@ impl fmt::Display for Report {
             };
             write!(f, "{program:version$}  {data:>9}  {lag:>5}  ")?;
             match &seen.state {
-                State::Answers(_) if leader == Some(*id) => write!(f, "leads")?,
-                State::Answers(Some(other)) => write!(f, "follows node {other}")?,
-                State::Answers(None) if *role == Role::Spare || seen.hides_leader() => {
+                State::Responds(_) if leader == Some(*id) => write!(f, "leads")?,
+                State::Responds(Some(other)) => write!(f, "follows node {other}")?,
+                State::Responds(None) if *role == Role::Spare || seen.hides_leader() => {
                     write!(f, "answers")?
                 }
-                State::Answers(None) => write!(f, "knows no leader")?,
-                State::Silent(why) => write!(f, "does not answer: {why}")?,
+                State::Responds(None) => write!(f, "knows no leader")?,
+                State::Unreachable(why) => write!(f, "does not answer: {why}")?,
             }
             if let Some(time) = self.silent_for(seen) {
                 write!(f, "; silent for {}", notes::rough(time))?;

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_counts_from_its_second_sample_on() {
+    fn new_leader_needs_two_samples() {
         let mut writes = Histogram::default();
         writes.record(200);
         let (first, mut second) = (sample(&writes), sample(&writes));

@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use self::history::{Counters, History, Point};
 use super::cached::Cached;
-use super::response::{Answer, HTML, answer, json};
+use super::response::{HTML, HttpResponse, answer, json};
 use crate::cmd::statements;
 use crate::cmd::statements::StatementJson;
 
@@ -31,7 +31,7 @@ const DATABASES_FRESH: Duration = Duration::from_secs(5);
 const STATEMENTS_FRESH: Duration = Duration::from_secs(1);
 
 /// Serves the dashboard.
-pub(crate) struct Page {
+pub(crate) struct Dashboard {
     policy: HeaderValue,
     history: History,
     cluster: Arc<Cluster<'static>>,
@@ -43,9 +43,9 @@ pub(crate) struct Page {
     sql: Option<String>,
 }
 
-impl Page {
-    pub(crate) fn new(cluster: Arc<Cluster<'static>>, sql: Option<String>) -> Page {
-        Page {
+impl Dashboard {
+    pub(crate) fn new(cluster: Arc<Cluster<'static>>, sql: Option<String>) -> Dashboard {
+        Dashboard {
             policy: policy(),
             history: History::default(),
             cluster,
@@ -60,7 +60,7 @@ impl Page {
         self.history.record(Instant::now(), nodes);
     }
 
-    pub(crate) fn html(&self) -> Answer {
+    pub(crate) fn html(&self) -> HttpResponse {
         let mut answer = answer(HTML, PAGE);
         let headers = answer.headers_mut();
         headers.insert(CONTENT_SECURITY_POLICY, self.policy.clone());
@@ -68,7 +68,7 @@ impl Page {
         answer
     }
 
-    pub(crate) async fn facts(&self, metrics: &Metrics) -> Answer {
+    pub(crate) async fn facts(&self, metrics: &Metrics) -> HttpResponse {
         let cluster = self.cluster.clone();
         let list = move || cluster.databases().ok().map(Arc::new);
         let databases = self.databases.get(list).await.flatten();
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_needs_nothing_from_elsewhere() {
+    fn dashboard_is_self_contained() {
         assert_eq!(PAGE.matches("<script").count(), 1);
         assert_eq!(PAGE.matches("<style").count(), 1);
         for part in ["src=", "@import", "url(", " style=", " onclick="] {

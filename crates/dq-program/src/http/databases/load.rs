@@ -25,10 +25,10 @@ use crate::backup::by_sql;
 use crate::backup::by_sql::Options;
 use crate::backup::restore::is_database;
 use crate::backup::sqlite_file::SqliteFile;
-use crate::backup::write::Folder;
+use crate::backup::write::StagingDir;
 use crate::http::client::Client;
 use crate::http::parameters::Parameters;
-use crate::http::response::{Answer, Failure, json};
+use crate::http::response::{Failure, HttpResponse, json};
 use crate::http::sql::{CloseOnDrop, refused};
 
 /// Maximum bytes of an upload.
@@ -43,7 +43,7 @@ const PART_TIME: Duration = Duration::from_secs(30);
 /// A temporary file, deleted with its directory on drop.
 pub(super) struct TempFile {
     path: PathBuf,
-    _folder: Folder,
+    _folder: StagingDir,
 }
 
 impl Databases {
@@ -53,13 +53,13 @@ impl Databases {
         parameters: &Parameters,
         body: Incoming,
         client: &Client,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<HttpResponse, Failure> {
         let name = parameters.get("db").unwrap_or(&self.database).to_owned();
         let Ok(permit) = self.loaded.clone().try_acquire_owned() else {
             return Err(Failure::unavailable("another database is being loaded"));
         };
         let received = receive(body).await?;
-        client.has_asked();
+        client.request_received();
         let pool = self.source.lazy_pool(&name);
         let connection = connect(&pool).await;
         let mut connection = connection.map_err(|error| refused(&name, &error))?;
@@ -72,7 +72,7 @@ impl Databases {
             connection.close();
             loaded.map_err(Failure::bad)
         });
-        let results = loaded.await.map_err(Failure::defect)??;
+        let results = loaded.await.map_err(Failure::internal)??;
         Ok(json(format!("{{\"results\":{results}}}")))
     }
 }
@@ -132,7 +132,7 @@ pub(super) fn temporary() -> io::Result<(TempFile, File)> {
     // In a container, a restarted process has the same pid as the one that crashed.
     let (process, now) = (std::process::id(), jiff::Timestamp::now().as_nanosecond());
     let name = format!("dq-load-{process}-{now}");
-    let folder = Folder::create(&std::env::temp_dir().join(name));
+    let folder = StagingDir::create(&std::env::temp_dir().join(name));
     let folder = folder.map_err(|error| io::Error::other(error.to_string()))?;
     let path = folder.path().join("received");
     let file = File::create_new(&path)?;

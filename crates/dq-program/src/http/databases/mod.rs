@@ -27,10 +27,10 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 
 use super::client::Client;
-use super::members::Known;
+use super::members::KnownNodes;
 use super::parameters::Parameters;
 use super::quota::Quota;
-use super::response::{Answer, Failure, answer};
+use super::response::{Failure, HttpResponse, answer};
 use super::stream::Stream;
 use crate::backup::write::file_pages;
 use crate::backup::{self, dump};
@@ -65,7 +65,7 @@ pub(super) struct Databases {
 #[derive(Clone)]
 struct Source {
     config: Config,
-    known: Known,
+    known: KnownNodes,
     readers: Readers,
     meter: Meter,
 }
@@ -83,7 +83,7 @@ impl Databases {
     pub(super) fn new(config: Config, node: &Node, database: String) -> Databases {
         let source = Source {
             config: config.request_timeout(None),
-            known: Known::new(node),
+            known: KnownNodes::new(node),
             readers: node.readers().clone(),
             meter: node.meter().clone(),
         };
@@ -102,7 +102,7 @@ impl Databases {
         parameters: &Parameters,
         version: hyper::Version,
         client: &Client,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<HttpResponse, Failure> {
         if parameters.has("compress") {
             return Err(Failure::bad(
                 "compress is not supported: use gzip on the answer",
@@ -139,7 +139,7 @@ impl Databases {
                 out.fill(|out| found.write(out));
             }
         });
-        let size = found.await.map_err(Failure::defect)??;
+        let size = found.await.map_err(Failure::internal)??;
         let content_type = if is_sql {
             "application/sql"
         } else {

@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 use super::sessions::is_transient;
 use super::{CloseOnDrop, READ_ONLY, UNKNOWN, types};
-use crate::sql::classify::{Nature, controls_transaction, foreign_keys};
+use crate::sql::classify::{StatementKind, controls_transaction, foreign_keys};
 use crate::sql::splitter::begins_with;
 use crate::sql::{errors, splitter};
 
@@ -43,8 +43,8 @@ pub(super) async fn run(mut connection: Connection, batch: Arc<Encoded>) -> Resu
         connection.close();
         results
     });
-    let defect = || Error::failure(10, crate::http::response::DEFECT.as_bytes());
-    results.await.unwrap_or_else(|_| Err(defect()))
+    let internal = || Error::failure(10, crate::http::response::INTERNAL_ERROR.as_bytes());
+    results.await.unwrap_or_else(|_| Err(internal()))
 }
 
 fn run_scripts(session: &mut Session, encoded: &Encoded) -> Result<Vec<u8>> {
@@ -155,8 +155,8 @@ fn run_statement(
     options: &Options,
     (out, names_size): Output<'_>,
 ) -> Result<()> {
-    let nature = Nature::of(sql);
-    if nature != Nature::Acts || options.read_only {
+    let kind = StatementKind::of(sql);
+    if kind != StatementKind::NoRows || options.read_only {
         let types = types::of_session(session, sql);
         match session.query(sql, &values) {
             Err(error) if errors::has_no_columns(&error) && options.read_only => {
@@ -165,7 +165,7 @@ fn run_statement(
             Err(error) if errors::has_no_columns(&error) => {}
             Err(error) => return Err(error),
             Ok(rows) => {
-                let writes = nature != Nature::Reads;
+                let writes = kind != StatementKind::Query;
                 return collect(rows, &types, writes, options, (out, names_size));
             }
         }

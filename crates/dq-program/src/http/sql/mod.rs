@@ -36,16 +36,16 @@ use hyper::body::{Body as _, Incoming};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use self::results::{Form, Results};
+use self::results::{ResultFormat, Results};
 use self::sessions::Sessions;
 use self::statement::Statement;
 use super::CONNECTIONS_MAX;
 use super::client::Client;
-use super::members::Known;
+use super::members::KnownNodes;
 use super::parameters::Parameters;
 use super::quota::{Permit, Quota};
-use super::response::{ANSWER_MAX, Answer, Failure, indented, json};
-use crate::sql::classify::{Nature, controls_transaction};
+use super::response::{Failure, HttpResponse, RESPONSE_MAX, indented, json};
+use crate::sql::classify::{StatementKind, controls_transaction};
 use crate::sql::errors::explain;
 use crate::sql::splitter;
 
@@ -107,7 +107,7 @@ impl Sql {
         // Requests have a timeout of their own.
         let config = config.request_timeout(None);
         Sql {
-            sessions: Sessions::new(config, Known::new(node), node.address().to_owned()),
+            sessions: Sessions::new(config, KnownNodes::new(node), node.address().to_owned()),
             readers: node.readers().clone(),
             database,
             streams: Quota::new(watch::STREAMS_MAX),
@@ -122,7 +122,7 @@ impl Sql {
         &self,
         parameters: &Parameters,
         client: &Client,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<HttpResponse, Failure> {
         match parameters.get("q") {
             Some(sql) if !sql.is_empty() => {
                 let statements = [Statement::plain(sql)];
@@ -139,10 +139,10 @@ impl Sql {
         parameters: &Parameters,
         (body, is_text): (Incoming, bool),
         client: &Client,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<HttpResponse, Failure> {
         let body = timeout(BODY_TIME, self.receive(body, client)).await;
-        let Held(body, _permit) = body.map_err(Failure::late)??;
-        client.has_asked();
+        let Buffer(body, _permit) = body.map_err(Failure::late)??;
+        client.request_received();
         let parse = if is_text {
             statement::text
         } else {
@@ -155,7 +155,7 @@ impl Sql {
     }
 
     /// Reads a body. Memory is reserved as data arrives, whatever `Content-Length` claims.
-    async fn receive(&self, mut body: Incoming, client: &Client) -> Result<Held, Failure> {
+    async fn receive(&self, mut body: Incoming, client: &Client) -> Result<Buffer, Failure> {
         let too_large = || {
             let message = format!("a request has {} MiB at most", BODY_MAX >> 20);
             Failure::new(StatusCode::PAYLOAD_TOO_LARGE, message)
@@ -164,7 +164,7 @@ impl Sql {
             return Err(too_large());
         }
         let permit = self.memory.try_acquire(client.address(), CHUNK);
-        let (mut bytes, mut permit) = (Vec::new(), permit.ok_or_else(crowded)?);
+        let (mut bytes, mut permit) = (Vec::new(), permit.ok_or_else(overloaded)?);
         while let Some(frame) = body.frame().await {
             let Ok(part) = frame.map_err(Failure::incomplete)?.into_data() else {
                 continue;
@@ -174,11 +174,11 @@ impl Sql {
                 return Err(too_large());
             }
             if !permit.grow(size.saturating_sub(permit.amount()).next_multiple_of(CHUNK)) {
-                return Err(crowded());
+                return Err(overloaded());
             }
             bytes.extend_from_slice(&part);
         }
-        Ok(Held(bytes, Some(permit)))
+        Ok(Buffer(bytes, Some(permit)))
     }
 
     async fn respond(
@@ -187,8 +187,8 @@ impl Sql {
         parameters: &Parameters,
         statements: &[Statement],
         client: &Client,
-    ) -> Result<Answer, Failure> {
-        let form = Form::of(parameters);
+    ) -> Result<HttpResponse, Failure> {
+        let form = ResultFormat::of(parameters);
         let mut results = Results::new(form);
         let options = Options {
             read_only: endpoint == Endpoint::Query,
@@ -196,7 +196,7 @@ impl Sql {
             transaction: parameters.has("transaction"),
             timings: form.timings,
             names_in_rows: form.associative,
-            rows_limit: ANSWER_MAX as u32,
+            rows_limit: RESPONSE_MAX as u32,
             busy_timeout_ms: BUSY_TIMEOUT_MS,
             max_age_ms: max_age(parameters)?.map_or(u32::MAX, |age| {
                 age.as_millis().min(u128::from(u32::MAX - 1)) as u32
@@ -245,9 +245,9 @@ impl Sql {
         let out = out.await?;
         let permit = self.memory.try_acquire(client.address(), out.len());
         if permit.is_none() && !has_sent_writes {
-            return Err(crowded());
+            return Err(overloaded());
         }
-        Ok(json(Bytes::from_owner(Held(out, permit))))
+        Ok(json(Bytes::from_owner(Buffer(out, permit))))
     }
 
     /// Returns the encoded results of the statements. `has_sent_writes` is set while they may have written.
@@ -303,18 +303,20 @@ impl Sql {
             let mut parts = splitter::split(&statement.sql);
             match codes.next() {
                 None | Some(Some(READ_ONLY)) => false,
-                Some(None) => parts
-                    .all(|it| Nature::of(&it.sql) != Nature::Acts || controls_transaction(&it.sql)),
-                Some(Some(_)) => parts.all(|it| Nature::of(&it.sql) == Nature::Reads),
+                Some(None) => parts.all(|it| {
+                    StatementKind::of(&it.sql) != StatementKind::NoRows
+                        || controls_transaction(&it.sql)
+                }),
+                Some(Some(_)) => parts.all(|it| StatementKind::of(&it.sql) == StatementKind::Query),
             }
         })
     }
 }
 
 /// The body of a request or a response, with the permit for its memory.
-struct Held(Vec<u8>, Option<Permit>);
+struct Buffer(Vec<u8>, Option<Permit>);
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
@@ -339,7 +341,7 @@ async fn compute<T: Send + 'static>(
     if bytes <= CHUNK {
         return Ok(f());
     }
-    spawn_blocking(f).await.map_err(Failure::defect)
+    spawn_blocking(f).await.map_err(Failure::internal)
 }
 
 /// Returns the response to a request that had no effect.
@@ -352,7 +354,7 @@ pub(super) fn refused(database: &str, error: &dq_client::Error) -> Failure {
     }
 }
 
-fn crowded() -> Failure {
+fn overloaded() -> Failure {
     Failure::unavailable("too many large requests at the same time")
 }
 

@@ -6,7 +6,7 @@
 //!              {"error": "no such table: t"}]}
 //! ```
 //!
-//! The node limits rows and error messages to [`ANSWER_MAX`] bytes together, by the sizes of their values. Escapes and
+//! The node limits rows and error messages to [`RESPONSE_MAX`] bytes together, by the sizes of their values. Escapes and
 //! base64 add to that, so the limit is checked again here, except for a transaction that has committed: an error in a
 //! transaction always means that it was rolled back. For that reason the node counts them itself in a write transaction.
 
@@ -23,12 +23,12 @@ use serde::Serialize;
 
 use super::{READ_ONLY, UNKNOWN, types};
 use crate::http::parameters::Parameters;
-use crate::http::response::ANSWER_MAX;
+use crate::http::response::RESPONSE_MAX;
 use crate::sql::errors::explain;
 
 /// The result format that a client asked for.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Form {
+pub(super) struct ResultFormat {
     /// Rows as objects.
     pub(super) associative: bool,
     /// Blobs as arrays of bytes, not in base64.
@@ -37,9 +37,9 @@ pub(super) struct Form {
     pub(super) timings: bool,
 }
 
-impl Form {
-    pub(super) fn of(parameters: &Parameters) -> Form {
-        Form {
+impl ResultFormat {
+    pub(super) fn of(parameters: &Parameters) -> ResultFormat {
+        ResultFormat {
             associative: parameters.has("associative"),
             blob_array: parameters.has("blob_array"),
             timings: parameters.has("timings"),
@@ -51,7 +51,7 @@ impl Form {
 #[derive(Debug)]
 pub(super) struct Results {
     out: Vec<u8>,
-    form: Form,
+    form: ResultFormat,
     began: Instant,
     /// The size at which rows and messages are refused.
     limit: usize,
@@ -63,12 +63,12 @@ const HEAD: &[u8] = b"{\"results\":[";
 const MESSAGE_MIN: usize = 100;
 
 impl Results {
-    pub(super) fn new(form: Form) -> Results {
+    pub(super) fn new(form: ResultFormat) -> Results {
         Results {
             out: HEAD.to_vec(),
             form,
             began: Instant::now(),
-            limit: ANSWER_MAX,
+            limit: RESPONSE_MAX,
         }
     }
 
@@ -123,7 +123,7 @@ impl Results {
                     if self.rows(&types, rows, took).is_err() {
                         self.out.truncate(mark);
                         let took_effect = writes && !options.transaction;
-                        self.error(&batch::too_large(ANSWER_MAX, took_effect));
+                        self.error(&batch::too_large(RESPONSE_MAX, took_effect));
                     }
                 }
             }
@@ -145,7 +145,7 @@ impl Results {
 
     /// Adds the same error for this many statements, or for as many as fit.
     pub(super) fn repeat_error(&mut self, message: &str, count: usize) {
-        for _ in 0..count.min(ANSWER_MAX / (message.len() + 16)) {
+        for _ in 0..count.min(RESPONSE_MAX / (message.len() + 16)) {
             self.error(message);
         }
     }
@@ -370,7 +370,7 @@ fn to_json(value: &impl Serialize) -> String {
 mod tests {
     use super::*;
 
-    fn written(form: Form, rows: &[[ValueRef<'_>; 2]]) -> String {
+    fn written(form: ResultFormat, rows: &[[ValueRef<'_>; 2]]) -> String {
         let mut results = Results::new(form);
         results.error("no \"such\" table");
         let mut table = results.table(Vec::new());
@@ -386,17 +386,17 @@ mod tests {
     }
 
     #[test]
-    fn results_have_the_forms_of_rqlite() {
+    fn results_match_rqlite_formats() {
         let rows = [
             [ValueRef::Null, ValueRef::Text(b"x")],
             [ValueRef::Integer(1), ValueRef::Blob(b"\x00\xff")],
             [ValueRef::Float(2.0), ValueRef::Boolean(1)],
         ];
         assert_eq!(
-            written(Form::default(), &rows),
+            written(ResultFormat::default(), &rows),
             r#"{"results":[{"error":"no \"such\" table"},{"columns":["a","b"],"types":["integer","text"],"values":[[null,"x"],[1,"AP8="],[2.0,true]]},{"last_insert_id":7,"rows_affected":1},{}]}"#
         );
-        let form = Form {
+        let form = ResultFormat {
             associative: true,
             blob_array: true,
             timings: false,
@@ -405,7 +405,7 @@ mod tests {
             written(form, &rows[1..2]),
             r#"{"results":[{"error":"no \"such\" table"},{"types":{"a":"integer","b":"blob"},"rows":[{"a":1,"b":[0,255]}]},{"last_insert_id":7,"rows_affected":1,"rows":null},{"rows":null}]}"#
         );
-        let empty = written(Form::default(), &[]);
+        let empty = written(ResultFormat::default(), &[]);
         let table = r#"{"columns":["a","b"],"types":["",""]},"#;
         assert!(empty.contains(table), "{empty}");
     }

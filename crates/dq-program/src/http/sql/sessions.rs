@@ -11,7 +11,7 @@ use dq_client::{Config, Error, ErrorKind, Outcome, Pool, Result, Session};
 use dq_wire::batch::{NO_LEADER, Options};
 
 use super::fallback;
-use crate::http::members::Known;
+use crate::http::members::KnownNodes;
 use crate::http::quota::Quota;
 use crate::lock;
 
@@ -34,7 +34,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(super) struct Sessions {
     config: Config,
-    members: Known,
+    members: KnownNodes,
     /// The address of this node.
     address: String,
     /// The most recently used one is last.
@@ -55,7 +55,7 @@ struct Database {
 }
 
 impl Sessions {
-    pub(super) fn new(config: Config, members: Known, address: String) -> Arc<Sessions> {
+    pub(super) fn new(config: Config, members: KnownNodes, address: String) -> Arc<Sessions> {
         Arc::new(Sessions {
             config: config.pool_size(POOL_SIZE),
             members,

@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_setting_that_nodes_refuse_has_an_answer_of_its_own() {
+    fn read_uncommitted_pragma_is_emulated() {
         for (sql, is_replaced) in [
             ("PRAGMA read_uncommitted", true),
             ("pragma READ_UNCOMMITTED = 0;", true),
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn other_forms_are_refused_with_a_reason() {
+    fn malformed_bodies_are_refused() {
         for (body, part) in [
             ("", "EOF"),
             ("[", "EOF"),

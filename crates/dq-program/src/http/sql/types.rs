@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_have_the_form_of_json() {
+    fn dates_use_rfc3339() {
         for (stored, wanted) in [
             ("2026-01-02 03:04:05", "2026-01-02T03:04:05Z"),
             ("2026-01-02T03:04:05Z", "2026-01-02T03:04:05Z"),

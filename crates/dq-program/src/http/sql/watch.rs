@@ -20,12 +20,12 @@ use http_body_util::Either;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::results::{Form, Results, describe};
-use super::{Held, Sql, TIME, types};
+use super::results::{ResultFormat, Results, describe};
+use super::{Buffer, Sql, TIME, types};
 use crate::http::client::Client;
 use crate::http::parameters::Parameters;
 use crate::http::quota::Quota;
-use crate::http::response::{ANSWER_MAX, Answer, Failure, answer};
+use crate::http::response::{Failure, HttpResponse, RESPONSE_MAX, answer};
 use crate::http::stream::{Stream, StreamWriter};
 use crate::lock;
 
@@ -45,13 +45,13 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
 struct Query {
     number: usize,
     sql: String,
-    form: Form,
+    form: ResultFormat,
     reader: Reader,
     watch: Watch,
 }
 
 /// The client's event stream, shared by all of its queries.
-struct Way {
+struct EventStream {
     out: StreamWriter,
     /// The hash of the last result of each query, 0 before the first.
     seen: Mutex<Vec<u64>>,
@@ -62,9 +62,9 @@ struct Way {
 
 /// Cancels a stream's queries when it is dropped.
 #[derive(Default)]
-struct End(Interrupter);
+struct CancelOnDrop(Interrupter);
 
-impl Drop for End {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.interrupt();
     }
@@ -77,7 +77,7 @@ impl Sql {
         parameters: &Parameters,
         last: Option<&str>,
         client: &Client,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<HttpResponse, Failure> {
         let texts: Vec<String> = parameters.all("q").map(str::to_owned).collect();
         if texts.is_empty() || texts.iter().any(String::is_empty) {
             return Err(Failure::bad("the parameter q is missing: a query"));
@@ -91,12 +91,12 @@ impl Sql {
             let message = "too many streams: put several queries into one, or use another node";
             return Err(Failure::unavailable(message));
         }
-        let end = End::default();
+        let end = CancelOnDrop::default();
         let readers = self.readers.clone();
         let database = parameters.get("db").unwrap_or(&self.database).to_owned();
         let (interrupter, max_age) = (end.0.clone(), super::max_age(parameters)?);
         let seen = parse_id(last, texts.len());
-        let (form, known) = (Form::of(parameters), seen.clone());
+        let (form, known) = (ResultFormat::of(parameters), seen.clone());
         let begin = move || {
             let reader =
                 (readers.open(&database)).map_err(|error| super::refused(&database, &error))?;
@@ -109,10 +109,10 @@ impl Sql {
             let query = |(number, (sql, seen))| Query::new(number, sql, seen, form, &reader);
             queries.map(query).collect::<Result<Vec<_>, _>>()
         };
-        let queries = spawn_blocking(begin).await.map_err(Failure::defect)??;
+        let queries = spawn_blocking(begin).await.map_err(Failure::internal)??;
 
         let (out, content) = Stream::new();
-        let way = Arc::new(Way {
+        let stream = Arc::new(EventStream {
             out,
             seen: Mutex::new(seen),
             threads: self.watched.clone(),
@@ -123,12 +123,12 @@ impl Sql {
         tokio::spawn(async move {
             let _held = (held, end);
             tokio::select! {
-                why = follow(queries, &way) => {
+                why = follow(queries, &stream) => {
                     log::debug!("HTTP: a stream has ended: {why}");
                     // The client may be gone.
-                    let _ = way.out.send(format!(": {why}\n\n").into()).await;
+                    let _ = stream.out.send(format!(": {why}\n\n").into()).await;
                 }
-                () = way.out.closed() => {}
+                () = stream.out.closed() => {}
                 () = stopping => {}
             }
         });
@@ -137,10 +137,10 @@ impl Sql {
 }
 
 /// Sends results until the stream has to end, and returns the reason.
-async fn follow(queries: Vec<Query>, way: &Arc<Way>) -> String {
+async fn follow(queries: Vec<Query>, stream: &Arc<EventStream>) -> String {
     let mut running = JoinSet::new();
     for query in queries {
-        running.spawn(query.follow(way.clone()));
+        running.spawn(query.follow(stream.clone()));
     }
     let mut heartbeat = interval(HEARTBEAT);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -151,7 +151,7 @@ async fn follow(queries: Vec<Query>, way: &Arc<Way>) -> String {
             }
             // The first tick is immediate, so that the client knows that it is connected.
             _ = heartbeat.tick() => {
-                if let Err(why) = way.out.send(Bytes::from_static(b":\n\n")).await {
+                if let Err(why) = stream.out.send(Bytes::from_static(b":\n\n")).await {
                     return why.to_owned();
                 }
             }
@@ -165,7 +165,7 @@ impl Query {
         number: usize,
         sql: String,
         seen: u64,
-        form: Form,
+        form: ResultFormat,
         reader: &Reader,
     ) -> Result<Query, Failure> {
         let refused = |error| Failure::bad(describe(&error, true));
@@ -194,12 +194,12 @@ impl Query {
     }
 
     /// Sends the results of one query until that fails, and returns the reason.
-    async fn follow(mut self, way: Arc<Way>) -> String {
+    async fn follow(mut self, stream: Arc<EventStream>) -> String {
         loop {
             if let Err(error) = self.watch.due().await {
                 return error.to_string();
             }
-            let permit = way.threads.acquire(way.address).await;
+            let permit = stream.threads.acquire(stream.address).await;
             let run = spawn_blocking(move || {
                 let _permit = permit;
                 let content = self.run();
@@ -214,7 +214,7 @@ impl Query {
                 Err(_) => return format!("a query has not finished within {TIME:?}"),
             };
             if let Some(content) = content
-                && let Err(why) = way.send(self.number, *self.watch.seen(), content).await
+                && let Err(why) = stream.send(self.number, *self.watch.seen(), content).await
             {
                 return why;
             }
@@ -225,7 +225,7 @@ impl Query {
     fn run(&mut self) -> Option<Vec<u8>> {
         let (mut results, began) = (Results::new(self.form), Instant::now());
         let mut table = results.table(types::of_reader(&self.reader, &self.sql));
-        let too_large = |_| Error::new(ErrorKind::Sql, too_large(ANSWER_MAX, false));
+        let too_large = |_| Error::new(ErrorKind::Sql, too_large(RESPONSE_MAX, false));
         let columns = self.watch.run(&mut |row: &dq_client::Row<'_>| {
             let value = |at| row.get_ref(at).unwrap_or(ValueRef::Null);
             let columns = row.columns().iter().enumerate();
@@ -244,7 +244,7 @@ impl Query {
     }
 }
 
-impl Way {
+impl EventStream {
     /// Sends a result, waiting for the client to read earlier ones.
     async fn send(&self, number: usize, hash: Option<u64>, content: Vec<u8>) -> Result<(), String> {
         let id = {
@@ -260,7 +260,7 @@ impl Way {
         if room.is_none() {
             return Err("too many large requests at the same time".to_owned());
         }
-        let sent = self.out.send(Bytes::from_owner(Held(event, room))).await;
+        let sent = self.out.send(Bytes::from_owner(Buffer(event, room))).await;
         sent.map_err(str::to_owned)
     }
 }
@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_has_the_last_result_of_each_query() {
+    fn event_id_round_trips() {
         let seen = [0, 7, u64::MAX];
         assert_eq!(id(&seen), "0-7-ffffffffffffffff");
         assert_eq!(parse_id(Some(&id(&seen)), 3), seen);

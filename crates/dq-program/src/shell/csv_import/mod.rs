@@ -14,9 +14,9 @@ use std::path::Path;
 use dq_client::{ErrorKind, Session, Value};
 use encoding_rs::Encoding;
 
-use self::reader::{Failure, Format, OTHERS, Reader, Row};
+use self::reader::{Failure, Format, OTHER_SEPARATORS, Reader, Row};
 use super::commands::wrong;
-use super::{Problem, Shell, complain};
+use super::{Shell, ShellError, complain};
 use crate::sql::decode;
 use crate::sql::insert_batch::{Batch, Cell, ROW_BYTES_MAX};
 use crate::sql::literal::{literal, quoted};
@@ -38,21 +38,21 @@ pub(crate) struct Import {
 }
 
 /// Why a file was not imported.
-enum Refusal {
-    Problem(Problem),
+enum ImportError {
+    ShellError(ShellError),
     /// A problem, and what the user can do about it.
-    Decide(String, String),
+    WithAdvice(String, String),
 }
 
-impl From<Problem> for Refusal {
-    fn from(problem: Problem) -> Refusal {
-        Refusal::Problem(problem)
+impl From<ShellError> for ImportError {
+    fn from(problem: ShellError) -> ImportError {
+        ImportError::ShellError(problem)
     }
 }
 
-impl From<dq_client::Error> for Refusal {
-    fn from(error: dq_client::Error) -> Refusal {
-        Refusal::Problem(error.into())
+impl From<dq_client::Error> for ImportError {
+    fn from(error: dq_client::Error) -> ImportError {
+        ImportError::ShellError(error.into())
     }
 }
 
@@ -68,7 +68,7 @@ struct Columns {
 }
 
 /// Inserts rows in batches, and remembers their line numbers for errors.
-struct Sender<'s> {
+struct Inserter<'s> {
     session: &'s mut Session,
     batch: Batch,
     columns: usize,
@@ -79,7 +79,7 @@ struct Sender<'s> {
 /// Tracks other separators that occur equally often in every row so far, which suggests that one of them is the real
 /// separator.
 #[derive(Default)]
-struct Doubt(Option<(usize, [usize; 2])>);
+struct SeparatorCheck(Option<(usize, [usize; 2])>);
 
 impl<W: Write> Shell<'_, W> {
     /// Loads a file. If the table does not exist, it is created with column names from the first row.
@@ -88,7 +88,7 @@ impl<W: Write> Shell<'_, W> {
         file: &Path,
         (schema, table): (Option<&str>, &str),
         import: Import,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ShellError> {
         let name = file.display();
         let opened = File::open(file).map_err(|error| wrong(format!("{name}: {error}")))?;
         let text = decode::text(opened, import.encoding.or(self.encoding));
@@ -110,8 +110,8 @@ impl<W: Write> Shell<'_, W> {
             Err(refusal) => refusal,
         };
         let mut text = match refusal {
-            Refusal::Problem(problem) => format!("{problem}; nothing was imported"),
-            Refusal::Decide(problem, advice) => {
+            ImportError::ShellError(problem) => format!("{problem}; nothing was imported"),
+            ImportError::WithAdvice(problem, advice) => {
                 format!("{problem}; nothing was imported: {advice}")
             }
         };
@@ -129,14 +129,14 @@ impl<W: Write> Shell<'_, W> {
         rows: &mut Rows,
         (schema, table): (Option<&str>, &str),
         import: Import,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ImportError> {
         let full_name = match schema {
             Some(schema) => format!("{}.{}", quoted(schema), quoted(table)),
             None => quoted(table),
         };
         let mut row = Row::default();
         let mut more = begin(rows, &mut row, import)?;
-        let mut doubt = Doubt::default();
+        let mut separator_check = SeparatorCheck::default();
         let mut columns = Columns {
             table: table.to_owned(),
             names: self.columns(schema, table)?,
@@ -151,7 +151,7 @@ impl<W: Write> Shell<'_, W> {
             }
             columns.names = self.create((table, &full_name), &row, import)?;
             columns.line = Some(row.line);
-            doubt.add(&row, import);
+            separator_check.add(&row, import);
             more = next(rows, &mut row)?;
         } else if more && has_names(&row, &columns.names) {
             let text = "the first row has the names of the columns, and is imported too: add --skip 1 to leave it out";
@@ -160,7 +160,7 @@ impl<W: Write> Shell<'_, W> {
             let text = format!("the file has no rows after --skip {}", import.skip);
             complain(table, &text);
         }
-        let mut sender = Sender {
+        let mut sender = Inserter {
             session: self.link.session()?,
             batch: Batch::new(&full_name, &columns.names.join(",")),
             columns: columns.names.len(),
@@ -168,10 +168,11 @@ impl<W: Write> Shell<'_, W> {
         };
         let (mut empty, mut first_empty) = (0, 0);
         while more {
-            doubt.add(&row, import);
+            separator_check.add(&row, import);
             if !row.is_blank() || columns.names.len() == 1 {
                 let cells = columns.fit(&row, import);
-                let cells = cells.map_err(|misfit| doubt.refusal(import).unwrap_or(misfit))?;
+                let cells =
+                    cells.map_err(|misfit| separator_check.refusal(import).unwrap_or(misfit))?;
                 sender.add(&row, cells)?;
             }
             if row.has_no_values() {
@@ -185,7 +186,9 @@ impl<W: Write> Shell<'_, W> {
                 format!("{empty} rows without values are imported too, from line {first_empty} on");
             complain(table, &text);
         }
-        doubt.refusal(import).map_or_else(|| sender.finish(), Err)
+        separator_check
+            .refusal(import)
+            .map_or_else(|| sender.finish(), Err)
     }
 
     /// Creates a table with the column names in this row, and returns them quoted.
@@ -194,7 +197,7 @@ impl<W: Write> Shell<'_, W> {
         (table, full_name): (&str, &str),
         row: &Row,
         import: Import,
-    ) -> Result<Vec<String>, Refusal> {
+    ) -> Result<Vec<String>, ImportError> {
         if let Some(refusal) = doubtful_header(row, import) {
             return Err(refusal);
         }
@@ -216,7 +219,7 @@ impl<W: Write> Shell<'_, W> {
     }
 
     /// Returns a table's writable columns, quoted. The result is empty if the table does not exist.
-    fn columns(&mut self, schema: Option<&str>, table: &str) -> Result<Vec<String>, Problem> {
+    fn columns(&mut self, schema: Option<&str>, table: &str) -> Result<Vec<String>, ShellError> {
         let names = [Some(table), schema].into_iter().flatten().map(literal);
         let sql = format!(
             "SELECT name FROM pragma_table_xinfo({}) WHERE hidden = 0",
@@ -226,8 +229,8 @@ impl<W: Write> Shell<'_, W> {
     }
 }
 
-impl Sender<'_> {
-    fn add(&mut self, row: &Row, cells: Vec<Cell>) -> Result<(), Refusal> {
+impl Inserter<'_> {
+    fn add(&mut self, row: &Row, cells: Vec<Cell>) -> Result<(), ImportError> {
         let added = self.batch.add(self.session, cells, row.size());
         added.map_err(|error| self.with_line(error))?;
         self.lines.push_back(row.line);
@@ -236,13 +239,13 @@ impl Sender<'_> {
         Ok(())
     }
 
-    fn finish(&mut self) -> Result<(), Refusal> {
+    fn finish(&mut self) -> Result<(), ImportError> {
         let sent = self.batch.send(self.session);
         sent.map_err(|error| self.with_line(error))
     }
 
     /// Adds the offending row's line number to a constraint or SQL error.
-    fn with_line(&mut self, error: dq_client::Error) -> Refusal {
+    fn with_line(&mut self, error: dq_client::Error) -> ImportError {
         if !matches!(error.kind(), ErrorKind::Constraint | ErrorKind::Sql) {
             return error.into();
         }
@@ -251,11 +254,11 @@ impl Sender<'_> {
             Some(line) => format!("line {line}"),
             None => format!("from line {} on", self.lines.front().unwrap_or(&1)),
         };
-        wrong(format!("{place}: {}", Problem::from(error))).into()
+        wrong(format!("{place}: {}", ShellError::from(error))).into()
     }
 }
 
-impl Doubt {
+impl SeparatorCheck {
     fn add(&mut self, row: &Row, import: Import) {
         if import.separator_is_chosen || row.is_blank() {
             return;
@@ -266,12 +269,12 @@ impl Doubt {
         }
     }
 
-    fn refusal(&self, import: Import) -> Option<Refusal> {
+    fn refusal(&self, import: Import) -> Option<ImportError> {
         let (line, counts) = self.0?;
-        let mut others = OTHERS.into_iter().zip(counts);
+        let mut others = OTHER_SEPARATORS.into_iter().zip(counts);
         let (other, count) = others.find(|(_, count)| *count > 0)?;
         let name = other.escape_ascii();
-        Some(Refusal::Decide(
+        Some(ImportError::WithAdvice(
             format!("line {line} and the rows after it each have '{name}' {count} times"),
             choose_separator(other, import),
         ))
@@ -284,7 +287,7 @@ fn choose_separator(other: u8, import: Import) -> String {
 }
 
 /// Reads the first row after the skipped ones. Returns false if there is none.
-fn begin(rows: &mut Rows, row: &mut Row, import: Import) -> Result<bool, Refusal> {
+fn begin(rows: &mut Rows, row: &mut Row, import: Import) -> Result<bool, ImportError> {
     let mut left = import.skip;
     let read = |rows: &mut Rows, row: &mut Row, left| match left {
         0 => next(rows, row),
@@ -315,11 +318,11 @@ fn stated_separator(row: &Row) -> Option<u8> {
     }
 }
 
-fn next(rows: &mut Rows, row: &mut Row) -> Result<bool, Refusal> {
+fn next(rows: &mut Rows, row: &mut Row) -> Result<bool, ImportError> {
     rows.read(row).map_err(refusal)
 }
 
-fn refusal(failure: Failure) -> Refusal {
+fn refusal(failure: Failure) -> ImportError {
     match failure {
         Failure::Input(line, column, error) => {
             let column = column + 1;
@@ -328,7 +331,7 @@ fn refusal(failure: Failure) -> Refusal {
         Failure::Open(line, column) => quotes(format!(
             "line {line}, column {column}: this quote is never closed"
         )),
-        Failure::Beside {
+        Failure::TextOutsideQuotes {
             line,
             column,
             byte,
@@ -341,7 +344,7 @@ fn refusal(failure: Failure) -> Refusal {
             }
             if SEPARATORS.contains(&byte) {
                 let advice = format!("add --separator '{}'", byte.escape_ascii());
-                Refusal::Decide(problem, advice)
+                ImportError::WithAdvice(problem, advice)
             } else {
                 quotes(problem)
             }
@@ -353,9 +356,9 @@ fn refusal(failure: Failure) -> Refusal {
     }
 }
 
-fn quotes(problem: String) -> Refusal {
+fn quotes(problem: String) -> ImportError {
     let advice = "--trim removes spaces next to quotes, and --no-quotes treats quotes as data";
-    Refusal::Decide(problem, advice.to_owned())
+    ImportError::WithAdvice(problem, advice.to_owned())
 }
 
 /// Returns whether a row consists of these quoted column names.
@@ -366,19 +369,19 @@ fn has_names(row: &Row, names: &[String]) -> bool {
 }
 
 /// Returns a refusal if this row does not look like a header.
-fn doubtful_header(row: &Row, import: Import) -> Option<Refusal> {
+fn doubtful_header(row: &Row, import: Import) -> Option<ImportError> {
     let line = row.line;
     let named = row.values().filter(|name| !name.trim_ascii().is_empty());
     if row.len() > 1 && named.count() <= 1 {
         let count = row.len();
-        return Some(Refusal::Decide(
+        return Some(ImportError::WithAdvice(
             format!("line {line} has names for fewer than two of {count} columns"),
             format!("--skip {line} starts after it; if it is right, create the table first"),
         ));
     }
     let (other, count) = other_separator(row, import)?;
     let name = other.escape_ascii();
-    Some(Refusal::Decide(
+    Some(ImportError::WithAdvice(
         format!("line {line} is one value that has '{name}' {count} times"),
         choose_separator(other, import),
     ))
@@ -398,7 +401,7 @@ fn other_separator(row: &Row, import: Import) -> Option<(u8, usize)> {
 
 impl Columns {
     /// Returns the cells of a row, one for each column.
-    fn fit(&self, row: &Row, import: Import) -> Result<Vec<Cell>, Refusal> {
+    fn fit(&self, row: &Row, import: Import) -> Result<Vec<Cell>, ImportError> {
         let count = self.names.len();
         let is_long = row.values().skip(count).any(|value| !value.is_empty());
         if is_long || (row.len() < count && !import.fill) {
@@ -409,7 +412,7 @@ impl Columns {
         Ok(cells)
     }
 
-    fn misfit(&self, row: &Row, import: Import) -> Refusal {
+    fn misfit(&self, row: &Row, import: Import) -> ImportError {
         let (line, fields, count) = (row.line, row.len(), self.names.len());
         let table = &self.table;
         let text =
@@ -420,8 +423,8 @@ impl Columns {
                 format!("the columns are those of line {names}; --skip {names} starts after it")
             }
             (None, _) if fields < count => "--fill uses NULL for missing values".to_owned(),
-            _ => return Refusal::Problem(wrong(text)),
+            _ => return ImportError::ShellError(wrong(text)),
         };
-        Refusal::Decide(text, advice)
+        ImportError::WithAdvice(text, advice)
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct Format {
 }
 
 /// Separators of files whose values may contain unquoted commas, as in `1;1,50`.
-pub(crate) const OTHERS: [u8; 2] = *b";\t";
+pub(crate) const OTHER_SEPARATORS: [u8; 2] = *b";\t";
 
 /// A row, and the line on which it starts.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(crate) struct Row {
     bytes: Vec<u8>,
     /// The end of each value in `bytes`.
     ends: Vec<usize>,
-    /// How often each of [`OTHERS`] occurs in unquoted values.
+    /// How often each of [`OTHER_SEPARATORS`] occurs in unquoted values.
     pub(crate) others: [usize; 2],
 }
 
@@ -82,7 +82,7 @@ pub(crate) enum Failure {
     /// A quote in this line and column is never closed.
     Open(usize, usize),
     /// Something other than a separator is adjacent to a quoted value.
-    Beside {
+    TextOutsideQuotes {
         line: usize,
         column: usize,
         /// The offending byte.
@@ -96,7 +96,7 @@ pub(crate) enum Failure {
 
 /// The scanner's state within a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ScanState {
     Start,
     Plain,
     Quoted,
@@ -125,7 +125,7 @@ impl<R: BufRead> Reader<R> {
                 column: 0,
                 returned: false,
                 returned_within: false,
-                place: Place::Start,
+                place: ScanState::Start,
                 opened: (0, 0),
             },
         }
@@ -160,7 +160,7 @@ impl<R: BufRead> Reader<R> {
                     opened.get_or_insert(column);
                     text.push(b'\n');
                 }
-                Err(Failure::Beside { .. }) if opened.is_some() => break,
+                Err(Failure::TextOutsideQuotes { .. }) if opened.is_some() => break,
                 _ => {
                     row.clear(line);
                     row.bytes = text;
@@ -178,7 +178,7 @@ impl<R: BufRead> Reader<R> {
     /// Reads the next row; returns false at the end.
     pub(crate) fn read(&mut self, row: &mut Row) -> Result<bool, Failure> {
         let scanner = &mut self.scanner;
-        scanner.place = Place::Start;
+        scanner.place = ScanState::Start;
         row.clear(scanner.line);
         let mut begun = false;
         loop {
@@ -188,7 +188,7 @@ impl<R: BufRead> Reader<R> {
                 Err(error) => return Err(Failure::Input(scanner.line, scanner.column, error)),
             };
             if chunk.is_empty() {
-                if scanner.place == Place::Quoted {
+                if scanner.place == ScanState::Quoted {
                     return Err(scanner.open_quote());
                 }
                 if begun {
@@ -215,7 +215,7 @@ impl<R: BufRead> Reader<R> {
             }
             if row.size() > self.size_max {
                 return Err(match scanner.place {
-                    Place::Quoted => scanner.open_quote(),
+                    ScanState::Quoted => scanner.open_quote(),
                     _ => Failure::Large(row.line),
                 });
             }
@@ -233,7 +233,7 @@ struct Scanner {
     returned: bool,
     /// The same within quotes.
     returned_within: bool,
-    place: Place,
+    place: ScanState,
     /// Line and column of the last opening quote.
     opened: (usize, usize),
 }
@@ -245,7 +245,7 @@ impl Scanner {
     }
 
     fn beside(&self, byte: u8, opened: usize) -> Failure {
-        Failure::Beside {
+        Failure::TextOutsideQuotes {
             line: self.line,
             column: self.column,
             byte,
@@ -258,7 +258,7 @@ impl Scanner {
     }
 
     fn end_value(&self, row: &mut Row) {
-        if self.format.trim && self.place == Place::Plain {
+        if self.format.trim && self.place == ScanState::Plain {
             let kept = row.bytes.trim_ascii_end().len();
             row.bytes.truncate(kept);
         }
@@ -273,49 +273,53 @@ impl Scanner {
             None => matches!(byte, b'\r' | b'\n'),
         };
         self.place = match (self.place, byte) {
-            (Place::Quoted, b'"') => Place::Quote,
-            (Place::Quoted, _) | (Place::Quote, b'"') => {
+            (ScanState::Quoted, b'"') => ScanState::Quote,
+            (ScanState::Quoted, _) | (ScanState::Quote, b'"') => {
                 row.bytes.push(byte);
-                Place::Quoted
+                ScanState::Quoted
             }
             _ if is_end => {
                 self.end_value(row);
                 self.returned = byte == b'\r';
-                Place::Start
+                ScanState::Start
             }
             (_, byte) if byte == self.format.separator => {
                 self.end_value(row);
-                Place::Start
+                ScanState::Start
             }
-            (Place::Start, b' ' | b'\t') if self.format.trim => Place::Start,
-            (Place::Quote | Place::Closed, b' ' | b'\t') if self.format.trim => Place::Closed,
-            (Place::Quote | Place::Closed, _) => return Err(self.beside(byte, self.opened.0)),
-            (Place::Plain, b'"')
+            (ScanState::Start, b' ' | b'\t') if self.format.trim => ScanState::Start,
+            (ScanState::Quote | ScanState::Closed, b' ' | b'\t') if self.format.trim => {
+                ScanState::Closed
+            }
+            (ScanState::Quote | ScanState::Closed, _) => {
+                return Err(self.beside(byte, self.opened.0));
+            }
+            (ScanState::Plain, b'"')
                 if self.format.quotes && row.unfinished().trim_ascii().is_empty() =>
             {
                 return Err(self.beside(byte, self.line));
             }
-            (Place::Start, b'"') if self.format.quotes => {
+            (ScanState::Start, b'"') if self.format.quotes => {
                 self.opened = (self.line, self.column);
-                Place::Quoted
+                ScanState::Quoted
             }
             _ => {
                 // A leading tab may only be there for alignment.
-                let is_padding = self.place == Place::Start && byte == b'\t';
-                for (count, other) in row.others.iter_mut().zip(OTHERS) {
+                let is_padding = self.place == ScanState::Start && byte == b'\t';
+                for (count, other) in row.others.iter_mut().zip(OTHER_SEPARATORS) {
                     *count += usize::from(byte == other && !is_padding);
                 }
                 row.bytes.push(byte);
-                Place::Plain
+                ScanState::Plain
             }
         };
         self.count_line(byte);
-        Ok(is_end && self.place == Place::Start)
+        Ok(is_end && self.place == ScanState::Start)
     }
 
     /// Counts lines as editors do, with CRLF as a single line ending.
     fn count_line(&mut self, byte: u8) {
-        let is_within = byte == b'\r' && self.place == Place::Quoted;
+        let is_within = byte == b'\r' && self.place == ScanState::Quoted;
         let is_counted = std::mem::replace(&mut self.returned_within, is_within);
         if byte == b'\n' || self.returned || is_within {
             self.line += usize::from(!(is_counted && byte == b'\n'));
@@ -427,14 +431,13 @@ mod tests {
     }
 
     #[test]
-    fn quotes_that_do_not_fit_are_found_where_they_are() {
+    fn bad_quotes_report_their_position() {
         let (found, failure) = rows("a,b\n1,ü\n2,\"ü\n3,4\n", CSV);
         assert_eq!(found.len(), 2);
         assert!(matches!(failure, Some(Failure::Open(3, 3))), "{failure:?}");
         for (text, place) in [("a,\"b\" c\n", 6), ("a, \"b\"\n", 4)] {
             let (_, failure) = rows(text, CSV);
-            let is_there =
-                matches!(failure, Some(Failure::Beside { line: 1, column, .. }) if column == place);
+            let is_there = matches!(failure, Some(Failure::TextOutsideQuotes { line: 1, column, .. }) if column == place);
             assert!(is_there, "{text}: {failure:?}");
         }
         let (_, failure) = rows(&"x".repeat(2000), CSV);

@@ -15,7 +15,7 @@ use unicode_width::UnicodeWidthStr;
 use self::grid::{BOX, COLUMN, Grid, MARKDOWN, TABLE, Width};
 use self::plan::Step;
 use self::sink::Sink;
-use super::Problem;
+use super::ShellError;
 use super::connection::{Activity, SharedInterrupt};
 use crate::lock;
 use crate::sql::format::{is_null, plain, quoted, shown, visible};
@@ -141,7 +141,7 @@ impl<W: Write> Output<W> {
     }
 
     /// Writes the rows of EXPLAIN QUERY PLAN.
-    pub(crate) fn plan(&mut self, rows: &mut Rows<'_>) -> Result<(), Problem> {
+    pub(crate) fn plan(&mut self, rows: &mut Rows<'_>) -> Result<(), ShellError> {
         let mut steps = Vec::new();
         while let Some(row) = rows.next()? {
             steps.push(Step {
@@ -155,7 +155,7 @@ impl<W: Write> Output<W> {
     }
 
     /// Writes the rows of EXPLAIN.
-    pub(crate) fn program(&mut self, rows: &mut Rows<'_>) -> Result<(), Problem> {
+    pub(crate) fn program(&mut self, rows: &mut Rows<'_>) -> Result<(), ShellError> {
         let mut instructions = Vec::new();
         while let Some(row) = rows.next()? {
             let cell = |index| Ok(self.cell(&row.get_ref(index)?));
@@ -168,7 +168,7 @@ impl<W: Write> Output<W> {
     }
 
     /// Writes all rows of a statement.
-    pub(crate) fn rows(&mut self, rows: &mut Rows<'_>) -> Result<(), Problem> {
+    pub(crate) fn rows(&mut self, rows: &mut Rows<'_>) -> Result<(), ShellError> {
         self.begin(rows.columns().iter().map(Column::name));
         while let Some(row) = rows.next()? {
             // Printing rows that have already arrived can take long.
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_terminal_would_obey_is_escaped_in_tables() {
+    fn tables_escape_control_characters() {
         let row = [ValueRef::Text(b"\x1b[2J\n"), ValueRef::Blob(b"\x00\xff")];
         let table = written(Mode::Table, &[row]);
         assert!(table.contains("| \\u{1b}[2J\\n | x'00ff' |"), "{table}");
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_result_without_rows_is_an_empty_array() {
+    fn empty_result_is_an_empty_json_array() {
         assert_eq!(written(Mode::Json, &[]), "[]\n");
         assert_eq!(written(Mode::Table, &[]), "");
     }
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn long_tables_are_written_while_their_rows_arrive() {
+    fn long_tables_are_streamed() {
         let mut output = Output::new(Vec::new(), Mode::Column, None);
         output.begin(["a"]);
         for _ in 0..MEASURED_ROWS {

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_looks_as_in_sqlite3() {
+    fn explain_output_matches_sqlite3() {
         let names = ["addr", "opcode", "p1", "p2", "p3", "p4", "p5", "comment"];
         let program = [
             "0,Init,0,6,0,,0,",
@@ -196,7 +196,7 @@ addr  opcode         p1    p2    p3    p4             p5  comment
     }
 
     #[test]
-    fn only_explained_statements_are_shown_in_another_form() {
+    fn explain_kind_is_detected() {
         for (sql, wanted) in [
             ("explain SELECT 1", Explained::Program),
             ("/* a */ EXPLAIN QUERY PLAN SELECT 1", Explained::Plan),
