@@ -9,6 +9,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::thread;
@@ -110,8 +111,17 @@ impl Subject {
     }
 }
 
-/// Returns the version of the C library, which a node prints as one number when it starts.
+/// Returns the version of the C library: that of Debian's package, as 1.11.1 calls itself 1.10.0, or else the number
+/// that a node prints when it starts.
 fn c_version() -> io::Result<String> {
+    let mut query = Command::new("dpkg-query");
+    query.args(["-Wf", "${source:Upstream-Version}", "libdqlite0"]);
+    if std::env::var_os("DQLITE_LIB").is_none()
+        && let Ok(output) = query.output()
+        && !output.stdout.is_empty()
+    {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
     let log = Server::start_single(Kind::C)?.log();
     let number = || {
         log.split_once("(version ")?
