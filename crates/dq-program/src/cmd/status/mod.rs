@@ -287,8 +287,8 @@ fn size(bytes: u64) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use super::advice::EXPIRED;
     use super::*;
-    use crate::advice::EXPIRED;
 
     /// Builds a report on members 1, 2 and so on. Each letter is a role (`v`oter, stand`b`y, `s`pare), and is upper
     /// case for a member that does not respond.
