@@ -1,23 +1,21 @@
-//! The disk, as the log uses it.
+//! The storage abstraction behind the on-disk log.
 //!
-//! The on-disk log does everything through the few methods of [`Disk`], so that the same code runs
-//! on a directory of the real file system ([`FsDisk`](crate::fs::FsDisk)) and on a disk in memory
-//! that can lose unsynced data (`SimDisk`).
+//! The log does all its I/O through the [`Disk`] trait, so the same code runs on a real directory
+//! ([`FsDisk`](crate::fs::FsDisk)) and on an in-memory disk that can lose unsynced data (`SimDisk`).
 //!
-//! The log assumes this of a disk, and nothing more:
+//! The log assumes only the following:
 //!
-//! - a write that was followed by a successful [`sync_data`](Disk::sync_data) of its file survives
-//!   a power cut; one that was not may survive whole, in part (any subset of 512-byte sectors) or
-//!   not at all, and the file's size may have changed without its content;
-//! - creating, renaming and removing are atomic each, and survive a power cut after a
-//!   [`sync_directory`](Disk::sync_directory);
-//! - a sector of 512 bytes is written whole or not at all;
-//! - after an error the state of the disk is unknown, so nothing is tried again;
-//! - data whose sync has failed may be gone after the next power cut, although readers see them and later syncs succeed.
-//!   [`Disk::is_stored`] finds out, and [`store_again`] puts them into a new file.
+//! - A write survives a power cut once a [`sync_data`](Disk::sync_data) of its file has succeeded. An unsynced write
+//!   may survive in full, in part (any subset of its 512-byte sectors) or not at all, and the file size may change
+//!   without the content.
+//! - Create, rename and remove are each atomic, and survive a power cut after [`sync_directory`](Disk::sync_directory).
+//! - Writes of one 512-byte sector are atomic.
+//! - After an error the state of the disk is unknown, so nothing is retried.
+//! - Data whose sync failed may be lost at the next power cut, even though reads return it and later syncs succeed.
+//!   [`Disk::is_stored`] detects this, and [`store_again`] copies the data to a new file.
 //!
-//! Names are file names inside one data directory, never paths. Methods take `&self`, so that the
-//! log's writer and a snapshot's writer can share a disk; they never touch the same file.
+//! Names are file names within one data directory, never paths. Methods take `&self` so that the log writer and a
+//! snapshot writer can share a disk; they never touch the same file.
 
 use std::fmt;
 use std::io::IoSlice;
@@ -27,13 +25,13 @@ use dq_wire::disk::names;
 
 /// One data directory, as the log sees it.
 pub trait Disk: Clone + fmt::Debug {
-    /// An open file. Dropping it closes it, and gives up the lock that [`Disk::lock`] took.
+    /// An open file. Dropping it closes the file and releases any lock taken by [`Disk::lock`].
     type File: fmt::Debug;
 
-    /// All regular files of the directory, in no particular order.
+    /// Lists the directory's regular files, in no particular order.
     fn list(&self) -> Result<Vec<Listed>, DiskError>;
 
-    /// Opens a file that exists, for reading and writing; on a read-only disk for reading.
+    /// Opens an existing file for reading and writing, or only for reading on a read-only disk.
     fn open(&self, name: &str) -> Result<Self::File, DiskError>;
 
     /// Creates a file that must not exist, readable by its owner only.
@@ -43,13 +41,13 @@ pub trait Disk: Clone + fmt::Debug {
     /// [`DiskError::is_locked`] is true if another process holds it.
     fn lock(&self, name: &str) -> Result<Self::File, DiskError>;
 
-    /// Makes the file at least `size` bytes long, new bytes zero, with its space set aside.
+    /// Preallocates the file to at least `size` bytes. New bytes are zero.
     fn allocate(&self, file: &Self::File, size: u64) -> Result<(), DiskError>;
 
-    /// Current size of the file in bytes.
+    /// Returns the size of the file in bytes.
     fn size(&self, file: &Self::File) -> Result<u64, DiskError>;
 
-    /// Fills as much of `buffer` as the file holds from `offset` on; short only at the end.
+    /// Reads into `buffer` from `offset`. The read is short only at the end of the file.
     fn read_at(
         &self,
         file: &Self::File,
@@ -57,7 +55,7 @@ pub trait Disk: Clone + fmt::Debug {
         buffer: &mut [u8],
     ) -> Result<usize, DiskError>;
 
-    /// Writes all pieces, one after the other, from `offset` on.
+    /// Writes all buffers consecutively, starting at `offset`.
     fn write_at(
         &self,
         file: &Self::File,
@@ -68,14 +66,15 @@ pub trait Disk: Clone + fmt::Debug {
     /// Makes content and size durable.
     fn sync_data(&self, file: &Self::File) -> Result<(), DiskError>;
 
-    /// Returns whether the first `size` bytes of a file would survive a power cut, after a successful
-    /// [`Disk::sync_data`], which does not prove it: see the module's text. `None` where that cannot be found out.
+    /// Returns whether the first `size` bytes of a file would survive a power cut. Call it after a successful
+    /// [`Disk::sync_data`], which by itself does not prove this (see the module documentation). Returns `None` if it
+    /// cannot be determined.
     fn is_stored(&self, name: &str, size: u64) -> Option<bool> {
         let _ = (name, size);
         None
     }
 
-    /// Cuts the file (or extends it with zeros) to `size` bytes.
+    /// Truncates the file, or extends it with zeros, to `size` bytes.
     fn truncate(&self, file: &Self::File, size: u64) -> Result<(), DiskError>;
 
     /// Renames a file, replacing one that has the new name.
@@ -87,11 +86,11 @@ pub trait Disk: Clone + fmt::Debug {
     /// Makes creations, renames and removals durable.
     fn sync_directory(&self) -> Result<(), DiskError>;
 
-    /// Returns the whole content of a file that is never written to again, but for being cut off behind what is used of it.
-    /// It may stay on the disk and be read as it is used; a disk that then fails ends the process.
+    /// Returns the content of a file that will never be modified again, except to truncate its unused tail. The content
+    /// may be memory-mapped, in which case a later disk failure terminates the process.
     ///
     /// # Errors
-    /// As [`Disk::read`].
+    /// See [`Disk::read`].
     fn view(&self, name: &str, size_max: u64) -> Result<Bytes, DiskError> {
         self.read(name, size_max).map(Bytes::from)
     }
@@ -111,12 +110,12 @@ pub trait Disk: Clone + fmt::Debug {
     }
 }
 
-/// A file of the directory.
+/// An entry in a directory listing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Listed {
-    /// Its name.
+    /// The file name.
     pub name: String,
-    /// Its size in bytes.
+    /// The size in bytes.
     pub size: u64,
 }
 
@@ -142,13 +141,13 @@ pub enum Operation {
     Create,
     /// Locking a file.
     Lock,
-    /// Setting space aside.
+    /// Preallocating space.
     Allocate,
     /// Reading.
     Read,
     /// Writing.
     Write,
-    /// Making durable.
+    /// Syncing.
     Sync,
     /// Changing a file's size.
     Truncate,
@@ -184,7 +183,7 @@ impl DiskError {
         }
     }
 
-    /// Returns true if there was no space left, or no quota.
+    /// Returns true if the disk is full or the quota is exhausted.
     pub fn is_no_space(&self) -> bool {
         matches!(
             self.cause,
@@ -263,17 +262,16 @@ pub(crate) fn remove_if_present<D: Disk>(disk: &D, name: &str) -> Result<(), Dis
     }
 }
 
-/// Removes a file, if it exists, durably.
+/// Durably removes a file, if it exists.
 pub(crate) fn remove_durably<D: Disk>(disk: &D, name: &str) -> Result<(), DiskError> {
     remove_if_present(disk, name)?;
     disk.sync_directory()
 }
 
-/// Replaces the content of a small file durably: after a power cut it holds this or the former
-/// content.
+/// Atomically and durably replaces a small file: after a power cut it holds either the old or the new content.
 ///
 /// # Errors
-/// The disk's. The file is unchanged then, and its temporary copy is removed if possible.
+/// Any disk error. The file is then unchanged, and the temporary file is removed if possible.
 pub fn replace<D: Disk>(disk: &D, name: &str, contents: &[u8]) -> Result<(), DiskError> {
     replace_with(disk, name, |file| {
         disk.write_at(file, 0, &[IoSlice::new(contents)])
@@ -288,7 +286,7 @@ fn replace_with<D: Disk>(
     let temporary = names::temporary(&name);
     let put = || {
         let file = match disk.create(&temporary) {
-            // A leftover, if the process ended in the middle.
+            // Left over from a crash during an earlier attempt.
             Err(error) if error.cause == Cause::Os(libc_errno::EEXIST) => {
                 disk.remove(&temporary)?;
                 disk.create(&temporary)?
@@ -300,17 +298,16 @@ fn replace_with<D: Disk>(
         disk.rename(&temporary, name)
     };
     put().inspect_err(|_| {
-        // A leftover is removed at the next start.
+        // If this fails too, the next start removes the file.
         let _ = disk.remove(&temporary);
     })?;
     disk.sync_directory()
 }
 
-/// Moves the first `size` bytes of a file into a new one of the same name, durably. After a power cut it is this or the
-/// former file.
+/// Rewrites the first `size` bytes of a file by copying them to a new file that atomically and durably replaces it.
 ///
 /// # Errors
-/// The disk's. The file is unchanged then, and its temporary copy is removed if possible.
+/// Any disk error. The file is then unchanged, and the temporary file is removed if possible.
 pub fn store_again<D: Disk>(disk: &D, name: &str, size: u64) -> Result<(), DiskError> {
     const PIECE: u64 = 1 << 20;
 

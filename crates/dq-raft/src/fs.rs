@@ -1,8 +1,8 @@
-//! The real disk: a directory of the file system.
+//! The [`Disk`] implementation for a directory on a real file system.
 //!
-//! Plain buffered writes at exact offsets and `fdatasync`: the block size that C dqlite writes with
-//! leaves no trace in the files, so neither `O_DIRECT` nor kernel AIO is needed. Every file is
-//! created with mode 0600 and close-on-exec; interrupted calls are repeated here and nowhere else.
+//! It uses plain buffered writes at exact offsets, followed by `fdatasync`. C dqlite's block-aligned writes leave no
+//! trace in the files, so neither `O_DIRECT` nor kernel AIO is needed for writing. Files are created with mode 0600 and
+//! close-on-exec. This is the only place that retries on `EINTR`.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice};
@@ -21,28 +21,29 @@ use crate::disk::{Cause, Disk, DiskError, Listed, Operation, libc_errno};
 pub struct FsDisk {
     directory: Arc<PathBuf>,
     view: Option<View>,
-    /// User and group that new files are given to.
+    /// The user and group that should own new files.
     owner: Option<(u32, u32)>,
 }
 
-/// Makes memory of the first bytes of a file, which stay on the disk until they are looked at.
+/// Memory-maps the given number of bytes from the start of a file.
 pub type View = fn(&File, usize) -> io::Result<Bytes>;
 
-/// Smaller files are read: that is faster, and takes little memory.
+/// Smaller files are read instead of mapped, which is faster and takes little memory.
 const VIEW_SIZE_MIN: u64 = 1 << 20;
 
-/// An open file and the name that it was opened by, for messages.
+/// An open file, with the name it was opened by for use in error messages.
 #[derive(Debug)]
 pub struct FsFile {
     file: File,
     name: String,
-    /// The process that has locked it.
+    /// The id of the process that locked it.
     locked_by: Option<u32>,
 }
 
 impl Drop for FsFile {
     fn drop(&mut self) {
-        // A forked process shares the lock. It would keep it beyond the close, and must not end it.
+        // A forked child shares the lock and would keep it held after we close the file, so unlock explicitly. The
+        // child itself must not unlock.
         if self.locked_by.is_some_and(|id| id == std::process::id()) {
             let _ = self.file.unlock();
         }
@@ -60,7 +61,7 @@ impl FsDisk {
         })
     }
 
-    /// As this disk, but large files of the log are not read into memory.
+    /// Returns a copy of this disk that memory-maps large log files.
     pub(crate) fn with_view(&self, view: View) -> FsDisk {
         FsDisk {
             view: Some(view),
@@ -68,8 +69,8 @@ impl FsDisk {
         }
     }
 
-    /// As this disk, but new files get the owner of the log, if there is one. For tools that root runs on the directory
-    /// of a service.
+    /// Makes new files belong to the owner of the existing log, if there is one. This is for tools that root runs on a
+    /// service's directory.
     pub fn keeping_owner(self) -> FsDisk {
         let log = std::fs::metadata(self.directory.join("metadata1"));
         FsDisk {
@@ -83,7 +84,7 @@ impl FsDisk {
         &self.directory
     }
 
-    /// As [`Disk::lock`] for a file that must exist, in a directory that need not be writable.
+    /// Like [`Disk::lock`], but the file must exist and the directory need not be writable.
     pub(crate) fn lock_to_read(&self, name: &str) -> Result<FsFile, DiskError> {
         locked(self.open_to_read(name)?)
     }
@@ -128,7 +129,7 @@ impl Disk for FsDisk {
             };
             let metadata = match entry.metadata() {
                 Ok(metadata) => metadata,
-                // Removed since the directory was read, by the program that owns it.
+                // The owning process removed it after the directory was read.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
                 Err(e) => return Err(error(Operation::List, &name, &e)),
             };
@@ -144,7 +145,7 @@ impl Disk for FsDisk {
 
     fn open(&self, name: &str) -> Result<FsFile, DiskError> {
         match self.open_with(Operation::Open, name, &mut OpenOptions::new()) {
-            // A read-only file system allows nothing but reading.
+            // Fall back to read-only access on a read-only file system.
             Err(error) if error.is_read_only() => self.open_to_read(name),
             opened => opened,
         }
@@ -181,7 +182,7 @@ impl Disk for FsDisk {
         }
         match fallocate(&file.file, current, size - current) {
             Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => {
-                // This file system cannot set space aside: writing zeros does.
+                // The file system does not support preallocation, so write zeros instead.
                 write_zeros(&file.file, current, size).map_err(|e| failed(&e))
             }
             done => done.map_err(|errno| failed(&errno.into())),
@@ -226,11 +227,11 @@ impl Disk for FsDisk {
 
     fn is_stored(&self, name: &str, size: u64) -> Option<bool> {
         let path = self.directory.join(name);
-        // Not every file system reads past the page cache.
+        // Not every file system supports direct I/O.
         let stored = open_direct(&path).ok()?;
         match File::open(&path).and_then(|cached| begin_alike(&cached, &stored, size)) {
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => None,
-            // What cannot be read back is not stored.
+            // Data that cannot be read back counts as not stored.
             alike => Some(alike.unwrap_or(false)),
         }
     }
@@ -252,7 +253,7 @@ impl Disk for FsDisk {
                 return Ok(content);
             }
         }
-        // Not every file system can do it.
+        // Not every file system supports mmap.
         self.read(name, size_max).map(Bytes::from)
     }
 
@@ -273,8 +274,8 @@ impl Disk for FsDisk {
     }
 }
 
-/// Opens something, and waits while the process or the system has no file descriptor left. An error here ends the node,
-/// and a shortage may be over in a moment: the program around the node, or its clients, have taken them.
+/// Runs `open`, retrying for up to 30 seconds while the process or system is out of file descriptors. An error here
+/// stops the node, and the shortage is often brief: the host application or its clients may be holding them.
 fn open_patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     const WAIT: Duration = Duration::from_millis(10);
     const WAITS: u32 = 3000;
@@ -339,7 +340,7 @@ fn fallocate(_file: &File, _offset: u64, _length: u64) -> Result<(), Errno> {
     Err(Errno::EOPNOTSUPP)
 }
 
-/// Opens a file so that it is read from the disk, and not from the page cache.
+/// Opens a file for direct I/O, bypassing the page cache.
 #[cfg(target_os = "linux")]
 fn open_direct(path: &Path) -> io::Result<File> {
     OpenOptions::new()
@@ -353,8 +354,8 @@ fn open_direct(_path: &Path) -> io::Result<File> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Returns whether the first `size` bytes of two files are the same. The second one is read in large aligned pieces into
-/// aligned memory, which direct reads need.
+/// Returns whether the first `size` bytes of two files are equal. The second file is read in large aligned chunks into
+/// an aligned buffer, as direct I/O requires.
 fn begin_alike(cached: &File, stored: &File, size: u64) -> io::Result<bool> {
     const PIECE: usize = 1 << 20;
     const ALIGNMENT: usize = 4096;
@@ -384,8 +385,8 @@ fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes with `pwritev`, in as many calls as the kernel's limit on pieces and short writes
-/// require: one, except for the largest batches.
+/// Writes with `pwritev`, looping over short writes and the kernel's limit on buffers. Only the largest batches need
+/// more than one call.
 fn write_pieces(file: &File, offset: u64, pieces: &[IoSlice<'_>]) -> Result<(), Cause> {
     /// IOV_MAX of Linux and macOS.
     const PIECES_MAX: usize = 1024;
@@ -394,7 +395,7 @@ fn write_pieces(file: &File, offset: u64, pieces: &[IoSlice<'_>]) -> Result<(), 
     for group in pieces.chunks(PIECES_MAX) {
         let mut group = group.to_vec();
         let mut rest = &mut group[..];
-        // Empty pieces at the beginning are skipped, here and after each write.
+        // Skip leading empty buffers. The call after each write does the same.
         IoSlice::advance_slices(&mut rest, 0);
         while !rest.is_empty() {
             let position = i64::try_from(at).map_err(|_| Cause::Os(Errno::EFBIG as i32))?;

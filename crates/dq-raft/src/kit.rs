@@ -1,4 +1,4 @@
-//! Building blocks for tests: members, entries, messages, and a disk that is a list.
+//! Test utilities: constructors for members, entries and messages, and a list-based model of the disk.
 
 #![allow(missing_docs, reason = "for tests")]
 
@@ -9,7 +9,7 @@ use crate::driver::{Options, admission};
 use crate::message::*;
 use crate::types::{DiskOp, LogEntry, Payload, Recovered, SnapshotMeta};
 
-// The limits of terms.
+// The limits on terms.
 pub const LEAP_END: u64 = admission::LEAP_END;
 pub const STEP: u64 = admission::STEP;
 pub const FOLLOWED_END: u64 = admission::FOLLOWED_END;
@@ -73,7 +73,7 @@ pub fn entry(index: u64, term: u64, kind: EntryKind, payload: Payload) -> LogEnt
     }
 }
 
-/// Returns a command of each of these terms, from index `first` on.
+/// Returns one command for each of these terms, starting at index `first`.
 pub fn commands(first: u64, terms: &[u64]) -> Vec<LogEntry> {
     let command = |(&term, index)| entry(index, term, EntryKind::Command, command(index));
     terms.iter().zip(first..).map(command).collect()
@@ -96,7 +96,7 @@ pub fn log(configuration: &Configuration, terms: &[u64]) -> Recovered {
     recovered
 }
 
-/// Returns the acknowledgement of a node of dq that has no number, and names the features of this release.
+/// Returns the heartbeat acknowledgement of a dq node, with no sequence number and this release's features.
 pub fn dq() -> Option<Echo> {
     Some(Echo {
         features: Features {
@@ -107,7 +107,7 @@ pub fn dq() -> Option<Echo> {
     })
 }
 
-/// Returns an acknowledgement that names no features.
+/// Returns a heartbeat acknowledgement that advertises no features.
 pub fn plain_echo(seq: u32, lease_ms: u32) -> Option<Echo> {
     Some(Echo {
         seq,
@@ -126,7 +126,7 @@ pub fn vote(term: u64, granted: bool, pre_vote: bool) -> Message {
     })
 }
 
-/// Returns the refusal of a voter of dq, which marks the term as its own.
+/// Returns a dq voter's vote rejection, which marks the term as the voter's own.
 pub fn refusal(term: u64, pre_vote: bool) -> Message {
     Message::RequestVoteResult(RequestVoteResult {
         term,
@@ -153,7 +153,7 @@ pub fn rejected(term: u64, rejected: u64, last_index: u64) -> Message {
     result(term, rejected, last_index, None)
 }
 
-/// Returns the message of a leader with a command of each of these terms.
+/// Returns an AppendEntries with one command for each of these terms.
 pub fn append(term: u64, prev: (u64, u64), commit: u64, terms: &[u64]) -> Message {
     append_entries(term, prev, commit, commands(prev.0 + 1, terms))
 }
@@ -225,7 +225,7 @@ pub fn untouched<'a>(last: u64, ops: impl Iterator<Item = &'a DiskOp>) -> u64 {
     touched.fold(last, |last, first| last.min(first.saturating_sub(1)))
 }
 
-/// Changes the content of a directory as an operation does.
+/// Applies a disk operation to the modeled directory.
 pub fn perform(state: &mut Recovered, op: DiskOp) {
     let entries = &mut state.entries;
     match op {

@@ -1,6 +1,7 @@
-//! Raft for dqlite nodes: tikv's raft-rs decides, this crate makes it a dqlite node.
+//! Raft for dqlite nodes. The consensus algorithm is TiKV's raft-rs; this crate adds dqlite's peer protocol, membership
+//! rules and on-disk log.
 //!
-//! A node of one voter, on a disk that is instant:
+//! A single-voter node whose disk writes complete immediately:
 //!
 //! ```
 //! use bytes::Bytes;
@@ -43,9 +44,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! A node of C dqlite must be able to work with this one in a cluster, and with its data directory.
-//! raft-rs knows neither dqlite's messages nor its files nor its rules of membership; all of that
-//! is here.
+//! A C dqlite node must be able to share a cluster with this one and to open its data directory. raft-rs knows nothing
+//! of dqlite's messages, files or membership rules, so all of that lives here.
 //!
 //! ```text
 //!            messages of peers                                       messages to peers
@@ -61,58 +61,54 @@
 //!                   └───────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Two halves meet in the types [`Persist`], [`DiskOp`] and [`Recovered`]:
+//! The crate has two halves, connected by the types [`Persist`], [`DiskOp`] and [`Recovered`]:
 //!
-//! - [`Driver`] is a function of its inputs. It has no clock, no socket, no file and no randomness:
-//!   its caller passes the time, and carries out the [`Effect`]s in order.
-//! - [`LogWriter`] and [`DataDir`] own the files, through the few operations of [`disk::Disk`]: a
-//!   real directory ([`FsDisk`]), or one in memory that loses what was not made durable
-//!   (`sim_disk`, with the feature `test-util`).
+//! - [`Driver`] is a deterministic, sans-I/O state machine. It has no clock, socket, file or source of randomness: the
+//!   caller passes in the time and executes the [`Effect`]s in order.
+//! - [`LogWriter`] and [`DataDir`] own the files. They use the small [`disk::Disk`] trait, which is implemented by a
+//!   real directory ([`FsDisk`]) and by an in-memory disk that can lose unsynced data (`sim_disk`, with the `test-util`
+//!   feature).
 //!
-//! # Write, make durable, send, apply
+//! # Write, sync, send, apply
 //!
-//! One input of the driver may give all four, and their order is what makes raft safe:
+//! A single input to the driver can produce all four, and Raft's safety depends on their order:
 //!
-//! - *Write.* Term, vote, truncation and entries of one step become one [`Persist`]. The log writer
-//!   stores the term and the vote first, since an entry of a term newer than the stored one must
-//!   not survive alone, and then everything else in order.
-//! - *Make durable*, and only then say so. A vote, an acknowledgement or any message of a new term
-//!   is held until the disk work that it depends on is durable: the peer will count on it after a
-//!   crash of this node. A leader's appends alone run ahead of its own disk, for they promise
-//!   nothing; its own copy counts towards the majority when it is durable, like those of followers.
-//!   Only a change of the membership waits: if a crash took it back, a voter that lost its vote by
-//!   it would help no candidate.
-//! - *Send* before applying, since it is the followers' disks that a commit waits for.
-//! - *Apply* what a majority holds durably and this node too: [`Effect::Apply`], once per entry, in
-//!   the order of the log. A client's answer depends on this step alone.
+//! - *Write.* The term, vote, truncation and entries of one step become one [`Persist`]. The log writer stores the term
+//!   and vote first, because an entry must never survive a crash with a term newer than the stored one. Everything else
+//!   follows in order.
+//! - *Sync* before telling anyone. A vote, an acknowledgement or any message in a new term is held back until the
+//!   writes it depends on are durable, because the peer will rely on it even after this node crashes. Only a leader's
+//!   appends are sent in parallel with its own disk write, since they promise nothing; the leader's copy counts towards
+//!   the quorum once it is durable, like a follower's. Membership changes are the exception and do wait: if a crash
+//!   rolled one back, a voter that it had demoted would refuse to vote for any candidate.
+//! - *Send* before applying, because a commit waits for the followers' disks.
+//! - *Apply* entries that are durable both on a quorum and on this node: one [`Effect::Apply`] per entry, in log order.
+//!   Responses to clients depend on this step alone.
 //!
-//! Work that has queued up while the disk was busy is written together, so many writers share one
-//! `fdatasync`.
+//! The writer uses group commit: everything that queued up while the disk was busy shares one `fdatasync`.
 //!
 //! # Invariants
 //!
-//! - Everything that a peer was told is durable here, and stays so: the first error of the disk
-//!   ends the node's participation, because the result of a failed write or sync is unknown.
-//! - Every state that a crash of this program can leave opens again, with everything that was ever
-//!   reported durable. A directory in any other state is refused, by the name of the file, and left
-//!   as it is, unless [`RecoverOptions::auto_recovery`] asks for its damaged end to be set aside.
-//! - A configuration is in effect from the moment its entry is appended, as in C dqlite, and is
-//!   rolled back with it. One server's role changes at a time.
-//! - An append that leaves ends at or after the first entry of its leader's term. Followers of C
-//!   dqlite acknowledge with the last index that they hold, verified or not; behind such an append
-//!   it is a real match.
-//! - A leader that has lost its leadership and won it again in between is a new leader: an
-//!   [`Leadership`] never spans two terms.
-//! - Bytes of a peer or a file lead to a value or to an error, never to a panic.
-//! - The bytes of an entry exist once, shared between the log in memory, the disk's queue, the
-//!   messages and the database pages that they came from. raft-rs copies entries freely, and
-//!   therefore gets only handles. Old ones are on disk only, and read back for followers that lag.
+//! - Whatever a peer has been promised is durable on this node and stays so. The first disk error stops the node,
+//!   because the outcome of a failed write or sync is unknown.
+//! - Every state that a crash can leave behind is recoverable, with everything that was ever reported durable. A
+//!   directory in any other state is left untouched and rejected with an error that names the file, unless
+//!   [`RecoverOptions::auto_recovery`] allows a corrupt log tail to be set aside.
+//! - As in C dqlite, a configuration takes effect as soon as its entry is appended, and is rolled back if the entry is
+//!   truncated. Only one server's role changes at a time.
+//! - An outgoing append ends at or after the first entry of the leader's term. C dqlite followers acknowledge the last
+//!   index they hold, whether or not they have checked it; after such an append, that index is a true match.
+//! - A leader that loses leadership and regains it counts as a new leader: a [`Leadership`] never spans two terms.
+//! - Bytes from a peer or a file decode to a value or an error, and never cause a panic.
+//! - An entry's payload exists once in memory, shared by the log cache, the disk queue, outgoing messages and the
+//!   database pages it came from. raft-rs clones entries freely, so it only gets handles. Old payloads are evicted, and
+//!   read back from disk for lagging followers.
 //!
-//! # Left out
+//! # Out of scope
 //!
-//! Connections and their bytes, threads, timers, the content of the databases, and the decision when
-//! to take a snapshot: those are the server's. Joint consensus, which dqlite's protocol cannot
-//! express. The formats themselves, which `dq-wire` knows.
+//! Connections, threads, timers, database contents and the decision when to take a snapshot belong to the server. The
+//! wire and file formats are in `dq-wire`. Joint consensus is not supported, because dqlite's protocol cannot express
+//! it.
 
 #![forbid(unsafe_code)]
 

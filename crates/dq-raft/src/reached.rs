@@ -1,8 +1,9 @@
-//! Counts of the events in a random test: a run in which nothing happens proves nothing, and nothing else would tell.
+//! Coverage counters for randomized tests, so that a run that never exercises the interesting cases does not pass
+//! silently.
 
 use std::collections::BTreeMap;
 
-/// Counts of events by name.
+/// Event counts by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reached(BTreeMap<&'static str, u64>);
 
@@ -29,7 +30,7 @@ impl Reached {
         }
     }
 
-    /// Returns those of `wanted` that have never happened.
+    /// Returns the events in `wanted` that never happened.
     pub fn missing<'a>(&self, wanted: &[&'a str]) -> Vec<&'a str> {
         let missing = |what: &&&str| self.get(what) == 0;
         wanted.iter().filter(missing).copied().collect()

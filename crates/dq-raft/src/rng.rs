@@ -1,7 +1,7 @@
-//! Reproducible random choices.
+//! A seeded random number generator for reproducible tests.
 
-/// A generator of random numbers (splitmix64). The same seed gives the same choices in each release, which
-/// no published crate guarantees across its versions.
+/// The SplitMix64 generator. A seed produces the same sequence in every release, which no published crate guarantees
+/// across versions.
 #[derive(Debug, Clone)]
 pub struct Rng(u64);
 
@@ -11,16 +11,16 @@ impl Rng {
         Rng(seed)
     }
 
-    /// Returns any number.
+    /// Returns a random `u64`.
     pub fn word(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix(self.0)
     }
 
-    /// Returns a number below `end`; 0 if that is 0.
+    /// Returns a number below `end`, or 0 if `end` is 0.
     ///
     /// # Panics
-    /// If it is negative.
+    /// If `end` is negative.
     pub fn below<T: TryInto<u64> + TryFrom<u64>>(&mut self, end: T) -> T {
         let number = end.try_into().ok().map(|end| match end {
             0 => 0,
@@ -30,27 +30,27 @@ impl Rng {
         number.expect("the end is not negative")
     }
 
-    /// Returns a number from `first` to `last`, both included.
+    /// Returns a number in `first..=last`.
     pub fn between(&mut self, first: u64, last: u64) -> u64 {
         first + self.below(last.saturating_sub(first) + 1)
     }
 
-    /// Returns any bytes.
+    /// Returns `count` random bytes.
     pub fn bytes(&mut self, count: usize) -> Vec<u8> {
         (0..count).map(|_| self.word() as u8).collect()
     }
 
-    /// Returns true in so many of a hundred cases.
+    /// Returns true with a probability of `percent` in 100.
     pub fn percent(&mut self, percent: usize) -> bool {
         self.below(100) < percent
     }
 
-    /// Returns true in so many of a thousand cases.
+    /// Returns true with a probability of `permille` in 1000.
     pub fn chance(&mut self, permille: u64) -> bool {
         self.below(1000) < permille
     }
 
-    /// Returns a generator that does not advance this one, another one for each number.
+    /// Derives a separate stream for each `number`, without advancing this generator.
     pub fn aside(&self, number: u64) -> Rng {
         Rng(mix(self.0 ^ mix(number)))
     }
@@ -60,16 +60,16 @@ impl Rng {
         Rng(self.word())
     }
 
-    /// Returns one of several.
+    /// Picks a random element.
     ///
     /// # Panics
-    /// If there are none.
+    /// If the slice is empty.
     pub fn pick<'a, T>(&mut self, of: &'a [T]) -> &'a T {
         &of[self.below(of.len())]
     }
 }
 
-/// splitmix64's finalizer: every bit of the input changes about half of the output's.
+/// The SplitMix64 finalizer: each input bit flips about half of the output bits.
 pub fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,4 +1,5 @@
-//! What a start finds in a directory: the state and its repairs, or the damage that it refuses.
+//! The result of analyzing a data directory at startup: the recovered state and the repairs it needs, or the corruption
+//! that prevents a start.
 
 use std::fmt;
 
@@ -12,16 +13,15 @@ use crate::types::Recovered;
 /// Options for opening a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoverOptions {
-    /// Set damaged segments at the end of the log aside (under names that begin with `corrupt-`)
-    /// and start without them, as C dqlite does unless told otherwise. **It loses entries**, maybe
-    /// acknowledged ones. So a node with two other voters or more does not vote before a leader has
-    /// sent them again.
+    /// Set corrupt segments at the tail of the log aside (renaming them to `corrupt-…`) and start without them, as C
+    /// dqlite does by default. **This loses entries**, possibly acknowledged ones, so a node with two or more fellow
+    /// voters does not vote until a leader has resent them.
     pub auto_recovery: bool,
-    /// Bytes of segments that end before the snapshot to load; those before stay on disk unread.
+    /// How many bytes of segments older than the snapshot to load. Earlier ones stay on disk unread.
     pub trailing_bytes_max: u64,
-    /// Nanoseconds since 1970, for the names of files that are set aside.
+    /// Nanoseconds since the Unix epoch, used to name files that are set aside.
     pub now_nanos: u64,
-    /// Options of the writer.
+    /// Options for the log writer.
     pub writer: WriterOptions,
 }
 
@@ -36,25 +36,25 @@ impl Default for RecoverOptions {
     }
 }
 
-/// The reason why a directory does not open.
+/// Why a data directory cannot be recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RecoverError {
-    /// A file is damaged, or the files contradict each other. Nothing was changed.
+    /// A file is corrupt, or the files contradict each other. Nothing was changed.
     Corrupt {
         /// The file to look at.
         file: String,
-        /// The damage, as a sentence that names the file.
+        /// A description of the corruption that includes the file name.
         detail: String,
         /// The files that automatic recovery may set aside.
         suspect: Suspect,
     },
-    /// The directory is that of a node that has never been started.
+    /// No node has ever been started in this directory.
     NeverStarted,
     /// The disk failed.
     Disk(DiskError),
 }
 
-/// The files that automatic recovery may set aside because of a damage.
+/// The files that automatic recovery may set aside to get past the corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Suspect {
     /// This open segment, and all with a higher counter.
@@ -70,13 +70,13 @@ pub enum Suspect {
 pub struct Analysis {
     /// The state that the node starts with.
     pub recovered: Recovered,
-    /// Changes to the files before that, in order.
+    /// The file operations to perform first, in order.
     pub repairs: Vec<FileOp>,
-    /// Remarks that lead to no repair.
+    /// Warnings to log.
     pub notes: Vec<String>,
-    /// Files whose content counts. They are made durable before the node relies on them.
+    /// The files that the recovered state was read from. They are synced before the node relies on them.
     pub(super) read: Vec<String>,
-    /// Those of which a part may have been lost by a failed sync, and the size of the part that counts.
+    /// Files that a failed sync may have left only in the page cache, each with the size of its valid prefix.
     pub(super) doubtful: Vec<(String, u64)>,
     pub(super) files: LogFiles,
 }
@@ -92,8 +92,8 @@ impl Analysis {
         &self.files.snapshots
     }
 
-    /// Returns a warning if the log is known to be incomplete: a leader has shown this node entries that it lacks.
-    /// Clients may have been told of them.
+    /// Returns a warning if the log is known to be incomplete, because a leader has reported entries that this node
+    /// lacks. Those entries may have been acknowledged to clients.
     pub fn missing_entries(&self) -> Option<String> {
         let goal = self.recovered.lost_log?;
         let (index, term) = self.last_entry();
@@ -115,7 +115,7 @@ impl Analysis {
         self.files.metadata.map_or(0, |metadata| metadata.version)
     }
 
-    /// Returns index and term of the last entry, or those of the snapshot, or zeros.
+    /// Returns the index and term of the last entry, falling back to the snapshot's and then to zeros.
     pub fn last_entry(&self) -> (u64, u64) {
         if let Some(last) = self.recovered.entries.last() {
             return (last.index, last.term);

@@ -1,40 +1,37 @@
-//! The raft log in memory: every position of it, and the bytes of the newest entries.
+//! The in-memory Raft log: metadata for every entry, and payloads for the newest ones.
 //!
-//! raft-rs copies entries per follower, per `Ready` and per apply. So it holds a *handle* of each
-//! entry, index and term and one byte for the kind, and the bytes live here, shared. Those of
-//! entries that are applied, and durable, are released when they take too much room; the entry's
-//! term, kind and size stay:
+//! raft-rs clones entries for each follower, each `Ready` and each apply. It therefore only gets a *handle* for each
+//! entry (index, term and one byte for the kind), and the shared payloads live here. When they use too much memory, the
+//! payloads of applied, durable entries are evicted; the term, kind and size are kept:
 //!
 //! ```text
-//!   base       bytes on disk only    bytes in memory                 last
+//!   base       payload on disk only   payload in memory               last
 //!    |  +-----------------------+--------------------------------------+
 //!    v  v                       |                                      v
 //!   [4] 5 6 7 8 9 10 11 12 ...  | 40 41 42 43 44         45 46         46
 //!    ^          ^               ^            ^           ^
-//!    |          snapshot.index  resident     applied     staged: given to raft-rs, not yet
-//!    its term is known, its bytes are gone                       through a Ready
+//!    |          snapshot.index  resident     applied     staged: passed to raft-rs, but
+//!    only its term is known                                      not yet seen in a Ready
 //! ```
 //!
-//! A follower that lags behind `resident` is served from the disk. raft-rs asks for entries and is
-//! told that they are not there yet; [`take_wanted`](LogCache::take_wanted) says which, the log
-//! reader reads them, [`lend`](LogCache::lend) puts their bytes in place, raft-rs asks again and
-//! the message is made, and [`reclaim`](LogCache::reclaim) releases them again. So of a whole log
-//! no more than a message for each such follower is in memory at a time.
+//! A follower that lags behind `resident` is served from disk. raft-rs asks for the entries and is told that they are
+//! temporarily unavailable. [`take_wanted`](LogCache::take_wanted) reports which ones, the log reader loads them, and
+//! [`lend`](LogCache::lend) puts their payloads in place. raft-rs then asks again and builds the message, after which
+//! [`reclaim`](LogCache::reclaim) drops the payloads. At most one message's worth of old entries per lagging follower
+//! is in memory at a time.
 //!
 //! Invariants:
-//! - `entries` is contiguous from `base.index + 1`; `term(base.index)` is always known. raft-rs
-//!   panics when the term of the entry before the first one is not.
-//! - `base.index` never passes the newest snapshot. `resident - 1` never passes what has been
-//!   applied, nor what is durable: raft-rs hands out everything from the applied index on,
-//!   synchronously.
-//! - An append to a node of C dqlite reaches at least the first entry of the leader's term
-//!   (`send_floor`). A follower that accepts such a message holds nothing of another leader after
-//!   it, so whatever last index it reports is a real match. Nodes of dq report what they have
-//!   compared, and get the log in messages of any size. So do all while the log has pieces of
-//!   transactions, which only nodes of dq get.
+//! - `entries` is contiguous from `base.index + 1`, and `term(base.index)` is always known. raft-rs panics if it cannot
+//!   get the term of the entry before the first one.
+//! - `base.index` never passes the newest snapshot. `resident - 1` never passes the applied index or the durable index,
+//!   because raft-rs fetches everything after the applied index synchronously.
+//! - An append to a C dqlite node extends at least to the first entry of the leader's term (`send_floor`). A follower
+//!   that accepts such a message has no entries from another leader after it, so whatever last index it reports is a
+//!   true match. dq nodes report only what they have checked, so their appends can be any size. The floor is also
+//!   lifted while the log contains transaction pieces, which are only sent to dq nodes.
 //!
-//! Left out: the files. Their writer gets its entries from the driver's effects, and their reader a
-//! range of positions.
+//! This module does no I/O. The log writer gets its entries from the driver's effects, and the log reader gets an index
+//! range.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -49,14 +46,14 @@ use crate::types::{LogEntry, Payload, SnapshotMeta};
 mod lending;
 mod storage;
 
-/// Bytes to aim for in one AppendEntries to a follower that lags.
+/// Target size in bytes of an AppendEntries to a lagging follower.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Most bytes that one AppendEntries is stretched to for reaching the first entry of the term;
-/// beyond them the follower gets a snapshot, if one can help it.
+/// How large an AppendEntries may grow in order to reach the first entry of the term. Beyond this, the follower is sent
+/// a snapshot if one would help.
 const STRETCH_BYTES: u64 = 64 << 20;
 
-/// Most entries that fit in one AppendEntries: its header is at most 4 MiB, 16 bytes each.
+/// The maximum number of entries in one AppendEntries: its header is limited to 4 MiB, at 16 bytes per entry.
 const MESSAGE_ENTRIES: u64 = 262_141;
 
 /// A position in the log.
@@ -66,28 +63,27 @@ pub(crate) struct EntryId {
     pub(crate) term: u64,
 }
 
-/// The part of the log to keep before a snapshot, for followers that lag.
+/// How much of the log to keep behind a snapshot, for lagging followers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trailing {
-    /// Entries to keep; more if a live follower lacks them.
+    /// The number of entries to keep. More are kept if a live follower still needs them.
     pub entries: u64,
-    /// Most bytes of them to keep, whichever follower lacks them: beyond this a snapshot is less
-    /// work.
+    /// An upper bound on their size in bytes, even if a follower needs them. Beyond this, sending a snapshot is
+    /// cheaper.
     pub bytes: u64,
 }
 
-/// One entry of the log.
 #[derive(Debug)]
 struct Slot {
     term: u64,
     kind: EntryKind,
-    /// A piece of a transaction.
+    /// Whether the entry is one piece of a multi-entry transaction.
     is_piece: bool,
     /// Length of the payload in bytes.
     size: u64,
-    /// Bytes on the wire of all entries up to this one, from an arbitrary beginning.
+    /// The cumulative wire size of all entries up to and including this one, from an arbitrary origin.
     end: u64,
-    /// `None` if the bytes are on disk only.
+    /// `None` if the payload has been evicted.
     payload: Option<Payload>,
 }
 
@@ -97,31 +93,31 @@ pub(crate) struct LogCache {
     entries: VecDeque<Slot>,
     /// The `end` of the entry at the base.
     base_end: u64,
-    /// All entries from this index on have their bytes here.
+    /// All entries from this index on have their payloads in memory.
     resident: u64,
-    /// Bytes of payloads held, without those that are lent.
+    /// The total size of resident payloads, excluding lent ones.
     payload_bytes: u64,
-    /// Number of entries that are pieces of transactions.
+    /// The number of entries that are transaction pieces.
     pieces: usize,
     staged: BTreeMap<EntryId, (EntryKind, Payload)>,
     snapshot: Option<SnapshotMeta>,
     initial: RaftState,
     send_floor: u64,
-    /// The last entry that is applied and durable, and so the end of any snapshot.
+    /// The last entry that is both applied and durable. No snapshot can go beyond it.
     applied: u64,
     snapshot_wanted: Cell<bool>,
-    /// Indexes from which followers that lag need entries from disk.
+    /// The indexes from which lagging followers need entries read from disk.
     wanted: RefCell<BTreeSet<u64>>,
-    /// Entries up to here could not be read back: they count as compacted.
+    /// Entries up to this index could not be read back, and are treated as compacted.
     unreadable: u64,
 }
 
 impl LogCache {
-    /// Returns the log as it was on disk; `entries` are contiguous, not behind `snapshot`, and
-    /// begin somewhere up to the entry after it.
+    /// Builds the cache from the recovered log. `entries` must be contiguous, start no later than the entry after
+    /// `snapshot`, and not end before the snapshot.
     ///
-    /// With trailing entries from `a` on, the term of `a - 1` is unknown: then entry `a` is kept
-    /// for its term only.
+    /// If the trailing entries start at index `a`, the term of `a - 1` is unknown, so entry `a` becomes the base and
+    /// only its term is kept.
     pub(crate) fn new(snapshot: Option<SnapshotMeta>, entries: Vec<LogEntry>) -> LogCache {
         let at_snapshot = snapshot
             .as_ref()
@@ -156,18 +152,17 @@ impl LogCache {
         cache
     }
 
-    /// Sets the state that raft-rs reads once, when it is made.
+    /// Sets the initial state, which raft-rs reads once at construction.
     pub(crate) fn set_initial(&mut self, initial: RaftState) {
         self.initial = initial;
     }
 
-    /// Sets the first entry of the leader's term, which every append has to reach; 0 if no follower
-    /// depends on that.
+    /// Sets the first index of the leader's term, which every append must reach. 0 means that no follower needs this.
     pub(crate) fn set_send_floor(&mut self, index: u64) {
         self.send_floor = index;
     }
 
-    /// Returns the entry that every append has to reach.
+    /// Returns the index that every append must reach.
     fn floor(&self) -> u64 {
         match self.pieces {
             0 => self.send_floor,
@@ -175,7 +170,7 @@ impl LogCache {
         }
     }
 
-    /// Returns the index of the last entry that is a piece of a transaction, if there is one.
+    /// Returns the index of the last transaction piece, if any.
     pub(crate) fn last_piece(&self) -> Option<u64> {
         if self.pieces == 0 {
             return None;
@@ -184,17 +179,17 @@ impl LogCache {
         Some(self.base.index + 1 + position as u64)
     }
 
-    /// Takes note of a follower that needs a newer snapshot.
+    /// Records that a follower needs a newer snapshot.
     pub(crate) fn want_snapshot(&self) {
         self.snapshot_wanted.set(true);
     }
 
-    /// Returns true once after a follower needed a snapshot that does not exist yet.
+    /// Returns and clears the flag that says a follower needs a snapshot that does not exist yet.
     pub(crate) fn take_snapshot_wanted(&self) -> bool {
         self.snapshot_wanted.take()
     }
 
-    /// Takes the indexes from which followers need entries that are on disk only.
+    /// Takes the indexes from which followers need evicted entries.
     pub(crate) fn take_wanted(&self) -> BTreeSet<u64> {
         self.wanted.take()
     }
@@ -204,27 +199,27 @@ impl LogCache {
         self.snapshot.as_ref()
     }
 
-    /// Returns the index behind which the entries begin.
+    /// Returns the index just before the first entry.
     pub(crate) fn base(&self) -> u64 {
         self.base.index
     }
 
-    /// Returns the last index, that of the base if there are no entries.
+    /// Returns the last index, or the base index if there are no entries.
     pub(crate) fn last(&self) -> u64 {
         self.base.index + self.entries.len() as u64
     }
 
-    /// Returns the bytes held, payloads and bookkeeping.
+    /// Returns the memory used, including bookkeeping.
     pub(crate) fn bytes(&self) -> u64 {
         self.payload_bytes + (self.entries.len() * size_of::<Slot>()) as u64
     }
 
-    /// Returns the bytes of payloads held.
+    /// Returns the total size of resident payloads.
     pub(crate) fn payload_bytes(&self) -> u64 {
         self.payload_bytes
     }
 
-    /// Returns the count of entries that were given to raft-rs and have not come through a `Ready`.
+    /// Returns the number of entries that were passed to raft-rs but have not yet appeared in a `Ready`.
     pub(crate) fn staged(&self) -> usize {
         self.staged.len()
     }
@@ -238,7 +233,7 @@ impl LogCache {
         }
     }
 
-    /// Returns the entry at `index`, if its bytes are in memory.
+    /// Returns the entry at `index` if its payload is in memory.
     pub(crate) fn get(&self, index: u64) -> Option<LogEntry> {
         let slot = self.slot(index)?;
         Some(LogEntry {
@@ -257,19 +252,18 @@ impl LogCache {
         usize::try_from(index.checked_sub(self.base.index + 1)?).ok()
     }
 
-    /// Keeps the bytes of an entry that raft-rs is about to be given.
+    /// Stores the payload of an entry whose handle is about to be passed to raft-rs.
     pub(crate) fn stage(&mut self, at: EntryId, kind: EntryKind, payload: Payload) {
         self.staged.insert(at, (kind, payload));
     }
 
-    /// Drops the staged entries that did not come through a `Ready`: raft-rs had them already, or
-    /// refused them.
+    /// Drops staged entries that did not appear in a `Ready`, because raft-rs already had them or rejected them.
     pub(crate) fn unstage(&mut self) {
         self.staged.clear();
     }
 
-    /// Returns an entry that raft-rs hands out for storing, with its bytes. `None` for a position
-    /// that was not staged, which cannot happen with this driver.
+    /// Reunites a handle that raft-rs wants persisted with its payload. Returns `None` if the entry was never staged,
+    /// which cannot happen with this driver.
     pub(crate) fn unstaged(&mut self, entry: &Entry) -> Option<LogEntry> {
         let at = EntryId {
             index: entry.index,
@@ -277,7 +271,7 @@ impl LogCache {
         };
         let (kind, payload) = match self.staged.remove(&at) {
             Some(staged) => staged,
-            // raft-rs makes one entry by itself, the first of a term.
+            // The only entry that raft-rs creates itself is the no-op at the start of a term.
             None if entry.context.is_empty() => (
                 EntryKind::Barrier,
                 Bytes::from_static(&BARRIER_PAYLOAD).into(),
@@ -295,8 +289,7 @@ impl LogCache {
         })
     }
 
-    /// Appends entries, contiguous among themselves, removing those that they replace. Returns the
-    /// first index that was removed.
+    /// Appends contiguous entries, first truncating any that they overwrite. Returns the first truncated index, if any.
     pub(crate) fn append(&mut self, new: &[LogEntry]) -> Option<u64> {
         let first = new.first()?.index;
         assert!(
@@ -336,7 +329,7 @@ impl LogCache {
         });
     }
 
-    /// Continues after an installed snapshot, without any entry.
+    /// Resets the log to an installed snapshot, dropping all entries.
     pub(crate) fn restore(&mut self, meta: SnapshotMeta) {
         self.base = meta.id();
         self.entries.clear();
@@ -347,9 +340,8 @@ impl LogCache {
         self.snapshot = Some(meta);
     }
 
-    /// Drops the entries up to a snapshot that this node has taken, except `trailing` and those
-    /// after `needed`, which a live follower still lacks. Returns the index behind which entries
-    /// are kept; `None` if an installed snapshot is newer.
+    /// Compacts the log after a local snapshot, keeping the `trailing` entries and those after `needed`, which a live
+    /// follower still lacks. Returns the new base index, or `None` if an installed snapshot has superseded this one.
     pub(crate) fn compact(
         &mut self,
         meta: SnapshotMeta,
@@ -390,8 +382,8 @@ impl LogCache {
         }
     }
 
-    /// Releases the bytes of the oldest entries, which are durable and applied up to `applied`,
-    /// until those of the others take no more than `bytes_max`.
+    /// Evicts the oldest payloads until the rest fit in `bytes_max`. Only entries up to `applied`, which must also be
+    /// durable, are evicted.
     pub(crate) fn evict(&mut self, applied: u64, bytes_max: u64) {
         self.applied = applied;
         while self.payload_bytes > bytes_max && self.resident <= applied {
@@ -407,7 +399,7 @@ impl LogCache {
         }
     }
 
-    /// Returns the bytes of the entries `low..=high` on the wire.
+    /// Returns the wire size of the entries `low..=high`.
     pub(crate) fn bytes_between(&self, low: u64, high: u64) -> u64 {
         let end = |index: u64| match self.slot(index.min(self.last())) {
             Some(slot) => slot.end,
@@ -416,8 +408,8 @@ impl LogCache {
         end(high).saturating_sub(end(low.saturating_sub(1)))
     }
 
-    /// Returns true if a follower can continue from a snapshot at `index`. After a restart of all
-    /// nodes a leader may have much that is not applied: there is no snapshot of it.
+    /// Returns whether a follower can catch up from a snapshot at `index`. After a full cluster restart the leader may
+    /// have many unapplied entries, which no snapshot can cover.
     fn reaches_floor_from(&self, index: u64) -> bool {
         let floor = self.floor().min(self.last());
         index >= self.base.index
@@ -443,7 +435,7 @@ impl SnapshotMeta {
     }
 }
 
-/// Returns raft-rs's handle of an entry.
+/// Returns the payload-free handle that stands for an entry inside raft-rs.
 pub(crate) fn handle(index: u64, term: u64, kind: EntryKind) -> Entry {
     Entry {
         index,
@@ -453,5 +445,5 @@ pub(crate) fn handle(index: u64, term: u64, kind: EntryKind) -> Entry {
     }
 }
 
-/// Bytes of an entry on the wire besides its payload.
+/// The wire size of an entry, excluding its payload.
 const ENTRY_HEADER: u64 = 16;

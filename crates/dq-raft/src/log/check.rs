@@ -1,5 +1,4 @@
-//! Reports on a data directory without changing anything: its files, their damage, and the outcome
-//! of a start.
+//! A read-only check of a data directory: lists its files, finds corruption, and predicts whether a node would start.
 
 use std::fmt;
 use std::io::Read;
@@ -20,16 +19,15 @@ use crate::log::survey::Survey;
 use crate::log::torn;
 use crate::types::LogEntry;
 
-/// The content of a data directory.
+/// The result of checking a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// Id of the node that last ran here, if it was a node of dq.
+    /// The id of the node that last ran here, if it was a dq node.
     pub node: Option<u64>,
     /// The members as of the last entry.
     pub members: Vec<Server>,
-    /// Index and term of the last entry, or of the snapshot if no entry follows it. Of several
-    /// directories of a cluster, the one with the highest term has the most complete log, and of
-    /// those the one with the highest index.
+    /// The index and term of the last entry, or of the snapshot if no entry follows it. Among a cluster's directories,
+    /// the most up-to-date log is the one with the highest term, then the highest index.
     pub last: Option<(u64, u64)>,
     /// `metadata1` and `metadata2`, if they exist.
     pub metadata: Vec<FileReport>,
@@ -37,81 +35,81 @@ pub struct Report {
     pub snapshots: Vec<SnapshotReport>,
     /// The closed segments, ascending, then the open ones.
     pub segments: Vec<SegmentReport>,
-    /// Files that a start deletes: unfinished ones, and snapshots without one of their files.
+    /// Files that startup deletes: temporary files and snapshots that lack one of their two files.
     pub leftovers: Vec<String>,
-    /// Damaged files that a start has set aside.
+    /// Corrupt files that an earlier start set aside.
     pub set_aside: Vec<String>,
-    /// Files that no node has written.
+    /// Files that are not part of the log.
     pub others: Vec<String>,
-    /// The outcome of a start.
+    /// What would happen at startup.
     pub start: StartReport,
 }
 
-/// A file, with its content or its damage.
+/// The result of checking one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileReport {
-    /// Its name.
+    /// The file name.
     pub file: String,
-    /// A summary of the content, or the damage.
+    /// A summary of the content, or a description of the corruption.
     pub content: Result<String, String>,
 }
 
-/// A snapshot.
+/// The result of checking a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotReport {
     /// Term, index, timestamp.
     pub name: SnapshotName,
-    /// Members of its configuration, or the damage of its `.meta` file.
+    /// The number of members in its configuration, or why its `.meta` file is corrupt.
     pub members: Result<usize, String>,
-    /// Bytes of its data, decompressed, or their damage.
+    /// The decompressed size of its data, or why the data is corrupt.
     pub data: Result<u64, String>,
 }
 
-/// A segment.
+/// The result of checking a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentReport {
-    /// Its name.
+    /// The file name.
     pub file: String,
     /// Size of the file in bytes.
     pub size: u64,
-    /// Valid entries.
+    /// The number of valid entries.
     pub entries: u64,
-    /// Lowest and highest term of those.
+    /// The lowest and highest term among them.
     pub terms: Option<(u64, u64)>,
-    /// Its damage. A torn end of an open segment is no damage.
+    /// A description of any corruption. A torn write at the end of an open segment does not count.
     pub problem: Option<String>,
 }
 
-/// The outcome of a start.
+/// What would happen at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartReport {
-    /// It would start.
+    /// The node would start.
     Starts {
-        /// With this term,
+        /// The current term.
         term: u64,
-        /// this vote (0: none),
+        /// The vote in that term, or 0 for none.
         vote: u64,
-        /// this snapshot,
+        /// The snapshot that would be loaded.
         snapshot: Option<SnapshotName>,
-        /// these entries (first and last index),
+        /// The first and last index of the entries that would be loaded.
         entries: Option<(u64, u64)>,
-        /// after this has been done to the files.
+        /// The file operations that would be performed first.
         repairs: Vec<FileOp>,
-        /// Remarks that it would log.
+        /// The warnings that would be logged.
         notes: Vec<String>,
     },
-    /// It would not start.
+    /// The node would refuse to start.
     Refuses {
         /// The file to look at.
         file: String,
         /// The reason.
         detail: String,
-        /// True if automatic recovery would set segments aside, and lose their entries.
+        /// Whether automatic recovery would get past it by setting segments aside and losing their entries.
         can_recover_automatically: bool,
     },
 }
 
-/// The node for which a start is examined.
+/// The node whose startup is being predicted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Starter {
     /// Its id.
@@ -120,18 +118,18 @@ pub struct Starter {
     pub address: String,
 }
 
-/// Examines a directory. Takes no lock: the report on a running node's directory may be wrong.
+/// Checks a directory. It takes no lock, so the report may be wrong if a node is running there.
 ///
 /// # Errors
-/// The disk's; damage is part of the report.
+/// Only disk errors. Corruption is part of the report.
 pub fn check<D: Disk>(disk: &D, options: &RecoverOptions) -> Result<Report, DiskError> {
     check_for(disk, options, None)
 }
 
-/// As [`check`], with the outcome of a start of this node.
+/// Like [`check`], but also checks that the given node may start in this directory.
 ///
 /// # Errors
-/// The disk's; damage is part of the report.
+/// Only disk errors. Corruption is part of the report.
 pub fn check_for<D: Disk>(
     disk: &D,
     options: &RecoverOptions,
@@ -186,8 +184,8 @@ pub fn check_for<D: Disk>(
 }
 
 impl Report {
-    /// Runs `examine` on the snapshots whose files are undamaged: the log does not know the meaning
-    /// of their bytes.
+    /// Runs `examine` on each snapshot whose files are intact, so that the caller can validate the content, which is
+    /// opaque to the log.
     pub fn examine_snapshots(
         &mut self,
         mut examine: impl FnMut(SnapshotName) -> Result<(), SnapshotError>,
@@ -200,7 +198,7 @@ impl Report {
         self.refuse_damaged_snapshot();
     }
 
-    /// Reports a damaged newest snapshot as an obstacle: a start reads no other one in its place.
+    /// Marks the start as refused if the newest snapshot is corrupt, since startup never falls back to an older one.
     fn refuse_damaged_snapshot(&mut self) {
         if let (StartReport::Starts { .. }, Some(newest)) = (&self.start, self.snapshots.last())
             && let Err(detail) = &newest.data
@@ -213,7 +211,7 @@ impl Report {
         }
     }
 
-    /// Returns true if nothing is damaged and a node would start.
+    /// Returns true if nothing is corrupt and a node would start.
     pub fn is_sound(&self) -> bool {
         let is_whole = |s: &SnapshotReport| s.members.is_ok() && s.data.is_ok();
         self.metadata.iter().all(|file| file.content.is_ok())
@@ -223,7 +221,7 @@ impl Report {
     }
 }
 
-/// The outcome of a start, the members, and the last entry.
+/// The predicted startup, the members, and the last entry.
 type Outlook = (StartReport, Vec<Server>, Option<(u64, u64)>);
 
 fn start_report<D: Disk>(

@@ -1,8 +1,7 @@
-//! A data directory as a whole: locking, bootstrap, recovery, and a forced configuration.
+//! Operations on a whole data directory: locking, bootstrap, recovery and forced reconfiguration.
 //!
-//! Nothing is touched before the lock is held. It is the lock file of C dqlite (1.16.5 and later),
-//! so a node of dq and one of C dqlite keep each other out. The lock belongs to the [`DataDir`]:
-//! keep that until the last write is done.
+//! Nothing is modified until the lock is held. The lock file is the one that C dqlite uses (1.16.5 and later), so dq
+//! and C dqlite exclude each other. The [`DataDir`] owns the lock, so keep it alive until the last write has finished.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -43,16 +42,16 @@ use crate::types::{DiskOp, LogEntry, Persist, Recovered};
 #[derive(Debug)]
 pub struct DataDir<D: Disk = FsDisk> {
     disk: D,
-    /// `None` where there is no lock file and none can be made: no node can run there.
+    /// `None` if there is no lock file and none can be created, in which case no node can run there either.
     _lock: Option<D::File>,
 }
 
 /// The result of [`DataDir::bootstrap`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bootstrap {
-    /// The directory was empty, and now begins a cluster of one.
+    /// The directory was empty and now holds a single-node cluster.
     Done,
-    /// The directory has been in use.
+    /// The directory was already in use.
     AlreadyThere,
 }
 
@@ -60,7 +59,7 @@ impl DataDir<FsDisk> {
     /// Locks the directory at `path`.
     ///
     /// # Errors
-    /// No node can use it, or another node does.
+    /// The directory is unusable, or another node holds the lock.
     pub fn open(path: &Path) -> Result<DataDir<FsDisk>, OpenError> {
         DataDir::with_disk(DataDir::look(path)?)
     }
@@ -68,7 +67,7 @@ impl DataDir<FsDisk> {
     /// Locks the directory at `path` for reading. It may be on a read-only file system.
     ///
     /// # Errors
-    /// It cannot be read, or a node uses it.
+    /// The directory is unreadable, or a node holds the lock.
     pub fn open_to_read(path: &Path) -> Result<DataDir<FsDisk>, OpenError> {
         let disk = match DataDir::look(path) {
             Err(OpenError::NotWritable { .. }) => look_to_read(path)?,
@@ -83,17 +82,16 @@ impl DataDir<FsDisk> {
         Ok(DataDir { disk, _lock: lock })
     }
 
-    /// Has `view` make memory of large files of the log, rather than reading them.
+    /// Memory-maps large log files with `view` instead of reading them.
     pub fn with_view(mut self, view: View) -> DataDir<FsDisk> {
         self.disk = self.disk.with_view(view);
         self
     }
 
-    /// Checks that a node can use the directory at `path`: it exists, and can be read and written.
-    /// Takes no lock and changes nothing.
+    /// Checks that the directory at `path` exists and is readable and writable. Takes no lock and changes nothing.
     ///
     /// # Errors
-    /// No node can use it.
+    /// The directory is unusable.
     pub fn look(path: &Path) -> Result<FsDisk, OpenError> {
         let disk = look_to_read(path)?;
         if access(path, AccessFlags::W_OK).is_err() {
@@ -104,9 +102,9 @@ impl DataDir<FsDisk> {
     }
 }
 
-/// Returns the disk for the directory at `path`, if that can be read.
+/// Returns a disk for the directory at `path`, provided that it is readable.
 fn look_to_read(path: &Path) -> Result<FsDisk, OpenError> {
-    /// Longest path that C dqlite accepts, bytes.
+    /// The longest path that C dqlite accepts, in bytes.
     const PATH_SIZE_MAX: usize = 894;
 
     let dir = path.display().to_string();
@@ -140,7 +138,7 @@ impl<D: Disk> DataDir<D> {
     /// Locks a disk.
     ///
     /// # Errors
-    /// Another node uses it, or it fails.
+    /// Another node holds the lock, or the disk fails.
     pub fn with_disk(disk: D) -> Result<DataDir<D>, OpenError> {
         match disk.lock(LOCK_FILE) {
             Ok(lock) => Ok(DataDir {
@@ -157,7 +155,7 @@ impl<D: Disk> DataDir<D> {
         &self.disk
     }
 
-    /// Begins a cluster in an empty directory. Its only member, a voter, is this node.
+    /// Bootstraps a new cluster in an empty directory, with this node as its only voter.
     ///
     /// # Errors
     /// See [`RecoverError`].
@@ -172,15 +170,15 @@ impl<D: Disk> DataDir<D> {
         if recovered.term != 0 || !is_empty {
             return Ok(Bootstrap::AlreadyThere);
         }
-        // The log first: with metadata and no log this node would wait for ever to be added. A log
-        // without metadata is begun again.
+        // Write the log first. With metadata but no log, the node would wait forever to be added to a cluster, whereas
+        // a log without metadata is simply bootstrapped again.
         self.put_configuration(1, 1, &sole_voter(id, address))?;
         let ops = vec![DiskOp::HardState { term: 1, vote: 0 }];
         writer.write(&[Persist { id: 1, ops }])?;
         Ok(Bootstrap::Done)
     }
 
-    /// Repairs and reads the directory. Returns the state to start with, and the log's writer.
+    /// Reads and repairs the directory. Returns the state to start from and the log writer.
     ///
     /// # Errors
     /// See [`RecoverError`].
@@ -191,11 +189,11 @@ impl<D: Disk> DataDir<D> {
         recover(self.disk.clone(), options)
     }
 
-    /// As [`DataDir::recover`], but calls `look` before it changes anything (other than what
-    /// automatic recovery sets aside). An error of `look` ends the recovery.
+    /// Like [`DataDir::recover`], but calls `look` before changing anything, apart from files that automatic recovery
+    /// sets aside. An error from `look` aborts the recovery.
     ///
     /// # Errors
-    /// See [`RecoverError`], and those of `look`.
+    /// A [`RecoverError`], or the error from `look`.
     pub fn recover_after<T, E: From<RecoverError>>(
         &self,
         options: &RecoverOptions,
@@ -204,11 +202,11 @@ impl<D: Disk> DataDir<D> {
         recover_after(self.disk.clone(), options, look)
     }
 
-    /// Forces a configuration: appends it to the log, in the current term and a closed segment of
-    /// its own, as if it had been replicated. For clusters that have lost their majority: stop all
-    /// nodes, do this on one, copy its directory to the others.
+    /// Forces a configuration by appending it to the log as if it had been replicated, in the current term and in its
+    /// own closed segment. This is for clusters that have lost quorum: stop all nodes, run this on one, and copy its
+    /// directory to the others.
     ///
-    /// Returns index and term of the entry.
+    /// Returns the index and term of the new entry.
     ///
     /// # Errors
     /// See [`RecoverError`].
@@ -223,7 +221,7 @@ impl<D: Disk> DataDir<D> {
         }
         let index = writer.last_index() + 1;
         writer.close()?;
-        // The directory will be copied for the other members.
+        // The directory will be copied to the other members, so it must not name an owner.
         remove_if_present(&self.disk, IDENTITY_FILE)?;
         lost::store(&self.disk, None)?;
         self.put_configuration(index, recovered.term, configuration)?;
@@ -245,11 +243,10 @@ impl<D: Disk> DataDir<D> {
     }
 }
 
-/// Checks that a cluster can have these members: at least one votes, and no two share an id or an
-/// address.
+/// Validates a member list: there must be at least one voter, and ids and addresses must be unique.
 ///
 /// # Errors
-/// The rule that they break.
+/// A description of the violated rule.
 pub fn check_members(configuration: &Configuration) -> Result<(), &'static str> {
     let servers = &configuration.servers;
     let ids: BTreeSet<u64> = servers.iter().map(|server| server.id).collect();
@@ -272,9 +269,8 @@ pub fn check_members(configuration: &Configuration) -> Result<(), &'static str> 
     Ok(())
 }
 
-/// Returns index and term of the last entry in a directory; those of its snapshot if there is no
-/// entry, and zeros if it is empty. Changes nothing and takes no lock: on the directory of a
-/// running node the answer may be late, or an error.
+/// Returns the index and term of the last entry in a directory, falling back to the snapshot's and then to zeros. It
+/// changes nothing and takes no lock, so on a running node's directory it may fail or return a stale result.
 ///
 /// # Errors
 /// See [`RecoverError`].
@@ -282,8 +278,7 @@ pub fn last_entry<D: Disk>(disk: &D, options: &RecoverOptions) -> Result<(u64, u
     Ok(analyze(disk, options)?.last_entry())
 }
 
-/// The reason why a directory cannot be used. The texts are those of C dqlite, without its
-/// prefixes.
+/// Why a directory cannot be used. The messages are C dqlite's, without its prefixes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -313,10 +308,10 @@ pub enum OpenError {
     Stat {
         /// The path.
         dir: String,
-        /// The system's reason.
+        /// The operating system's error message.
         why: String,
     },
-    /// Another node uses the directory.
+    /// Another node holds the lock.
     Locked,
     /// The disk failed.
     Disk(DiskError),

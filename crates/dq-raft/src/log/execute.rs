@@ -1,4 +1,4 @@
-//! Carries out the operations that [`plan`](crate::log::plan) returns.
+//! Executes the file operations produced by [`plan`](crate::log::plan).
 
 use std::io::IoSlice;
 
@@ -11,7 +11,7 @@ use crate::log::format;
 use crate::log::plan::FileOp;
 use crate::types::LogEntry;
 
-/// Carries the operations out in order, and stops at the first that fails.
+/// Executes the operations in order, stopping at the first failure.
 pub(crate) fn execute<D: Disk>(disk: &D, ops: &[FileOp]) -> Result<(), DiskError> {
     for op in ops {
         match op {
@@ -25,7 +25,7 @@ pub(crate) fn execute<D: Disk>(disk: &D, ops: &[FileOp]) -> Result<(), DiskError
             FileOp::CopyPrefix { segment, last, to } => {
                 let name = segment.file_name();
                 let content = Bytes::from(disk.read(&name, format::SEGMENT_SIZE_MAX)?);
-                // It was valid when it was written or read, so the disk has failed since.
+                // The segment was valid when it was written or loaded, so this is a disk failure.
                 let mut entries = format::decode_closed_segment(&content, *segment)
                     .map_err(|_| DiskError::new(Operation::Read, &name, Cause::Incomplete))?;
                 entries.truncate(usize::try_from(last + 1 - segment.first).unwrap_or(usize::MAX));
@@ -37,7 +37,7 @@ pub(crate) fn execute<D: Disk>(disk: &D, ops: &[FileOp]) -> Result<(), DiskError
     Ok(())
 }
 
-/// Creates a file with this content and makes the content, not yet the name, durable.
+/// Creates a file and syncs its content. The directory entry is not yet durable.
 pub(crate) fn write_new<D: Disk>(disk: &D, name: &str, pieces: &[Bytes]) -> Result<(), DiskError> {
     let file = disk.create(name)?;
     let slices: Vec<IoSlice<'_>> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
@@ -57,7 +57,7 @@ pub(crate) fn put_file<D: Disk>(
     disk.sync_directory()
 }
 
-/// Returns the content of a closed segment with these entries, in as few batches as readers accept.
+/// Encodes the entries as a closed segment, in as few batches as readers allow.
 pub(crate) fn encode_segment(entries: &[LogEntry]) -> Vec<Bytes> {
     let mut pieces = vec![Bytes::from_static(&SEGMENT_HEAD)];
     for batch in entries.chunks(BATCH_ENTRIES_MAX) {

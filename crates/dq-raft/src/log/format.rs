@@ -10,24 +10,24 @@ use dq_wire::disk::snapshot_meta::{CONFIGURATION_SIZE_MAX, SnapshotMetaFile};
 
 use crate::types::{LogEntry, SnapshotMeta};
 
-/// The word in front of a segment's batches, in bytes.
+/// The size in bytes of the format word that precedes a segment's batches.
 pub(crate) const SEGMENT_HEADER_SIZE: u64 = segment::SEGMENT_HEAD.len() as u64;
-/// Size of a batch's header before its entries: two checksums and a count.
+/// The size of the fixed part of a batch header: two checksums and an entry count.
 pub(crate) const BATCH_HEADER_SIZE: u64 = 16;
-/// Size of an entry in a batch besides its payload.
+/// The size of an entry in a batch, excluding its payload.
 pub(crate) const ENTRY_HEADER_SIZE: u64 = EntryHeader::SIZE as u64;
-/// Largest segment to read. A segment is larger than 8 MiB only if one entry is, and those cannot
-/// be larger than this.
+/// The largest segment that will be read. A segment exceeds 8 MiB only to hold a single large entry, and no entry is
+/// this big.
 pub(crate) const SEGMENT_SIZE_MAX: u64 = 5 << 30;
-/// Largest `.meta` file to read: four words and a configuration.
+/// The largest `.meta` file that will be read: four words and a configuration.
 pub(crate) const SNAPSHOT_META_SIZE_MAX: u64 = 32 + CONFIGURATION_SIZE_MAX as u64;
-/// Indexes and versions from here on cannot be true, and would leave no room to count on. The driver accepts none from
-/// peers that come near, so a node writes no file that it cannot read.
+/// Indexes and metadata versions from here on are implausible and too close to overflow. The driver rejects indexes
+/// from peers well below this, so a node never writes a file that it cannot read.
 pub(crate) const COUNTED_END: u64 = 1 << 63;
-/// The same for terms. They reach further, since a message can bring nodes of C dqlite, and with them those of
-/// a mixed cluster, to almost any term.
+/// The same limit for terms. It is higher because a single message can push C dqlite nodes, and therefore a mixed
+/// cluster, to almost any term.
 pub(crate) const TERM_END: u64 = 15 << 60;
-/// The files of term and vote, by the version's parity: odd ones first.
+/// The two files that hold the term and vote. Odd versions go in the first, even versions in the second.
 pub(crate) const METADATA_NAMES: [&str; 2] = ["metadata1", "metadata2"];
 
 /// Returns the position in [`METADATA_NAMES`] for this version.
@@ -38,7 +38,7 @@ pub(crate) fn metadata_slot(metadata: &Metadata) -> usize {
     }
 }
 
-/// A closed segment: the file that its two indexes name.
+/// A closed segment, whose file is named after its first and last index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Segment {
     /// Index of its first entry.
@@ -48,7 +48,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Its file name.
+    /// Returns the file name.
     pub fn file_name(self) -> String {
         closed_segment(self).to_string()
     }
@@ -86,7 +86,7 @@ pub(crate) fn snapshot_name(meta: &SnapshotMeta) -> SnapshotName {
     }
 }
 
-/// Returns the bytes in front of the payloads of a batch.
+/// Encodes the batch header that precedes the payloads.
 pub(crate) fn encode_batch_head(entries: &[&LogEntry]) -> Vec<u8> {
     let headers: Vec<EntryHeader> = entries
         .iter()
@@ -102,20 +102,20 @@ pub(crate) fn encode_batch_head(entries: &[&LogEntry]) -> Vec<u8> {
     head
 }
 
-/// The valid batches at the beginning of a segment, as entries numbered from `first_index`; their
-/// payloads are parts of `content`.
+/// The valid prefix of a segment, as entries numbered from `first_index`. The payloads are zero-copy slices of
+/// `content`.
 pub(crate) struct Decoded {
     pub(crate) entries: Vec<LogEntry>,
-    /// The end of the valid batches in bytes.
+    /// The offset at which the valid batches end.
     pub(crate) end: usize,
-    /// The reason why the next batch is invalid; `None` at the end of the segment.
+    /// Why the next batch is invalid, or `None` at the end of the segment.
     pub(crate) stopped_by: Option<DecodeError>,
 }
 
-/// Decodes the valid batches at the beginning of a segment.
+/// Decodes the valid batches at the start of a segment.
 ///
 /// # Errors
-/// Its first word is missing or another format's.
+/// The format word is missing or unknown.
 pub(crate) fn decode_segment(content: &Bytes, first_index: u64) -> Result<Decoded, DecodeError> {
     let mut batches = Batches::new(content)?;
     let mut entries = Vec::new();
@@ -139,10 +139,10 @@ pub(crate) fn decode_segment(content: &Bytes, first_index: u64) -> Result<Decode
     })
 }
 
-/// Returns the end of the valid batches at the beginning of a segment, in bytes.
+/// Returns the offset at which a segment's valid batches end.
 ///
 /// # Errors
-/// Its first word is missing or another format's.
+/// The format word is missing or unknown.
 pub(crate) fn valid_size(content: &[u8]) -> Result<usize, DecodeError> {
     let mut batches = Batches::new(content)?;
     while let Some(Ok(_)) = batches.next() {}
@@ -156,10 +156,7 @@ pub(crate) fn number(entries: &mut [LogEntry], first_index: u64) {
     }
 }
 
-/// Decodes a closed segment: batches to its last byte, with as many entries as its name says.
-///
-/// # Errors
-/// Its damage, as the end of a sentence.
+/// Decodes a closed segment, which must consist entirely of valid batches and hold as many entries as its name says.
 pub(crate) fn decode_closed_segment(
     content: &Bytes,
     segment: Segment,
@@ -198,7 +195,7 @@ pub(crate) fn decode_snapshot_meta(
         term: name.term,
         timestamp: name.timestamp,
         configuration: file.configuration,
-        // A later index would put the next CHANGE out of order, and other nodes would refuse the snapshot.
+        // A higher index would put the next CHANGE out of order, and other nodes would reject the snapshot.
         configuration_index: file.configuration_index.min(name.index),
     })
 }

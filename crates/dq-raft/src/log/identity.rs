@@ -1,13 +1,13 @@
-//! The owner of a data directory.
+//! Which node and which cluster a data directory belongs to.
 //!
-//! The files of C dqlite do not tell: a configuration has ids, but does not say which one is this node's, and the
-//! configuration of a node that was removed, or is only just joining, may not have it at all. So a node writes its id
-//! into a file of its own, which C dqlite ignores, and a start under another id is refused: two nodes with one log
-//! between them would vote and acknowledge for each other. An operator copies a directory on purpose after
-//! [`force_configuration`](super::data_dir::DataDir::force_configuration), which removes the file.
+//! C dqlite's files do not record the owner. A configuration lists ids without saying which one is local, and may not
+//! list a node that was removed or is still joining. So dq writes the node id to a file of its own, which C dqlite
+//! ignores, and refuses to start under a different id: two nodes that share a log would vote and acknowledge on each
+//! other's behalf. Operators do copy a directory on purpose after
+//! [`force_configuration`](super::data_dir::DataDir::force_configuration), which therefore removes the file.
 //!
-//! In a directory without the file only the certain cases are refused: a node that no configuration names has never
-//! voted, and no other server has its address.
+//! Without the file, a start is refused only if the directory clearly belongs to another node: no configuration
+//! mentions this id, yet the directory has voted or another server has this address.
 
 use std::fmt::{self, Write as _};
 
@@ -17,14 +17,14 @@ use crate::disk::{self, Disk, DiskError};
 use crate::membership::voters;
 use crate::types::{EntryKind, Recovered};
 
-/// The file with the id, in decimal.
+/// The file that holds the node id, in decimal.
 pub const IDENTITY_FILE: &str = "dq-node";
 
-/// Returns the id in the file. `None` if there is none, or no number in it, since all that is lost is a warning of a
-/// mistake.
+/// Returns the recorded node id, or `None` if the file is missing or malformed. That is not an error, because the file
+/// only guards against operator mistakes.
 ///
 /// # Errors
-/// The disk's.
+/// Any disk error.
 pub fn read<D: Disk>(disk: &D) -> Result<Option<u64>, DiskError> {
     match disk.read(IDENTITY_FILE, 64) {
         Ok(bytes) => Ok(std::str::from_utf8(&bytes)
@@ -35,32 +35,33 @@ pub fn read<D: Disk>(disk: &D) -> Result<Option<u64>, DiskError> {
     }
 }
 
-/// Writes the file, durably.
+/// Durably records the node id.
 ///
 /// # Errors
-/// The disk's.
+/// Any disk error.
 pub fn write<D: Disk>(disk: &D, id: u64) -> Result<(), DiskError> {
     disk::replace(disk, IDENTITY_FILE, format!("{id}\n").as_bytes())
 }
 
-/// The file with the identity of the cluster, in hexadecimal, twice: a damaged one must not count as another cluster's.
+/// The file that holds the cluster id. It is written twice, in hexadecimal, so that corruption is not mistaken for a
+/// different cluster.
 pub const CLUSTER_FILE: &str = "dq-cluster";
 
-/// Tells a cluster from others whose members have the same ids and addresses: a random number that its first node
-/// draws. C dqlite ignores it, so clusters that C dqlite has begun have none.
+/// Distinguishes a cluster from others whose members have the same ids and addresses. The first node picks it at
+/// random. C dqlite ignores it, so clusters bootstrapped by C dqlite have none.
 ///
-/// A recovery gives the cluster another identity, since the members that it leaves out may still run. It keeps the
-/// lineage and counts one further, so those members see that theirs is out of date. The mark tells it to members that
-/// had not learnt the identity yet.
+/// A forced recovery assigns a new id, because the members it leaves out may still be running. The new id keeps the
+/// lineage and increments the recovery counter, so those members can tell that theirs is stale. The recovery mark tells
+/// the same to members that had not yet learned any id.
 ///
 /// ```text
-/// | 16 bits: dq | 48 bits: lineage, 0 if there was no identity |
-/// | 16 bits: recoveries, from any number on | 16 bits: the mark after a recovery, else random | 32 random bits |
+/// | 16 bits: "dq" | 48 bits: lineage, 0 if there was no id before the recovery |
+/// | 16 bits: recovery counter, random at first | 16 bits: recovery mark, or else random | 32 random bits |
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClusterId(pub [u64; 2]);
 
-/// The mark of an identity that a recovery has made: "rc".
+/// The mark in an id that a recovery produced: "rc".
 const RECOVERED: u64 = 0x7263;
 
 impl fmt::Display for ClusterId {
@@ -70,13 +71,13 @@ impl fmt::Display for ClusterId {
 }
 
 impl ClusterId {
-    /// Returns an identity made of random words.
+    /// Builds an id from two random words.
     pub fn new([high, low]: [u64; 2]) -> ClusterId {
         let is_marked = low >> 32 & 0xffff == RECOVERED;
         ClusterId([0x6471 << 48 | high >> 16, low ^ u64::from(is_marked) << 32])
     }
 
-    /// Returns the identity of a cluster after a recovery, with these random bits; `former` is the one before it.
+    /// Returns the id that a cluster gets from a recovery, given its `former` id and some random bits.
     pub fn after_recovery(former: Option<ClusterId>, random: u64) -> ClusterId {
         let [lineage, count] = former.map_or([0x6471 << 48, 0], |former| former.0);
         let count = (count >> 48).wrapping_add(1) << 48;
@@ -86,23 +87,23 @@ impl ClusterId {
         ])
     }
 
-    /// Returns whether a recovery has made this identity out of `former`, perhaps with others in between.
+    /// Returns whether this id descends from `former` through one or more recoveries.
     pub fn succeeds(self, former: ClusterId) -> bool {
         let recoveries = (self.0[1] >> 48).wrapping_sub(former.0[1] >> 48) & 0xffff;
         self.0[0] == former.0[0] && (1..1 << 15).contains(&recoveries)
     }
 
-    /// Returns whether the cluster has got its identity from a recovery.
+    /// Returns whether a recovery produced this id.
     pub fn is_after_recovery(self) -> bool {
         self.is_first_after_recovery() || self.0[1] >> 32 & 0xffff == RECOVERED
     }
 
-    /// Returns whether the cluster has got its identity from a recovery, and had none before.
+    /// Returns whether a recovery produced this id for a cluster that had none.
     pub fn is_first_after_recovery(self) -> bool {
         self.0[0] == 0x6471 << 48
     }
 
-    /// Returns the identity in the content of a file; `None` if it is damaged.
+    /// Parses the content of the id file. Returns `None` if it is corrupt.
     pub fn decode(content: &[u8]) -> Option<ClusterId> {
         let (text, again) = std::str::from_utf8(content).ok()?.trim().split_once(' ')?;
         let (high, low) = text.split_at_checked(16).filter(|_| text == again)?;
@@ -110,15 +111,15 @@ impl ClusterId {
         Some(ClusterId([half(high)?, half(low)?]))
     }
 
-    /// Returns the content of a file with the identity.
+    /// Returns the content of the id file.
     pub fn encode(self) -> String {
         format!("{self} {self}\n")
     }
 
-    /// Returns the identity in a directory. `None` without one, and if the file cannot be read as one.
+    /// Returns the directory's cluster id, or `None` if the file is missing or corrupt.
     ///
     /// # Errors
-    /// The disk's.
+    /// Any disk error.
     pub fn read<D: Disk>(disk: &D) -> Result<Option<ClusterId>, DiskError> {
         match disk.read(CLUSTER_FILE, 128) {
             Ok(bytes) => Ok(ClusterId::decode(&bytes)),
@@ -127,10 +128,10 @@ impl ClusterId {
         }
     }
 
-    /// Writes the file, durably.
+    /// Durably records the cluster id.
     ///
     /// # Errors
-    /// The disk's.
+    /// Any disk error.
     pub fn write<D: Disk>(self, disk: &D) -> Result<(), DiskError> {
         disk::replace(disk, CLUSTER_FILE, self.encode().as_bytes())
     }
@@ -148,11 +149,11 @@ pub fn configuration(recovered: &Recovered) -> Option<Configuration> {
     })
 }
 
-/// Takes note of a move: the directory names node `id` at another address than this, and other voters.
+/// Detects that node `id` has moved: the configuration lists it at a different address, and there are other voters.
+/// Returns whether it has.
 ///
-/// The directory may also be a copy of one whose node still runs, or has acknowledged more since. So the node counts as
-/// one that has [lost its log](crate::log::lost), until a leader has shown how far the log reaches. Returns whether it
-/// has moved.
+/// The directory could also be a copy whose original is still running or has acknowledged more entries since. The node
+/// is therefore treated as having [lost its log](crate::log::lost) until a leader tells it where the log ends.
 pub fn note_move(recovered: &mut Recovered, id: u64, address: &str) -> bool {
     let Some(configuration) = configuration(recovered) else {
         return false;
@@ -166,7 +167,7 @@ pub fn note_move(recovered: &mut Recovered, id: u64, address: &str) -> bool {
     has_moved
 }
 
-/// Returns the reason why node `id` at `address` must not start on a directory whose file says `recorded`; `None` if it
+/// Returns why node `id` at `address` must not start in a directory whose recorded owner is `recorded`, or `None` if it
 /// may.
 pub fn objection(
     recorded: Option<u64>,
@@ -205,7 +206,7 @@ pub fn objection(
     };
     let mut members = String::new();
     for server in &configuration.servers {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(members, ", node {} at {}", server.id, server.address);
     }
     Some(format!(
@@ -247,7 +248,7 @@ mod tests {
         };
         assert!(moved(&[(1, "a"), (2, "b")], "c"));
         assert!(!moved(&[(1, "a"), (2, "b")], "a"));
-        // The node is alone, so no other server has a vote on its address.
+        // A sole voter can change its address freely.
         assert!(!moved(&[(1, "a")], "c"));
         assert!(!moved(&[(2, "b"), (3, "c")], "a"), "it is no member");
         let mut known = of(0, vec![change(1, &[(1, "a"), (2, "b")])]);
@@ -296,7 +297,7 @@ mod tests {
         for (later, earlier) in [(second, first), (third, second), (third, first)] {
             assert!(later.succeeds(earlier) && !earlier.succeeds(later));
         }
-        // Two recoveries of the same directory are two clusters, neither of which replaces the other.
+        // Two recoveries from the same directory produce two clusters, and neither supersedes the other.
         let other = ClusterId::after_recovery(Some(first), 3 << 20);
         assert!(other != second && !other.succeeds(second) && !second.succeeds(other));
         assert!(!first.succeeds(first));

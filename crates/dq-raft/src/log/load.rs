@@ -1,5 +1,5 @@
-//! Reads the segments of a data directory: which of them make up the log, and their entries. The
-//! decisions are described in [`recover`](crate::log::recover).
+//! Loads the segments of a data directory and decides which of them make up the log. The rules are described in
+//! [`recover`](crate::log::recover).
 
 use bytes::Bytes;
 use dq_wire::disk::names::FileName;
@@ -12,7 +12,7 @@ use crate::log::survey::Survey;
 use crate::log::torn;
 use crate::types::LogEntry;
 
-/// The log in its segments.
+/// The log as loaded from its segments.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     /// The closed segments after the repairs.
@@ -42,7 +42,8 @@ impl Log {
         Ok(log)
     }
 
-    /// Resolves two segments with the same first index: the shorter one stays, and all after it go.
+    /// Finishes an interrupted truncation, which leaves two segments with the same first index. The shorter one is kept
+    /// and everything after it is removed.
     fn settle_pairs<D: Disk>(
         &mut self,
         disk: &D,
@@ -131,7 +132,7 @@ impl Log {
         Ok(())
     }
 
-    /// Reads the run from its end, and stops where only more old entries than enough would follow.
+    /// Reads the closed segments from newest to oldest, skipping the rest once enough trailing entries are loaded.
     fn read_closed<D: Disk>(
         &mut self,
         disk: &D,
@@ -160,7 +161,7 @@ impl Log {
         Ok(())
     }
 
-    /// Numbers the entries of open segments and makes those closed ones.
+    /// Assigns indexes to the entries of the open segments, and plans to close those segments.
     fn take_open(&mut self, open: OpenSegments, snapshot_index: u64, now_nanos: u64) {
         for (counter, content) in open.segments {
             let name = format::open_segment_name(counter);
@@ -211,7 +212,7 @@ struct OpenSegments {
 enum OpenContent {
     /// Only zeros, or an empty file.
     Nothing,
-    /// Other bytes, but no valid batch.
+    /// Nonzero bytes, but no valid batch.
     Torn,
     /// Valid batches up to `end`; their indexes are not known yet.
     Entries {
@@ -228,7 +229,7 @@ impl OpenSegments {
         for counter in counters {
             let content = read_open_segment(disk, *counter)?;
             if let OpenContent::Entries { .. } = content {
-                // A segment is durable before the next one gets data, so earlier ones are whole.
+                // A segment is synced before the next one is written to, so all earlier ones must be intact.
                 let damaged = segments.iter().find(|(_, earlier)| match earlier {
                     OpenContent::Nothing => false,
                     OpenContent::Torn => true,
@@ -273,7 +274,7 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
     };
     let Ok(end) = format::valid_size(&content) else {
         return match content.first_chunk().map(|word| u64::from_le_bytes(*word)) {
-            // A torn first write can lack its first sector, and the first batch's header with it.
+            // A torn first write may be missing its first sector, which includes the first batch header.
             Some(0) if torn::lacks_only_its_head(&content, last_byte + 1) => {
                 Err(damaged(format!("{name}: the format version is missing")))
             }
@@ -288,7 +289,7 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
             "{name}: the batch at byte {end} is damaged{why}"
         )));
     }
-    // Entries are slices of the buffer: they must not keep megabytes of zeros in memory.
+    // Entries are slices of this buffer, and should not pin megabytes of zeros in memory.
     let content = if end < content.len() / 2 {
         Bytes::copy_from_slice(&content[..end])
     } else {
@@ -304,8 +305,7 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
     }
 }
 
-/// Returns the position of the last byte that is not zero. Fast, since most of an open segment is
-/// zeros.
+/// Returns the position of the last nonzero byte. It compares whole blocks, since an open segment is mostly zeros.
 pub(crate) fn last_nonzero(content: &[u8]) -> Option<usize> {
     const ZEROS: [u8; 4096] = [0; 4096];
 
@@ -323,7 +323,7 @@ pub(crate) fn last_nonzero(content: &[u8]) -> Option<usize> {
     None
 }
 
-/// Reads a closed segment, which must be whole.
+/// Reads a closed segment, which must be intact.
 pub(crate) fn read_closed_segment<D: Disk>(
     disk: &D,
     segment: Segment,

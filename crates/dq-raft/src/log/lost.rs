@@ -1,18 +1,18 @@
-//! The file of a node that may have lost its log, and is being sent it again.
+//! The marker file of a node that may have lost its log and is catching up from a leader.
 //!
-//! It holds the end of a leader's log when the node first heard of one: term and index of that entry, twice, in
-//! decimal. The node removes it when its log has reached that entry. C dqlite ignores the file.
+//! It holds the term and index of the leader's last entry at the time the node first heard from it, written twice in
+//! decimal to detect corruption. The node removes the file once its log reaches that entry. C dqlite ignores it.
 
 use crate::disk::{self, Disk, DiskError};
 
-/// The file's name.
+/// The name of the marker file.
 pub const LOST_LOG_FILE: &str = "dq-lost-log";
 
-/// Returns term and index in the file; `None` without one. A file that cannot be read gives zeros: the log is
-/// incomplete, and the entry that it has to reach is unknown.
+/// Returns the term and index in the file, or `None` if there is no file. A corrupt file yields zeros, meaning that the
+/// log is incomplete and the target entry is unknown.
 ///
 /// # Errors
-/// The disk's.
+/// Any disk error.
 pub fn read<D: Disk>(disk: &D) -> Result<Option<(u64, u64)>, DiskError> {
     match disk.read(LOST_LOG_FILE, 128) {
         Ok(bytes) => Ok(Some(parse(&bytes).unwrap_or_default())),
@@ -34,10 +34,10 @@ fn parse(bytes: &[u8]) -> Option<(u64, u64)> {
     }
 }
 
-/// Writes the file, durably; `None` removes it.
+/// Durably writes the file, or removes it if `goal` is `None`.
 ///
 /// # Errors
-/// The disk's.
+/// Any disk error.
 pub fn store<D: Disk>(disk: &D, goal: Option<(u64, u64)>) -> Result<(), DiskError> {
     match goal {
         Some((term, index)) => {

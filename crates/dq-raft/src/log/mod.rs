@@ -1,26 +1,24 @@
-//! The raft log: its part in memory, and its files.
+//! The Raft log: the in-memory cache and the files on disk.
 //!
-//! The files are those of C dqlite, byte for byte, so that dq and C dqlite can open each other's
-//! directories.
+//! The files are byte-for-byte those of C dqlite, so either implementation can open the other's data directory.
 //!
 //! ```text
-//!            opening                                    running
-//!  data_dir  takes the lock                   cache     the log in memory: raft-rs Storage
-//!     │                                       writer    Persist ──▶ files, one sync for many
-//!  recover   decides, repairs, syncs             │
-//!     ├─ identity whose directory it is
-//!     ├─ lost     how far a log has to reach that was lost
-//!     ├─ set_aside     a damaged end, if wanted
-//!     ├─ survey   what the names say           plan     which operations, in which order
-//!     └─ load     which segments count         execute  carries them out
-//!          └─ torn  or damaged                 reserve  space for a start on a full disk
-//!                                              reader   entries that are not in memory any more
-//!                                              snapshot databases ◀──▶ files, a chunk at a time
-//!  check     the same decisions, as a report
-//!  succession  directories whose cluster goes on without them
+//! startup                                       while running
+//! data_dir      takes the lock                  cache     in-memory log (raft-rs `Storage`)
+//!    │                                          writer    `Persist` ──▶ files, with group commit
+//! recover       analyzes, repairs, syncs           ├─ plan     orders the file operations
+//!    ├─ identity    node and cluster ids           ├─ execute  performs them
+//!    ├─ lost        marker for a lost log          └─ reserve  space for starting on a full disk
+//!    ├─ quarantine  sets a corrupt tail aside   reader    reads evicted entries back
+//!    ├─ listing     classifies file names       snapshot  streams snapshots to and from files
+//!    └─ load        reads the segments
+//!         └─ torn   torn write or corruption?
+//!
+//! check         a dry run of `recover`, as a report
+//! succession    forced recovery, and fencing of the members it leaves out
 //! ```
 //!
-//! All of it but `cache` works on a [`Disk`](crate::disk::Disk), the real one or a simulated one.
+//! Everything except `cache` works on a [`Disk`](crate::disk::Disk), real or simulated.
 
 mod analysis;
 pub(crate) mod cache;

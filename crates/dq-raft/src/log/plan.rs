@@ -1,22 +1,20 @@
-//! The file operations of an append, a truncation, a snapshot or a clean-up, in order.
+//! Crash-safe ordering of the file operations for appends, truncations, snapshots and compaction.
 //!
-//! Nothing here touches a file: each function takes a state, and returns a list of [`FileOp`] and
-//! the state after them. The order matters. A power cut between any two operations must leave a
-//! directory that [`recover`](crate::log::recover) can open, with everything in it that was
-//! reported durable; a directory entry counts as changed only after [`FileOp::SyncDirectory`].
+//! Nothing here does I/O: each function takes the current state and returns a list of [`FileOp`]s and the resulting
+//! state. A power cut between any two operations must leave a directory that [`recover`](crate::log::recover) can open,
+//! with everything that was reported durable. A directory entry is durable only after [`FileOp::SyncDirectory`].
 //!
-//! The index of an entry is written nowhere: it follows from the name of a closed segment, or from
-//! counting. Hence the rules:
+//! Entries do not store their index. It is derived from the name of a closed segment, or by counting on from there.
+//! That leads to these rules:
 //!
-//! - **A segment is closed before the next one is written to**, and before a snapshot appears. So
-//!   the entries of open segments always follow those of closed ones, and, where there are none,
-//!   the snapshot.
-//! - **Suffixes go from the end**, one durable removal at a time: what remains is always a prefix.
-//! - **A truncation inside a segment writes the short one, then removes the long one.** The one
-//!   doubtful state is two files with the same first index, and there the shorter is right, since
-//!   nothing that replaces the suffix is acknowledged before the truncation is durable.
-//! - **Exactly eight bytes never remain free in an open segment**: C dqlite reads a batch's two
-//!   checksums there, finds no header behind them, and will not start.
+//! - **A segment is closed before the next one is written to**, and before a snapshot is published. Entries in open
+//!   segments therefore always follow the closed segments or, if there are none, the snapshot.
+//! - **Segments are removed from the end**, one durable removal at a time, so what remains is always a prefix.
+//! - **A truncation inside a segment writes the short copy first, then removes the original.** The only ambiguous state
+//!   is two files with the same first index. The shorter one wins, since no replacement entry is acknowledged until the
+//!   truncation is durable.
+//! - **An open segment never has exactly eight bytes free.** C dqlite would read them as a batch's two checksums, find
+//!   no header after them, and refuse to start.
 
 use std::fmt;
 
@@ -31,24 +29,24 @@ pub use crate::log::format::Segment;
 pub enum FileOp {
     /// Remove a file.
     Remove {
-        /// Its name.
+        /// The file name.
         file: String,
     },
-    /// Give a file another name.
+    /// Rename a file.
     Rename {
-        /// The name it has.
+        /// The old name.
         from: String,
-        /// The name it gets.
+        /// The new name.
         to: String,
     },
-    /// Truncate a file to this size, and make it durable.
+    /// Truncate a file to this size and sync it.
     Cut {
-        /// Its name.
+        /// The file name.
         file: String,
         /// The size in bytes.
         size: u64,
     },
-    /// Write the entries of `segment` up to `last` into a new file, and make it durable.
+    /// Copy the entries of `segment` up to `last` into a new file and sync it.
     CopyPrefix {
         /// The segment to read.
         segment: Segment,
@@ -84,26 +82,25 @@ pub struct Plan {
     pub segments: Vec<Segment>,
 }
 
-/// The place of the next entries.
+/// Where the next entries go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placement {
     /// The first `count` (at least one) form a batch in the open segment.
     Here {
-        /// How many.
+        /// The number of entries that fit.
         count: usize,
     },
     /// The open segment is full: close it, and ask again for the next.
     Next,
-    /// The open segment is empty and still too small for the first entry: give it this capacity
-    /// first, then ask again.
+    /// The open segment is empty but too small for the first entry: grow it to this capacity, then ask again.
     Grow {
-        /// Capacity to give it, in bytes.
+        /// The required capacity in bytes.
         capacity: u64,
     },
 }
 
-/// Returns the place of entries with these payload lengths, given an open segment with `used` of
-/// `capacity` bytes written (0: not even the format word).
+/// Decides where entries with these payload lengths go, given an open segment in which `used` of `capacity` bytes are
+/// written. A `used` of 0 means that even the format word is still missing.
 pub fn place(used: u64, capacity: u64, lengths: impl IntoIterator<Item = u64>) -> Placement {
     let start = used.max(format::SEGMENT_HEADER_SIZE);
     let mut end = start + format::BATCH_HEADER_SIZE;
@@ -136,7 +133,7 @@ pub fn place(used: u64, capacity: u64, lengths: impl IntoIterator<Item = u64>) -
     }
 }
 
-/// Returns the plan that closes a durable open segment.
+/// Returns the plan that closes an open segment.
 pub fn close(open_file: &str, size: u64, segment: Segment) -> Vec<FileOp> {
     vec![
         FileOp::Cut {
@@ -151,8 +148,7 @@ pub fn close(open_file: &str, size: u64, segment: Segment) -> Vec<FileOp> {
     ]
 }
 
-/// Returns the plan that removes all entries from index `from` on. Open segments are closed
-/// already.
+/// Returns the plan that removes all entries from index `from` on. The open segment must already be closed.
 pub fn truncate(segments: &[Segment], from: u64) -> Plan {
     let kept = segments.partition_point(|segment| segment.last < from);
     let mut plan = Plan {
@@ -187,14 +183,14 @@ pub fn truncate(segments: &[Segment], from: u64) -> Plan {
     plan
 }
 
-/// Returns the plan that gives the finished files of a snapshot their names. The open segment is
-/// closed already.
+/// Returns the plan that renames a snapshot's finished temporary files into place. The open segment must already be
+/// closed.
 ///
-/// The `.meta` file comes first, as in C dqlite: one without the other is no snapshot.
+/// The `.meta` file is renamed first, as in C dqlite. A snapshot only counts once both files exist.
 ///
-/// A start goes by the greatest name, in which the term comes first, and terms need not ascend: a
-/// recovery writes an entry of term 1. So those of `snapshots` (ascending) that would stand before
-/// this one, which contains more, are removed.
+/// Startup picks the snapshot with the greatest name, which sorts by term first. But terms do not always ascend,
+/// because a forced recovery can write an entry with term 1. So any of `snapshots` (in ascending order) that would
+/// shadow this more complete one are removed.
 pub fn publish_snapshot(snapshots: &[SnapshotName], snapshot: SnapshotName) -> Vec<FileOp> {
     let mut ops = Vec::new();
     let files = format::snapshot_files(snapshot);
@@ -240,9 +236,9 @@ pub fn install_snapshot(
     }
 }
 
-/// Returns the plan that deletes the closed segments that a snapshot at `snapshot_index` makes
-/// unnecessary, except `trailing` entries before it (and the rest of the segment that those begin
-/// in), and all `snapshots` (ascending) except the last two.
+/// Returns the plan that deletes the closed segments covered by a snapshot at `snapshot_index`, except those that hold
+/// the last `trailing` entries before it. It also deletes all but the last two of `snapshots`, which are in ascending
+/// order.
 pub fn prune(
     segments: &[Segment],
     snapshots: &[SnapshotName],
@@ -252,11 +248,12 @@ pub fn prune(
     let unneeded =
         segments.partition_point(|segment| segment.last.saturating_add(trailing) <= snapshot_index);
     let mut ops: Vec<FileOp> = Vec::new();
-    // From the beginning: if only some of these removals survive, the leftover segments are not
-    // contiguous with the others and are removed at the next start.
+    // Oldest first. If only some of these removals survive a crash, the leftover segments are not contiguous with the
+    // rest and are removed at the next start.
     for (position, segment) in segments[..unneeded].iter().enumerate() {
-        // If no closed segment is to stay, the last one goes when the others are durably gone. Otherwise one of them
-        // could come back as the end of the closed ones, and the index of the open segments' entries would be unknown.
+        // If every closed segment is going, remove the last one only after the other removals are durable. Otherwise an
+        // older one could reappear as the newest closed segment, and the indexes of the entries in open segments would
+        // be unknown.
         if position > 0 && position + 1 == segments.len() {
             ops.push(FileOp::SyncDirectory);
         }
@@ -288,7 +285,7 @@ pub fn remove_from_the_end(segments: &[Segment]) -> Vec<FileOp> {
     ops
 }
 
-/// Snapshots that are kept: the newest and the one before it, as in C dqlite.
+/// The number of snapshots to keep: the newest and its predecessor, as in C dqlite.
 pub const SNAPSHOTS_KEPT: usize = 2;
 
 const WORD: u64 = 8;

@@ -1,19 +1,17 @@
-//! Reads entries back that are no longer in memory.
+//! Reads evicted entries back from disk.
 //!
-//! The log's writer continues meanwhile on a thread of its own, and reports nothing to the reader.
-//! So the reader goes by the names in the directory, as a recovery does, and lists them again when
-//! a file has been renamed before it was opened. It is asked only for entries that were durable
-//! before, so they are in a closed segment or in the open one, unless they have been pruned.
+//! The log writer keeps running on its own thread and does not coordinate with the reader. So the reader finds segments
+//! by listing the directory, as recovery does, and lists it again if a file is renamed before it can be opened. Only
+//! durable entries are requested, so they are in a closed segment or the open one unless they have been pruned.
 //!
 //! ```text
-//!   names ──▶ segment ──▶ batch, batch, batch
-//!                           │      └─ the one that has the first entry: data checked and taken
-//!                           └─ skipped by its header
+//!   listing ──▶ segment ──▶ batch, batch, batch
+//!                             │      └─ contains the first wanted entry: verified and returned
+//!                             └─ skipped after reading its header
 //! ```
 //!
-//! The next read continues where the last one stopped: a follower that is served from a long log
-//! costs one pass over it. A batch that is larger than the requested range may be read more than
-//! once.
+//! A cursor remembers where each read stopped, so catching a follower up from a long log takes one pass over it. A
+//! batch that is larger than the requested range may be read more than once.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -31,16 +29,16 @@ use crate::log::plan::Segment;
 use crate::log::survey::Survey;
 use crate::types::{LogEntry, LogRange};
 
-/// The reason why entries cannot be read back.
+/// Why entries cannot be read back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadError {
     /// The disk failed.
     Disk(DiskError),
-    /// A segment is damaged.
+    /// A segment is corrupt.
     Corrupt {
-        /// Its name.
+        /// The file name.
         file: String,
-        /// The damage.
+        /// What is wrong with it.
         detail: &'static str,
     },
     /// No segment has this entry: it has been pruned.
@@ -65,14 +63,13 @@ impl From<DiskError> for ReadError {
     }
 }
 
-/// Positions that are remembered: one for each follower that is served at the same time.
+/// The number of cursors to keep, one for each follower that is catching up concurrently.
 const PLACES: usize = 8;
 
-/// Listings of the directory before giving up: the writer may rename a file between a listing and
-/// an open.
+/// How often to list the directory before giving up. The writer may rename a file between the listing and the open.
 const LOOKS: usize = 5;
 
-/// Data that is only checked is read in pieces of this size.
+/// Data that is only needed for the checksum is read in chunks of this size.
 const PIECE: usize = 64 << 10;
 
 /// Reads entries of one data directory. See the [module documentation](self).
@@ -83,7 +80,7 @@ pub struct LogReader<D: Disk> {
     places: VecDeque<Place<D::File>>,
 }
 
-/// A batch in a segment.
+/// The position of a batch in a segment.
 #[derive(Debug)]
 struct Place<F> {
     file: F,
@@ -112,13 +109,13 @@ impl<D: Disk> LogReader<D> {
         }
     }
 
-    /// Reads these entries. They must have been durable before; as much memory is used as they take.
+    /// Reads a range of entries, which must already be durable. Memory use is proportional to their size.
     ///
     /// # Errors
     /// See [`ReadError`].
     pub fn read(&mut self, range: LogRange) -> Result<Vec<LogEntry>, ReadError> {
         if self.term != range.term {
-            // The log may have been cut back and written anew between two leaderships.
+            // The log may have been truncated and rewritten since this node was last leader.
             self.places.clear();
             self.term = range.term;
         }
@@ -158,7 +155,7 @@ impl<D: Disk> LogReader<D> {
         Ok(entries)
     }
 
-    /// Returns the position of the segment that has this entry, at its first batch.
+    /// Returns a cursor at the first batch of the segment that contains this entry.
     fn find(&self, index: u64) -> Result<Place<D::File>, ReadError> {
         for _ in 0..LOOKS {
             let survey = Survey::of(&self.disk.list()?);
@@ -178,12 +175,13 @@ impl<D: Disk> LogReader<D> {
         Err(ReadError::Gone(index))
     }
 
-    /// Returns the position of the segment that is being written to, if there is one: all before it
-    /// are closed, and those after it are empty.
+    /// Returns a cursor at the start of the active segment, if there is one. All earlier segments are closed and all
+    /// later ones are empty.
     ///
-    /// Its entries are counted from the last closed one. A listing misses that one if it gets its name meanwhile, and the
-    /// entries would count as others, of which nothing tells them apart if terms and sizes are the same. A segment gets
-    /// entries when all before it have their names. So a listing that begins later has them all, and has to agree.
+    /// Its indexes are counted on from the last closed segment. A listing can miss a segment that is being renamed, and
+    /// the entries would then get the wrong indexes, undetectably if their terms and sizes match. A segment receives
+    /// entries only after all earlier ones have been renamed, so a second listing is complete and must agree with the
+    /// first.
     fn find_open(&self, survey: &Survey) -> Result<Option<Place<D::File>>, ReadError> {
         let closed = survey.closed.last().map(|segment| segment.last);
         let before = closed.or(survey.snapshots.last().map(|snapshot| snapshot.index));
@@ -217,7 +215,7 @@ impl<D: Disk> LogReader<D> {
         }
     }
 
-    /// Returns the headers of the batch at a position; `None` at the end of the segment.
+    /// Returns the header of the batch at the cursor, or `None` at the end of the segment.
     fn head(&self, at: &Place<D::File>) -> Result<Option<Head>, ReadError> {
         const FIXED: usize = format::BATCH_HEADER_SIZE as usize;
         const CHECKSUMS: usize = 8;
@@ -261,7 +259,7 @@ impl<D: Disk> LogReader<D> {
         }))
     }
 
-    /// Checks the data of a batch, and returns the wanted entries of it.
+    /// Verifies a batch's data checksum and appends the wanted entries to `entries`.
     fn take(
         &self,
         at: &Place<D::File>,

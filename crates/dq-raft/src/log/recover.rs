@@ -1,34 +1,34 @@
-//! From the files of a data directory to the log: [`analyze`] reads them, and decides on repairs.
+//! Crash recovery: [`analyze`] reads the files of a data directory, reconstructs the log and plans any repairs.
 //!
-//! Every state that a crash of dq can leave, and nearly every one that a crash of C dqlite can, is a normal state here:
-//! it opens, and holds everything that was ever reported durable. Anything else is [`RecoverError::Corrupt`], which
-//! names the file and has changed nothing: a log that starts with the wrong entries is worse than one that does not
-//! start.
+//! Every state that a dq crash can leave, and nearly every state that a C dqlite crash can, is recovered with
+//! everything that was ever reported durable. Anything else yields [`RecoverError::Corrupt`], which names the file and
+//! changes nothing: starting with the wrong entries is worse than not starting.
 //!
 //! ```text
-//! metadata1, metadata2   the higher version counts; two that cannot have been written one after the
-//!                        other are refused. Only the first write of each can be torn: such a file is as
-//!                        if it were not there, beside version 1 or none, and damage beside others
-//! snapshots              complete pairs only; the newest counts
-//! closed segments        the longest contiguous run up to the newest
-//! open segments          after it (or after the snapshot), in the order of their counters
+//! metadata1, metadata2   The higher version wins. The two must be consecutive writes. Only the first
+//!                        write of each file can be torn, so a torn file is ignored if the other one is
+//!                        missing or has version 1, and is corruption otherwise.
+//! snapshots              The newest one that has both of its files.
+//! closed segments        The longest contiguous run that ends with the newest.
+//! open segments          They follow that run (or the snapshot), in counter order.
 //! ```
 //!
-//! How the doubtful ones are decided:
+//! The ambiguous cases:
 //!
-//! - *Two closed segments with the same first index*: a truncation was cut short. The shorter one is
-//!   right, the longer one and all after it were to go.
-//! - *Closed segments that end before the snapshot, nothing open*: an installation was cut short. They are removed at
-//!   once: when entries follow the snapshot, their indexes could not be told any more.
-//! - *The entry at the snapshot's index has another term than the snapshot*: the same, earlier.
-//! - *An open segment without a valid batch*: if it is the last one written to, its first write was
-//!   torn, and it is set aside. If a later one holds entries it is damage, since a segment is durable
-//!   before the next one is written to. The same goes for a bad batch with a good one behind it, and for
-//!   others that no torn write leaves: see `torn`.
-//! - *Closed segments that end before the snapshot, and an open one with entries*: C dqlite can get
-//!   there, and gives the entries wrong indexes. Nothing in the files says which are right: refused.
+//! - *Two closed segments with the same first index*: a truncation was interrupted. The shorter one is kept; the longer
+//!   one and everything after it are removed.
+//! - *Closed segments that end before the snapshot, and no open entries*: a snapshot installation was interrupted. They
+//!   are removed immediately, because otherwise the indexes of entries appended after the snapshot would be ambiguous.
+//! - *The entry at the snapshot's index has a different term than the snapshot*: also an interrupted installation, at
+//!   an earlier stage.
+//! - *An open segment without a valid batch*: if it is the last one written to, its first write was torn and it is set
+//!   aside. If a later segment holds entries, it is corrupt, since a segment is synced before the next one is written
+//!   to. The same goes for a bad batch followed by a good one, and for other states that no torn write can produce: see
+//!   `torn`.
+//! - *Closed segments that end before the snapshot, and an open segment with entries*: C dqlite can reach this state,
+//!   and then assigns the wrong indexes. The files do not say which indexes are right, so it is rejected.
 //!
-//! Repairs are [`FileOp`]s in an order that leaves, cut short, a directory that leads here again.
+//! Repairs are [`FileOp`]s, ordered so that a crash during recovery leaves a directory that can be recovered again.
 
 use dq_wire::disk::metadata::Metadata;
 use dq_wire::disk::names::{FileName, SnapshotName};
@@ -46,7 +46,8 @@ use crate::log::survey::Survey;
 use crate::log::writer::{LogFiles, LogWriter};
 use crate::types::{EntryKind, LogEntry, Recovered, SnapshotMeta};
 
-/// Opens the log: analyses, repairs, makes everything durable that was read, and returns it together with its writer.
+/// Opens the log: analyzes the directory, syncs everything that was read, and repairs it. Returns the log and its
+/// writer.
 ///
 /// # Errors
 /// See [`RecoverError`].
@@ -58,11 +59,11 @@ pub fn recover<D: Disk>(
     Ok((recovered, writer))
 }
 
-/// As [`recover`], but calls `look` before it changes anything (other than what automatic recovery sets aside). An
-/// error of `look` ends the recovery; its value is returned.
+/// Like [`recover`], but calls `look` before changing anything, apart from files that automatic recovery sets aside. An
+/// error from `look` aborts the recovery; otherwise its value is returned too.
 ///
 /// # Errors
-/// See [`RecoverError`], and those of `look`.
+/// A [`RecoverError`], or the error from `look`.
 pub fn recover_after<D: Disk, T, E: From<RecoverError>>(
     disk: D,
     options: &RecoverOptions,
@@ -75,12 +76,12 @@ pub fn recover_after<D: Disk, T, E: From<RecoverError>>(
     Ok((recovered, writer, looked))
 }
 
-/// Makes everything durable that was read: from here on entries count as persisted and the vote as cast, so a power cut
-/// must not undo them.
+/// Makes everything that was read durable. From here on the entries count as persisted and the vote as cast, so a power
+/// cut must not undo them.
 ///
-/// The page cache may hold data that the disk lacks, if only the process died. A sync writes them, unless one has failed
-/// before: then they are moved into a new file. Other files need no such look: they got their names after all of their
-/// syncs had succeeded.
+/// After a process crash, the page cache may hold data that never reached the disk. A sync flushes it, unless an
+/// earlier sync failed and the kernel marked the pages clean. In that case the data is copied to a new file. Only the
+/// files in `doubtful` need this check: the others were renamed into place after all their syncs had succeeded.
 fn make_durable<D: Disk>(
     disk: &D,
     options: &RecoverOptions,
@@ -96,7 +97,7 @@ fn make_durable<D: Disk>(
             continue;
         }
         match store_again(disk, name, *size) {
-            // Nothing says that data are missing, and no start on a full disk would be possible.
+            // There is no evidence of missing data, and failing here would make it impossible to start on a full disk.
             Err(error)
                 if is_stored.is_none()
                     && error.is_no_space()
@@ -117,7 +118,7 @@ fn make_durable<D: Disk>(
     if !was_moved {
         return Ok(analysis);
     }
-    // The kernel may have dropped pages of the former files meanwhile, and may do so at any time.
+    // Read everything again, since the kernel may drop the replaced files' pages at any time.
     drop(analysis);
     analyze(disk, options)
 }
@@ -136,7 +137,7 @@ fn repair<D: Disk>(
     Ok((analysis.recovered, writer))
 }
 
-/// Reads the directory and decides, without changing anything.
+/// Reads the directory and plans repairs, without changing anything.
 ///
 /// # Errors
 /// See [`RecoverError`].
@@ -144,7 +145,7 @@ pub fn analyze<D: Disk>(disk: &D, options: &RecoverOptions) -> Result<Analysis, 
     analyze_files(disk, &disk.list()?, options)
 }
 
-/// As [`analyze`], as if there were only these files.
+/// Like [`analyze`], but considers only the given files.
 pub(crate) fn analyze_files<D: Disk>(
     disk: &D,
     files: &[Listed],
@@ -190,7 +191,7 @@ impl Analysis {
             }
             let content = disk.read(name, wanted)?;
             if content.len() < Metadata::SIZE || content.iter().all(|byte| *byte == 0) {
-                // A first write that was torn, or of which only the new size is on disk.
+                // The first write was torn, or only the new file size reached the disk.
                 self.repairs.push(FileOp::Remove { file: name.into() });
                 continue;
             }
@@ -258,7 +259,7 @@ impl Analysis {
         Ok(())
     }
 
-    /// Removes old snapshots, which crashes between a snapshot and its clean-up would otherwise pile up.
+    /// Removes old snapshots, which would pile up if the node kept crashing between taking a snapshot and cleaning up.
     fn forget_old_snapshots(&mut self) {
         let snapshots = &mut self.files.snapshots;
         let old = snapshots.len().saturating_sub(plan::SNAPSHOTS_KEPT);
@@ -285,8 +286,8 @@ impl Analysis {
 
         let newest_term = self.recovered.entries.iter().map(|e| e.term).max();
         if newest_term > Some(self.recovered.term) {
-            // Bootstrap writes the segment first: metadata without a log would look like a node
-            // that waits to be added, and would wait for ever.
+            // An interrupted bootstrap. It writes the segment first, because metadata without a log would look like a
+            // joining node and wait forever.
             if self.recovered.term == 0 && self.is_bootstrap_only() {
                 self.drop_log(0);
                 return Ok(());
@@ -314,7 +315,7 @@ impl Analysis {
         Ok(())
     }
 
-    /// Checks the beginning of the log: without a snapshot it starts with a configuration.
+    /// Checks that a log without a snapshot starts with a configuration.
     fn check_beginning(&self, survey: &Survey) -> Result<(), RecoverError> {
         match self.recovered.entries.first() {
             Some(first) if first.kind != EntryKind::Change => {
@@ -330,8 +331,8 @@ impl Analysis {
         }
     }
 
-    /// Refuses a snapshot that has lost its `.meta` file if the log does not reach as far. The `.meta` file is written
-    /// first, so no crash explains that, and the data may be all that is left of acknowledged entries.
+    /// Rejects a snapshot without a `.meta` file unless the log covers it. The `.meta` file is written first, so a
+    /// crash cannot cause this, and the data file may be the only remaining copy of acknowledged entries.
     fn check_halves(&self, survey: &Survey) -> Result<(), RecoverError> {
         let Some(half) = survey.data_halves.last() else {
             return Ok(());
@@ -359,8 +360,8 @@ impl Analysis {
     }
 }
 
-/// Returns the reason why `metadata1` and `metadata2` cannot both be intact. They have no checksum, but each was
-/// written next after the other, and neither terms nor votes are ever taken back.
+/// Returns why `metadata1` and `metadata2` cannot both be intact, if so. They have no checksum, but they are written
+/// alternately, and terms and votes never go backwards.
 fn contradiction(one: Metadata, two: Metadata) -> Option<String> {
     let (old, new) = if one.version < two.version {
         (one, two)
@@ -386,8 +387,8 @@ fn contradiction(one: Metadata, two: Metadata) -> Option<String> {
     }
 }
 
-/// Returns the error for a metadata file without content beside one that was written later, or just before: it had been
-/// durable, and the lost one may hold the newest vote.
+/// Returns the error for a missing or empty metadata file when the other file's version shows that it was once durable.
+/// It may have held the newest vote.
 fn lost_metadata(slot: usize, other: Metadata) -> RecoverError {
     let name = format::METADATA_NAMES[slot];
     let detail = format!(
@@ -398,10 +399,10 @@ fn lost_metadata(slot: usize, other: Metadata) -> RecoverError {
     corrupt(name, detail)
 }
 
-/// Reads and checks a snapshot's `.meta` file.
+/// Reads and validates a snapshot's `.meta` file.
 ///
 /// # Errors
-/// [`RecoverError::Corrupt`] if it is damaged.
+/// [`RecoverError::Corrupt`] if it is corrupt.
 pub fn read_snapshot_meta<D: Disk>(
     disk: &D,
     name: SnapshotName,

@@ -1,28 +1,28 @@
-//! Disk space that is reserved for a start on a full disk.
+//! Disk space reserved for starting on a full disk.
 //!
-//! A node that is alone writes an entry before it serves anything, reads included. A clean stop leaves no
-//! open segments, and other programs may fill the disk before the next start. So it leaves a small empty
-//! segment under a name that C dqlite ignores.
+//! A single node writes an entry before it serves anything, including reads. A clean shutdown leaves no open segments,
+//! and other programs may fill the disk before the next start. So the node leaves behind a small empty segment, under a
+//! name that C dqlite ignores.
 
 use crate::disk::{self, Disk, DiskError};
 
-/// The file's name.
+/// The name of the reserve file.
 pub const RESERVE_FILE: &str = "dq-reserve";
 
-/// Size of the reserve in bytes: room for the entries of some hundred elections.
+/// The size of the reserve in bytes: enough for the entries of a few hundred elections.
 const SIZE: u64 = 64 << 10;
 
-/// Smallest size that is tried: a block of most file systems.
+/// The smallest size to try: one block on most file systems.
 const SIZE_MIN: u64 = 4 << 10;
 
-/// Returns sizes to try for a segment on a full disk, in bytes, descending; none is above `segment_size`.
+/// Returns the segment sizes to try on a full disk, in descending order and at most `segment_size`.
 pub(crate) fn sizes(segment_size: u64) -> impl Iterator<Item = u64> {
     std::iter::successors(Some(SIZE.min(segment_size)), |size| {
         (size / 2 >= SIZE_MIN).then_some(size / 2)
     })
 }
 
-/// Creates the reserve, as large as the disk allows. A disk without any space is no error.
+/// Creates the largest reserve that fits. It is not an error if none does.
 pub(crate) fn keep<D: Disk>(disk: &D, segment_size: u64) -> Result<(), DiskError> {
     let has = match disk.open(RESERVE_FILE) {
         Ok(file) => disk.size(&file)?,
@@ -38,8 +38,8 @@ pub(crate) fn keep<D: Disk>(disk: &D, segment_size: u64) -> Result<(), DiskError
     Ok(())
 }
 
-/// Renames the reserve to an open segment. Returns the file and its size in bytes; `None` if there is no reserve, or a
-/// damaged one.
+/// Turns the reserve into an open segment. Returns the file and its size, or `None` if the reserve is missing or
+/// corrupt.
 pub(crate) fn take<D: Disk>(disk: &D, name: &str) -> Result<Option<(D::File, u64)>, DiskError> {
     let content = match disk.read(RESERVE_FILE, SIZE) {
         Ok(content) => content,

@@ -1,12 +1,12 @@
-//! Automatic recovery: a start without the damaged end of the log.
+//! Automatic recovery: quarantines a corrupt log tail so that the node can start without it.
 //!
-//! The damaged segments get names that begin with `corrupt-`, as in C dqlite. They may hold entries that this node has
-//! acknowledged, so a candidate that lacks those must not win with its vote: the node counts as one that has
-//! [lost its log](crate::log::lost) until a leader has completed it.
+//! The corrupt segments are renamed to `corrupt-…`, as in C dqlite. They may hold entries that this node acknowledged,
+//! so its vote must not elect a candidate that lacks them. The node is therefore treated as having [lost its
+//! log](crate::log::lost) until a leader has caught it up.
 //!
-//! With one voter or two no such candidate can win, and the vote is needed: an entry was acknowledged when all of them
-//! had it. The newest configuration that can be read decides, also if it is in a damaged segment. If a later one may be
-//! what is damaged, two voters count as three.
+//! With one or two voters, every voter has every committed entry, so no such candidate can win, and this node's vote is
+//! needed for a quorum. Voters are counted in the newest readable configuration, even if it is in a corrupt segment. If
+//! the corrupt part might hide a newer one, two voters are treated as three.
 
 use dq_wire::disk::names::FileName;
 use dq_wire::disk::segment::{BATCH_ENTRIES_MAX, Batches, SEGMENT_HEAD};
@@ -25,8 +25,8 @@ use crate::log::recover::{analyze, analyze_files};
 use crate::log::survey::Survey;
 use crate::log::torn::{self, CHECKSUMS_SIZE};
 
-/// As [`analyze`], but sets a damaged end of the log aside if the options say so. If the rest cannot be read either,
-/// nothing is changed.
+/// Like [`analyze`], but quarantines a corrupt log tail if the options allow it. Nothing is changed if the rest of the
+/// log is unreadable too.
 pub(crate) fn analyze_or_set_aside<D: Disk>(
     disk: &D,
     options: &RecoverOptions,
@@ -69,7 +69,7 @@ pub(crate) fn analyze_or_set_aside<D: Disk>(
     analyze(disk, options)
 }
 
-/// Returns the files that automatic recovery sets aside, from the end, so that a crash in between leaves no gap.
+/// Returns the files to quarantine, newest first so that a crash partway through leaves no gap.
 fn damaged_files(files: &[Listed], suspect: Suspect) -> Vec<FileName> {
     let survey = Survey::of(files);
     let (closed, open_from) = match suspect {
@@ -83,8 +83,8 @@ fn damaged_files(files: &[Listed], suspect: Suspect) -> Vec<FileName> {
     open.chain(closed).collect()
 }
 
-/// Returns the last configuration that can be read in a segment, whatever else is damaged, and whether no later one can
-/// be in the damaged parts.
+/// Returns the last readable configuration in a corrupt segment, and whether the corrupt parts are known not to hide a
+/// later one.
 fn last_configuration<D: Disk>(disk: &D, name: &str) -> (Option<Configuration>, bool) {
     let Ok(content) = view_segment_file(disk, name) else {
         return (None, false);
@@ -108,8 +108,8 @@ fn last_configuration<D: Disk>(disk: &D, name: &str) -> (Option<Configuration>, 
     (last, is_last)
 }
 
-/// Returns whether the damaged batches from `at` to the end can hold a change of the members. Their headers tell, as far
-/// as they make sense, and entries that look like one.
+/// Returns whether the corrupt batches from `at` on might contain a membership change, judging by their headers and by
+/// whether any payload decodes as a configuration.
 fn may_change_members(damaged: &[u8], mut at: usize) -> bool {
     while at < damaged.len() {
         let mut reader = Reader::at(damaged, (at + CHECKSUMS_SIZE).min(damaged.len()));

@@ -1,22 +1,21 @@
-//! Snapshot files: the databases as they were after some entry, and the configuration.
+//! Snapshot files, which hold the databases and the configuration as of some log entry.
 //!
 //! ```text
 //! snapshot-<term>-<index>-<timestamp>        the databases, one LZ4 frame (or raw)
 //! snapshot-<term>-<index>-<timestamp>.meta   the configuration
 //! ```
 //!
-//! [`SnapshotWriter`] makes both under temporary names, a chunk at a time: for snapshots that this node takes, and for
-//! those that a leader sends. They become a snapshot when
-//! [`LogWriter::publish_snapshot`](crate::log::writer::LogWriter::publish_snapshot) or
-//! [`DiskOp::InstallSnapshot`](crate::DiskOp::InstallSnapshot) renames them, on the disk thread, in the right order
-//! with the log. Files that are never renamed are deleted at the next start.
+//! [`SnapshotWriter`] streams both files to temporary names, whether the snapshot is taken locally or received from a
+//! leader. They become a snapshot when [`LogWriter::publish_snapshot`](crate::log::writer::LogWriter::publish_snapshot)
+//! or [`DiskOp::InstallSnapshot`](crate::DiskOp::InstallSnapshot) renames them, which happens on the disk thread so
+//! that it is ordered with log writes. Files that are never renamed are deleted at the next start.
 //!
-//! The frame always has the content's size (C dqlite 1.18.3 and later return garbage without), a checksum of the
-//! content, and linked blocks of 64 KiB. [`SnapshotReader`] takes any LZ4 frame as well as raw bytes, and reports the
-//! end only if size and checksum were right: data must not be used before that.
+//! The LZ4 frame always includes the content size (C dqlite 1.18.3 and later return garbage without it) and a content
+//! checksum, and uses linked 64 KiB blocks. [`SnapshotReader`] accepts any LZ4 frame as well as raw data. It reports
+//! end of file only after verifying the size and checksum, and the data must not be used before then.
 //!
-//! Neither holds more than a few blocks in memory. Neither takes locks: a reader goes on reading from
-//! the files that it has opened when they are deleted.
+//! Neither holds more than a few blocks in memory, and neither takes locks: a reader keeps reading from its open file
+//! even if that is deleted.
 
 use std::fmt;
 use std::io::{self, IoSlice, Write};
@@ -61,11 +60,11 @@ enum Sink<D: Disk> {
 }
 
 impl<D: Disk> SnapshotWriter<D> {
-    /// Begins a snapshot whose data are `size` bytes. If there is one of the same term and index, the new one gets a
-    /// higher timestamp than that, and than `meta` says.
+    /// Starts a snapshot with `size` bytes of data. If a snapshot with the same term and index exists, the timestamp in
+    /// `meta` is raised above that one's.
     ///
     /// # Errors
-    /// The disk's.
+    /// Any disk error.
     pub fn create(
         disk: D,
         mut meta: SnapshotMeta,
@@ -111,10 +110,10 @@ impl<D: Disk> SnapshotWriter<D> {
         })
     }
 
-    /// Appends data. After an error the files are gone and the writer is of no use.
+    /// Appends data. After an error, the files are deleted and the writer is unusable.
     ///
     /// # Errors
-    /// The disk's, or [`SnapshotError::Size`] if the data are longer than announced.
+    /// A disk error, or [`SnapshotError::Size`] if there is more data than announced.
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         self.written += chunk.len() as u64;
         if self.written > self.size {
@@ -128,19 +127,19 @@ impl<D: Disk> SnapshotWriter<D> {
         written.map_err(|_| self.fail())
     }
 
-    /// Makes both files durable, still under their temporary names, and returns the snapshot's description with its
-    /// final timestamp. On an error the files are gone.
+    /// Syncs both files, still under their temporary names, and returns the snapshot's metadata with its final
+    /// timestamp. After an error, the files are deleted.
     ///
     /// # Errors
-    /// The disk's, or [`SnapshotError::Size`] if the data are shorter than announced, or
-    /// [`SnapshotError::Corrupt`] if the members could not be read back.
+    /// A disk error, [`SnapshotError::Size`] if there is less data than announced, or [`SnapshotError::Corrupt`] if the
+    /// member list is too large to be read back.
     pub fn finish(mut self) -> Result<SnapshotMeta, SnapshotError> {
         if self.written != self.size {
             self.remove_files();
             return Err(self.wrong_size());
         }
         let meta_name = FileName::SnapshotMeta(format::snapshot_name(&self.meta));
-        // A leader of another release may have made it.
+        // The configuration may come from a leader that runs another release and has no such limit.
         if !snapshot_meta::fits(&self.meta.configuration) {
             self.remove_files();
             let file = meta_name.to_string();
@@ -166,7 +165,7 @@ impl<D: Disk> SnapshotWriter<D> {
         }
     }
 
-    /// Gives up and deletes the files.
+    /// Abandons the snapshot and deletes its files.
     pub fn abort(self) {
         self.remove_files();
     }
@@ -186,7 +185,7 @@ impl<D: Disk> SnapshotWriter<D> {
         };
         match file.error.take() {
             Some(error) => SnapshotError::Disk(error),
-            // The encoder itself fails only if the announced size is not kept.
+            // The encoder itself only fails if the size differs from the announced one.
             None => self.wrong_size(),
         }
     }
@@ -196,8 +195,7 @@ impl<D: Disk> SnapshotWriter<D> {
     }
 }
 
-/// Deletes the temporary files of a snapshot that is not wanted. Those that cannot be deleted now are deleted at the
-/// next start.
+/// Deletes the temporary files of an unwanted snapshot. Any that cannot be deleted now are deleted at the next start.
 pub fn discard_snapshot<D: Disk>(disk: &D, meta: &SnapshotMeta) {
     let files = format::snapshot_files(format::snapshot_name(meta));
     for file in [files.data, files.meta] {
@@ -208,10 +206,10 @@ pub fn discard_snapshot<D: Disk>(disk: &D, meta: &SnapshotMeta) {
 }
 
 const BUFFER_SIZE: usize = 1 << 20;
-/// Bytes between two syncs of the data, so that the log's small syncs never wait for all of it.
+/// Sync after this many bytes, so that the log's small syncs never have to wait for a whole snapshot to be flushed.
 const SYNC_INTERVAL: u64 = 16 << 20;
 
-/// A file that is written from its beginning, in large pieces.
+/// A buffered sequential file writer.
 #[derive(Debug)]
 struct FileSink<D: Disk> {
     disk: D,
@@ -261,26 +259,27 @@ impl<D: Disk> Write for FileSink<D> {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        // Whole buffers only: the encoder flushes at each call of its own `flush`.
+        // A no-op, so that only full buffers are written. The encoder would otherwise force a write on each of its own
+        // flushes.
         Ok(())
     }
 }
 
-/// The reason why a snapshot cannot be written or read.
+/// Why a snapshot cannot be written or read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotError {
-    /// The data are longer or shorter than announced.
+    /// The data is longer or shorter than announced.
     Size {
         /// Bytes announced.
         announced: u64,
         /// Bytes given.
         actual: u64,
     },
-    /// The file is damaged.
+    /// The file is corrupt.
     Corrupt {
-        /// Its name.
+        /// The file name.
         file: String,
-        /// The damage, as a sentence that names the file.
+        /// A description of the corruption that includes the file name.
         detail: String,
     },
     /// The disk failed.

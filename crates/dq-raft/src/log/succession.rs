@@ -1,10 +1,10 @@
-//! Directories whose cluster goes on without them.
+//! Forced recovery, and the marker files that prevent split brain afterwards.
 //!
-//! A recovery gives new members to a cluster that has lost its majority. The members that it leaves out may still run, or
-//! come back, and they have a majority among themselves: nothing in raft ends them. In the same way, a node whose
-//! directory was lost may begin a cluster of its own if it starts before the others. C dqlite ignores the files here.
+//! A forced recovery gives a new membership to a cluster that has lost quorum. The members it leaves out may still be
+//! running, or may come back and form a quorum of their own, and nothing in Raft stops them. Similarly, a node that
+//! lost its directory may bootstrap a cluster of its own if it starts before the others. C dqlite ignores these files.
 //!
-//! The table in `docs/DESIGN.md` says when each of them is written, and what it does.
+//! `docs/DESIGN.md` describes when each file is written and what it does.
 
 use std::collections::BTreeSet;
 
@@ -17,17 +17,17 @@ use super::lost::LOST_LOG_FILE;
 use super::recover::{RecoverError, RecoverOptions, analyze};
 use crate::disk::{self, Disk, DiskError, Listed};
 
-/// The file with the reason why no node starts on the directory.
+/// The file that fences a directory off. It holds the reason why no node may start there.
 pub const ENDED_FILE: &str = "dq-ended";
 
-/// The file with the ids of the members that a recovery has left out, one a line.
+/// The file that lists the ids of the members left out by a recovery, one per line.
 const LEFT_OUT_FILE: &str = "dq-left-out";
 
-/// The file that says that the log is being set aside, so that a start after a crash completes it. Earlier releases
-/// wrote it while the node was running.
+/// An intent marker that exists while the log is being set aside, so that the next start finishes the job after a
+/// crash. Earlier releases wrote it while the node was running.
 const RENEW_FILE: &str = "dq-renew";
 
-/// Returns a small text file; `None` without one. What cannot be read as text is replaced.
+/// Reads a small text file, replacing invalid UTF-8. Returns `None` if it does not exist.
 fn read<D: Disk>(disk: &D, name: &str) -> Result<Option<String>, DiskError> {
     match disk.read(name, 1 << 20) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).trim().to_owned())),
@@ -37,45 +37,45 @@ fn read<D: Disk>(disk: &D, name: &str) -> Result<Option<String>, DiskError> {
     }
 }
 
-/// Returns the reason why no node starts on the directory; `None` if one may.
+/// Returns why the directory is fenced off, or `None` if a node may start there.
 ///
 /// # Errors
-/// The disk's.
+/// Any disk error.
 pub fn end<D: Disk>(disk: &D) -> Result<Option<String>, DiskError> {
     read(disk, ENDED_FILE)
 }
 
-/// Lets no node start on the directory again, for this reason.
+/// Fences the directory off, so that no node starts there again, and records the reason.
 ///
 /// # Errors
-/// The disk's.
+/// Any disk error.
 pub fn set_end<D: Disk>(disk: &D, why: &str) -> Result<(), DiskError> {
     disk::replace(disk, ENDED_FILE, format!("{why}\n").as_bytes())
 }
 
-/// Returns the members that a recovery has left out.
+/// Returns the members that a recovery left out.
 ///
 /// # Errors
-/// The disk's.
+/// Any disk error.
 pub fn left_out<D: Disk>(disk: &D) -> Result<BTreeSet<u64>, DiskError> {
     let text = read(disk, LEFT_OUT_FILE)?.unwrap_or_default();
     Ok(text.lines().filter_map(|id| id.parse().ok()).collect())
 }
 
-/// Sets the log aside, with its metadata, its snapshots and all that describes its cluster. The files get the prefix
-/// `aside-NANOS-`, and the node starts as on an empty directory, with its id.
+/// Sets aside the log, metadata, snapshots and cluster marker files by giving them the prefix `aside-NANOS-`. The node
+/// keeps its id but otherwise starts as if the directory were empty.
 ///
 /// # Errors
-/// The disk's. [`finish_setting_aside`] completes the work.
+/// Any disk error. [`finish_setting_aside`] completes the job.
 pub fn set_log_aside<D: Disk>(disk: &D, now_nanos: u64) -> Result<(), DiskError> {
     disk::replace(disk, RENEW_FILE, b"\n")?;
     finish_setting_aside(disk, now_nanos).map(drop)
 }
 
-/// Completes [`set_log_aside`] if it has begun. Returns whether it had.
+/// Completes an interrupted [`set_log_aside`]. Returns whether there was one.
 ///
 /// # Errors
-/// The disk's. The next start continues.
+/// Any disk error. The next start resumes the job.
 pub fn finish_setting_aside<D: Disk>(disk: &D, now_nanos: u64) -> Result<bool, DiskError> {
     if read(disk, RENEW_FILE)?.is_none() {
         return Ok(false);
@@ -91,13 +91,13 @@ pub fn finish_setting_aside<D: Disk>(disk: &D, now_nanos: u64) -> Result<bool, D
     Ok(true)
 }
 
-/// Gives new members to the cluster of a directory, as [`DataDir::force_configuration`] does, and another identity, from
-/// which the members that are left out learn of their end. `random` makes it differ from that of another recovery.
+/// Replaces the cluster's membership as [`DataDir::force_configuration`] does, and assigns a new cluster id, which
+/// tells the members left out that they have been superseded. `random` distinguishes this recovery from any other.
 ///
-/// Returns index and term of the entry.
+/// Returns the index and term of the new entry.
 ///
 /// # Errors
-/// See [`RecoverError`]. The recovery can be repeated.
+/// See [`RecoverError`]. It is safe to retry.
 pub fn replace_members<D: Disk>(
     dir: &DataDir<D>,
     members: &Configuration,

@@ -1,4 +1,4 @@
-//! The names in a data directory, before any file is read.
+//! Classifies the files in a data directory by name, without reading them.
 
 use dq_wire::disk::names::{self, FileName, SnapshotName};
 
@@ -8,7 +8,7 @@ use crate::log::identity;
 use crate::log::plan::Segment;
 use crate::log::reserve;
 
-/// The files of a data directory, sorted by their names.
+/// The files of a data directory, grouped by kind.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Survey {
     pub(crate) metadata_sizes: [Option<u64>; 2],
@@ -16,11 +16,11 @@ pub(crate) struct Survey {
     pub(crate) closed: Vec<Segment>,
     /// Ascending.
     pub(crate) open: Vec<u64>,
-    /// Those with both files, ascending.
+    /// Snapshots that have both files, ascending.
     pub(crate) snapshots: Vec<SnapshotName>,
-    /// Snapshot files without their other half.
+    /// Snapshot files whose other file is missing.
     pub(crate) halves: Vec<String>,
-    /// The names of those that are data files, ascending.
+    /// The orphans that are data files, ascending.
     pub(crate) data_halves: Vec<SnapshotName>,
     pub(crate) temporaries: Vec<String>,
     pub(crate) set_aside: Vec<String>,
@@ -75,7 +75,7 @@ impl Survey {
         survey
     }
 
-    /// Returns an addition to the complaint that the log begins too late.
+    /// Returns a hint to append to the error for a log that starts too late.
     pub(crate) fn what_is_missing(&self) -> String {
         match self.halves.last() {
             Some(half) => format!("; a snapshot has lost a file: {half} is alone"),

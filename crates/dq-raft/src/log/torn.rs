@@ -1,20 +1,20 @@
-//! Tells torn writes from damage behind the valid batches of an open segment.
+//! Distinguishes a torn write from corruption in the bytes after an open segment's valid batches.
 //!
-//! One batch at a time is in doubt, since the writer makes it durable before it writes the next one. Its place was
-//! zeros before. So after a power cut each 512-byte sector of it holds zeros or the new bytes, and a write that the end
-//! of the process cut short is its beginning and then zeros. These states cannot arise like that, so the data is
-//! damaged, or was never written to its place:
+//! At most one batch is unsynced at a time, because the writer syncs each batch before writing the next, and it is
+//! written over zeros. After a power cut, each of its 512-byte sectors therefore holds either zeros or the new bytes.
+//! After a process crash, it holds a prefix followed by zeros. Neither can produce the following states, so they
+//! indicate corruption or a misdirected write:
 //!
-//! - a batch that cannot be read, and a valid one further on;
-//! - a header that makes no sense, although each of its sectors was written;
-//! - data with another checksum, although each of the batch's sectors was written.
+//! - an unreadable batch with a valid one further on;
+//! - an invalid header, although all of its sectors were written;
+//! - a data checksum mismatch, although all of the batch's sectors were written.
 //!
-//! All others count as torn: nothing tells a last batch of which a sector holds only zeros, as pages often do, from one
-//! whose other sectors have decayed.
+//! Everything else is treated as torn. If the last batch has an all-zero sector, as database pages often do, bit rot in
+//! its other sectors is indistinguishable from a torn write.
 //!
-//! Where the header is lost, so is the batch's size, and the next valid batch is looked for. A torn
-//! write that has lost its header and holds the bytes of a valid batch in its pages, at a whole word, is
-//! taken for damage therefore: a start that is refused is the lesser evil.
+//! A lost header also loses the batch's size, so we scan for the next valid batch. As a result, a torn write that lost
+//! its header and happens to contain a valid, word-aligned batch in its payload is reported as corruption. Refusing to
+//! start is the safer mistake.
 
 use std::ops::Range;
 
@@ -29,11 +29,11 @@ const SECTOR: usize = 512;
 const WORD: usize = 8;
 /// The two checksums of a batch.
 pub(crate) const CHECKSUMS_SIZE: usize = 8;
-/// Most bytes to checksum in search of a batch: pages may be crafted to look like the beginnings of many.
+/// Bounds the bytes checksummed while scanning for a batch, since pages can be crafted to look like many batch headers.
 const SEARCH_BYTES_MAX: usize = 256 << 20;
 
-/// Returns the reason why the bytes from `end` on, behind the valid batches of `content`, are no torn write, as the end
-/// of a sentence; `None` if they may be one. The bytes from `used` on are zeros.
+/// Examines the bytes from `end` on, which follow the valid batches of `content`. Returns `None` if they could be a
+/// torn write, and otherwise a phrase to append to the error message. All bytes from `used` on are zero.
 pub(crate) fn damage(content: &[u8], end: usize, used: usize) -> Option<&'static str> {
     const FOLLOWED: Option<&str> = Some(", and a valid one follows");
     const WRITTEN: Option<&str> = Some(" although all of it was written");
@@ -58,16 +58,16 @@ pub(crate) fn damage(content: &[u8], end: usize, used: usize) -> Option<&'static
     WRITTEN.filter(|_| was_written(content, end..next, used))
 }
 
-/// Returns whether a segment's first word is missing although its sector was written, or a later one. The bytes from
-/// `used` on are zeros.
+/// Returns whether a segment's format word is missing although its sector, or a later batch, was written. All bytes
+/// from `used` on are zero.
 pub(crate) fn lacks_only_its_head(content: &[u8], used: usize) -> bool {
     let head = SEGMENT_HEAD.len();
     let first_sector = &content[head.min(used)..SECTOR.min(used)];
     first_sector.iter().any(|byte| *byte != 0) || batch_follows(content, head, used)
 }
 
-/// Returns the end of the header that begins at `start` according to its count of entries, or of its count, if that
-/// cannot be true. `None` if the segment ends before.
+/// Returns where the batch header at `start` ends according to its entry count, or where the count itself ends if it is
+/// implausible. Returns `None` if the segment ends first.
 fn header_end(content: &[u8], start: usize) -> Option<usize> {
     let fixed = start + format::BATCH_HEADER_SIZE as usize;
     let count = u64::from_le_bytes(*content.get(..fixed)?.last_chunk()?);
@@ -76,7 +76,7 @@ fn header_end(content: &[u8], start: usize) -> Option<usize> {
     Some(fixed + count.unwrap_or(0) * EntryHeader::SIZE)
 }
 
-/// Returns the size of the data that a batch's header announces, if the header can be intact.
+/// Returns the data size declared by a batch header, if the header is valid.
 fn valid_header(content: &[u8], header: Range<usize>) -> Option<u64> {
     let bytes = &content[header];
     let (sum, rest) = bytes.split_first_chunk()?;
@@ -86,8 +86,8 @@ fn valid_header(content: &[u8], header: Range<usize>) -> Option<u64> {
     is_whole.then(|| entries.iter().map(|entry| u64::from(entry.size)).sum())
 }
 
-/// Returns whether each sector of this range, which was zeros once, was written, and written whole: a write that was
-/// cut short would leave zeros from some word on.
+/// Returns whether every sector of this previously zeroed range was written in full. An interrupted write would leave
+/// zeros from some word on.
 fn was_written(content: &[u8], range: Range<usize>, used: usize) -> bool {
     let mut at = range.start;
     while at < range.end {
@@ -105,7 +105,7 @@ fn batch_follows(content: &[u8], start: usize, used: usize) -> bool {
     next_batch(content, start, used).is_some()
 }
 
-/// Returns the beginning of the first valid batch at a word from `start` on. The bytes from `used` on are zeros.
+/// Returns the offset of the first valid, word-aligned batch from `start` on. All bytes from `used` on are zero.
 pub(crate) fn next_batch(content: &[u8], start: usize, used: usize) -> Option<usize> {
     let mut left = SEARCH_BYTES_MAX;
     for at in (start..used).step_by(WORD) {
@@ -130,7 +130,7 @@ pub(crate) fn next_batch(content: &[u8], start: usize, used: usize) -> Option<us
     None
 }
 
-/// Returns whether these bytes may be a batch, judged by its count and its first entry.
+/// A cheap test of whether a batch could start here, based on its entry count and the kind of its first entry.
 fn may_be_batch(bytes: &[u8]) -> bool {
     const FIRST_KIND: usize = format::BATCH_HEADER_SIZE as usize + WORD;
 

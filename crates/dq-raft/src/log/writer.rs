@@ -1,8 +1,9 @@
-//! The log's writer: one per data directory, on the disk thread, the only one that changes the log.
+//! The log writer. There is one per data directory; it runs on the disk thread and is the only code that modifies the
+//! log.
 //!
-//! It is given [`Persist`]s and reports the last one up to which everything is durable. Work that has queued up while
-//! the last ones were written is done together: the entries of all of them become one batch in the open segment, one
-//! vectored write and one `fdatasync`.
+//! It takes [`Persist`]s and reports the last one that is durable. It uses group commit: the entries of all requests
+//! that queued up during the previous write become one batch in the open segment, with one vectored write and one
+//! `fdatasync`.
 //!
 //! ```text
 //!   closed                     open                        prepared
@@ -13,25 +14,24 @@
 //!                                   filled ──┘    └── capacity
 //! ```
 //!
-//! A sync of blocks that are written for the first time also records that they are in use: 4 KiB more, and two thirds
-//! more time. So while batches are small, zeros are written ahead of them. For larger ones that would nearly double
-//! what the disk has to write.
+//! Syncing a block for the first time also updates the file system's metadata, which costs another 4 KiB and about two
+//! thirds more time. So while batches are small, the writer zero-fills the segment ahead of them. For larger batches
+//! that would nearly double the bytes written.
 //!
-//! Order inside one call, and why:
+//! The order within one call:
 //!
-//! 1. Term and vote first: an entry of a term newer than the stored one must not survive alone. Only
-//!    the last of several is written, since nothing was promised under the others.
-//! 2. Entries in order; a truncation, a snapshot or an installation closes the open segment, is done
-//!    whole, and only then the next entries follow.
-//! 3. A full segment is made durable and closed before the next one is written to: a segment's entries are counted from
-//!    the one before it, which must not vanish.
+//! 1. Term and vote come first, because an entry must never survive a crash with a term newer than the stored one. If
+//!    there are several, only the last is written, since nothing was promised under the others.
+//! 2. Entries are written in order. A truncation or a snapshot closes the open segment and runs to completion before
+//!    any later entries.
+//! 3. A full segment is synced and closed before the next one is written to, because a segment's indexes are counted on
+//!    from its predecessor.
 //!
-//! **Any error is final.** The state of the disk is unknown then, also after a failed sync, so the writer refuses
-//! everything from there on with that error. The one exception is a segment for which there is no space:
-//! [`LogWriter::prepare`] finds that out before anything depends on it, and a start on a full disk takes the
-//! [`reserve`].
+//! **Any error is fatal.** The state of the disk is then unknown, even after a failed sync, so the writer fails every
+//! later call with the same error. The one exception is running out of space for a new segment: [`LogWriter::prepare`]
+//! detects that before anything depends on it, and a start on a full disk uses the [`reserve`].
 //!
-//! Left out: the decision when to write (its caller's), reading the log, compression.
+//! Deciding when to write, reading the log and compression are done elsewhere.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -55,9 +55,10 @@ mod space;
 /// The layout of the log's files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriterOptions {
-    /// Size of a prepared open segment in bytes; 8 MiB as in C dqlite. At least 64, and a multiple of 8.
+    /// The size of a preallocated open segment in bytes; 8 MiB as in C dqlite. It must be at least 64 and a multiple of
+    /// 8.
     pub segment_size: u64,
-    /// Open segments to have ready besides the one in use; 2 as in C dqlite.
+    /// The number of preallocated segments to keep besides the active one; 2 as in C dqlite.
     pub prepared_count: usize,
 }
 
@@ -73,13 +74,13 @@ impl Default for WriterOptions {
 /// The result of publishing a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Published {
-    /// It is the newest now.
+    /// The snapshot is now the newest.
     Newest,
-    /// A newer one has been installed meanwhile, and this one deleted.
+    /// A newer snapshot was installed in the meantime, so this one was deleted.
     Superseded,
 }
 
-/// The files of a log after its recovery.
+/// The state of the log's files.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct LogFiles {
     /// Closed segments, ascending and contiguous. No open ones.
@@ -94,7 +95,7 @@ pub(crate) struct LogFiles {
     pub(crate) next_index: u64,
 }
 
-/// Executes disk work, in order.
+/// Performs the driver's disk operations in order.
 #[derive(Debug)]
 pub struct LogWriter<D: Disk> {
     disk: D,
@@ -102,21 +103,21 @@ pub struct LogWriter<D: Disk> {
     files: LogFiles,
     open: Option<OpenSegment<D::File>>,
     prepared: VecDeque<OpenSegment<D::File>>,
-    /// Average size of the last batches, bytes.
+    /// The moving average of recent batch sizes, in bytes.
     batch_size: u64,
     next_counter: u64,
     durable_id: u64,
     failed: Option<DiskError>,
 }
 
-/// A segment that is written to, or waits for it.
+/// An active or preallocated segment.
 #[derive(Debug)]
 struct OpenSegment<F> {
     file: F,
     name: String,
     /// Bytes written; 0 until the format word and the first batch are there.
     used: u64,
-    /// Bytes whose blocks have been written to.
+    /// The bytes written so far, including zero fill.
     filled: u64,
     capacity: u64,
     first_index: u64,
@@ -153,15 +154,14 @@ impl<D: Disk> LogWriter<D> {
         }
     }
 
-    /// Does all this work, and returns the id up to which everything is durable: that of the last
-    /// of `batches`.
+    /// Performs all `batches` and makes them durable. Returns the id of the last one.
     ///
     /// # Errors
-    /// The first error of the disk, now and at every later call.
+    /// The first disk error, on this and every later call.
     ///
     /// # Panics
-    /// If entries do not follow the ones before them, a payload is not a whole number of words, or
-    /// a truncation reaches into a snapshot: mistakes of the caller that would damage the log.
+    /// On caller bugs that would corrupt the log: entries that are not contiguous, a payload that is not a whole number
+    /// of words, or a truncation that reaches into a snapshot.
     pub fn write(&mut self, batches: &[Persist]) -> Result<u64, DiskError> {
         self.guarded(|writer| writer.write_all(batches))?;
         if let Some(last) = batches.last() {
@@ -170,14 +170,14 @@ impl<D: Disk> LogWriter<D> {
         Ok(self.durable_id)
     }
 
-    /// Publishes a snapshot that this node has written: renames its finished temporary files. The
-    /// log stays as it is until [`DiskOp::Prune`].
+    /// Publishes a locally taken snapshot by renaming its finished temporary files. The log is unchanged until
+    /// [`DiskOp::Prune`].
     ///
     /// # Errors
-    /// As [`LogWriter::write`].
+    /// See [`LogWriter::write`].
     ///
     /// # Panics
-    /// If the log ends before the snapshot: it was not taken from what this log says.
+    /// If the log ends before the snapshot, which means that the snapshot was not taken from this log.
     pub fn publish_snapshot(&mut self, meta: &SnapshotMeta) -> Result<Published, DiskError> {
         let name = format::snapshot_name(meta);
         if self.snapshot_index() > name.index {
@@ -190,8 +190,8 @@ impl<D: Disk> LogWriter<D> {
         }
         assert!(name.index < self.files.next_index, "its entries are here");
         self.guarded(|writer| {
-            // Without a closed segment, the entries of open ones are counted from the snapshot. So no open segment may
-            // hold an entry that the snapshot contains.
+            // If there is no closed segment, indexes in open segments are counted on from the snapshot. So no open
+            // segment may hold an entry that the snapshot covers.
             writer.close_segment()?;
             let plan = plan::publish_snapshot(&writer.files.snapshots, name);
             execute(&writer.disk, &plan)?;
@@ -206,11 +206,10 @@ impl<D: Disk> LogWriter<D> {
         self.files.next_index - 1
     }
 
-    /// Closes the log as a clean stop does: no open segment remains, and a little space is set aside for
-    /// a start on a full disk.
+    /// Shuts down cleanly: leaves no open segment, and reserves a little space for starting on a full disk.
     ///
     /// # Errors
-    /// As [`LogWriter::write`]. The directory opens all the same.
+    /// See [`LogWriter::write`]. The directory can still be recovered.
     pub fn close(mut self) -> Result<(), DiskError> {
         self.guarded(|writer| {
             writer.close_segment()?;
@@ -281,8 +280,8 @@ impl<D: Disk> LogWriter<D> {
         let content = new.encode();
         let slot = format::metadata_slot(&new);
         if self.files.metadata_exists[slot] {
-            // In place, as in C dqlite: 32 bytes of one sector, and the other file has the state
-            // before this one.
+            // Overwrite in place, as C dqlite does. The 32 bytes lie in one sector, and the other file holds the
+            // previous state.
             let file = self.disk.open(format::METADATA_NAMES[slot])?;
             self.disk.write_at(&file, 0, &[IoSlice::new(&content)])?;
             self.disk.sync_data(&file)?;
@@ -316,8 +315,7 @@ impl<D: Disk> LogWriter<D> {
                 Placement::Here { count } => {
                     let (batch, later) = rest.split_at(count);
                     if open.is_dirty {
-                        // One batch at a time is in doubt, so that a reader can tell damage from
-                        // a torn end.
+                        // Keep at most one batch unsynced, so that recovery can tell corruption from a torn write.
                         self.disk.sync_data(&open.file)?;
                     }
                     self.write_batch(&mut open, batch)?;
@@ -371,7 +369,7 @@ impl<D: Disk> LogWriter<D> {
         Ok(())
     }
 
-    /// Makes the open segment a closed one; an empty one goes back to the prepared ones.
+    /// Closes the open segment, or returns it to the preallocated ones if it is empty.
     fn close_segment(&mut self) -> Result<(), DiskError> {
         let Some(open) = self.open.take() else {
             return Ok(());
@@ -425,7 +423,7 @@ impl<D: Disk> LogWriter<D> {
         self.files.snapshots.last().map_or(0, |s| s.index)
     }
 
-    /// Adds a snapshot, which is the newest now: those that would stand before it have been removed.
+    /// Records a snapshot as the newest. Any that would have shadowed it have been removed.
     fn add_snapshot(&mut self, name: SnapshotName) {
         self.files.snapshots.retain(|other| *other < name);
         self.files.snapshots.push(name);

@@ -1,11 +1,10 @@
-//! Bytes of old entries that are read back from the disk, and lent to the cache while a follower is sent them.
+//! Evicted payloads that are read back from disk and lent to the cache just long enough to send them to a follower.
 
 use super::{CHUNK_BYTES, LogCache, MESSAGE_ENTRIES};
 use crate::types::LogEntry;
 
 impl LogCache {
-    /// Returns the last entry that has to be read from disk for one message that begins with the
-    /// one at `first`; `None` if none has to.
+    /// Returns the last index to read from disk for a message that starts at `first`, or `None` if no read is needed.
     pub(crate) fn last_to_read(&self, first: u64) -> Option<u64> {
         if first <= self.base.index || first >= self.resident {
             return None;
@@ -21,8 +20,7 @@ impl LogCache {
         Some(last)
     }
 
-    /// Puts the bytes of entries in place that were read from disk. Returns false if they are not
-    /// those of this log.
+    /// Puts payloads that were read from disk in place. Returns false if the entries do not match this log.
     pub(crate) fn lend(&mut self, entries: Vec<LogEntry>) -> bool {
         let ours = entries.iter().all(|entry| {
             self.slot(entry.index).is_some_and(|slot| {
@@ -41,7 +39,7 @@ impl LogCache {
         ours
     }
 
-    /// Releases lent bytes.
+    /// Drops lent payloads.
     pub(crate) fn reclaim(&mut self, first: u64, last: u64) {
         for index in first.max(self.base.index + 1)..=last.min(self.resident - 1) {
             let slot = self.position(index);
@@ -51,7 +49,7 @@ impl LogCache {
         }
     }
 
-    /// Marks the entries up to `last` as unreadable: followers that lack them get a snapshot.
+    /// Marks the entries up to `last` as unreadable. Followers that need them are sent a snapshot instead.
     pub(crate) fn set_unreadable(&mut self, last: u64) {
         self.unreadable = self.unreadable.max(last);
     }

@@ -1,4 +1,4 @@
-//! The log in memory as raft-rs sees it: handles of entries, without their bytes.
+//! The raft-rs `Storage` implementation, which returns entry handles without payloads.
 
 use raft::eraftpb::{ConfState, Entry, Snapshot};
 use raft::storage::{GetEntriesContext, RaftState, Storage};
@@ -84,8 +84,8 @@ impl Storage for LogCache {
         let metadata = snapshot.mut_metadata();
         metadata.index = meta.index;
         metadata.term = meta.term;
-        // Never read: the translator sends the configuration of `meta`, and a receiver makes its
-        // own ConfState from that. raft-rs only requires it to be there.
+        // raft-rs requires a ConfState, but this one is never read: the translator sends the configuration in `meta`,
+        // and the receiver builds its own ConfState from that.
         metadata.set_conf_state(ConfState::default());
         Ok(snapshot)
     }

@@ -29,7 +29,7 @@ impl<D: Disk> SnapshotReader<D> {
     /// Opens the data of a published snapshot.
     ///
     /// # Errors
-    /// The disk's, or [`SnapshotError::Corrupt`].
+    /// A disk error, or [`SnapshotError::Corrupt`].
     pub fn open(disk: &D, meta: &SnapshotMeta) -> Result<SnapshotReader<D>, SnapshotError> {
         SnapshotReader::open_named(disk, format::snapshot_name(meta))
     }
@@ -37,7 +37,7 @@ impl<D: Disk> SnapshotReader<D> {
     /// Opens the data of the snapshot with this name.
     ///
     /// # Errors
-    /// The disk's, or [`SnapshotError::Corrupt`].
+    /// A disk error, or [`SnapshotError::Corrupt`].
     pub fn open_named(disk: &D, name: SnapshotName) -> Result<SnapshotReader<D>, SnapshotError> {
         let name = FileName::Snapshot(name).to_string();
         let reader = |source, size| SnapshotReader {
@@ -51,7 +51,7 @@ impl<D: Disk> SnapshotReader<D> {
         let size = match size {
             Some(size) => size,
             None => {
-                // A frame without a size, which no release writes by default, but which is legal: count the bytes.
+                // A frame without a content size is legal, although no release writes one by default. Count the bytes.
                 let (source, _) = Source::open(disk, &name)?;
                 let mut reader = reader(source, u64::MAX);
                 io::copy(&mut reader, &mut io::sink()).map_err(|e| SnapshotError::Corrupt {
@@ -63,23 +63,23 @@ impl<D: Disk> SnapshotReader<D> {
         Ok(reader(source, size))
     }
 
-    /// Returns the size of the decompressed data in bytes, as the file announces it.
+    /// Returns the decompressed size in bytes, as declared by the file.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Returns whether the file is an LZ4 frame, with checksums. Otherwise it is raw data, as C dqlite writes it if
-    /// configured not to compress.
+    /// Returns whether the file is a checksummed LZ4 frame, as opposed to the raw data that C dqlite writes when
+    /// compression is disabled.
     pub fn is_compressed(&self) -> bool {
         matches!(self.source, Source::Lz4(_))
     }
 
-    /// Returns true once all data have been read and their checksum was right.
+    /// Returns true once all data has been read and its checksum verified.
     pub fn is_verified(&self) -> bool {
         self.is_verified
     }
 
-    /// Returns the error for a damaged file, which always names it. `why` is the reader's error.
+    /// Converts a read error into a corruption error that names the file.
     pub fn damage(&self, why: &io::Error) -> SnapshotError {
         let text = why.to_string();
         let detail = match text.contains(&self.name) {
@@ -102,7 +102,7 @@ impl<D: Disk> SnapshotReader<D> {
 }
 
 impl<D: Disk> Read for SnapshotReader<D> {
-    /// Returns 0 only where the data are complete and their checksum is right.
+    /// Returns 0 only once the data is complete and its checksum verified.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.is_verified || buffer.is_empty() {
             return Ok(0);
@@ -147,7 +147,7 @@ impl<D: Disk> fmt::Debug for SnapshotReader<D> {
 }
 
 impl<D: Disk> Source<D> {
-    /// Returns the source, and the size that it announces.
+    /// Returns the source and its declared size.
     fn open(disk: &D, name: &str) -> Result<(Source<D>, Option<u64>), SnapshotError> {
         const MAGIC: [u8; 4] = 0x184D_2204u32.to_le_bytes();
         const FLAG_CONTENT_SIZE: u8 = 0x08;
@@ -179,7 +179,7 @@ impl<D: Disk> Source<D> {
         Ok((decoder, announced))
     }
 
-    /// Returns whether the end mark of the frame is missing. The decoder takes the end of the file for it.
+    /// Returns whether the frame's end mark is missing. The decoder silently accepts end of file in its place.
     fn is_cut_short(&self) -> bool {
         match self {
             Source::Lz4(decoder) => decoder.get_ref().get_ref().is_cut_short,
@@ -188,7 +188,7 @@ impl<D: Disk> Source<D> {
     }
 }
 
-/// A file that is read from its beginning.
+/// A sequential file reader.
 struct FileSource<D: Disk> {
     disk: D,
     file: D::File,

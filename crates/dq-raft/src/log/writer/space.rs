@@ -1,4 +1,4 @@
-//! Space for the log: segments that are prepared ahead, zeros ahead of small batches, and what to do on a full disk.
+//! Space management for the log: segment preallocation, zero-filling ahead of small batches, and handling a full disk.
 
 use std::io::IoSlice;
 
@@ -11,31 +11,31 @@ use crate::log::{format, reserve};
 pub enum Prepared {
     /// All segments are ready.
     Ready,
-    /// A part was done: call again when there is nothing to write.
+    /// Some work was done. Call again when idle.
     Unfinished,
-    /// There is no space for them. Those that are ready can still be written to; try again later.
+    /// The disk is full. Segments that are already allocated can still be written to; try again later.
     NoSpace,
 }
 
-/// Bytes of zeros that one step of preparing writes and syncs.
+/// The number of zero bytes that one preparation step writes and syncs.
 const FILL_STEP: u64 = 1 << 20;
 
-/// Zeros are written in pieces of this size: Linux keeps a larger one as a whole, and accounts all of it for each small
-/// write into it.
+/// Zeros are written in chunks of this size. Linux would cache a larger write as one large folio, and account all of it
+/// as dirty on every small write into it.
 const FILL_PIECE: u64 = 4096;
 
-/// Zeros ahead of the next batch, in bytes, below which more are written.
+/// More zeros are written when fewer than this many bytes are filled ahead of the next batch.
 const AHEAD_MIN: u64 = 128 << 10;
 
-/// Average size of batches, in bytes, up to which zeros are written ahead.
+/// Zero-filling is used while the average batch is at most this many bytes.
 const SMALL_BATCH: u64 = 8 << 10;
 
 impl<D: Disk> LogWriter<D> {
-    /// Prepares segments, so that appending needs none: one small step of it, so that work that comes meanwhile need
-    /// not wait. Call it when there is nothing to write.
+    /// Does one small step of preallocation, so that appends do not have to create segments and new writes are not
+    /// delayed for long. Call it when idle.
     ///
     /// # Errors
-    /// As [`LogWriter::write`]; a full disk is no error here.
+    /// See [`LogWriter::write`]. A full disk is not an error here.
     pub fn prepare(&mut self) -> Result<Prepared, DiskError> {
         let mut prepared = Prepared::Unfinished;
         self.guarded(|writer| {
@@ -58,9 +58,9 @@ impl<D: Disk> LogWriter<D> {
         Ok(prepared)
     }
 
-    /// Returns the bytes that can be appended without asking the file system for space: payloads, plus 16 per entry and
-    /// 16 per batch. An entry never straddles two segments, so up to one entry's length may be lost at the end of each;
-    /// keep a margin.
+    /// Returns how many bytes can be appended without allocating disk space, counting payloads plus 16 bytes per entry
+    /// and 16 per batch. An entry never straddles two segments, so up to one entry's length may be wasted at the end of
+    /// each; keep a margin.
     pub fn reserved_bytes(&self) -> u64 {
         let of_open = self.open.iter().map(|open| open.capacity - open.used);
         let prepared = self.prepared.iter();
@@ -97,8 +97,8 @@ impl<D: Disk> LogWriter<D> {
         Err(full)
     }
 
-    /// Creates an open segment with its space set aside and its name durable. A failure returns the name too, since a
-    /// part of the file may exist.
+    /// Creates an open segment, allocates its space and syncs the directory. An error includes the file name, since a
+    /// partial file may exist.
     fn create_segment(
         &mut self,
         capacity: u64,
@@ -118,7 +118,7 @@ impl<D: Disk> LogWriter<D> {
         }
     }
 
-    /// Writes more zeros ahead of the next batches. Returns false if there are enough, or none are worthwhile.
+    /// Zero-fills ahead of the next batches. Returns false if enough is filled or the batches are too large to benefit.
     fn fill(&mut self) -> Result<bool, DiskError> {
         let mut ahead = 0;
         let next = self.open.iter_mut().chain(self.prepared.front_mut());
@@ -145,8 +145,8 @@ impl<D: Disk> LogWriter<D> {
         Ok(false)
     }
 
-    /// Creates a file, and `unfinished` before it. If there is no other space, that of prepared segments is used: a disk
-    /// counts as full only when there is no space for those.
+    /// Runs `create`, which writes the temporary file `unfinished`. If the disk is full, preallocated segments are
+    /// deleted to make space, since the node does not consider the disk full while it has those.
     pub(super) fn with_reserved_space(
         &mut self,
         unfinished: &str,
@@ -166,8 +166,8 @@ impl<D: Disk> LogWriter<D> {
         }
     }
 
-    /// Enlarges an empty segment, for an entry that no segment has room for. If there is no other space, that of other
-    /// prepared segments is used: it was admitted as reserved.
+    /// Grows an empty segment to hold an oversized entry. If the disk is full, other preallocated segments are deleted
+    /// to make space, since the entry was admitted against their capacity.
     pub(super) fn grow(
         &mut self,
         open: &mut OpenSegment<D::File>,
