@@ -1,4 +1,4 @@
-//! A copy of the source tree with all mutants, and the program that is built from it.
+//! Copies the source tree with all mutants woven in, and builds the test binary from the copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -8,15 +8,15 @@ use std::{env, fs, io};
 
 use crate::{read, root, woven};
 
-/// All that cargo needs to build the workspace, without its members.
+/// What cargo needs to build the workspace, apart from its members.
 const SETTINGS: [&str; 3] = [".cargo", "Cargo.lock", "Cargo.toml"];
 
-/// The directory for the members in the copy. Cargo names its outputs after the path of a package below its workspace:
-/// with the same paths, the outputs of both workspaces would replace each other in the target directory.
+/// The subdirectory of the copy that holds the workspace members. Cargo derives artifact names from a package's path
+/// within its workspace, so with the same paths the two workspaces would overwrite each other's artifacts.
 const MOVED: &str = "mutants";
 
-/// Builds the test program `mutants` with all mutants, in the target directory and the profile of the calling test, and
-/// returns its path. `scratch` is cargo's directory for temporary files of tests, `CARGO_TARGET_TMPDIR`.
+/// Builds the `mutants` test binary with all mutants, using the calling test's target directory and profile, and
+/// returns its path. `scratch` is `CARGO_TARGET_TMPDIR`.
 pub fn build(scratch: &Path) -> Result<PathBuf, String> {
     let copy = scratch.join("mutants");
     let mut changed = woven(&read()?)?;
@@ -34,18 +34,18 @@ pub fn build(scratch: &Path) -> Result<PathBuf, String> {
             .map_err(|why| format!("cannot copy {part} to {}: {why}", to.display()))?;
     }
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // The whole workspace decides the features of dependencies, so that other builds of it share them.
+    // Unify features across the whole workspace, so that dependencies are shared with other workspace builds.
     cargo.args(["test", "--workspace", "--test", "mutants", "--no-run"]);
     cargo.args(["--locked", "--message-format=json-render-diagnostics"]);
-    // The cases spend too little time in the fuzzers' crate to pay for its optimisation.
+    // The cases spend too little time in dq-fuzz for optimizing it to pay off.
     cargo.arg("--config=profile.dev.package.dq-fuzz.opt-level=0");
     if !cfg!(debug_assertions) {
         cargo.arg("--release");
     }
     cargo.env("CARGO_TARGET_DIR", scratch.with_file_name(""));
-    // Broken rules need not pass the lints.
+    // Mutated code need not pass the lints.
     cargo.env_remove("RUSTC_WORKSPACE_WRAPPER");
-    // Cargo tells a test about its package. Build scripts would run again if these variables were theirs.
+    // Cargo sets these variables for the running test. Passing them on would make build scripts rerun.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
@@ -64,7 +64,7 @@ pub fn build(scratch: &Path) -> Result<PathBuf, String> {
     }
 }
 
-/// Returns the directories of the root that have members of the workspace, of which the manifest names one per line.
+/// Returns the top-level directories that contain workspace members. The manifest must list one member per line.
 fn members(manifest: &str) -> BTreeSet<&str> {
     let (_, list) = manifest.split_once("members = [").unwrap_or_default();
     let (list, _) = list.split_once("\n]").unwrap_or_default();
@@ -72,8 +72,8 @@ fn members(manifest: &str) -> BTreeSet<&str> {
     paths.filter_map(|path| path.split('/').next()).collect()
 }
 
-/// Makes `to/path` like `from/path`, except for the files in `changed`. Files that are the same keep their time, by
-/// which cargo decides what to build.
+/// Mirrors `from/path` to `to/path`, substituting the files in `changed`. Unchanged files keep their modification time,
+/// so that cargo does not rebuild them.
 fn mirror(
     from: &Path,
     to: &Path,

@@ -1,11 +1,11 @@
-//! Unified diffs, as `git diff` prints them.
+//! A parser for unified diffs, as printed by `git diff`.
 
 use std::str::Lines;
 
-/// A change of some lines that follow each other.
+/// A change to consecutive lines of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hunk {
-    /// The path below the root.
+    /// The path relative to the workspace root.
     pub file: String,
     /// The lines before the change, with their context.
     pub old: Vec<String>,
@@ -13,7 +13,8 @@ pub struct Hunk {
     pub new: Vec<String>,
 }
 
-/// Reads the hunks of a diff. Lines outside of them are a description. The line numbers do not matter, only the counts.
+/// Parses the hunks of a diff. Text outside the hunks is a description. Line numbers are ignored; only the counts
+/// matter.
 pub(crate) fn parse(text: &str) -> Result<Vec<Hunk>, String> {
     let mut hunks = Vec::new();
     let mut file = None;
@@ -41,7 +42,7 @@ fn hunk(file: &str, head: &str, lines: &mut Lines<'_>) -> Option<Hunk> {
     let (mut old, mut new) = (Vec::new(), Vec::new());
     while old.len() < old_count || new.len() < new_count {
         let line = lines.next()?;
-        // Editors remove the space of an empty line.
+        // Editors strip the leading space from an empty context line.
         let (kind, text) = line.split_at_checked(1).unwrap_or((" ", ""));
         if kind == " " || kind == "-" {
             old.push(text.to_owned());
@@ -57,7 +58,7 @@ fn hunk(file: &str, head: &str, lines: &mut Lines<'_>) -> Option<Hunk> {
     })
 }
 
-/// Returns the count of lines in a range such as `-12,3`.
+/// Returns the line count of a range such as `-12,3`.
 fn count(range: &str, sign: char) -> Option<usize> {
     match range.strip_prefix(sign)?.split_once(',') {
         Some((_, count)) => count.parse().ok(),

@@ -1,27 +1,26 @@
-//! Rules of dq that are broken on purpose, to test its tests.
+//! Mutation testing: deliberate bugs that dq's tests must catch.
 //!
-//! A mutant is a file `mutants/NAME.diff`: a sentence about the broken rule, and the change that breaks it, as `git
-//! diff` prints it. All of them are compiled into one program, from a copy of the source, and the environment variable
-//! `DQ_MUTANT` chooses one when that program starts:
+//! A mutant is a file `mutants/NAME.diff`, with a sentence that describes the bug followed by the `git diff` that
+//! introduces it. All mutants are compiled into one binary from a copy of the source (mutant schemata), and the
+//! `DQ_MUTANT` environment variable selects one at run time:
 //!
 //! ```text
-//!  mutants/*.diff ─▶ diff ─┬─▶ weave ─▶ copy of the tree ─▶ cargo test --no-run ─▶ program with all mutants
+//!  mutants/*.diff ─▶ diff ─┬─▶ weave ─▶ copy of the tree ─▶ cargo test --no-run ─▶ binary with all mutants
 //!  crates/**/*.rs ─────────┘
 //! ```
 //!
-//! `tests/mutants/` has a case for each: the faults that reveal it, and the most seeds that it may take. The intact
-//! program has to pass the same seeds. How to run and add mutants: `docs/TESTING.md`.
+//! `tests/mutants/` has a test case for each mutant, which gives the faults that expose it and the maximum number of
+//! seeds to try. The unmutated code must pass the same seeds. `docs/TESTING.md` explains how to run and add mutants.
 //!
 //! # Invariants
 //!
-//! - The text that a mutant changes, with its context, is in the source exactly once; otherwise the mutant is an error,
-//!   by its name.
-//! - A mutant changes bodies of functions only. Each function has one body per mutant in the copy, and its own for all
-//!   others.
-//! - Files of the copy are written only if they change, and dependencies are shared with other builds: after a change
-//!   of one crate, only what depends on it is compiled again.
+//! - The lines that a mutant changes, together with their context, occur exactly once in the source. Otherwise the
+//!   build fails and names the mutant.
+//! - A mutant only changes function bodies. In the copy, such a function has one body per mutant, plus the original.
+//! - Files in the copy are only written when they change, and dependencies are shared with other builds, so rebuilds
+//!   are incremental.
 //!
-//! Left out: two mutants at once. If one rule hides another, the diff breaks both.
+//! Only one mutant is active at a time. If one safeguard masks another, the diff must break both.
 
 #![forbid(unsafe_code)]
 #![allow(missing_docs, reason = "not published")]
@@ -36,7 +35,7 @@ use std::path::{Path, PathBuf};
 
 pub use diff::Hunk;
 
-/// The changes of each mutant, by its name.
+/// The hunks of each mutant, by name.
 pub type Mutants = BTreeMap<String, Vec<Hunk>>;
 
 /// Returns the root of the source tree.
@@ -59,10 +58,11 @@ pub fn read() -> Result<Mutants, String> {
     Ok(mutants)
 }
 
-/// Returns the files that mutants change, with all mutants in them, by their paths below the root.
+/// Returns the content of each mutated file with all its mutants woven in, keyed by path relative to the workspace
+/// root.
 ///
 /// # Errors
-/// Lists all mutants whose text is missing, or is there more than once.
+/// Lists every mutant whose lines are missing from the source or ambiguous.
 pub fn woven(mutants: &Mutants) -> Result<BTreeMap<PathBuf, String>, String> {
     let mut files: BTreeMap<&str, Vec<(&str, &Hunk)>> = BTreeMap::new();
     for (name, hunks) in mutants {

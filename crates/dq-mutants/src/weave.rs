@@ -1,18 +1,18 @@
-//! Functions with several bodies, one of which is chosen when the program starts.
+//! Gives each mutated function several bodies, one of which is selected at run time.
 //!
-//! The source is formatted by rustfmt, so indentation shows where a function ends, and no parser is needed.
+//! The source is formatted by rustfmt, so indentation shows where a function ends and no parser is needed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::diff::Hunk;
 
-/// Chooses a body: the first line of the function.
+/// The first line of a mutated function, which selects a body.
 const CHOICE: &str = "static MUTANT: ::std::sync::LazyLock<Option<String>> = \
                       ::std::sync::LazyLock::new(|| ::std::env::var(\"DQ_MUTANT\").ok()); \
                       match MUTANT.as_deref() {";
 
-/// Lines of a source file that other lines replace.
+/// A replacement for a range of source lines.
 struct Edit<'a> {
     lines: Range<usize>,
     new: &'a [String],
@@ -29,7 +29,7 @@ struct Function {
     close: usize,
 }
 
-/// Returns a source file in which each function that these mutants change has a body for each of them.
+/// Returns the source with an extra body in each mutated function for every mutant that changes it.
 pub(crate) fn weave(source: &str, changes: &[(&str, &Hunk)]) -> Result<String, Vec<String>> {
     let lines: Vec<&str> = source.lines().collect();
     let mut functions: BTreeMap<Function, BTreeMap<&str, Vec<Edit<'_>>>> = BTreeMap::new();
@@ -77,7 +77,7 @@ pub(crate) fn weave(source: &str, changes: &[(&str, &Hunk)]) -> Result<String, V
 fn body<'a>(lines: &[&'a str], function: Function, edits: &[Edit<'a>]) -> Vec<&'a str> {
     let mut body = lines[..function.close].to_vec();
     let mut edits: Vec<_> = edits.iter().collect();
-    // From the end, so that the numbers of earlier lines stay as they are.
+    // Apply the edits from the end, so that earlier line numbers stay valid.
     edits.sort_by_key(|edit| std::cmp::Reverse(edit.lines.start));
     for edit in edits {
         body.splice(edit.lines.clone(), edit.new.iter().map(String::as_str));
@@ -124,7 +124,7 @@ fn enclosing(lines: &[&str], changed: &Range<usize>) -> Option<Function> {
                 let length = rest.position(|line| indent(line) == depth && line.ends_with(ends))?;
                 Some(start + length)
             };
-            // A function without a body, or with one of the same line, ends otherwise.
+            // Skip declarations without a body and one-line functions, which end in a different character.
             let open = next(head, &['{', '}', ';']).filter(|&open| lines[open].ends_with('{'))?;
             let close = next(open + 1, &['}'])?;
             let encloses = open < changed.start && changed.end <= close;
@@ -132,7 +132,7 @@ fn enclosing(lines: &[&str], changed: &Range<usize>) -> Option<Function> {
         })
 }
 
-/// Returns whether a function begins in this line.
+/// Returns whether a function starts on this line.
 fn is_function(line: &str) -> bool {
     let Some((before, _)) = line.split_once("fn ") else {
         return false;

@@ -1,10 +1,9 @@
-//! The configuration in effect, and its translation for raft-rs.
+//! Tracks the effective cluster configuration and translates it for raft-rs.
 //!
-//! dqlite's rule, unlike the one of most users of raft-rs: a configuration takes effect when its
-//! CHANGE entry is *appended*, and is rolled back if that entry is cut off. The commit index is not
-//! stored, so a node that acted on commit would come back from a restart with the configuration of
-//! its last snapshot, perhaps several changes behind, and two such nodes might form a majority
-//! that does not intersect the present one.
+//! Unlike most users of raft-rs, dqlite applies a configuration when its CHANGE entry is *appended*, and rolls it back
+//! if that entry is truncated. The commit index is not persisted, so a node that applied configurations on commit would
+//! restart with the one from its last snapshot, possibly several changes behind. Two such nodes could form a quorum
+//! that does not intersect the current one.
 //!
 //! ```text
 //!   committed (index 1)    uncommitted (index 7)      effective() = the last one
@@ -13,12 +12,12 @@
 //!                    commit(7) promotes it; rollback(7) forgets it
 //! ```
 //!
-//! A follower acts when it appends rather than when the entry is durable: it asks for its
-//! configuration only to campaign, and it never campaigns while disk work is outstanding.
+//! A follower does not wait for the entry to be durable. It only needs the configuration to campaign, and it never
+//! campaigns while disk writes are in flight.
 //!
-//! raft-rs knows voters and learners. Standbys are learners; spares are not in its tracker at all
-//! and get nothing. A node that is in no role in the tracker is a learner to itself: raft-rs
-//! expects to find itself there.
+//! raft-rs only has voters and learners. Standbys are learners; spares are left out of its progress tracker and receive
+//! nothing. A node that would not be in the tracker lists itself as a learner, because raft-rs expects to find the
+//! local node there.
 
 use dq_wire::{Configuration, Role, Server};
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState};
@@ -38,20 +37,20 @@ pub(crate) fn is_voter(configuration: &Configuration, id: u64) -> bool {
     server.is_some_and(|server| server.role == Role::Voter)
 }
 
-/// Returns the configuration that begins a cluster: its only member is a voter.
+/// Returns the bootstrap configuration, which has a single voter.
 pub(crate) fn sole_voter(id: u64, address: &str) -> Configuration {
     let (address, role) = (address.to_owned(), Role::Voter);
     let servers = vec![Server { id, address, role }];
     Configuration { servers }
 }
 
-/// The configurations of a log: the committed one and those after it.
+/// The committed configuration and the uncommitted ones that follow it in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Membership {
     committed: Configuration,
     committed_index: u64,
-    /// Ascending by index. More than one only while catching up: a leader appends a CHANGE when the
-    /// one before it is committed.
+    /// Ascending by index. There is more than one only while catching up, since a leader appends a CHANGE only after
+    /// the previous one has committed.
     uncommitted: Vec<(u64, Configuration)>,
     version: u64,
 }
@@ -66,12 +65,12 @@ impl Membership {
         }
     }
 
-    /// Returns a number that changes whenever the configuration in effect may have changed.
+    /// Returns a counter that changes whenever the effective configuration may have changed.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
 
-    /// Returns the configuration in effect, and the index of its entry.
+    /// Returns the effective configuration and the index of its entry.
     pub(crate) fn effective(&self) -> (&Configuration, u64) {
         match self.uncommitted.last() {
             Some((index, configuration)) => (configuration, *index),
@@ -84,9 +83,9 @@ impl Membership {
         (&self.committed, self.committed_index)
     }
 
-    /// Returns the configuration before the one in effect, while the latter is not known to be
-    /// committed. The former is committed, even if this node has not heard so: a leader appends no
-    /// CHANGE before the last one is committed.
+    /// Returns the configuration before the effective one, as long as the effective one is not known to be committed.
+    /// The returned one is always committed, even if this node has not been told, because a leader appends a CHANGE
+    /// only after the previous one has committed.
     pub(crate) fn previous(&self) -> Option<&Configuration> {
         match &self.uncommitted[..] {
             [] => None,
@@ -100,15 +99,14 @@ impl Membership {
         !self.uncommitted.is_empty()
     }
 
-    /// Takes note of an appended CHANGE.
+    /// Records an appended CHANGE.
     pub(crate) fn append(&mut self, index: u64, configuration: Configuration) {
         debug_assert!(self.effective().1 < index, "CHANGE entries come in order");
         self.version += 1;
         self.uncommitted.push((index, configuration));
     }
 
-    /// Takes note that the entries from `from` on were cut off. Returns true if that changed the
-    /// configuration in effect.
+    /// Records that the log was truncated from index `from` on. Returns true if the effective configuration changed.
     pub(crate) fn rollback(&mut self, from: u64) -> bool {
         let before = self.uncommitted.len();
         self.uncommitted.retain(|(index, _)| *index < from);
@@ -117,7 +115,7 @@ impl Membership {
         changed
     }
 
-    /// Takes note that the CHANGE at `index` is committed.
+    /// Records that the CHANGE at `index` is committed.
     pub(crate) fn commit(&mut self, index: u64) {
         while self
             .uncommitted
@@ -129,7 +127,7 @@ impl Membership {
     }
 }
 
-/// The content of raft-rs's tracker for a configuration.
+/// What raft-rs's progress tracker should contain for a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct TrackerTarget {
     /// Ascending ids of the voters.
@@ -139,9 +137,9 @@ pub(crate) struct TrackerTarget {
 }
 
 impl TrackerTarget {
-    /// Returns the tracker for `configuration` at node `id`, while `promoting` (a standby or spare
-    /// that is catching up to become voter) gets entries. Without any voter the tracker stays
-    /// empty: raft-rs refuses learners then.
+    /// Returns the tracker content for `configuration` on node `id`. `promoting` is a standby or spare that is catching
+    /// up to become a voter, and so must receive entries. Without any voter the tracker stays empty, because raft-rs
+    /// rejects a configuration with only learners.
     pub(crate) fn new(configuration: &Configuration, id: u64, promoting: Option<u64>) -> Self {
         let mut voters: Vec<u64> = voters(configuration).collect();
         if voters.is_empty() {
@@ -156,7 +154,7 @@ impl TrackerTarget {
         TrackerTarget { voters, learners }
     }
 
-    /// Returns the same in raft-rs's type.
+    /// Converts this to raft-rs's type.
     pub(crate) fn conf_state(&self) -> ConfState {
         ConfState {
             voters: self.voters.clone(),
@@ -165,9 +163,8 @@ impl TrackerTarget {
         }
     }
 
-    /// Returns the changes that lead from `self` to `target`, one at a time: several in one would
-    /// make raft-rs enter joint consensus. Voters are added before any is removed, so that there is
-    /// always one.
+    /// Returns the single-server changes that turn `self` into `target`. Combining them would make raft-rs enter joint
+    /// consensus. Voters are added before any are removed, so that there is always at least one.
     pub(crate) fn changes_to(&self, target: &TrackerTarget) -> Vec<ConfChange> {
         let mut changes = Vec::new();
         let mut push = |id: u64, kind: ConfChangeType| {
@@ -222,7 +219,7 @@ mod tests {
             .prop_map(|roles| configuration(&roles))
     }
 
-    /// Returns the tracker of a raft-rs node, which is brought from one configuration to the next.
+    /// Returns the current content of a raft-rs node's tracker.
     fn tracker(node: &RawNode<MemStorage>) -> TrackerTarget {
         let state = node.raft.prs().conf().to_conf_state();
         assert!(state.voters_outgoing.is_empty(), "never in joint consensus");

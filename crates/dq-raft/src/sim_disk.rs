@@ -1,9 +1,8 @@
-//! A disk in memory that forgets what was not synced.
+//! An in-memory disk with fault injection, which loses unsynced data in a power cut.
 //!
-//! Two things are kept for every file and for the directory: what is *durable*, and the operations
-//! since, in order. Reads see both. [`SimDisk::power_cut`] throws away the operations that a
-//! [`Loss`] selects, as a machine does that loses power; a process that merely dies loses nothing,
-//! and a new one that opens the same `SimDisk` sees all of it, durable or not.
+//! For each file and for the directory, it keeps the *durable* state and an ordered list of *pending* operations. Reads
+//! see both. [`SimDisk::power_cut`] discards the pending operations selected by a [`Loss`]. A process crash loses
+//! nothing: a new process that opens the same `SimDisk` sees everything, durable or not.
 //!
 //! ```text
 //!  write ──▶ pending ──sync_data──▶ durable          create, rename, remove ──▶ pending
@@ -11,19 +10,19 @@
 //!               └──── power cut: kept, torn or dropped ◀──── sync_directory ───────┘
 //! ```
 //!
-//! [`SimDisk::fail`] makes one later operation fail, or cuts the power at it; [`SimDisk::fail_when`] does so to the
-//! next one of a kind. Only operations that change something or make it durable are counted: reading never fails here.
+//! [`SimDisk::fail`] schedules an error or a power cut at a numbered operation, and [`SimDisk::fail_when`] at the next
+//! operation that matches a predicate. Only writes, syncs and directory changes are numbered; reads never fail.
 //!
-//! **A sync that fails loses data without a trace**, as on Linux: the kernel takes the pages for written. Readers see them
-//! until the next power cut, later syncs succeed, and none of them makes the pages durable. Nor does another write to
-//! the same pages: ext4 has set blocks aside for them, and does not note that they are in use now. Only another file can
-//! hold the data. Some of the pages may have reached the disk all the same.
+//! **A failed sync loses data silently**, as on Linux, where the kernel marks the pages clean. Reads return them until
+//! the next power cut and later syncs succeed, but the pages never become durable. Rewriting them does not help either,
+//! because ext4 leaves their preallocated blocks marked as unwritten. The data has to be copied to another file. Some
+//! of the pages may have reached the disk anyway.
 //!
-//! [`SimDisk::rot`] flips bits of durable data, and [`Fault::Misdirected`] puts the sectors of a write somewhere else;
-//! [`SimDisk::damaged`] names the damaged files.
+//! [`SimDisk::rot`] flips bits in durable data, and [`Fault::Misdirected`] sends a write to the wrong sectors.
+//! [`SimDisk::damaged`] lists the affected files.
 //!
-//! Left out: reordering inside the durable part, reads that fail, and names that a failed sync of the directory loses: a
-//! file system whose journal cannot be written allows no more changes.
+//! Not modeled: reordering of durable operations, read errors, and names lost by a failed directory sync (a file system
+//! that cannot write its journal goes read-only).
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -35,13 +34,13 @@ use state::{Change, Inode, PAGE, State, apply_content};
 mod operations;
 mod state;
 
-/// A disk in memory. Clones share it.
+/// An in-memory disk. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
 }
 
-/// An open file of a [`SimDisk`]; it stays readable when its name is gone.
+/// An open file on a [`SimDisk`]. It stays readable after being unlinked.
 #[derive(Debug)]
 pub struct SimFile {
     inode: usize,
@@ -49,45 +48,44 @@ pub struct SimFile {
     locked: Option<Arc<()>>,
 }
 
-/// The unsynced operations that a power cut takes away.
+/// Which pending operations a power cut loses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
-    /// Nothing: everything had reached the disk by luck.
+    /// None of them: by luck, everything had reached the disk.
     Nothing,
-    /// Everything.
+    /// All of them.
     Everything,
-    /// Everything after the first so many operations, counted over files and directory together.
+    /// All but the first `n`, counted across all files and the directory.
     AllAfter(usize),
-    /// Each operation, and each 512-byte sector of a write, on its own, by this seed.
+    /// A random subset, chosen by this seed. Writes are torn at 512-byte sectors.
     Random(u64),
 }
 
-/// Selects operations by their kind and their file's name; an empty name is the directory.
+/// A predicate on an operation's kind and file name. An empty name means the directory.
 pub type Aim = fn(Operation, &str) -> bool;
 
-/// The fault at an operation chosen by [`SimDisk::fail`].
+/// A fault to inject with [`SimDisk::fail`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// This operation fails with this error number and changes nothing; later ones work.
+    /// The operation fails with this errno and changes nothing. Later operations work.
     Error(i32),
-    /// The operation begins (its effect is pending) and fails, and so does every one after it, until
-    /// [`SimDisk::power_cut`].
+    /// The operation takes effect as pending, but fails. So does every later one, until [`SimDisk::power_cut`].
     PowerCut,
-    /// This operation works, and the power is cut at a later one; the number is the distance.
+    /// The operation succeeds, and the power is cut this many operations later.
     PowerCutAfter(u64),
-    /// This operation, a write, is reported as done, but its sectors replace others, chosen by this number, of any
-    /// file. Its own place stays unchanged.
+    /// The write is reported as successful, but lands on other sectors of some file, chosen by this seed. The intended
+    /// location is unchanged.
     Misdirected(u64),
 }
 
 /// A misdirected write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Misdirected {
-    /// The file that lacks the data, by its name at that time.
+    /// The intended file, by the name it had at the time.
     pub meant_for: String,
-    /// The file that has them.
+    /// The file that was overwritten instead.
     pub landed_in: String,
-    /// True if the lost data equal those that were there before.
+    /// Whether the intended location already held the same bytes.
     pub is_no_loss: bool,
 }
 
@@ -133,51 +131,51 @@ impl SimDisk {
         }
     }
 
-    /// Lets the operation number `number` (from 0, see [`SimDisk::operations`]) fail.
+    /// Schedules a fault at operation `number`, counted from 0 (see [`SimDisk::operations`]).
     pub fn fail(&self, number: u64, fault: Fault) {
         self.state().faults.insert(number, fault);
     }
 
-    /// Lets the next operation fail that `aim` selects.
+    /// Schedules a fault at the next operation that matches `aim`.
     pub fn fail_when(&self, aim: Aim, fault: Fault) {
         self.state().aimed.push((aim, fault));
     }
 
-    /// Returns the operations that faults have hit since the last call, with their files' names.
+    /// Returns the faults that have fired since the last call, each with its operation and file name.
     pub fn take_hits(&self) -> Vec<(Fault, Operation, String)> {
         std::mem::take(&mut self.state().hits)
     }
 
-    /// Returns whether a fault has hit this operation on a file of this name, since the hits were last taken.
+    /// Returns whether a fault has hit this operation on this file since the last [`SimDisk::take_hits`].
     pub fn was_hit(&self, operation: Operation, name: &str) -> bool {
         let hits = &self.state().hits;
         hits.iter()
             .any(|(_, hit, file)| *hit == operation && file == name)
     }
 
-    /// Cancels all faults that have not happened.
+    /// Cancels all scheduled faults.
     pub fn clear_faults(&self) {
         let mut state = self.state();
         state.faults.clear();
         state.aimed.clear();
     }
 
-    /// Returns whether the power is on: it is not between [`Fault::PowerCut`] and [`SimDisk::power_cut`].
+    /// Returns false between a [`Fault::PowerCut`] and the following [`SimDisk::power_cut`].
     pub fn has_power(&self) -> bool {
         !self.state().power_is_off
     }
 
-    /// Returns the count of operations so far, failed ones included.
+    /// Returns the number of operations so far, including failed ones.
     pub fn operations(&self) -> u64 {
         self.state().operations
     }
 
-    /// Returns the count of operations that a power cut might lose.
+    /// Returns the number of operations that a power cut could lose.
     pub fn pending(&self) -> usize {
         self.state().pending.len()
     }
 
-    /// Takes all free space. As on ext4, files can still be overwritten, and the space of removed ones is free again.
+    /// Uses up all free space. As on ext4, files can still be overwritten, and removing one frees its space.
     pub fn fill(&self) {
         let used = self.state().used();
         self.set_space(Some(used));
@@ -189,25 +187,24 @@ impl SimDisk {
         self.state().space = bytes;
     }
 
-    /// Sets whether [`Disk::is_stored`] cannot tell, as on file systems that always read through the page cache.
+    /// Makes [`Disk::is_stored`] return `None`, as on a file system without direct I/O.
     pub fn set_opaque(&self, on: bool) {
         self.state().is_opaque = on;
     }
 
-    /// Lets the next listing miss this file, as one that gets its name while the directory is read: the former name may
-    /// be gone by then, and the new one not be there yet.
+    /// Makes the next listing miss this file, as can happen when a file is renamed while the directory is being read.
     pub fn overlook(&self, name: &str) {
         self.state().overlooked = Some(name.to_owned());
     }
 
-    /// Cuts the power and restores it. Unsynced operations are lost as `loss` says, the others are durable. Files open
-    /// at that moment must not be used any more.
+    /// Cuts the power and restores it. The pending operations selected by `loss` are lost, and the rest become durable.
+    /// Files that were open must not be used afterwards.
     pub fn power_cut(&self, loss: Loss) {
         self.state().power_cut(loss);
     }
 
-    /// Flips the bits of `mask` in the byte at `offset` of a file's durable content. Readers see it unless a later
-    /// write covers it. Returns false if there is no such byte.
+    /// Flips the bits of `mask` in the durable byte at `offset`. Reads see the flip unless a pending write covers it.
+    /// Returns false if there is no such byte.
     pub fn rot(&self, name: &str, offset: usize, mask: u8) -> bool {
         let mut state = self.state();
         let Some(&inode) = state.names.get(name) else {
@@ -227,7 +224,7 @@ impl SimDisk {
         true
     }
 
-    /// Returns the names of damaged files: bits were flipped in them, or a write was misdirected to or from them.
+    /// Returns the names of the files corrupted by bit flips or misdirected writes.
     pub fn damaged(&self) -> Vec<String> {
         let state = self.state();
         let names = state.names.iter();
@@ -240,7 +237,7 @@ impl SimDisk {
         self.state().misdirected.clone()
     }
 
-    /// Forgets which files were damaged, not the damage.
+    /// Clears the record of which files are corrupt, without repairing them.
     pub fn forget_damage(&self) {
         let mut state = self.state();
         state.misdirected.clear();
@@ -249,7 +246,7 @@ impl SimDisk {
         }
     }
 
-    /// Returns the durable content of a file, by its present name.
+    /// Returns the durable content of a file, looked up by its current name.
     pub fn durable(&self, name: &str) -> Arc<Vec<u8>> {
         let state = self.state();
         let inode = state.names.get(name);
@@ -272,7 +269,7 @@ impl SimDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic elsewhere leaves the state as it was between two operations.
+        // A panic while the lock is held leaves the state consistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -425,7 +422,7 @@ mod tests {
             let whole = |content: &Vec<u8>| content.windows(100).position(|w| w == [7; 100]);
             landed.insert((whole(a), whole(b)));
         }
-        // Offset 1000 is byte 488 of its sector. A write beyond the end of a file is lost.
+        // Offset 1000 is byte 488 of its sector. Whatever lands beyond the end of a file is lost.
         let places = [(Some(488), None), (None, Some(488)), (None, None)];
         assert!(landed.is_superset(&BTreeSet::from(places)), "{landed:?}");
     }

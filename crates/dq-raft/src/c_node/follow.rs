@@ -1,10 +1,10 @@
-//! A leader's entries and snapshots, and how they reach the disk.
+//! The follower role: receiving and persisting entries and snapshots.
 
 use super::*;
 use crate::message::AppendEntries;
 
 impl CNode {
-    /// Follows the leader of this term, or of a newer one, after a message from it.
+    /// Accepts the sender as leader of the current term or a newer one.
     fn recognize(&mut self, from: &PeerId, term: u64) {
         if term > self.term {
             self.bump(term);
@@ -47,7 +47,7 @@ impl CNode {
             .iter()
             .position(|entry| match self.log.term_of(entry.index) {
                 Some(term) => term != entry.term,
-                // What a snapshot has taken is there as well.
+                // Entries compacted into the snapshot count as present.
                 None => entry.index > self.log.snapshot.0,
             });
         let Some(new) = new else {
@@ -81,7 +81,7 @@ impl CNode {
         self.write(first, ops, Some((prev, append.leader_commit)));
     }
 
-    /// Removes the entries that differ from the leader's.
+    /// Truncates the entries that conflict with the leader's.
     fn cut(&mut self, from: u64) {
         self.log.truncate(from);
         self.stored = self.stored.min(from - 1);
@@ -109,7 +109,7 @@ impl CNode {
         }
     }
 
-    /// Reports that this disk work, and all before it, is durable.
+    /// Reports that this write and all earlier ones are durable.
     pub fn durable(&mut self, now: u64, persist: u64) {
         self.now = now;
         while let Some(write) = self.writes.front()
@@ -124,7 +124,7 @@ impl CNode {
     }
 
     fn stored_entries(&mut self, write: &Write) {
-        // Nothing of it is left, or a snapshot is to replace it.
+        // The entries were truncated in the meantime, or a snapshot is replacing them.
         if write.kept < write.first || self.is_busy_installing() {
             return;
         }
@@ -150,8 +150,8 @@ impl CNode {
         }
     }
 
-    /// Reports that disk work has failed: all entries behind it are lost. A failed installation of a snapshot ends the
-    /// node.
+    /// Reports that this write failed, which loses its entries and all later ones. A failed snapshot installation stops
+    /// the node.
     pub fn write_failed(&mut self, now: u64, persist: u64) {
         self.now = now;
         while let Some(position) = self.writes.iter().position(|w| w.persist >= persist) {
@@ -180,7 +180,7 @@ impl CNode {
             return self.answer(from, meta.index, self.log.last());
         }
         self.recognize(from, term);
-        // While it writes one itself it does not answer.
+        // A node that is taking its own snapshot does not respond.
         if self.unavailable.is_some() || self.snapshotting || self.installing.is_some() {
             return;
         }

@@ -1,4 +1,4 @@
-//! The leader: messages to its followers, and their answers.
+//! The leader role: replicating to followers and handling their responses.
 
 use bytes::Bytes;
 use dq_wire::BARRIER_PAYLOAD;
@@ -7,33 +7,33 @@ use super::*;
 use crate::message::{AppendEntries, Stamp};
 use crate::types::Payload;
 
-/// Entries in a message of dq, unless more are needed to reach the first entry of the term.
+/// The number of entries in a dq leader's append, unless more are needed to reach the first entry of the term.
 const PORTION: u64 = 20;
 
 /// How the leader sends entries to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
-    /// One message at a time, each after the answer to the last.
+    /// One message at a time, waiting for each response.
     Probe,
-    /// Further messages without waiting for answers.
+    /// Send without waiting for responses.
     Pipeline,
-    /// The snapshot that ends at `index` has been under way since then.
+    /// A snapshot ending at `index` has been in flight since `since`.
     Snapshot { index: u64, since: u64 },
 }
 
-/// The leader's knowledge of a follower.
+/// The leader's view of a follower.
 #[derive(Debug)]
 pub(super) struct Progress {
     next: u64,
     matched: u64,
     way: Way,
     sent_at: Option<u64>,
-    /// An answer has come since the last check.
+    /// Whether it has responded since the last quorum check.
     recent: bool,
-    /// The furthest end of the appends that were sent before one was answered.
+    /// The highest index sent to it before its first response.
     shown: u64,
     answered: bool,
-    /// Its last answer was that of a node of dq.
+    /// Whether its last response came from a dq node.
     runs_dq: bool,
 }
 
@@ -60,7 +60,7 @@ impl Progress {
     }
 }
 
-/// A transfer of leadership under way.
+/// A leadership transfer in progress.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Transfer {
     pub(super) to: u64,
@@ -82,7 +82,7 @@ impl CNode {
         self.append(EntryKind::Barrier, Bytes::from_static(&BARRIER_PAYLOAD));
     }
 
-    /// Makes the progress table hold the other servers of the configuration.
+    /// Updates the progress table to match the configuration.
     fn track(&mut self) {
         let (us, last) = (self.options.id, self.log.last());
         let others = self.configuration.servers.iter().filter(|s| s.id != us);
@@ -94,7 +94,7 @@ impl CNode {
         }
     }
 
-    /// Appends an entry for a client and returns its index; `None` if this node does not lead.
+    /// Appends a client's entry and returns its index, or `None` if this node is not the leader.
     pub fn propose(&mut self, now: u64, payload: Bytes) -> Option<u64> {
         self.now = now;
         if self.role != RaftRole::Leader || self.transfer.is_some() {
@@ -104,7 +104,7 @@ impl CNode {
         Some(self.log.last())
     }
 
-    /// Returns true if the node leads and every entry from before its election is committed.
+    /// Returns true if this node is the leader and has committed an entry in its own term.
     pub fn is_settled_leader(&self) -> bool {
         self.role == RaftRole::Leader && self.commit >= self.term_start
     }
@@ -192,7 +192,7 @@ impl CNode {
         }
     }
 
-    /// Sends the entries behind `prev`: all of them, or a portion.
+    /// Sends the entries after `prev`. C dqlite sends all of them, dq a limited batch.
     fn send_append(&mut self, id: u64, prev: u64, prev_term: u64) {
         let mut entries = self.log.tail(prev + 1);
         if self.runs_dq() {
@@ -237,7 +237,7 @@ impl CNode {
         self.send_to_member(id, Message::InstallSnapshot { term, meta });
     }
 
-    /// Reports that a message to a peer has certainly not left.
+    /// Reports that a message to a peer was definitely not sent.
     pub fn send_failed(&mut self, to: u64, message: &Message) {
         let Some(progress) = self.progress.get_mut(&to) else {
             return;
@@ -302,7 +302,7 @@ impl CNode {
         }
     }
 
-    /// Commits this entry if a majority holds it and it is of the current term.
+    /// Commits this entry if it is from the current term and a quorum has it.
     pub(super) fn count(&mut self, index: u64) {
         if index <= self.commit || self.log.term_of(index) != Some(self.term) {
             return;
@@ -319,8 +319,8 @@ impl CNode {
         }
     }
 
-    /// Begins a transfer of leadership, which is given up after the election timeout. Returns false
-    /// if none can begin.
+    /// Starts a leadership transfer, which is abandoned after an election timeout. Returns false if it cannot be
+    /// started.
     pub fn transfer(&mut self, now: u64, to: u64) -> bool {
         self.now = now;
         if self.role != RaftRole::Leader
@@ -339,7 +339,7 @@ impl CNode {
         true
     }
 
-    /// Tells the target of a transfer to stand for election, once it has every entry.
+    /// Sends TimeoutNow to the transfer target once it has every entry.
     fn hand_over(&mut self) {
         let (last_index, last_term) = (self.log.last(), self.log.last_term());
         let Some(transfer) = &mut self.transfer else {
@@ -366,8 +366,8 @@ impl CNode {
         self.send_to_member(to, message);
     }
 
-    /// Adds a server as spare, or makes it a voter once it holds all entries that the log has now.
-    /// Returns false if the membership cannot be changed at present.
+    /// Adds an unknown server as a spare, or promotes a known one to voter once it has caught up with the current log.
+    /// Returns false if the membership cannot be changed right now.
     pub fn give_vote(&mut self, now: u64, server: &PeerId) -> bool {
         self.now = now;
         let changing = self.configuration != self.committed.0 || self.promotee.is_some();
@@ -407,7 +407,7 @@ impl CNode {
         }
     }
 
-    /// Appends the configuration. It is in effect at once.
+    /// Appends the configuration, which takes effect immediately.
     fn change(&mut self) {
         let payload = Payload::of_change(&self.configuration);
         self.track();
@@ -415,7 +415,7 @@ impl CNode {
     }
 }
 
-/// Takes note of a refusal. Returns true if the follower is to be tried again at once.
+/// Handles a rejected append. Returns true if the leader should retry immediately.
 fn rejected(progress: &mut Progress, result: &AppendEntriesResult) -> bool {
     match progress.way {
         Way::Snapshot { index, .. } => {

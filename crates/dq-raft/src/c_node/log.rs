@@ -1,4 +1,4 @@
-//! The log in memory: the entries behind the newest snapshot, and some before it.
+//! The in-memory log: the entries after the newest snapshot, and some trailing ones before it.
 
 use std::collections::VecDeque;
 
@@ -35,7 +35,7 @@ impl Log {
         self.entries.get(usize::try_from(position).ok()?)
     }
 
-    /// Returns the term of an entry that is held; `None` for others, and for index 0.
+    /// Returns the term of an entry, or `None` if it is not in the log or the index is 0.
     pub(super) fn term_of(&self, index: u64) -> Option<u64> {
         if index > 0 && index == self.snapshot.0 {
             return Some(self.snapshot.1);
@@ -61,13 +61,13 @@ impl Log {
             .collect()
     }
 
-    /// Returns the index of the last entry that is a piece of a transaction, if there is one.
+    /// Returns the index of the last transaction piece, if any.
     pub(super) fn last_piece(&self) -> Option<u64> {
         let piece = self.entries.iter().rfind(|entry| entry.is_piece());
         piece.map(|entry| entry.index)
     }
 
-    /// Drops the entries before the trailing ones, after a snapshot.
+    /// Compacts the log after a snapshot, keeping `trailing` entries.
     pub(super) fn snapshot_taken(&mut self, index: u64, term: u64, trailing: u64) {
         self.snapshot = (index, term);
         while self.offset + trailing < index && self.entries.pop_front().is_some() {

@@ -1,49 +1,50 @@
-//! A model of a C dqlite node, for simulations of mixed clusters: its messages and its disk.
+//! A model of a C dqlite node's messages and disk writes, for simulating mixed clusters.
 //!
-//! It is a function of its inputs, as the [`Driver`](crate::Driver) is, and has the same effects. Its rules are those
-//! of C dqlite, not those of the raft paper:
+//! Like the [`Driver`](crate::Driver), it is a deterministic state machine, and it produces the same effects. It
+//! follows C dqlite where that differs from the Raft paper:
 //!
-//! - An append that brings nothing new is answered at once, with the last *stored* index, wherever
-//!   the append stands; one that does, when its entries are on disk. It is not answered if they were
-//!   cut off meanwhile, if the term has moved on, or while a snapshot is being installed.
-//! - The commit index becomes `min(leader_commit, last stored)`, not `min(leader_commit, end)`. A conflict with what it
-//!   has committed makes it shut down: [`CNode::unavailable`], which no peer may cause.
-//! - A refused pre-vote echoes the request's term; nothing is echoed of an append, and nothing promised.
-//! - A node with a leader refuses to vote until its own timer fires, without a limit in time.
-//! - A candidate that is not elected stands again in the next term without asking first.
-//! - A change of the membership is in effect when it is stored, and is taken back when it is cut off.
-//! - A leader sends its whole tail always, its commit index with it, and an empty append at its end to a
-//!   peer that it has not heard of or that gets a snapshot.
-//! - A failed write is answered with the position behind the append's, and its entries are forgotten.
+//! - An append with no new entries is acknowledged immediately with the last *stored* index, regardless of where the
+//!   append ends. One with new entries is acknowledged once they are on disk, but not at all if they were truncated in
+//!   the meantime, if the term has changed, or if a snapshot is being installed.
+//! - The commit index becomes `min(leader_commit, last stored)` instead of `min(leader_commit, end)`. A conflict with a
+//!   committed entry shuts the node down ([`CNode::unavailable`]), which no peer may ever cause.
+//! - A rejected pre-vote echoes the request's term. Append responses carry no heartbeat acknowledgement and grant no
+//!   lease.
+//! - A node that has a leader refuses to vote until its own timer fires, however long that takes.
+//! - A candidate that is not elected campaigns again in the next term, without a pre-vote.
+//! - A membership change takes effect when it is stored, and is rolled back when it is truncated.
+//! - A leader always sends the whole tail of its log along with its commit index. A peer that it has not heard from, or
+//!   that is receiving a snapshot, gets an empty append at the end of the log.
+//! - After a failed write, the node rejects the index after the append's `prev_index` and forgets the entries.
 //!
-//! Left out are the defects that make every cluster with a C dqlite node unsafe or stuck, whatever the other nodes do:
+//! The model omits C dqlite bugs that would make any mixed cluster unsafe or stuck, whatever the other nodes do:
 //!
-//! - A sole voter elects itself anew in its old term, and begins it without an entry.
-//! - A server that has not yet stored the entry that makes it a voter does not vote, and if the other voters need that
-//!   vote, no leader is ever elected. Here it votes for a candidate with a longer log, once it has not heard its leader
-//!   for an election timeout.
-//! - A node that transfers its leadership votes twice in a term.
-//! - A leader says that a vote is taken away before its own disk has it; this one takes none away.
-//! - A node that cuts off a change, and does not know the change before it to be committed, goes two changes back.
-//! - A snapshot is acknowledged if entries in memory cover it; entries that were cut off and came back
+//! - A sole voter re-elects itself in its old term, without appending an entry.
+//! - A server that has not yet stored the entry that promotes it does not vote, so if that vote is needed, no leader is
+//!   ever elected. The model votes for a candidate with a longer log once it has not heard from its leader for an
+//!   election timeout.
+//! - A node that transfers its leadership votes twice in one term.
+//! - A leader announces a demotion before that entry is on its own disk. The model never demotes.
+//! - A node that truncates a change, and does not know that the previous one is committed, rolls back both.
+//! - A snapshot is acknowledged if entries in memory cover it, and entries that were truncated and then received again
 //!   are counted twice.
-//! - An append from the log's beginning that is overtaken by a snapshot is taken for new entries.
-//! - A failed installation leaves the log in memory ahead of the disk; here it ends the node.
+//! - An append from the start of the log that is overtaken by a snapshot is mistaken for new entries.
+//! - A failed snapshot installation leaves the in-memory log ahead of the disk. The model stops instead.
 //!
-//! And this model applies only what is on its own disk.
+//! The model also applies only entries that are on its own disk.
 //!
-//! It is also a model of the early releases of dq, see [`Program`], as far as they differ from the present one towards
-//! other nodes:
+//! It can also act as an early dq release (see [`Program`]), as far as peers can tell those from the current one:
 //!
-//! - They mark their answers as nodes of dq, number them, and acknowledge what they have compared. They name no features.
-//! - The first one cannot read transactions of several entries.
-//! - As leaders they send entries in portions. The first one gives a server its vote as soon as the server has reached the
-//!   end that the log had at the request, whatever it was shown before; so does C dqlite.
-//! - The second one sends transactions of several entries to all nodes of dq, the first release too, and a snapshot instead
-//!   to those of C dqlite.
+//! - Their responses identify them as dq nodes, echo the sequence number, and acknowledge only what was checked. They
+//!   advertise no features.
+//! - The first release cannot read multi-entry transactions.
+//! - As leaders, they send entries in limited batches. The first release promotes a server as soon as it reaches the
+//!   index that was last when the promotion was requested, whatever it was sent before; so does C dqlite.
+//! - The second release sends multi-entry transactions to all dq nodes, including those running the first, and sends C
+//!   dqlite nodes a snapshot instead.
 //!
-//! As a leader it executes no SQL; for the simulation it takes three requests of clients: transfer leadership, add a
-//! server, make a server a voter.
+//! As leader it executes no SQL. For the simulation it accepts three client requests: transfer leadership, add a
+//! server, and promote a server to voter.
 
 mod follow;
 mod lead;
@@ -62,55 +63,55 @@ use crate::types::{DiskOp, LogEntry, Persist, Recovered, SnapshotMeta};
 use lead::{Progress, Transfer};
 use log::Log;
 
-/// The program that a modelled node runs.
+/// The implementation that a modeled node runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Program {
     /// C dqlite.
     #[default]
     C,
-    /// dq before it had transactions of several entries (7f27db9).
+    /// dq before multi-entry transactions (7f27db9).
     DqWithoutPieces,
-    /// dq with them, before nodes named their features (67be88e).
+    /// dq with multi-entry transactions, but before feature negotiation (67be88e).
     DqWithPieces,
 }
 
-/// Identity and times of a node.
+/// The configuration of a modeled node.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Its program.
+    /// The implementation to model.
     pub program: Program,
-    /// Its id.
+    /// The node id.
     pub id: u64,
-    /// The shortest election timeout.
+    /// The minimum election timeout.
     pub election_ms: u64,
-    /// The heartbeat interval, which its timer ticks at.
+    /// The heartbeat interval, which is also the tick interval.
     pub heartbeat_ms: u64,
-    /// Seed of the election timeouts.
+    /// The seed for randomized election timeouts.
     pub seed: u64,
     /// Entries between two snapshots.
     pub snapshot_threshold: u64,
     /// Entries kept before a snapshot.
     pub snapshot_trailing: u64,
-    /// A transfer asks its target to stand as soon as the last entry has been sent, as before raft 0.18.
+    /// Send TimeoutNow as soon as the last entry has been sent, as C raft did before 0.18.
     pub transfers_early: bool,
 }
 
 /// How long a leader waits for a follower to install a snapshot.
 const INSTALL_MS: u64 = 30_000;
 
-/// Entries on their way to the disk.
+/// An in-flight write of entries.
 #[derive(Debug)]
 struct Write {
     persist: u64,
     first: u64,
-    /// Its last entry, or the last one that was not cut off meanwhile.
+    /// Its last entry that has not been truncated since.
     kept: u64,
     term: u64,
-    /// Position and commit index of the append that brought them; `None` for this node's own entries.
+    /// The `prev_index` and commit index of the append that carried the entries, or `None` for this node's own.
     asked: Option<(u64, u64)>,
 }
 
-/// A snapshot on its way to the disk.
+/// An in-flight snapshot installation.
 #[derive(Debug)]
 struct Installing {
     persist: u64,
@@ -118,17 +119,17 @@ struct Installing {
     term: u64,
 }
 
-/// A C dqlite node. Feed it inputs, take the effects after each, carry them out in order.
+/// A C dqlite node. Feed it inputs, collect the effects after each one, and execute them in order.
 ///
-/// Term and vote have to be durable before the effects of a call leave: C dqlite waits for them.
+/// The term and vote must be durable before a call's effects are executed, because C dqlite writes them synchronously.
 #[derive(Debug)]
 pub struct CNode {
     options: Options,
     /// The current term.
     pub term: u64,
-    /// The vote in it; 0 for none.
+    /// The vote in this term, or 0 for none.
     pub vote: u64,
-    /// The present role.
+    /// The current role.
     pub role: RaftRole,
     log: Log,
     /// The last entry that is on disk; 0 while a snapshot is being installed.
@@ -140,15 +141,15 @@ pub struct CNode {
     committed: (Configuration, u64),
     /// The newest snapshot.
     snapshot: Option<SnapshotMeta>,
-    /// A snapshot of its own is being written.
+    /// Whether it is writing its own snapshot.
     snapshotting: bool,
-    /// A follower needs a newer snapshot than there is.
+    /// Whether a follower needs a newer snapshot.
     snapshot_wanted: bool,
     installing: Option<Installing>,
     writes: VecDeque<Write>,
     next_persist: u64,
 
-    /// The number of the append that is being answered.
+    /// The sequence number of the append being responded to.
     sequence: u32,
 
     /// The leader that this node follows.
@@ -156,15 +157,15 @@ pub struct CNode {
     votes: BTreeSet<u64>,
     disrupt: bool,
     progress: BTreeMap<u64, Progress>,
-    /// Index of the first entry of its leadership.
+    /// The index of the first entry of its term as leader.
     term_start: u64,
     transfer: Option<Transfer>,
-    /// The server that is to become voter, and the index that its log has to reach first.
+    /// The server being promoted to voter, and the index that it must reach first.
     promotee: Option<(u64, u64)>,
 
     now: u64,
     tick_at: u64,
-    /// Start of the election timer, or of the leader's check of its followers.
+    /// When the election timer was started, or when the leader last checked its quorum.
     since: u64,
     timeout_ms: u64,
     random: Rng,
@@ -173,7 +174,7 @@ pub struct CNode {
 }
 
 impl CNode {
-    /// Returns a node that starts with the content of its disk.
+    /// Starts a node from its durable state.
     pub fn new(options: Options, durable: &Recovered, now: u64) -> CNode {
         let snapshot = durable.snapshot.clone();
         let (index, term) = snapshot.as_ref().map_or((0, 0), |m| (m.index, m.term));
@@ -190,7 +191,7 @@ impl CNode {
             role: RaftRole::Follower,
             log,
             stored,
-            // The first entry is the same everywhere.
+            // The first entry is the same on all nodes, so it is committed.
             commit: index.max(stored.min(1)),
             applied: index,
             configuration: committed.0.clone(),
@@ -317,7 +318,7 @@ impl CNode {
         }
     }
 
-    /// Returns the snapshot that is due, if one is. It counts as being written until [`CNode::snapshot_ended`].
+    /// Starts a snapshot if one is due. It counts as in progress until [`CNode::snapshot_ended`].
     pub fn begin_snapshot(&mut self) -> Option<SnapshotMeta> {
         let threshold = if self.snapshot_wanted {
             1
@@ -339,7 +340,7 @@ impl CNode {
         })
     }
 
-    /// Reports the end of a snapshot, written or not.
+    /// Reports that a snapshot has finished, successfully or not.
     pub fn snapshot_ended(&mut self, meta: SnapshotMeta, written: bool) {
         (self.snapshotting, self.snapshot_wanted) = (false, false);
         if !written {

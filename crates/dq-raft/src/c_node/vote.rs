@@ -1,4 +1,4 @@
-//! Elections: candidacy, votes and their count.
+//! Elections: campaigning, voting and counting votes.
 
 use super::*;
 use crate::message::{RequestVote, RequestVoteResult};
@@ -16,7 +16,7 @@ impl CNode {
         }
     }
 
-    /// Becomes a candidate, on its own account or, with `disrupt`, on its leader's request.
+    /// Becomes a candidate after a timeout or, with `disrupt`, at the leader's request.
     pub(super) fn stand(&mut self, disrupt: bool) {
         self.leader = None;
         self.disrupt = disrupt;
@@ -32,7 +32,7 @@ impl CNode {
         }
     }
 
-    /// Asks all voters, with the same kind of request as before.
+    /// Requests votes or pre-votes from all voters, depending on the current role.
     pub(super) fn campaign(&mut self) {
         let pre_vote = self.role == RaftRole::PreCandidate;
         if !pre_vote {
@@ -56,8 +56,8 @@ impl CNode {
     }
 
     pub(super) fn vote_requested(&mut self, from: &PeerId, request: RequestVote) {
-        // C dqlite: a server without a vote never takes its leader for gone. Here it does, so that
-        // it can use a vote that it has not heard of.
+        // In C dqlite, a non-voter never times its leader out. The model does, so that it can vote after a promotion
+        // that it has not heard about.
         let gone = !self.is_voter() && self.is_expired();
         let led = self.role == RaftRole::Leader
             || (self.role == RaftRole::Follower && self.leader.is_some() && !gone);

@@ -1,4 +1,4 @@
-//! The operations of a simulated disk, and the faults that hit them.
+//! The [`Disk`] implementation of [`SimDisk`], including fault injection.
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn os_error(operation: Operation, name: &str, errno: i32) -> DiskError {
 }
 
 impl SimDisk {
-    /// Runs one counted operation. `act` adds it to the pending ones.
+    /// Runs one numbered operation, subject to faults. `act` applies it to the state.
     fn operate(
         &self,
         operation: Operation,
@@ -47,7 +47,7 @@ impl SimDisk {
         match fault {
             Some(Fault::Error(errno)) => failed(errno),
             Some(Fault::PowerCut | Fault::PowerCutAfter(_)) => {
-                // A sync that was cut off guarantees nothing, so it counts as not begun.
+                // An interrupted sync guarantees nothing, so treat it as never started.
                 if operation != Operation::Sync {
                     let _ = act(&mut state);
                 }

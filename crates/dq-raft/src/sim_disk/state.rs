@@ -1,4 +1,4 @@
-//! The files of a simulated disk: what is durable, what readers see, and the changes in between.
+//! The state of a simulated disk: durable content, visible content, and the pending changes between the two.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(super) struct State {
     pub(super) aimed: Vec<(Aim, Fault)>,
     pub(super) misdirected: Vec<Misdirected>,
     pub(super) hits: Vec<(Fault, Operation, String)>,
-    /// Set if the next write is to be misdirected.
+    /// The seed for misdirecting the current write, if it is to be misdirected.
     pub(super) elsewhere: Option<u64>,
     pub(super) power_is_off: bool,
     pub(super) space: Option<u64>,
@@ -33,11 +33,11 @@ pub(super) struct State {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Inode {
-    /// Shared with forks until one of them changes it.
+    /// Copy-on-write, shared with forks.
     pub(super) durable: Arc<Vec<u8>>,
     pub(super) current: Arc<Vec<u8>>,
     pub(super) is_damaged: bool,
-    /// Pages whose sync has failed. They are in `current` only, and so is whatever is written to them.
+    /// Pages whose sync failed. They, and any later writes to them, exist only in `current`.
     pub(super) lost: BTreeSet<usize>,
 }
 
@@ -69,11 +69,11 @@ pub(super) enum Change {
 
 pub(super) const SECTOR: usize = 512;
 
-/// The unit in which the kernel writes files.
+/// The unit of kernel writeback.
 pub(super) const PAGE: usize = 4096;
 
 impl State {
-    /// Applies a change for readers and keeps it as pending.
+    /// Makes a change visible to reads and records it as pending.
     pub(super) fn change(&mut self, change: Change) {
         match &change {
             Change::Write { inode, .. } | Change::Resize { inode, .. } => {
@@ -104,7 +104,7 @@ impl State {
         self.change(Change::Resize { inode, size });
     }
 
-    /// Takes the writes to a file since its last sync for durable, though only some of their pages are.
+    /// Models a failed sync: the file's writes are no longer pending, but only some of their pages became durable.
     pub(super) fn lose_writes(&mut self, file: usize) {
         let seed = self.operations << 32;
         let is_hit =
@@ -126,7 +126,8 @@ impl State {
         }
     }
 
-    /// Puts the sectors of a write over those of some file, durably. The file itself changes in its size only.
+    /// Misdirects a write: its sectors durably overwrite those of a random file. Only the size of the intended file
+    /// changes.
     pub(super) fn write_elsewhere(
         &mut self,
         file: &SimFile,
@@ -222,7 +223,7 @@ impl State {
                     apply_content(Arc::make_mut(&mut self.inodes[*inode].durable), &change);
                 }
                 Change::Resize { .. } => {}
-                // A later change of the same file's names cannot survive without the lost one.
+                // Once a directory operation on a file is lost, so are the later ones on that file.
                 Change::Link { inode, .. }
                 | Change::Unlink { inode, .. }
                 | Change::Rename { inode, .. } => {
@@ -247,7 +248,7 @@ impl State {
 }
 
 impl Change {
-    /// Returns whether this change decides the byte of a file at `offset`.
+    /// Returns whether this change overwrites the byte at offset `at` of the file.
     pub(super) fn covers(&self, file: usize, at: usize) -> bool {
         match self {
             Change::Write {
@@ -282,12 +283,12 @@ pub(super) fn apply_content(content: &mut Vec<u8>, change: &Change) {
         Change::Resize { size, .. } => {
             let size = *size as usize;
             if content.is_empty() {
-                // The allocator may have zeroed memory already.
+                // This lets the allocator hand out already zeroed memory.
                 *content = vec![0; size]
             } else {
                 content.resize(size, 0)
             }
-            // A segment that is closed is far smaller than what was set aside for it.
+            // A closed segment is much smaller than its preallocation.
             content.shrink_to(2 * size);
         }
         _ => {}
@@ -312,7 +313,7 @@ pub(super) fn apply_name(names: &mut Names, change: &Change) {
 
 /// Writes a random subset of the sectors that `bytes` touches. The size may grow without content.
 pub(super) fn tear(content: &mut Vec<u8>, offset: usize, bytes: &[u8], random: &mut Rng) {
-    // Whole, not at all, the beginning, or any subset: the first three are likelier than chance.
+    // Keep everything, nothing, a prefix, or any subset. The first three would be rare if only subsets were drawn.
     let mode = random.word() % 4;
     let end = offset + bytes.len();
     let mut at = offset;
@@ -340,7 +341,7 @@ pub(super) fn tear(content: &mut Vec<u8>, offset: usize, bytes: &[u8], random: &
     }
 }
 
-/// Cuts a write at the borders of pages.
+/// Splits a write at page boundaries.
 pub(super) fn pages(offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let end = offset + bytes.len();
     let first = offset / PAGE * PAGE;

@@ -1,4 +1,4 @@
-//! Several voters, with and without faults.
+//! Multi-node clusters, with and without faults.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use dq_raft::rng::Rng;
 use dq_raft::{ChangeError, ReadMode};
 use dq_wire::Role;
 
-/// Events of runs with all faults.
+/// The events that a run with all faults must cover.
 const EVENTS: [&str; 10] = [
     "elections",
     "leaderships lost",
@@ -22,8 +22,7 @@ const EVENTS: [&str; 10] = [
     "entries read back",
 ];
 
-/// Heals everything and requires that all members apply a new entry, and with it all before it.
-/// Returns its index.
+/// Heals all faults and requires every member to apply a new entry, and so all earlier ones. Returns its index.
 fn must_recover(cluster: &mut Cluster) -> u64 {
     cluster.heal();
     for _ in 0..20 {
@@ -39,8 +38,8 @@ fn must_recover(cluster: &mut Cluster) -> u64 {
     panic!("a healed cluster makes progress");
 }
 
-/// Runs random faults, proposals, transfers and changes. The cluster checks safety at every step.
-/// Only drivers transfer leadership and change roles.
+/// Runs random faults, proposals, transfers and membership changes. The cluster checks safety at every step. Only dq
+/// nodes transfer leadership and change roles.
 fn run_with_faults(plan: Plan, seed: u64) -> Reached {
     let mut cluster = Cluster::new(plan, Rng::new(seed));
     let servers = *cluster.ids().end();
@@ -93,13 +92,13 @@ fn rough(voters: u64) -> Plan {
     }
 }
 
-/// Runs drivers with every fault, once for each seed, and requires these events.
+/// Runs a cluster with all faults once per seed, and requires that these events occur.
 fn drivers_with_faults(plan: &Plan, seeds: Range<u64>, events: &[&str]) {
     let mut reached = Reached::default();
     for seed in seeds {
         let mut plan = plan.clone();
         plan.modes = vec![[ReadMode::Quorum, ReadMode::Lease][seed as usize % 2]];
-        // Every third disk is slower than the network: then a crash finds much that is not durable.
+        // In every third run the disk is slower than the network, so that a crash loses more unsynced data.
         if seed.is_multiple_of(3) {
             (plan.delay, plan.disk) = ((0, 4 * MS), (0, 120 * MS));
         }

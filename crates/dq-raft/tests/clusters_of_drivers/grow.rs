@@ -1,11 +1,11 @@
-//! A sole voter of another program gives a new node its vote, while clients write.
+//! A sole voter running C dqlite or an older dq promotes a new node while clients are writing.
 
 use dq_raft::Recovered;
 use dq_raft::c_node::Program;
 use dq_raft::cluster::*;
 use dq_raft::rng::Rng;
 
-/// The fate of the new node's connection once it is to get its vote.
+/// What happens to the new node's connection when its promotion is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Link {
     Works,
@@ -13,7 +13,7 @@ enum Link {
     Cut,
 }
 
-/// Lets a cluster of one node grow to two. Returns whether it takes writes afterwards.
+/// Grows a cluster from one node to two. Returns whether it accepts writes afterwards.
 fn grows(plan: Plan, link: Link, seed: u64) -> bool {
     let mut cluster = Cluster::new(plan, Rng::new(seed));
     cluster.run(100);
@@ -27,7 +27,7 @@ fn grows(plan: Plan, link: Link, seed: u64) -> bool {
     let (mut asked, mut back) = (0, u64::MAX);
     for number in 100..700 {
         cluster.propose(number);
-        // The first request adds the node, the second one gives it a vote.
+        // The first request adds the node and the second promotes it.
         if asked < 2 && number % 7 == 0 && cluster.give_vote(1, 2) {
             asked += 1;
             if asked == 2 && link == Link::Cut {
@@ -42,7 +42,7 @@ fn grows(plan: Plan, link: Link, seed: u64) -> bool {
     }
     assert_eq!(asked, 2, "the node is to get a vote");
     cluster.heal();
-    // C dqlite sends a lost snapshot again after 30 s.
+    // C dqlite resends a lost snapshot after 30 s.
     (0..70).any(|number| {
         let last = cluster.propose(1000 + number);
         cluster.run_until(1000, |n| {

@@ -1,5 +1,4 @@
-//! Peers that send anything: no message that can be decoded may make a driver panic or change a
-//! committed entry.
+//! Peers that send arbitrary messages. No decodable message may make a driver panic or change a committed entry.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +17,7 @@ fn number(random: &mut Rng) -> u64 {
     }
 }
 
-/// Returns `usual` in so many of a hundred cases, and else any number.
+/// Returns `usual` with the given probability, and otherwise an arbitrary number.
 fn mostly(random: &mut Rng, percent: usize, usual: impl FnOnce(&mut Rng) -> u64) -> u64 {
     if random.percent(percent) {
         usual(random)

@@ -1,5 +1,5 @@
-//! Every number of every message at its limits, from members and from others: the cluster elects a leader and
-//! commits afterwards, also after a restart.
+//! Boundary values in every numeric field of every message, from members and non-members. Afterwards the cluster must
+//! still elect a leader and commit, including after a restart.
 
 use dq_raft::cluster::*;
 use dq_raft::kit::*;
@@ -31,15 +31,15 @@ const STRANGER: u64 = 99;
 
 const ALL: [u64; 3] = [1, 2, 3];
 
-/// A number in a message.
+/// A numeric field of a message.
 enum Number<'a> {
     Long(&'a mut u64),
     Short(&'a mut u32),
-    /// Of 31 bits.
+    /// A 31-bit field.
     Sequence(&'a mut u32),
 }
 
-/// Returns all numbers of a message. The patterns name each field, so that a new field breaks the build here.
+/// Returns all numeric fields of a message. The patterns are exhaustive, so that a new field breaks the build here.
 fn numbers(message: &mut Message) -> Vec<Number<'_>> {
     use Number::{Long, Sequence, Short};
     match message {
@@ -119,7 +119,7 @@ fn numbers(message: &mut Message) -> Vec<Number<'_>> {
     }
 }
 
-/// Returns messages that fit a log that ends at `last`, of a term that no node is in.
+/// Returns one message of each kind that matches a log ending at `last`, in a term that no node has reached.
 fn messages(from: u64, term: u64, last: (u64, u64)) -> Vec<Message> {
     let echo = plain_echo(1, 1);
     vec![
@@ -164,11 +164,11 @@ fn restart_all(cluster: &mut Cluster) {
     cluster.heal();
 }
 
-/// Returns whether a message lies about the log and not about a number: no node can tell such a lie from the truth. The
-/// other fields of an append stay in it.
+/// Returns whether a message lies about the log's history, as opposed to merely holding an extreme number. No node can
+/// detect such a lie. An append is defused by dropping its entries and keeping its other fields.
 fn tells_another_history(message: &mut Message, driver: &Driver, may_append: bool) -> bool {
     match message {
-        // A leader's commit index is final, and an uncommitted entry of an append is a history that may have happened.
+        // A leader's commit index is final, whereas an uncommitted entry is a history that could have happened.
         Message::AppendEntries(append) => {
             if append.leader_commit > driver.last_index() || !may_append {
                 append.entries.clear();
@@ -182,11 +182,11 @@ fn tells_another_history(message: &mut Message, driver: &Driver, may_append: boo
     }
 }
 
-/// Puts each limit into one number of one kind of message, and requires progress after each.
+/// Puts each boundary value into one field of one kind of message, and requires progress after each.
 fn try_limits(from: u64, kind: usize, field: usize, led: bool) {
     for limit in LIMITS {
         for to in (1..=3).filter(|to| *to != from) {
-            // Two lies about what is committed could not both be true.
+            // Use a new cluster each time, since two false claims about what is committed would contradict each other.
             let mut cluster = working(&[]);
             let leader = cluster.leader();
             if !led {

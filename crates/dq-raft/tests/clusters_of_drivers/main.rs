@@ -1,5 +1,5 @@
-//! Drivers with faults and hostile peers, over many seeds. These tests compute much, so they link the optimised library:
-//! unit tests are compiled without optimisation.
+//! Clusters of drivers with faults and hostile peers, over many seeds. These tests are CPU-heavy, so they are
+//! integration tests, which link the optimized library; unit tests are compiled without optimization.
 
 mod faults;
 mod grow;

@@ -1,6 +1,5 @@
-//! A long run of writes, truncations, snapshots and installations, with a power cut at every
-//! operation of the disk, and every operation failing. Each time the directory opens, and holds
-//! everything that was reported durable.
+//! Crash consistency. A long script of writes, truncations, snapshots and installations is run with a power cut or an
+//! error at each disk operation in turn. The directory must then recover with everything that was reported durable.
 
 use std::error::Error;
 use std::io::Read;
@@ -25,7 +24,7 @@ struct Model {
     vote: u64,
     /// Index and term.
     snapshot: (u64, u64),
-    /// The newest entries, contiguous up to the last one. Never fewer than the snapshot lacks.
+    /// The newest entries, contiguous up to the last one. They include at least everything after the snapshot.
     entries: Vec<LogEntry>,
 }
 
@@ -43,13 +42,13 @@ impl Model {
                 self.snapshot = (meta.index, meta.term);
                 self.entries.clear();
             }
-            // Pruned entries may stay for a while: only the newest ones are compared.
+            // Pruned entries may linger, so only the newest ones are compared.
             DiskOp::Prune { .. } | DiskOp::LostLog { .. } => {}
         }
     }
 }
 
-/// One step of the run. It is either not done, or done, or partly as [`Step::may_hold`] says.
+/// One step of the script. [`check_against`] defines which partial results are allowed.
 #[derive(Debug, Clone)]
 enum Step {
     Write(Vec<Persist>),
@@ -57,7 +56,7 @@ enum Step {
         index: u64,
         term: u64,
     },
-    /// Data for an installation, under temporary names.
+    /// Receive a snapshot into temporary files.
     Receive {
         index: u64,
         term: u64,
@@ -73,7 +72,7 @@ impl Step {
     }
 }
 
-/// Returns a repeatable run of about `commits` writes.
+/// Returns a deterministic script with about `commits` writes.
 fn script(commits: u64, seed: u64) -> Vec<Step> {
     let mut random = Rng::new(seed);
     let mut steps = vec![
@@ -157,8 +156,7 @@ fn script(commits: u64, seed: u64) -> Vec<Step> {
     steps
 }
 
-/// Runs the script until something fails. Returns the model before the step that failed, that step,
-/// and whether all was done.
+/// Runs the script until a step fails. Returns the model as it was before that step, and the step.
 fn run<D: Disk>(disk: &D, steps: &[Step]) -> (Model, Option<Step>) {
     let mut model = Model::default();
     let mut writer: Option<LogWriter<D>> = None;
@@ -171,14 +169,14 @@ fn run<D: Disk>(disk: &D, steps: &[Step]) -> (Model, Option<Step>) {
     (model, None)
 }
 
-/// Returns the number of operations of a script.
+/// Returns the number of disk operations that a script performs.
 fn operations(steps: &[Step]) -> u64 {
     let disk = SimDisk::new();
     run(&disk, steps);
     disk.operations()
 }
 
-/// As [`run`], on a new disk with a fault at this operation.
+/// Like [`run`], on a new disk with a fault at the given operation.
 fn run_until_fault(steps: &[Step], at: u64, fault: Fault) -> (SimDisk, Model, Option<Step>) {
     let disk = SimDisk::new();
     disk.fail(at, fault);
@@ -224,7 +222,7 @@ fn at(entries: &[LogEntry], index: u64) -> Option<&LogEntry> {
     entries.get(position as usize)
 }
 
-/// Checks `found` after `step` has failed on a log with the state `before`.
+/// Checks that `found` is a legal outcome of `step` failing on a log in state `before`.
 fn check_against(found: &Recovered, before: &Model, step: Option<&Step>) -> Result<(), String> {
     let found_snapshot = found.snapshot.as_ref();
     let found_snapshot = found_snapshot.map_or((0, 0), |s| (s.index, s.term));
@@ -233,7 +231,7 @@ fn check_against(found: &Recovered, before: &Model, step: Option<&Step>) -> Resu
         Some(Step::Write(batches)) => {
             let mut model = before.clone();
             for op in batches.iter().flat_map(|batch| &batch.ops) {
-                // A hard state comes before everything else, also of earlier batches.
+                // The term and vote are written before everything else, even entries of earlier batches.
                 if let DiskOp::Append { entries } = op {
                     for entry in entries {
                         model.entries.push(entry.clone());
@@ -266,7 +264,7 @@ fn check_against(found: &Recovered, before: &Model, step: Option<&Step>) -> Resu
         return Err(format!("term {} and vote {}", found.term, found.vote));
     }
     let fits = candidates.iter().any(|model| {
-        // Entries that a snapshot contains may be gone; the others are there, and no further ones.
+        // Entries covered by a snapshot may be gone. All others must be there, with no extra ones.
         let needed = model.entries.iter().filter(|e| e.index > model.snapshot.0);
         let needed: Vec<&LogEntry> = needed.collect();
         let last = model.last_index().max(model.snapshot.0);
@@ -298,7 +296,7 @@ fn check_against(found: &Recovered, before: &Model, step: Option<&Step>) -> Resu
     }
 }
 
-/// Opens the directory, checks it, and continues to write.
+/// Recovers the directory, checks it, and writes to it again.
 fn open_and_go_on(disk: &SimDisk, before: &Model, step: Option<&Step>) -> Checked {
     let (found, mut writer) = open(disk).map_err(|e| format!("does not open: {e}"))?;
     check_against(&found, before, step)?;
@@ -339,7 +337,7 @@ fn sweep(commits: u64, seed: u64, stride: u64) {
     for at in (0..operations).step_by(stride as usize) {
         let (disk, before, step) = run_until_fault(&steps, at, Fault::PowerCut);
         assert!(step.is_some(), "operation {at} of {operations} was reached");
-        // Only the process dies: all data is there, and not yet durable.
+        // A process crash: all data is visible, but not yet durable.
         if let Err(why) = open_and_go_on(&disk.fork(), &before, step.as_ref()) {
             panic!("seed {seed}, killed at {at}, in {step:?}: {why}");
         }
@@ -375,7 +373,7 @@ fn a_restart_after_any_failed_operation_finds_everything() {
     for at in 0..operations(&steps) {
         for errno in [5, 28] {
             let (disk, before, step) = run_until_fault(&steps, at, Fault::Error(errno));
-            // Preparing may find the disk full without harm.
+            // A full disk during preallocation is harmless.
             if step.is_none() && errno == 28 {
                 continue;
             }
@@ -387,7 +385,8 @@ fn a_restart_after_any_failed_operation_finds_everything() {
     }
 }
 
-/// Cuts the power at each operation of opening a disk that had a fault `at` some operation. Returns their number.
+/// Cuts the power at each operation of recovering a disk that had a fault at operation `at`. Returns the number of
+/// operations.
 fn cut_power_while_opening(disk: &SimDisk, at: u64, before: &Model, step: Option<&Step>) -> u64 {
     let mut during = 0;
     loop {

@@ -1,5 +1,5 @@
-//! Directories that no clean stop leaves: some start, with a known state, and others are refused
-//! without a change.
+//! Directories that a clean shutdown never leaves. Some are recovered to a known state, and the rest are rejected
+//! without being changed.
 
 mod files;
 
@@ -11,8 +11,8 @@ use dq_raft::{LogEntry, Recovered, kit};
 
 use crate::directories::*;
 
-/// Returns a log of `terms.len()` entries, closed after each index in `closed_after`; the others
-/// are in `open-1`.
+/// Returns a log of `terms.len()` entries, with a closed segment ending at each index in `closed_after`. The remaining
+/// entries are in `open-1`.
 fn log(terms: &[u64], closed_after: &[u64]) -> Files {
     let mut files = Files::new();
     let mut begin = 1;
@@ -33,7 +33,7 @@ fn closed(first: u64, last: u64) -> String {
     format!("{first:016}-{last:016}")
 }
 
-/// Fills an open segment up with zeros.
+/// Pads an open segment with zeros.
 fn padded(mut open: Vec<u8>) -> Vec<u8> {
     open.resize(open.len().next_multiple_of(4096), 0);
     open
@@ -77,8 +77,7 @@ fn add_snapshot(files: &mut Files, index: u64, term: u64) {
     }
 }
 
-/// Opens the directory twice: the second time there is nothing to repair and the result is the
-/// same.
+/// Opens the directory twice, checking that the second time needs no repairs and gives the same result.
 fn start(files: &Files) -> Result<(Recovered, SimDisk, LogWriter<SimDisk>), RecoverError> {
     let disk = disk_with(files);
     let opened = open(&disk);
@@ -89,7 +88,7 @@ fn start(files: &Files) -> Result<(Recovered, SimDisk, LogWriter<SimDisk>), Reco
     let report = check(&disk, &options()).unwrap();
     match report.start {
         StartReport::Starts { repairs, .. } => assert_eq!(repairs, []),
-        // Opening the log does not read the databases; a start does.
+        // Opening the log does not read the snapshot's data, but starting a node does.
         _ if report.snapshots.last().is_some_and(|s| s.data.is_err()) => {}
         refuses => panic!("{refuses}"),
     }
@@ -106,7 +105,7 @@ fn refusal(files: &Files) -> (String, String) {
     }
 }
 
-/// Returns the indexes of the entries that a start finds.
+/// Returns the indexes of the recovered entries.
 #[track_caller]
 fn starts_with(files: &Files) -> Vec<u64> {
     indexes(&start(files).unwrap().0)
@@ -116,8 +115,8 @@ fn span(first: u64, last: u64) -> Vec<u64> {
     (first..=last).collect()
 }
 
-/// Returns a log of two entries in a closed segment, and one of 3 KiB after another of two words in
-/// `open-1`, with the beginning and the end of the large one's batch there.
+/// Returns a log with two entries in a closed segment, and a small entry followed by a 3 KiB one in `open-1`. Also
+/// returns the start and end offsets of the large entry's batch.
 fn with_large_batch() -> (Files, usize, usize) {
     let mut files = log(&[1; 2], &[2]);
     let begin = segment(&[entry(3, 1, 2)]).len();
@@ -171,7 +170,7 @@ fn a_damaged_last_batch_that_was_written_whole_is_refused() {
             format!("open-1: the batch at byte {begin} is damaged {why}")
         );
     }
-    // Garbage behind it changes nothing.
+    // Trailing garbage makes no difference.
     let mut garbage = files;
     garbage.get_mut("open-1").unwrap()[end..end + 80].fill(0xaa);
     assert_eq!(refusal(&garbage).0, "open-1");
@@ -190,7 +189,7 @@ fn a_misdirected_batch_before_others_is_refused() {
     let (file, detail) = refusal(&files);
     assert_eq!(file, "open-1");
     assert!(detail.ends_with("is damaged, and a valid one follows"));
-    // The segment's first write, too.
+    // The same for the segment's first write.
     open[..begin].fill(0);
     files.insert("open-1".into(), open);
     assert_eq!(refusal(&files).1, "open-1: the format version is missing");
@@ -198,7 +197,7 @@ fn a_misdirected_batch_before_others_is_refused() {
 
 #[test]
 fn pages_that_look_like_many_batches_keep_no_start_waiting() {
-    // Each word of this may begin a batch of 200,000 entries; none has the right checksum.
+    // Every other word looks like the start of a batch of 200,000 entries, but none has a valid checksum.
     let (mut files, begin, _) = with_large_batch();
     let mut open = files["open-1"].clone();
     let pattern = [200_000u64, 1].map(u64::to_le_bytes).concat();
@@ -240,7 +239,7 @@ fn an_open_segment_whose_only_write_was_torn_is_set_aside() {
         assert_eq!(indexes(&recovered), span(1, 2));
         assert!(disk.files().contains_key("corrupt-77-open-1"));
     }
-    // The sector with the format word may be missing, but never a part of it.
+    // The sector with the format word may be missing, but never just part of it.
     for lost in [0..8, 0..40] {
         files.insert("open-1".into(), whole.clone());
         files.get_mut("open-1").unwrap()[lost].fill(0);
@@ -263,7 +262,7 @@ fn damage_before_later_entries_is_refused() {
     let mut torn = files.clone();
     torn.get_mut("open-1").unwrap()[2000] = 1;
     assert_eq!(refusal(&torn).0, "open-1");
-    // A bad batch in front of a good one, too: only the last one can be torn.
+    // The same for a bad batch before a good one, since only the last batch can be torn.
     let mut inside = log(&[1; 4], &[2]);
     inside.get_mut("open-1").unwrap()[8 + 32 + 3] ^= 1;
     let (file, detail) = refusal(&inside);
@@ -283,7 +282,7 @@ fn a_truncation_cut_short_is_finished() {
     assert_eq!(indexes(&recovered), span(1, 2));
     assert!(!disk.files().contains_key(&closed(2, 3)));
     assert!(!disk.files().contains_key(&closed(4, 6)));
-    // Other entries in the shorter one: not from a truncation.
+    // If the shorter one has different entries, it did not come from a truncation.
     files.insert(closed(2, 2), segment(&[entry(2, 2, 2)]));
     assert_eq!(refusal(&files).0, closed(2, 3));
 }
@@ -332,7 +331,7 @@ fn an_installation_cut_short_is_finished() {
     assert!(disk.files().keys().all(|name| !name.starts_with('0')));
     write(&mut writer, 1, [append([entry(6, 2, 1)])]);
     assert_eq!(indexes(&content(&disk)), [6]);
-    // The same term at its index: an ordinary snapshot, whose entries stay.
+    // If the term at the snapshot's index matches, it is an ordinary snapshot and the entries stay.
     let mut files = log(&[1; 8], &[4, 6, 8]);
     add_snapshot(&mut files, 5, 1);
     assert_eq!(starts_with(&files), span(1, 8));
@@ -379,7 +378,7 @@ fn a_log_without_a_snapshot_begins_with_a_configuration() {
 
 #[test]
 fn terms_may_fall_but_not_exceed_the_stored_one() {
-    // A forced configuration of C dqlite has term 1, whatever came before.
+    // C dqlite writes a forced configuration with term 1, regardless of earlier terms.
     let files = log(&[1, 5, 5, 1], &[3]);
     assert_eq!(starts_with(&files), span(1, 4));
     let files = log(&[1, 5, 10, 10], &[3]);
@@ -440,7 +439,7 @@ fn every_flipped_bit_and_every_truncation_is_classified() {
                         assert_eq!(kept + 1, whole.entries.len());
                         lost += 1;
                     }
-                    // Terms are never taken back.
+                    // Terms never go backwards.
                     let term = recovered.term.max(98) + 1;
                     let last = entry(next, term, 1);
                     let ops = [hard_state(term, 1), append([last.clone()])];
@@ -464,8 +463,7 @@ fn every_flipped_bit_and_every_truncation_is_classified() {
             content[bit / 8] ^= 1 << (bit % 8);
             try_with(content);
         }
-        // The count of the last batch, if it says more than was written, as when the write was cut
-        // short.
+        // One flip can go unnoticed: raising the last batch's entry count makes it look like an interrupted write.
         assert!(lost <= 1, "{name}: {lost} bits lose an entry");
         match name.as_str() {
             "open-1" => assert!(started > 250 && refused > 8 * 100, "{started} {refused}"),

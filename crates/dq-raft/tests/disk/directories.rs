@@ -1,4 +1,4 @@
-//! Directories and entries for tests.
+//! Fixtures: data directories, entries and disk operations.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -14,8 +14,7 @@ use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, Recovered, SnapshotMeta, kit
 
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 
-/// Returns the files of a directory under `tests/golden`. Open segments are stored without the
-/// zeros at their end.
+/// Returns the files of a directory under `tests/golden`. Open segments are checked in without their trailing zeros.
 pub(crate) fn golden(name: &str) -> Files {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
@@ -49,7 +48,7 @@ pub(crate) fn options() -> RecoverOptions {
     }
 }
 
-/// As [`options`], with automatic recovery.
+/// Like [`options`], with automatic recovery.
 pub(crate) fn automatic() -> RecoverOptions {
     RecoverOptions {
         auto_recovery: true,
@@ -67,7 +66,7 @@ pub(crate) fn content<D: Disk>(disk: &D) -> Recovered {
     open(disk).unwrap().0
 }
 
-/// Returns a directory with so many entries of term 1, written at once, and its writer.
+/// Returns a directory with `count` entries of term 1, written in one call, and its writer.
 pub(crate) fn with_entries(count: u64, words: usize) -> (SimDisk, LogWriter<SimDisk>) {
     let (disk, mut writer) = empty();
     let log = append(entries(1..=count, 1, words));
@@ -82,8 +81,7 @@ pub(crate) fn empty() -> (SimDisk, LogWriter<SimDisk>) {
     (disk, writer)
 }
 
-/// Returns an entry whose payload is `words` words long and holds index and term; the first one of
-/// a log is a configuration.
+/// Returns an entry with a payload of `words` words derived from its index and term. Entry 1 is a configuration.
 pub(crate) fn entry(index: u64, term: u64, words: usize) -> LogEntry {
     if index == 1 {
         return kit::change(index, term, &kit::voters(3));
@@ -120,7 +118,7 @@ pub(crate) fn write_snapshot<D: Disk>(
     writer.finish()
 }
 
-/// Writes one piece of work, which must succeed.
+/// Writes one `Persist`, which must succeed.
 pub(crate) fn write<D: Disk>(writer: &mut LogWriter<D>, id: u64, ops: impl Into<Vec<DiskOp>>) {
     assert_eq!(writer.write(&[persist(id, ops)]), Ok(id));
 }

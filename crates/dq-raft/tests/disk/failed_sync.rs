@@ -1,4 +1,4 @@
-//! Syncs that fail: the node ends and is started again, and finds data in memory that the disk does not have.
+//! Failed syncs: the node stops, restarts, and finds data in the page cache that never reached the disk.
 
 use dq_raft::disk::{Disk, DiskError, Operation};
 use dq_raft::kit::last_index;
@@ -22,7 +22,7 @@ fn fourth_entry_fails(words: usize) -> SimDisk {
 
 #[test]
 fn entries_after_a_failed_sync_and_a_restart_survive() {
-    // The last entry has a segment of its own, of several pieces.
+    // The largest entry gets a segment of its own, which is copied in several chunks.
     for words in [2, 400, 300_000] {
         for is_opaque in [false, true] {
             let disk = fourth_entry_fails(words);

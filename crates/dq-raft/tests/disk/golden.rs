@@ -1,4 +1,4 @@
-//! Directories that C dqlite 1.11.1 has written, after a stop and after `kill -9`.
+//! Directories written by C dqlite 1.11.1, after a clean shutdown and after `kill -9`.
 
 use std::io::Read;
 

@@ -1,4 +1,4 @@
-//! The on-disk log from outside: directories of C dqlite, damage, crashes.
+//! Black-box tests of the on-disk log: C dqlite's directories, corruption and crashes.
 
 mod crash;
 mod damage;

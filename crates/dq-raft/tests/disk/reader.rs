@@ -21,7 +21,7 @@ fn log(first: u64, last: u64) -> Vec<LogEntry> {
     (first..=last).map(|i| entry(i, 1, words(i))).collect()
 }
 
-/// Writes a log of so many entries, in batches of three.
+/// Writes a log of `last` entries, in batches of three.
 fn written<D: Disk>(disk: &D, last: u64) -> LogWriter<D> {
     let (_, mut writer) = open(disk).unwrap();
     write(&mut writer, 1, [hard_state(1, 1)]);
@@ -47,8 +47,8 @@ fn check<D: Disk>(disk: &D) {
             assert_eq!(read.as_ref(), Ok(&log(first, last)), "{first} to {last}");
         }
     }
-    // Two positions that are read in turn do not disturb each other, nor does the writer, which
-    // closes the segment that one of them has open.
+    // Two interleaved cursors do not disturb each other. Nor does the writer, when it closes a segment that one of them
+    // has open.
     let mut reader = LogReader::new(disk.clone());
     for first in 90..=100 {
         assert_eq!(reader.read(range(first, first)), Ok(log(first, first)));
@@ -83,7 +83,7 @@ fn only_pruned_entries_are_gone() {
     assert_eq!(reader.read(range(1, 3)), Err(ReadError::Gone(1)));
     assert_eq!(reader.read(range(41, 60)), Ok(log(41, 60)));
     assert_eq!(reader.read(range(61, 61)), Err(ReadError::Gone(61)));
-    // Entries behind a snapshot without any closed segment are counted from it.
+    // Without a closed segment, indexes are counted on from the snapshot.
     let (disk, mut writer) = empty();
     let meta = write_snapshot(&disk, (70, 1), b"hello").unwrap();
     let install = DiskOp::InstallSnapshot { meta };
@@ -97,7 +97,7 @@ fn only_pruned_entries_are_gone() {
 #[test]
 fn a_segment_that_is_closed_during_a_listing_shifts_no_entry() {
     let (disk, mut writer) = empty();
-    // Entries of one size: nothing else tells them apart.
+    // The entries have the same size, so only their payloads tell them apart.
     let log = entries(1..=30, 1, 60);
     write(&mut writer, 1, [hard_state(1, 1)]);
     for (entry, id) in log.iter().zip(2..) {

@@ -1,4 +1,4 @@
-//! Automatic recovery, and the vote of a node whose log it has cut.
+//! Automatic recovery, and whether a node may vote after its log tail was quarantined.
 
 use dq_raft::log::lost;
 use dq_raft::log::recover::recover;
@@ -8,7 +8,7 @@ use dq_wire::Role;
 
 use crate::directories::*;
 
-/// Returns an entry that leaves so many voters; the other members are standbys.
+/// Returns a configuration entry with this many voters. The other members are standbys.
 fn change(index: u64, voters: usize) -> LogEntry {
     let mut members = kit::voters(3);
     for server in members.servers.iter_mut().skip(voters) {
@@ -17,7 +17,7 @@ fn change(index: u64, voters: usize) -> LogEntry {
     kit::change(index, 1, &members)
 }
 
-/// Returns the files of a log whose first closed segment ends after `first`.
+/// Returns the files of a log with one closed segment for `first` and another for `second`.
 fn files(first: &[LogEntry], second: &[LogEntry]) -> Files {
     let (disk, mut writer) = empty();
     write(&mut writer, 1, [hard_state(1, 0), append(first)]);
@@ -78,7 +78,7 @@ fn a_configuration_in_the_damaged_segment_counts() {
     let ends = [entry(2, 1, 9), change(3, 3), entry(4, 1, 9)];
     let mut whole = files(&[change(1, 1)], &ends);
     let size = last_closed(&mut whole).len();
-    // The damage is before it, or behind it.
+    // The corruption is either before or after the configuration entry.
     for at in [60, size - 10] {
         let found = start(&damaged(whole.clone(), at));
         assert_eq!((found.entries.len(), found.lost_log), (1, Some((0, 0))));

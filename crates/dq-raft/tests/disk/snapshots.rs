@@ -1,4 +1,4 @@
-//! Snapshot files: written data is read back, and damage is noticed.
+//! Snapshot files: round trips and corruption detection.
 
 use std::io::Read;
 

@@ -1,4 +1,4 @@
-//! The writer's files, and the number of operations that they take.
+//! The files that the log writer produces, and how many disk operations it needs.
 
 use dq_raft::log::plan::Segment;
 use dq_raft::log::recover::{analyze, recover};
@@ -17,7 +17,7 @@ fn prepare(writer: &mut LogWriter<SimDisk>) -> Prepared {
     }
 }
 
-/// Opens a directory with segments of their usual size.
+/// Opens a directory with full-size segments.
 fn open_large(disk: &SimDisk) -> (Recovered, LogWriter<SimDisk>) {
     let mut large = options();
     large.writer = WriterOptions::default();
@@ -55,7 +55,8 @@ fn zeros_are_written_ahead_of_small_batches_only() {
             writer.write(&[persist(index, [append([entry])])]).unwrap();
             let before = disk.operations();
             assert_eq!(prepare(&mut writer), Prepared::Ready);
-            // The first batch takes a segment, and another one is prepared. The others take half of it.
+            // The first batch takes a segment, so another is preallocated. The remaining batches fill half of the
+            // first.
             if index > 1 {
                 zeros += disk.operations() - before;
             }
@@ -201,7 +202,7 @@ fn an_installed_snapshot_replaces_the_log_and_older_snapshots() {
     assert!(disk.files().keys().all(|name| !name.starts_with("tmp-")));
 }
 
-/// A recovery's entry has term 1, whatever came before it.
+/// An entry forced by a C dqlite recovery has term 1, regardless of earlier terms.
 #[test]
 fn a_start_uses_the_newest_snapshot_even_of_an_older_term() {
     let (disk, mut writer) = empty();
@@ -299,7 +300,7 @@ fn a_start_on_a_full_disk_has_space_for_its_first_entries() {
         assert_eq!(recovered.entries.len() as u64, term - 1);
         assert_eq!(writer.prepare(), Ok(Prepared::NoSpace));
         write(&mut writer, 1, elected(term));
-        // The space that a killed node has set aside is free at its next start.
+        // Space that a killed node had preallocated is freed at its next start.
         if term != 4 {
             writer.close().unwrap();
         }
@@ -328,7 +329,7 @@ fn a_large_entry_takes_the_reserved_space_of_other_segments() {
     assert_eq!(content(&disk).entries.len(), 2);
 }
 
-/// Takes all free space for another program. The node has enough for its next entries, and goes on.
+/// Lets another program take all free space. The node has preallocated enough to keep writing.
 fn fill_disk(disk: &SimDisk, writer: &mut LogWriter<SimDisk>) {
     assert_eq!(prepare(writer), Prepared::Ready);
     disk.fill();

@@ -1,4 +1,4 @@
-//! Snapshots, metadata and other files beside the segments.
+//! Corruption in snapshots, metadata and other files that are not segments.
 
 use super::*;
 
@@ -55,14 +55,14 @@ fn an_incomplete_snapshot_that_the_log_needs_is_named() {
             "{detail}"
         );
     }
-    // Data without its `.meta` file, and no log: no crash leaves that, so the file stays.
+    // A data file without its `.meta` file or a log. No crash leaves that, so the file is kept.
     let mut files = Files::new();
     add_snapshot(&mut files, 4, 1);
     files.insert("metadata1".into(), metadata(1, 1, 0));
     assert_eq!(start(&files).unwrap().0.snapshot.unwrap().index, 4);
     files.remove("snapshot-1-4-1.meta");
     assert_eq!(refusal(&files).0, "snapshot-1-4-1.meta");
-    // Members without data: an installation was cut short.
+    // A `.meta` file without data means that an installation was interrupted.
     add_snapshot(&mut files, 4, 1);
     files.remove("snapshot-1-4-1");
     assert_eq!(start(&files).unwrap().0.snapshot, None);
@@ -100,7 +100,7 @@ fn every_state_of_the_metadata_files_is_known() {
     let (old, new) = (metadata(3, 7, 1), metadata(4, 8, 2));
     assert_eq!(terms(&with(Some(&old), Some(&new))), (8, 2));
     assert_eq!(terms(&with(Some(&metadata(5, 9, 0)), Some(&new))), (9, 0));
-    // The first write of the second file was torn. Later ones find both files there, so a vote is lost.
+    // The first write of the second file was torn. For any later write both files already exist, so a vote may be lost.
     let first = metadata(1, 7, 1);
     assert_eq!(terms(&with(Some(&first), None)), (7, 1));
     let cut = (0..32).map(|size| new[..size].to_vec());
@@ -118,7 +118,7 @@ fn every_state_of_the_metadata_files_is_known() {
     let (file, detail) = refusal(&with(Some(&old), Some(&longer)));
     assert_eq!(file, "metadata2");
     assert_eq!(detail, "metadata2 has size 33 instead of 32");
-    // Two that were not written one after the other: one of them is damaged.
+    // If the two are not consecutive writes, one of them is corrupt.
     for (one, two, file) in [
         ((3, 7, 1), (3, 8, 2), "metadata2"),
         ((4, 7, 1), (3, 8, 2), "metadata1"),
@@ -141,7 +141,7 @@ fn every_state_of_the_metadata_files_is_known() {
         "decode content of metadata2: bad format version 2"
     );
     refusal(&with(Some(&old), Some(&metadata(0, 1, 1))));
-    // Losing both would forget votes: entries prove that there were some.
+    // Losing both would forget votes, and the entries prove that metadata once existed.
     assert_eq!(refusal(&with(None, None)).0, "metadata1");
 }
 
