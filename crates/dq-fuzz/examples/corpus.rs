@@ -1,9 +1,9 @@
-//! Converts a target's corpus to libFuzzer's files, and back:
+//! Converts a target's packed corpus to and from libFuzzer's one-file-per-input layout:
 //!
 //! ```text
 //! corpus unpack TARGET DIRECTORY
 //! corpus pack TARGET DIRECTORY
-//! corpus run TARGET FILE            what one input does
+//! corpus run TARGET FILE            runs one input and prints what it covers
 //! ```
 
 use std::path::Path;
@@ -46,7 +46,7 @@ fn unpack(target: &str, directory: &Path) -> std::io::Result<usize> {
 fn pack(target: &str, directory: &Path) -> std::io::Result<usize> {
     let files = corpus::read_directory(directory)?;
     let mut inputs: Vec<Vec<u8>> = files.into_iter().map(|(_, input)| input).collect();
-    // Small ones first: they are replayed in this order.
+    // Smallest first, since they are replayed in this order.
     inputs.sort_by(|a, b| (a.len(), a).cmp(&(b.len(), b)));
     inputs.dedup();
     std::fs::write(

@@ -1,8 +1,8 @@
-//! The corpus: inputs that reach code which no other input reaches, and inputs that once failed.
+//! The corpus: inputs that add coverage, and inputs that once found a bug.
 //!
 //! ```text
-//! corpus/<target>.pack       inputs that libFuzzer has kept and made few: u32 length, bytes, ...
-//! corpus/<target>/<name>     inputs that failed once, by what they have found
+//! corpus/<target>.pack       libFuzzer's minimized corpus: u32 length, bytes, ...
+//! corpus/<target>/<name>     regression inputs, named after the bug they found
 //! ```
 
 use std::io;
@@ -13,10 +13,10 @@ pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")
 }
 
-/// Returns the inputs of a target with their names, always in the same order.
+/// Returns a target's inputs with their names, in a stable order.
 ///
 /// # Errors
-/// That of a file that cannot be read.
+/// A file cannot be read.
 pub fn read(target: &str) -> io::Result<Vec<(String, Vec<u8>)>> {
     let mut inputs = Vec::new();
     let pack = root().join(format!("{target}.pack"));
@@ -32,10 +32,10 @@ pub fn read(target: &str) -> io::Result<Vec<(String, Vec<u8>)>> {
     Ok(inputs)
 }
 
-/// Returns the files of a directory, by name.
+/// Returns the files of a directory, sorted by name.
 ///
 /// # Errors
-/// That of a file that cannot be read.
+/// A file cannot be read.
 pub fn read_directory(directory: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
     let mut paths = Vec::new();
     for entry in std::fs::read_dir(directory)? {
@@ -60,7 +60,7 @@ pub fn pack(inputs: &[Vec<u8>]) -> Vec<u8> {
 /// Unpacks inputs from one file.
 ///
 /// # Errors
-/// `InvalidData` if [`pack`] has not made it.
+/// `InvalidData` if it was not produced by [`pack`].
 pub fn unpack(mut packed: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let mut inputs = Vec::new();
     while !packed.is_empty() {

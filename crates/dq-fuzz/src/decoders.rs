@@ -1,6 +1,6 @@
-//! The decoders of `dq-wire`, each with a check: no bytes make it panic, and a decoded value encodes to the same.
+//! Fuzz targets for the decoders of `dq-wire`. No input may cause a panic, and whatever decodes must round-trip.
 //!
-//! Checksums are corrected first, since no fuzzer finds a valid one by itself.
+//! Checksums are fixed up first, since a fuzzer would never find a valid one.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -28,10 +28,10 @@ use dq_wire::{
 use lz4_flex::frame::FrameEncoder;
 use xxhash_rust::xxh32::xxh32;
 
-/// A check that accepts any bytes.
+/// A fuzz target, which accepts any bytes.
 pub type Check = fn(&[u8]);
 
-/// All checks, by the names of their targets.
+/// All decoder targets, by name.
 pub const ALL: &[(&str, Check)] = &[
     ("request", request),
     ("response", response),
@@ -48,12 +48,12 @@ pub const ALL: &[(&str, Check)] = &[
     ("snapshot_file", snapshot_file),
 ];
 
-/// Checks that a decoded request encodes to one that decodes to the same.
+/// Checks that a request round-trips.
 pub fn request(input: &[u8]) {
     let Ok(header) = Header::decode(input) else {
         return;
     };
-    // Servers read bodies of whole words only.
+    // The server only reads bodies that are a whole number of words.
     let body = &input[Header::SIZE..];
     let body = &body[..body.len() / 8 * 8];
     if let Some(Ok(batch)) = dq_wire::batch::Batch::from_message(&header, body) {
@@ -70,14 +70,14 @@ pub fn request(input: &[u8]) {
     }
 }
 
-/// Checks that a decoded response encodes to one that decodes to the same.
+/// Checks that a response round-trips.
 pub fn response(input: &[u8]) {
     let Ok(header) = Header::decode(input) else {
         return;
     };
     let body = &input[Header::SIZE..];
     let body = &body[..body.len() / 8 * 8];
-    // The unused field of the header chooses the client's request.
+    // Use the header's unused field to choose the dialect that the client asked for.
     let dialect = Dialect {
         legacy: header.extra & 1 != 0,
         cluster_format: u64::from(header.extra >> 1 & 1),
@@ -98,7 +98,7 @@ pub fn response(input: &[u8]) {
     assert_eq!(back, Ok(response));
 }
 
-/// Reads parameters to the end or to the first error, borrowed and owned alike.
+/// Checks that borrowed and owned parameters yield the same values, up to the end or the first error.
 pub fn params(input: &[u8]) {
     let Some((schema, tuple)) = input.split_first() else {
         return;
@@ -122,7 +122,7 @@ pub fn params(input: &[u8]) {
     assert_eq!(taken, params.count());
 }
 
-/// Returns the batch in its encoded form, if it can be read to its end.
+/// Decodes a batch of rows and encodes it again.
 fn encode_rows_again(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let mut rows = Rows::decode(body)?;
     let mut encoder = RowsEncoder::begin(Vec::new(), rows.columns().iter().copied());
@@ -133,7 +133,7 @@ fn encode_rows_again(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
     Ok(encoder.finish(rows.end().expect("rows that are over have an end")))
 }
 
-/// Checks that rows encode to rows that decode to the same.
+/// Checks that rows round-trip.
 pub fn rows(body: &[u8]) {
     if let Ok(once) = encode_rows_again(body) {
         let twice = encode_rows_again(&once[Header::SIZE..]).expect("encoded rows");
@@ -141,14 +141,14 @@ pub fn rows(body: &[u8]) {
     }
 }
 
-/// Checks that a decoded report encodes to one that decodes to the same.
+/// Checks that a node report round-trips.
 pub fn report(input: &[u8]) {
     if let Ok(report) = NodeReport::read(input) {
         assert_eq!(NodeReport::read(&report.write()), Ok(report));
     }
 }
 
-/// Checks that the pages of a command lie inside the entry, and that FRAMES and PIECE encode to the same.
+/// Checks that a command's pages lie within the entry, and that FRAMES and PIECE round-trip.
 pub fn command(entry: &[u8]) {
     let (frames, piece) = match Command::decode(entry) {
         Ok(Command::Frames(frames)) => (frames, None),
@@ -175,16 +175,16 @@ pub fn command(entry: &[u8]) {
     assert!(back.pages().eq(frames.pages()));
 }
 
-/// Checks that a decoded message encodes to one that decodes to the same.
+/// Checks that a Raft message round-trips.
 pub fn raft_rpc(input: &[u8]) {
     let Ok(preamble) = Preamble::decode(input) else {
         return;
     };
-    // The announced size matters only to readers of a socket.
+    // The announced size only matters when reading from a socket.
     let header = &input[Preamble::SIZE..];
     if let Ok(message) = Message::decode(preamble.kind, header) {
         let mut out = Vec::new();
-        // Padding may make it longer than the input, and so too large.
+        // Padding may make it longer than the input, and push it over the size limit.
         if message.encode(preamble.seq, &mut out).is_err() {
             return;
         }
@@ -197,7 +197,7 @@ pub fn raft_rpc(input: &[u8]) {
     }
 }
 
-/// Corrects the checksums of the first batch.
+/// Fixes up the checksums of the first batch.
 fn repair_segment(segment: &mut [u8]) -> Option<()> {
     segment.get_mut(..8)?.copy_from_slice(&SEGMENT_HEAD);
     let count = u64::from_le_bytes(segment.get(16..24)?.try_into().ok()?);
@@ -235,7 +235,7 @@ fn check_segment(segment: &[u8]) {
     batches.rest_is_zero();
 }
 
-/// Checks that batches lie one behind the other with their entries inside them, and encode to the same bytes.
+/// Checks that batches are contiguous, contain their entries, and re-encode to the same size.
 pub fn segment(input: &[u8]) {
     check_segment(input);
     let mut segment = input.to_vec();
@@ -244,7 +244,7 @@ pub fn segment(input: &[u8]) {
     }
 }
 
-/// Checks that metadata encode to the same bytes, and file names to the same name.
+/// Checks that metadata and file names round-trip.
 pub fn metadata(input: &[u8]) {
     if let Ok(metadata) = Metadata::decode(input) {
         assert_eq!(metadata.encode(), input);
@@ -262,10 +262,10 @@ fn check_meta(file: &[u8]) {
     }
 }
 
-/// Checks that a decoded `.meta` file encodes to one that decodes to the same.
+/// Checks that a `.meta` file round-trips.
 pub fn snapshot_meta(input: &[u8]) {
     check_meta(input);
-    // No fuzzer finds a valid checksum by itself.
+    // A fuzzer would never find a valid checksum.
     let mut file = input.to_vec();
     if file.len() >= 32 {
         let checksum = u64::from(checksum(&file[16..]));
@@ -274,7 +274,7 @@ pub fn snapshot_meta(input: &[u8]) {
     }
 }
 
-/// Checks that a decoded configuration encodes to one that decodes to the same.
+/// Checks that a configuration round-trips.
 pub fn configuration(input: &[u8]) {
     if let Ok(configuration) = Configuration::decode(input) {
         let ids = BTreeSet::from_iter(configuration.servers.iter().map(|server| server.id));
@@ -296,7 +296,7 @@ fn check_wal(wal: &[u8]) {
     }
 }
 
-/// Checks that a decoded snapshot encodes to the same databases, and that its WALs consist of whole pages.
+/// Checks that a snapshot round-trips, and that its WALs consist of whole pages.
 pub fn fsm_snapshot(input: &[u8]) {
     check_wal(input);
     let Ok(databases) = decode_snapshot(input) else {
@@ -319,8 +319,8 @@ pub fn fsm_snapshot(input: &[u8]) {
     assert_eq!(decode_snapshot(&out), Ok(databases));
 }
 
-/// Checks that a snapshot file is read to a valid end, or refused: as it is, with a corrected checksum of the LZ4
-/// frame's header, and as the content of a valid frame.
+/// Checks that a snapshot file is either read to a valid end or rejected. The input is tried as it is, with its LZ4
+/// header checksum fixed up, and compressed into a valid frame.
 pub fn snapshot_file(input: &[u8]) {
     read_file(input);
     let mut frame = input.to_vec();
@@ -333,7 +333,7 @@ pub fn snapshot_file(input: &[u8]) {
     let read = read_file(&packed);
     if let Ok(databases) = decode_snapshot(input)
         && databases.iter().all(|database| database.wal.is_empty())
-        // A snapshot with a database twice is refused.
+        // A snapshot that contains a database twice is rejected.
         && BTreeSet::from_iter(databases.iter().map(|database| database.name)).len() == databases.len()
     {
         let read = read.expect("what decodes as a whole can be read in pieces");
@@ -359,7 +359,7 @@ fn read_file(content: &[u8]) -> Option<replay::Databases> {
     snapshot::read_snapshot(&mut reader).ok()
 }
 
-/// Corrects the checksum behind the descriptor of an LZ4 frame.
+/// Fixes up the checksum that follows an LZ4 frame descriptor.
 fn repair_frame_head(frame: &mut [u8]) -> Option<()> {
     const MAGIC: [u8; 4] = 0x184D_2204u32.to_le_bytes();
     const CONTENT_SIZE: u8 = 1 << 3;

@@ -1,26 +1,24 @@
-//! Whole nodes for fuzzers.
+//! Structure-aware fuzzing of whole nodes.
 //!
-//! Each harness is a function of bytes. It reads them as a list of events, so that every input is
-//! valid, and a small change of the input is a small change of the events:
+//! Each fuzz target decodes its input as a list of events, so that every input is valid and a small mutation changes
+//! the events only slightly:
 //!
 //! ```text
-//!  bytes ─▶ choices (arbitrary) ─┬─▶ session: what clients send       ─▶ one node, leading
-//!                                ├─▶ peer: what other nodes send      ─▶ one voter of three
-//!                                └─▶ data_dir: what has become of files ─▶ a start, a client
+//!  bytes ─▶ choices (arbitrary) ─┬─▶ session: client requests     ─▶ a single-node leader
+//!                                ├─▶ peer: Raft messages          ─▶ one voter out of three
+//!                                └─▶ data_dir: mutations of files ─▶ startup, then a client
 //! ```
 //!
-//! The first two run the state machine of the server on a disk in memory, with the real log writer
-//! and real SQLite; [`shell`] takes the place of the event loop. The third starts a node as
-//! programs do.
+//! The first two run the server's state machine on an in-memory disk, with the real log writer and real SQLite;
+//! [`shell`] replaces the event loop. The third sometimes starts a real node, as an application would.
 //!
-//! A harness panics if the node does, or if one of its guarantees is broken: no request of a client
-//! stops it, its answers can be decoded, its memory is bounded, and afterwards it serves other
-//! clients.
+//! A target panics if the node panics or violates a guarantee: no client request may stop it, its responses must
+//! decode, its memory must stay bounded, and it must still serve other clients afterwards.
 //!
-//! `tests/harness.rs` runs the corpus and some random inputs with a stable compiler; the targets in
-//! `fuzz/` are for libFuzzer and the address sanitizer.
+//! `tests/harness.rs` runs the corpus and some random inputs on stable Rust. The targets in `fuzz/` are for libFuzzer and
+//! AddressSanitizer.
 //!
-//! Left out: time inside a statement, failing disks and lost messages, which the simulator has.
+//! Time passing within a statement, disk failures and message loss are covered by the simulator instead.
 
 #![allow(missing_docs, reason = "not published")]
 

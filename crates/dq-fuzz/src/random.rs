@@ -2,7 +2,7 @@
 
 use dq_raft::rng::Rng;
 
-/// Returns a new input, or one of the corpus with a few changes.
+/// Returns either a fresh random input or a lightly mutated one from the corpus.
 pub fn input(seed: u64, corpus: &[Vec<u8>]) -> Vec<u8> {
     let mut rng = Rng::new(seed);
     if corpus.is_empty() || rng.below(4) == 0 {

@@ -1,5 +1,5 @@
-//! Clients: requests in any order, cut and split anywhere, damaged, from several connections that come
-//! and go, while jobs and the disk take their time.
+//! Fuzzes the client protocol. Requests arrive in any order, truncated, fragmented or corrupted, on several connections
+//! that come and go, while jobs and disk writes are delayed.
 
 use arbitrary::{Result, Unstructured};
 use dq_wire::header::PROTOCOL_V1;
@@ -10,19 +10,19 @@ use crate::reached::Reached;
 use crate::shell::{Answer, Setup, Shell, described, exec, open, opening, query};
 use crate::{sql, stops};
 
-/// Most events per input.
+/// The maximum number of events per input.
 const EVENTS_MAX: usize = 300;
 
-/// Most connections at the same time.
+/// The maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 8;
 
-/// Turns of the loop after which a small write and a small read are answered.
+/// The number of loop iterations within which a small write and a small read must complete.
 const BYSTANDER_TURNS: usize = 4;
 
-/// Bytes at the end of an input that choose the events around a stop.
+/// The number of bytes at the end of an input that choose the events around a shutdown.
 const STOP_BYTES: usize = 96;
 
-/// Events that the corpus has to reach.
+/// The events that the corpus must cover.
 pub const REACHES: &[&str] = &[
     "answer: SQL error",
     "answer: busy",
@@ -47,30 +47,30 @@ pub const REACHES: &[&str] = &[
     "stopped",
 ];
 
-/// Runs a session. Afterwards the node has to serve, unless it was removed or lost its vote, and a start has to find
-/// everything on its disk that it holds.
+/// Runs a session. Afterwards the node must still serve clients, unless it was removed or demoted, and a restart must
+/// recover its whole state from disk.
 ///
 /// # Panics
-/// If the node does, or breaks a guarantee.
+/// If the node panics or violates a guarantee.
 pub fn run(bytes: &[u8]) -> Reached {
     run_after(&[], bytes)
 }
 
-/// As [`run`], after a client has sent each of these queries. Their long jobs are still to be run, and every second of
-/// these clients has left.
+/// Like [`run`], but first sends each of these queries from its own client. Their long jobs stay pending, and every
+/// other one of those clients disconnects.
 ///
 /// # Panics
-/// As [`run`].
+/// See [`run`].
 pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Reached {
     let mut u = Unstructured::new(bytes);
     let choice: u8 = u.arbitrary().unwrap_or_default();
     let mut shell = Shell::start(Setup::of(choice, true));
-    // The node may have granted a lease.
+    // Wait out any lease that the node may have granted.
     shell.pass(10_000);
     if choice & 16 == 0 {
         begin(&mut shell);
     }
-    // Every second node is stopped in the end.
+    // Half of all sessions end with a graceful shutdown.
     let stops = choice & 32 != 0;
     if stops {
         stops::prepare(&mut shell);
@@ -97,7 +97,7 @@ pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Reached {
         shell.close(id);
     }
     shell.settle();
-    // Changes of members are given up when those do not answer.
+    // Membership changes time out if the members do not respond.
     shell.pass(60_000);
     shell.settle();
     let status = shell.machine.status();
@@ -106,7 +106,7 @@ pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Reached {
         (0, 0),
         "members: {members}"
     );
-    // A node that is a spare now, or was removed, need not serve.
+    // A node that was demoted or removed need not serve clients.
     if members {
         shell.reopened();
     } else {
@@ -117,7 +117,7 @@ pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Reached {
     shell.reached
 }
 
-/// Returns the database of a connection: entries of several databases can be applied together.
+/// Picks a connection's database. There are two, so that entries for different databases get applied together.
 fn database(id: u64) -> &'static [u8] {
     match id % 3 {
         0 => b"e",
@@ -125,7 +125,7 @@ fn database(id: u64) -> &'static [u8] {
     }
 }
 
-/// Makes tables and opens two connections.
+/// Opens two connections and creates the tables.
 fn begin(shell: &mut Shell) {
     for _ in 0..2 {
         let id = shell.connect();
@@ -145,17 +145,17 @@ fn begin_greedy(shell: &mut Shell, sql: &str, leaves: bool) {
     }
 }
 
-/// A client that does nothing but small writes and reads, in a database of its own.
+/// A well-behaved client that only does small writes and reads in its own database.
 #[derive(Debug, Default)]
 struct Bystander {
     conn: Option<u64>,
 }
 
 impl Bystander {
-    /// Writes and reads a row while other clients are in the middle of anything.
+    /// Writes and reads a row, whatever the other clients are in the middle of.
     ///
     /// # Panics
-    /// If the answers depend on a job, an answer or a request of another client.
+    /// If it has to wait for another client's job, response or request.
     fn is_served(&mut self, shell: &mut Shell) {
         if !shell.machine.status().leading {
             return; // it has just started again
@@ -234,7 +234,7 @@ fn event(
             shell.send(id, bytes);
         }
         11 => {
-            // Most of a large request, without its end.
+            // The start of a large request, without its end.
             let words: u32 = u.int_in_range(1..=1 << 15)?;
             let mut bytes = words.to_le_bytes().to_vec();
             bytes.extend([u.int_in_range(0..=20)?, 0, 0, 0]);
@@ -259,7 +259,7 @@ fn event(
         }
         21 if members => shell.hand_over(),
         22 | 23 if members => members_answer(u, shell)?,
-        // With members that do not exist, there may be no leader.
+        // Only without membership changes, which can add nonexistent voters and leave no leader.
         22 => bystander.is_served(shell),
         _ => shell.turn(),
     }
@@ -269,7 +269,7 @@ fn event(
     Ok(())
 }
 
-/// Lets the other members do what the node asks of them, mostly.
+/// Makes the other members respond to the node, usually positively.
 fn members_answer(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
     let weight = u.int_in_range(0..=3)?;
     let alive = u.ratio(3, 4)?;
@@ -290,7 +290,7 @@ fn members_answer(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
     Ok(())
 }
 
-/// Opens a connection, which mostly begins with a valid greeting.
+/// Opens a connection, usually with a valid handshake.
 fn connect(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
     let id = shell.connect();
     let is_valid = u.ratio(15, 16)?;
@@ -306,7 +306,7 @@ fn connect(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
     send(u, shell, id, &bytes)
 }
 
-/// Sends bytes in pieces.
+/// Sends bytes in several chunks.
 fn send(u: &mut Unstructured<'_>, shell: &mut Shell, id: u64, bytes: &[u8]) -> Result<()> {
     let mut rest = bytes;
     for _ in 0..u.int_in_range(0..=3)? {
@@ -323,7 +323,7 @@ fn send(u: &mut Unstructured<'_>, shell: &mut Shell, id: u64, bytes: &[u8]) -> R
     Ok(())
 }
 
-/// Changes a few bytes, or truncates.
+/// Corrupts a few bytes, or truncates.
 pub(crate) fn damage(u: &mut Unstructured<'_>, bytes: &mut Vec<u8>) -> Result<()> {
     for _ in 0..u.int_in_range(1..=3)? {
         if bytes.is_empty() {
@@ -340,7 +340,7 @@ pub(crate) fn damage(u: &mut Unstructured<'_>, bytes: &mut Vec<u8>) -> Result<()
     Ok(())
 }
 
-/// Returns a text of SQL: one of the dictionary, several of them, or any bytes.
+/// Returns a SQL string: one or more dictionary entries, or arbitrary bytes.
 fn text(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     let mut text = u.choose(sql::TEXTS)?.as_bytes().to_vec();
     match u.int_in_range(0..=9)? {
@@ -366,7 +366,7 @@ fn params(u: &mut Unstructured<'_>) -> Result<ParamsBuf> {
     let blob = vec![7; 3000];
     let mut values = Vec::new();
     if u.ratio(1, 32)? {
-        // More parameters than the older form of a tuple can count.
+        // More parameters than the older tuple format can count.
         values.resize(u.int_in_range(250..=300)?, ValueRef::Integer(3));
     }
     for _ in 0..u.int_in_range(0..=4)? {
@@ -396,7 +396,7 @@ fn request(u: &mut Unstructured<'_>, members: bool, out: &mut Vec<u8>) -> Result
     let names: [&[u8]; 6] = [b"d", b"e", b"", b":memory:", b"d-wal", &[b'x'; 600]];
     let server = match u.int_in_range(1..=3)? {
         server if members => server,
-        // The only member refuses changes of itself, and there is no node 0.
+        // A sole member rejects changes to itself, and there is no node 0.
         server => server % 2,
     };
     let address = server.to_string().into_bytes();

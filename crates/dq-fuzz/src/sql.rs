@@ -1,4 +1,4 @@
-//! A dictionary of SQL, short enough for its statements to be combined by chance.
+//! A dictionary of SQL statements, small enough that interesting combinations occur by chance.
 
 /// The tables that most of [`TEXTS`] use.
 pub(crate) const TABLES: [&str; 2] = [

@@ -1,20 +1,20 @@
-//! A node is stopped while clients write. Each client gets the true outcome of its writes, and no row appears that its
-//! client was not told of.
+//! Shuts a node down while clients are writing. Every client must learn the true outcome of its writes, and no row may
+//! appear that its client was not told about.
 
 use arbitrary::{Result, Unstructured};
 use dq_wire::header::response_type::{FAILURE, RESULT};
 
 use crate::shell::{Shell, exec};
 
-/// Clients that write while the node is stopped.
+/// The number of clients that write during the shutdown.
 const CLIENTS: usize = 3;
 
-/// Most events before the stop, and after it.
+/// The maximum number of events before the shutdown, and again after it.
 const EVENTS_MAX: usize = 16;
 
 const DATABASE: &[u8] = b"stops";
 
-/// A request that inserts so many rows with a number of its own.
+/// A request that inserts `rows` rows, tagged with a unique number.
 struct Write {
     client: u64,
     rows: u64,
@@ -28,11 +28,11 @@ pub(crate) fn prepare(shell: &mut Shell) {
     shell.close(id);
 }
 
-/// Stops the node in its present state, between writes.
+/// Shuts the node down in the middle of a series of writes.
 pub(crate) fn run(u: &mut Unstructured<'_>, shell: &mut Shell) {
     let clients = [(); CLIENTS].map(|()| shell.connect_to(DATABASE, &[]));
     let mut writes = Vec::new();
-    // When the input ends, so do the events.
+    // Running out of input just ends the events.
     let _ = events(u, shell, &clients, &mut writes);
     shell.stop();
     let _ = events(u, shell, &clients, &mut writes);
@@ -75,7 +75,7 @@ fn events(
     Ok(())
 }
 
-/// Returns a text that inserts a number, and how many rows that makes.
+/// Returns the number of rows that a script inserts, and the script.
 fn text(kind: u8, number: usize) -> (u64, String) {
     let insert = format!("INSERT INTO t VALUES ({number})");
     let long = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 5000)";
@@ -84,7 +84,7 @@ fn text(kind: u8, number: usize) -> (u64, String) {
         2 => (2, format!("{insert}; {insert}")),
         3 => (1, format!("BEGIN; {insert}; COMMIT")),
         4 => (5000, format!("{long} INSERT INTO t SELECT {number} FROM c")),
-        // The write lock is free while it reads.
+        // The write lock is released during the read.
         _ => (
             2,
             format!("{insert}; {long} SELECT i FROM c WHERE i < 0; {insert}"),
@@ -92,17 +92,17 @@ fn text(kind: u8, number: usize) -> (u64, String) {
     }
 }
 
-/// Compares the answers to clients with the node's rows after its next start.
+/// Compares what the clients were told with the rows found after a restart.
 fn check(shell: &mut Shell, clients: &[u64], writes: &[Write]) {
     let mut again = shell.reopened();
-    // The node may have granted a lease.
+    // Wait out any lease that the node may have granted.
     again.pass(10_000);
     let reader = again.connect_to(DATABASE, &[]);
     again.settle();
     again.answers(reader);
     for &client in clients {
         let connected = shell.connections().contains(&client);
-        // The first answer is to opening the database.
+        // Skip the response to OPEN.
         let mut told = shell.results(client).into_iter().skip(1);
         for (number, write) in writes.iter().enumerate() {
             if write.client != client {
@@ -117,7 +117,7 @@ fn check(shell: &mut Shell, clients: &[u64], writes: &[Write]) {
                 Some((RESULT, _)) => found == write.rows,
                 Some((FAILURE, 10250)) => found == 0,
                 Some(_) => true,
-                // A client that takes too much memory is disconnected.
+                // A client that uses too much memory is disconnected.
                 None => found == 0 || !connected,
             };
             assert!(is_true, "write {number} made {found} rows, told: {told:?}");

@@ -1,4 +1,4 @@
-//! Batch requests, step by step: when their response leaves, and what a failure says about their statements.
+//! Batch requests, step by step: when the response is sent, and what a failure implies about the statements.
 
 use dq_fuzz::shell::{Setup, Shell, exec};
 use dq_wire::batch::{Batch, Options, put_script};
@@ -35,7 +35,7 @@ fn start() -> (Shell, [u64; 2]) {
     (shell, clients)
 }
 
-/// Returns the number of rows in `t` after the next start of the node.
+/// Returns the number of rows in `t` after a restart.
 fn rows_found(shell: &Shell) -> u64 {
     let mut again = shell.reopened();
     let id = again.connect_to(b"d", &[exec("DELETE FROM t")]);

@@ -1,15 +1,15 @@
-//! Clients that leave or lose interest while their statements are at work. Time passes for the node only.
+//! Clients that disconnect or cancel while their statements are running. The node's clock is simulated.
 
 use dq_fuzz::shell::{Setup, Shell, query, request};
 use dq_server::internals::exec::Outcome;
 use dq_wire::header::response_type;
 use dq_wire::request::Request;
 
-/// Rows without end, each of which takes a while.
+/// An endless query whose rows each take a while.
 const ENDLESS: &str = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) \
     SELECT n, hex(zeroblob(4000)) FROM c WHERE n % 50000 = 0";
 
-/// Returns a query without end, and an INTERRUPT.
+/// Returns an endless query followed by an INTERRUPT.
 fn interrupted_query() -> Vec<u8> {
     [query(ENDLESS), request(&Request::Interrupt { db: 0 })].concat()
 }

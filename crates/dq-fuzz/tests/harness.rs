@@ -1,7 +1,7 @@
-//! The harnesses with a stable compiler: the corpus, then random inputs.
+//! Runs the fuzz targets on stable Rust: first the corpus, then random inputs.
 //!
-//! The random inputs are the same in each run, unless `DQ_FUZZ_SEED` sets another first seed, or `DQ_FUZZ_SECONDS` a time
-//! instead of their number. `DQ_FUZZ_TARGET` chooses a single target. A failure names the seed of its input.
+//! The random inputs are the same in every run. `DQ_FUZZ_SEED` sets a different first seed, `DQ_FUZZ_SECONDS` runs for
+//! a time instead of a fixed count, and `DQ_FUZZ_TARGET` selects one target. A failure prints the seed of its input.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use dq_fuzz::reached::Reached;
 use dq_fuzz::{corpus, data_dir, decoders, peer, random, session};
 
-/// Harnesses of whole nodes, with the events that their corpora have to reach.
+/// A whole-node target, with the events that its corpus must cover.
 type Node = (&'static str, fn(&[u8]) -> Reached, &'static [&'static str]);
 
 const NODES: [Node; 3] = [
@@ -18,13 +18,13 @@ const NODES: [Node; 3] = [
     ("data_dir", data_dir::run, data_dir::REACHES),
 ];
 
-/// Changed inputs that each decoder is given.
+/// The number of mutated inputs per decoder.
 const CHANGED: u64 = 5000;
 
-/// Random inputs that each node is given: about a minute's.
+/// The number of random inputs per node target, which takes about a minute.
 const INPUTS: u64 = 8000;
 
-/// Runs an input, and names it if that panics.
+/// Runs an input, and prints its name if it panics.
 fn named<T>(name: &str, run: impl FnOnce() -> T) -> T {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         eprintln!("the input was {name}");

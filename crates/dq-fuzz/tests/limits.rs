@@ -1,4 +1,4 @@
-//! The limits in docs/REFERENCE.md that have an option, each just below and just above. Time passes for the node only.
+//! The configurable limits in docs/REFERENCE.md, each tested just below and just above. The node's clock is simulated.
 
 use dq_fuzz::shell::{MEMORY_MAX, Setup, Shell, query};
 use dq_wire::header::response_type::{FAILURE, ROWS};
@@ -11,7 +11,7 @@ fn node(setup: Setup) -> (Shell, u64, u64) {
     (shell, first, second)
 }
 
-/// Returns the code of the only answer since the last call; `None` if it is no failure.
+/// Returns the error code of the only response since the last call, or `None` if it is a success.
 #[track_caller]
 fn code(shell: &mut Shell, id: u64) -> Option<u64> {
     shell.settle();
@@ -28,7 +28,7 @@ fn duration_of_a_statement() {
         (setup.statement_timeout_ms, setup.move_jobs) = (5000, true);
         let (mut shell, id, _) = node(setup);
         shell.defer_jobs = true;
-        // An interrupt stays in force while a statement has more rows: so the time passes between two jobs.
+        // An interrupt stays in effect while a statement has more rows, so the clock can advance between two jobs.
         let rows = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 10000) SELECT n FROM c";
         shell.send(id, &query(rows));
         shell.turn();

@@ -1,5 +1,5 @@
-//! Bounds on memory, each reached on purpose. After every step of a node the harness compares everything that it holds
-//! with the bounds (`Node::usage`), so most of these tests only fill something.
+//! Drives the node into each of its memory limits. The harness checks `Node::usage` against the limits after every
+//! step, so most of these tests only need to fill something up.
 
 use std::thread;
 
@@ -21,7 +21,7 @@ fn databases(shell: &Shell) -> Vec<String> {
         .collect()
 }
 
-/// Sends barriers of node 2 as the leader of term 9, behind this entry.
+/// Sends `count` barriers after the given index, from node 2 as leader of term 9.
 fn barriers(shell: &mut Shell, behind: u64, count: u64) {
     let payload = bytes::Bytes::from_static(&BARRIER_PAYLOAD);
     let barrier = |index| kit::entry(index, 9, EntryKind::Barrier, payload.clone().into());
@@ -50,7 +50,7 @@ fn names_of_empty_databases_are_freed_with_their_connections() {
         shell.close(id);
     }
     assert_eq!(databases(&shell), ["written"]);
-    // Nor do the names outlast the leadership in which they were opened.
+    // The names are also freed when the node loses leadership.
     let _reader = shell.client("read");
     assert_eq!(databases(&shell), ["read", "written"]);
     let last = shell.machine.status().last_index;
@@ -119,7 +119,7 @@ fn a_client_with_too_many_statements_is_closed_and_others_stay() {
     let mut shell = Shell::start(Setup::of(0, true));
     let other = shell.client("d");
     let hoarder = shell.client("d");
-    // A few bytes of text, and more than 50 KiB for the parameters.
+    // A few bytes of SQL, but more than 50 KiB for the parameters.
     let prepare = shell::prepare("SELECT ?999");
     let mut prepared = 0;
     while shell.connections().contains(&hoarder) && prepared < 1000 {
@@ -174,7 +174,7 @@ fn entries_that_hold_next_to_nothing_lead_to_a_snapshot_as_well() {
     let sql = "CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(2000000))";
     shell.exec(id, sql);
     shell.settle();
-    // Half as much as the database, counting the least that an entry takes.
+    // Half the size of the database, counting each entry at its minimum cost.
     for _ in 0..16 {
         let last = shell.machine.status().last_index;
         barriers(&mut shell, last, 1000);

@@ -1,5 +1,5 @@
-//! Defects that fuzzing has found, step by step: the inputs that found them change their meaning
-//! with the harness.
+//! Bugs found by fuzzing, written out step by step because the original inputs change meaning whenever the harness
+//! changes.
 
 use bytes::Bytes;
 use dq_fuzz::shell::{self, Answer, MEMORY_MAX, Setup, Shell};
@@ -44,7 +44,7 @@ fn temporary_tables_do_not_keep_what_a_failed_large_transaction_wrote() {
     shell.exec(id, large);
     while let Some((conn, job)) = shell.take_job() {
         let finished = job.run();
-        // The disk becomes full when SQLite has committed, before the first piece is proposed.
+        // The disk fills up after SQLite has committed, but before the first piece is proposed.
         shell.disk_full(!finished.write_sets.is_empty());
         shell.job_is_back(conn, finished);
     }
@@ -62,7 +62,7 @@ fn a_text_of_many_statements_waits_for_its_uncommitted_bytes() {
     let id = shell.client("d");
     shell.write(id, "CREATE TABLE t (a)");
     shell.defer_disk = true;
-    // Six megabytes; two may be executed ahead.
+    // Six megabytes in total, of which two may be uncommitted at a time.
     shell.exec(id, &"INSERT INTO t VALUES (zeroblob(60000));".repeat(100));
     while shell.run_job() {}
     let ahead = shell.machine.status().uncommitted_bytes;
@@ -150,8 +150,7 @@ fn append(shell: &mut Shell, index: u64, kind: EntryKind, payload: Payload) {
     assert_eq!(shell.machine.status().last_index, index);
 }
 
-/// Returns a node of three voters that has heard its leader, node 2, from the time before it was a
-/// voter.
+/// Returns one of three voters, which has been following node 2 since before it became a voter.
 fn follower() -> Shell {
     let mut shell = Shell::start(Setup::of(0, false));
     for (index, ids) in [(1, &[2, 3][..]), (2, &[1, 2, 3])] {
@@ -200,7 +199,7 @@ fn a_snapshot_holds_what_its_index_says() {
             shell.exec(clients[0], "INSERT INTO t VALUES (0)");
             shell.settle();
         }
-        // Two entries are applied together. The answer to the first admits a membership request.
+        // Two entries are applied together, and the response to the first unblocks a membership request.
         shell.defer_disk = true;
         let mut bytes = shell::exec("INSERT INTO t VALUES (1)");
         Request::Remove { id: 999 }.encode(&mut bytes);
@@ -214,7 +213,7 @@ fn a_snapshot_holds_what_its_index_says() {
     }
 }
 
-/// Lets the node stand for election with peers that agree. Returns whether it leads.
+/// Lets the node campaign with cooperative peers. Returns whether it becomes leader.
 fn is_elected(shell: &mut Shell) -> bool {
     (0..40).any(|_| {
         shell.pass(250);

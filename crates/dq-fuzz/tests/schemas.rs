@@ -1,9 +1,9 @@
-//! Databases with thousands of tables: SQLite reads the schema when a connection needs it first, and after each change.
+//! Databases with very large schemas, which SQLite parses on a connection's first use and after each schema change.
 
 use dq_fuzz::shell::{Setup, Shell, exec, prepare, query};
 use dq_wire::header::response_type::{RESULT, ROWS, STMT};
 
-/// Sends a request, and returns whether it is answered by a job beside the event loop, and the answer.
+/// Sends a request. Returns whether it ran on a worker, and the response type.
 fn ask(shell: &mut Shell, id: u64, request: fn(&str) -> Vec<u8>, sql: &str) -> (bool, u8) {
     shell.defer_jobs = true;
     shell.send(id, &request(sql));
@@ -39,7 +39,7 @@ fn a_large_schema_is_read_beside_the_event_loop() {
         let insert = ask(&mut shell, inserter, exec, "INSERT INTO t5 VALUES (1)");
         assert_eq!(insert, (moves, RESULT));
     }
-    // Another client's change of the schema.
+    // Another client changes the schema.
     ask(&mut shell, writer, exec, "CREATE TABLE last (a)");
     for moves in [true, false] {
         let answered = ask(&mut shell, reader, query, "SELECT * FROM last");

@@ -1,32 +1,32 @@
-//! A node that stops or transfers its leadership, step by step, and the answers to its clients.
+//! Graceful shutdown and leadership transfer, step by step, and what clients are told.
 
 use dq_fuzz::shell::{Answer, Setup, Shell, exec, query, request};
 use dq_raft::Message;
 use dq_wire::header::response_type::{EMPTY, FAILURE, RESULT};
 use dq_wire::request::Request;
 
-/// The answer for a write that is certainly not done.
+/// The response for a write that definitely did not happen.
 const NOT_LEADER: (u8, u64) = (FAILURE, 10250);
 
-/// A write that takes long.
+/// A slow write.
 const LONG_WRITE: &str = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c \
     WHERE n < 30000) INSERT INTO t SELECT n FROM c";
 
 const LONG_READ: &str = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c \
     WHERE n < 30000) SELECT count(*) FROM c";
 
-/// Starts a node with table `t`, and clients, whose statements run beside the event loop.
+/// Starts a node with table `t` and `N` clients, whose statements run on workers.
 fn start<const N: usize>() -> (Shell, [u64; N]) {
     let mut shell = Shell::start(Setup::with_workers());
     let clients = [(); N].map(|()| shell.client("d"));
     shell.exec(clients[0], "CREATE TABLE t (a)");
     assert_eq!(shell.answers(clients[0]), [RESULT]);
-    // No client has been answered just now.
+    // Let time pass, so that no client has received a response recently.
     shell.pass(1000);
     (shell, clients)
 }
 
-/// Returns the rows of `t` after the next start of the node.
+/// Returns the number of rows in `t` after a restart.
 fn rows_found(shell: &Shell) -> u64 {
     let mut again = shell.reopened();
     let id = again.connect_to(b"d", &[]);
@@ -57,7 +57,7 @@ fn a_stop_waits_for_a_commit_and_refuses_new_requests() {
     assert!(!shell.stopped);
     while shell.finish_disk() {}
     assert_eq!(shell.results(first), [(RESULT, 1)]);
-    // The client may send its next request before it learns of the stop.
+    // The client may send its next request before it notices the shutdown.
     shell.turn();
     assert!(!shell.stopped);
     shell.send(first, &exec("INSERT INTO t VALUES (3)"));

@@ -1,10 +1,10 @@
-//! A node without a leader finds out the reason, and reports it.
+//! A leaderless node diagnoses and reports the reason.
 
 use dq_fuzz::shell::{Setup, Shell, voters};
 use dq_raft::{AppendEntries, LogEntry, Message, Stamp, kit};
 use dq_server::internals::node::Answer;
 
-/// Returns the answer of a member that knows this leader and these voters.
+/// Returns the probe response of a member that knows this leader and these voters.
 fn answer(leader: u64, ids: &[u64]) -> Answer {
     Answer {
         leader,
@@ -13,7 +13,7 @@ fn answer(leader: u64, ids: &[u64]) -> Answer {
     }
 }
 
-/// Sends a message of node 2 as the leader of this term, with these entries.
+/// Sends these entries from node 2 as leader of this term.
 fn leader_says(shell: &mut Shell, term: u64, entries: Vec<LogEntry>) {
     let prev_index = entries.first().map_or(2, |first| first.index - 1);
     let message = AppendEntries {
@@ -28,7 +28,7 @@ fn leader_says(shell: &mut Shell, term: u64, entries: Vec<LogEntry>) {
     shell.turn();
 }
 
-/// Returns node 1 of three, which has heard of node 2 as its leader.
+/// Returns node 1 of three, following node 2.
 fn follower() -> Shell {
     let mut shell = Shell::start(Setup::of(0, false));
     leader_says(&mut shell, 1, vec![change(1, &[2, 3])]);
@@ -58,7 +58,7 @@ fn a_node_that_was_never_added_waits_for_that() {
 fn a_follower_names_the_voters_that_are_missing() {
     let mut shell = follower();
     assert!(!shell.answer_poll(|_| None), "it has a leader");
-    // Two election timeouts, and the delay before it asks.
+    // Two election timeouts, plus the delay before it probes.
     shell.pass(2_500);
     assert!(shell.answer_poll(|_| None), "it asks the others");
     let want = "no leader: 2 of 3 voters are needed; node 2 at 2 and node 3 at 3 do not answer";

@@ -1,4 +1,4 @@
-//! Initial directories: of C dqlite, and of dq.
+//! The valid directories that mutation starts from, written by C dqlite and by dq.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,7 +30,7 @@ fn read_golden(name: &str) -> Files {
         let name = entry.file_name().to_string_lossy().into_owned();
         let mut content = std::fs::read(entry.path()).expect("it can be read");
         if name.starts_with("open-") {
-            // They are stored without the zeros behind the data.
+            // They are checked in without their trailing zeros.
             content.resize(content.len().next_multiple_of(1 << 16), 0);
         }
         files.insert(name, content);
@@ -38,7 +38,7 @@ fn read_golden(name: &str) -> Files {
     files
 }
 
-/// Returns the directory of a node that was killed after so many writes.
+/// Returns the directory of a dq node that was killed after this many writes.
 fn ours(writes: usize, setup: u8) -> Files {
     let mut shell = Shell::start(Setup {
         id: BOOTSTRAP_ID,
@@ -59,7 +59,7 @@ fn ours(writes: usize, setup: u8) -> Files {
     shell.files()
 }
 
-/// Returns the name of a repair in [`Reached`](crate::reached::Reached).
+/// Returns the event name of a repair, for [`Reached`](crate::reached::Reached).
 pub(super) fn name_of(repair: &FileOp) -> &'static str {
     match repair {
         FileOp::Remove { .. } => "repaired: removed",

@@ -1,4 +1,4 @@
-//! Changes to a directory.
+//! Mutations of a data directory.
 
 use std::io::{Read, Write};
 
@@ -13,10 +13,10 @@ use super::begun::Files;
 use crate::peer::data;
 use crate::session::damage;
 
-/// Largest content to which a snapshot is unpacked.
+/// The most bytes to decompress from a snapshot.
 const CONTENT_MAX: u64 = 4 << 20;
 
-/// Changes a directory in one way.
+/// Applies one mutation to a directory.
 pub(super) fn change(u: &mut Unstructured<'_>, files: &mut Files) -> Result<()> {
     let names: Vec<String> = files.keys().cloned().collect();
     let name = u.choose(&names)?.clone();
@@ -72,7 +72,7 @@ pub(super) fn change(u: &mut Unstructured<'_>, files: &mut Files) -> Result<()> 
     Ok(())
 }
 
-/// Returns a small number, one at an edge, or any.
+/// Returns a small number, a boundary value, or an arbitrary number.
 fn number(u: &mut Unstructured<'_>) -> Result<u64> {
     Ok(match u.int_in_range(0..=7)? {
         0 => u64::MAX - u.int_in_range(0..=1)?,
@@ -97,7 +97,7 @@ fn new_name(u: &mut Unstructured<'_>) -> Result<String> {
     })
 }
 
-/// Changes the content of a file, and corrects its checksums.
+/// Mutates the decoded content of a file and re-encodes it with valid checksums.
 fn within(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result<()> {
     if name.ends_with(".meta") {
         if let Ok(mut file) = SnapshotMetaFile::decode(content) {
@@ -190,8 +190,7 @@ fn within(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result
     Ok(())
 }
 
-/// Returns a snapshot file with this content, in the format of C dqlite, in that of dq, or in
-/// another valid one.
+/// Encodes a snapshot file with this content: raw, or as an LZ4 frame with or without a content checksum.
 fn pack(u: &mut Unstructured<'_>, plain: Vec<u8>) -> Result<Vec<u8>> {
     let form = u.int_in_range(0..=3)?;
     if form == 0 {

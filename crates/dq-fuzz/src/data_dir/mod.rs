@@ -1,7 +1,7 @@
-//! Changed data directories: those of C dqlite and of dq with files changed, truncated, swapped or renamed, and with
-//! invalid contents behind valid checksums.
+//! Fuzzes startup on corrupt data directories. Files from C dqlite and dq are modified, truncated, swapped or renamed,
+//! or given invalid content with valid checksums.
 //!
-//! Mostly a node starts on a disk in memory; sometimes on a real directory, with threads, as programs start it.
+//! The node usually starts on an in-memory disk, and sometimes on a real directory with real threads.
 
 use arbitrary::{Result, Unstructured};
 use dq_raft::log::check::{self, StartReport};
@@ -19,10 +19,10 @@ mod begun;
 mod change;
 mod real;
 
-/// Most changes per input.
+/// The maximum number of mutations per input.
 const CHANGES_MAX: usize = 8;
 
-/// Events that the corpus has to reach.
+/// The events that the corpus must cover.
 pub const REACHES: &[&str] = &[
     "a real start",
     "a real start is refused",
@@ -42,11 +42,11 @@ pub const REACHES: &[&str] = &[
     "started",
 ];
 
-/// Starts a node on a directory.
+/// Starts a node on a mutated directory.
 ///
 /// # Panics
-/// If the start panics, does not name the damage, or changes a directory that it refuses; if it differs from the
-/// prediction of `check`; or if the started node does not answer, or does not start again.
+/// If startup panics, fails without naming the corruption, modifies a directory that it rejects, or disagrees with
+/// `check`; or if the started node does not respond or cannot be restarted.
 pub fn run(bytes: &[u8]) -> Reached {
     let mut u = Unstructured::new(bytes);
     let mut reached = Reached::default();
@@ -69,7 +69,7 @@ fn disk(files: &Files) -> SimDisk {
     SimDisk::with_files(files.map(|(name, content)| (name.as_str(), content.clone())))
 }
 
-/// Compares the reading of a directory with the prediction of `check`. A refused directory is unchanged.
+/// Checks that recovery does what `check` predicts, and leaves a rejected directory unchanged.
 fn foretold(files: &Files, auto_recovery: bool, reached: &mut Reached) {
     let disk = disk(files);
     let options = RecoverOptions {
@@ -81,7 +81,7 @@ fn foretold(files: &Files, auto_recovery: bool, reached: &mut Reached) {
     assert!(disk.files() == *files, "a check has changed something");
     let dir = DataDir::with_disk(disk.clone()).expect("it is not locked");
     let recovered = dir.recover(&options).map_err(|error| error.to_string());
-    // Leftover files may be removed before a snapshot is found to be damaged.
+    // Leftover files may be removed before a snapshot turns out to be corrupt.
     let repaired = auto_recovery || recovered.is_ok();
     let recovered = recovered.and_then(|(recovered, _)| whole(&disk, recovered));
     match (report.start, recovered) {
@@ -137,7 +137,7 @@ fn whole(disk: &SimDisk, recovered: Recovered) -> std::result::Result<Recovered,
     Ok(recovered)
 }
 
-/// Starts a node, if possible, which serves a client and starts again in the same state.
+/// If the node starts, checks that it serves a client and restarts in the same state.
 fn in_memory(files: &Files, setup: u8, reached: &mut Reached) {
     let setup = Setup {
         id: BOOTSTRAP_ID,
@@ -173,7 +173,7 @@ fn in_memory(files: &Files, setup: u8, reached: &mut Reached) {
     reached.add(&shell.reached);
 }
 
-/// Reads all databases, and writes.
+/// Reads from and writes to every database.
 fn look(shell: &mut Shell) {
     let mut names: Vec<_> = shell.contents().into_keys().collect();
     names.push("new".into());

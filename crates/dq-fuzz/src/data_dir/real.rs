@@ -1,4 +1,4 @@
-//! Starts a node as programs do: with threads, on files.
+//! Starts a real node, with threads and files, as an application would.
 
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -16,10 +16,10 @@ use super::begun::Files;
 use crate::reached::Reached;
 use crate::shell::{open, query, request};
 
-/// Longest time for an answer.
+/// How long to wait for a response.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A connector that reaches no node.
+/// A dialer whose connections are always refused.
 #[derive(Debug)]
 struct Alone;
 
@@ -54,7 +54,7 @@ pub(super) fn start(files: &Files, recovery: bool, reached: &mut Reached) {
         Ok(node) => {
             reached.note("a real start");
             look(&node);
-            // The node may have ended by itself, on an entry that cannot be applied.
+            // The node may already have stopped on an entry that cannot be applied.
             let _ = node.stop();
         }
         Err(error) => {
@@ -70,7 +70,7 @@ pub(super) fn start(files: &Files, recovery: bool, reached: &mut Reached) {
     }
 }
 
-/// Asks for the leader, and reads a database if it is this node.
+/// Asks who the leader is, then tries to read a database.
 fn look(node: &Node) {
     let BindAddr::Abstract(name) = node.local_addr() else {
         return;
@@ -95,7 +95,7 @@ fn look(node: &Node) {
     for _ in &requests {
         let mut head = [0; Header::SIZE];
         if let Err(error) = stream.read_exact(&mut head) {
-            // The node ends if it cannot apply its log; silence is a defect.
+            // The node may exit if it cannot apply its log, but it must not hang.
             assert_ne!(error.kind(), io::ErrorKind::WouldBlock, "no answer");
             return;
         }

@@ -1,4 +1,4 @@
-//! Databases, snapshots and configurations of a leader, valid and invalid.
+//! Valid and invalid databases, snapshots and configurations, as a leader might send them.
 
 use std::sync::OnceLock;
 
@@ -14,10 +14,10 @@ use super::number;
 use crate::session::damage;
 use crate::shell::{Setup, Shell, exec};
 
-/// Position of the database's size in page 1, in pages.
+/// The field in page 1 that holds the database's size in pages.
 const SIZE_FIELD: std::ops::Range<usize> = 28..32;
 
-/// A deleted database: one page that states no size.
+/// A deleted database: a single page whose size field is zero.
 const DELETED: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
 
 pub(crate) fn configuration(servers: &Configuration) -> Payload {
@@ -39,7 +39,7 @@ pub(crate) fn servers(roles: &[Role]) -> Configuration {
     }
 }
 
-/// Returns some servers, mostly this node and two others.
+/// Returns an arbitrary configuration, usually with this node and two others.
 pub(crate) fn some_servers(u: &mut Unstructured<'_>) -> Result<Configuration> {
     let roles = [
         Role::Voter,
@@ -100,9 +100,9 @@ fn name(u: &mut Unstructured<'_>) -> Result<&'static [u8]> {
     Ok(*u.choose(&names)?)
 }
 
-/// Returns a transaction that can be decoded, but may be invalid in any other way.
+/// Returns a transaction that decodes but may be invalid in any other way.
 ///
-/// `fingerprint` returns that of a database in its present state.
+/// `fingerprint` returns a database's current fingerprint.
 pub(crate) fn some_command(
     u: &mut Unstructured<'_>,
     fingerprint: impl Fn(&[u8]) -> Option<u64>,
@@ -147,7 +147,7 @@ pub(crate) fn some_command(
     Ok(frames(name, tx_id, &numbers, &pages))
 }
 
-/// Returns the data of a snapshot: the image, or more, or a part.
+/// Returns snapshot data based on the image, possibly duplicated, truncated or corrupted.
 pub(crate) fn snapshot(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let count = if u.ratio(1, 2)? {
@@ -199,7 +199,7 @@ pub(crate) fn snapshot(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns the part that old releases put behind a database.
+/// Returns a WAL, as old releases append to a database in a snapshot.
 pub(crate) fn wal(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     let mut wal = vec![0; 32];
     for _ in 0..u.int_in_range(0..=3)? {

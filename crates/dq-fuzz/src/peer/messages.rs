@@ -1,4 +1,4 @@
-//! Raft messages: valid, stale, foreign and absurd.
+//! Generates Raft messages: valid, stale, from non-members, or nonsensical.
 
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use super::{data, number};
 use crate::session::damage;
 use crate::shell::{Shell, echo};
 
-/// Returns this number in three of four cases, else any.
+/// Returns the plausible number three times out of four, and otherwise an arbitrary one.
 fn mostly<'u>(
     u: &mut Unstructured<'u>,
     number_of: impl FnOnce(&mut Unstructured<'u>) -> Result<u64>,
@@ -24,7 +24,7 @@ fn mostly<'u>(
     }
 }
 
-/// Returns a message, mostly one that fits the node's log, and the data that follow it.
+/// Returns a message, usually one that matches the node's log, and any snapshot data that follows it.
 pub(super) fn message(
     u: &mut Unstructured<'_>,
     shell: &Shell,

@@ -1,8 +1,9 @@
-//! Peers, real and false: raft messages that are valid, stale, foreign, damaged or absurd, and snapshots, for one voter
-//! of three, which follows, stands for election, and leads.
+//! Fuzzes the peer protocol. One voter out of three receives valid, stale, corrupt and nonsensical Raft messages and
+//! snapshots, while it follows, campaigns and leads.
 //!
-//! A false leader may end the node, since it can commit entries that cannot be applied. It must not make it panic, nor
-//! leave a directory that the next start cannot read. A node that has not ended leads and writes afterwards.
+//! A malicious leader can stop the node by committing entries that cannot be applied. But it must not make the node
+//! panic, or leave a directory that cannot be recovered. A node that has not stopped must still be able to lead and
+//! write afterwards.
 
 use arbitrary::{Result, Unstructured};
 use dq_raft::{AppendEntries, EntryKind, Message, Stamp, kit};
@@ -18,16 +19,16 @@ use crate::shell::{Answer, Setup, Shell, described, encoded, exec, hello, openin
 pub(crate) mod data;
 mod messages;
 
-/// Most events per input.
+/// The maximum number of events per input.
 const EVENTS_MAX: usize = 300;
 
-/// Most connections at the same time.
+/// The maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 8;
 
-/// Attempts to be elected and to write.
+/// The number of attempts to get elected and commit a write.
 const ROUNDS_MAX: usize = 20;
 
-/// Events that the corpus has to reach.
+/// The events that the corpus must cover.
 pub const REACHES: &[&str] = &[
     "answer: files",
     "answer: leadership lost",
@@ -60,10 +61,10 @@ pub const REACHES: &[&str] = &[
     "snapshot taken",
 ];
 
-/// Runs a node among others. Afterwards a start has to find everything on its disk that it has made durable.
+/// Runs a node against fuzzed peers. Afterwards a restart must recover everything that it made durable.
 ///
 /// # Panics
-/// If the node does, or breaks a guarantee.
+/// If the node panics or violates a guarantee.
 pub fn run(bytes: &[u8]) -> Reached {
     let mut u = Unstructured::new(bytes);
     let setup = Setup::of(u.arbitrary().unwrap_or_default(), false);
@@ -82,7 +83,7 @@ pub fn run(bytes: &[u8]) -> Reached {
         shell.close(id);
     }
     shell.settle();
-    // A leader that hears no peer gives up waiting requests.
+    // A leader that hears from no peer fails its pending requests.
     shell.pass(60_000);
     shell.settle();
     let again = shell.reopened();
@@ -100,8 +101,8 @@ pub fn run(bytes: &[u8]) -> Reached {
     shell.reached
 }
 
-/// Checks that the node, with peers that agree, is elected and carries out a write, unless it has no vote: for lack of
-/// the role, or because it has lost its log or moved, and only a leader can tell how far the log reaches.
+/// Checks that with cooperative peers the node is elected and commits a write. This is skipped if it is not a voter, or
+/// if it has lost its log or moved and must first hear from a leader.
 fn leads_and_writes(shell: &mut Shell) {
     let driver = shell.machine.driver();
     let server = driver.configuration().server(1);
@@ -140,7 +141,7 @@ fn asks(shell: &mut Shell) {
     assert_eq!(shell.answers(id), [1]);
 }
 
-/// Returns the first leader's message: there are three voters, and a database.
+/// Returns the first leader's message, which sets up three voters and a database.
 fn beginning() -> Message {
     let voters = data::servers(&[Role::Voter; 3]);
     let pages = data::image().len() / PAGE_SIZE;
@@ -240,7 +241,7 @@ fn some_answer(u: &mut Unstructured<'_>) -> Result<Answer> {
     Ok(*u.choose(&answers)?)
 }
 
-/// Lets the node be elected after a while without a leader.
+/// Lets the election timeout expire and grants the node's vote requests.
 fn wins(shell: &mut Shell) {
     shell.said.clear();
     for _ in 0..8 {
@@ -254,7 +255,7 @@ fn wins(shell: &mut Shell) {
     }
 }
 
-/// Connects a client that reads, writes, or changes the members, and leaves or stays.
+/// Connects a client that reads, writes or changes the membership, and may then disconnect.
 fn client(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
     if shell.connections().len() >= CONNECTIONS_MAX {
         return Ok(());

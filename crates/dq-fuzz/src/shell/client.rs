@@ -1,4 +1,4 @@
-//! Requests of clients.
+//! Helpers for sending client requests.
 
 use std::thread;
 
@@ -16,49 +16,49 @@ pub fn request(request: &Request<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Returns OPEN of a database.
+/// Returns an OPEN request.
 pub(crate) fn open(name: &[u8]) -> Vec<u8> {
     let (flags, vfs) = (0, b"");
     request(&Request::Open { name, flags, vfs })
 }
 
-/// Returns the greeting of a client, and OPEN of a database.
+/// Returns the client handshake followed by an OPEN request.
 pub fn opening(name: &[u8]) -> Vec<u8> {
     [&PROTOCOL_V1.to_le_bytes()[..], &open(name)].concat()
 }
 
-/// Returns EXEC_SQL without parameters.
+/// Returns an EXEC_SQL request without parameters.
 pub fn exec(sql: &str) -> Vec<u8> {
     let params = ParamsBuf::default();
     let (sql, params) = (sql.as_bytes(), params.as_params());
     request(&Request::ExecSql { db: 0, sql, params })
 }
 
-/// Returns QUERY_SQL without parameters.
+/// Returns a QUERY_SQL request without parameters.
 pub fn query(sql: &str) -> Vec<u8> {
     let params = ParamsBuf::default();
     let (sql, params) = (sql.as_bytes(), params.as_params());
     request(&Request::QuerySql { db: 0, sql, params })
 }
 
-/// Returns PREPARE.
+/// Returns a PREPARE request.
 pub fn prepare(sql: &str) -> Vec<u8> {
     let (schema, db, sql) = (0, 0, sql.as_bytes());
     request(&Request::Prepare { schema, db, sql })
 }
 
 impl Shell {
-    /// Connects a client that sends OPEN of a database and these requests, all at once.
+    /// Connects a client that pipelines OPEN and these requests.
     pub fn connect_to(&mut self, database: &[u8], requests: &[Vec<u8>]) -> u64 {
         let id = self.connect();
         self.send(id, &[opening(database), requests.concat()].concat());
         id
     }
 
-    /// Connects a client that has opened a database.
+    /// Connects a client and opens a database.
     ///
     /// # Panics
-    /// The node refuses it.
+    /// If the node refuses.
     pub fn client(&mut self, database: &str) -> u64 {
         let id = self.connect_to(database.as_bytes(), &[]);
         self.turn();
@@ -66,13 +66,13 @@ impl Shell {
         id
     }
 
-    /// Sends an EXEC of this text.
+    /// Sends this SQL as an EXEC_SQL request.
     pub fn exec(&mut self, id: u64, sql: &str) {
         self.send(id, &exec(sql));
         self.turn();
     }
 
-    /// Runs a text to its end, and checks that the only answer is a result.
+    /// Runs this SQL to completion, and checks that the only response is a result.
     #[track_caller]
     pub fn write(&mut self, id: u64, sql: &str) {
         self.exec(id, sql);
@@ -80,10 +80,10 @@ impl Shell {
         assert_eq!(self.answers(id), [response_type::RESULT], "{sql}");
     }
 
-    /// Runs a deferred job on a thread, if there is one, while time passes for the node.
+    /// Runs a deferred job, if there is one, on another thread while the node's clock advances.
     ///
     /// # Panics
-    /// The job does.
+    /// If the job panics.
     pub fn run_while_time_passes(&mut self) -> Option<(u64, Finished)> {
         let (id, job) = self.take_job()?;
         let worker = thread::spawn(move || job.run());

@@ -1,4 +1,4 @@
-//! Peers that behave correctly, for majorities and everything that needs one.
+//! Well-behaved peers, for tests that need a quorum.
 
 use bytes::Bytes;
 use dq_raft::{AppendEntriesResult, Echo, Features, Message, RequestVoteResult};
@@ -7,16 +7,16 @@ use dq_wire::{Configuration, Role, Server, raft_rpc};
 
 use super::Shell;
 
-/// A peer's answer.
+/// How a peer responds to a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// It agrees, as a node of dq.
+    /// It accepts, as a dq node.
     Yes,
-    /// It agrees, as C dqlite does.
+    /// It accepts, as a C dqlite node.
     YesLikeC,
-    /// It refuses.
+    /// It rejects.
     No,
-    /// It does not answer.
+    /// It does not respond.
     Nothing,
 }
 
@@ -32,20 +32,20 @@ pub fn voters(ids: &[u64]) -> Configuration {
     }
 }
 
-/// Returns the first bytes of a node's connection.
+/// Returns the handshake of a peer connection.
 pub fn hello(id: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     raft_rpc::encode_connect(&mut bytes, id, id.to_string().as_bytes());
     bytes
 }
 
-/// Returns the bytes of a message without a snapshot's data; none if peers do not accept it.
+/// Encodes a message, excluding any snapshot data. The result is empty if peers would not accept the message.
 pub fn encoded(message: &Message, data_size: u64) -> Vec<u8> {
     let pieces: Vec<Bytes> = messages::encode(message, data_size).unwrap_or_default();
     pieces.concat()
 }
 
-/// Returns the acknowledgement of a heartbeat by a node of dq.
+/// Returns a dq node's heartbeat acknowledgement.
 pub(crate) fn echo(seq: u32, lease_ms: u32) -> Echo {
     Echo {
         seq,
@@ -58,7 +58,7 @@ pub(crate) fn echo(seq: u32, lease_ms: u32) -> Echo {
 }
 
 impl Shell {
-    /// Sends a message of a peer, on a connection of its own.
+    /// Sends a message from a peer, connecting first if necessary.
     pub fn say(&mut self, peer: u64, message: &Message) {
         let id = self.connection_of(peer).unwrap_or_else(|| {
             let id = self.connect_peer(peer);
@@ -68,7 +68,7 @@ impl Shell {
         self.send(id, &encoded(message, 0));
     }
 
-    /// Answers the oldest unanswered message to a peer. Returns false if there is none.
+    /// Responds to the oldest unanswered message. Returns false if there is none.
     pub fn answer_oldest(&mut self, answer: Answer) -> bool {
         let Some((peer, message)) = self.said.pop_front() else {
             return false;

@@ -1,4 +1,5 @@
-//! Runs jobs, with a time limit, and pauses those that turn out to be slow as the event loop would leave them behind.
+//! Runs SQL jobs with a time limit. A job that turns out to be slow is paused, at the point where the real event loop
+//! would leave it running on a worker thread.
 
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -8,10 +9,10 @@ use std::time::Duration;
 use dq_server::internals::exec::{self, Finished, Job};
 use dq_vfs::InterruptHandle;
 
-/// Longest time of a job before it is interrupted.
+/// How long a job may run before it is interrupted.
 const JOB_TIME: Duration = Duration::from_secs(2);
 
-/// A connection, and whether its job is done.
+/// A job's interrupt handle, and whether the job is done.
 type Watched = (InterruptHandle, Arc<Mutex<bool>>);
 
 /// A job that has not finished.
@@ -21,7 +22,7 @@ pub struct Deferred(State);
 #[derive(Debug)]
 enum State {
     New(Box<Job>),
-    /// It has started on a thread of its own, and waits inside its statement. Dropping the sender interrupts it.
+    /// The job has its own thread and is blocked inside its statement. Dropping the sender interrupts it.
     Paused(Sender<()>, InterruptHandle, JoinHandle<Finished>),
 }
 
@@ -30,7 +31,7 @@ impl Deferred {
         Deferred(State::New(job))
     }
 
-    /// Runs a job until it has finished, or has turned out to be slow.
+    /// Runs a job until it finishes or turns out to be slow.
     pub(super) fn start(job: Job) -> Result<Finished, Deferred> {
         let interrupt = job.handle.interrupt_handle();
         let ((slow, is_slow), (resume, resumed)) = (channel(), channel());
@@ -43,17 +44,17 @@ impl Deferred {
             }
         });
         let thread = std::thread::spawn(move || exec::run_with_notice(job, &on_slow));
-        // The sender is dropped with the notice, at the end of the job.
+        // The sender is dropped along with the callback when the job ends.
         match is_slow.recv() {
             Ok(()) => Err(Deferred(State::Paused(resume, interrupt, thread))),
             Err(_) => Ok(thread.join().expect("the job does not panic")),
         }
     }
 
-    /// Runs the job to its end.
+    /// Runs the job to completion.
     ///
     /// # Panics
-    /// The job does.
+    /// If the job panics.
     pub fn run(self) -> Finished {
         match self.0 {
             State::New(job) => exec::run(*job),
@@ -64,7 +65,7 @@ impl Deferred {
         }
     }
 
-    /// As [`Deferred::run`], but interrupts the job if it takes too long.
+    /// Like [`Deferred::run`], but interrupts the job if it takes too long.
     pub(super) fn run_with_limit(self) -> Finished {
         let interrupt = match self.0 {
             State::New(job) => return run(*job),
@@ -83,7 +84,7 @@ pub(super) fn run(mut job: Job) -> Finished {
     let done = Arc::new(Mutex::new(false));
     let watched = (job.handle.db().interrupt_handle(), done.clone());
     let finished = if job.rights.inline {
-        // Only a statement that goes on beyond its budget can take so long.
+        // An inline job only needs a watchdog once it exceeds its budget.
         let leave: dq_vfs::Notice = Arc::new(move || watch(watched.clone()));
         exec::run_with_notice(job, &leave)
     } else {

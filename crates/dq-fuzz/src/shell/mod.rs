@@ -1,5 +1,5 @@
-//! A small event loop without threads: connections whose clients may not read, jobs and disk work that can be deferred,
-//! peers that receive the node's messages, a clock that the harness sets.
+//! A single-threaded stand-in for the server's event loop. The test controls the clock, whether clients read their
+//! responses, when jobs and disk writes complete, and how peers respond.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -31,24 +31,24 @@ mod setup;
 mod wire;
 mod world;
 
-/// Most unanswered messages to peers that are kept.
+/// The maximum number of unanswered peer messages to keep.
 const SAID_MAX: usize = 16;
 
-/// A node and its surroundings.
+/// A node with its simulated environment.
 pub struct Shell {
-    /// The node.
+    /// The node's state machine.
     pub machine: Node,
-    /// Jobs are run by [`Shell::run_job`], else at once.
+    /// If set, jobs wait for [`Shell::run_job`] instead of running immediately.
     pub defer_jobs: bool,
-    /// Disk work is reported by [`Shell::finish_disk`], else at once.
+    /// If set, disk completions wait for [`Shell::finish_disk`] instead of being reported immediately.
     pub defer_disk: bool,
-    /// The reason why the node has ended its participation.
+    /// The fatal error that stopped the node, if any.
     pub fatal: Option<String>,
-    /// The node has ended, as requested.
+    /// Whether the node has completed a requested shutdown.
     pub stopped: bool,
-    /// The events so far.
+    /// The events covered so far.
     pub reached: Reached,
-    /// Messages to peers that have not been answered.
+    /// Messages sent to peers that have not been answered.
     pub said: VecDeque<(u64, Message)>,
     setup: Setup,
     host: Host,
@@ -56,13 +56,13 @@ pub struct Shell {
     wires: BTreeMap<u64, Wire>,
     next: u64,
     jobs: VecDeque<(u64, Deferred)>,
-    /// Deferred reports: of the log, and of snapshots.
+    /// Deferred completions of log writes. Those of snapshots are in `written`.
     durable: VecDeque<Input<'static>>,
     written: VecDeque<Input<'static>>,
     polls: VecDeque<Vec<(u64, String)>>,
 }
 
-/// Returns the answer of a member that knows a leader, but not the members.
+/// Returns the probe response of a member that knows a leader but not the membership.
 pub fn described(failure_domain: u64, weight: u64) -> node::Answer {
     node::Answer {
         failure_domain,
@@ -72,7 +72,7 @@ pub fn described(failure_domain: u64, weight: u64) -> node::Answer {
     }
 }
 
-/// Returns SQLite's VFS, of which a process needs one.
+/// Returns the process-wide SQLite VFS.
 pub fn vfs() -> Arc<Vfs> {
     static VFS: OnceLock<Arc<Vfs>> = OnceLock::new();
     let register = || {
@@ -88,7 +88,7 @@ impl Shell {
         Shell::open(SimDisk::new(), setup, 1000).expect("an empty disk is sound")
     }
 
-    /// Starts a node on a disk. The error is the reason why it does not start.
+    /// Starts a node on a disk, or returns why it does not start.
     pub fn open(disk: SimDisk, setup: Setup, now: u64) -> Result<Shell, String> {
         let dir = DataDir::with_disk(disk.clone()).map_err(|error| error.to_string())?;
         let raft = Options {
@@ -99,7 +99,7 @@ impl Shell {
             log_bytes_max: if setup.short_log { 0 } else { 1 << 22 },
         };
         if setup.lease {
-            // The longest is durable from the start.
+            // Persist the longest lease up front.
             works(lease::store(&disk, ReadOptions::lease_ms(&raft)));
         }
         let boot = Boot {
@@ -139,38 +139,38 @@ impl Shell {
         Ok(shell)
     }
 
-    /// Returns the disk after a power cut, without the data that were not durable.
+    /// Returns a copy of the disk as it would be after a power cut.
     fn disk_after_power_cut(&self) -> SimDisk {
         let disk = self.host.disk().fork();
         disk.power_cut(Loss::Everything);
         disk
     }
 
-    /// Returns the same node after a power cut.
+    /// Returns a copy of the node, restarted after a power cut.
     ///
     /// # Panics
-    /// If its disk does not open, or holds another state than the node.
+    /// If the disk cannot be recovered, or its state differs from the node's.
     pub fn reopened(&self) -> Shell {
         self.check_disk();
         let disk = self.disk_after_power_cut();
         Shell::open(disk, self.setup, self.now).expect("a node can read what it has written")
     }
 
-    /// Checks that a sole voter leads after a start, with the same databases.
+    /// Checks that after a restart a sole voter becomes leader and has the same databases.
     ///
     /// # Panics
     /// If it does not.
     pub fn starts_again(&self) {
         let mut again = self.reopened();
-        // The node may have granted a lease.
+        // Wait out any lease that the node may have granted.
         again.pass(10_000);
         again.settle();
         assert!(again.machine.status().leading);
         self.compare(&again.contents());
     }
 
-    /// Checks that the snapshot and the log on disk lead to the node's applied state, whether or not it would lead
-    /// after a start.
+    /// Checks that replaying the snapshot and log on disk yields the node's applied state. This works even if the node
+    /// would not become leader after a restart.
     fn check_disk(&self) {
         if self.fatal.is_some() {
             return; // it ended halfway through an entry
@@ -192,7 +192,7 @@ impl Shell {
         ));
     }
 
-    /// Compares the state after a start with that of the node.
+    /// Compares recovered databases with the node's.
     fn compare(&self, found: &BTreeMap<Bytes, Vec<u8>>) {
         let had = self.contents();
         let names = |contents: &BTreeMap<Bytes, Vec<u8>>| {
@@ -204,7 +204,7 @@ impl Shell {
         assert!(*found == had, "a start finds other pages");
     }
 
-    /// Cuts the power and starts the node again, without connections.
+    /// Cuts the power and restarts the node, dropping all connections.
     pub fn restart(&mut self) {
         let mut again = self.reopened();
         again.reached.add(&self.reached);
@@ -217,17 +217,17 @@ impl Shell {
         self.host.disk().files()
     }
 
-    /// Returns the databases that have more than the page that opening one makes, with all their pages.
+    /// Returns the content of every database that has grown beyond its initial page.
     pub fn contents(&self) -> BTreeMap<Bytes, Vec<u8>> {
         contents(self.machine.databases())
     }
 
-    /// Opens a connection of a client.
+    /// Opens a client connection.
     pub fn connect(&mut self) -> u64 {
         self.accept(None)
     }
 
-    /// Opens a connection of a node.
+    /// Opens a peer connection.
     pub fn connect_peer(&mut self, peer: u64) -> u64 {
         self.accept(Some(peer))
     }
@@ -245,7 +245,7 @@ impl Shell {
         self.wires.keys().copied().collect()
     }
 
-    /// Returns an open connection of a node.
+    /// Returns an open connection from this peer.
     pub fn connection_of(&self, peer: u64) -> Option<u64> {
         let mut wires = self.wires.iter();
         wires
@@ -253,13 +253,13 @@ impl Shell {
             .map(|(id, _)| *id)
     }
 
-    /// Sends bytes to the node; they are kept back while the node does not want to read.
+    /// Sends bytes to the node. They are buffered while the node applies backpressure.
     pub fn send(&mut self, id: u64, bytes: &[u8]) {
         let Some(wire) = self.wires.get_mut(&id) else {
             return;
         };
         if wire.paused || !wire.inbox.is_empty() {
-            // As much as a kernel would accept.
+            // About as much as a socket buffer would hold.
             if wire.inbox.iter().map(Bytes::len).sum::<usize>() < 1 << 18 {
                 wire.inbox.push_back(Bytes::copy_from_slice(bytes));
             }
@@ -268,14 +268,14 @@ impl Shell {
         self.step(Input::Bytes(id, bytes));
     }
 
-    /// Ends the sending side of a connection.
+    /// Half-closes a connection from the client's side.
     pub fn end_sending(&mut self, id: u64) {
         if self.wires.get(&id).is_some_and(|wire| !wire.paused) {
             self.step(Input::Eof(id));
         }
     }
 
-    /// Closes a connection from the other side.
+    /// Closes a connection from the client's side.
     pub fn close(&mut self, id: u64) {
         if self.wires.remove(&id).is_some() {
             self.host.closed(id);
@@ -283,7 +283,7 @@ impl Shell {
         }
     }
 
-    /// Makes the client read, or stop reading.
+    /// Makes the client start or stop reading responses.
     pub fn read(&mut self, id: u64, reading: bool) {
         if let Some(wire) = self.wires.get_mut(&id) {
             wire.reading = reading;
@@ -293,24 +293,24 @@ impl Shell {
         }
     }
 
-    /// Returns the types of the answers to a client since the last call.
+    /// Returns the types of the responses that a client has received since the last call.
     pub fn answers(&mut self, id: u64) -> Vec<u8> {
         let results = self.results(id).into_iter();
         results.map(|(kind, _)| kind).collect()
     }
 
-    /// As [`Shell::answers`], each with the code of a failure, or the rows that a write has changed.
+    /// Like [`Shell::answers`], but pairs each type with the error code or the number of changed rows.
     pub fn results(&mut self, id: u64) -> Vec<(u8, u64)> {
         let wire = self.wires.get_mut(&id);
         wire.map_or(Vec::new(), |wire| std::mem::take(&mut wire.answers))
     }
 
-    /// Makes the disk full, or ends that.
+    /// Tells the node whether the disk is full.
     pub fn disk_full(&mut self, full: bool) {
         self.step(Input::DiskFull(full));
     }
 
-    /// Opens or breaks the stream to a peer.
+    /// Connects or disconnects the outbound stream to a peer.
     pub fn peer(&mut self, id: u64, connected: bool) {
         self.step(if connected {
             Input::PeerConnected(id)
@@ -319,7 +319,7 @@ impl Shell {
         });
     }
 
-    /// Reports progress of a snapshot to a peer, or its end.
+    /// Reports progress or completion of a snapshot transfer to a peer.
     pub fn snapshot_sent(&mut self, id: u64, sent: Option<bool>) {
         self.step(match sent {
             None => Input::SnapshotProgress(id),
@@ -327,7 +327,8 @@ impl Shell {
         });
     }
 
-    /// Answers the node's questions to members, each by `answer`. Returns false if there were none.
+    /// Completes the node's oldest probe of other members, calling `answer` for each one. Returns false if no probe is
+    /// pending.
     pub fn answer_poll(&mut self, mut answer: impl FnMut(u64) -> Option<node::Answer>) -> bool {
         let Some(members) = self.polls.pop_front() else {
             return false;
@@ -346,12 +347,12 @@ impl Shell {
         self.step(Input::Transfer);
     }
 
-    /// Asks the node to end. It has ended when `stopped` is set.
+    /// Asks the node to shut down. `stopped` is set once it has.
     pub fn stop(&mut self) {
         self.step(Input::Stop);
     }
 
-    /// Lets time pass, with everything that is due.
+    /// Advances the clock, firing every timer that comes due.
     pub fn pass(&mut self, ms: u64) {
         let until = self.now + ms;
         while self.fatal.is_none() && self.machine.deadline() <= until {
@@ -360,7 +361,7 @@ impl Shell {
             self.step(Input::Deadline);
             self.turn();
             if self.machine.deadline() <= before {
-                // Something due may stay due until another event.
+                // A deadline may stay due until some other event happens.
                 break;
             }
         }
@@ -368,12 +369,12 @@ impl Shell {
         self.turn();
     }
 
-    /// Ends a turn of the event loop.
+    /// Ends an iteration of the event loop.
     pub fn turn(&mut self) {
         self.step(Input::TurnEnd);
     }
 
-    /// Returns a deferred job, for the caller to run.
+    /// Takes a deferred job for the caller to run.
     pub fn take_job(&mut self) -> Option<(u64, Deferred)> {
         self.jobs.pop_front()
     }
@@ -388,7 +389,7 @@ impl Shell {
         self.run_job_at(0)
     }
 
-    /// Runs a job of this connection that was put off.
+    /// Runs a deferred job of this connection.
     pub fn run_job_of(&mut self, id: u64) -> bool {
         let at = self.jobs.iter().position(|(of, _)| *of == id);
         at.is_some_and(|at| self.run_job_at(at))
@@ -402,14 +403,14 @@ impl Shell {
         true
     }
 
-    /// Reports deferred disk work.
+    /// Reports one deferred disk completion.
     pub fn finish_disk(&mut self) -> bool {
         let report = self.durable.pop_front();
         let report = report.or_else(|| self.written.pop_front());
         report.map(|report| self.step(report)).is_some()
     }
 
-    /// Defers nothing any more, and runs everything to its end.
+    /// Stops deferring, and runs all pending work to completion.
     pub fn settle(&mut self) {
         self.defer_jobs = false;
         self.defer_disk = false;
@@ -425,7 +426,7 @@ impl Shell {
         self.carry_out();
         let status = self.machine.status();
         let held = status.client_memory;
-        // Both bounds, one answer that is always let through, and the last read.
+        // The request and response budgets, one response that is always admitted, and the last read.
         assert!(
             held <= 2 * MEMORY_MAX + (5 << 20),
             "clients hold {held} bytes"
@@ -450,8 +451,7 @@ fn contents<'a>(
         .collect()
 }
 
-/// Unwraps a result of the disk, which works in a harness, except that a peer can make the node use names that exist
-/// already.
+/// Unwraps a disk result. The disk never fails here, so an error means that a peer made the node reuse a file name.
 fn works<T>(done: Result<T, DiskError>) -> T {
     done.unwrap_or_else(|error| panic!("the disk works, but: {error}"))
 }

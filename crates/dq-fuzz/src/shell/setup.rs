@@ -1,20 +1,20 @@
-//! The settings of a node in a harness.
+//! Node settings for the harness.
 
 use dq_raft::Compression;
 use dq_server::RoleTargets;
 use dq_server::internals::Settings;
 
-/// Bound on the memory of requests, and of answers, of all connections in a harness.
+/// The memory budget for all connections' requests, and separately for their responses.
 pub const MEMORY_MAX: usize = 1 << 20;
 
-/// Largest request body.
+/// The maximum size of a request body.
 const REQUEST_MAX: u64 = 2 << 20;
 
 /// Settings of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Setup {
     pub id: u64,
-    /// An empty disk becomes a cluster of its own.
+    /// Bootstrap a new cluster if the disk is empty.
     pub bootstrap: bool,
     /// Followers grant leases.
     pub lease: bool,
@@ -22,16 +22,16 @@ pub struct Setup {
     pub compress: bool,
     /// The leader manages roles.
     pub roles: bool,
-    /// Snapshots are frequent, and so little of the log is kept that followers are served from disk, or get a snapshot.
+    /// Take frequent snapshots and keep so little of the log that followers are served from disk or need a snapshot.
     pub short_log: bool,
-    /// Statements of all clients run beside the event loop.
+    /// Run all statements on workers instead of the event loop.
     pub move_jobs: bool,
-    /// Longest time of a statement, ms; 0 for no limit.
+    /// The statement timeout, or 0 for none.
     pub statement_timeout_ms: u64,
 }
 
 impl Setup {
-    /// Returns the settings that a byte chooses.
+    /// Derives the settings from one fuzzed byte.
     pub fn of(byte: u8, bootstrap: bool) -> Setup {
         Setup {
             id: 1,
@@ -45,7 +45,7 @@ impl Setup {
         }
     }
 
-    /// Returns the settings of a sole voter whose statements run beside the event loop.
+    /// Returns the settings of a sole voter that runs all statements on workers.
     pub fn with_workers() -> Setup {
         Setup::of(32, true)
     }

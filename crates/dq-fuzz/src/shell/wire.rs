@@ -1,4 +1,4 @@
-//! Connections as seen by the other side.
+//! The remote end of a connection to the node.
 
 use std::collections::VecDeque;
 
@@ -11,22 +11,22 @@ use crate::reached::Reached;
 
 #[derive(Debug, Default)]
 pub(super) struct Wire {
-    /// Bytes for the node that it does not want to read now.
+    /// Bytes buffered while the node has paused reading.
     pub(super) inbox: VecDeque<Bytes>,
     pub(super) paused: bool,
-    /// An answer without its end.
+    /// An incomplete response.
     partial: Vec<u8>,
-    /// Whole answers: type, and the code of a failure or the rows that a write has changed.
+    /// Complete responses: the type, and the error code or number of changed rows.
     pub(super) answers: Vec<(u8, u64)>,
-    /// The node is to be notified when the client reads.
+    /// Whether the node wants to be notified when the client reads.
     pub(super) notify: bool,
     pub(super) reading: bool,
-    /// The other side is a node, with this id: nothing is decoded.
+    /// The peer's id if this is a peer connection, whose output is not decoded.
     pub(super) peer: Option<u64>,
 }
 
 impl Wire {
-    /// Returns a connection whose other side reads.
+    /// Returns a connection whose remote end is reading.
     pub(super) fn new(peer: Option<u64>) -> Wire {
         Wire {
             reading: true,
@@ -35,7 +35,7 @@ impl Wire {
         }
     }
 
-    /// Takes answers, which have to be whole messages that can be decoded.
+    /// Receives response bytes, and checks that each complete message decodes.
     pub(super) fn take(&mut self, pieces: &[Bytes], reached: &mut Reached) {
         if self.peer.is_some() {
             return;
@@ -50,7 +50,7 @@ impl Wire {
             let Some(body) = self.partial.get(start..start + size) else {
                 break;
             };
-            // The decoding of those two depends on the request.
+            // These two can only be decoded if the request is known.
             let plain = !matches!(header.kind, response_type::SERVER | response_type::SERVERS);
             let kind = header.kind;
             let response = match Response::decode(&header, body) {
@@ -76,7 +76,7 @@ impl Wire {
     }
 }
 
-/// Returns the name of an answer in [`Reached`].
+/// Returns the event name of a response, for [`Reached`].
 fn name(response: &Response<'_>) -> &'static str {
     match response {
         Response::Failure { code, .. } => match code {

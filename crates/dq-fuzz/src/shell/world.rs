@@ -1,4 +1,4 @@
-//! Carries out the node's outputs.
+//! Executes the node's outputs.
 
 use bytes::BytesMut;
 use dq_raft::{DiskOp, Message, RaftRole, SnapshotReader};
@@ -79,7 +79,8 @@ impl Shell {
                 if self.machine.driver().last_index() > 0 {
                     return self.polls.push_back(members);
                 }
-                // The leader does not say whether the node had a vote, so it counts as a voter that has lost its log.
+                // The leader does not say whether the node used to be a voter, so it is treated as a voter that has
+                // lost its log.
                 let silent = |(id, _)| Polled { id, answer: None };
                 self.again(Input::Polled(members.into_iter().map(silent).collect()));
             }
@@ -99,7 +100,7 @@ impl Shell {
             Output::StoreLease(bound_ms) => {
                 self.again(storage::store_lease(self.host.disk(), bound_ms));
             }
-            // There is no search for a cluster here.
+            // The harness has no cluster discovery.
             Output::Applied(..) | Output::Claimed(_) => {}
             _ => unreachable!("no program reads here, and the host has carried out the rest"),
         }
@@ -153,7 +154,7 @@ impl Shell {
         }
     }
 
-    /// Sends a message to a peer, which can read it down to the last byte of a snapshot.
+    /// Sends a message to a peer, checking that it decodes and that any snapshot is readable.
     fn carry_to_peer(&mut self, to: u64, message: Message) {
         let mut size = 0;
         self.reached.note(match &message {
