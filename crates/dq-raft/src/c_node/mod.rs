@@ -46,10 +46,10 @@
 //! As leader it executes no SQL. For the simulation it accepts three client requests: transfer leadership, add a
 //! server, and promote a server to voter.
 
-mod follow;
-mod lead;
+mod election;
+mod follower;
+mod leader;
 mod log;
-mod vote;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -60,7 +60,7 @@ use crate::membership::{is_voter, voters};
 use crate::message::{AppendEntriesResult, Echo, Message, PeerId};
 use crate::rng::Rng;
 use crate::types::{DiskOp, LogEntry, Persist, Recovered, SnapshotMeta};
-use lead::{Progress, Transfer};
+use leader::{Progress, Transfer};
 use log::Log;
 
 /// The implementation that a modeled node runs.

@@ -10,12 +10,12 @@ use dq_wire::disk::names::{FileName, SnapshotName};
 use crate::disk::{Disk, DiskError};
 use crate::log::format;
 use crate::log::identity;
+use crate::log::listing::Survey;
 use crate::log::load::{last_nonzero, read_closed_segment};
 use crate::log::plan::{FileOp, Segment};
 use crate::log::recover::{RecoverError, RecoverOptions, Suspect, analyze, read_snapshot_meta};
 use crate::log::snapshot::{SnapshotError, SnapshotReader};
 use crate::log::succession;
-use crate::log::survey::Survey;
 use crate::log::torn;
 use crate::types::LogEntry;
 

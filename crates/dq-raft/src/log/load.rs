@@ -7,8 +7,8 @@ use dq_wire::disk::names::FileName;
 use crate::disk::Disk;
 use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect, corrupt, set_aside};
 use crate::log::format;
+use crate::log::listing::Survey;
 use crate::log::plan::{self, FileOp, Segment};
-use crate::log::survey::Survey;
 use crate::log::torn;
 use crate::types::LogEntry;
 

@@ -25,8 +25,8 @@ use dq_wire::{EntryHeader, Reader};
 
 use crate::disk::{Disk, DiskError};
 use crate::log::format;
+use crate::log::listing::Survey;
 use crate::log::plan::Segment;
-use crate::log::survey::Survey;
 use crate::types::{LogEntry, LogRange};
 
 /// Why entries cannot be read back.

@@ -38,11 +38,11 @@ use crate::log::analysis::corrupt;
 pub use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect};
 use crate::log::execute::execute;
 use crate::log::format;
+use crate::log::listing::Survey;
 use crate::log::load::Log;
 use crate::log::lost;
 use crate::log::plan::{self, FileOp, Segment};
-use crate::log::set_aside::analyze_or_set_aside;
-use crate::log::survey::Survey;
+use crate::log::quarantine::analyze_or_set_aside;
 use crate::log::writer::{LogFiles, LogWriter};
 use crate::types::{EntryKind, LogEntry, Recovered, SnapshotMeta};
 

@@ -13,7 +13,7 @@ use dq_raft::rng::Rng;
 use dq_raft::sim_disk::{Fault, Loss, SimDisk};
 use dq_raft::{DiskOp, LogEntry, Persist, Recovered};
 
-use crate::directories::*;
+use crate::fixtures::*;
 
 type Checked = Result<(), Box<dyn Error>>;
 

@@ -4,7 +4,7 @@ use dq_raft::disk::{Disk, DiskError, Operation};
 use dq_raft::kit::last_index;
 use dq_raft::sim_disk::{Aim, Fault, Loss, SimDisk};
 
-use crate::directories::*;
+use crate::fixtures::*;
 
 const EIO: i32 = 5;
 const OF_LOG: Aim = |operation, name| operation == Operation::Sync && name.starts_with("open-");

@@ -11,7 +11,7 @@ use dq_raft::{LogEntry, Recovered};
 use dq_wire::disk::fsm_snapshot::decode_snapshot;
 use dq_wire::{Command, Configuration};
 
-use crate::directories::*;
+use crate::fixtures::*;
 
 fn commands(entries: &[LogEntry]) -> usize {
     entries

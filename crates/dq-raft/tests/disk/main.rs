@@ -1,11 +1,11 @@
 //! Black-box tests of the on-disk log: C dqlite's directories, corruption and crashes.
 
+mod corruption;
 mod crash;
-mod damage;
-mod directories;
 mod failed_sync;
+mod fixtures;
 mod golden;
+mod quarantine;
 mod reader;
-mod set_aside;
 mod snapshots;
 mod writer;

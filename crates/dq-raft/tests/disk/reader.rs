@@ -5,7 +5,7 @@ use dq_raft::log::writer::LogWriter;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{DiskOp, FsDisk, LogEntry, LogRange, LogReader, ReadError};
 
-use crate::directories::*;
+use crate::fixtures::*;
 
 fn range(first: u64, last: u64) -> LogRange {
     LogRange {

@@ -8,7 +8,7 @@ use dq_raft::log::snapshot::{Compression, SnapshotError, SnapshotReader, Snapsho
 use dq_raft::log::writer::Published;
 use dq_raft::sim_disk::{Fault, SimDisk};
 
-use crate::directories::*;
+use crate::fixtures::*;
 
 fn data(size: usize) -> Vec<u8> {
     (0..size as u32)

@@ -6,7 +6,7 @@ use dq_raft::log::writer::{LogWriter, Prepared, Published, WriterOptions};
 use dq_raft::sim_disk::{Fault, SimDisk};
 use dq_raft::{DiskOp, Recovered};
 
-use crate::directories::*;
+use crate::fixtures::*;
 
 fn prepare(writer: &mut LogWriter<SimDisk>) -> Prepared {
     loop {

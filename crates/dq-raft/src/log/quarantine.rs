@@ -18,11 +18,11 @@ use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect, set_
 use crate::log::execute::execute;
 use crate::log::format;
 use crate::log::identity;
+use crate::log::listing::Survey;
 use crate::log::load::{last_nonzero, view_segment_file};
 use crate::log::lost;
 use crate::log::plan::FileOp;
 use crate::log::recover::{analyze, analyze_files};
-use crate::log::survey::Survey;
 use crate::log::torn::{self, CHECKSUMS_SIZE};
 
 /// Like [`analyze`], but quarantines a corrupt log tail if the options allow it. Nothing is changed if the rest of the

@@ -9,7 +9,7 @@ use dq_raft::log::writer::LogWriter;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{LogEntry, Recovered, kit};
 
-use crate::directories::*;
+use crate::fixtures::*;
 
 /// Returns a log of `terms.len()` entries, with a closed segment ending at each index in `closed_after`. The remaining
 /// entries are in `open-1`.
@@ -444,7 +444,7 @@ fn every_flipped_bit_and_every_truncation_is_classified() {
                     let last = entry(next, term, 1);
                     let ops = [hard_state(term, 1), append([last.clone()])];
                     write(&mut writer, 1, ops);
-                    let (again, _) = crate::directories::open(&disk).unwrap();
+                    let (again, _) = crate::fixtures::open(&disk).unwrap();
                     assert_eq!(again.entries.last(), Some(&last));
                 }
                 Err(RecoverError::Corrupt { file, detail, .. }) => {

@@ -6,7 +6,7 @@ use dq_raft::sim_disk::{Fault, Loss, SimDisk};
 use dq_raft::{LogEntry, Recovered, kit};
 use dq_wire::Role;
 
-use crate::directories::*;
+use crate::fixtures::*;
 
 /// Returns a configuration entry with this many voters. The other members are standbys.
 fn change(index: u64, voters: usize) -> LogEntry {
