@@ -1,6 +1,6 @@
 //! dq on directories of C dqlite after a crash or damage: each is either read without losing or inventing an entry, or
 //! refused without a change, as `dq-server check` predicts. All variants of these states are in `dq-raft`'s
-//! `tests/disk/damage.rs`; here C dqlite has written the bytes and the node is a process.
+//! `tests/disk/corruption.rs`; here C dqlite has written the bytes and the node is a process.
 
 use std::fs;
 use std::ops::RangeInclusive;

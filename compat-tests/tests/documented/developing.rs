@@ -56,7 +56,7 @@ fn the_commands_for_the_simulator_succeed() {
 const ONE: &str = " 1 passed";
 
 const TESTS: &[Step] = &[
-    documented("cargo test --workspace --test disk a_power_cut").prints("is_no_worse ... ok"),
+    documented("cargo test --workspace --test disk a_power_cut").prints("survives_a_power_cut ... ok"),
     documented("DQ_FUZZ_SECONDS=600 cargo test --workspace --test harness random").with(&[("600", "2")]).prints(ONE),
     documented("DQ_FAULTS_SECONDS=3600 cargo test --workspace --test faults").with(&[("3600", "10")]),
     documented("DQ_VFS_STEPS=100000 cargo test --workspace --test model").with(&[("100000", "300")]),

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_diff_of_two_hunks() {
+    fn parse_reads_two_hunks() {
         let text = "About it.\n\ndiff --git a/x.rs b/x.rs\n--- a/x.rs\n+++ b/x.rs\n\
                     @@ -7,3 +7,2 @@ fn f() {\n a\n--- b\n\n@@ -20 +19,2 @@\n-c\n+d\n+e\n";
         let hunk = |old: &[&str], new: &[&str]| Hunk {
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn no_diff_is_an_error() {
+    fn parse_rejects_malformed_diffs() {
         for text in [
             "",
             "only words",

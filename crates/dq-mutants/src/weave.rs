@@ -35,7 +35,7 @@ pub(crate) fn weave(source: &str, changes: &[(&str, &Hunk)]) -> Result<String, V
     let mut functions: BTreeMap<Function, BTreeMap<&str, Vec<Edit<'_>>>> = BTreeMap::new();
     let mut errors = Vec::new();
     for (name, hunk) in changes {
-        match place(&lines, hunk) {
+        match locate(&lines, hunk) {
             Ok((function, edit)) => {
                 let mutants = functions.entry(function).or_default();
                 mutants.entry(name).or_default().push(edit);
@@ -88,12 +88,12 @@ fn body<'a>(lines: &[&'a str], function: Function, edits: &[Edit<'a>]) -> Vec<&'
 /// Returns the function that a hunk changes, and the change without its context.
 fn place<'a>(lines: &[&str], hunk: &'a Hunk) -> Result<(Function, Edit<'a>), String> {
     let mut found = lines.windows(hunk.old.len()).enumerate();
-    let mut places = found.by_ref().filter(|(_, window)| *window == hunk.old);
+    let mut matches = found.by_ref().filter(|(_, window)| *window == hunk.old);
     let error = |why| Err(format!("{why}:\n{}\n", hunk.old.join("\n")));
-    let Some((start, _)) = places.next() else {
+    let Some((start, _)) = matches.next() else {
         return error("there is no such text");
     };
-    if places.next().is_some() {
+    if matches.next().is_some() {
         return error("this text is there more than once");
     }
     let same = |(old, new): &(&String, &String)| old == new;
@@ -175,7 +175,7 @@ impl S {
     }
 
     #[test]
-    fn a_function_gets_a_body_per_mutant() {
+    fn weave_adds_one_body_per_mutant() {
         let context = "        let a = self.a;";
         let one = hunk(&[context, "        a + 1"], &[context, "        a"]);
         let two = hunk(&[context], &["        let a = 2;", "        let a = a;"]);
@@ -201,7 +201,7 @@ impl S {
     }
 
     #[test]
-    fn a_text_that_is_missing_ambiguous_or_in_no_function_is_an_error() {
+    fn weave_rejects_unplaceable_hunks() {
         let changes = [
             ("Missing", hunk(&["        a + 2"], &["        a"])),
             ("Twice", hunk(&["    }"], &["    a }"])),

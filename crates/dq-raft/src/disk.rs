@@ -60,7 +60,7 @@ pub trait Disk: Clone + fmt::Debug {
         &self,
         file: &Self::File,
         offset: u64,
-        pieces: &[IoSlice<'_>],
+        chunks: &[IoSlice<'_>],
     ) -> Result<(), DiskError>;
 
     /// Makes content and size durable.
@@ -309,15 +309,15 @@ fn replace_with<D: Disk>(
 /// # Errors
 /// Any disk error. The file is then unchanged, and the temporary file is removed if possible.
 pub fn store_again<D: Disk>(disk: &D, name: &str, size: u64) -> Result<(), DiskError> {
-    const PIECE: u64 = 1 << 20;
+    const CHUNK_SIZE: u64 = 1 << 20;
 
     let from = disk.open(name)?;
     replace_with(disk, name, |to| {
-        let mut piece = vec![0; size.min(PIECE) as usize];
-        for offset in (0..size).step_by(PIECE as usize) {
-            let wanted = (size - offset).min(PIECE) as usize;
-            let got = disk.read_at(&from, offset, &mut piece[..wanted])?;
-            disk.write_at(to, offset, &[IoSlice::new(&piece[..got])])?;
+        let mut chunk = vec![0; size.min(CHUNK_SIZE) as usize];
+        for offset in (0..size).step_by(CHUNK_SIZE as usize) {
+            let wanted = (size - offset).min(CHUNK_SIZE) as usize;
+            let got = disk.read_at(&from, offset, &mut chunk[..wanted])?;
+            disk.write_at(to, offset, &[IoSlice::new(&chunk[..got])])?;
         }
         Ok(())
     })
@@ -342,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_names_the_operation_and_the_file() {
+    fn error_names_operation_and_file() {
         let error = DiskError::new(Operation::Write, "open-1", Cause::Os(libc_errno::ENOSPC));
         assert!(error.to_string().starts_with("write open-1: No space left"));
         assert!(error.is_no_space());

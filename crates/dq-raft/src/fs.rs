@@ -90,7 +90,7 @@ impl FsDisk {
     }
 
     fn open_to_read(&self, name: &str) -> Result<FsFile, DiskError> {
-        let file = open_patiently(|| File::open(self.directory.join(name)));
+        let file = open_with_retry(|| File::open(self.directory.join(name)));
         Ok(FsFile {
             file: file.map_err(|e| error(Operation::Open, name, &e))?,
             name: name.to_owned(),
@@ -105,7 +105,7 @@ impl FsDisk {
         options: &mut OpenOptions,
     ) -> Result<FsFile, DiskError> {
         let options = options.read(true).write(true).mode(0o600);
-        let file = open_patiently(|| options.open(self.directory.join(name)))
+        let file = open_with_retry(|| options.open(self.directory.join(name)))
             .map_err(|e| error(operation, name, &e))?;
         Ok(FsFile {
             file,
@@ -121,7 +121,7 @@ impl Disk for FsDisk {
     fn list(&self) -> Result<Vec<Listed>, DiskError> {
         let failed = |e: io::Error| error(Operation::List, "", &e);
         let mut files = Vec::new();
-        for entry in open_patiently(|| std::fs::read_dir(&*self.directory)).map_err(failed)? {
+        for entry in open_with_retry(|| std::fs::read_dir(&*self.directory)).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             // A name that is not UTF-8 is not one of a node's files.
             let Ok(name) = entry.file_name().into_string() else {
@@ -213,9 +213,9 @@ impl Disk for FsDisk {
         &self,
         file: &FsFile,
         offset: u64,
-        pieces: &[IoSlice<'_>],
+        chunks: &[IoSlice<'_>],
     ) -> Result<(), DiskError> {
-        write_pieces(&file.file, offset, pieces)
+        write_all_vectored(&file.file, offset, chunks)
             .map_err(|cause| DiskError::new(Operation::Write, &file.name, cause))
     }
 
@@ -229,10 +229,10 @@ impl Disk for FsDisk {
         let path = self.directory.join(name);
         // Not every file system supports direct I/O.
         let stored = open_direct(&path).ok()?;
-        match File::open(&path).and_then(|cached| begin_alike(&cached, &stored, size)) {
+        match File::open(&path).and_then(|cached| prefixes_equal(&cached, &stored, size)) {
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => None,
             // Data that cannot be read back counts as not stored.
-            alike => Some(alike.unwrap_or(false)),
+            equal => Some(equal.unwrap_or(false)),
         }
     }
 
@@ -268,7 +268,7 @@ impl Disk for FsDisk {
     }
 
     fn sync_directory(&self) -> Result<(), DiskError> {
-        open_patiently(|| File::open(&*self.directory))
+        open_with_retry(|| File::open(&*self.directory))
             .and_then(|directory| directory.sync_all())
             .map_err(|e| error(Operation::Sync, "", &e))
     }
@@ -276,7 +276,7 @@ impl Disk for FsDisk {
 
 /// Runs `open`, retrying for up to 30 seconds while the process or system is out of file descriptors. An error here
 /// stops the node, and the shortage is often brief: the host application or its clients may be holding them.
-fn open_patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
+fn open_with_retry<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     const WAIT: Duration = Duration::from_millis(10);
     const WAITS: u32 = 3000;
 
@@ -356,16 +356,16 @@ fn open_direct(_path: &Path) -> io::Result<File> {
 
 /// Returns whether the first `size` bytes of two files are equal. The second file is read in large aligned chunks into
 /// an aligned buffer, as direct I/O requires.
-fn begin_alike(cached: &File, stored: &File, size: u64) -> io::Result<bool> {
-    const PIECE: usize = 1 << 20;
+fn prefixes_equal(cached: &File, stored: &File, size: u64) -> io::Result<bool> {
+    const CHUNK_SIZE: usize = 1 << 20;
     const ALIGNMENT: usize = 4096;
 
-    let mut one = vec![0; PIECE];
-    let mut other = vec![0; PIECE + ALIGNMENT];
+    let mut one = vec![0; CHUNK_SIZE];
+    let mut other = vec![0; CHUNK_SIZE + ALIGNMENT];
     let aligned = other.as_ptr().align_offset(ALIGNMENT);
-    let other = &mut other[aligned..aligned + PIECE];
-    for offset in (0..size).step_by(PIECE) {
-        let wanted = usize::try_from(size - offset).map_or(PIECE, |rest| rest.min(PIECE));
+    let other = &mut other[aligned..aligned + CHUNK_SIZE];
+    for offset in (0..size).step_by(CHUNK_SIZE) {
+        let wanted = usize::try_from(size - offset).map_or(CHUNK_SIZE, |rest| rest.min(CHUNK_SIZE));
         cached.read_exact_at(&mut one[..wanted], offset)?;
         if stored.read_at(other, offset)? < wanted || one[..wanted] != other[..wanted] {
             return Ok(false);
@@ -387,12 +387,12 @@ fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
 
 /// Writes with `pwritev`, looping over short writes and the kernel's limit on buffers. Only the largest batches need
 /// more than one call.
-fn write_pieces(file: &File, offset: u64, pieces: &[IoSlice<'_>]) -> Result<(), Cause> {
+fn write_all_vectored(file: &File, offset: u64, chunks: &[IoSlice<'_>]) -> Result<(), Cause> {
     /// IOV_MAX of Linux and macOS.
-    const PIECES_MAX: usize = 1024;
+    const IOV_MAX: usize = 1024;
 
     let mut at = offset;
-    for group in pieces.chunks(PIECES_MAX) {
+    for group in chunks.chunks(IOV_MAX) {
         let mut group = group.to_vec();
         let mut rest = &mut group[..];
         // Skip leading empty buffers. The call after each write does the same.

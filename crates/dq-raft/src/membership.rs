@@ -231,7 +231,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_change_is_made_of_single_steps_that_always_leave_a_voter(
+        fn tracker_changes_always_leave_a_voter(
             path in proptest::collection::vec((any_configuration(), proptest::option::of(1u64..8)), 1..6),
         ) {
             let storage = MemStorage::new();
@@ -254,7 +254,7 @@ mod tests {
         }
 
         #[test]
-        fn the_last_change_that_was_not_cut_off_is_in_effect(
+        fn effective_configuration_is_last_untruncated_change(
             steps in proptest::collection::vec((0u64..3, 1u64..40, any_configuration()), 1..30),
         ) {
             let mut membership = Membership::new(configuration(&[(1, Role::Voter)]), 1);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn spares_are_not_tracked_unless_they_are_to_become_voters() {
+    fn tracker_omits_spares_unless_promoting() {
         let servers = configuration(&[(1, Role::Voter), (2, Role::Standby), (3, Role::Spare)]);
         let target = TrackerTarget::new(&servers, 1, None);
         assert_eq!((target.voters, target.learners), (vec![1], vec![2]));
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn without_voters_nothing_is_tracked() {
+    fn tracker_is_empty_without_voters() {
         let target = TrackerTarget::new(&configuration(&[(1, Role::Standby)]), 1, None);
         assert_eq!(target, TrackerTarget::default());
         let none = Configuration::default();

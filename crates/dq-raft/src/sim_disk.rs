@@ -138,7 +138,7 @@ impl SimDisk {
 
     /// Schedules a fault at the next operation that matches `aim`.
     pub fn fail_when(&self, aim: Aim, fault: Fault) {
-        self.state().aimed.push((aim, fault));
+        self.state().targeted.push((aim, fault));
     }
 
     /// Returns the faults that have fired since the last call, each with its operation and file name.
@@ -157,7 +157,7 @@ impl SimDisk {
     pub fn clear_faults(&self) {
         let mut state = self.state();
         state.faults.clear();
-        state.aimed.clear();
+        state.targeted.clear();
     }
 
     /// Returns false between a [`Fault::PowerCut`] and the following [`SimDisk::power_cut`].
@@ -194,7 +194,7 @@ impl SimDisk {
 
     /// Makes the next listing miss this file, as can happen when a file is renamed while the directory is being read.
     pub fn overlook(&self, name: &str) {
-        self.state().overlooked = Some(name.to_owned());
+        self.state().unlisted = Some(name.to_owned());
     }
 
     /// Cuts the power and restores it. The pending operations selected by `loss` are lost, and the rest become durable.
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn only_synced_data_survives_a_power_cut() {
+    fn power_cut_keeps_only_synced_data() {
         let disk = SimDisk::new();
         let file = disk.create("a").unwrap();
         write(&disk, &file, 0, b"one");
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_durable_only_with_its_directory() {
+    fn power_cut_loses_unsynced_names() {
         let disk = SimDisk::new();
         let file = disk.create("a").unwrap();
         write(&disk, &file, 0, b"one");
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn torn_writes_are_torn_at_sectors() {
+    fn power_cut_tears_writes_at_sectors() {
         let mut torn = BTreeSet::new();
         for seed in 0..1000 {
             let disk = SimDisk::with_files([("a", vec![0; 2048])]);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_hit_the_operation_they_name() {
+    fn fault_hits_numbered_operation() {
         let disk = SimDisk::new();
         disk.fail(1, Fault::Error(libc_errno::ENOSPC));
         let file = disk.create("a").unwrap();
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_loses_pages_that_readers_go_on_to_see() {
+    fn failed_sync_loses_pages_that_stay_readable() {
         let mut survivors = BTreeSet::new();
         for seed in 0..100 {
             let disk = SimDisk::with_files([("a", vec![0; 3 * PAGE])]);
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn an_aimed_fault_waits_for_its_operation() {
+    fn fault_waits_for_matching_operation() {
         let disk = SimDisk::new();
         let aim: Aim = |operation, name| operation == Operation::Sync && name == "b";
         disk.fail_when(aim, Fault::Error(libc_errno::EIO));
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_flip_in_what_is_durable_until_it_is_written_again() {
+    fn bit_rot_lasts_until_overwritten() {
         let disk = SimDisk::with_files([("a", b"old".to_vec())]);
         let file = disk.open("a").unwrap();
         write(&disk, &file, 1, b"ew");
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misdirected_write_replaces_the_sectors_of_another_place() {
+    fn misdirected_write_overwrites_other_sectors() {
         let mut landed = BTreeSet::new();
         for choice in 0..200 {
             let files = [("a", vec![1; 1500]), ("b", vec![2; 700])];
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_refuses_to_grow() {
+    fn full_disk_rejects_growth() {
         let disk = SimDisk::new();
         disk.set_space(Some(100));
         let file = disk.create("a").unwrap();

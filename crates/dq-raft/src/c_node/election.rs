@@ -8,16 +8,16 @@ impl CNode {
         if !self.is_expired() || !self.is_voter() {
             return;
         }
-        let appending = self.writes.iter().any(|write| write.asked.is_some());
+        let appending = self.writes.iter().any(|write| write.request.is_some());
         if self.is_busy_installing() || appending {
             self.reset_timer();
         } else {
-            self.stand(false);
+            self.become_candidate(false);
         }
     }
 
     /// Becomes a candidate after a timeout or, with `disrupt`, at the leader's request.
-    pub(super) fn stand(&mut self, disrupt: bool) {
+    pub(super) fn become_candidate(&mut self, disrupt: bool) {
         self.leader = None;
         self.disrupt = disrupt;
         let alone = self.voters() == 1;
@@ -28,7 +28,7 @@ impl CNode {
         };
         self.campaign();
         if alone {
-            self.lead();
+            self.become_leader();
         }
     }
 
@@ -64,7 +64,7 @@ impl CNode {
         let mut granted = false;
         if !led || request.disrupt_leader {
             if !request.pre_vote && request.term > self.term {
-                self.bump(request.term);
+                self.adopt_term(request.term);
             }
             if !self.is_busy_installing() && request.term >= self.term {
                 granted = self.votes_for(&request);
@@ -107,7 +107,7 @@ impl CNode {
             RaftRole::Follower | RaftRole::Leader => return,
         };
         if !pre_vote && result.term > self.term {
-            return self.bump(result.term);
+            return self.adopt_term(result.term);
         }
         if result.term < self.term || result.pre_vote.is_some_and(|kind| kind != pre_vote) {
             return;
@@ -116,7 +116,7 @@ impl CNode {
             if result.granted {
                 self.shut_down(format!("was granted a pre-vote for term {}", result.term));
             }
-            return self.bump(result.term);
+            return self.adopt_term(result.term);
         }
         if !result.granted {
             return;
@@ -127,23 +127,23 @@ impl CNode {
                 self.role = RaftRole::Candidate;
                 self.campaign();
             } else {
-                self.lead();
+                self.become_leader();
             }
         }
     }
 
-    pub(super) fn told_to_stand(&mut self, from: u64, term: u64, last: (u64, u64)) {
+    pub(super) fn timeout_now_received(&mut self, from: u64, term: u64, last: (u64, u64)) {
         let leads = self.leader.as_ref().is_some_and(|leader| leader.id == from);
         if !self.is_voter() || self.role != RaftRole::Follower || !leads {
             return;
         }
         if term > self.term {
-            self.bump(term);
+            self.adopt_term(term);
         }
-        let appending = self.writes.iter().any(|write| write.asked.is_some());
+        let appending = self.writes.iter().any(|write| write.request.is_some());
         let ours = (self.log.last(), self.log.last_term());
         if term == self.term && last == ours && !appending {
-            self.stand(true);
+            self.become_candidate(true);
         }
     }
 }

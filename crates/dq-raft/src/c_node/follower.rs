@@ -5,15 +5,15 @@ use crate::message::AppendEntries;
 
 impl CNode {
     /// Accepts the sender as leader of the current term or a newer one.
-    fn recognize(&mut self, from: &PeerId, term: u64) {
+    fn accept_leader(&mut self, from: &PeerId, term: u64) {
         if term > self.term {
-            self.bump(term);
+            self.adopt_term(term);
         }
         if self.role == RaftRole::Leader {
             return self.shut_down(format!("node {} leads in its own term {term}", from.id));
         }
         if self.role != RaftRole::Follower {
-            self.follow();
+            self.become_follower();
         }
         if self.transfer.is_some_and(|transfer| transfer.to == from.id) {
             self.transfer = None;
@@ -25,9 +25,9 @@ impl CNode {
     pub(super) fn append_received(&mut self, from: &PeerId, append: AppendEntries) {
         let prev = append.prev_index;
         if append.term < self.term {
-            return self.answer(from, prev, self.log.last());
+            return self.respond(from, prev, self.log.last());
         }
-        self.recognize(from, append.term);
+        self.accept_leader(from, append.term);
         self.sequence = append.stamp.seq;
         if self.unavailable.is_some() || (self.is_busy_installing() && !append.entries.is_empty()) {
             return;
@@ -40,7 +40,7 @@ impl CNode {
                     append.prev_term
                 ));
             }
-            return self.answer(from, prev, self.stored);
+            return self.respond(from, prev, self.stored);
         }
         let new = append
             .entries
@@ -59,7 +59,7 @@ impl CNode {
             } else {
                 self.stored
             };
-            return self.answer(from, 0, compared);
+            return self.respond(from, 0, compared);
         };
         let mut entries = append.entries;
         entries.drain(..new);
@@ -71,7 +71,7 @@ impl CNode {
             if first <= self.commit {
                 return self.shut_down(format!("its committed entry {first} is to be replaced"));
             }
-            self.cut(first);
+            self.truncate_conflicts(first);
             ops.push(DiskOp::Truncate { from: first });
         }
         for entry in &entries {
@@ -82,7 +82,7 @@ impl CNode {
     }
 
     /// Truncates the entries that conflict with the leader's.
-    fn cut(&mut self, from: u64) {
+    fn truncate_conflicts(&mut self, from: u64) {
         self.log.truncate(from);
         self.stored = self.stored.min(from - 1);
         for write in &mut self.writes {
@@ -91,14 +91,14 @@ impl CNode {
         self.configuration = self.last_change(self.stored);
     }
 
-    pub(super) fn write(&mut self, first: u64, ops: Vec<DiskOp>, asked: Option<(u64, u64)>) {
+    pub(super) fn write(&mut self, first: u64, ops: Vec<DiskOp>, request: Option<(u64, u64)>) {
         let persist = self.persist(ops);
         self.writes.push_back(Write {
             persist,
             first,
             kept: self.log.last(),
             term: self.term,
-            asked,
+            request,
         });
     }
 
@@ -129,9 +129,9 @@ impl CNode {
             return;
         }
         self.stored = self.stored.max(write.kept);
-        let Some((_, commit)) = write.asked else {
+        let Some((_, commit)) = write.request else {
             if self.role == RaftRole::Leader {
-                self.count(self.stored);
+                self.maybe_commit(self.stored);
             }
             return self.apply();
         };
@@ -139,14 +139,14 @@ impl CNode {
         self.commit_up_to(commit);
         self.apply();
         if write.term == self.term && self.role == RaftRole::Follower {
-            self.answer_leader(0);
+            self.respond_to_leader(0);
         }
     }
 
-    fn answer_leader(&mut self, rejected: u64) {
+    fn respond_to_leader(&mut self, rejected: u64) {
         self.sequence = 0;
         if let Some(leader) = self.leader.clone() {
-            self.answer(&leader, rejected, self.stored);
+            self.respond(&leader, rejected, self.stored);
         }
     }
 
@@ -158,9 +158,9 @@ impl CNode {
             let Some(write) = self.writes.remove(position) else {
                 return;
             };
-            match write.asked {
-                Some((prev, _)) => self.answer_leader(prev + 1),
-                None if self.role == RaftRole::Leader => self.follow(),
+            match write.request {
+                Some((prev, _)) => self.respond_to_leader(prev + 1),
+                None if self.role == RaftRole::Leader => self.become_follower(),
                 None => {}
             }
             if write.first <= self.log.last() {
@@ -171,15 +171,15 @@ impl CNode {
         if let Some(installing) = self.installing.take_if(|i| i.persist >= persist)
             && installing.term == self.term
         {
-            self.answer_leader(installing.meta.index);
+            self.respond_to_leader(installing.meta.index);
         }
     }
 
     pub(super) fn snapshot_received(&mut self, from: &PeerId, term: u64, meta: SnapshotMeta) {
         if term < self.term {
-            return self.answer(from, meta.index, self.log.last());
+            return self.respond(from, meta.index, self.log.last());
         }
-        self.recognize(from, term);
+        self.accept_leader(from, term);
         // A node that is taking its own snapshot does not respond.
         if self.unavailable.is_some() || self.snapshotting || self.installing.is_some() {
             return;
@@ -187,7 +187,7 @@ impl CNode {
         let found = self.log.term_of(meta.index);
         if self.log.snapshot.0 >= meta.index || found.is_some_and(|found| found >= meta.term) {
             if self.stored >= meta.index {
-                self.answer(from, 0, meta.index);
+                self.respond(from, 0, meta.index);
             }
             return;
         }
@@ -211,7 +211,7 @@ impl CNode {
         self.snapshot = Some(meta.clone());
         self.effects.push(Effect::Restore(meta));
         if term == self.term {
-            self.answer_leader(0);
+            self.respond_to_leader(0);
         }
     }
 }

@@ -8,11 +8,11 @@ use crate::message::{AppendEntries, Stamp};
 use crate::types::Payload;
 
 /// The number of entries in a dq leader's append, unless more are needed to reach the first entry of the term.
-const PORTION: u64 = 20;
+const BATCH_ENTRIES: u64 = 20;
 
 /// How the leader sends entries to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum ReplicationState {
     /// One message at a time, waiting for each response.
     Probe,
     /// Send without waiting for responses.
@@ -26,13 +26,13 @@ enum Way {
 pub(super) struct Progress {
     next: u64,
     matched: u64,
-    way: Way,
+    state: ReplicationState,
     sent_at: Option<u64>,
     /// Whether it has responded since the last quorum check.
-    recent: bool,
+    recently_active: bool,
     /// The highest index sent to it before its first response.
-    shown: u64,
-    answered: bool,
+    initial_end: u64,
+    has_responded: bool,
     /// Whether its last response came from a dq node.
     runs_dq: bool,
 }
@@ -42,21 +42,21 @@ impl Progress {
         Progress {
             next: last + 1,
             matched: 0,
-            way: Way::Probe,
+            state: ReplicationState::Probe,
             sent_at: None,
-            recent: false,
-            shown: 0,
-            answered: false,
+            recently_active: false,
+            initial_end: 0,
+            has_responded: false,
             runs_dq: false,
         }
     }
 
     fn probe(&mut self) {
-        self.next = match self.way {
-            Way::Snapshot { index, .. } => index.max(self.matched + 1),
-            Way::Probe | Way::Pipeline => self.matched + 1,
+        self.next = match self.state {
+            ReplicationState::Snapshot { index, .. } => index.max(self.matched + 1),
+            ReplicationState::Probe | ReplicationState::Pipeline => self.matched + 1,
         };
-        self.way = Way::Probe;
+        self.state = ReplicationState::Probe;
     }
 }
 
@@ -65,16 +65,16 @@ impl Progress {
 pub(super) struct Transfer {
     pub(super) to: u64,
     pub(super) start: u64,
-    told: bool,
+    timeout_now_sent: bool,
 }
 
 impl CNode {
-    pub(super) fn lead(&mut self) {
+    pub(super) fn become_leader(&mut self) {
         self.role = RaftRole::Leader;
         self.since = self.now;
         self.term_start = self.log.last() + 1;
         self.progress.clear();
-        self.track();
+        self.sync_progress();
         self.effects.push(Effect::LeadershipBegan(Leadership {
             term: self.term,
             first_index: self.term_start,
@@ -83,7 +83,7 @@ impl CNode {
     }
 
     /// Updates the progress table to match the configuration.
-    fn track(&mut self) {
+    fn sync_progress(&mut self) {
         let (us, last) = (self.options.id, self.log.last());
         let others = self.configuration.servers.iter().filter(|s| s.id != us);
         let ids: BTreeSet<u64> = others.map(|server| server.id).collect();
@@ -128,12 +128,12 @@ impl CNode {
             let mut contacts = usize::from(self.is_voter());
             for server in &self.configuration.servers {
                 if let Some(progress) = self.progress.get_mut(&server.id) {
-                    let recent = std::mem::take(&mut progress.recent);
-                    contacts += usize::from(recent && server.role == Role::Voter);
+                    let recently_active = std::mem::take(&mut progress.recently_active);
+                    contacts += usize::from(recently_active && server.role == Role::Voter);
                 }
             }
             if 2 * contacts <= self.voters() {
-                return self.follow();
+                return self.become_follower();
             }
             self.since = self.now;
         }
@@ -158,18 +158,18 @@ impl CNode {
             return;
         };
         let silent = progress.sent_at.is_none_or(|at| now >= at + heartbeat);
-        let due = match progress.way {
-            Way::Snapshot { since, .. } if now >= since + INSTALL_MS => {
-                progress.way = Way::Probe;
+        let due = match progress.state {
+            ReplicationState::Snapshot { since, .. } if now >= since + INSTALL_MS => {
+                progress.state = ReplicationState::Probe;
                 true
             }
-            Way::Snapshot { .. } | Way::Probe => silent,
-            Way::Pipeline => silent || progress.next <= last,
+            ReplicationState::Snapshot { .. } | ReplicationState::Probe => silent,
+            ReplicationState::Pipeline => silent || progress.next <= last,
         };
         if !due {
             return;
         }
-        let (way, recent) = (progress.way, progress.recent);
+        let (state, recently_active) = (progress.state, progress.recently_active);
         let prev = progress.next - 1;
         let unreadable = if progress.runs_dq {
             None
@@ -182,10 +182,14 @@ impl CNode {
             _ => self.log.term_of(prev),
         };
         let outdated = unreadable > Some(self.log.snapshot.0);
-        self.snapshot_wanted |= recent && outdated;
-        match (way, known) {
-            (Way::Probe | Way::Pipeline, Some(term)) => self.send_append(id, prev, term),
-            (Way::Probe | Way::Pipeline, None) if recent && !outdated => {
+        self.snapshot_wanted |= recently_active && outdated;
+        match (state, known) {
+            (ReplicationState::Probe | ReplicationState::Pipeline, Some(term)) => {
+                self.send_append(id, prev, term)
+            }
+            (ReplicationState::Probe | ReplicationState::Pipeline, None)
+                if recently_active && !outdated =>
+            {
                 self.send_snapshot(id);
             }
             _ => self.send_append(id, last, self.log.last_term()),
@@ -196,7 +200,7 @@ impl CNode {
     fn send_append(&mut self, id: u64, prev: u64, prev_term: u64) {
         let mut entries = self.log.tail(prev + 1);
         if self.runs_dq() {
-            let count = PORTION.max((self.term_start + 1).saturating_sub(prev + 1));
+            let count = BATCH_ENTRIES.max((self.term_start + 1).saturating_sub(prev + 1));
             entries.truncate(usize::try_from(count).unwrap_or(usize::MAX));
         }
         let end = prev + entries.len() as u64;
@@ -215,11 +219,11 @@ impl CNode {
         });
         if let Some(progress) = self.progress.get_mut(&id) {
             progress.sent_at = Some(self.now);
-            if progress.way == Way::Pipeline {
+            if progress.state == ReplicationState::Pipeline {
                 progress.next = end + 1;
             }
-            if !progress.answered {
-                progress.shown = progress.shown.max(end);
+            if !progress.has_responded {
+                progress.initial_end = progress.initial_end.max(end);
             }
         }
         self.send_to_member(id, message);
@@ -231,7 +235,7 @@ impl CNode {
         };
         if let Some(progress) = self.progress.get_mut(&id) {
             let (index, since) = (meta.index, self.now);
-            progress.way = Way::Snapshot { index, since };
+            progress.state = ReplicationState::Snapshot { index, since };
         }
         let term = self.term;
         self.send_to_member(id, Message::InstallSnapshot { term, meta });
@@ -244,7 +248,7 @@ impl CNode {
         };
         match message {
             Message::AppendEntries(_) => progress.probe(),
-            Message::InstallSnapshot { .. } => progress.way = Way::Probe,
+            Message::InstallSnapshot { .. } => progress.state = ReplicationState::Probe,
             _ => {}
         }
     }
@@ -254,7 +258,7 @@ impl CNode {
             return;
         }
         if result.term > self.term {
-            return self.bump(result.term);
+            return self.adopt_term(result.term);
         }
         let last = self.log.last();
         let Some(progress) = self.progress.get_mut(&from) else {
@@ -263,8 +267,8 @@ impl CNode {
         if result.term < self.term {
             return;
         }
-        progress.recent = true;
-        progress.answered = true;
+        progress.recently_active = true;
+        progress.has_responded = true;
         progress.runs_dq = result.echo.is_some();
         if result.rejected > 0 {
             if rejected(progress, &result) {
@@ -278,32 +282,32 @@ impl CNode {
             return;
         }
         progress.matched = index;
-        match progress.way {
-            Way::Snapshot { index: end, .. } if index >= end => progress.probe(),
-            Way::Snapshot { .. } | Way::Pipeline => {}
-            Way::Probe => progress.way = Way::Pipeline,
+        match progress.state {
+            ReplicationState::Snapshot { index: end, .. } if index >= end => progress.probe(),
+            ReplicationState::Snapshot { .. } | ReplicationState::Pipeline => {}
+            ReplicationState::Probe => progress.state = ReplicationState::Pipeline,
         }
-        let shown = match self.options.program {
-            Program::DqWithPieces => progress.shown,
+        let initial_end = match self.options.program {
+            Program::DqWithPieces => progress.initial_end,
             Program::C | Program::DqWithoutPieces => 0,
         };
         if self
             .promotee
-            .is_some_and(|(id, end)| id == from && index >= end.max(shown))
+            .is_some_and(|(id, end)| id == from && index >= end.max(initial_end))
         {
             self.promote_now(from);
         }
-        self.count(index);
+        self.maybe_commit(index);
         self.apply();
-        self.hand_over();
-        let pipeline = |p: &Progress| p.way == Way::Pipeline;
+        self.send_timeout_now();
+        let pipeline = |p: &Progress| p.state == ReplicationState::Pipeline;
         if self.progress.get(&from).is_some_and(pipeline) {
             self.replicate(from);
         }
     }
 
     /// Commits this entry if it is from the current term and a quorum has it.
-    pub(super) fn count(&mut self, index: u64) {
+    pub(super) fn maybe_commit(&mut self, index: u64) {
         if index <= self.commit || self.log.term_of(index) != Some(self.term) {
             return;
         }
@@ -333,14 +337,14 @@ impl CNode {
         self.transfer = Some(Transfer {
             to,
             start: now,
-            told: false,
+            timeout_now_sent: false,
         });
-        self.hand_over();
+        self.send_timeout_now();
         true
     }
 
     /// Sends TimeoutNow to the transfer target once it has every entry.
-    fn hand_over(&mut self) {
+    fn send_timeout_now(&mut self) {
         let (last_index, last_term) = (self.log.last(), self.log.last_term());
         let Some(transfer) = &mut self.transfer else {
             return;
@@ -353,10 +357,10 @@ impl CNode {
                 p.matched
             }
         });
-        if transfer.told || reached != Some(last_index) {
+        if transfer.timeout_now_sent || reached != Some(last_index) {
             return;
         }
-        transfer.told = true;
+        transfer.timeout_now_sent = true;
         let to = transfer.to;
         let message = Message::TimeoutNow {
             term: self.term,
@@ -410,28 +414,28 @@ impl CNode {
     /// Appends the configuration, which takes effect immediately.
     fn change(&mut self) {
         let payload = Payload::of_change(&self.configuration);
-        self.track();
+        self.sync_progress();
         self.append(EntryKind::Change, payload.to_bytes());
     }
 }
 
 /// Handles a rejected append. Returns true if the leader should retry immediately.
 fn rejected(progress: &mut Progress, result: &AppendEntriesResult) -> bool {
-    match progress.way {
-        Way::Snapshot { index, .. } => {
+    match progress.state {
+        ReplicationState::Snapshot { index, .. } => {
             if result.rejected == index {
-                progress.way = Way::Probe;
+                progress.state = ReplicationState::Probe;
             }
             result.rejected == index
         }
-        Way::Pipeline => {
+        ReplicationState::Pipeline => {
             if result.rejected <= progress.matched {
                 return false;
             }
             progress.probe();
             true
         }
-        Way::Probe => {
+        ReplicationState::Probe => {
             if result.rejected + 1 != progress.next {
                 return false;
             }

@@ -108,7 +108,7 @@ struct Write {
     kept: u64,
     term: u64,
     /// The `prev_index` and commit index of the append that carried the entries, or `None` for this node's own.
-    asked: Option<(u64, u64)>,
+    request: Option<(u64, u64)>,
 }
 
 /// An in-flight snapshot installation.
@@ -222,7 +222,7 @@ impl CNode {
         node.reset_timer();
         node.apply();
         if node.is_voter() && node.voters() == 1 {
-            node.stand(false);
+            node.become_candidate(false);
         }
         node
     }
@@ -314,7 +314,7 @@ impl CNode {
                 term,
                 last_index,
                 last_term,
-            } => self.told_to_stand(from.id, term, (last_index, last_term)),
+            } => self.timeout_now_received(from.id, term, (last_index, last_term)),
         }
     }
 
@@ -370,7 +370,7 @@ impl CNode {
             if entry.kind == EntryKind::Change {
                 self.committed = (decoded(&entry), entry.index);
                 if self.role == RaftRole::Leader && !self.is_voter() {
-                    self.follow();
+                    self.become_follower();
                 }
             }
             self.effects.push(Effect::Apply(entry));
@@ -388,16 +388,16 @@ impl CNode {
     }
 
     /// Adopts a newer term.
-    fn bump(&mut self, term: u64) {
+    fn adopt_term(&mut self, term: u64) {
         self.term = term;
         self.vote = 0;
         if self.role != RaftRole::Follower {
-            self.follow();
+            self.become_follower();
         }
     }
 
     /// Becomes a follower without a leader.
-    fn follow(&mut self) {
+    fn become_follower(&mut self) {
         if self.role == RaftRole::Leader {
             self.effects.push(Effect::LeadershipEnded(Leadership {
                 term: self.term,
@@ -419,7 +419,7 @@ impl CNode {
         id
     }
 
-    fn answer(&mut self, to: &PeerId, rejected: u64, last_index: u64) {
+    fn respond(&mut self, to: &PeerId, rejected: u64, last_index: u64) {
         let result = AppendEntriesResult {
             term: self.term,
             rejected,

@@ -11,14 +11,14 @@ fn disk() -> (tempfile::TempDir, FsDisk) {
 }
 
 #[test]
-fn pieces_land_one_after_the_other_however_many_there_are() {
+fn write_handles_more_buffers_than_iov_max() {
     let (_directory, disk) = disk();
     let file = disk.create("f").unwrap();
     let content: Vec<u8> = (0..3000u32).map(|i| i as u8).collect();
-    let mut pieces: Vec<IoSlice<'_>> = content.chunks(1).map(IoSlice::new).collect();
-    pieces.insert(7, IoSlice::new(&[]));
-    pieces.push(IoSlice::new(&[]));
-    disk.write_at(&file, 5, &pieces).unwrap();
+    let mut chunks: Vec<IoSlice<'_>> = content.chunks(1).map(IoSlice::new).collect();
+    chunks.insert(7, IoSlice::new(&[]));
+    chunks.push(IoSlice::new(&[]));
+    disk.write_at(&file, 5, &chunks).unwrap();
     let read = disk.read("f", 10_000).unwrap();
     assert_eq!(read[..5], [0; 5]);
     assert_eq!(read[5..], content);
@@ -38,7 +38,7 @@ fn allocation_extends_with_zeros_and_never_shrinks() {
 }
 
 #[test]
-fn zeros_are_written_where_space_cannot_be_set_aside() {
+fn allocation_fallback_writes_zeros() {
     let (_directory, disk) = disk();
     let file = disk.create("f").unwrap();
     write_zeros(&file.file, 0, (1 << 20) + 3).unwrap();
@@ -46,7 +46,7 @@ fn zeros_are_written_where_space_cannot_be_set_aside() {
 }
 
 #[test]
-fn synced_content_is_found_on_the_disk() {
+fn is_stored_finds_synced_content() {
     let (_directory, disk) = disk();
     let content: Vec<u8> = (0..3_000_001u32).map(|i| (i / 7) as u8).collect();
     let file = disk.create("f").unwrap();
@@ -66,7 +66,7 @@ fn synced_content_is_found_on_the_disk() {
 }
 
 #[test]
-fn files_that_differ_are_told_apart() {
+fn prefix_comparison_detects_differences() {
     let (_directory, disk) = disk();
     let content = vec![1; (1 << 20) + 10];
     let file = |name: &str, content: &[u8]| {
@@ -79,29 +79,29 @@ fn files_that_differ_are_told_apart() {
         let mut other = content.clone();
         other[at] = 2;
         let other = file(&at.to_string(), &other);
-        assert!(begin_alike(&whole, &other, at as u64).unwrap());
-        assert!(!begin_alike(&whole, &other, content.len() as u64).unwrap());
+        assert!(prefixes_equal(&whole, &other, at as u64).unwrap());
+        assert!(!prefixes_equal(&whole, &other, content.len() as u64).unwrap());
     }
     let short = file("short", &content[1..]);
-    assert!(!begin_alike(&whole, &short, content.len() as u64).unwrap());
+    assert!(!prefixes_equal(&whole, &short, content.len() as u64).unwrap());
 }
 
 #[test]
-fn a_shortage_of_file_descriptors_is_waited_out() {
+fn open_retries_when_out_of_descriptors() {
     for errno in [Errno::EMFILE, Errno::ENFILE] {
         let left = std::cell::Cell::new(3);
         let open = || match left.replace(left.get() - 1) {
             0 => Ok("open"),
             _ => Err(io::Error::from(errno)),
         };
-        assert_eq!(open_patiently(open).unwrap(), "open");
+        assert_eq!(open_with_retry(open).unwrap(), "open");
     }
-    let refused = open_patiently(|| Err::<(), _>(io::Error::from(Errno::EACCES)));
+    let refused = open_with_retry(|| Err::<(), _>(io::Error::from(Errno::EACCES)));
     assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
 }
 
 #[test]
-fn files_belong_to_their_owner_alone_and_are_created_once() {
+fn create_is_exclusive_with_mode_0600() {
     let (directory, disk) = disk();
     disk.create("f").unwrap();
     let mode = std::fs::metadata(directory.path().join("f"))
@@ -115,7 +115,7 @@ fn files_belong_to_their_owner_alone_and_are_created_once() {
 }
 
 #[test]
-fn a_lock_excludes_until_its_file_is_dropped() {
+fn lock_is_held_until_dropped() {
     let (_directory, disk) = disk();
     let held = disk.lock("dqlite-lock").unwrap();
     assert!(disk.lock("dqlite-lock").unwrap_err().is_locked());
@@ -124,7 +124,7 @@ fn a_lock_excludes_until_its_file_is_dropped() {
 }
 
 #[test]
-fn a_listing_holds_regular_files_only() {
+fn list_returns_only_regular_files() {
     let (directory, disk) = disk();
     disk.create("f").unwrap();
     std::fs::create_dir(directory.path().join("d")).unwrap();
@@ -133,7 +133,7 @@ fn a_listing_holds_regular_files_only() {
 }
 
 #[test]
-fn large_files_are_viewed_where_that_works() {
+fn view_maps_large_files_if_supported() {
     let (_directory, disk) = disk();
     let size = VIEW_SIZE_MIN as usize;
     for (name, size) in [("large", size), ("small", size - 1)] {
@@ -150,7 +150,7 @@ fn large_files_are_viewed_where_that_works() {
 }
 
 #[test]
-fn a_file_larger_than_allowed_is_not_read() {
+fn read_rejects_oversized_file() {
     let (_directory, disk) = disk();
     let file = disk.create("f").unwrap();
     disk.truncate(&file, 1 << 40).unwrap();

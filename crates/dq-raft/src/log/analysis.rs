@@ -77,7 +77,7 @@ pub struct Analysis {
     /// The files that the recovered state was read from. They are synced before the node relies on them.
     pub(super) read: Vec<String>,
     /// Files that a failed sync may have left only in the page cache, each with the size of its valid prefix.
-    pub(super) doubtful: Vec<(String, u64)>,
+    pub(super) maybe_unsynced: Vec<(String, u64)>,
     pub(super) files: LogFiles,
 }
 

@@ -10,7 +10,7 @@ use dq_wire::disk::names::{FileName, SnapshotName};
 use crate::disk::{Disk, DiskError};
 use crate::log::format;
 use crate::log::identity;
-use crate::log::listing::Survey;
+use crate::log::listing::Listing;
 use crate::log::load::{last_nonzero, read_closed_segment};
 use crate::log::plan::{FileOp, Segment};
 use crate::log::recover::{RecoverError, RecoverOptions, Suspect, analyze, read_snapshot_meta};
@@ -138,7 +138,7 @@ pub fn check_for<D: Disk>(
     let files = disk.list()?;
     let node = identity::read(disk)?;
     let (start, members, last) = start_report(disk, options, node, starter)?;
-    let survey = Survey::of(&files);
+    let listing = Listing::of(&files);
     let size_of = |name: &str| {
         let file = files.iter().find(|file| file.name == name);
         file.map_or(0, |file| file.size)
@@ -150,14 +150,14 @@ pub fn check_for<D: Disk>(
         metadata: Vec::new(),
         snapshots: Vec::new(),
         segments: Vec::new(),
-        leftovers: [survey.temporaries.clone(), survey.halves.clone()].concat(),
-        set_aside: survey.set_aside.clone(),
-        others: survey.others.clone(),
+        leftovers: [listing.temporaries.clone(), listing.orphans.clone()].concat(),
+        set_aside: listing.set_aside.clone(),
+        others: listing.others.clone(),
         start,
     };
     for (name, size) in format::METADATA_NAMES
         .into_iter()
-        .zip(survey.metadata_sizes)
+        .zip(listing.metadata_sizes)
     {
         if size.is_some() {
             report.metadata.push(FileReport {
@@ -166,16 +166,16 @@ pub fn check_for<D: Disk>(
             });
         }
     }
-    for name in &survey.snapshots {
+    for name in &listing.snapshots {
         report.snapshots.push(check_snapshot(disk, *name)?);
     }
-    report.refuse_damaged_snapshot();
-    for segment in &survey.closed {
+    report.refuse_corrupt_snapshot();
+    for segment in &listing.closed {
         let name = segment.file_name();
         let size = size_of(&name);
         report.segments.push(check_closed(disk, *segment, size)?);
     }
-    for counter in &survey.open {
+    for counter in &listing.open {
         let name = format::open_segment_name(*counter);
         let size = size_of(&name);
         report.segments.push(check_open(disk, name, size)?);
@@ -195,11 +195,11 @@ impl Report {
                 snapshot.data = Err(error.to_string());
             }
         }
-        self.refuse_damaged_snapshot();
+        self.refuse_corrupt_snapshot();
     }
 
     /// Marks the start as refused if the newest snapshot is corrupt, since startup never falls back to an older one.
-    fn refuse_damaged_snapshot(&mut self) {
+    fn refuse_corrupt_snapshot(&mut self) {
         if let (StartReport::Starts { .. }, Some(newest)) = (&self.start, self.snapshots.last())
             && let Err(detail) = &newest.data
         {
@@ -222,14 +222,14 @@ impl Report {
 }
 
 /// The predicted startup, the members, and the last entry.
-type Outlook = (StartReport, Vec<Server>, Option<(u64, u64)>);
+type Prediction = (StartReport, Vec<Server>, Option<(u64, u64)>);
 
 fn start_report<D: Disk>(
     disk: &D,
     options: &RecoverOptions,
     node: Option<u64>,
     starter: Option<&Starter>,
-) -> Result<Outlook, DiskError> {
+) -> Result<Prediction, DiskError> {
     let refuses = |file: String, detail: String, can_recover_automatically| {
         let start = StartReport::Refuses {
             file,
@@ -334,7 +334,7 @@ fn check_open<D: Disk>(disk: &D, file: String, size: u64) -> Result<SegmentRepor
         Ok(decoded) => {
             report.describe(&decoded.entries);
             let used = last_nonzero(&content).map_or(0, |last| last + 1);
-            if let Some(why) = torn::damage(&content, decoded.end, used) {
+            if let Some(why) = torn::corruption(&content, decoded.end, used) {
                 report.problem = Some(format!("damaged batch at byte {}{why}", decoded.end));
             }
         }

@@ -70,7 +70,7 @@ impl DataDir<FsDisk> {
     /// The directory is unreadable, or a node holds the lock.
     pub fn open_to_read(path: &Path) -> Result<DataDir<FsDisk>, OpenError> {
         let disk = match DataDir::look(path) {
-            Err(OpenError::NotWritable { .. }) => look_to_read(path)?,
+            Err(OpenError::NotWritable { .. }) => readable_disk(path)?,
             disk => return DataDir::with_disk(disk?.keeping_owner()),
         };
         let lock = match disk.lock_to_read(LOCK_FILE) {
@@ -93,7 +93,7 @@ impl DataDir<FsDisk> {
     /// # Errors
     /// The directory is unusable.
     pub fn look(path: &Path) -> Result<FsDisk, OpenError> {
-        let disk = look_to_read(path)?;
+        let disk = readable_disk(path)?;
         if access(path, AccessFlags::W_OK).is_err() {
             let dir = path.display().to_string();
             return Err(OpenError::NotWritable { dir });
@@ -103,7 +103,7 @@ impl DataDir<FsDisk> {
 }
 
 /// Returns a disk for the directory at `path`, provided that it is readable.
-fn look_to_read(path: &Path) -> Result<FsDisk, OpenError> {
+fn readable_disk(path: &Path) -> Result<FsDisk, OpenError> {
     /// The longest path that C dqlite accepts, in bytes.
     const PATH_SIZE_MAX: usize = 894;
 

@@ -38,9 +38,9 @@ pub(crate) fn execute<D: Disk>(disk: &D, ops: &[FileOp]) -> Result<(), DiskError
 }
 
 /// Creates a file and syncs its content. The directory entry is not yet durable.
-pub(crate) fn write_new<D: Disk>(disk: &D, name: &str, pieces: &[Bytes]) -> Result<(), DiskError> {
+pub(crate) fn write_new<D: Disk>(disk: &D, name: &str, chunks: &[Bytes]) -> Result<(), DiskError> {
     let file = disk.create(name)?;
-    let slices: Vec<IoSlice<'_>> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+    let slices: Vec<IoSlice<'_>> = chunks.iter().map(|chunk| IoSlice::new(chunk)).collect();
     disk.write_at(&file, 0, &slices)?;
     disk.sync_data(&file)
 }
@@ -49,23 +49,23 @@ pub(crate) fn write_new<D: Disk>(disk: &D, name: &str, pieces: &[Bytes]) -> Resu
 pub(crate) fn put_file<D: Disk>(
     disk: &D,
     name: FileName,
-    pieces: &[Bytes],
+    chunks: &[Bytes],
 ) -> Result<(), DiskError> {
     let temporary = names::temporary(&name);
-    write_new(disk, &temporary, pieces)?;
+    write_new(disk, &temporary, chunks)?;
     disk.rename(&temporary, &name.to_string())?;
     disk.sync_directory()
 }
 
 /// Encodes the entries as a closed segment, in as few batches as readers allow.
 pub(crate) fn encode_segment(entries: &[LogEntry]) -> Vec<Bytes> {
-    let mut pieces = vec![Bytes::from_static(&SEGMENT_HEAD)];
+    let mut chunks = vec![Bytes::from_static(&SEGMENT_HEAD)];
     for batch in entries.chunks(BATCH_ENTRIES_MAX) {
         let batch: Vec<&LogEntry> = batch.iter().collect();
-        pieces.push(format::encode_batch_head(&batch).into());
+        chunks.push(format::encode_batch_head(&batch).into());
         for entry in batch {
-            pieces.extend_from_slice(entry.payload.chunks());
+            chunks.extend_from_slice(entry.payload.chunks());
         }
     }
-    pieces
+    chunks
 }

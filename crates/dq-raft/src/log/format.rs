@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_of_a_snapshot_is_not_later_than_its_last_entry() {
+    fn snapshot_configuration_index_is_clamped() {
         for (stored, read) in [(7, 7), (9, 9), (u64::MAX, 9)] {
             let file = SnapshotMetaFile {
                 configuration_index: stored,

@@ -107,8 +107,8 @@ impl ClusterId {
     pub fn decode(content: &[u8]) -> Option<ClusterId> {
         let (text, again) = std::str::from_utf8(content).ok()?.trim().split_once(' ')?;
         let (high, low) = text.split_at_checked(16).filter(|_| text == again)?;
-        let half = |text| u64::from_str_radix(text, 16).ok();
-        Some(ClusterId([half(high)?, half(low)?]))
+        let parse_half = |text| u64::from_str_radix(text, 16).ok();
+        Some(ClusterId([parse_half(high)?, parse_half(low)?]))
     }
 
     /// Returns the content of the id file.
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_moved_has_to_prove_its_log() {
+    fn moved_node_counts_as_lost_log() {
         let moved = |servers: &[(u64, &str)], address| {
             let mut recovered = of(0, vec![change(1, servers)]);
             let moved = note_move(&mut recovered, 1, address);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn the_id_is_kept_in_a_file() {
+    fn node_id_round_trips() {
         let disk = SimDisk::new();
         assert_eq!(read(&disk), Ok(None));
         write(&disk, 7).unwrap();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_identity_of_a_cluster_is_kept_in_a_file() {
+    fn cluster_id_round_trips() {
         let disk = SimDisk::new();
         assert_eq!(ClusterId::read(&disk), Ok(None));
         let id = ClusterId([1, u64::MAX]);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_makes_a_successor_of_the_identity() {
+    fn cluster_id_after_recovery_succeeds_the_former() {
         let first = ClusterId::new([7 << 16, u64::MAX]);
         let second = ClusterId::after_recovery(Some(first), 1 << 20);
         let third = ClusterId::after_recovery(Some(second), 2 << 20);
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn another_nodes_directory_is_objected_to() {
+    fn owner_check_rejects_foreign_directory() {
         let alone = of(1, vec![change(1, &[(1, "a")])]);
         let text = objection(Some(1), 5, "b", &alone).expect("an objection");
         for part in [
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_removed_or_is_joining_is_not() {
+    fn owner_check_accepts_removed_or_joining_node() {
         let removed = of(
             1,
             vec![change(1, &[(1, "a"), (5, "b")]), change(2, &[(1, "a")])],
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_was_copied_on_purpose_is_not() {
+    fn owner_check_accepts_copy_after_recovery() {
         let forced = of(
             1,
             vec![change(1, &[(1, "a")]), change(2, &[(1, "a"), (2, "b")])],

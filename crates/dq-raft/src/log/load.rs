@@ -7,7 +7,7 @@ use dq_wire::disk::names::FileName;
 use crate::disk::Disk;
 use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect, corrupt, set_aside};
 use crate::log::format;
-use crate::log::listing::Survey;
+use crate::log::listing::Listing;
 use crate::log::plan::{self, FileOp, Segment};
 use crate::log::torn;
 use crate::types::LogEntry;
@@ -22,29 +22,29 @@ pub(crate) struct Log {
     pub(crate) notes: Vec<String>,
     pub(crate) read: Vec<String>,
     /// Open segments with entries, and the size of their valid batches.
-    pub(crate) doubtful: Vec<(String, u64)>,
+    pub(crate) maybe_unsynced: Vec<(String, u64)>,
 }
 
 impl Log {
     pub(crate) fn read<D: Disk>(
         disk: &D,
-        survey: &Survey,
+        listing: &Listing,
         analysis: &Analysis,
         options: &RecoverOptions,
     ) -> Result<Log, RecoverError> {
         let snapshot_index = analysis.recovered.snapshot.as_ref().map_or(0, |s| s.index);
         let mut log = Log::default();
-        let open = OpenSegments::read(disk, &survey.open)?;
-        let closed = log.settle_pairs(disk, &survey.closed, &open)?;
-        log.keep_run(&closed, snapshot_index, &open, survey)?;
+        let open = OpenSegments::read(disk, &listing.open)?;
+        let closed = log.finish_truncation(disk, &listing.closed, &open)?;
+        log.keep_contiguous_run(&closed, snapshot_index, &open, listing)?;
         log.read_closed(disk, snapshot_index, options.trailing_bytes_max)?;
-        log.take_open(open, snapshot_index, options.now_nanos);
+        log.close_open_segments(open, snapshot_index, options.now_nanos);
         Ok(log)
     }
 
     /// Finishes an interrupted truncation, which leaves two segments with the same first index. The shorter one is kept
     /// and everything after it is removed.
-    fn settle_pairs<D: Disk>(
+    fn finish_truncation<D: Disk>(
         &mut self,
         disk: &D,
         closed: &[Segment],
@@ -79,12 +79,12 @@ impl Log {
     }
 
     /// Keeps the longest contiguous run that ends with the newest segment.
-    fn keep_run(
+    fn keep_contiguous_run(
         &mut self,
         closed: &[Segment],
         snapshot_index: u64,
         open: &OpenSegments,
-        survey: &Survey,
+        listing: &Listing,
     ) -> Result<(), RecoverError> {
         let Some(newest) = closed.last() else {
             return Ok(());
@@ -100,7 +100,7 @@ impl Log {
         };
         if !begins_right || begin > 0 && closed[begin - 1].last >= first {
             let (expected, missing) = match begin {
-                0 => (snapshot_index + 1, survey.what_is_missing()),
+                0 => (snapshot_index + 1, listing.missing_snapshot_hint()),
                 _ => (closed[begin - 1].last + 1, String::new()),
             };
             let name = closed[begin].file_name();
@@ -162,7 +162,7 @@ impl Log {
     }
 
     /// Assigns indexes to the entries of the open segments, and plans to close those segments.
-    fn take_open(&mut self, open: OpenSegments, snapshot_index: u64, now_nanos: u64) {
+    fn close_open_segments(&mut self, open: OpenSegments, snapshot_index: u64, now_nanos: u64) {
         for (counter, content) in open.segments {
             let name = format::open_segment_name(counter);
             match content {
@@ -193,7 +193,7 @@ impl Log {
                     }
                     self.repairs.extend(plan::close(&name, end, segment));
                     self.read.push(name.clone());
-                    self.doubtful.push((name, end));
+                    self.maybe_unsynced.push((name, end));
                     self.segments.push(segment);
                     self.entries.append(&mut entries);
                 }
@@ -275,7 +275,7 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
     let Ok(end) = format::valid_size(&content) else {
         return match content.first_chunk().map(|word| u64::from_le_bytes(*word)) {
             // A torn first write may be missing its first sector, which includes the first batch header.
-            Some(0) if torn::lacks_only_its_head(&content, last_byte + 1) => {
+            Some(0) if torn::lacks_only_format_word(&content, last_byte + 1) => {
                 Err(damaged(format!("{name}: the format version is missing")))
             }
             Some(0) | None => Ok(OpenContent::Torn),
@@ -284,7 +284,7 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
             ))),
         };
     };
-    if let Some(why) = torn::damage(&content, end, last_byte + 1) {
+    if let Some(why) = torn::corruption(&content, end, last_byte + 1) {
         return Err(damaged(format!(
             "{name}: the batch at byte {end} is damaged{why}"
         )));

@@ -54,7 +54,7 @@ mod tests {
     use crate::sim_disk::SimDisk;
 
     #[test]
-    fn the_goal_is_stored_replaced_and_removed() {
+    fn goal_is_stored_replaced_and_removed() {
         let disk = SimDisk::new();
         assert_eq!(read(&disk), Ok(None));
         for goal in [Some((3, 12)), Some((4, 1)), None, None] {
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_goal_counts_as_unknown() {
+    fn corrupt_goal_reads_as_unknown() {
         for content in [
             "",
             "1 2",

@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_goes_where_it_fits() {
+    fn placement_uses_open_segment_if_batch_fits() {
         assert_eq!(place(0, 100, [8]), Placement::Here { count: 1 });
         assert_eq!(place(0, 48, [8]), Placement::Here { count: 1 }, "exactly");
         assert_eq!(place(48, 80, [8]), Placement::Next);
@@ -321,14 +321,14 @@ mod tests {
     }
 
     #[test]
-    fn eight_free_bytes_are_never_left() {
+    fn placement_never_leaves_eight_free_bytes() {
         assert_eq!(place(48, 96, [8]), Placement::Next);
         assert_eq!(place(48, 120, [8, 8]), Placement::Here { count: 1 });
         assert_eq!(place(0, 56, [8]), Placement::Grow { capacity: 64 });
     }
 
     #[test]
-    fn an_entry_larger_than_a_segment_makes_one_grow() {
+    fn placement_grows_segment_for_oversized_entry() {
         assert_eq!(place(0, 100, [1000]), Placement::Grow { capacity: 1040 });
         assert_eq!(place(0, 1040, [1000, 8]), Placement::Here { count: 1 });
         assert_eq!(place(1040, 1040, [8]), Placement::Next);
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_has_no_more_entries_than_readers_accept() {
+    fn placement_caps_entries_per_batch() {
         let many = vec![0; BATCH_ENTRIES_MAX + 1];
         let count = BATCH_ENTRIES_MAX;
         assert_eq!(place(0, 1 << 30, many), Placement::Here { count });
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn installing_names_the_snapshot_before_it_drops_the_log() {
+    fn install_publishes_snapshot_before_dropping_log() {
         let snapshot = SnapshotName {
             term: 2,
             index: 9,
@@ -429,7 +429,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_truncation_cut_short_leaves_a_prefix_or_a_pair(
+        fn truncation_is_recoverable_at_every_step(
             sizes in prop::collection::vec(1u64..5, 1..8),
             first in 1u64..100,
             at in 0u64..40,
@@ -463,7 +463,7 @@ mod tests {
         }
 
         #[test]
-        fn whatever_is_placed_fits_and_leaves_no_single_word(
+        fn placement_always_fits(
             used in (0u64..100).prop_map(|w| w * 8),
             free in (0u64..200).prop_map(|w| w * 8),
             words in prop::collection::vec(0u64..40, 1..20),

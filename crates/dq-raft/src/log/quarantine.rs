@@ -18,7 +18,7 @@ use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect, set_
 use crate::log::execute::execute;
 use crate::log::format;
 use crate::log::identity;
-use crate::log::listing::Survey;
+use crate::log::listing::Listing;
 use crate::log::load::{last_nonzero, view_segment_file};
 use crate::log::lost;
 use crate::log::plan::FileOp;
@@ -27,7 +27,7 @@ use crate::log::torn::{self, CHECKSUMS_SIZE};
 
 /// Like [`analyze`], but quarantines a corrupt log tail if the options allow it. Nothing is changed if the rest of the
 /// log is unreadable too.
-pub(crate) fn analyze_or_set_aside<D: Disk>(
+pub(crate) fn analyze_or_quarantine<D: Disk>(
     disk: &D,
     options: &RecoverOptions,
 ) -> Result<Analysis, RecoverError> {
@@ -38,7 +38,7 @@ pub(crate) fn analyze_or_set_aside<D: Disk>(
         }) if options.auto_recovery && suspect != Suspect::None => (detail, suspect),
         analysis => return analysis,
     };
-    let damaged = damaged_files(&files, suspect);
+    let damaged = files_to_quarantine(&files, suspect);
     let is_left = |file: &Listed| {
         damaged
             .iter()
@@ -70,14 +70,14 @@ pub(crate) fn analyze_or_set_aside<D: Disk>(
 }
 
 /// Returns the files to quarantine, newest first so that a crash partway through leaves no gap.
-fn damaged_files(files: &[Listed], suspect: Suspect) -> Vec<FileName> {
-    let survey = Survey::of(files);
+fn files_to_quarantine(files: &[Listed], suspect: Suspect) -> Vec<FileName> {
+    let listing = Listing::of(files);
     let (closed, open_from) = match suspect {
         Suspect::OpenFrom(counter) => (None, counter),
         Suspect::LastClosed(segment) => (Some(format::closed_segment(segment)), 0),
         Suspect::None => return Vec::new(),
     };
-    let open = survey.open.into_iter().rev();
+    let open = listing.open.into_iter().rev();
     let open = open.filter(|counter| *counter >= open_from);
     let open = open.map(|counter| FileName::OpenSegment { counter });
     open.chain(closed).collect()
@@ -94,7 +94,7 @@ fn last_configuration<D: Disk>(disk: &D, name: &str) -> (Option<Configuration>, 
     let mut at = SEGMENT_HEAD.len();
     while at < used {
         let next = torn::next_batch(&content, at, used);
-        is_last &= !may_change_members(&content[..next.unwrap_or(used)], at);
+        is_last &= !may_hide_membership_change(&content[..next.unwrap_or(used)], at);
         let Some(begin) = next else { break };
         let mut batches = Batches::at(&content, begin);
         let entries = batches.by_ref().flatten().flat_map(|batch| batch.entries);
@@ -110,7 +110,7 @@ fn last_configuration<D: Disk>(disk: &D, name: &str) -> (Option<Configuration>, 
 
 /// Returns whether the corrupt batches from `at` on might contain a membership change, judging by their headers and by
 /// whether any payload decodes as a configuration.
-fn may_change_members(damaged: &[u8], mut at: usize) -> bool {
+fn may_hide_membership_change(damaged: &[u8], mut at: usize) -> bool {
     while at < damaged.len() {
         let mut reader = Reader::at(damaged, (at + CHECKSUMS_SIZE).min(damaged.len()));
         let entries = decode_batch_header(&mut reader, BATCH_ENTRIES_MAX).unwrap_or_default();

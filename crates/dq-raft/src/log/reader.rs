@@ -25,7 +25,7 @@ use dq_wire::{EntryHeader, Reader};
 
 use crate::disk::{Disk, DiskError};
 use crate::log::format;
-use crate::log::listing::Survey;
+use crate::log::listing::Listing;
 use crate::log::plan::Segment;
 use crate::types::{LogEntry, LogRange};
 
@@ -64,25 +64,25 @@ impl From<DiskError> for ReadError {
 }
 
 /// The number of cursors to keep, one for each follower that is catching up concurrently.
-const PLACES: usize = 8;
+const CURSORS_MAX: usize = 8;
 
 /// How often to list the directory before giving up. The writer may rename a file between the listing and the open.
-const LOOKS: usize = 5;
+const LISTINGS_MAX: usize = 5;
 
 /// Data that is only needed for the checksum is read in chunks of this size.
-const PIECE: usize = 64 << 10;
+const CHUNK_SIZE: usize = 64 << 10;
 
 /// Reads entries of one data directory. See the [module documentation](self).
 #[derive(Debug)]
 pub struct LogReader<D: Disk> {
     disk: D,
     term: u64,
-    places: VecDeque<Place<D::File>>,
+    cursors: VecDeque<Cursor<D::File>>,
 }
 
 /// The position of a batch in a segment.
 #[derive(Debug)]
-struct Place<F> {
+struct Cursor<F> {
     file: F,
     name: String,
     /// Where the batch begins.
@@ -92,7 +92,7 @@ struct Place<F> {
 }
 
 /// The headers of a batch.
-struct Head {
+struct BatchHeader {
     entries: Vec<EntryHeader>,
     data_checksum: u32,
     data_offset: u64,
@@ -105,7 +105,7 @@ impl<D: Disk> LogReader<D> {
         LogReader {
             disk,
             term: 0,
-            places: VecDeque::new(),
+            cursors: VecDeque::new(),
         }
     }
 
@@ -116,16 +116,16 @@ impl<D: Disk> LogReader<D> {
     pub fn read(&mut self, range: LogRange) -> Result<Vec<LogEntry>, ReadError> {
         if self.term != range.term {
             // The log may have been truncated and rewritten since this node was last leader.
-            self.places.clear();
+            self.cursors.clear();
             self.term = range.term;
         }
-        let known = self.places.iter().position(|at| at.index == range.first);
-        let mut place = known.and_then(|at| self.places.remove(at));
+        let known = self.cursors.iter().position(|at| at.index == range.first);
+        let mut cursor = known.and_then(|at| self.cursors.remove(at));
         let mut entries = Vec::new();
         let mut next = range.first;
         let mut looked_for = None;
         while next <= range.last {
-            let mut at = match place.take() {
+            let mut at = match cursor.take() {
                 Some(at) => at,
                 None if looked_for == Some(next) => return Err(ReadError::Gone(next)),
                 None => {
@@ -134,7 +134,7 @@ impl<D: Disk> LogReader<D> {
                 }
             };
             // At the end of a segment the log continues in another.
-            let Some(head) = self.head(&at)? else {
+            let Some(head) = self.batch_header(&at)? else {
                 continue;
             };
             let end = at.index + head.entries.len() as u64;
@@ -146,29 +146,29 @@ impl<D: Disk> LogReader<D> {
                 at.offset = head.end;
                 at.index = end;
             }
-            place = Some(at);
+            cursor = Some(at);
         }
-        if let Some(at) = place {
-            self.places.push_front(at);
-            self.places.truncate(PLACES);
+        if let Some(at) = cursor {
+            self.cursors.push_front(at);
+            self.cursors.truncate(CURSORS_MAX);
         }
         Ok(entries)
     }
 
     /// Returns a cursor at the first batch of the segment that contains this entry.
-    fn find(&self, index: u64) -> Result<Place<D::File>, ReadError> {
-        for _ in 0..LOOKS {
-            let survey = Survey::of(&self.disk.list()?);
+    fn find(&self, index: u64) -> Result<Cursor<D::File>, ReadError> {
+        for _ in 0..LISTINGS_MAX {
+            let listing = Listing::of(&self.disk.list()?);
             let holds = |s: &&Segment| s.first <= index && index <= s.last;
-            let place = match survey.closed.iter().find(holds) {
+            let cursor = match listing.closed.iter().find(holds) {
                 Some(segment) => self.open(&segment.file_name(), segment.first),
-                None => self.find_open(&survey),
+                None => self.find_open(&listing),
             };
-            match place {
+            match cursor {
                 Err(ReadError::Disk(error)) if error.is_not_found() => {}
                 Ok(None) => {}
-                Ok(Some(place)) if place.index > index => return Err(ReadError::Gone(index)),
-                Ok(Some(place)) => return Ok(place),
+                Ok(Some(cursor)) if cursor.index > index => return Err(ReadError::Gone(index)),
+                Ok(Some(cursor)) => return Ok(cursor),
                 Err(error) => return Err(error),
             }
         }
@@ -182,29 +182,29 @@ impl<D: Disk> LogReader<D> {
     /// the entries would then get the wrong indexes, undetectably if their terms and sizes match. A segment receives
     /// entries only after all earlier ones have been renamed, so a second listing is complete and must agree with the
     /// first.
-    fn find_open(&self, survey: &Survey) -> Result<Option<Place<D::File>>, ReadError> {
-        let closed = survey.closed.last().map(|segment| segment.last);
-        let before = closed.or(survey.snapshots.last().map(|snapshot| snapshot.index));
+    fn find_open(&self, listing: &Listing) -> Result<Option<Cursor<D::File>>, ReadError> {
+        let closed = listing.closed.last().map(|segment| segment.last);
+        let before = closed.or(listing.snapshots.last().map(|snapshot| snapshot.index));
         let first = before.unwrap_or(0) + 1;
-        for counter in &survey.open {
-            let place = self.open(&format::open_segment_name(*counter), first)?;
-            if place.is_some() {
-                let later = Survey::of(&self.disk.list()?);
+        for counter in &listing.open {
+            let cursor = self.open(&format::open_segment_name(*counter), first)?;
+            if cursor.is_some() {
+                let later = Listing::of(&self.disk.list()?);
                 let agrees =
-                    (&later.closed, &later.snapshots) == (&survey.closed, &survey.snapshots);
-                return Ok(place.filter(|_| agrees));
+                    (&later.closed, &later.snapshots) == (&listing.closed, &listing.snapshots);
+                return Ok(cursor.filter(|_| agrees));
             }
         }
         Ok(None)
     }
 
     /// Opens a segment; `None` if nothing was written to it yet.
-    fn open(&self, name: &str, index: u64) -> Result<Option<Place<D::File>>, ReadError> {
+    fn open(&self, name: &str, index: u64) -> Result<Option<Cursor<D::File>>, ReadError> {
         let file = self.disk.open(name)?;
         let mut word = [0; SEGMENT_HEAD.len()];
         self.disk.read_at(&file, 0, &mut word)?;
         match word {
-            SEGMENT_HEAD => Ok(Some(Place {
+            SEGMENT_HEAD => Ok(Some(Cursor {
                 file,
                 name: name.to_owned(),
                 offset: format::SEGMENT_HEADER_SIZE,
@@ -216,7 +216,7 @@ impl<D: Disk> LogReader<D> {
     }
 
     /// Returns the header of the batch at the cursor, or `None` at the end of the segment.
-    fn head(&self, at: &Place<D::File>) -> Result<Option<Head>, ReadError> {
+    fn batch_header(&self, at: &Cursor<D::File>) -> Result<Option<BatchHeader>, ReadError> {
         const FIXED: usize = format::BATCH_HEADER_SIZE as usize;
         const CHECKSUMS: usize = 8;
 
@@ -228,8 +228,8 @@ impl<D: Disk> LogReader<D> {
         if got < FIXED || count == 0 {
             return Ok(None);
         }
-        let room = size.saturating_sub(at.offset + format::BATCH_HEADER_SIZE);
-        let fits = |count: &usize| (*count * EntryHeader::SIZE) as u64 <= room;
+        let available = size.saturating_sub(at.offset + format::BATCH_HEADER_SIZE);
+        let fits = |count: &usize| (*count * EntryHeader::SIZE) as u64 <= available;
         let count = usize::try_from(count).ok();
         let Some(count) = count
             .filter(|count| *count <= BATCH_ENTRIES_MAX)
@@ -251,7 +251,7 @@ impl<D: Disk> LogReader<D> {
         if data_offset + data_size > size {
             return Err(corrupt(&at.name, "a batch is cut short"));
         }
-        Ok(Some(Head {
+        Ok(Some(BatchHeader {
             entries,
             data_checksum: u32::from_le_bytes([d0, d1, d2, d3]),
             data_offset,
@@ -262,15 +262,15 @@ impl<D: Disk> LogReader<D> {
     /// Verifies a batch's data checksum and appends the wanted entries to `entries`.
     fn take(
         &self,
-        at: &Place<D::File>,
-        head: &Head,
+        at: &Cursor<D::File>,
+        head: &BatchHeader,
         wanted: RangeInclusive<u64>,
         entries: &mut Vec<LogEntry>,
     ) -> Result<(), ReadError> {
         let before = entries.len();
         let mut sum = Checksum::new();
         let mut offset = head.data_offset;
-        let mut piece = vec![0; PIECE];
+        let mut chunk = vec![0; CHUNK_SIZE];
         let mut read = |offset: u64, buffer: &mut [u8]| -> Result<(), ReadError> {
             let got = self.disk.read_at(&at.file, offset, buffer)?;
             if got < buffer.len() {
@@ -293,8 +293,8 @@ impl<D: Disk> LogReader<D> {
                 offset = end;
             }
             while offset < end {
-                let size = piece.len().min((end - offset) as usize);
-                read(offset, &mut piece[..size])?;
+                let size = chunk.len().min((end - offset) as usize);
+                read(offset, &mut chunk[..size])?;
                 offset += size as u64;
             }
         }

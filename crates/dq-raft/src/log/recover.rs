@@ -38,11 +38,11 @@ use crate::log::analysis::corrupt;
 pub use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect};
 use crate::log::execute::execute;
 use crate::log::format;
-use crate::log::listing::Survey;
+use crate::log::listing::Listing;
 use crate::log::load::Log;
 use crate::log::lost;
 use crate::log::plan::{self, FileOp, Segment};
-use crate::log::quarantine::analyze_or_set_aside;
+use crate::log::quarantine::analyze_or_quarantine;
 use crate::log::writer::{LogFiles, LogWriter};
 use crate::types::{EntryKind, LogEntry, Recovered, SnapshotMeta};
 
@@ -69,7 +69,7 @@ pub fn recover_after<D: Disk, T, E: From<RecoverError>>(
     options: &RecoverOptions,
     look: impl FnOnce(&Recovered) -> Result<T, E>,
 ) -> Result<(Recovered, LogWriter<D>, T), E> {
-    let analysis = analyze_or_set_aside(&disk, options)?;
+    let analysis = analyze_or_quarantine(&disk, options)?;
     let looked = look(&analysis.recovered)?;
     let analysis = make_durable(&disk, options, analysis)?;
     let (recovered, writer) = repair(disk, options, analysis)?;
@@ -81,7 +81,7 @@ pub fn recover_after<D: Disk, T, E: From<RecoverError>>(
 ///
 /// After a process crash, the page cache may hold data that never reached the disk. A sync flushes it, unless an
 /// earlier sync failed and the kernel marked the pages clean. In that case the data is copied to a new file. Only the
-/// files in `doubtful` need this check: the others were renamed into place after all their syncs had succeeded.
+/// files in `maybe_unsynced` need this check: the others were renamed into place after all their syncs had succeeded.
 fn make_durable<D: Disk>(
     disk: &D,
     options: &RecoverOptions,
@@ -91,7 +91,7 @@ fn make_durable<D: Disk>(
         disk.sync_data(&disk.open(name)?)?;
     }
     let mut was_moved = false;
-    for (name, size) in &analysis.doubtful {
+    for (name, size) in &analysis.maybe_unsynced {
         let is_stored = disk.is_stored(name, *size);
         if is_stored == Some(true) {
             continue;
@@ -151,37 +151,37 @@ pub(crate) fn analyze_files<D: Disk>(
     files: &[Listed],
     options: &RecoverOptions,
 ) -> Result<Analysis, RecoverError> {
-    let survey = Survey::of(files);
+    let listing = Listing::of(files);
     let mut analysis = Analysis {
         recovered: Recovered::default(),
         repairs: Vec::new(),
         notes: Vec::new(),
         read: Vec::new(),
-        doubtful: Vec::new(),
+        maybe_unsynced: Vec::new(),
         files: LogFiles {
-            snapshots: survey.snapshots.clone(),
+            snapshots: listing.snapshots.clone(),
             ..LogFiles::default()
         },
     };
-    for file in survey.temporaries.iter().chain(&survey.halves) {
+    for file in listing.temporaries.iter().chain(&listing.orphans) {
         analysis.repairs.push(FileOp::Remove { file: file.clone() });
     }
     analysis.recovered.lost_log = lost::read(disk)?;
-    analysis.read_metadata(disk, &survey)?;
+    analysis.read_metadata(disk, &listing)?;
     analysis.read_snapshot(disk)?;
-    analysis.forget_old_snapshots();
-    let log = Log::read(disk, &survey, &analysis, options)?;
-    analysis.take_log(log, &survey)?;
-    analysis.check_halves(&survey)?;
+    analysis.remove_old_snapshots();
+    let log = Log::read(disk, &listing, &analysis, options)?;
+    analysis.take_log(log, &listing)?;
+    analysis.check_orphans(&listing)?;
     analysis.notes.extend(analysis.missing_entries());
     Ok(analysis)
 }
 
 impl Analysis {
-    fn read_metadata<D: Disk>(&mut self, disk: &D, survey: &Survey) -> Result<(), RecoverError> {
+    fn read_metadata<D: Disk>(&mut self, disk: &D, listing: &Listing) -> Result<(), RecoverError> {
         let mut found: [Option<Metadata>; 2] = [None; 2];
         for (slot, name) in format::METADATA_NAMES.into_iter().enumerate() {
-            let Some(size) = survey.metadata_sizes[slot] else {
+            let Some(size) = listing.metadata_sizes[slot] else {
                 continue;
             };
             let wanted = Metadata::SIZE as u64;
@@ -222,7 +222,7 @@ impl Analysis {
             found[slot] = Some(metadata);
             self.files.metadata_exists[slot] = true;
             self.read.push(name.to_owned());
-            self.doubtful.push((name.to_owned(), wanted));
+            self.maybe_unsynced.push((name.to_owned(), wanted));
         }
         let [one, two] = found;
         self.files.metadata =
@@ -260,7 +260,7 @@ impl Analysis {
     }
 
     /// Removes old snapshots, which would pile up if the node kept crashing between taking a snapshot and cleaning up.
-    fn forget_old_snapshots(&mut self) {
+    fn remove_old_snapshots(&mut self) {
         let snapshots = &mut self.files.snapshots;
         let old = snapshots.len().saturating_sub(plan::SNAPSHOTS_KEPT);
         for snapshot in snapshots.drain(..old) {
@@ -272,12 +272,12 @@ impl Analysis {
         }
     }
 
-    fn take_log(&mut self, log: Log, survey: &Survey) -> Result<(), RecoverError> {
+    fn take_log(&mut self, log: Log, listing: &Listing) -> Result<(), RecoverError> {
         let snapshot = self.recovered.snapshot.as_ref();
         let snapshot = snapshot.map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
         self.notes.extend(log.notes);
         self.read.extend(log.read);
-        self.doubtful.extend(log.doubtful);
+        self.maybe_unsynced.extend(log.maybe_unsynced);
         self.repairs.extend(log.repairs);
         self.files.segments = log.segments;
         let last = self.files.segments.last().copied();
@@ -297,7 +297,7 @@ impl Analysis {
             return Err(older_metadata(&name.unwrap_or_default(), term, self));
         }
         if snapshot.0 == 0 {
-            return self.check_beginning(survey);
+            return self.check_beginning(listing);
         }
         let at_snapshot = self
             .recovered
@@ -316,14 +316,14 @@ impl Analysis {
     }
 
     /// Checks that a log without a snapshot starts with a configuration.
-    fn check_beginning(&self, survey: &Survey) -> Result<(), RecoverError> {
+    fn check_beginning(&self, listing: &Listing) -> Result<(), RecoverError> {
         match self.recovered.entries.first() {
             Some(first) if first.kind != EntryKind::Change => {
                 let segment = self.files.segments.first().copied();
                 let file = segment.map(Segment::file_name).unwrap_or_default();
                 let detail = format!(
                     "segment {file} does not begin with a configuration{}",
-                    survey.what_is_missing()
+                    listing.missing_snapshot_hint()
                 );
                 Err(corrupt(&file, detail))
             }
@@ -333,16 +333,16 @@ impl Analysis {
 
     /// Rejects a snapshot without a `.meta` file unless the log covers it. The `.meta` file is written first, so a
     /// crash cannot cause this, and the data file may be the only remaining copy of acknowledged entries.
-    fn check_halves(&self, survey: &Survey) -> Result<(), RecoverError> {
-        let Some(half) = survey.data_halves.last() else {
+    fn check_orphans(&self, listing: &Listing) -> Result<(), RecoverError> {
+        let Some(orphan) = listing.orphaned_data.last() else {
             return Ok(());
         };
-        let newest = survey.snapshots.last();
-        if newest.is_some_and(|newest| newest > half) || self.last_entry().0 >= half.index {
+        let newest = listing.snapshots.last();
+        if newest.is_some_and(|newest| newest > orphan) || self.last_entry().0 >= orphan.index {
             return Ok(());
         }
-        let meta = FileName::SnapshotMeta(*half).to_string();
-        let data = FileName::Snapshot(*half);
+        let meta = FileName::SnapshotMeta(*orphan).to_string();
+        let data = FileName::Snapshot(*orphan);
         let detail = format!("{meta} is missing: the log does not reach the snapshot {data}");
         Err(corrupt(&meta, detail))
     }

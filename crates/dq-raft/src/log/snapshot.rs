@@ -226,8 +226,8 @@ impl<D: Disk> FileSink<D> {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let pieces = [IoSlice::new(&self.buffer)];
-        self.disk.write_at(&self.file, self.offset, &pieces)?;
+        let chunks = [IoSlice::new(&self.buffer)];
+        self.disk.write_at(&self.file, self.offset, &chunks)?;
         let size = self.buffer.len() as u64;
         self.buffer.clear();
         self.offset += size;

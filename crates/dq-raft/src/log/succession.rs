@@ -129,7 +129,7 @@ mod tests {
     use crate::sim_disk::SimDisk;
 
     #[test]
-    fn a_recovery_leaves_out_the_other_members_and_names_the_cluster() {
+    fn recovery_records_left_out_members_and_new_id() {
         let disk = SimDisk::new();
         let dir = DataDir::with_disk(disk.clone()).unwrap();
         let options = RecoverOptions::default();
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_renew_marker_sets_the_log_aside_and_deletes_nothing() {
+    fn renew_marker_sets_log_aside_without_deleting() {
         let disk = SimDisk::new();
         let dir = DataDir::with_disk(disk.clone()).unwrap();
         let options = RecoverOptions::default();

@@ -34,7 +34,7 @@ const SEARCH_BYTES_MAX: usize = 256 << 20;
 
 /// Examines the bytes from `end` on, which follow the valid batches of `content`. Returns `None` if they could be a
 /// torn write, and otherwise a phrase to append to the error message. All bytes from `used` on are zero.
-pub(crate) fn damage(content: &[u8], end: usize, used: usize) -> Option<&'static str> {
+pub(crate) fn corruption(content: &[u8], end: usize, used: usize) -> Option<&'static str> {
     const FOLLOWED: Option<&str> = Some(", and a valid one follows");
     const WRITTEN: Option<&str> = Some(" although all of it was written");
 
@@ -60,7 +60,7 @@ pub(crate) fn damage(content: &[u8], end: usize, used: usize) -> Option<&'static
 
 /// Returns whether a segment's format word is missing although its sector, or a later batch, was written. All bytes
 /// from `used` on are zero.
-pub(crate) fn lacks_only_its_head(content: &[u8], used: usize) -> bool {
+pub(crate) fn lacks_only_format_word(content: &[u8], used: usize) -> bool {
     let head = SEGMENT_HEAD.len();
     let first_sector = &content[head.min(used)..SECTOR.min(used)];
     first_sector.iter().any(|byte| *byte != 0) || batch_follows(content, head, used)
@@ -71,8 +71,10 @@ pub(crate) fn lacks_only_its_head(content: &[u8], used: usize) -> bool {
 fn header_end(content: &[u8], start: usize) -> Option<usize> {
     let fixed = start + format::BATCH_HEADER_SIZE as usize;
     let count = u64::from_le_bytes(*content.get(..fixed)?.last_chunk()?);
-    let room = ((content.len() - fixed) / EntryHeader::SIZE).min(BATCH_ENTRIES_MAX);
-    let count = usize::try_from(count).ok().filter(|count| *count <= room);
+    let capacity = ((content.len() - fixed) / EntryHeader::SIZE).min(BATCH_ENTRIES_MAX);
+    let count = usize::try_from(count)
+        .ok()
+        .filter(|count| *count <= capacity);
     Some(fixed + count.unwrap_or(0) * EntryHeader::SIZE)
 }
 

@@ -163,7 +163,7 @@ impl<D: Disk> LogWriter<D> {
     /// On caller bugs that would corrupt the log: entries that are not contiguous, a payload that is not a whole number
     /// of words, or a truncation that reaches into a snapshot.
     pub fn write(&mut self, batches: &[Persist]) -> Result<u64, DiskError> {
-        self.guarded(|writer| writer.write_all(batches))?;
+        self.unless_failed(|writer| writer.write_all(batches))?;
         if let Some(last) = batches.last() {
             self.durable_id = last.id;
         }
@@ -182,14 +182,14 @@ impl<D: Disk> LogWriter<D> {
         let name = format::snapshot_name(meta);
         if self.snapshot_index() > name.index {
             let files = format::snapshot_files(name);
-            self.guarded(|writer| {
+            self.unless_failed(|writer| {
                 writer.disk.remove(&names::temporary(&files.data))?;
                 writer.disk.remove(&names::temporary(&files.meta))
             })?;
             return Ok(Published::Superseded);
         }
         assert!(name.index < self.files.next_index, "its entries are here");
-        self.guarded(|writer| {
+        self.unless_failed(|writer| {
             // If there is no closed segment, indexes in open segments are counted on from the snapshot. So no open
             // segment may hold an entry that the snapshot covers.
             writer.close_segment()?;
@@ -211,7 +211,7 @@ impl<D: Disk> LogWriter<D> {
     /// # Errors
     /// See [`LogWriter::write`]. The directory can still be recovered.
     pub fn close(mut self) -> Result<(), DiskError> {
-        self.guarded(|writer| {
+        self.unless_failed(|writer| {
             writer.close_segment()?;
             while let Some(unused) = writer.prepared.pop_back() {
                 writer.disk.remove(&unused.name)?;
@@ -221,7 +221,7 @@ impl<D: Disk> LogWriter<D> {
         })
     }
 
-    fn guarded(
+    fn unless_failed(
         &mut self,
         act: impl FnOnce(&mut LogWriter<D>) -> Result<(), DiskError>,
     ) -> Result<(), DiskError> {
@@ -287,9 +287,9 @@ impl<D: Disk> LogWriter<D> {
             self.disk.sync_data(&file)?;
         } else {
             let name = new.file_name();
-            let pieces = [Bytes::copy_from_slice(&content)];
+            let chunks = [Bytes::copy_from_slice(&content)];
             self.with_reserved_space(&names::temporary(&name), |disk| {
-                put_file(disk, name, &pieces)
+                put_file(disk, name, &chunks)
             })?;
             self.files.metadata_exists[slot] = true;
         }
@@ -342,18 +342,18 @@ impl<D: Disk> LogWriter<D> {
         batch: &[&LogEntry],
     ) -> Result<(), DiskError> {
         let head = format::encode_batch_head(batch);
-        let mut pieces = Vec::with_capacity(2 + batch.len());
+        let mut chunks = Vec::with_capacity(2 + batch.len());
         if open.used == 0 {
             open.first_index = batch[0].index;
-            pieces.push(IoSlice::new(&SEGMENT_HEAD));
+            chunks.push(IoSlice::new(&SEGMENT_HEAD));
         }
-        pieces.push(IoSlice::new(&head));
+        chunks.push(IoSlice::new(&head));
         for entry in batch {
             let chunks = entry.payload.chunks().iter();
-            pieces.extend(chunks.map(|chunk| IoSlice::new(chunk)));
+            chunks.extend(chunks.map(|chunk| IoSlice::new(chunk)));
         }
-        self.disk.write_at(&open.file, open.used, &pieces)?;
-        let size = pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
+        self.disk.write_at(&open.file, open.used, &chunks)?;
+        let size = chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
         open.used += size;
         open.filled = open.filled.max(open.used);
         open.is_dirty = true;

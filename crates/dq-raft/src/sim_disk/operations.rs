@@ -31,9 +31,12 @@ impl SimDisk {
         if state.power_is_off {
             return failed(libc_errno::EIO);
         }
-        let aimed = state.aimed.iter().position(|(aim, _)| aim(operation, name));
-        let aimed = aimed.map(|at| state.aimed.remove(at).1);
-        let fault = state.faults.remove(&number).or(aimed);
+        let targeted = state
+            .targeted
+            .iter()
+            .position(|(aim, _)| aim(operation, name));
+        let targeted = targeted.map(|at| state.targeted.remove(at).1);
+        let fault = state.faults.remove(&number).or(targeted);
         let fault = match fault {
             Some(Fault::PowerCutAfter(count)) if count > 0 => {
                 state.faults.insert(number + count, Fault::PowerCut);
@@ -55,9 +58,9 @@ impl SimDisk {
                 failed(libc_errno::EIO)
             }
             Some(Fault::Misdirected(choice)) => {
-                state.elsewhere = Some(choice);
+                state.misdirect_seed = Some(choice);
                 let done = act(&mut state);
-                state.elsewhere = None;
+                state.misdirect_seed = None;
                 done.or_else(failed)
             }
             None => act(&mut state).or_else(failed),
@@ -70,12 +73,12 @@ impl Disk for SimDisk {
 
     fn list(&self) -> Result<Vec<Listed>, DiskError> {
         let mut state = self.state();
-        let overlooked = state.overlooked.take();
+        let unlisted = state.unlisted.take();
         let listed = |(name, inode): (&Arc<str>, &usize)| Listed {
             name: name.to_string(),
             size: state.inodes[*inode].current.len() as u64,
         };
-        let seen = |(name, _): &(&Arc<str>, &usize)| overlooked.as_deref() != Some(&***name);
+        let seen = |(name, _): &(&Arc<str>, &usize)| unlisted.as_deref() != Some(&***name);
         Ok(state.names.iter().filter(seen).map(listed).collect())
     }
 
@@ -145,16 +148,16 @@ impl Disk for SimDisk {
         &self,
         file: &SimFile,
         offset: u64,
-        pieces: &[IoSlice<'_>],
+        chunks: &[IoSlice<'_>],
     ) -> Result<(), DiskError> {
-        let pieces: Vec<&[u8]> = pieces.iter().map(|piece| &**piece).collect();
-        let bytes = pieces.concat();
+        let chunks: Vec<&[u8]> = chunks.iter().map(|chunk| &**chunk).collect();
+        let bytes = chunks.concat();
         self.operate(Operation::Write, &file.name, |state| {
             let end = offset + bytes.len() as u64;
             let current = state.inodes[file.inode].current.len() as u64;
             state.charge(end.saturating_sub(current))?;
-            match state.elsewhere {
-                Some(choice) => state.write_elsewhere(file, offset as usize, &bytes, choice),
+            match state.misdirect_seed {
+                Some(choice) => state.write_misdirected(file, offset as usize, &bytes, choice),
                 None => state.change(Change::Write {
                     inode: file.inode,
                     offset: offset as usize,

@@ -18,16 +18,16 @@ pub(super) struct State {
     pub(super) pending: Vec<Change>,
     pub(super) operations: u64,
     pub(super) faults: BTreeMap<u64, Fault>,
-    pub(super) aimed: Vec<(Aim, Fault)>,
+    pub(super) targeted: Vec<(Aim, Fault)>,
     pub(super) misdirected: Vec<Misdirected>,
     pub(super) hits: Vec<(Fault, Operation, String)>,
     /// The seed for misdirecting the current write, if it is to be misdirected.
-    pub(super) elsewhere: Option<u64>,
+    pub(super) misdirect_seed: Option<u64>,
     pub(super) power_is_off: bool,
     pub(super) space: Option<u64>,
     pub(super) is_opaque: bool,
     /// A file that the next listing misses.
-    pub(super) overlooked: Option<String>,
+    pub(super) unlisted: Option<String>,
     pub(super) locks: BTreeMap<String, Arc<()>>,
 }
 
@@ -128,7 +128,7 @@ impl State {
 
     /// Misdirects a write: its sectors durably overwrite those of a random file. Only the size of the intended file
     /// changes.
-    pub(super) fn write_elsewhere(
+    pub(super) fn write_misdirected(
         &mut self,
         file: &SimFile,
         offset: usize,
@@ -241,7 +241,7 @@ impl State {
         }
         self.names = self.durable_names.clone();
         self.faults.clear();
-        self.aimed.clear();
+        self.targeted.clear();
         self.power_is_off = false;
         self.locks.clear();
     }

@@ -81,7 +81,7 @@ fn run_with_faults(plan: Plan, seed: u64) -> Reached {
 }
 
 /// Returns a plan with slow and lossy connections, and frequent snapshots.
-fn rough(voters: u64) -> Plan {
+fn faulty_plan(voters: u64) -> Plan {
     Plan {
         loss: 20,
         delay: (0, 20 * MS),
@@ -123,23 +123,23 @@ fn three_voters_elect_a_leader_and_apply_its_entries() {
 
 #[test]
 fn three_voters_keep_acknowledged_entries_under_faults() {
-    drivers_with_faults(&rough(3), 0..40, &EVENTS);
+    drivers_with_faults(&faulty_plan(3), 0..40, &EVENTS);
 }
 
 #[test]
 fn five_voters_keep_acknowledged_entries_under_faults() {
-    drivers_with_faults(&rough(5), 100..120, &EVENTS);
+    drivers_with_faults(&faulty_plan(5), 100..120, &EVENTS);
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
-    let run = |seed| run_with_faults(rough(3), seed);
+fn runs_are_deterministic() {
+    let run = |seed| run_with_faults(faulty_plan(3), seed);
     assert_eq!(run(5), run(5));
     assert_ne!(run(5), run(6));
 }
 
 #[test]
-fn a_transfer_makes_the_target_leader_and_reports_success() {
+fn transfer_elects_target_and_reports_success() {
     let mut cluster = Cluster::of_voters(3, 3);
     assert!(cluster.run_until(2000, |n| n.leader().is_some()));
     cluster.run(50);
@@ -155,8 +155,8 @@ fn a_transfer_makes_the_target_leader_and_reports_success() {
 }
 
 #[test]
-fn a_sole_voter_and_promoted_standbys_keep_acknowledged_entries() {
-    let mut plan = rough(1);
+fn growing_cluster_keeps_acknowledged_entries() {
+    let mut plan = faulty_plan(1);
     (plan.standbys, plan.spares) = (1, 1);
     let events = ["elections", "restores", "truncations", "changes"];
     drivers_with_faults(&plan, 200..230, &events);
@@ -167,7 +167,7 @@ fn mixed_clusters_keep_acknowledged_entries_under_faults() {
     let mut reached = Reached::default();
     for seed in 0..30 {
         for (voters, c_nodes) in [(3, &[2][..]), (3, &[1, 3]), (5, &[2, 4])] {
-            let mut plan = rough(voters).with_c_nodes(c_nodes);
+            let mut plan = faulty_plan(voters).with_c_nodes(c_nodes);
             plan.skew = 20;
             reached.add(&run_with_faults(plan, seed));
         }

@@ -52,7 +52,7 @@ fn grows(plan: Plan, link: Link, seed: u64) -> bool {
 }
 
 #[test]
-fn a_new_voter_of_an_older_leader_is_never_silent_for_ever() {
+fn promotion_by_older_leader_never_stalls() {
     for program in [Program::C, Program::DqWithoutPieces, Program::DqWithPieces] {
         for (loss, snapshot_every, link) in [
             (0, 40, Link::Works),

@@ -86,7 +86,7 @@ fn message(random: &mut Rng, driver: &Driver) -> Message {
 }
 
 #[test]
-fn no_messages_make_a_driver_panic_or_revoke_applied_entries() {
+fn random_messages_never_panic_or_revoke_entries() {
     let mut refused = 0;
     let mut led = 0;
     for seed in 0..400 {

@@ -27,7 +27,7 @@ const LIMITS: [u64; 17] = [
 ];
 
 /// An id that is in no configuration.
-const STRANGER: u64 = 99;
+const NON_MEMBER: u64 = 99;
 
 const ALL: [u64; 3] = [1, 2, 3];
 
@@ -166,7 +166,7 @@ fn restart_all(cluster: &mut Cluster) {
 
 /// Returns whether a message lies about the log's history, as opposed to merely holding an extreme number. No node can
 /// detect such a lie. An append is defused by dropping its entries and keeping its other fields.
-fn tells_another_history(message: &mut Message, driver: &Driver, may_append: bool) -> bool {
+fn forges_history(message: &mut Message, driver: &Driver, may_append: bool) -> bool {
     match message {
         // A leader's commit index is final, whereas an uncommitted entry is a history that could have happened.
         Message::AppendEntries(append) => {
@@ -202,13 +202,13 @@ fn try_limits(from: u64, kind: usize, field: usize, led: bool) {
                 Number::Short(number) => *number = limit as u32,
                 Number::Sequence(number) => *number = limit as u32 & (u32::MAX >> 1),
             }
-            if tells_another_history(&mut message, cluster.driver(to), led || from != STRANGER) {
+            if forges_history(&mut message, cluster.driver(to), led || from != NON_MEMBER) {
                 continue;
             }
             let text = format!("{message:?} from {from} to {to}");
             // A message may also be refused as malformed.
             let _ = cluster.deliver(to, from, message);
-            if led && from == STRANGER {
+            if led && from == NON_MEMBER {
                 must_commit(&mut cluster, &ALL, &format!("after {text}"));
                 assert_eq!(cluster.leader(), leader, "{text}");
                 assert_eq!(cluster.driver(to).term(), term, "{text}");
@@ -229,31 +229,31 @@ fn try_all(from: u64, led: bool) {
 }
 
 #[test]
-fn numbers_of_a_member_at_their_limits_stop_no_cluster() {
+fn member_extremes_do_not_block_commits() {
     try_all(2, true);
 }
 
 #[test]
-fn numbers_of_a_member_at_their_limits_stop_no_election() {
+fn member_extremes_do_not_block_elections() {
     try_all(2, false);
 }
 
 #[test]
-fn numbers_of_a_non_member_depose_no_leader() {
-    try_all(STRANGER, true);
+fn non_member_extremes_do_not_depose_leader() {
+    try_all(NON_MEMBER, true);
 }
 
 #[test]
-fn numbers_of_a_non_member_at_their_limits_stop_no_election() {
-    try_all(STRANGER, false);
+fn non_member_extremes_do_not_block_elections() {
+    try_all(NON_MEMBER, false);
 }
 
 #[test]
-fn a_sole_voter_follows_a_leader_that_it_does_not_know() {
+fn sole_voter_follows_unknown_leader() {
     let mut cluster = Cluster::of_voters(1, 1);
     must_commit(&mut cluster, &[1], "at first");
     let beat = append(cluster.driver(1).term() + 1, (100, 1), 0, &[]);
-    let heard = cluster.deliver(1, STRANGER, beat);
+    let heard = cluster.deliver(1, NON_MEMBER, beat);
     assert_eq!((heard, cluster.leader()), (Ok(()), None));
 }
 
@@ -262,7 +262,7 @@ fn ask_for_term(cluster: &mut Cluster, to: u64, from: u64, term: u64) {
 }
 
 #[test]
-fn a_node_that_was_away_follows_its_cluster_to_any_term() {
+fn returning_node_catches_up_to_any_term() {
     let mut cluster = working(&[]);
     cluster.crash(3, true);
     for step in 1..=5 {
@@ -276,11 +276,11 @@ fn a_node_that_was_away_follows_its_cluster_to_any_term() {
 }
 
 #[test]
-fn nodes_of_c_dqlite_are_followed_to_a_non_members_term() {
+fn mixed_cluster_follows_c_node_to_huge_term() {
     for c_nodes in [&[2][..], &[2, 3]] {
         for term in [(1 << 62) - 1, (1 << 63) - 1, 1 << 63, LEAP_END] {
             let mut cluster = working(c_nodes);
-            ask_for_term(&mut cluster, 2, STRANGER, term);
+            ask_for_term(&mut cluster, 2, NON_MEMBER, term);
             let when = format!("with {c_nodes:?} after term {term}");
             must_commit(&mut cluster, &ALL, &when);
             assert!(cluster.driver(1).term() >= term);
@@ -291,9 +291,9 @@ fn nodes_of_c_dqlite_are_followed_to_a_non_members_term() {
 }
 
 #[test]
-fn a_node_of_c_dqlite_near_the_last_term_disturbs_no_other() {
+fn c_node_near_max_term_does_not_disrupt() {
     let mut cluster = working(&[2]);
-    ask_for_term(&mut cluster, 2, STRANGER, u64::MAX - STEP);
+    ask_for_term(&mut cluster, 2, NON_MEMBER, u64::MAX - STEP);
     must_commit(&mut cluster, &[1, 3], "at first");
     let (leader, term) = (cluster.leader(), cluster.driver(1).term());
     cluster.run(5000);

@@ -127,7 +127,7 @@ fn with_large_batch() -> (Files, usize, usize) {
 }
 
 #[test]
-fn a_torn_batch_is_cut_off_whichever_sectors_it_lacks() {
+fn torn_batch_is_dropped_for_any_missing_sectors() {
     let (files, begin, end) = with_large_batch();
     assert_eq!(starts_with(&files), span(1, 4));
     let first = begin / 512;
@@ -146,7 +146,7 @@ fn a_torn_batch_is_cut_off_whichever_sectors_it_lacks() {
 }
 
 #[test]
-fn a_write_that_a_kill_cut_short_is_cut_off_wherever_that_was() {
+fn partial_write_is_dropped_at_any_offset() {
     let (files, begin, end) = with_large_batch();
     for cut in (begin..end).step_by(8) {
         let mut files = files.clone();
@@ -156,7 +156,7 @@ fn a_write_that_a_kill_cut_short_is_cut_off_wherever_that_was() {
 }
 
 #[test]
-fn a_damaged_last_batch_that_was_written_whole_is_refused() {
+fn corrupt_last_batch_is_rejected_if_fully_written() {
     // C dqlite starts without the entry.
     let (files, begin, end) = with_large_batch();
     for at in (begin..end).step_by(5) {
@@ -177,7 +177,7 @@ fn a_damaged_last_batch_that_was_written_whole_is_refused() {
 }
 
 #[test]
-fn a_misdirected_batch_before_others_is_refused() {
+fn missing_batch_before_others_is_rejected() {
     // C dqlite starts without any of them.
     let mut files = log(&[1; 2], &[2]);
     let mut open = padded(segment(&[entry(3, 1, 2), entry(4, 1, 384), entry(5, 1, 2)]));
@@ -196,7 +196,7 @@ fn a_misdirected_batch_before_others_is_refused() {
 }
 
 #[test]
-fn pages_that_look_like_many_batches_keep_no_start_waiting() {
+fn batch_search_is_bounded() {
     // Every other word looks like the start of a batch of 200,000 entries, but none has a valid checksum.
     let (mut files, begin, _) = with_large_batch();
     let mut open = files["open-1"].clone();
@@ -209,7 +209,7 @@ fn pages_that_look_like_many_batches_keep_no_start_waiting() {
 }
 
 #[test]
-fn open_segments_that_were_never_written_to_are_removed() {
+fn open_segments_are_removed_if_unused() {
     let mut files = log(&[1; 4], &[2]);
     files.insert("open-2".into(), Vec::new());
     files.insert("open-3".into(), vec![0; 4096]);
@@ -220,7 +220,7 @@ fn open_segments_that_were_never_written_to_are_removed() {
 }
 
 #[test]
-fn open_segments_are_numbered_in_the_order_of_their_counters() {
+fn open_segments_are_ordered_by_counter() {
     let mut files = log(&[1; 3], &[1]);
     files.insert("open-10".into(), padded(segment(&[entry(4, 1, 2)])));
     files.insert("open-2".into(), vec![0; 4096]);
@@ -229,7 +229,7 @@ fn open_segments_are_numbered_in_the_order_of_their_counters() {
 }
 
 #[test]
-fn an_open_segment_whose_only_write_was_torn_is_set_aside() {
+fn open_segment_with_torn_first_write_is_set_aside() {
     let mut files = log(&[1; 2], &[2]);
     let whole = padded(segment(&[entry(3, 1, 200)]));
     for lost in [0..512, 512..1024, 0..1024, 1024..4096, 40..4096] {
@@ -251,7 +251,7 @@ fn an_open_segment_whose_only_write_was_torn_is_set_aside() {
 }
 
 #[test]
-fn damage_before_later_entries_is_refused() {
+fn corruption_before_valid_entries_is_rejected() {
     // C dqlite deletes open-1 and gives the entries of open-2 its indexes.
     let mut files = log(&[1; 4], &[2]);
     files.insert("open-2".into(), padded(segment(&[entry(5, 1, 2)])));
@@ -274,7 +274,7 @@ fn damage_before_later_entries_is_refused() {
 }
 
 #[test]
-fn a_truncation_cut_short_is_finished() {
+fn interrupted_truncation_is_completed() {
     // C dqlite refuses to start.
     let mut files = log(&[1; 6], &[1, 3, 6]);
     files.insert(closed(2, 2), segment(&[entry(2, 1, 2)]));
@@ -288,7 +288,7 @@ fn a_truncation_cut_short_is_finished() {
 }
 
 #[test]
-fn a_closed_segment_that_contradicts_its_name_is_refused() {
+fn closed_segment_must_match_its_name() {
     // C dqlite moves it away and starts without its entries.
     let mut files = log(&[1; 4], &[2]);
     files.insert(closed(3, 3), segments_of(&[1; 4], 3, 4));
@@ -302,7 +302,7 @@ fn a_closed_segment_that_contradicts_its_name_is_refused() {
 }
 
 #[test]
-fn eight_free_bytes_at_the_end_are_no_problem() {
+fn open_segment_may_end_in_eight_free_bytes() {
     // C dqlite 1.11.1 crashes.
     let mut files = log(&[1; 4], &[2]);
     let open = files.get_mut("open-1").unwrap();
@@ -311,7 +311,7 @@ fn eight_free_bytes_at_the_end_are_no_problem() {
 }
 
 #[test]
-fn entries_with_ambiguous_indexes_are_refused() {
+fn ambiguous_indexes_are_rejected() {
     // C dqlite renumbers them.
     let mut files = log(&[1; 4], &[4]);
     add_snapshot(&mut files, 6, 1);
@@ -322,7 +322,7 @@ fn entries_with_ambiguous_indexes_are_refused() {
 }
 
 #[test]
-fn an_installation_cut_short_is_finished() {
+fn interrupted_installation_is_completed() {
     let mut files = log(&[1; 8], &[4, 6, 8]);
     add_snapshot(&mut files, 5, 2);
     let (recovered, disk, mut writer) = start(&files).unwrap();
@@ -338,7 +338,7 @@ fn an_installation_cut_short_is_finished() {
 }
 
 #[test]
-fn segments_before_a_gap_behind_a_snapshot_are_removed() {
+fn gap_is_accepted_only_if_snapshot_covers_it() {
     let mut files = log(&[1; 8], &[2, 4, 6, 8]);
     files.remove(&closed(3, 4));
     assert_eq!(
@@ -354,7 +354,7 @@ fn segments_before_a_gap_behind_a_snapshot_are_removed() {
 }
 
 #[test]
-fn overlapping_segments_are_refused() {
+fn overlapping_segments_are_rejected() {
     let mut files = log(&[1; 6], &[4]);
     files.remove("open-1");
     files.insert(closed(3, 6), segments_of(&[1; 6], 3, 6));
@@ -364,7 +364,7 @@ fn overlapping_segments_are_refused() {
 }
 
 #[test]
-fn a_log_without_a_snapshot_begins_with_a_configuration() {
+fn log_without_snapshot_starts_with_configuration() {
     let mut files = log(&[1; 3], &[2, 3]);
     files.remove(&closed(1, 2));
     let (_, detail) = refusal(&files);
@@ -476,7 +476,7 @@ fn every_flipped_bit_and_every_truncation_is_classified() {
 }
 
 #[test]
-fn a_configuration_is_what_a_snapshot_says() {
+fn snapshot_provides_configuration() {
     let mut files = log(&[1; 4], &[4]);
     add_snapshot(&mut files, 3, 1);
     let recovered = start(&files).unwrap().0;

@@ -297,7 +297,7 @@ fn check_against(found: &Recovered, before: &Model, step: Option<&Step>) -> Resu
 }
 
 /// Recovers the directory, checks it, and writes to it again.
-fn open_and_go_on(disk: &SimDisk, before: &Model, step: Option<&Step>) -> Checked {
+fn recover_and_write(disk: &SimDisk, before: &Model, step: Option<&Step>) -> Checked {
     let (found, mut writer) = open(disk).map_err(|e| format!("does not open: {e}"))?;
     check_against(&found, before, step)?;
     if let Some(meta) = &found.snapshot {
@@ -333,12 +333,12 @@ fn sweep(commits: u64, seed: u64, stride: u64) {
     assert!(failed.is_none(), "{failed:?}");
     let operations = whole.operations();
     assert!(operations > 2 * commits);
-    open_and_go_on(&whole, &model, None).unwrap();
+    recover_and_write(&whole, &model, None).unwrap();
     for at in (0..operations).step_by(stride as usize) {
         let (disk, before, step) = run_until_fault(&steps, at, Fault::PowerCut);
         assert!(step.is_some(), "operation {at} of {operations} was reached");
         // A process crash: all data is visible, but not yet durable.
-        if let Err(why) = open_and_go_on(&disk.fork(), &before, step.as_ref()) {
+        if let Err(why) = recover_and_write(&disk.fork(), &before, step.as_ref()) {
             panic!("seed {seed}, killed at {at}, in {step:?}: {why}");
         }
         let pending = disk.pending();
@@ -348,7 +348,7 @@ fn sweep(commits: u64, seed: u64, stride: u64) {
         for loss in losses {
             let disk = disk.fork();
             disk.power_cut(loss);
-            if let Err(why) = open_and_go_on(&disk, &before, step.as_ref()) {
+            if let Err(why) = recover_and_write(&disk, &before, step.as_ref()) {
                 panic!("seed {seed}, power cut at {at}, {loss:?}, in {step:?}: {why}");
             }
         }
@@ -356,19 +356,19 @@ fn sweep(commits: u64, seed: u64, stride: u64) {
 }
 
 #[test]
-fn a_power_cut_at_any_operation_loses_nothing_that_was_durable() {
+fn log_survives_a_power_cut_at_every_operation() {
     sweep(200, 1, 1);
 }
 
 #[test]
-fn other_runs_survive_power_cuts_as_well() {
+fn log_survives_power_cuts_with_other_seeds() {
     for seed in 2..20 {
         sweep(60, seed, 7);
     }
 }
 
 #[test]
-fn a_restart_after_any_failed_operation_finds_everything() {
+fn log_survives_an_error_at_every_operation() {
     let steps = script(50, 5);
     for at in 0..operations(&steps) {
         for errno in [5, 28] {
@@ -378,7 +378,7 @@ fn a_restart_after_any_failed_operation_finds_everything() {
                 continue;
             }
             assert!(step.is_some(), "the error at {at} was noticed");
-            if let Err(why) = open_and_go_on(&disk, &before, step.as_ref()) {
+            if let Err(why) = recover_and_write(&disk, &before, step.as_ref()) {
                 panic!("error {errno} at {at}, in {step:?}: {why}");
             }
         }
@@ -396,7 +396,7 @@ fn cut_power_while_opening(disk: &SimDisk, at: u64, before: &Model, step: Option
             return during;
         }
         disk.power_cut(Loss::Random(at + during));
-        if let Err(why) = open_and_go_on(&disk, before, step) {
+        if let Err(why) = recover_and_write(&disk, before, step) {
             panic!("fault at {at}, and power cut {during} operations into opening: {why}");
         }
         during += 1;
@@ -404,7 +404,7 @@ fn cut_power_while_opening(disk: &SimDisk, at: u64, before: &Model, step: Option
 }
 
 #[test]
-fn a_power_cut_while_opening_after_a_failed_operation_is_no_worse() {
+fn recovery_from_error_survives_a_power_cut() {
     let steps = script(40, 6);
     let mut opened = 0;
     for at in (0..operations(&steps)).step_by(3) {
@@ -416,7 +416,7 @@ fn a_power_cut_while_opening_after_a_failed_operation_is_no_worse() {
 }
 
 #[test]
-fn a_power_cut_while_opening_is_no_worse() {
+fn recovery_survives_a_power_cut() {
     let steps = script(120, 9);
     let mut opened = 0;
     for at in (0..operations(&steps)).step_by(11) {
@@ -428,7 +428,7 @@ fn a_power_cut_while_opening_is_no_worse() {
 }
 
 #[test]
-fn the_real_disk_and_the_simulated_one_end_with_the_same_files() {
+fn simulated_disk_matches_real_disk() {
     let steps = script(60, 3);
     let simulated = SimDisk::new();
     let directory = tempfile::tempdir().unwrap();

@@ -21,7 +21,7 @@ fn fourth_entry_fails(words: usize) -> SimDisk {
 }
 
 #[test]
-fn entries_after_a_failed_sync_and_a_restart_survive() {
+fn entries_are_durable_after_restart() {
     // The largest entry gets a segment of its own, which is copied in several chunks.
     for words in [2, 400, 300_000] {
         for is_opaque in [false, true] {
@@ -40,7 +40,7 @@ fn entries_after_a_failed_sync_and_a_restart_survive() {
 }
 
 #[test]
-fn a_vote_after_a_failed_sync_and_a_restart_stays() {
+fn vote_is_durable_after_restart() {
     for is_opaque in [false, true] {
         let (disk, mut writer) = with_entries(3, 2);
         for term in 2..6 {
@@ -58,7 +58,7 @@ fn a_vote_after_a_failed_sync_and_a_restart_stays() {
 }
 
 #[test]
-fn a_start_without_space_for_lost_data_is_refused() {
+fn recovery_fails_without_space_for_rewrite() {
     let disk = fourth_entry_fails(300);
     disk.set_space(Some(0));
     let before = disk.files();
@@ -70,7 +70,7 @@ fn a_start_without_space_for_lost_data_is_refused() {
 }
 
 #[test]
-fn a_full_disk_that_has_everything_needs_no_space_to_start() {
+fn recovery_needs_no_space_if_nothing_was_lost() {
     for is_opaque in [false, true] {
         let (disk, _) = with_entries(3, 2);
         disk.set_opaque(is_opaque);
@@ -80,7 +80,7 @@ fn a_full_disk_that_has_everything_needs_no_space_to_start() {
 }
 
 #[test]
-fn data_on_the_disk_are_not_written_again() -> Result<(), DiskError> {
+fn recovery_does_not_rewrite_stored_data() -> Result<(), DiskError> {
     let (disk, _) = with_entries(3, 2);
     let write: Aim = |operation, _| operation == Operation::Write;
     disk.fail_when(write, Fault::Error(EIO));

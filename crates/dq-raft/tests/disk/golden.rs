@@ -41,7 +41,7 @@ fn recover(name: &str) -> (dq_raft::sim_disk::SimDisk, Recovered) {
 }
 
 #[test]
-fn a_directory_of_a_stopped_node_is_read_and_left_as_it_is() {
+fn stopped_directory_is_read_unchanged() {
     let (disk, recovered) = recover("stopped");
     assert_eq!((recovered.term, recovered.vote), (1, 0));
     assert_eq!(recovered.snapshot, None);
@@ -57,7 +57,7 @@ fn a_directory_of_a_stopped_node_is_read_and_left_as_it_is() {
 }
 
 #[test]
-fn the_open_segment_of_a_killed_node_is_closed_as_in_c_dqlite() {
+fn open_segment_is_closed_like_c_dqlite() {
     let (disk, recovered) = recover("killed");
     assert_eq!(indexes(&recovered), [1, 2, 3, 4, 5, 6, 7]);
     let files = disk.files();
@@ -82,7 +82,7 @@ fn the_open_segment_of_a_killed_node_is_closed_as_in_c_dqlite() {
 }
 
 #[test]
-fn snapshots_of_c_dqlite_are_read_with_the_entries_around_them() {
+fn snapshots_are_read_with_surrounding_entries() {
     for name in ["snapshots-stopped", "snapshots-killed"] {
         let (disk, recovered) = recover(name);
         let meta = recovered.snapshot.clone().unwrap();
@@ -111,7 +111,7 @@ fn snapshots_of_c_dqlite_are_read_with_the_entries_around_them() {
 }
 
 #[test]
-fn a_report_says_what_is_there() {
+fn check_report_lists_files() {
     let disk = disk_with(&golden("snapshots-killed"));
     let report = check(&disk, &RecoverOptions::default()).unwrap();
     let text = report.to_string();

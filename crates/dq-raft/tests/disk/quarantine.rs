@@ -36,7 +36,7 @@ fn last_closed(files: &mut Files) -> &mut Vec<u8> {
     last.unwrap().1
 }
 
-fn damaged(mut files: Files, at: usize) -> SimDisk {
+fn corrupted(mut files: Files, at: usize) -> SimDisk {
     last_closed(&mut files)[at] ^= 1;
     disk_with(&files)
 }
@@ -46,9 +46,9 @@ fn start(disk: &SimDisk) -> Recovered {
 }
 
 #[test]
-fn a_voter_without_its_last_entries_has_lost_its_log() {
+fn quarantine_marks_log_as_lost() {
     let whole = files(&[change(1, 3), entry(2, 1, 9)], &[entry(3, 1, 9)]);
-    let disk = damaged(whole, 60);
+    let disk = corrupted(whole, 60);
     open(&disk).expect_err("refused without automatic recovery");
     let found = start(&disk);
     assert_eq!(found.entries.len(), 2);
@@ -59,36 +59,36 @@ fn a_voter_without_its_last_entries_has_lost_its_log() {
 }
 
 #[test]
-fn a_goal_that_is_known_is_kept() {
-    let disk = damaged(files(&[change(1, 3)], &[entry(2, 1, 9)]), 60);
+fn quarantine_keeps_known_goal() {
+    let disk = corrupted(files(&[change(1, 3)], &[entry(2, 1, 9)]), 60);
     lost::store(&disk, Some((3, 12))).unwrap();
     assert_eq!(start(&disk).lost_log, Some((3, 12)));
 }
 
 #[test]
-fn one_voter_and_two_keep_their_votes() {
+fn one_or_two_voters_keep_voting() {
     for voters in [1, 2] {
-        let disk = damaged(files(&[change(1, voters)], &[entry(2, 1, 9)]), 60);
+        let disk = corrupted(files(&[change(1, voters)], &[entry(2, 1, 9)]), 60);
         assert_eq!(start(&disk).lost_log, None, "{voters}");
     }
 }
 
 #[test]
-fn a_configuration_in_the_damaged_segment_counts() {
+fn configuration_in_corrupt_segment_counts() {
     let ends = [entry(2, 1, 9), change(3, 3), entry(4, 1, 9)];
     let mut whole = files(&[change(1, 1)], &ends);
     let size = last_closed(&mut whole).len();
     // The corruption is either before or after the configuration entry.
     for at in [60, size - 10] {
-        let found = start(&damaged(whole.clone(), at));
+        let found = start(&corrupted(whole.clone(), at));
         assert_eq!((found.entries.len(), found.lost_log), (1, Some((0, 0))));
     }
     let alone = files(&[change(1, 3)], &[entry(2, 1, 9), change(3, 1)]);
-    assert_eq!(start(&damaged(alone, 60)).lost_log, None);
+    assert_eq!(start(&corrupted(alone, 60)).lost_log, None);
 }
 
 #[test]
-fn a_third_voter_counts_if_its_entry_is_what_is_damaged() {
+fn third_voter_counts_if_its_entry_is_corrupt() {
     for second in [vec![change(2, 3)], vec![change(2, 3), entry(3, 1, 9)]] {
         let whole = files(&[change(1, 2)], &second);
         let end = last_closed(&mut files(&[change(1, 2)], &second[..1])).len();
@@ -102,8 +102,8 @@ fn a_third_voter_counts_if_its_entry_is_what_is_damaged() {
 }
 
 #[test]
-fn a_power_cut_while_segments_are_set_aside_keeps_the_loss_known() {
-    let whole = damaged(files(&[change(1, 3)], &[entry(2, 1, 9)]), 60);
+fn lost_log_marker_survives_a_power_cut() {
+    let whole = corrupted(files(&[change(1, 3)], &[entry(2, 1, 9)]), 60);
     for operation in 0.. {
         for loss in [Loss::Nothing, Loss::Everything, Loss::Random(operation)] {
             let disk = whole.fork();
@@ -120,7 +120,7 @@ fn a_power_cut_while_segments_are_set_aside_keeps_the_loss_known() {
 }
 
 #[test]
-fn a_log_that_stays_unreadable_is_left_as_it_is() {
+fn unrecoverable_log_is_left_unchanged() {
     let mut files = files(&[change(1, 3)], &[entry(2, 1, 9)]);
     for (name, content) in &mut files {
         if name.starts_with('0') {

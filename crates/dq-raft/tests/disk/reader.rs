@@ -25,11 +25,11 @@ fn log(first: u64, last: u64) -> Vec<LogEntry> {
 fn written<D: Disk>(disk: &D, last: u64) -> LogWriter<D> {
     let (_, mut writer) = open(disk).unwrap();
     write(&mut writer, 1, [hard_state(1, 1)]);
-    write_on(&mut writer, 1, last);
+    append_range(&mut writer, 1, last);
     writer
 }
 
-fn write_on<D: Disk>(writer: &mut LogWriter<D>, first: u64, last: u64) {
+fn append_range<D: Disk>(writer: &mut LogWriter<D>, first: u64, last: u64) {
     for begin in (first..=last).step_by(3) {
         let batch = log(begin, last.min(begin + 2));
         write(writer, begin + 1, [append(batch)]);
@@ -55,7 +55,7 @@ fn check<D: Disk>(disk: &D) {
         let other = first - 60;
         assert_eq!(reader.read(range(other, other)), Ok(log(other, other)));
     }
-    write_on(&mut writer, 101, 160);
+    append_range(&mut writer, 101, 160);
     assert_eq!(reader.read(range(101, 160)), Ok(log(101, 160)));
     writer.close().unwrap();
     assert_eq!(reader.read(range(1, 160)), Ok(log(1, 160)));
@@ -95,7 +95,7 @@ fn only_pruned_entries_are_gone() {
 }
 
 #[test]
-fn a_segment_that_is_closed_during_a_listing_shifts_no_entry() {
+fn segment_missed_by_listing_does_not_shift_indexes() {
     let (disk, mut writer) = empty();
     // The entries have the same size, so only their payloads tell them apart.
     let log = entries(1..=30, 1, 60);
@@ -134,7 +134,7 @@ fn entries_replaced_by_another_leader_are_not_read() {
 }
 
 #[test]
-fn every_flipped_bit_is_noticed_or_outside_of_what_is_read() {
+fn bit_flips_never_return_wrong_entries() {
     let disk = SimDisk::new();
     written(&disk, 12).close().unwrap();
     let files = disk.files();
@@ -144,9 +144,9 @@ fn every_flipped_bit_is_noticed_or_outside_of_what_is_read() {
             continue;
         }
         for at in (0..content.len()).step_by(7) {
-            let mut damaged = files.clone();
-            damaged.get_mut(name).unwrap()[at] ^= 1 << (at % 8);
-            let disk = disk_with(&damaged);
+            let mut corrupted = files.clone();
+            corrupted.get_mut(name).unwrap()[at] ^= 1 << (at % 8);
+            let disk = disk_with(&corrupted);
             match LogReader::new(disk).read(range(1, 12)) {
                 Ok(read) => assert_eq!(read, log(1, 12), "byte {at} of {name}"),
                 Err(error) => {

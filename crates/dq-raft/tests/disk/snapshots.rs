@@ -45,7 +45,7 @@ fn read(disk: &SimDisk, meta: &SnapshotMeta) -> Result<Vec<u8>, String> {
 }
 
 #[test]
-fn what_was_written_is_read_whatever_its_size() {
+fn data_of_any_size_round_trips() {
     for size in [1, 100, 65_535, 65_536, 65_537, 300_000, 3_000_000] {
         for compression in [Compression::Lz4, Compression::Raw] {
             let data = data(size);
@@ -56,7 +56,7 @@ fn what_was_written_is_read_whatever_its_size() {
 }
 
 #[test]
-fn the_frame_announces_its_size_and_has_a_checksum() {
+fn frame_has_content_size_and_checksum() {
     let (disk, meta) = published(&data(1000), Compression::Lz4);
     let file = &disk.files()[&format!("snapshot-1-3-{}", meta.timestamp)];
     assert_eq!(file[..4], [0x04, 0x22, 0x4d, 0x18]);
@@ -69,7 +69,7 @@ fn the_frame_announces_its_size_and_has_a_checksum() {
 }
 
 #[test]
-fn every_flipped_bit_and_every_truncation_of_a_frame_is_noticed() {
+fn frame_corruption_is_always_detected() {
     let (disk, meta) = published(&data(300), Compression::Lz4);
     let name = format!("snapshot-1-3-{}", meta.timestamp);
     let file = disk.files()[&name].clone();
@@ -89,7 +89,7 @@ fn every_flipped_bit_and_every_truncation_of_a_frame_is_noticed() {
 }
 
 #[test]
-fn a_frame_without_a_size_can_be_read() {
+fn frame_without_size_is_readable() {
     use std::io::Write;
 
     use lz4_flex::frame::{FrameEncoder, FrameInfo};
@@ -104,7 +104,7 @@ fn a_frame_without_a_size_can_be_read() {
 }
 
 #[test]
-fn data_of_another_size_than_announced_are_refused_and_removed() {
+fn size_mismatch_fails_and_removes_files() {
     let announced = 10;
     let size = |actual| SnapshotError::Size { announced, actual };
     for compression in [Compression::Lz4, Compression::Raw] {
@@ -122,7 +122,7 @@ fn data_of_another_size_than_announced_are_refused_and_removed() {
 }
 
 #[test]
-fn members_that_could_not_be_read_back_are_refused() {
+fn oversized_member_list_is_rejected() {
     let (disk, mut meta) = (SimDisk::new(), snapshot_meta(3, 1));
     meta.configuration.servers[0].address = "a".repeat(1 << 20);
     let writer = SnapshotWriter::create(disk.clone(), meta, 0, Compression::Raw).unwrap();
@@ -132,7 +132,7 @@ fn members_that_could_not_be_read_back_are_refused() {
 }
 
 #[test]
-fn a_tie_gets_a_higher_timestamp() {
+fn timestamp_breaks_ties() {
     let (disk, first) = published(&data(10), Compression::Lz4);
     let second = write_in_chunks(&disk, &data(10), Compression::Lz4);
     let third = write_in_chunks(&disk, &data(10), Compression::Lz4);
@@ -143,7 +143,7 @@ fn a_tie_gets_a_higher_timestamp() {
 }
 
 #[test]
-fn a_failure_gives_the_space_back_and_hurts_nothing() {
+fn failed_write_cleans_up() {
     let (disk, meta) = published(&data(10), Compression::Lz4);
     let before = disk.files();
     let begin = disk.operations();

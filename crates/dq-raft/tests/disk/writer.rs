@@ -31,7 +31,7 @@ fn segments(disk: &SimDisk) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn an_append_to_a_prepared_segment_is_one_write_and_one_sync() {
+fn append_costs_one_write_and_one_sync() {
     let disk = SimDisk::new();
     let (_, mut writer) = open_large(&disk);
     assert_eq!(prepare(&mut writer), Prepared::Ready);
@@ -44,7 +44,7 @@ fn an_append_to_a_prepared_segment_is_one_write_and_one_sync() {
 }
 
 #[test]
-fn zeros_are_written_ahead_of_small_batches_only() {
+fn zero_fill_is_only_for_small_batches() {
     for (batch, zeros_wanted) in [(4 << 10, true), (32 << 10, false)] {
         let disk = SimDisk::new();
         let (_, mut writer) = open_large(&disk);
@@ -66,7 +66,7 @@ fn zeros_are_written_ahead_of_small_batches_only() {
 }
 
 #[test]
-fn queued_work_is_done_with_one_sync() {
+fn group_commit_shares_one_sync() {
     let (disk, mut writer) = empty();
     write(&mut writer, 1, [hard_state(1, 1)]);
     write(&mut writer, 2, [hard_state(2, 1)]);
@@ -90,7 +90,7 @@ fn queued_work_is_done_with_one_sync() {
 }
 
 #[test]
-fn the_same_term_and_vote_again_cost_nothing() {
+fn unchanged_term_and_vote_are_not_rewritten() {
     let (disk, mut writer) = empty();
     write(&mut writer, 1, [hard_state(5, 3)]);
     let before = disk.operations();
@@ -99,7 +99,7 @@ fn the_same_term_and_vote_again_cost_nothing() {
 }
 
 #[test]
-fn full_segments_are_closed_and_an_entry_never_straddles_two() {
+fn full_segments_are_closed_between_entries() {
     let (disk, mut writer) = with_entries(40, 60);
     for index in 41..=80 {
         write(&mut writer, index, [append([entry(index, 1, 60)])]);
@@ -112,7 +112,7 @@ fn full_segments_are_closed_and_an_entry_never_straddles_two() {
 }
 
 #[test]
-fn an_entry_larger_than_a_segment_gets_one_of_its_own() {
+fn oversized_entry_gets_own_segment() {
     let (disk, mut writer) = empty();
     prepare(&mut writer);
     let entries = [entry(1, 1, 0), entry(2, 1, 5000), entry(3, 1, 1)];
@@ -185,7 +185,7 @@ fn pruning_after_a_snapshot_keeps_the_trailing_entries() {
 }
 
 #[test]
-fn an_installed_snapshot_replaces_the_log_and_older_snapshots() {
+fn installed_snapshot_replaces_log_and_older_snapshots() {
     let (disk, mut writer) = with_entries(10, 100);
     let own = write_snapshot(&disk, (8, 1), b"hello").unwrap();
     let meta = write_snapshot(&disk, (50, 2), b"hello").unwrap();
@@ -204,7 +204,7 @@ fn an_installed_snapshot_replaces_the_log_and_older_snapshots() {
 
 /// An entry forced by a C dqlite recovery has term 1, regardless of earlier terms.
 #[test]
-fn a_start_uses_the_newest_snapshot_even_of_an_older_term() {
+fn newest_snapshot_wins_despite_older_term() {
     let (disk, mut writer) = empty();
     let term = |index| if index <= 10 { 5 } else { 1 };
     let entries: Vec<_> = (1..=20)
@@ -231,7 +231,7 @@ fn a_start_uses_the_newest_snapshot_even_of_an_older_term() {
 }
 
 #[test]
-fn old_entries_beyond_the_limit_stay_on_disk_unread() {
+fn trailing_entries_beyond_limit_are_not_loaded() {
     let (disk, mut writer) = with_entries(60, 60);
     let meta = write_snapshot(&disk, (50, 1), b"hello").unwrap();
     writer.publish_snapshot(&meta).unwrap();
@@ -246,7 +246,7 @@ fn old_entries_beyond_the_limit_stay_on_disk_unread() {
 }
 
 #[test]
-fn any_error_is_final() {
+fn errors_are_fatal() {
     let (disk, mut writer) = with_entries(1, 0);
     disk.fail(disk.operations() + 1, Fault::Error(5));
     let error = writer
@@ -264,7 +264,7 @@ fn any_error_is_final() {
 }
 
 #[test]
-fn a_full_disk_is_noticed_before_anything_depends_on_it() {
+fn full_disk_is_detected_by_preallocation() {
     let disk = SimDisk::new();
     disk.set_space(Some(9000));
     let (_, mut writer) = open(&disk).unwrap();
@@ -285,7 +285,7 @@ fn a_full_disk_is_noticed_before_anything_depends_on_it() {
 }
 
 #[test]
-fn a_start_on_a_full_disk_has_space_for_its_first_entries() {
+fn reserve_allows_start_on_full_disk() {
     let disk = SimDisk::new();
     let (_, mut writer) = open_large(&disk);
     let elected = |term| [hard_state(term, 1), append([entry(term, term, 1)])];
@@ -308,7 +308,7 @@ fn a_start_on_a_full_disk_has_space_for_its_first_entries() {
 }
 
 #[test]
-fn a_damaged_reserve_is_not_written_to() {
+fn reserve_is_ignored_if_corrupt() {
     let disk = SimDisk::with_files([("dq-reserve", vec![1; 64])]);
     disk.set_space(Some(100));
     let (_, mut writer) = open(&disk).unwrap();
@@ -317,7 +317,7 @@ fn a_damaged_reserve_is_not_written_to() {
 }
 
 #[test]
-fn a_large_entry_takes_the_reserved_space_of_other_segments() {
+fn large_entry_reclaims_preallocated_space() {
     let disk = SimDisk::new();
     disk.set_space(Some(12_500));
     let (_, mut writer) = open(&disk).unwrap();
@@ -337,7 +337,7 @@ fn fill_disk(disk: &SimDisk, writer: &mut LogWriter<SimDisk>) {
 }
 
 #[test]
-fn a_truncation_on_a_full_disk_takes_the_reserved_space() {
+fn truncation_reclaims_preallocated_space() {
     for from in 2..=5 {
         let (disk, mut writer) = empty();
         write(&mut writer, 1, [hard_state(1, 0)]);
@@ -355,7 +355,7 @@ fn a_truncation_on_a_full_disk_takes_the_reserved_space() {
 }
 
 #[test]
-fn a_second_vote_on_a_full_disk_takes_the_reserved_space() {
+fn metadata_write_reclaims_preallocated_space() {
     let (disk, mut writer) = empty();
     write(&mut writer, 1, [hard_state(1, 0)]);
     fill_disk(&disk, &mut writer);
@@ -366,7 +366,7 @@ fn a_second_vote_on_a_full_disk_takes_the_reserved_space() {
 
 #[test]
 #[should_panic(expected = "entries follow the log's last one")]
-fn a_gap_is_never_written() {
+fn append_with_gap_panics() {
     let (_, mut writer) = open(&SimDisk::new()).unwrap();
     let _ = writer.write(&[persist(1, [append([entry(2, 1, 1)])])]);
 }

@@ -7,7 +7,7 @@ use crate::kit::{command, entry, members};
 use crate::sim_disk::{Fault, Loss, SimDisk};
 
 #[test]
-fn a_bootstrapped_directory_has_the_same_bytes_as_in_c_dqlite() {
+fn bootstrap_writes_same_bytes_as_c_dqlite() {
     let disk = SimDisk::new();
     let dir = DataDir::with_disk(disk.clone()).unwrap();
     let options = RecoverOptions::default();
@@ -30,7 +30,7 @@ fn a_bootstrapped_directory_has_the_same_bytes_as_in_c_dqlite() {
 }
 
 #[test]
-fn a_bootstrap_cut_short_can_be_repeated() {
+fn bootstrap_can_be_retried_after_power_cut() {
     let options = RecoverOptions::default();
     let bootstrap = |disk: &SimDisk| {
         let dir = DataDir::with_disk(disk.clone()).unwrap();
@@ -59,7 +59,7 @@ fn a_bootstrap_cut_short_can_be_repeated() {
 }
 
 #[test]
-fn a_forced_configuration_follows_the_last_entry() {
+fn forced_configuration_follows_last_entry() {
     let disk = SimDisk::new();
     let dir = DataDir::with_disk(disk.clone()).unwrap();
     let options = RecoverOptions::default();
@@ -78,7 +78,7 @@ fn a_forced_configuration_follows_the_last_entry() {
 }
 
 #[test]
-fn a_power_cut_forces_a_configuration_whole_or_not_at_all() {
+fn forced_configuration_is_atomic() {
     let options = RecoverOptions::default();
     // A crashed node's directory: its open segment, with an entry in it, has to be closed
     // first.
@@ -127,7 +127,7 @@ fn a_power_cut_forces_a_configuration_whole_or_not_at_all() {
 }
 
 #[test]
-fn members_that_no_cluster_can_have_are_refused() {
+fn check_members_rejects_invalid_lists() {
     let check = |list: &[(u64, &str, Role)]| check_members(&members(list));
     let one = (1, "a", Role::Voter);
     assert_eq!(check(&[one, (2, "b", Role::Spare)]), Ok(()));
@@ -145,7 +145,7 @@ fn members_that_no_cluster_can_have_are_refused() {
 }
 
 #[test]
-fn unusable_directories_are_refused_in_the_words_of_c_dqlite() {
+fn open_errors_match_c_dqlite() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let open = |path: &Path| DataDir::open(path).unwrap_err().to_string();

@@ -125,7 +125,7 @@ impl<D: Disk> Read for SnapshotReader<D> {
         };
         let left = file.buffer().len() as u64 + file.get_ref().rest();
         let counts_only = self.size == u64::MAX;
-        if self.source.is_cut_short() || (self.read != self.size && !counts_only) {
+        if self.source.is_truncated() || (self.read != self.size && !counts_only) {
             return Err(self.corrupt("cut short"));
         }
         if left > 0 {
@@ -163,7 +163,7 @@ impl<D: Disk> Source<D> {
                 file,
                 offset: 0,
                 size,
-                is_cut_short: false,
+                is_truncated: false,
             },
         );
         if !head[..got].starts_with(&MAGIC) {
@@ -180,9 +180,9 @@ impl<D: Disk> Source<D> {
     }
 
     /// Returns whether the frame's end mark is missing. The decoder silently accepts end of file in its place.
-    fn is_cut_short(&self) -> bool {
+    fn is_truncated(&self) -> bool {
         match self {
-            Source::Lz4(decoder) => decoder.get_ref().get_ref().is_cut_short,
+            Source::Lz4(decoder) => decoder.get_ref().get_ref().is_truncated,
             Source::Raw(_) => false,
         }
     }
@@ -195,7 +195,7 @@ struct FileSource<D: Disk> {
     offset: u64,
     size: u64,
     /// Set when the decoder wanted more bytes than there are.
-    is_cut_short: bool,
+    is_truncated: bool,
 }
 
 impl<D: Disk> FileSource<D> {
@@ -211,7 +211,7 @@ impl<D: Disk> Read for FileSource<D> {
             .read_at(&self.file, self.offset, buffer)
             .map_err(|e| io::Error::other(e.to_string()))?;
         self.offset += got as u64;
-        self.is_cut_short |= got == 0 && !buffer.is_empty();
+        self.is_truncated |= got == 0 && !buffer.is_empty();
         Ok(got)
     }
 }

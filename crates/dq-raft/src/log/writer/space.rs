@@ -22,7 +22,7 @@ const FILL_STEP: u64 = 1 << 20;
 
 /// Zeros are written in chunks of this size. Linux would cache a larger write as one large folio, and account all of it
 /// as dirty on every small write into it.
-const FILL_PIECE: u64 = 4096;
+const FILL_CHUNK: u64 = 4096;
 
 /// More zeros are written when fewer than this many bytes are filled ahead of the next batch.
 const AHEAD_MIN: u64 = 128 << 10;
@@ -38,7 +38,7 @@ impl<D: Disk> LogWriter<D> {
     /// See [`LogWriter::write`]. A full disk is not an error here.
     pub fn prepare(&mut self) -> Result<Prepared, DiskError> {
         let mut prepared = Prepared::Unfinished;
-        self.guarded(|writer| {
+        self.unless_failed(|writer| {
             if writer.prepared.len() >= writer.options.prepared_count {
                 if !writer.fill()? {
                     prepared = Prepared::Ready;
@@ -132,11 +132,11 @@ impl<D: Disk> LogWriter<D> {
             }
             let end = segment.capacity.min(segment.filled + FILL_STEP);
             while segment.filled < end {
-                let size = (end - segment.filled).min(FILL_PIECE - segment.filled % FILL_PIECE);
-                let zeros = [0; FILL_PIECE as usize];
-                let piece = IoSlice::new(&zeros[..size as usize]);
+                let size = (end - segment.filled).min(FILL_CHUNK - segment.filled % FILL_CHUNK);
+                let zeros = [0; FILL_CHUNK as usize];
+                let chunk = IoSlice::new(&zeros[..size as usize]);
                 self.disk
-                    .write_at(&segment.file, segment.filled, &[piece])?;
+                    .write_at(&segment.file, segment.filled, &[chunk])?;
                 segment.filled += size;
             }
             self.disk.sync_data(&segment.file)?;

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn unfinished_files_are_removed_and_unknown_ones_left_alone() {
+fn temporary_files_are_removed_and_unknown_ones_kept() {
     let mut files = log(&[1; 8], &[4, 8]);
     add_snapshot(&mut files, 4, 1);
     add_snapshot(&mut files, 5, 1);
@@ -38,7 +38,7 @@ fn unfinished_files_are_removed_and_unknown_ones_left_alone() {
 }
 
 #[test]
-fn an_incomplete_snapshot_that_the_log_needs_is_named() {
+fn incomplete_snapshot_is_named_in_error() {
     let mut files = log(&[1; 8], &[4, 8]);
     files.remove(&closed(1, 4));
     add_snapshot(&mut files, 4, 1);
@@ -69,7 +69,7 @@ fn an_incomplete_snapshot_that_the_log_needs_is_named() {
 }
 
 #[test]
-fn only_the_newest_snapshot_counts_and_must_be_whole() {
+fn newest_snapshot_must_be_intact() {
     let mut files = log(&[1; 8], &[4, 8]);
     add_snapshot(&mut files, 4, 1);
     add_snapshot(&mut files, 6, 1);
@@ -81,7 +81,7 @@ fn only_the_newest_snapshot_counts_and_must_be_whole() {
 }
 
 #[test]
-fn every_state_of_the_metadata_files_is_known() {
+fn metadata_states_are_all_classified() {
     let good = log(&[1; 2], &[]);
     let with = |one: Option<&[u8]>, two: Option<&[u8]>| {
         let mut files = good.clone();
@@ -146,7 +146,7 @@ fn every_state_of_the_metadata_files_is_known() {
 }
 
 #[test]
-fn a_snapshot_with_the_highest_index_is_found_again() {
+fn snapshot_with_huge_index_is_recovered() {
     // Peers may send indexes below 1 << 62, and entries may follow.
     let index = (1 << 62) + 1;
     let mut files = log(&[1; 2], &[]);
@@ -157,7 +157,7 @@ fn a_snapshot_with_the_highest_index_is_found_again() {
 }
 
 #[test]
-fn metadata_that_leave_no_room_to_count_on_are_refused() {
+fn metadata_near_overflow_is_rejected() {
     for (version, term) in [(u64::MAX, 9), (1 << 63, 9), (3, u64::MAX), (3, 15 << 60)] {
         let mut files = log(&[1; 2], &[]);
         files.insert("metadata1".into(), metadata(version, term, 0));
@@ -173,7 +173,7 @@ fn metadata_that_leave_no_room_to_count_on_are_refused() {
 }
 
 #[test]
-fn writing_goes_on_in_the_older_metadata_file() {
+fn metadata_writes_resume_in_older_file() {
     let mut files = log(&[1; 2], &[]);
     files.insert("metadata2".into(), metadata(2, 10, 3));
     let (_, disk, mut writer) = start(&files).unwrap();
