@@ -23,13 +23,13 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Hunk>, String> {
         if let Some(path) = line.strip_prefix("+++ b/") {
             file = Some(path);
         } else if line.starts_with("@@ ") {
-            let file = file.ok_or("a change before the name of its file")?;
+            let file = file.ok_or("a hunk comes before any file header")?;
             let hunk = hunk(file, line, &mut lines);
-            hunks.push(hunk.ok_or_else(|| format!("not a change as git prints it: {line}"))?);
+            hunks.push(hunk.ok_or_else(|| format!("malformed hunk: {line}"))?);
         }
     }
     if hunks.is_empty() {
-        Err("it changes nothing".to_owned())
+        Err("the diff has no hunks".to_owned())
     } else {
         Ok(hunks)
     }

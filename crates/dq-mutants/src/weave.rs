@@ -91,10 +91,10 @@ fn place<'a>(lines: &[&str], hunk: &'a Hunk) -> Result<(Function, Edit<'a>), Str
     let mut matches = found.by_ref().filter(|(_, window)| *window == hunk.old);
     let error = |why| Err(format!("{why}:\n{}\n", hunk.old.join("\n")));
     let Some((start, _)) = matches.next() else {
-        return error("there is no such text");
+        return error("these lines were not found");
     };
     if matches.next().is_some() {
-        return error("this text is there more than once");
+        return error("these lines occur more than once");
     }
     let same = |(old, new): &(&String, &String)| old == new;
     let before = hunk.old.iter().zip(&hunk.new).take_while(same).count();
@@ -108,7 +108,7 @@ fn place<'a>(lines: &[&str], hunk: &'a Hunk) -> Result<(Function, Edit<'a>), Str
     };
     match enclosing(lines, &edit.lines) {
         Some(function) => Ok((function, edit)),
-        None => error("this text is not in the body of one function"),
+        None => error("these lines are not inside one function body"),
     }
 }
 
@@ -211,10 +211,10 @@ impl S {
         let changes: Vec<_> = changes.iter().map(|(name, hunk)| (*name, hunk)).collect();
         let errors = weave(SOURCE, &changes).expect_err("none of them can be made");
         let starts = [
-            "Missing: there is no such text",
-            "Twice: this text is there more than once",
-            "Field: this text is not in the body of one function",
-            "Signature: this text is not in the body of one function",
+            "Missing: these lines were not found",
+            "Twice: these lines occur more than once",
+            "Field: these lines are not inside one function body",
+            "Signature: these lines are not inside one function body",
         ];
         assert_eq!(errors.len(), starts.len());
         for (error, start) in errors.iter().zip(starts) {

@@ -69,7 +69,7 @@ impl CNode {
         let mut ops = Vec::new();
         if self.log.term_of(first).is_some() {
             if first <= self.commit {
-                return self.shut_down(format!("its committed entry {first} is to be replaced"));
+                return self.shut_down(format!("its committed entry {first} would be overwritten"));
             }
             self.truncate_conflicts(first);
             ops.push(DiskOp::Truncate { from: first });

@@ -101,7 +101,7 @@ impl Analysis {
             (0, 0) => "and the leader's log may be longer".to_owned(),
             reached if reached <= (term, index) => return None,
             (goal_term, goal_index) => {
-                format!("and the leader's had reached index {goal_index} (term {goal_term})")
+                format!("but the leader's log had reached index {goal_index} (term {goal_term})")
             }
         };
         Some(format!(

@@ -125,7 +125,7 @@ impl LogCache {
         let mut entries = VecDeque::from(entries);
         let base = match entries.front() {
             Some(first) if first.index <= at_snapshot.index && first.index > 1 => {
-                entries.pop_front().expect("just looked at").id()
+                entries.pop_front().expect("front() returned it").id()
             }
             Some(first) if first.index == 1 => EntryId::default(),
             _ => at_snapshot,
@@ -294,7 +294,7 @@ impl LogCache {
         let first = new.first()?.index;
         assert!(
             first >= self.resident,
-            "what is applied, and all that is on disk only, is never replaced"
+            "evicted entries are applied, and never overwritten"
         );
         assert!(
             first <= self.last() + 1,

@@ -394,7 +394,7 @@ impl fmt::Display for Report {
             }
         }
         for (files, what) in [
-            (&self.leftovers, "left over, a start deletes it"),
+            (&self.leftovers, "leftover file, deleted at the next start"),
             (&self.set_aside, "set aside by an earlier start"),
             (&self.others, "not part of the log"),
         ] {

@@ -255,7 +255,7 @@ pub fn check_members(configuration: &Configuration) -> Result<(), &'static str> 
         return Err("two members have the same id or address");
     }
     if ids.contains(&0) {
-        return Err("0 is no id of a member");
+        return Err("0 is not a valid member id");
     }
     if addresses.contains("") {
         return Err("a member has no address");

@@ -1,5 +1,7 @@
 //! Converts between the log's types and the bytes of its files, whose formats are in [`dq_wire::disk`].
 
+use std::fmt;
+
 use bytes::Bytes;
 use dq_wire::DecodeError;
 use dq_wire::EntryHeader;
@@ -156,21 +158,39 @@ pub(crate) fn number(entries: &mut [LogEntry], first_index: u64) {
     }
 }
 
+/// Why a closed segment is corrupt.
+#[derive(Debug)]
+pub(crate) enum SegmentError {
+    Decode(DecodeError),
+    EntryCount { found: u64, expected: u64 },
+}
+
+impl fmt::Display for SegmentError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SegmentError::Decode(error) => error.fmt(f),
+            SegmentError::EntryCount { found, expected } => {
+                write!(f, "{found} entries instead of {expected}")
+            }
+        }
+    }
+}
+
 /// Decodes a closed segment, which must consist entirely of valid batches and hold as many entries as its name says.
 pub(crate) fn decode_closed_segment(
     content: &Bytes,
     segment: Segment,
-) -> Result<Vec<LogEntry>, String> {
-    let decoded = decode_segment(content, segment.first).map_err(|e| e.to_string())?;
+) -> Result<Vec<LogEntry>, SegmentError> {
+    let decoded = decode_segment(content, segment.first).map_err(SegmentError::Decode)?;
     if let Some(error) = decoded.stopped_by {
-        return Err(error.to_string());
+        return Err(SegmentError::Decode(error));
     }
-    let wanted = segment.last - segment.first + 1;
-    if decoded.entries.len() as u64 != wanted {
-        return Err(format!(
-            "{} entries instead of {wanted}",
-            decoded.entries.len()
-        ));
+    let (found, expected) = (
+        decoded.entries.len() as u64,
+        segment.last - segment.first + 1,
+    );
+    if found != expected {
+        return Err(SegmentError::EntryCount { found, expected });
     }
     Ok(decoded.entries)
 }

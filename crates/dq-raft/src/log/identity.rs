@@ -211,7 +211,7 @@ pub fn objection(
     }
     Some(format!(
         "{IDENTITY_FILE}: {whose}{members}: start that one here, or give node {id} a directory of its \
-         own; if this is node {id}'s all the same, write {id} into {IDENTITY_FILE}"
+         own; if it does belong to node {id}, write {id} into {IDENTITY_FILE}"
     ))
 }
 

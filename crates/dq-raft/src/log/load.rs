@@ -70,7 +70,7 @@ impl Log {
             return refused("have different entries");
         }
         self.notes.push(format!(
-            "a truncation after entry {} was cut short: finished",
+            "completing an interrupted truncation after entry {}",
             short.last
         ));
         self.repairs
@@ -123,7 +123,7 @@ impl Log {
         }
         if begin > 0 {
             self.notes.push(format!(
-                "{begin} closed segments from before the snapshot are left over: removed"
+                "removing {begin} leftover closed segments from before the snapshot"
             ));
         }
         self.repairs
@@ -168,8 +168,9 @@ impl Log {
             match content {
                 OpenContent::Nothing => self.repairs.push(FileOp::Remove { file: name }),
                 OpenContent::Torn => {
-                    self.notes
-                        .push(format!("the first write to {name} was torn: set aside"));
+                    self.notes.push(format!(
+                        "setting {name} aside because its first write was torn"
+                    ));
                     let file = FileName::OpenSegment { counter };
                     self.repairs.push(set_aside(&file, now_nanos));
                 }
@@ -187,7 +188,7 @@ impl Log {
                     };
                     if discarded > 0 {
                         self.notes.push(format!(
-                            "{name}: {discarded} bytes after entry {} are no whole batch: cut off",
+                            "{name}: discarding an incomplete batch of {discarded} bytes after entry {}",
                             segment.last
                         ));
                     }

@@ -211,7 +211,7 @@ impl<D: Disk> LogReader<D> {
                 index,
             })),
             word if word == [0; SEGMENT_HEAD.len()] => Ok(None),
-            _ => Err(corrupt(name, "its format is another")),
+            _ => Err(corrupt(name, "unknown format version")),
         }
     }
 
@@ -242,10 +242,10 @@ impl<D: Disk> LogReader<D> {
         let got = self.disk.read_at(&at.file, header_offset, &mut header)?;
         let header_checksum = u32::from_le_bytes([h0, h1, h2, h3]);
         if got < header.len() || checksum(&header) != header_checksum {
-            return Err(corrupt(&at.name, "a batch's header has another checksum"));
+            return Err(corrupt(&at.name, "batch header checksum mismatch"));
         }
         let entries = decode_batch_header(&mut Reader::new(&header), BATCH_ENTRIES_MAX)
-            .map_err(|_| corrupt(&at.name, "a batch's header makes no sense"))?;
+            .map_err(|_| corrupt(&at.name, "invalid batch header"))?;
         let data_offset = header_offset + header.len() as u64;
         let data_size: u64 = entries.iter().map(|entry| u64::from(entry.size)).sum();
         if data_offset + data_size > size {
@@ -300,7 +300,7 @@ impl<D: Disk> LogReader<D> {
         }
         if sum.value() != head.data_checksum {
             entries.truncate(before);
-            return Err(corrupt(&at.name, "a batch's data have another checksum"));
+            return Err(corrupt(&at.name, "batch data checksum mismatch"));
         }
         Ok(())
     }

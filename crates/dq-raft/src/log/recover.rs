@@ -104,14 +104,16 @@ fn make_durable<D: Disk>(
                     && error.operation != Operation::Sync =>
             {
                 ::log::warn!(
-                    "{name}: cannot be stored again after a sync that may have failed: {error}"
+                    "{name}: could not rewrite the file to guard against an earlier failed sync: {error}"
                 );
                 continue;
             }
             stored => stored?,
         }
         if is_stored == Some(false) {
-            ::log::warn!("{name}: stored again, its data were only in memory after a failed sync");
+            ::log::warn!(
+                "{name}: rewrote the file, because a failed sync had left its data only in the page cache"
+            );
         }
         was_moved = true;
     }
@@ -207,14 +209,15 @@ impl Analysis {
                 ("term", metadata.term, format::TERM_END),
             ] {
                 if number >= end {
-                    let detail = format!("{name} holds {what} {number}, to which no node counts");
+                    let detail =
+                        format!("{name} holds {what} {number}, which is implausibly large");
                     return Err(corrupt(name, detail));
                 }
             }
             if format::metadata_slot(&metadata) != slot {
                 let other = format::METADATA_NAMES[1 - slot];
                 let detail = format!(
-                    "{name} holds version {}, which belongs into {other}",
+                    "{name} holds version {}, which belongs in {other}",
                     metadata.version
                 );
                 return Err(corrupt(name, detail));
@@ -307,7 +310,7 @@ impl Analysis {
         let contradicts = at_snapshot.is_some_and(|entry| entry.term != snapshot.1);
         if contradicts {
             self.notes.push(format!(
-                "the log has another entry {} than the snapshot: dropped, an installation was cut short",
+                "dropping the log after an interrupted snapshot installation: entry {} conflicts with the snapshot",
                 snapshot.0
             ));
             self.drop_log(snapshot.0);

@@ -143,7 +143,7 @@ impl<D: Disk> SnapshotWriter<D> {
         if !snapshot_meta::fits(&self.meta.configuration) {
             self.remove_files();
             let file = meta_name.to_string();
-            let detail = format!("{file}: the list of members exceeds 1 MiB: remove some");
+            let detail = format!("{file}: the list of members exceeds 1 MiB; remove some members");
             return Err(SnapshotError::Corrupt { file, detail });
         }
         let finished = match &mut self.sink {
@@ -290,7 +290,10 @@ impl fmt::Display for SnapshotError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             SnapshotError::Size { announced, actual } => {
-                write!(f, "snapshot of {actual} bytes instead of {announced}")
+                write!(
+                    f,
+                    "the snapshot has {actual} bytes instead of the announced {announced}"
+                )
             }
             SnapshotError::Corrupt { detail, .. } => f.write_str(detail),
             SnapshotError::Disk(error) => error.fmt(f),

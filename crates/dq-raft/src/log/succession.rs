@@ -137,10 +137,12 @@ mod tests {
         let recover = |ids: &[u64], random| {
             let voters: Vec<_> = ids.iter().map(|id| (*id, Role::Voter)).collect();
             replace_members(&dir, &configuration(&voters), random, &options).unwrap();
-            let cluster = ClusterId::read(&disk).unwrap().expect("it has a name");
+            let cluster = ClusterId::read(&disk)
+                .unwrap()
+                .expect("a recovery assigns an id");
             (left_out(&disk).unwrap(), cluster)
         };
-        set_end(&disk, "of no moment").unwrap();
+        set_end(&disk, "any reason").unwrap();
         let (out, first) = recover(&[1, 2, 3], 1 << 20);
         assert_eq!(out, BTreeSet::new());
         assert_eq!(end(&disk), Ok(None));

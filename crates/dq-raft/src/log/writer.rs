@@ -188,7 +188,10 @@ impl<D: Disk> LogWriter<D> {
             })?;
             return Ok(Published::Superseded);
         }
-        assert!(name.index < self.files.next_index, "its entries are here");
+        assert!(
+            name.index < self.files.next_index,
+            "the log covers the snapshot"
+        );
         self.unless_failed(|writer| {
             // If there is no closed segment, indexes in open segments are counted on from the snapshot. So no open
             // segment may hold an entry that the snapshot covers.
@@ -301,7 +304,7 @@ impl<D: Disk> LogWriter<D> {
         for (entry, index) in entries.iter().zip(self.files.next_index..) {
             assert_eq!(entry.index, index, "entries follow the log's last one");
             let size = entry.payload.len();
-            assert!(size.is_multiple_of(8), "payloads are words");
+            assert!(size.is_multiple_of(8), "payloads are whole words");
             assert!(u32::try_from(size).is_ok(), "payloads are below 4 GiB");
         }
         let mut rest = entries;

@@ -40,7 +40,7 @@ fn grows(plan: Plan, link: Link, seed: u64) -> bool {
         }
         cluster.run(3);
     }
-    assert_eq!(asked, 2, "the node is to get a vote");
+    assert_eq!(asked, 2, "the promotion was requested");
     cluster.heal();
     // C dqlite resends a lost snapshot after 30 s.
     (0..70).any(|number| {

@@ -311,14 +311,14 @@ fn recover_and_write(disk: &SimDisk, before: &Model, step: Option<&Step>) -> Che
     fork.power_cut(Loss::Everything);
     let (again, _) = open(&fork).map_err(|e| format!("does not open again: {e}"))?;
     if again != found {
-        return Err("another result after opening and losing power".into());
+        return Err("the recovered state did not survive a power cut".into());
     }
     let next = writer.last_index() + 1;
     let more = entry(next, found.term.max(1) + 1, 3);
     let ops = [hard_state(found.term + 2, 0), append([more.clone()])];
     writer.write(&[persist(1, ops)])?;
     disk.power_cut(Loss::Everything);
-    let (after, _) = open(disk).map_err(|e| format!("does not open at last: {e}"))?;
+    let (after, _) = open(disk).map_err(|e| format!("does not open after the last write: {e}"))?;
     if after.entries.last() == Some(&more) {
         Ok(())
     } else {

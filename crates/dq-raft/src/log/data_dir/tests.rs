@@ -102,7 +102,7 @@ fn forced_configuration_is_atomic() {
     let before = whole.operations();
     assert_eq!(force(&whole, 7), Ok((3, 1)));
     let count = whole.operations() - before;
-    assert!(count > 4, "it does something: {count}");
+    assert!(count > 4, "too few operations: {count}");
     for at in 1..=count {
         for loss in [Loss::Nothing, Loss::Everything, Loss::Random(at)] {
             let disk = crashed();
@@ -121,7 +121,7 @@ fn forced_configuration_is_atomic() {
             }
             drop(dir);
             let index = recovered.entries.len() as u64 + 1;
-            assert_eq!(force(&disk, 8), Ok((index, 1)), "it can be repeated");
+            assert_eq!(force(&disk, 8), Ok((index, 1)), "a retry succeeds");
         }
     }
 }
@@ -134,7 +134,7 @@ fn check_members_rejects_invalid_lists() {
     for (list, why) in [
         (&[one, (1, "b", Role::Voter)][..], "same id"),
         (&[one, (2, "a", Role::Voter)], "same id or address"),
-        (&[(0, "a", Role::Voter)], "no id"),
+        (&[(0, "a", Role::Voter)], "not a valid member id"),
         (&[(1, "", Role::Voter)], "no address"),
         (&[(1, "a", Role::Standby)], "voter"),
         (&[], "voter"),

@@ -129,7 +129,7 @@ impl<D: Disk> Read for SnapshotReader<D> {
             return Err(self.corrupt("cut short"));
         }
         if left > 0 {
-            return Err(self.corrupt(format!("{left} bytes behind its end")));
+            return Err(self.corrupt(format!("{left} trailing bytes after the end of the data")));
         }
         self.is_verified = true;
         Ok(0)
