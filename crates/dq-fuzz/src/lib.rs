@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The first two run the server's state machine on an in-memory disk, with the real log writer and real SQLite;
-//! [`shell`] replaces the event loop. The third sometimes starts a real node, as an application would.
+//! [`harness`] replaces the event loop. The third sometimes starts a real node, as an application would.
 //!
 //! A target panics if the node panics or violates a guarantee: no client request may stop it, its responses must
 //! decode, its memory must stay bounded, and it must still serve other clients afterwards.
@@ -25,11 +25,11 @@
 pub mod corpus;
 pub mod data_dir;
 pub mod decoders;
+pub mod harness;
 pub mod peer;
 pub mod random;
 pub mod session;
-pub mod shell;
+mod shutdown;
 mod sql;
-mod stops;
 
 pub use dq_raft::reached;

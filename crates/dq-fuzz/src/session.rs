@@ -6,9 +6,9 @@ use dq_wire::header::PROTOCOL_V1;
 use dq_wire::request::Request;
 use dq_wire::{ParamsBuf, ValueRef};
 
+use crate::harness::{Answer, Harness, Setup, exec, open, opening, probe_response, query};
 use crate::reached::Reached;
-use crate::shell::{Answer, Setup, Shell, described, exec, open, opening, query};
-use crate::{sql, stops};
+use crate::{shutdown, sql};
 
 /// The maximum number of events per input.
 const EVENTS_MAX: usize = 300;
@@ -23,7 +23,7 @@ const BYSTANDER_TURNS: usize = 4;
 const STOP_BYTES: usize = 96;
 
 /// The events that the corpus must cover.
-pub const REACHES: &[&str] = &[
+pub const REQUIRED_EVENTS: &[&str] = &[
     "answer: SQL error",
     "answer: busy",
     "answer: database",
@@ -64,43 +64,43 @@ pub fn run(bytes: &[u8]) -> Reached {
 pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Reached {
     let mut u = Unstructured::new(bytes);
     let choice: u8 = u.arbitrary().unwrap_or_default();
-    let mut shell = Shell::start(Setup::of(choice, true));
+    let mut harness = Harness::start(Setup::of(choice, true));
     // Wait out any lease that the node may have granted.
-    shell.pass(10_000);
+    harness.pass(10_000);
     if choice & 16 == 0 {
-        begin(&mut shell);
+        begin(&mut harness);
     }
     // Half of all sessions end with a graceful shutdown.
-    let stops = choice & 32 != 0;
-    if stops {
-        stops::prepare(&mut shell);
+    let shutdown = choice & 32 != 0;
+    if shutdown {
+        shutdown::prepare(&mut harness);
     }
     let members = u.ratio(1, 8).unwrap_or(false);
     let mut bystander = Bystander::default();
     for (number, sql) in greedy.iter().enumerate() {
-        begin_greedy(&mut shell, sql, number % 2 == 1);
-        bystander.is_served(&mut shell);
+        begin_greedy(&mut harness, sql, number % 2 == 1);
+        bystander.check_served(&mut harness);
     }
     for _ in 0..EVENTS_MAX {
-        if u.is_empty() || event(&mut u, &mut shell, members, &mut bystander).is_err() {
+        if u.is_empty() || event(&mut u, &mut harness, members, &mut bystander).is_err() {
             break;
         }
-        assert_eq!(shell.fatal, None, "clients have stopped the node");
+        assert_eq!(harness.fatal, None, "clients have stopped the node");
     }
-    bystander.leave(&mut shell);
-    if stops && !members {
+    bystander.leave(&mut harness);
+    if shutdown && !members {
         let last = bytes.len().saturating_sub(STOP_BYTES);
-        stops::run(&mut Unstructured::new(&bytes[last..]), &mut shell);
-        return shell.reached;
+        shutdown::run(&mut Unstructured::new(&bytes[last..]), &mut harness);
+        return harness.reached;
     }
-    for id in shell.connections() {
-        shell.close(id);
+    for id in harness.connections() {
+        harness.close(id);
     }
-    shell.settle();
+    harness.settle();
     // Membership changes time out if the members do not respond.
-    shell.pass(60_000);
-    shell.settle();
-    let status = shell.machine.status();
+    harness.pass(60_000);
+    harness.settle();
+    let status = harness.machine.status();
     assert_eq!(
         (status.connections, status.client_memory),
         (0, 0),
@@ -108,13 +108,13 @@ pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Reached {
     );
     // A node that was demoted or removed need not serve clients.
     if members {
-        shell.reopened();
+        harness.reopened();
     } else {
-        serves(&mut shell);
-        shell.starts_again();
+        check_serves(&mut harness);
+        harness.check_restart();
     }
-    assert_eq!(shell.fatal, None, "clients have stopped the node");
-    shell.reached
+    assert_eq!(harness.fatal, None, "clients have stopped the node");
+    harness.reached
 }
 
 /// Picks a connection's database. There are two, so that entries for different databases get applied together.
@@ -126,22 +126,22 @@ fn database(id: u64) -> &'static [u8] {
 }
 
 /// Opens two connections and creates the tables.
-fn begin(shell: &mut Shell) {
+fn begin(harness: &mut Harness) {
     for _ in 0..2 {
-        let id = shell.connect();
+        let id = harness.connect();
         let tables = sql::TABLES.map(exec).concat();
-        shell.send(id, &[opening(database(id)), tables].concat());
-        shell.settle();
-        assert_eq!(shell.answers(id), [4, 6, 6]);
+        harness.send(id, &[opening(database(id)), tables].concat());
+        harness.settle();
+        assert_eq!(harness.responses(id), [4, 6, 6]);
     }
 }
 
-fn begin_greedy(shell: &mut Shell, sql: &str, leaves: bool) {
-    shell.defer_jobs = true;
-    let id = shell.connect();
-    shell.send(id, &[opening(database(id)), query(sql)].concat());
+fn begin_greedy(harness: &mut Harness, sql: &str, leaves: bool) {
+    harness.defer_jobs = true;
+    let id = harness.connect();
+    harness.send(id, &[opening(database(id)), query(sql)].concat());
     if leaves {
-        shell.close(id);
+        harness.close(id);
     }
 }
 
@@ -156,65 +156,65 @@ impl Bystander {
     ///
     /// # Panics
     /// If it has to wait for another client's job, response or request.
-    fn is_served(&mut self, shell: &mut Shell) {
-        if !shell.machine.status().leading {
+    fn check_served(&mut self, harness: &mut Harness) {
+        if !harness.machine.status().leading {
             return; // it has just started again
         }
-        shell.disk_full(false);
+        harness.disk_full(false);
         let mut bytes = Vec::new();
         let mut want = Vec::new();
         let id = self.conn.unwrap_or_else(|| {
             bytes = opening(b"bystander");
             bytes.extend(exec("CREATE TABLE IF NOT EXISTS seen (n)"));
             want.extend([4, 6]);
-            shell.connect()
+            harness.connect()
         });
         self.conn = Some(id);
         bytes.extend(exec("INSERT INTO seen VALUES (1)"));
         bytes.extend(query("SELECT * FROM seen ORDER BY rowid DESC LIMIT 1"));
         want.extend([6, 7]);
-        shell.send(id, &bytes);
+        harness.send(id, &bytes);
         for _ in 0..BYSTANDER_TURNS {
-            while shell.run_job_of(id) || shell.finish_disk() {}
-            shell.turn();
+            while harness.run_job_of(id) || harness.finish_disk() {}
+            harness.turn();
         }
-        let results = shell.results(id);
+        let results = harness.results(id);
         let kinds: Vec<u8> = results.iter().map(|(kind, _)| *kind).collect();
         assert_eq!(kinds, want, "another client waits: {results:?}");
-        shell.reached.note("bystander served");
+        harness.reached.note("bystander served");
     }
 
-    fn leave(self, shell: &mut Shell) {
+    fn leave(self, harness: &mut Harness) {
         if let Some(id) = self.conn {
-            shell.close(id);
+            harness.close(id);
         }
     }
 }
 
 /// Checks that a new client can write and read.
-fn serves(shell: &mut Shell) {
+fn check_serves(harness: &mut Harness) {
     let requests = [
         exec("CREATE TABLE alive (n)"),
         exec("INSERT INTO alive VALUES (1)"),
         query("SELECT * FROM alive"),
     ];
-    let id = shell.connect_to(b"afterwards", &requests);
-    shell.settle();
-    assert_eq!(shell.answers(id), [4, 6, 6, 7]);
-    shell.close(id);
+    let id = harness.connect_to(b"afterwards", &requests);
+    harness.settle();
+    assert_eq!(harness.responses(id), [4, 6, 6, 7]);
+    harness.close(id);
 }
 
 fn event(
     u: &mut Unstructured<'_>,
-    shell: &mut Shell,
+    harness: &mut Harness,
     members: bool,
     bystander: &mut Bystander,
 ) -> Result<()> {
-    let mut connections = shell.connections();
+    let mut connections = harness.connections();
     connections.retain(|id| bystander.conn != Some(*id));
     let kind = u.int_in_range(0..=23)?;
     if connections.is_empty() || kind == 0 && connections.len() < CONNECTIONS_MAX {
-        return connect(u, shell);
+        return connect(u, harness);
     }
     let id = *u.choose(&connections)?;
     match kind {
@@ -224,14 +224,14 @@ fn event(
                 request(u, members, &mut bytes)?;
             }
             if u.ratio(1, 6)? {
-                damage(u, &mut bytes)?;
+                corrupt(u, &mut bytes)?;
             }
-            send(u, shell, id, &bytes)?;
+            send(u, harness, id, &bytes)?;
         }
         10 => {
             let count = u.int_in_range(0..=64)?.min(u.len());
             let bytes = u.bytes(count)?;
-            shell.send(id, bytes);
+            harness.send(id, bytes);
         }
         11 => {
             // The start of a large request, without its end.
@@ -239,43 +239,43 @@ fn event(
             let mut bytes = words.to_le_bytes().to_vec();
             bytes.extend([u.int_in_range(0..=20)?, 0, 0, 0]);
             bytes.resize(u.int_in_range(8..=8 * words as usize)?, 0);
-            shell.send(id, &bytes);
+            harness.send(id, &bytes);
         }
-        12 => shell.close(id),
-        13 => shell.end_sending(id),
-        14 => shell.read(id, u.arbitrary()?),
-        15 => shell.pass(u.int_in_range(0..=3000)?),
-        16 => shell.turn(),
-        17 => _ = shell.run_job(),
-        18 => _ = shell.finish_disk(),
+        12 => harness.close(id),
+        13 => harness.end_sending(id),
+        14 => harness.read(id, u.arbitrary()?),
+        15 => harness.pass(u.int_in_range(0..=3000)?),
+        16 => harness.turn(),
+        17 => _ = harness.run_job(),
+        18 => _ = harness.finish_disk(),
         19 => {
-            shell.defer_jobs = u.arbitrary()?;
-            shell.defer_disk = u.arbitrary()?;
+            harness.defer_jobs = u.arbitrary()?;
+            harness.defer_disk = u.arbitrary()?;
         }
-        20 => shell.disk_full(u.ratio(1, 4)?),
+        20 => harness.disk_full(u.ratio(1, 4)?),
         21 if u.ratio(1, 4)? => {
-            shell.restart();
+            harness.restart();
             bystander.conn = None;
         }
-        21 if members => shell.hand_over(),
-        22 | 23 if members => members_answer(u, shell)?,
+        21 if members => harness.transfer_leadership(),
+        22 | 23 if members => members_respond(u, harness)?,
         // Only without membership changes, which can add nonexistent voters and leave no leader.
-        22 => bystander.is_served(shell),
-        _ => shell.turn(),
+        22 => bystander.check_served(harness),
+        _ => harness.turn(),
     }
     if u.ratio(1, 2)? {
-        shell.turn();
+        harness.turn();
     }
     Ok(())
 }
 
 /// Makes the other members respond to the node, usually positively.
-fn members_answer(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
+fn members_respond(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
     let weight = u.int_in_range(0..=3)?;
     let alive = u.ratio(3, 4)?;
-    shell.answer_poll(|id| alive.then(|| described(id % 2, weight)));
+    harness.answer_poll(|id| alive.then(|| probe_response(id % 2, weight)));
     for _ in 0..u.int_in_range(1..=4)? {
-        let answers = [
+        let responses = [
             Answer::Yes,
             Answer::Yes,
             Answer::Yes,
@@ -283,7 +283,7 @@ fn members_answer(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
             Answer::YesLikeC,
             Answer::Nothing,
         ];
-        if !shell.answer_oldest(*u.choose(&answers)?) {
+        if !harness.respond_to_oldest(*u.choose(&responses)?) {
             break;
         }
     }
@@ -291,8 +291,8 @@ fn members_answer(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
 }
 
 /// Opens a connection, usually with a valid handshake.
-fn connect(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
-    let id = shell.connect();
+fn connect(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
+    let id = harness.connect();
     let is_valid = u.ratio(15, 16)?;
     let word = if is_valid {
         PROTOCOL_V1
@@ -303,28 +303,28 @@ fn connect(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
     if u.ratio(7, 8)? {
         bytes.extend(open(database(id)));
     }
-    send(u, shell, id, &bytes)
+    send(u, harness, id, &bytes)
 }
 
 /// Sends bytes in several chunks.
-fn send(u: &mut Unstructured<'_>, shell: &mut Shell, id: u64, bytes: &[u8]) -> Result<()> {
+fn send(u: &mut Unstructured<'_>, harness: &mut Harness, id: u64, bytes: &[u8]) -> Result<()> {
     let mut rest = bytes;
     for _ in 0..u.int_in_range(0..=3)? {
         let (piece, later) = rest.split_at(u.int_in_range(0..=rest.len())?);
-        shell.send(id, piece);
+        harness.send(id, piece);
         rest = later;
         if u.ratio(1, 4)? {
-            shell.turn();
+            harness.turn();
         }
     }
     if !rest.is_empty() && u.ratio(15, 16)? {
-        shell.send(id, rest);
+        harness.send(id, rest);
     }
     Ok(())
 }
 
 /// Corrupts a few bytes, or truncates.
-pub(crate) fn damage(u: &mut Unstructured<'_>, bytes: &mut Vec<u8>) -> Result<()> {
+pub(crate) fn corrupt(u: &mut Unstructured<'_>, bytes: &mut Vec<u8>) -> Result<()> {
     for _ in 0..u.int_in_range(1..=3)? {
         if bytes.is_empty() {
             return Ok(());
@@ -350,7 +350,7 @@ fn text(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
                 text.extend(u.choose(sql::TEXTS)?.as_bytes());
             }
         }
-        1 => damage(u, &mut text)?,
+        1 => corrupt(u, &mut text)?,
         2 => {
             let count = u.int_in_range(0..=40)?.min(u.len());
             text = u.bytes(count)?.to_vec();

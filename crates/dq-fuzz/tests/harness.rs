@@ -13,13 +13,13 @@ use dq_fuzz::{corpus, data_dir, decoders, peer, random, session};
 type Node = (&'static str, fn(&[u8]) -> Reached, &'static [&'static str]);
 
 const NODES: [Node; 3] = [
-    ("session", session::run, session::REACHES),
-    ("peer", peer::run, peer::REACHES),
-    ("data_dir", data_dir::run, data_dir::REACHES),
+    ("session", session::run, session::REQUIRED_EVENTS),
+    ("peer", peer::run, peer::REQUIRED_EVENTS),
+    ("data_dir", data_dir::run, data_dir::REQUIRED_EVENTS),
 ];
 
 /// The number of mutated inputs per decoder.
-const CHANGED: u64 = 5000;
+const MUTATIONS: u64 = 5000;
 
 /// The number of random inputs per node target, which takes about a minute.
 const INPUTS: u64 = 8000;
@@ -32,21 +32,24 @@ fn named<T>(name: &str, run: impl FnOnce() -> T) -> T {
     })
 }
 
-fn kept(target: &str) -> Vec<(String, Vec<u8>)> {
+fn read_corpus(target: &str) -> Vec<(String, Vec<u8>)> {
     let kept = corpus::read(target).expect("it can be read");
     assert!(!kept.is_empty(), "{target} has no corpus");
     kept
 }
 
 fn inputs(target: &str) -> Vec<Vec<u8>> {
-    kept(target).into_iter().map(|(_, input)| input).collect()
+    read_corpus(target)
+        .into_iter()
+        .map(|(_, input)| input)
+        .collect()
 }
 
 fn replay(target: &str) {
     let node = NODES.iter().find(|node| node.0 == target);
     let (_, run, wanted) = node.expect("it is one");
     let mut reached = Reached::default();
-    for (name, input) in kept(target) {
+    for (name, input) in read_corpus(target) {
         reached.add(&named(&name, || run(&input)));
     }
     println!("{target} has reached\n{reached}");
@@ -55,29 +58,29 @@ fn replay(target: &str) {
 }
 
 #[test]
-fn sessions_of_the_corpus_stop_no_node() {
+fn corpus_of_sessions_passes() {
     replay("session");
 }
 
 #[test]
-fn peers_of_the_corpus_stop_no_node() {
+fn corpus_of_peers_passes() {
     replay("peer");
 }
 
 #[test]
-fn directories_of_the_corpus_open_or_are_refused() {
+fn corpus_of_directories_passes() {
     replay("data_dir");
 }
 
 #[test]
-fn decoders_take_the_corpus_and_small_changes_of_it() {
+fn decoders_survive_corpus_and_mutations() {
     let seed = number("DQ_FUZZ_SEED").unwrap_or(1);
     for (target, check) in decoders::ALL {
-        for (name, input) in kept(target) {
+        for (name, input) in read_corpus(target) {
             named(&name, || check(&input));
         }
         let corpus = inputs(target);
-        for seed in seed..seed + CHANGED {
+        for seed in seed..seed + MUTATIONS {
             let name = format!("DQ_FUZZ_SEED={seed} of {target}");
             named(&name, || check(&random::input(seed, &corpus)));
         }
@@ -85,21 +88,21 @@ fn decoders_take_the_corpus_and_small_changes_of_it() {
 }
 
 #[test]
-fn random_inputs_make_no_node_panic_hang_or_forget() {
+fn random_inputs_never_panic_hang_or_lose_data() {
     let time = number("DQ_FUZZ_SECONDS").map(Duration::from_secs);
     let first = number("DQ_FUZZ_SEED").unwrap_or(1);
     let chosen = std::env::var("DQ_FUZZ_TARGET").ok();
     std::thread::scope(|scope| {
         for (target, run, _) in NODES {
             if chosen.as_ref().is_none_or(|chosen| chosen == target) {
-                scope.spawn(move || chance(target, run, first, time));
+                scope.spawn(move || run_random(target, run, first, time));
             }
         }
     });
 }
 
 #[test]
-fn a_bystander_is_served_in_sessions_that_begin_with_greedy_clients() {
+fn bystander_is_served_despite_greedy_clients() {
     let long = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 20000) SELECT count(*) FROM c";
     let write = format!("INSERT INTO t (b) {long} RETURNING a");
     let statements = [
@@ -123,7 +126,7 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-fn chance(target: &str, run: fn(&[u8]) -> Reached, first: u64, time: Option<Duration>) {
+fn run_random(target: &str, run: fn(&[u8]) -> Reached, first: u64, time: Option<Duration>) {
     let corpus = inputs(target);
     let begun = Instant::now();
     let mut seed = first;

@@ -3,185 +3,192 @@
 
 use std::thread;
 
-use dq_fuzz::shell::{self, MEMORY_MAX, Setup, Shell};
+use dq_fuzz::harness::{self, Harness, MEMORY_MAX, Setup};
 use dq_raft::{AppendEntries, EntryKind, Message, Stamp, kit};
 use dq_server::internals::exec::Outcome;
 use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::header::response_type;
 
-fn query(shell: &mut Shell, id: u64, sql: &str) {
-    shell.send(id, &shell::query(sql));
-    shell.turn();
+fn query(harness: &mut Harness, id: u64, sql: &str) {
+    harness.send(id, &harness::query(sql));
+    harness.turn();
 }
 
-fn databases(shell: &Shell) -> Vec<String> {
-    let names = shell.machine.databases().map(|(name, _)| name);
+fn databases(harness: &Harness) -> Vec<String> {
+    let names = harness.machine.databases().map(|(name, _)| name);
     names
         .map(|name| String::from_utf8_lossy(name).into_owned())
         .collect()
 }
 
 /// Sends `count` barriers after the given index, from node 2 as leader of term 9.
-fn barriers(shell: &mut Shell, behind: u64, count: u64) {
+fn barriers(harness: &mut Harness, behind: u64, count: u64) {
     let payload = bytes::Bytes::from_static(&BARRIER_PAYLOAD);
     let barrier = |index| kit::entry(index, 9, EntryKind::Barrier, payload.clone().into());
     let append = AppendEntries {
         term: 9,
         prev_index: behind,
-        prev_term: shell.machine.driver().term_at(behind).expect("it is there"),
+        prev_term: harness
+            .machine
+            .driver()
+            .term_at(behind)
+            .expect("it is there"),
         leader_commit: behind + count,
         entries: (behind + 1..=behind + count).map(barrier).collect(),
         stamp: Stamp::default(),
     };
-    shell.say(2, &Message::AppendEntries(append));
+    harness.send_from_peer(2, &Message::AppendEntries(append));
 }
 
 #[test]
-fn names_of_empty_databases_are_freed_with_their_connections() {
-    let mut shell = Shell::start(Setup::of(0, true));
-    let writer = shell.client("written");
-    shell.exec(writer, "CREATE TABLE t (a)");
-    shell.close(writer);
+fn empty_databases_are_freed_on_disconnect() {
+    let mut harness = Harness::start(Setup::of(0, true));
+    let writer = harness.client("written");
+    harness.exec(writer, "CREATE TABLE t (a)");
+    harness.close(writer);
     for number in 0..100 {
-        let id = shell.client(&format!("name {number}"));
-        query(&mut shell, id, "SELECT * FROM sqlite_schema");
-        shell.exec(id, "BEGIN; CREATE TABLE t (a); ROLLBACK");
-        assert_eq!(databases(&shell).len(), 2);
-        shell.close(id);
+        let id = harness.client(&format!("name {number}"));
+        query(&mut harness, id, "SELECT * FROM sqlite_schema");
+        harness.exec(id, "BEGIN; CREATE TABLE t (a); ROLLBACK");
+        assert_eq!(databases(&harness).len(), 2);
+        harness.close(id);
     }
-    assert_eq!(databases(&shell), ["written"]);
+    assert_eq!(databases(&harness), ["written"]);
     // The names are also freed when the node loses leadership.
-    let _reader = shell.client("read");
-    assert_eq!(databases(&shell), ["read", "written"]);
-    let last = shell.machine.status().last_index;
-    barriers(&mut shell, last, 1);
-    assert!(!shell.machine.status().leading);
-    assert_eq!(databases(&shell), ["written"]);
+    let _reader = harness.client("read");
+    assert_eq!(databases(&harness), ["read", "written"]);
+    let last = harness.machine.status().last_index;
+    barriers(&mut harness, last, 1);
+    assert!(!harness.machine.status().leading);
+    assert_eq!(databases(&harness), ["written"]);
 }
 
 #[test]
-fn a_database_stays_whose_deletion_was_not_committed() {
-    let mut shell = Shell::start(Setup::of(0, true));
-    let id = shell.client("d");
-    shell.write(id, "CREATE TABLE t (a)");
-    let before = shell.machine.status().last_index;
-    shell.defer_disk = true;
-    shell.exec(id, "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
-    assert_eq!(shell.machine.status().last_index, before + 1);
-    barriers(&mut shell, before, 1);
-    shell.settle();
-    assert_eq!(shell.machine.status().applied_index, before + 1);
-    assert_eq!(databases(&shell), ["d"]);
-    shell.pass(10_000);
-    shell.settle();
-    assert!(shell.machine.status().leading, "the only voter leads again");
-    let id = shell.client("d");
-    shell.close(id);
-    assert_eq!(databases(&shell), ["d"]);
-    let id = shell.client("d");
-    shell.write(id, "INSERT INTO t VALUES (1)");
+fn database_survives_uncommitted_deletion() {
+    let mut harness = Harness::start(Setup::of(0, true));
+    let id = harness.client("d");
+    harness.write(id, "CREATE TABLE t (a)");
+    let before = harness.machine.status().last_index;
+    harness.defer_disk = true;
+    harness.exec(id, "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+    assert_eq!(harness.machine.status().last_index, before + 1);
+    barriers(&mut harness, before, 1);
+    harness.settle();
+    assert_eq!(harness.machine.status().applied_index, before + 1);
+    assert_eq!(databases(&harness), ["d"]);
+    harness.pass(10_000);
+    harness.settle();
+    assert!(
+        harness.machine.status().leading,
+        "the only voter leads again"
+    );
+    let id = harness.client("d");
+    harness.close(id);
+    assert_eq!(databases(&harness), ["d"]);
+    let id = harness.client("d");
+    harness.write(id, "INSERT INTO t VALUES (1)");
 }
 
 #[test]
-fn a_client_that_reads_no_answers_is_not_read_either() {
-    let mut shell = Shell::start(Setup::of(0, true));
-    let id = shell.client("d");
-    shell.read(id, false);
+fn unread_responses_cause_backpressure() {
+    let mut harness = Harness::start(Setup::of(0, true));
+    let id = harness.client("d");
+    harness.read(id, false);
     for _ in 0..1000 {
-        query(&mut shell, id, "SELECT zeroblob(4000)");
+        query(&mut harness, id, "SELECT zeroblob(4000)");
     }
-    let answered = shell.answers(id).len();
+    let answered = harness.responses(id).len();
     assert!((2..100).contains(&answered), "{answered} are answered");
-    assert!(shell.machine.status().client_memory < MEMORY_MAX / 2);
-    shell.read(id, true);
-    let more = shell.answers(id).len();
+    assert!(harness.machine.status().client_memory < MEMORY_MAX / 2);
+    harness.read(id, true);
+    let more = harness.responses(id).len();
     assert!(more > answered, "it goes on when the client reads");
 }
 
 #[test]
-fn of_many_clients_that_do_not_read_the_largest_are_closed() {
-    let mut shell = Shell::start(Setup::of(0, true));
-    let other = shell.client("d");
-    let hoarders: Vec<u64> = (0..40).map(|_| shell.client("d")).collect();
+fn largest_non_reading_clients_are_closed() {
+    let mut harness = Harness::start(Setup::of(0, true));
+    let other = harness.client("d");
+    let hoarders: Vec<u64> = (0..40).map(|_| harness.client("d")).collect();
     for id in &hoarders {
-        shell.read(*id, false);
-        query(&mut shell, *id, "SELECT zeroblob(100000)");
+        harness.read(*id, false);
+        query(&mut harness, *id, "SELECT zeroblob(100000)");
     }
-    let left = shell.connections();
+    let left = harness.connections();
     let left = hoarders.iter().filter(|id| left.contains(id)).count();
     assert!((1..40).contains(&left), "{left} are left");
-    query(&mut shell, other, "SELECT 1");
-    assert_eq!(shell.answers(other), [response_type::ROWS]);
+    query(&mut harness, other, "SELECT 1");
+    assert_eq!(harness.responses(other), [response_type::ROWS]);
 }
 
 #[test]
-fn a_client_with_too_many_statements_is_closed_and_others_stay() {
-    let mut shell = Shell::start(Setup::of(0, true));
-    let other = shell.client("d");
-    let hoarder = shell.client("d");
+fn client_with_too_many_statements_is_closed() {
+    let mut harness = Harness::start(Setup::of(0, true));
+    let other = harness.client("d");
+    let hoarder = harness.client("d");
     // A few bytes of SQL, but more than 50 KiB for the parameters.
-    let prepare = shell::prepare("SELECT ?999");
+    let prepare = harness::prepare("SELECT ?999");
     let mut prepared = 0;
-    while shell.connections().contains(&hoarder) && prepared < 1000 {
-        shell.send(hoarder, &prepare);
-        shell.turn();
+    while harness.connections().contains(&hoarder) && prepared < 1000 {
+        harness.send(hoarder, &prepare);
+        harness.turn();
         prepared += 1;
     }
     assert!((10..40).contains(&prepared), "{prepared} were prepared");
-    query(&mut shell, other, "SELECT 1");
-    assert_eq!(shell.answers(other), [response_type::ROWS]);
-    assert_eq!(shell.machine.levels().sqlite_memory, 0);
+    query(&mut harness, other, "SELECT 1");
+    assert_eq!(harness.responses(other), [response_type::ROWS]);
+    assert_eq!(harness.machine.levels().sqlite_memory, 0);
 }
 
 #[test]
-fn readers_over_the_bound_are_ended_even_before_they_run() {
-    let mut shell = Shell::start(Setup::of(0, true));
-    let (reader, writer) = (shell.client("d"), shell.client("d"));
+fn readers_over_limit_are_cancelled_before_running() {
+    let mut harness = Harness::start(Setup::of(0, true));
+    let (reader, writer) = (harness.client("d"), harness.client("d"));
     let sql = "CREATE TABLE t (a); INSERT INTO t VALUES (randomblob(1500000))";
-    shell.exec(writer, sql);
+    harness.exec(writer, sql);
     for _ in 0..3 {
-        shell.exec(writer, "INSERT INTO t VALUES (randomblob(1500000))");
+        harness.exec(writer, "INSERT INTO t VALUES (randomblob(1500000))");
     }
-    shell.defer_jobs = true;
+    harness.defer_jobs = true;
     // Far longer than the test may take.
     let long = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 200000000) \
         SELECT count(*) FROM c, (SELECT a FROM t LIMIT 1)";
-    query(&mut shell, reader, long);
-    let (id, job) = shell.take_job().expect("it is slow");
+    query(&mut harness, reader, long);
+    let (id, job) = harness.take_job().expect("it is slow");
     assert_eq!(id, reader);
-    shell.defer_jobs = false;
+    harness.defer_jobs = false;
     for row in 1..=4 {
         let sql = format!("UPDATE t SET a = randomblob(1500000) WHERE rowid = {row}");
-        shell.exec(writer, &sql);
+        harness.exec(writer, &sql);
     }
-    assert_eq!(shell.answers(writer), [response_type::RESULT; 8]);
+    assert_eq!(harness.responses(writer), [response_type::RESULT; 8]);
     let worker = thread::spawn(move || job.run());
     while !worker.is_finished() {
-        shell.pass(500);
+        harness.pass(500);
         thread::yield_now();
     }
     let finished = worker.join().expect("no panic");
     let interrupted = matches!(&finished.outcome, Outcome::Failed { code: 9, .. });
     assert!(interrupted, "{:?}", finished.outcome);
-    shell.job_is_back(id, finished);
-    assert_eq!(shell.answers(reader), [response_type::FAILURE]);
+    harness.finish_job(id, finished);
+    assert_eq!(harness.responses(reader), [response_type::FAILURE]);
 }
 
 #[test]
-fn entries_that_hold_next_to_nothing_lead_to_a_snapshot_as_well() {
-    let mut shell = Shell::start(Setup::of(8, true));
-    let id = shell.client("d");
+fn tiny_entries_still_trigger_snapshots() {
+    let mut harness = Harness::start(Setup::of(8, true));
+    let id = harness.client("d");
     let sql = "CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(2000000))";
-    shell.exec(id, sql);
-    shell.settle();
+    harness.exec(id, sql);
+    harness.settle();
     // Half the size of the database, counting each entry at its minimum cost.
     for _ in 0..16 {
-        let last = shell.machine.status().last_index;
-        barriers(&mut shell, last, 1000);
-        shell.settle();
+        let last = harness.machine.status().last_index;
+        barriers(&mut harness, last, 1000);
+        harness.settle();
     }
-    let last = shell.machine.status().last_index;
+    let last = harness.machine.status().last_index;
     assert!(last > 16_000);
-    let in_memory = last - shell.machine.driver().log_begins_after();
+    let in_memory = last - harness.machine.driver().log_begins_after();
     assert!(in_memory < 15_000, "{in_memory} of {last}");
 }

@@ -11,19 +11,19 @@ use dq_server::BOOTSTRAP_ID;
 use dq_wire::header::response_type;
 use dq_wire::request::Request;
 
+use crate::harness::{Harness, Setup, exec, query, request};
 use crate::reached::Reached;
-use crate::shell::{Setup, Shell, exec, query, request};
-use begun::Files;
+use initial::Files;
 
-mod begun;
-mod change;
+mod initial;
+mod mutate;
 mod real;
 
 /// The maximum number of mutations per input.
-const CHANGES_MAX: usize = 8;
+const MUTATIONS_MAX: usize = 8;
 
 /// The events that the corpus must cover.
-pub const REACHES: &[&str] = &[
+pub const REQUIRED_EVENTS: &[&str] = &[
     "a real start",
     "a real start is refused",
     "answer: database",
@@ -58,7 +58,7 @@ pub fn run(bytes: &[u8]) -> Reached {
     if choice.is_multiple_of(16) {
         real::start(&files, u.ratio(1, 4).unwrap_or(false), &mut reached);
     } else {
-        foretold(&files, recovery, &mut reached);
+        check_prediction(&files, recovery, &mut reached);
         in_memory(&files, choice >> 4, &mut reached);
     }
     reached
@@ -70,7 +70,7 @@ fn disk(files: &Files) -> SimDisk {
 }
 
 /// Checks that recovery does what `check` predicts, and leaves a rejected directory unchanged.
-fn foretold(files: &Files, auto_recovery: bool, reached: &mut Reached) {
+fn check_prediction(files: &Files, auto_recovery: bool, reached: &mut Reached) {
     let disk = disk(files);
     let options = RecoverOptions {
         auto_recovery,
@@ -83,7 +83,7 @@ fn foretold(files: &Files, auto_recovery: bool, reached: &mut Reached) {
     let recovered = dir.recover(&options).map_err(|error| error.to_string());
     // Leftover files may be removed before a snapshot turns out to be corrupt.
     let repaired = auto_recovery || recovered.is_ok();
-    let recovered = recovered.and_then(|(recovered, _)| whole(&disk, recovered));
+    let recovered = recovered.and_then(|(recovered, _)| verify_snapshot(&disk, recovered));
     match (report.start, recovered) {
         (
             StartReport::Starts {
@@ -97,7 +97,7 @@ fn foretold(files: &Files, auto_recovery: bool, reached: &mut Reached) {
         ) => {
             reached.note("check: starts");
             for repair in &repairs {
-                reached.note(begun::name_of(repair));
+                reached.note(initial::name_of(repair));
             }
             assert_eq!((recovered.term, recovered.vote), (term, vote));
             let first = recovered.entries.first().map(|entry| entry.index);
@@ -128,7 +128,7 @@ fn foretold(files: &Files, auto_recovery: bool, reached: &mut Reached) {
 }
 
 /// Returns the recovered state, if its snapshot can be read to the end.
-fn whole(disk: &SimDisk, recovered: Recovered) -> std::result::Result<Recovered, String> {
+fn verify_snapshot(disk: &SimDisk, recovered: Recovered) -> std::result::Result<Recovered, String> {
     if let Some(meta) = &recovered.snapshot {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let mut reader = SnapshotReader::open(disk, meta).map_err(|error| text(&error))?;
@@ -143,8 +143,8 @@ fn in_memory(files: &Files, setup: u8, reached: &mut Reached) {
         id: BOOTSTRAP_ID,
         ..Setup::of(setup, true)
     };
-    let mut shell = match Shell::open(disk(files), setup, 1000) {
-        Ok(shell) => shell,
+    let mut harness = match Harness::open(disk(files), setup, 1000) {
+        Ok(harness) => harness,
         Err(why) => {
             assert!(!why.is_empty());
             reached.note(
@@ -157,25 +157,25 @@ fn in_memory(files: &Files, setup: u8, reached: &mut Reached) {
             return;
         }
     };
-    shell.reached.note("started");
-    shell.pass(5_000);
-    shell.settle();
-    if shell.machine.status().leading {
-        shell.reached.note("leads");
-        look(&mut shell);
-        shell.settle();
+    harness.reached.note("started");
+    harness.pass(5_000);
+    harness.settle();
+    if harness.machine.status().leading {
+        harness.reached.note("leads");
+        exercise(&mut harness);
+        harness.settle();
     }
-    if shell.fatal.is_none() && shell.machine.status().leading {
-        shell.starts_again();
+    if harness.fatal.is_none() && harness.machine.status().leading {
+        harness.check_restart();
     } else {
-        shell.reopened();
+        harness.reopened();
     }
-    reached.add(&shell.reached);
+    reached.add(&harness.reached);
 }
 
 /// Reads from and writes to every database.
-fn look(shell: &mut Shell) {
-    let mut names: Vec<_> = shell.contents().into_keys().collect();
+fn exercise(harness: &mut Harness) {
+    let mut names: Vec<_> = harness.contents().into_keys().collect();
     names.push("new".into());
     for name in names {
         let requests = [
@@ -184,28 +184,28 @@ fn look(shell: &mut Shell) {
             exec("CREATE TABLE another (x)"),
             request(&Request::Dump { name: &name }),
         ];
-        let id = shell.connect_to(&name, &requests);
-        shell.settle();
-        if shell.fatal.is_none() && shell.connections().contains(&id) {
-            let answers = shell.answers(id);
+        let id = harness.connect_to(&name, &requests);
+        harness.settle();
+        if harness.fatal.is_none() && harness.connections().contains(&id) {
+            let responses = harness.responses(id);
             let rows = |kind: &&u8| **kind == response_type::ROWS;
-            let messages = answers.len() - answers.iter().filter(rows).count();
+            let messages = responses.len() - responses.iter().filter(rows).count();
             assert!(
-                answers.len() >= 5 && messages >= 3 || messages >= 5,
-                "{answers:?}"
+                responses.len() >= 5 && messages >= 3 || messages >= 5,
+                "{responses:?}"
             );
         }
-        shell.close(id);
+        harness.close(id);
     }
 }
 
 fn directory(u: &mut Unstructured<'_>) -> Result<Files> {
-    let mut files = u.choose(begun::all())?.clone();
-    for _ in 0..u.int_in_range(0..=CHANGES_MAX)? {
+    let mut files = u.choose(initial::all())?.clone();
+    for _ in 0..u.int_in_range(0..=MUTATIONS_MAX)? {
         if files.is_empty() {
             break;
         }
-        change::change(u, &mut files)?;
+        mutate::mutate(u, &mut files)?;
     }
     Ok(files)
 }

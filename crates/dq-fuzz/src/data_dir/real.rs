@@ -12,18 +12,18 @@ use dq_wire::header::{Header, PROTOCOL_V1};
 use dq_wire::request::Request;
 use dq_wire::response::Response;
 
-use super::begun::Files;
+use super::initial::Files;
+use crate::harness::{open, query, request};
 use crate::reached::Reached;
-use crate::shell::{open, query, request};
 
 /// How long to wait for a response.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A dialer whose connections are always refused.
 #[derive(Debug)]
-struct Alone;
+struct RefusingDialer;
 
-impl Dial for Alone {
+impl Dial for RefusingDialer {
     fn dial(&self, _: &str, _: Duration) -> io::Result<OwnedFd> {
         Err(io::ErrorKind::ConnectionRefused.into())
     }
@@ -48,12 +48,12 @@ pub(super) fn start(files: &Files, recovery: bool, reached: &mut Reached) {
         .bind(BindAddr::Abstract(Vec::new()))
         .network_latency(Duration::from_millis(20))
         .auto_recovery(recovery)
-        .dialer(Alone)
+        .dialer(RefusingDialer)
         .start();
     match started {
         Ok(node) => {
             reached.note("a real start");
-            look(&node);
+            exercise(&node);
             // The node may already have stopped on an entry that cannot be applied.
             let _ = node.stop();
         }
@@ -71,7 +71,7 @@ pub(super) fn start(files: &Files, recovery: bool, reached: &mut Reached) {
 }
 
 /// Asks who the leader is, then tries to read a database.
-fn look(node: &Node) {
+fn exercise(node: &Node) {
     let BindAddr::Abstract(name) = node.local_addr() else {
         return;
     };
@@ -80,8 +80,8 @@ fn look(node: &Node) {
     else {
         return;
     };
-    let patient = stream.set_read_timeout(Some(PATIENCE));
-    patient.expect("a socket has this option");
+    let set_timeout = stream.set_read_timeout(Some(RESPONSE_TIMEOUT));
+    set_timeout.expect("a socket has this option");
     let requests = [
         request(&Request::Leader),
         open(b"test.db"),

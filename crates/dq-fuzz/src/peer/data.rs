@@ -11,8 +11,8 @@ use dq_wire::disk::fsm_snapshot::{DatabaseHead, encode_database_head, encode_sna
 use dq_wire::{Configuration, Role, Server, encode_frames_header};
 
 use super::number;
-use crate::session::damage;
-use crate::shell::{Setup, Shell, exec};
+use crate::harness::{Harness, Setup, exec};
+use crate::session::corrupt;
 
 /// The field in page 1 that holds the database's size in pages.
 const SIZE_FIELD: std::ops::Range<usize> = 28..32;
@@ -66,11 +66,11 @@ pub(crate) fn some_servers(u: &mut Unstructured<'_>) -> Result<Configuration> {
 pub(crate) fn image() -> &'static [u8] {
     static IMAGE: OnceLock<Vec<u8>> = OnceLock::new();
     IMAGE.get_or_init(|| {
-        let mut shell = Shell::start(Setup::of(0, true));
+        let mut harness = Harness::start(Setup::of(0, true));
         let sql = "CREATE TABLE t (a INTEGER PRIMARY KEY, b); INSERT INTO t (b) VALUES ('x'), (zeroblob(9000))";
-shell.connect_to(b"d", &[exec(sql)]);
-        shell.settle();
-        let contents = shell.contents();
+harness.connect_to(b"d", &[exec(sql)]);
+        harness.settle();
+        let contents = harness.contents();
         contents.into_values().next().expect("one is open")
     })
 }
@@ -194,7 +194,7 @@ pub(crate) fn snapshot(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
         bytes.extend(wal);
     }
     if u.ratio(1, 4)? {
-        damage(u, &mut bytes)?;
+        corrupt(u, &mut bytes)?;
     }
     Ok(bytes)
 }

@@ -9,8 +9,8 @@ use dq_raft::{
 use dq_wire::BARRIER_PAYLOAD;
 
 use super::{data, number};
-use crate::session::damage;
-use crate::shell::{Shell, echo};
+use crate::harness::{Harness, echo};
+use crate::session::corrupt;
 
 /// Returns the plausible number three times out of four, and otherwise an arbitrary one.
 fn mostly<'u>(
@@ -27,23 +27,23 @@ fn mostly<'u>(
 /// Returns a message, usually one that matches the node's log, and any snapshot data that follows it.
 pub(super) fn message(
     u: &mut Unstructured<'_>,
-    shell: &Shell,
+    harness: &Harness,
     from: u64,
 ) -> Result<(Message, Vec<u8>)> {
-    let status = shell.machine.status();
+    let status = harness.machine.status();
     let term = mostly(u, |u| Ok(status.term + u.int_in_range(0..=1)?))?;
     let index = mostly(u, |u| {
         Ok(status.last_index.saturating_sub(u.int_in_range(0..=3)?))
     })?;
     let at = mostly(u, |_| {
-        Ok(shell.machine.driver().term_at(index).unwrap_or(0))
+        Ok(harness.machine.driver().term_at(index).unwrap_or(0))
     })?;
     let mut data = Vec::new();
     let message = match u.int_in_range(0..=8)? {
         0..=3 => {
             let mut entries = Vec::new();
             for i in 1..=u.int_in_range(0..=3)? {
-                entries.push(entry(u, shell, index.wrapping_add(i), term)?);
+                entries.push(entry(u, harness, index.wrapping_add(i), term)?);
             }
             let leader_commit = mostly(u, |u| Ok(index.saturating_add(u.int_in_range(0..=3)?)))?;
             Message::AppendEntries(AppendEntries {
@@ -110,7 +110,7 @@ pub(super) fn message(
     Ok((message, data))
 }
 
-fn entry(u: &mut Unstructured<'_>, shell: &Shell, index: u64, term: u64) -> Result<LogEntry> {
+fn entry(u: &mut Unstructured<'_>, harness: &Harness, index: u64, term: u64) -> Result<LogEntry> {
     let (kind, payload) = match u.int_in_range(0..=7)? {
         0 => (
             EntryKind::Barrier,
@@ -129,12 +129,12 @@ fn entry(u: &mut Unstructured<'_>, shell: &Shell, index: u64, term: u64) -> Resu
         }
         3..=5 => {
             let mut bytes = data::some_command(u, |name| {
-                let mut databases = shell.machine.databases();
+                let mut databases = harness.machine.databases();
                 let found = databases.find(|(found, _)| *found == name)?;
                 Some(found.1.fingerprint())
             })?;
             if u.ratio(1, 3)? {
-                damage(u, &mut bytes)?;
+                corrupt(u, &mut bytes)?;
             }
             bytes.resize(bytes.len().next_multiple_of(8), 0);
             (EntryKind::Command, Bytes::from(bytes).into())

@@ -12,9 +12,9 @@ use dq_wire::header::{PROTOCOL_V1, response_type};
 use dq_wire::request::Request;
 use dq_wire::{ParamsBuf, Role};
 
+use crate::harness::{Answer, Harness, Setup, encoded, exec, hello, opening, probe_response};
 use crate::reached::Reached;
-use crate::session::damage;
-use crate::shell::{Answer, Setup, Shell, described, encoded, exec, hello, opening};
+use crate::session::corrupt;
 
 pub(crate) mod data;
 mod messages;
@@ -29,7 +29,7 @@ const CONNECTIONS_MAX: usize = 8;
 const ROUNDS_MAX: usize = 20;
 
 /// The events that the corpus must cover.
-pub const REACHES: &[&str] = &[
+pub const REQUIRED_EVENTS: &[&str] = &[
     "answer: files",
     "answer: leadership lost",
     "answer: not leader",
@@ -68,81 +68,81 @@ pub const REACHES: &[&str] = &[
 pub fn run(bytes: &[u8]) -> Reached {
     let mut u = Unstructured::new(bytes);
     let setup = Setup::of(u.arbitrary().unwrap_or_default(), false);
-    let mut shell = Shell::start(setup);
-    shell.say(2, &beginning());
+    let mut harness = Harness::start(setup);
+    harness.send_from_peer(2, &first_append());
     // A voter without a log accepts nothing for two election timeouts.
-    shell.pass(2_000);
-    shell.say(2, &beginning());
-    shell.turn();
+    harness.pass(2_000);
+    harness.send_from_peer(2, &first_append());
+    harness.turn();
     for _ in 0..EVENTS_MAX {
-        if u.is_empty() || shell.fatal.is_some() || event(&mut u, &mut shell).is_err() {
+        if u.is_empty() || harness.fatal.is_some() || event(&mut u, &mut harness).is_err() {
             break;
         }
     }
-    for id in shell.connections() {
-        shell.close(id);
+    for id in harness.connections() {
+        harness.close(id);
     }
-    shell.settle();
+    harness.settle();
     // A leader that hears from no peer fails its pending requests.
-    shell.pass(60_000);
-    shell.settle();
-    let again = shell.reopened();
-    if shell.fatal.is_none() {
-        let status = shell.machine.status();
+    harness.pass(60_000);
+    harness.settle();
+    let again = harness.reopened();
+    if harness.fatal.is_none() {
+        let status = harness.machine.status();
         assert_eq!(status.connections, 0);
         let found = again.machine.status();
         assert!(
             found.term >= status.term && found.last_index >= status.last_index,
             "there was {status:?}, and a start finds {found:?}"
         );
-        asks(&mut shell);
-        leads_and_writes(&mut shell);
+        check_responds(&mut harness);
+        leads_and_writes(&mut harness);
     }
-    shell.reached
+    harness.reached
 }
 
 /// Checks that with cooperative peers the node is elected and commits a write. This is skipped if it is not a voter, or
 /// if it has lost its log or moved and must first hear from a leader.
-fn leads_and_writes(shell: &mut Shell) {
-    let driver = shell.machine.driver();
+fn leads_and_writes(harness: &mut Harness) {
+    let driver = harness.machine.driver();
     let server = driver.configuration().server(1);
     if server.is_none_or(|server| server.role != Role::Voter) || driver.has_lost_log() {
         return;
     }
     for _ in 0..ROUNDS_MAX {
-        wins(shell);
-        if shell.fatal.is_some() {
+        elect(harness);
+        if harness.fatal.is_some() {
             return; // it has committed entries that cannot be applied
         }
-        if !shell.machine.status().leading {
+        if !harness.machine.status().leading {
             continue;
         }
-        let id = shell.connect_to(b"afterwards", &[exec("CREATE TABLE IF NOT EXISTS t (a)")]);
-        shell.turn();
-        while shell.answer_oldest(Answer::Yes) {
-            shell.settle();
+        let id = harness.connect_to(b"afterwards", &[exec("CREATE TABLE IF NOT EXISTS t (a)")]);
+        harness.turn();
+        while harness.respond_to_oldest(Answer::Yes) {
+            harness.settle();
         }
-        let answers = shell.answers(id);
-        shell.close(id);
-        if answers == [response_type::DB, response_type::RESULT] {
+        let responses = harness.responses(id);
+        harness.close(id);
+        if responses == [response_type::DB, response_type::RESULT] {
             return;
         }
     }
-    let status = shell.machine.status();
+    let status = harness.machine.status();
     panic!("the node neither gave up nor carries out a write: {status:?}");
 }
 
 /// Asks for the leader as a client.
-fn asks(shell: &mut Shell) {
-    let id = shell.connect();
+fn check_responds(harness: &mut Harness) {
+    let id = harness.connect();
     let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
     Request::Leader.encode(&mut bytes);
-    shell.send(id, &bytes);
-    assert_eq!(shell.answers(id), [1]);
+    harness.send(id, &bytes);
+    assert_eq!(harness.responses(id), [1]);
 }
 
 /// Returns the first leader's message, which sets up three voters and a database.
-fn beginning() -> Message {
+fn first_append() -> Message {
     let voters = data::servers(&[Role::Voter; 3]);
     let pages = data::image().len() / PAGE_SIZE;
     Message::AppendEntries(AppendEntries {
@@ -158,79 +158,79 @@ fn beginning() -> Message {
     })
 }
 
-fn event(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
-    let connections = shell.connections();
+fn event(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
+    let connections = harness.connections();
     let kind = u.int_in_range(0..=27)?;
     if connections.is_empty() || kind == 0 && connections.len() < CONNECTIONS_MAX {
         let peer = match u.int_in_range(0..=7)? {
             0 => u.arbitrary()?,
             _ => u.int_in_range(2..=3)?,
         };
-        let id = shell.connect_peer(peer);
+        let id = harness.connect_peer(peer);
         let mut bytes = hello(peer);
         if u.ratio(1, 16)? {
-            damage(u, &mut bytes)?;
+            corrupt(u, &mut bytes)?;
         }
-        return send(u, shell, id, &bytes);
+        return send(u, harness, id, &bytes);
     }
     let id = *u.choose(&connections)?;
     match kind {
         0..=9 => {
             let from = u.int_in_range(2..=3)?;
             let id = if u.ratio(3, 4)? {
-                shell.connection_of(from).unwrap_or(id)
+                harness.connection_of(from).unwrap_or(id)
             } else {
                 id
             };
-            let (message, data) = messages::message(u, shell, from)?;
+            let (message, data) = messages::message(u, harness, from)?;
             let mut bytes = encoded(&message, data.len() as u64);
             bytes.extend(data);
             if u.ratio(1, 8)? {
-                damage(u, &mut bytes)?;
+                corrupt(u, &mut bytes)?;
             }
-            send(u, shell, id, &bytes)?;
+            send(u, harness, id, &bytes)?;
         }
         10 => {
             let count = u.int_in_range(0..=64)?.min(u.len());
             let bytes = u.bytes(count)?;
-            shell.send(id, bytes);
+            harness.send(id, bytes);
         }
-        11 => shell.close(id),
-        12 => shell.end_sending(id),
-        13 | 14 => shell.pass(u.int_in_range(0..=3000)?),
-        15 => shell.peer(u.int_in_range(1..=3)?, u.arbitrary()?),
-        16 => _ = shell.finish_disk(),
-        17 => shell.defer_disk = u.arbitrary()?,
-        18 => shell.disk_full(u.ratio(1, 4)?),
-        19 | 20 => client(u, shell)?,
+        11 => harness.close(id),
+        12 => harness.end_sending(id),
+        13 | 14 => harness.pass(u.int_in_range(0..=3000)?),
+        15 => harness.peer(u.int_in_range(1..=3)?, u.arbitrary()?),
+        16 => _ = harness.finish_disk(),
+        17 => harness.defer_disk = u.arbitrary()?,
+        18 => harness.disk_full(u.ratio(1, 4)?),
+        19 | 20 => client(u, harness)?,
         21..=23 => {
             for _ in 0..u.int_in_range(1..=4)? {
-                if !shell.answer_oldest(some_answer(u)?) {
+                if !harness.respond_to_oldest(some_answer(u)?) {
                     break;
                 }
             }
         }
-        24 => wins(shell),
+        24 => elect(harness),
         25 => {
             let alive = u.ratio(3, 4)?;
-            shell.answer_poll(|id| alive.then(|| described(id, 1)));
+            harness.answer_poll(|id| alive.then(|| probe_response(id, 1)));
         }
-        26 if u.ratio(1, 4)? => shell.restart(),
-        26 if u.ratio(1, 3)? => shell.hand_over(),
-        26 => shell.snapshot_sent(
+        26 if u.ratio(1, 4)? => harness.restart(),
+        26 if u.ratio(1, 3)? => harness.transfer_leadership(),
+        26 => harness.snapshot_sent(
             u.int_in_range(1..=3)?,
             *u.choose(&[None, Some(true), Some(false)])?,
         ),
-        _ => shell.turn(),
+        _ => harness.turn(),
     }
     if u.ratio(1, 2)? {
-        shell.turn();
+        harness.turn();
     }
     Ok(())
 }
 
 fn some_answer(u: &mut Unstructured<'_>) -> Result<Answer> {
-    let answers = [
+    let responses = [
         Answer::Yes,
         Answer::Yes,
         Answer::Yes,
@@ -238,29 +238,29 @@ fn some_answer(u: &mut Unstructured<'_>) -> Result<Answer> {
         Answer::No,
         Answer::Nothing,
     ];
-    Ok(*u.choose(&answers)?)
+    Ok(*u.choose(&responses)?)
 }
 
 /// Lets the election timeout expire and grants the node's vote requests.
-fn wins(shell: &mut Shell) {
-    shell.said.clear();
+fn elect(harness: &mut Harness) {
+    harness.sent.clear();
     for _ in 0..8 {
-        shell.pass(500);
-        while shell.answer_oldest(Answer::Yes) {
-            shell.finish_disk();
+        harness.pass(500);
+        while harness.respond_to_oldest(Answer::Yes) {
+            harness.finish_disk();
         }
-        if shell.machine.status().leading || shell.fatal.is_some() {
+        if harness.machine.status().leading || harness.fatal.is_some() {
             break;
         }
     }
 }
 
 /// Connects a client that reads, writes or changes the membership, and may then disconnect.
-fn client(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
-    if shell.connections().len() >= CONNECTIONS_MAX {
+fn client(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
+    if harness.connections().len() >= CONNECTIONS_MAX {
         return Ok(());
     }
-    let id = shell.connect();
+    let id = harness.connect();
     let name: &[u8] = u.choose(&[&b"d"[..], b"d", b"d", b"e"])?;
     let mut bytes = opening(name);
     let none = ParamsBuf::default();
@@ -300,24 +300,24 @@ fn client(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
         };
         request.encode(&mut bytes);
     }
-    shell.send(id, &bytes);
+    harness.send(id, &bytes);
     if u.arbitrary()? {
-        shell.turn();
-        shell.close(id);
+        harness.turn();
+        harness.close(id);
     }
     Ok(())
 }
 
-fn send(u: &mut Unstructured<'_>, shell: &mut Shell, id: u64, bytes: &[u8]) -> Result<()> {
+fn send(u: &mut Unstructured<'_>, harness: &mut Harness, id: u64, bytes: &[u8]) -> Result<()> {
     let (first, rest) = if u.ratio(1, 4)? {
         bytes.split_at(u.int_in_range(0..=bytes.len())?)
     } else {
         (bytes, &[][..])
     };
-    shell.send(id, first);
+    harness.send(id, first);
     if !rest.is_empty() {
-        shell.turn();
-        shell.send(id, rest);
+        harness.turn();
+        harness.send(id, rest);
     }
     Ok(())
 }

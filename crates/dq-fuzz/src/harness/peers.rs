@@ -5,7 +5,7 @@ use dq_raft::{AppendEntriesResult, Echo, Features, Message, RequestVoteResult};
 use dq_server::internals::node::messages;
 use dq_wire::{Configuration, Role, Server, raft_rpc};
 
-use super::Shell;
+use super::Harness;
 
 /// How a peer responds to a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,9 +57,9 @@ pub(crate) fn echo(seq: u32, lease_ms: u32) -> Echo {
     }
 }
 
-impl Shell {
+impl Harness {
     /// Sends a message from a peer, connecting first if necessary.
-    pub fn say(&mut self, peer: u64, message: &Message) {
+    pub fn send_from_peer(&mut self, peer: u64, message: &Message) {
         let id = self.connection_of(peer).unwrap_or_else(|| {
             let id = self.connect_peer(peer);
             self.send(id, &hello(peer));
@@ -69,8 +69,8 @@ impl Shell {
     }
 
     /// Responds to the oldest unanswered message. Returns false if there is none.
-    pub fn answer_oldest(&mut self, answer: Answer) -> bool {
-        let Some((peer, message)) = self.said.pop_front() else {
+    pub fn respond_to_oldest(&mut self, answer: Answer) -> bool {
+        let Some((peer, message)) = self.sent.pop_front() else {
             return false;
         };
         let yes = matches!(answer, Answer::Yes | Answer::YesLikeC);
@@ -100,7 +100,7 @@ impl Shell {
             | Message::RequestVoteResult(_)
             | Message::TimeoutNow { .. } => return true,
         };
-        self.say(peer, &reply);
+        self.send_from_peer(peer, &reply);
         true
     }
 }

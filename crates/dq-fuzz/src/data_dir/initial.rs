@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use dq_raft::log::plan::FileOp;
 use dq_server::BOOTSTRAP_ID;
 
-use crate::shell::{Setup, Shell, exec};
+use crate::harness::{Harness, Setup, exec};
 
 /// Contents by file name.
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
@@ -17,7 +17,9 @@ pub(super) fn all() -> &'static [Files] {
     ALL.get_or_init(|| {
         let golden = ["stopped", "killed", "snapshots-stopped", "snapshots-killed"];
         let mut all: Vec<Files> = golden.map(read_golden).into();
-        all.extend([(2, 0), (40, 0), (40, 2), (60, 8)].map(|(writes, setup)| ours(writes, setup)));
+        all.extend(
+            [(2, 0), (40, 0), (40, 2), (60, 8)].map(|(writes, setup)| written_by_dq(writes, setup)),
+        );
         all
     })
 }
@@ -39,24 +41,24 @@ fn read_golden(name: &str) -> Files {
 }
 
 /// Returns the directory of a dq node that was killed after this many writes.
-fn ours(writes: usize, setup: u8) -> Files {
-    let mut shell = Shell::start(Setup {
+fn written_by_dq(writes: usize, setup: u8) -> Files {
+    let mut harness = Harness::start(Setup {
         id: BOOTSTRAP_ID,
         ..Setup::of(setup, true)
     });
     for (name, odd) in [(&b"d"[..], 0), (b"e", 1)] {
-        let id = shell.connect_to(name, &[]);
+        let id = harness.connect_to(name, &[]);
         for write in 0..writes {
             let sql = match write {
                 0 => "CREATE TABLE t (a INTEGER PRIMARY KEY, b)",
                 _ if write % 7 == odd => "INSERT INTO t (b) VALUES (zeroblob(9000))",
                 _ => "INSERT INTO t (b) VALUES ('x')",
             };
-            shell.send(id, &exec(sql));
-            shell.settle();
+            harness.send(id, &exec(sql));
+            harness.settle();
         }
     }
-    shell.files()
+    harness.files()
 }
 
 /// Returns the event name of a repair, for [`Reached`](crate::reached::Reached).

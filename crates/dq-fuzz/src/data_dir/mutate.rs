@@ -9,20 +9,20 @@ use dq_wire::disk::snapshot_meta::SnapshotMetaFile;
 use dq_wire::{EntryHeader, EntryKind};
 use lz4_flex::frame::{FrameDecoder, FrameEncoder, FrameInfo};
 
-use super::begun::Files;
+use super::initial::Files;
 use crate::peer::data;
-use crate::session::damage;
+use crate::session::corrupt;
 
 /// The most bytes to decompress from a snapshot.
 const CONTENT_MAX: u64 = 4 << 20;
 
 /// Applies one mutation to a directory.
-pub(super) fn change(u: &mut Unstructured<'_>, files: &mut Files) -> Result<()> {
+pub(super) fn mutate(u: &mut Unstructured<'_>, files: &mut Files) -> Result<()> {
     let names: Vec<String> = files.keys().cloned().collect();
     let name = u.choose(&names)?.clone();
     let mut content = files.get(&name).cloned().unwrap_or_default();
     match u.int_in_range(0..=11)? {
-        0 => damage(u, &mut content)?,
+        0 => corrupt(u, &mut content)?,
         1 => {
             let at = u.int_in_range(0..=content.len() / 8)? * 8;
             let word = number(u)?.to_le_bytes();
@@ -52,7 +52,7 @@ pub(super) fn change(u: &mut Unstructured<'_>, files: &mut Files) -> Result<()> 
             let others = files.insert(other, content);
             content = others.unwrap_or_default();
         }
-        7..=9 => within(u, &name, &mut content)?,
+        7..=9 => mutate_content(u, &name, &mut content)?,
         10 => {
             let metadata = Metadata {
                 version: number(u)?,
@@ -98,7 +98,7 @@ fn new_name(u: &mut Unstructured<'_>) -> Result<String> {
 }
 
 /// Mutates the decoded content of a file and re-encodes it with valid checksums.
-fn within(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result<()> {
+fn mutate_content(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result<()> {
     if name.ends_with(".meta") {
         if let Ok(mut file) = SnapshotMetaFile::decode(content) {
             match u.int_in_range(0..=4)? {
@@ -126,7 +126,7 @@ fn within(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result
             plain = content.clone();
         }
         match u.int_in_range(0..=4)? {
-            0 => damage(u, &mut plain)?,
+            0 => corrupt(u, &mut plain)?,
             1 if plain.len() > 8 => {
                 let at = u.int_in_range(0..=plain.len() / 8 - 1)? * 8;
                 plain[at..at + 8].copy_from_slice(&number(u)?.to_le_bytes());
@@ -168,7 +168,7 @@ fn within(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result
                             let kinds = [EntryKind::Command, EntryKind::Barrier, EntryKind::Change];
                             kind = *u.choose(&kinds)?;
                         }
-                        2 => damage(u, &mut bytes)?,
+                        2 => corrupt(u, &mut bytes)?,
                         3 => bytes.truncate(u.int_in_range(0..=bytes.len())?),
                         _ => {}
                     }

@@ -4,7 +4,7 @@
 use arbitrary::{Result, Unstructured};
 use dq_wire::header::response_type::{FAILURE, RESULT};
 
-use crate::shell::{Shell, exec};
+use crate::harness::{Harness, exec};
 
 /// The number of clients that write during the shutdown.
 const CLIENTS: usize = 3;
@@ -21,35 +21,35 @@ struct Write {
 }
 
 /// Creates the table.
-pub(crate) fn prepare(shell: &mut Shell) {
-    let id = shell.connect_to(DATABASE, &[exec("CREATE TABLE t (n)")]);
-    shell.settle();
-    assert_eq!(shell.answers(id).last(), Some(&RESULT));
-    shell.close(id);
+pub(crate) fn prepare(harness: &mut Harness) {
+    let id = harness.connect_to(DATABASE, &[exec("CREATE TABLE t (n)")]);
+    harness.settle();
+    assert_eq!(harness.responses(id).last(), Some(&RESULT));
+    harness.close(id);
 }
 
 /// Shuts the node down in the middle of a series of writes.
-pub(crate) fn run(u: &mut Unstructured<'_>, shell: &mut Shell) {
-    let clients = [(); CLIENTS].map(|()| shell.connect_to(DATABASE, &[]));
+pub(crate) fn run(u: &mut Unstructured<'_>, harness: &mut Harness) {
+    let clients = [(); CLIENTS].map(|()| harness.connect_to(DATABASE, &[]));
     let mut writes = Vec::new();
     // Running out of input just ends the events.
-    let _ = events(u, shell, &clients, &mut writes);
-    shell.stop();
-    let _ = events(u, shell, &clients, &mut writes);
+    let _ = events(u, harness, &clients, &mut writes);
+    harness.stop();
+    let _ = events(u, harness, &clients, &mut writes);
     for _ in 0..1000 {
-        while shell.run_job() || shell.finish_disk() {}
-        shell.pass(10);
-        if shell.stopped {
+        while harness.run_job() || harness.finish_disk() {}
+        harness.pass(10);
+        if harness.stopped {
             break;
         }
     }
-    assert!(shell.stopped, "a stop does not end");
-    check(shell, &clients, &writes);
+    assert!(harness.stopped, "a stop does not end");
+    check(harness, &clients, &writes);
 }
 
 fn events(
     u: &mut Unstructured<'_>,
-    shell: &mut Shell,
+    harness: &mut Harness,
     clients: &[u64],
     writes: &mut Vec<Write>,
 ) -> Result<()> {
@@ -59,17 +59,17 @@ fn events(
                 let number = writes.len();
                 let (rows, sql) = text(u.int_in_range(0..=5)?, number);
                 let client = *u.choose(clients)?;
-                shell.send(client, &exec(&sql));
+                harness.send(client, &exec(&sql));
                 writes.push(Write { client, rows });
             }
-            6 => _ = shell.run_job(),
-            7 => _ = shell.finish_disk(),
+            6 => _ = harness.run_job(),
+            7 => _ = harness.finish_disk(),
             8 => {
-                shell.defer_jobs = u.arbitrary()?;
-                shell.defer_disk = u.arbitrary()?;
+                harness.defer_jobs = u.arbitrary()?;
+                harness.defer_disk = u.arbitrary()?;
             }
-            9 => shell.pass(u.int_in_range(0..=1000)?),
-            _ => shell.turn(),
+            9 => harness.pass(u.int_in_range(0..=1000)?),
+            _ => harness.turn(),
         }
     }
     Ok(())
@@ -93,17 +93,17 @@ fn text(kind: u8, number: usize) -> (u64, String) {
 }
 
 /// Compares what the clients were told with the rows found after a restart.
-fn check(shell: &mut Shell, clients: &[u64], writes: &[Write]) {
-    let mut again = shell.reopened();
+fn check(harness: &mut Harness, clients: &[u64], writes: &[Write]) {
+    let mut again = harness.reopened();
     // Wait out any lease that the node may have granted.
     again.pass(10_000);
     let reader = again.connect_to(DATABASE, &[]);
     again.settle();
-    again.answers(reader);
+    again.responses(reader);
     for &client in clients {
-        let connected = shell.connections().contains(&client);
+        let connected = harness.connections().contains(&client);
         // Skip the response to OPEN.
-        let mut told = shell.results(client).into_iter().skip(1);
+        let mut told = harness.results(client).into_iter().skip(1);
         for (number, write) in writes.iter().enumerate() {
             if write.client != client {
                 continue;

@@ -8,10 +8,10 @@ use dq_server::internals::node::{Input, Output, Polled};
 use dq_server::internals::{snapshot, storage};
 use dq_sim::host::{DiskWork, Left};
 
-use super::{Deferred, SAID_MAX, Shell, jobs, works};
+use super::{Deferred, Harness, SENT_MAX, jobs, works};
 
-impl Shell {
-    pub(super) fn carry_out(&mut self) {
+impl Harness {
+    pub(super) fn execute_outputs(&mut self) {
         while let Some(output) = self.machine.poll_output() {
             if matches!(output, Output::Discard(_)) {
                 self.reached.note("snapshot discarded");
@@ -31,10 +31,10 @@ impl Shell {
             Input::SnapshotReceived(..) => self.reached.note("snapshot refused"),
             _ => {}
         }
-        self.again(input);
+        self.feed(input);
     }
 
-    fn again(&mut self, input: Input<'_>) {
+    fn feed(&mut self, input: Input<'_>) {
         self.machine.step(self.now, input);
     }
 
@@ -45,17 +45,17 @@ impl Shell {
                 pieces,
                 notify,
             } => {
-                let Some(wire) = self.wires.get_mut(&conn) else {
+                let Some(connection) = self.connections.get_mut(&conn) else {
                     return;
                 };
-                wire.take(&pieces, &mut self.reached);
-                if notify && wire.reading {
-                    self.again(Input::Drained(conn));
+                connection.take(&pieces, &mut self.reached);
+                if notify && connection.reading {
+                    self.feed(Input::Drained(conn));
                 } else {
-                    wire.notify |= notify;
+                    connection.notify |= notify;
                 }
             }
-            Output::Close(conn) | Output::Cut(conn) => _ = self.wires.remove(&conn),
+            Output::Close(conn) | Output::Cut(conn) => _ = self.connections.remove(&conn),
             Output::Pause(conn) => {
                 self.reached.note("connection paused");
                 self.pause(conn, true);
@@ -65,15 +65,15 @@ impl Shell {
             Output::Snapshot(meta, databases) => {
                 self.reached.note("snapshot taken");
                 let work = self.host.write_snapshot(meta, databases);
-                let written = works(self.host.write(vec![work.expect("the disk works")]));
+                let written = expect_disk(self.host.write(vec![work.expect("the disk works")]));
                 self.written.extend(written);
                 if !self.defer_disk
                     && let Some(report) = self.written.pop_front()
                 {
-                    self.again(report);
+                    self.feed(report);
                 }
             }
-            Output::SendPeer { to, message, .. } => self.carry_to_peer(to, message),
+            Output::SendPeer { to, message, .. } => self.send_to_peer(to, message),
             Output::Poll(members) => {
                 self.reached.note("members asked how they are");
                 if self.machine.driver().last_index() > 0 {
@@ -82,7 +82,7 @@ impl Shell {
                 // The leader does not say whether the node used to be a voter, so it is treated as a voter that has
                 // lost its log.
                 let silent = |(id, _)| Polled { id, answer: None };
-                self.again(Input::Polled(members.into_iter().map(silent).collect()));
+                self.feed(Input::Polled(members.into_iter().map(silent).collect()));
             }
             Output::Fatal(why) => {
                 self.reached.note("gave up");
@@ -98,7 +98,7 @@ impl Shell {
                 "leadership not handed over"
             }),
             Output::StoreLease(bound_ms) => {
-                self.again(storage::store_lease(self.host.disk(), bound_ms));
+                self.feed(storage::store_lease(self.host.disk(), bound_ms));
             }
             // The harness has no cluster discovery.
             Output::Applied(..) | Output::Claimed(_) => {}
@@ -120,7 +120,7 @@ impl Shell {
         };
         self.reached.note("job for a worker");
         if was_inline {
-            self.again(Input::Moved(conn));
+            self.feed(Input::Moved(conn));
         }
         self.jobs.push_back((conn, job));
         if !self.defer_jobs
@@ -131,7 +131,7 @@ impl Shell {
     }
 
     fn finish(&mut self, conn: u64, finished: Finished) {
-        self.again(Input::Finished(conn, Box::new(finished)));
+        self.feed(Input::Finished(conn, Box::new(finished)));
     }
 
     fn persist(&mut self, work: DiskWork) {
@@ -145,17 +145,18 @@ impl Shell {
                 DiskOp::LostLog { .. } => "disk: a log that was lost",
             });
         }
-        self.durable.extend(works(self.host.write(vec![work])));
+        self.durable
+            .extend(expect_disk(self.host.write(vec![work])));
         if !self.defer_disk
             && let Some(report) = self.durable.pop_back()
         {
             self.durable.clear();
-            self.again(report);
+            self.feed(report);
         }
     }
 
     /// Sends a message to a peer, checking that it decodes and that any snapshot is readable.
-    fn carry_to_peer(&mut self, to: u64, message: Message) {
+    fn send_to_peer(&mut self, to: u64, message: Message) {
         let mut size = 0;
         self.reached.note(match &message {
             Message::AppendEntries(m) if m.entries.is_empty() => "said: heartbeat",
@@ -183,32 +184,32 @@ impl Shell {
         let mut bytes = BytesMut::from(&pieces.concat()[..]);
         let taken = messages::take(&mut bytes).expect("peers can read it");
         match (taken, &message) {
-            (Some(Received::Message(taken)), said) => assert_eq!(taken, *said),
+            (Some(Received::Message(taken)), sent) => assert_eq!(taken, *sent),
             (
                 Some(Received::Snapshot { term, .. }),
-                Message::InstallSnapshot { term: said, .. },
+                Message::InstallSnapshot { term: sent, .. },
             ) => {
-                assert_eq!(term, *said);
+                assert_eq!(term, *sent);
             }
-            (taken, said) => panic!("{said:?} is read as {taken:?}"),
+            (taken, sent) => panic!("{sent:?} is read as {taken:?}"),
         }
         assert!(bytes.is_empty());
-        if self.said.len() == SAID_MAX {
-            self.said.pop_front();
+        if self.sent.len() == SENT_MAX {
+            self.sent.pop_front();
         }
-        self.said.push_back((to, message));
+        self.sent.push_back((to, message));
     }
 
     fn pause(&mut self, conn: u64, paused: bool) {
-        let Some(wire) = self.wires.get_mut(&conn) else {
+        let Some(connection) = self.connections.get_mut(&conn) else {
             return;
         };
-        wire.paused = paused;
-        while let Some(wire) = self.wires.get_mut(&conn)
-            && !wire.paused
-            && let Some(bytes) = wire.inbox.pop_front()
+        connection.paused = paused;
+        while let Some(connection) = self.connections.get_mut(&conn)
+            && !connection.paused
+            && let Some(bytes) = connection.inbox.pop_front()
         {
-            self.again(Input::Bytes(conn, &bytes));
+            self.feed(Input::Bytes(conn, &bytes));
         }
     }
 }

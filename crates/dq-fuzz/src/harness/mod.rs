@@ -17,30 +17,30 @@ use dq_vfs::{Version, Vfs};
 use crate::reached::Reached;
 pub(crate) use client::open;
 pub use client::{exec, opening, prepare, query, request};
-pub(crate) use followers::echo;
-pub use followers::{Answer, encoded, hello, voters};
+use connection::Connection;
 pub use jobs::Deferred;
+pub(crate) use peers::echo;
+pub use peers::{Answer, encoded, hello, voters};
 use setup::settings;
 pub use setup::{MEMORY_MAX, Setup};
-use wire::Wire;
 
 mod client;
-mod followers;
+mod connection;
 mod jobs;
+mod outputs;
+mod peers;
 mod setup;
-mod wire;
-mod world;
 
 /// The maximum number of unanswered peer messages to keep.
-const SAID_MAX: usize = 16;
+const SENT_MAX: usize = 16;
 
 /// A node with its simulated environment.
-pub struct Shell {
+pub struct Harness {
     /// The node's state machine.
     pub machine: Node,
-    /// If set, jobs wait for [`Shell::run_job`] instead of running immediately.
+    /// If set, jobs wait for [`Harness::run_job`] instead of running immediately.
     pub defer_jobs: bool,
-    /// If set, disk completions wait for [`Shell::finish_disk`] instead of being reported immediately.
+    /// If set, disk completions wait for [`Harness::finish_disk`] instead of being reported immediately.
     pub defer_disk: bool,
     /// The fatal error that stopped the node, if any.
     pub fatal: Option<String>,
@@ -49,11 +49,11 @@ pub struct Shell {
     /// The events covered so far.
     pub reached: Reached,
     /// Messages sent to peers that have not been answered.
-    pub said: VecDeque<(u64, Message)>,
+    pub sent: VecDeque<(u64, Message)>,
     setup: Setup,
     host: Host,
     now: u64,
-    wires: BTreeMap<u64, Wire>,
+    connections: BTreeMap<u64, Connection>,
     next: u64,
     jobs: VecDeque<(u64, Deferred)>,
     /// Deferred completions of log writes. Those of snapshots are in `written`.
@@ -63,7 +63,7 @@ pub struct Shell {
 }
 
 /// Returns the probe response of a member that knows a leader but not the membership.
-pub fn described(failure_domain: u64, weight: u64) -> node::Answer {
+pub fn probe_response(failure_domain: u64, weight: u64) -> node::Answer {
     node::Answer {
         failure_domain,
         weight,
@@ -82,14 +82,14 @@ pub fn vfs() -> Arc<Vfs> {
     VFS.get_or_init(register).clone()
 }
 
-impl Shell {
+impl Harness {
     /// Starts a node on an empty disk.
-    pub fn start(setup: Setup) -> Shell {
-        Shell::open(SimDisk::new(), setup, 1000).expect("an empty disk is sound")
+    pub fn start(setup: Setup) -> Harness {
+        Harness::open(SimDisk::new(), setup, 1000).expect("an empty disk is sound")
     }
 
     /// Starts a node on a disk, or returns why it does not start.
-    pub fn open(disk: SimDisk, setup: Setup, now: u64) -> Result<Shell, String> {
+    pub fn open(disk: SimDisk, setup: Setup, now: u64) -> Result<Harness, String> {
         let dir = DataDir::with_disk(disk.clone()).map_err(|error| error.to_string())?;
         let raft = Options {
             id: setup.id,
@@ -100,7 +100,7 @@ impl Shell {
         };
         if setup.lease {
             // Persist the longest lease up front.
-            works(lease::store(&disk, ReadOptions::lease_ms(&raft)));
+            expect_disk(lease::store(&disk, ReadOptions::lease_ms(&raft)));
         }
         let boot = Boot {
             raft,
@@ -115,28 +115,28 @@ impl Shell {
         };
         let loaded = boot.load(&dir).map_err(|error| error.to_string())?;
         let (machine, writer) = loaded.machine(settings(setup), vfs(), None);
-        let mut shell = Shell {
+        let mut harness = Harness {
             machine,
             defer_jobs: false,
             defer_disk: false,
             fatal: None,
             stopped: false,
             reached: Reached::default(),
-            said: VecDeque::new(),
+            sent: VecDeque::new(),
             setup,
             host: Host::new(dir, writer, vfs(), setup.compression()),
             now,
-            wires: BTreeMap::new(),
+            connections: BTreeMap::new(),
             next: 2,
             jobs: VecDeque::new(),
             durable: VecDeque::new(),
             written: VecDeque::new(),
             polls: VecDeque::new(),
         };
-        shell.machine.start(shell.now);
-        shell.carry_out();
-        shell.turn();
-        Ok(shell)
+        harness.machine.start(harness.now);
+        harness.execute_outputs();
+        harness.turn();
+        Ok(harness)
     }
 
     /// Returns a copy of the disk as it would be after a power cut.
@@ -150,17 +150,17 @@ impl Shell {
     ///
     /// # Panics
     /// If the disk cannot be recovered, or its state differs from the node's.
-    pub fn reopened(&self) -> Shell {
+    pub fn reopened(&self) -> Harness {
         self.check_disk();
         let disk = self.disk_after_power_cut();
-        Shell::open(disk, self.setup, self.now).expect("a node can read what it has written")
+        Harness::open(disk, self.setup, self.now).expect("a node can read what it has written")
     }
 
     /// Checks that after a restart a sole voter becomes leader and has the same databases.
     ///
     /// # Panics
     /// If it does not.
-    pub fn starts_again(&self) {
+    pub fn check_restart(&self) {
         let mut again = self.reopened();
         // Wait out any lease that the node may have granted.
         again.pass(10_000);
@@ -235,33 +235,33 @@ impl Shell {
     fn accept(&mut self, peer: Option<u64>) -> u64 {
         let id = self.next;
         self.next += 1;
-        self.wires.insert(id, Wire::new(peer));
+        self.connections.insert(id, Connection::new(peer));
         self.step(Input::Accepted(id, Origin::default()));
         id
     }
 
     /// Returns the ids of the open connections.
     pub fn connections(&self) -> Vec<u64> {
-        self.wires.keys().copied().collect()
+        self.connections.keys().copied().collect()
     }
 
     /// Returns an open connection from this peer.
     pub fn connection_of(&self, peer: u64) -> Option<u64> {
-        let mut wires = self.wires.iter();
-        wires
-            .find(|(_, wire)| wire.peer == Some(peer))
+        let mut connections = self.connections.iter();
+        connections
+            .find(|(_, connection)| connection.peer == Some(peer))
             .map(|(id, _)| *id)
     }
 
     /// Sends bytes to the node. They are buffered while the node applies backpressure.
     pub fn send(&mut self, id: u64, bytes: &[u8]) {
-        let Some(wire) = self.wires.get_mut(&id) else {
+        let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
-        if wire.paused || !wire.inbox.is_empty() {
+        if connection.paused || !connection.inbox.is_empty() {
             // About as much as a socket buffer would hold.
-            if wire.inbox.iter().map(Bytes::len).sum::<usize>() < 1 << 18 {
-                wire.inbox.push_back(Bytes::copy_from_slice(bytes));
+            if connection.inbox.iter().map(Bytes::len).sum::<usize>() < 1 << 18 {
+                connection.inbox.push_back(Bytes::copy_from_slice(bytes));
             }
             return;
         }
@@ -270,14 +270,18 @@ impl Shell {
 
     /// Half-closes a connection from the client's side.
     pub fn end_sending(&mut self, id: u64) {
-        if self.wires.get(&id).is_some_and(|wire| !wire.paused) {
+        if self
+            .connections
+            .get(&id)
+            .is_some_and(|connection| !connection.paused)
+        {
             self.step(Input::Eof(id));
         }
     }
 
     /// Closes a connection from the client's side.
     pub fn close(&mut self, id: u64) {
-        if self.wires.remove(&id).is_some() {
+        if self.connections.remove(&id).is_some() {
             self.host.closed(id);
             self.step(Input::Closed(id));
         }
@@ -285,24 +289,26 @@ impl Shell {
 
     /// Makes the client start or stop reading responses.
     pub fn read(&mut self, id: u64, reading: bool) {
-        if let Some(wire) = self.wires.get_mut(&id) {
-            wire.reading = reading;
-            if reading && std::mem::take(&mut wire.notify) {
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.reading = reading;
+            if reading && std::mem::take(&mut connection.notify) {
                 self.step(Input::Drained(id));
             }
         }
     }
 
     /// Returns the types of the responses that a client has received since the last call.
-    pub fn answers(&mut self, id: u64) -> Vec<u8> {
+    pub fn responses(&mut self, id: u64) -> Vec<u8> {
         let results = self.results(id).into_iter();
         results.map(|(kind, _)| kind).collect()
     }
 
-    /// Like [`Shell::answers`], but pairs each type with the error code or the number of changed rows.
+    /// Like [`Harness::responses`], but pairs each type with the error code or the number of changed rows.
     pub fn results(&mut self, id: u64) -> Vec<(u8, u64)> {
-        let wire = self.wires.get_mut(&id);
-        wire.map_or(Vec::new(), |wire| std::mem::take(&mut wire.answers))
+        let connection = self.connections.get_mut(&id);
+        connection.map_or(Vec::new(), |connection| {
+            std::mem::take(&mut connection.responses)
+        })
     }
 
     /// Tells the node whether the disk is full.
@@ -337,13 +343,13 @@ impl Shell {
             id,
             answer: answer(id),
         };
-        let answers = members.into_iter().map(polled).collect();
-        self.step(Input::Polled(answers));
+        let responses = members.into_iter().map(polled).collect();
+        self.step(Input::Polled(responses));
         true
     }
 
     /// Asks the node to transfer its leadership.
-    pub fn hand_over(&mut self) {
+    pub fn transfer_leadership(&mut self) {
         self.step(Input::Transfer);
     }
 
@@ -380,7 +386,7 @@ impl Shell {
     }
 
     /// Returns a finished job to the node.
-    pub fn job_is_back(&mut self, id: u64, finished: Finished) {
+    pub fn finish_job(&mut self, id: u64, finished: Finished) {
         self.step(Input::Finished(id, Box::new(finished)));
     }
 
@@ -399,7 +405,7 @@ impl Shell {
         let Some((id, job)) = self.jobs.remove(at) else {
             return false;
         };
-        self.job_is_back(id, job.run_with_limit());
+        self.finish_job(id, job.run_with_limit());
         true
     }
 
@@ -423,7 +429,7 @@ impl Shell {
 
     fn step(&mut self, input: Input<'_>) {
         self.machine.step(self.now, input);
-        self.carry_out();
+        self.execute_outputs();
         let status = self.machine.status();
         let held = status.client_memory;
         // The request and response budgets, one response that is always admitted, and the last read.

@@ -10,14 +10,14 @@ use dq_wire::response::Response;
 use crate::reached::Reached;
 
 #[derive(Debug, Default)]
-pub(super) struct Wire {
+pub(super) struct Connection {
     /// Bytes buffered while the node has paused reading.
     pub(super) inbox: VecDeque<Bytes>,
     pub(super) paused: bool,
     /// An incomplete response.
     partial: Vec<u8>,
     /// Complete responses: the type, and the error code or number of changed rows.
-    pub(super) answers: Vec<(u8, u64)>,
+    pub(super) responses: Vec<(u8, u64)>,
     /// Whether the node wants to be notified when the client reads.
     pub(super) notify: bool,
     pub(super) reading: bool,
@@ -25,13 +25,13 @@ pub(super) struct Wire {
     pub(super) peer: Option<u64>,
 }
 
-impl Wire {
+impl Connection {
     /// Returns a connection whose remote end is reading.
-    pub(super) fn new(peer: Option<u64>) -> Wire {
-        Wire {
+    pub(super) fn new(peer: Option<u64>) -> Connection {
+        Connection {
             reading: true,
             peer,
-            ..Wire::default()
+            ..Connection::default()
         }
     }
 
@@ -69,7 +69,7 @@ impl Wire {
                 Ok(Response::Result { rows_affected, .. }) => rows_affected,
                 _ => 0,
             };
-            self.answers.push((kind, value));
+            self.responses.push((kind, value));
             at = start + size;
         }
         self.partial.drain(..at);

@@ -7,7 +7,7 @@ use dq_wire::ParamsBuf;
 use dq_wire::header::{PROTOCOL_V1, response_type};
 use dq_wire::request::Request;
 
-use super::Shell;
+use super::Harness;
 
 /// Returns the bytes of a request.
 pub fn request(request: &Request<'_>) -> Vec<u8> {
@@ -47,7 +47,7 @@ pub fn prepare(sql: &str) -> Vec<u8> {
     request(&Request::Prepare { schema, db, sql })
 }
 
-impl Shell {
+impl Harness {
     /// Connects a client that pipelines OPEN and these requests.
     pub fn connect_to(&mut self, database: &[u8], requests: &[Vec<u8>]) -> u64 {
         let id = self.connect();
@@ -62,7 +62,7 @@ impl Shell {
     pub fn client(&mut self, database: &str) -> u64 {
         let id = self.connect_to(database.as_bytes(), &[]);
         self.turn();
-        assert_eq!(self.answers(id), [response_type::DB]);
+        assert_eq!(self.responses(id), [response_type::DB]);
         id
     }
 
@@ -77,7 +77,7 @@ impl Shell {
     pub fn write(&mut self, id: u64, sql: &str) {
         self.exec(id, sql);
         self.settle();
-        assert_eq!(self.answers(id), [response_type::RESULT], "{sql}");
+        assert_eq!(self.responses(id), [response_type::RESULT], "{sql}");
     }
 
     /// Runs a deferred job, if there is one, on another thread while the node's clock advances.

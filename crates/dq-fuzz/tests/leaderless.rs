@@ -1,0 +1,99 @@
+//! A leaderless node diagnoses and reports the reason.
+
+use dq_fuzz::harness::{Harness, Setup, voters};
+use dq_raft::{AppendEntries, LogEntry, Message, Stamp, kit};
+use dq_server::internals::node::Answer;
+
+/// Returns the probe response of a member that knows this leader and these voters.
+fn answer(leader: u64, ids: &[u64]) -> Answer {
+    Answer {
+        leader,
+        members: voters(ids),
+        ..Answer::default()
+    }
+}
+
+/// Sends these entries from node 2 as leader of this term.
+fn append_from_leader(harness: &mut Harness, term: u64, entries: Vec<LogEntry>) {
+    let prev_index = entries.first().map_or(2, |first| first.index - 1);
+    let message = AppendEntries {
+        term,
+        prev_index,
+        prev_term: prev_index.min(1),
+        leader_commit: 2,
+        entries,
+        stamp: Stamp::default(),
+    };
+    harness.send_from_peer(2, &Message::AppendEntries(message));
+    harness.turn();
+}
+
+/// Returns node 1 of three, following node 2.
+fn follower() -> Harness {
+    let mut harness = Harness::start(Setup::of(0, false));
+    append_from_leader(&mut harness, 1, vec![change(1, &[2, 3])]);
+    append_from_leader(&mut harness, 1, vec![change(2, &[1, 2, 3])]);
+    assert_eq!(harness.machine.status().last_index, 2);
+    harness
+}
+
+fn change(index: u64, ids: &[u64]) -> LogEntry {
+    kit::change(index, 1, &voters(ids))
+}
+
+fn reason(harness: &Harness) -> String {
+    harness.machine.status().waits_because.unwrap_or_default()
+}
+
+#[test]
+fn new_node_reports_waiting_to_be_added() {
+    let mut harness = Harness::start(Setup::of(0, false));
+    assert_eq!(reason(&harness), "");
+    harness.pass(2_000);
+    let text = reason(&harness);
+    assert!(text.contains("waiting to be added"), "{text}");
+}
+
+#[test]
+fn follower_names_missing_voters() {
+    let mut harness = follower();
+    assert!(!harness.answer_poll(|_| None), "it has a leader");
+    // Two election timeouts, plus the delay before it probes.
+    harness.pass(2_500);
+    assert!(harness.answer_poll(|_| None), "it asks the others");
+    let want = "no leader: 2 of 3 voters are needed; node 2 at 2 and node 3 at 3 do not answer";
+    assert_eq!(reason(&harness), want);
+    harness.pass(10_000);
+    let waits = |id| (id == 3).then(|| answer(0, &[1, 2, 3]));
+    assert!(harness.answer_poll(waits), "it asks again");
+    assert_eq!(reason(&harness), "", "there can be an election");
+    append_from_leader(&mut harness, 9, Vec::new());
+    assert_eq!(harness.machine.status().leader.map(|(id, _)| id), Some(2));
+    assert_eq!(reason(&harness), "");
+}
+
+#[test]
+fn removed_node_learns_of_removal_from_peers() {
+    let mut harness = follower();
+    harness.pass(2_500);
+    assert!(harness.answer_poll(|_| Some(answer(2, &[2, 3]))));
+    let text = reason(&harness);
+    assert!(
+        text.starts_with("removed from its cluster: node 2 at 2"),
+        "{text}"
+    );
+}
+
+#[test]
+fn removed_node_confirms_logged_removal() {
+    let mut harness = follower();
+    append_from_leader(&mut harness, 1, vec![change(3, &[2, 3])]);
+    harness.pass(2_500);
+    // A leader may have added it meanwhile.
+    assert!(harness.answer_poll(|_| Some(answer(2, &[1, 2, 3]))));
+    assert_eq!(reason(&harness), "");
+    harness.pass(10_000);
+    assert!(harness.answer_poll(|_| Some(answer(2, &[2, 3]))));
+    let text = reason(&harness);
+    assert!(text.starts_with("removed from its cluster"), "{text}");
+}
