@@ -328,15 +328,17 @@ pub fn snapshot_file(input: &[u8]) {
         read_file(&frame);
     }
     let mut packed = FrameEncoder::new(Vec::new());
-    packed.write_all(input).expect("memory takes it");
-    let packed = packed.finish().expect("memory takes it");
+    packed
+        .write_all(input)
+        .expect("writing to a Vec cannot fail");
+    let packed = packed.finish().expect("writing to a Vec cannot fail");
     let read = read_file(&packed);
     if let Ok(databases) = decode_snapshot(input)
         && databases.iter().all(|database| database.wal.is_empty())
         // A snapshot that contains a database twice is rejected.
         && BTreeSet::from_iter(databases.iter().map(|database| database.name)).len() == databases.len()
     {
-        let read = read.expect("what decodes as a whole can be read in pieces");
+        let read = read.expect("a snapshot that decodes can also be streamed");
         assert_eq!(read.len(), databases.len());
         for ((name, version), database) in read.iter().zip(&databases) {
             assert_eq!(name, database.name);

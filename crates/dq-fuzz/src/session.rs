@@ -24,25 +24,25 @@ const STOP_BYTES: usize = 96;
 
 /// The events that the corpus must cover.
 pub const REQUIRED_EVENTS: &[&str] = &[
-    "answer: SQL error",
-    "answer: busy",
-    "answer: database",
-    "answer: disk full",
-    "answer: files",
-    "answer: not found",
-    "answer: not leader",
-    "answer: result",
-    "answer: rows",
-    "answer: statement",
+    "response: SQL error",
+    "response: busy",
+    "response: database",
+    "response: disk full",
+    "response: files",
+    "response: not found",
+    "response: not leader",
+    "response: result",
+    "response: rows",
+    "response: statement",
     "bystander served",
     "connection paused",
     "disk: append",
     "disk: prune",
     "job for a worker",
-    "members asked how they are",
+    "members probed",
     "restart",
-    "said: entries",
-    "said: take over",
+    "sent: entries",
+    "sent: TimeoutNow",
     "snapshot taken",
     "stopped",
 ];
@@ -180,7 +180,7 @@ impl Bystander {
         }
         let results = harness.results(id);
         let kinds: Vec<u8> = results.iter().map(|(kind, _)| *kind).collect();
-        assert_eq!(kinds, want, "another client waits: {results:?}");
+        assert_eq!(kinds, want, "the bystander was blocked: {results:?}");
         harness.reached.note("bystander served");
     }
 

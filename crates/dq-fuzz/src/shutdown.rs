@@ -43,7 +43,7 @@ pub(crate) fn run(u: &mut Unstructured<'_>, harness: &mut Harness) {
             break;
         }
     }
-    assert!(harness.stopped, "a stop does not end");
+    assert!(harness.stopped, "the shutdown does not finish");
     check(harness, &clients, &writes);
 }
 

@@ -37,13 +37,15 @@ fn running_write_is_rolled_back_on_disconnect() {
         } else {
             harness.end_sending(leaver);
         }
-        let (id, finished) = harness.run_while_time_passes().expect("a worker's");
+        let (id, finished) = harness
+            .run_while_time_passes()
+            .expect("a job runs on a worker");
         let outcome = &finished.outcome;
         let is_interrupted = matches!(outcome, Outcome::Failed { code: 9, .. });
         assert!(is_interrupted, "{outcome:?}");
         harness.finish_job(id, finished);
         harness.settle();
-        assert!(harness.contents() == before, "nothing of it is there");
+        assert!(harness.contents() == before, "the write was rolled back");
         harness.write(other, "INSERT INTO t VALUES (1, 2)");
     }
 }

@@ -33,7 +33,7 @@ fn named<T>(name: &str, run: impl FnOnce() -> T) -> T {
 }
 
 fn read_corpus(target: &str) -> Vec<(String, Vec<u8>)> {
-    let kept = corpus::read(target).expect("it can be read");
+    let kept = corpus::read(target).expect("the file is readable");
     assert!(!kept.is_empty(), "{target} has no corpus");
     kept
 }
@@ -47,7 +47,7 @@ fn inputs(target: &str) -> Vec<Vec<u8>> {
 
 fn replay(target: &str) {
     let node = NODES.iter().find(|node| node.0 == target);
-    let (_, run, wanted) = node.expect("it is one");
+    let (_, run, wanted) = node.expect("a known target");
     let mut reached = Reached::default();
     for (name, input) in read_corpus(target) {
         reached.add(&named(&name, || run(&input)));

@@ -16,7 +16,7 @@ fn node(setup: Setup) -> (Harness, u64, u64) {
 fn code(harness: &mut Harness, id: u64) -> Option<u64> {
     harness.settle();
     let [(kind, code)] = harness.results(id)[..] else {
-        panic!("not one answer");
+        panic!("expected exactly one response");
     };
     (kind == FAILURE).then_some(code)
 }

@@ -28,11 +28,7 @@ fn barriers(harness: &mut Harness, behind: u64, count: u64) {
     let append = AppendEntries {
         term: 9,
         prev_index: behind,
-        prev_term: harness
-            .machine
-            .driver()
-            .term_at(behind)
-            .expect("it is there"),
+        prev_term: harness.machine.driver().term_at(behind).expect("it exists"),
         leader_commit: behind + count,
         entries: (behind + 1..=behind + count).map(barrier).collect(),
         stamp: Stamp::default(),
@@ -102,7 +98,7 @@ fn unread_responses_cause_backpressure() {
     assert!(harness.machine.status().client_memory < MEMORY_MAX / 2);
     harness.read(id, true);
     let more = harness.responses(id).len();
-    assert!(more > answered, "it goes on when the client reads");
+    assert!(more > answered, "the node resumes when the client reads");
 }
 
 #[test]

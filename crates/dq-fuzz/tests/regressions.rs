@@ -20,7 +20,7 @@ fn writer_resumes_when_disk_has_space() {
     harness.exec(first, long);
     harness.exec(second, "INSERT INTO t VALUES (1)");
     harness.disk_full(true);
-    assert!(harness.run_job(), "the long one is a worker's");
+    assert!(harness.run_job(), "the long one runs on a worker");
     harness.turn();
     assert_eq!(harness.responses(first).len(), 1, "done or refused");
     assert!(harness.responses(second).is_empty(), "it waits for space");
@@ -87,14 +87,16 @@ fn statement_timeout_rolls_back() {
     let before = harness.contents();
     harness.defer_jobs = true;
     harness.exec(id, &format!("INSERT INTO t VALUES (1), (({ENDLESS}))"));
-    let (id, finished) = harness.run_while_time_passes().expect("a worker's");
+    let (id, finished) = harness
+        .run_while_time_passes()
+        .expect("a job runs on a worker");
     let outcome = &finished.outcome;
     let is_interrupted = matches!(outcome, Outcome::Failed { code: 9, .. });
     assert!(is_interrupted, "{outcome:?}");
     harness.finish_job(id, finished);
     assert_eq!(harness.responses(id), [response_type::FAILURE]);
     harness.settle();
-    assert!(harness.contents() == before, "nothing of it is there");
+    assert!(harness.contents() == before, "the write was rolled back");
     harness.write(id, "INSERT INTO t VALUES (1)");
 }
 
@@ -105,7 +107,7 @@ fn reader_on_worker_does_not_hold_write_lock() {
     harness.write(writer, "CREATE TABLE t (a)");
     harness.defer_jobs = true;
     harness.send(reader, &harness::query("SELECT count(*) FROM t"));
-    let (_, reading) = harness.take_job().expect("it runs beside the loop");
+    let (_, reading) = harness.take_job().expect("it runs on a worker");
     harness.exec(writer, "INSERT INTO t VALUES (1)");
     while harness.run_job() {}
     harness.settle();

@@ -27,10 +27,10 @@ pub(super) fn all() -> &'static [Files] {
 fn read_golden(name: &str) -> Files {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../dq-raft/tests/golden");
     let mut files = Files::new();
-    for entry in std::fs::read_dir(root.join(name)).expect("it is there") {
+    for entry in std::fs::read_dir(root.join(name)).expect("it exists") {
         let entry = entry.expect("it can be listed");
         let name = entry.file_name().to_string_lossy().into_owned();
-        let mut content = std::fs::read(entry.path()).expect("it can be read");
+        let mut content = std::fs::read(entry.path()).expect("the file is readable");
         if name.starts_with("open-") {
             // They are checked in without their trailing zeros.
             content.resize(content.len().next_multiple_of(1 << 16), 0);

@@ -26,12 +26,12 @@ const MUTATIONS_MAX: usize = 8;
 pub const REQUIRED_EVENTS: &[&str] = &[
     "a real start",
     "a real start is refused",
-    "answer: database",
-    "answer: rows",
+    "response: database",
+    "response: rows",
     "check: refuses",
     "check: starts",
     "disk: append",
-    "gave up",
+    "fatal error",
     "leads",
     "recovered automatically",
     "refused: directory",
@@ -78,7 +78,7 @@ fn check_prediction(files: &Files, auto_recovery: bool, reached: &mut Reached) {
     };
     let report = check::check(&disk, &options).expect("the disk works");
     assert!(!report.to_string().is_empty());
-    assert!(disk.files() == *files, "a check has changed something");
+    assert!(disk.files() == *files, "check modified the directory");
     let dir = DataDir::with_disk(disk.clone()).expect("it is not locked");
     let recovered = dir.recover(&options).map_err(|error| error.to_string());
     // Leftover files may be removed before a snapshot turns out to be corrupt.
@@ -118,11 +118,11 @@ fn check_prediction(files: &Files, auto_recovery: bool, reached: &mut Reached) {
             now.retain(|name, _| files.contains_key(name));
             assert!(
                 repaired || now == *files,
-                "something was changed, and then: {error}"
+                "recovery modified the directory and then failed: {error}"
             );
         }
         (start, recovered) => {
-            panic!("a check says {start:?}, and a start {recovered:?}");
+            panic!("check predicted {start:?}, but recovery returned {recovered:?}");
         }
     }
 }

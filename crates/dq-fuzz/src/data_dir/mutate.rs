@@ -199,6 +199,8 @@ fn pack(u: &mut Unstructured<'_>, plain: Vec<u8>) -> Result<Vec<u8>> {
     let info = FrameInfo::new().content_size(Some(plain.len() as u64));
     let info = info.content_checksum(form > 1);
     let mut packed = FrameEncoder::with_frame_info(info, Vec::new());
-    packed.write_all(&plain).expect("memory takes it");
-    Ok(packed.finish().expect("memory takes it"))
+    packed
+        .write_all(&plain)
+        .expect("writing to a Vec cannot fail");
+    Ok(packed.finish().expect("writing to a Vec cannot fail"))
 }

@@ -63,7 +63,10 @@ pub(super) fn start(files: &Files, recovery: bool, reached: &mut Reached) {
             if matches!(error, StartError::Directory(_) | StartError::Recover(_)) && !recovery {
                 for (name, content) in files {
                     let now = std::fs::read(dir.path().join(name)).unwrap_or_default();
-                    assert!(now == *content, "{name} was changed, and then: {error}");
+                    assert!(
+                        now == *content,
+                        "startup modified {name} and then failed: {error}"
+                    );
                 }
             }
         }

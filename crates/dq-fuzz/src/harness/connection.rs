@@ -60,7 +60,7 @@ impl Connection {
                     Err(error)
                 }
                 Err(error) if plain => {
-                    panic!("an answer of type {kind} cannot be decoded: {error}")
+                    panic!("a response of type {kind} cannot be decoded: {error}")
                 }
                 response => response.inspect(|response| reached.note(name(response))),
             };
@@ -80,22 +80,22 @@ impl Connection {
 fn name(response: &Response<'_>) -> &'static str {
     match response {
         Response::Failure { code, .. } => match code {
-            1 => "answer: SQL error",
-            5 => "answer: busy",
-            7 => "answer: no memory",
-            9 => "answer: interrupted",
-            12 => "answer: not found",
-            13 => "answer: disk full",
-            19 | 787 | 1555 | 2067 => "answer: constraint",
-            10250 => "answer: not leader",
-            10506 => "answer: leadership lost",
-            _ => "answer: another failure",
+            1 => "response: SQL error",
+            5 => "response: busy",
+            7 => "response: no memory",
+            9 => "response: interrupted",
+            12 => "response: not found",
+            13 => "response: disk full",
+            19 | 787 | 1555 | 2067 => "response: constraint",
+            10250 => "response: not leader",
+            10506 => "response: leadership lost",
+            _ => "response: other failure",
         },
-        Response::Db { .. } => "answer: database",
-        Response::Stmt { .. } => "answer: statement",
-        Response::Result { .. } => "answer: result",
-        Response::Rows(_) => "answer: rows",
-        Response::Files { .. } => "answer: files",
-        _ => "answer: another",
+        Response::Db { .. } => "response: database",
+        Response::Stmt { .. } => "response: statement",
+        Response::Result { .. } => "response: result",
+        Response::Rows(_) => "response: rows",
+        Response::Files { .. } => "response: files",
+        _ => "response: other",
     }
 }

@@ -37,7 +37,7 @@ impl Deferred {
         let ((slow, is_slow), (resume, resumed)) = (channel(), channel());
         let (pause, abandoned) = (Mutex::new(Some((slow, resumed))), interrupt.clone());
         let on_slow: dq_vfs::Notice = Arc::new(move || {
-            if let Some((slow, resumed)) = pause.lock().expect("no holder panics").take()
+            if let Some((slow, resumed)) = pause.lock().expect("the lock is not poisoned").take()
                 && (slow.send(()).is_err() || resumed.recv().is_err())
             {
                 abandoned.end();
@@ -74,7 +74,7 @@ impl Deferred {
         let done = Arc::new(Mutex::new(false));
         watch((interrupt, done.clone()));
         let finished = self.run();
-        *done.lock().expect("no holder panics") = true;
+        *done.lock().expect("the lock is not poisoned") = true;
         finished
     }
 }
@@ -91,7 +91,7 @@ pub(super) fn run(mut job: Job) -> Finished {
         watch(watched);
         exec::run(job)
     };
-    *done.lock().expect("no holder panics") = true;
+    *done.lock().expect("the lock is not poisoned") = true;
     finished
 }
 
@@ -103,12 +103,12 @@ fn watch(job: Watched) {
         std::thread::spawn(move || {
             for (handle, done) in jobs {
                 for _ in 0..JOB_TIME.as_millis() / 10 {
-                    if *done.lock().expect("no holder panics") {
+                    if *done.lock().expect("the lock is not poisoned") {
                         break;
                     }
                     std::thread::sleep(Duration::from_millis(10));
                 }
-                while !*done.lock().expect("no holder panics") {
+                while !*done.lock().expect("the lock is not poisoned") {
                     handle.interrupt();
                     std::thread::sleep(Duration::from_millis(10));
                 }

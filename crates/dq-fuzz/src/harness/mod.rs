@@ -85,7 +85,7 @@ pub fn vfs() -> Arc<Vfs> {
 impl Harness {
     /// Starts a node on an empty disk.
     pub fn start(setup: Setup) -> Harness {
-        Harness::open(SimDisk::new(), setup, 1000).expect("an empty disk is sound")
+        Harness::open(SimDisk::new(), setup, 1000).expect("a node starts on an empty disk")
     }
 
     /// Starts a node on a disk, or returns why it does not start.
@@ -200,8 +200,12 @@ impl Harness {
             let sizes = sizes.map(|(name, pages)| (name.clone(), pages.len()));
             sizes.collect::<Vec<_>>()
         };
-        assert_eq!(names(found), names(&had), "a start finds other databases");
-        assert!(*found == had, "a start finds other pages");
+        assert_eq!(
+            names(found),
+            names(&had),
+            "a restart recovers different databases"
+        );
+        assert!(*found == had, "a restart recovers different pages");
     }
 
     /// Cuts the power and restarts the node, dropping all connections.
@@ -459,5 +463,5 @@ fn contents<'a>(
 
 /// Unwraps a disk result. The disk never fails here, so an error means that a peer made the node reuse a file name.
 fn works<T>(done: Result<T, DiskError>) -> T {
-    done.unwrap_or_else(|error| panic!("the disk works, but: {error}"))
+    done.unwrap_or_else(|error| panic!("unexpected disk error: {error}"))
 }

@@ -75,7 +75,7 @@ impl Harness {
             }
             Output::SendPeer { to, message, .. } => self.send_to_peer(to, message),
             Output::Poll(members) => {
-                self.reached.note("members asked how they are");
+                self.reached.note("members probed");
                 if self.machine.driver().last_index() > 0 {
                     return self.polls.push_back(members);
                 }
@@ -85,7 +85,7 @@ impl Harness {
                 self.feed(Input::Polled(members.into_iter().map(silent).collect()));
             }
             Output::Fatal(why) => {
-                self.reached.note("gave up");
+                self.reached.note("fatal error");
                 self.fatal = Some(why);
             }
             Output::Stopped => {
@@ -93,16 +93,18 @@ impl Harness {
                 self.stopped = true;
             }
             Output::Transferred(done) => self.reached.note(if done {
-                "leadership handed over"
+                "leadership transferred"
             } else {
-                "leadership not handed over"
+                "leadership not transferred"
             }),
             Output::StoreLease(bound_ms) => {
                 self.feed(storage::store_lease(self.host.disk(), bound_ms));
             }
             // The harness has no cluster discovery.
             Output::Applied(..) | Output::Claimed(_) => {}
-            _ => unreachable!("no program reads here, and the host has carried out the rest"),
+            _ => {
+                unreachable!("the harness makes no in-process reads, and the host handles the rest")
+            }
         }
     }
 
@@ -142,7 +144,7 @@ impl Harness {
                 DiskOp::Append { .. } => "disk: append",
                 DiskOp::InstallSnapshot { .. } => "disk: install a snapshot",
                 DiskOp::Prune { .. } => "disk: prune",
-                DiskOp::LostLog { .. } => "disk: a log that was lost",
+                DiskOp::LostLog { .. } => "disk: lost-log marker",
             });
         }
         self.durable
@@ -159,16 +161,16 @@ impl Harness {
     fn send_to_peer(&mut self, to: u64, message: Message) {
         let mut size = 0;
         self.reached.note(match &message {
-            Message::AppendEntries(m) if m.entries.is_empty() => "said: heartbeat",
-            Message::AppendEntries(_) => "said: entries",
-            Message::AppendEntriesResult(m) if m.rejected == 0 => "said: entries taken",
-            Message::AppendEntriesResult(_) => "said: entries refused",
-            Message::RequestVote(m) if m.pre_vote => "said: would you vote",
-            Message::RequestVote(_) => "said: vote",
-            Message::RequestVoteResult(m) if m.granted => "said: vote granted",
-            Message::RequestVoteResult(_) => "said: vote refused",
-            Message::InstallSnapshot { .. } => "said: snapshot",
-            Message::TimeoutNow { .. } => "said: take over",
+            Message::AppendEntries(m) if m.entries.is_empty() => "sent: heartbeat",
+            Message::AppendEntries(_) => "sent: entries",
+            Message::AppendEntriesResult(m) if m.rejected == 0 => "sent: entries accepted",
+            Message::AppendEntriesResult(_) => "sent: entries refused",
+            Message::RequestVote(m) if m.pre_vote => "sent: pre-vote request",
+            Message::RequestVote(_) => "sent: vote request",
+            Message::RequestVoteResult(m) if m.granted => "sent: vote granted",
+            Message::RequestVoteResult(_) => "sent: vote refused",
+            Message::InstallSnapshot { .. } => "sent: snapshot",
+            Message::TimeoutNow { .. } => "sent: TimeoutNow",
         });
         if self.machine.driver().role() == RaftRole::Leader {
             self.reached.note("led others");
@@ -177,7 +179,7 @@ impl Harness {
             // It may have been replaced by a newer one since.
             if let Ok(mut reader) = SnapshotReader::open(self.host.disk(), meta) {
                 size = reader.size();
-                snapshot::read_snapshot(&mut reader).expect("a snapshot on disk is sound");
+                snapshot::read_snapshot(&mut reader).expect("a snapshot on disk is intact");
             }
         }
         let pieces = messages::encode(&message, size).expect("peers accept what is sent");

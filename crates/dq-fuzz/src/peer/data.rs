@@ -86,7 +86,7 @@ pub(super) fn command(first: usize, last: usize) -> Payload {
 }
 
 fn page_number(number: usize) -> u32 {
-    u32::try_from(number).expect("few")
+    u32::try_from(number).expect("page numbers are small")
 }
 
 fn frames(name: &[u8], tx_id: u64, numbers: &[u32], pages: &[u8]) -> Vec<u8> {

@@ -30,31 +30,31 @@ const ROUNDS_MAX: usize = 20;
 
 /// The events that the corpus must cover.
 pub const REQUIRED_EVENTS: &[&str] = &[
-    "answer: files",
-    "answer: leadership lost",
-    "answer: not leader",
-    "answer: result",
-    "answer: rows",
+    "response: files",
+    "response: leadership lost",
+    "response: not leader",
+    "response: result",
+    "response: rows",
     "disk: append",
     "disk: install a snapshot",
     "disk: prune",
     "disk: term and vote",
     "disk: truncate",
-    "gave up",
-    "leadership handed over",
+    "fatal error",
+    "leadership transferred",
     "led others",
     "log read back",
-    "members asked how they are",
+    "members probed",
     "restart",
-    "said: entries",
-    "said: entries refused",
-    "said: entries taken",
-    "said: heartbeat",
-    "said: take over",
-    "said: vote",
-    "said: vote granted",
-    "said: vote refused",
-    "said: would you vote",
+    "sent: entries",
+    "sent: entries refused",
+    "sent: entries accepted",
+    "sent: heartbeat",
+    "sent: TimeoutNow",
+    "sent: vote request",
+    "sent: vote granted",
+    "sent: vote refused",
+    "sent: pre-vote request",
     "snapshot arrived",
     "snapshot discarded",
     "snapshot refused",
@@ -93,7 +93,7 @@ pub fn run(bytes: &[u8]) -> Reached {
         let found = again.machine.status();
         assert!(
             found.term >= status.term && found.last_index >= status.last_index,
-            "there was {status:?}, and a start finds {found:?}"
+            "the node had {status:?}, but a restart recovers {found:?}"
         );
         check_responds(&mut harness);
         leads_and_writes(&mut harness);
@@ -129,7 +129,7 @@ fn leads_and_writes(harness: &mut Harness) {
         }
     }
     let status = harness.machine.status();
-    panic!("the node neither gave up nor carries out a write: {status:?}");
+    panic!("the node neither stopped nor committed a write: {status:?}");
 }
 
 /// Asks for the leader as a client.
