@@ -1,24 +1,22 @@
 //! Translates between raft-rs's messages and dqlite's.
 //!
-//! A field-by-field mapping loses committed data, because the two sides mean different things by
-//! the same fields. The behaviour of a C dqlite follower, and the consequences here:
+//! A field-by-field mapping would lose committed data, because the two sides give the same fields different meanings.
+//! This is how a C dqlite follower behaves, and what follows from it:
 //!
-//! - It acknowledges with its *own last stored index*, entries included that the leader never
-//!   verified, and takes `min(leader_commit, its last index)` as committed. Both are harmless only
-//!   if every AppendEntries reaches the first entry of the leader's term (`B` below): a follower
-//!   that accepts one then holds nothing of another leader behind it. So each one that leaves here
-//!   ends at or after B, and its commit index never passes its end.
-//! - It has no heartbeat of its own: an empty AppendEntries serves. Its position is chosen so that
-//!   it is verified too, and its refusal must not be taken for a mismatch where the position was
-//!   chosen only to show life.
-//! - Its refusal of a pre-vote echoes the candidate's next term. raft-rs would take it for a real
-//!   term and adopt it: every refused pre-vote would raise the term.
-//! - It answers heartbeats like appends; raft-rs wants a heartbeat response to resume a paused
-//!   peer. One is made up per heartbeat sent, not per result: each makes raft-rs send an append to a
-//!   peer that lags, whose result would make another, doubling every round trip.
+//! - It acknowledges its *own last stored index*, including entries that the leader never checked, and commits up to
+//!   `min(leader_commit, its last index)`. Both are safe only if every AppendEntries reaches the first entry of the
+//!   leader's term (`B` below), because a follower that accepts such a message has no entries from another leader after
+//!   it. So every append ends at or after B, and its commit index never exceeds its end.
+//! - It has no separate heartbeat message and uses an empty AppendEntries instead. We choose a position that is safe in
+//!   the same way. If that position was chosen only to show liveness, a rejection must not be mistaken for a log
+//!   mismatch.
+//! - It rejects a pre-vote by echoing the candidate's next term. raft-rs would adopt that as a real term, so every
+//!   rejected pre-vote would bump the term.
+//! - It responds to heartbeats as to appends, but raft-rs needs a heartbeat response to resume a paused peer. We
+//!   synthesize one per heartbeat sent, not per response received: each makes raft-rs send an append to a lagging peer,
+//!   whose response would trigger another, doubling the traffic every round trip.
 //!
-//! Everything here is a function of its arguments; per-peer memory is in [`PeerState`] and lives
-//! for one leadership.
+//! These functions keep no state of their own. Per-peer state is in [`PeerState`] and lasts for one leadership.
 
 use std::collections::VecDeque;
 
@@ -32,44 +30,43 @@ use crate::message::{
 };
 use crate::types::LogEntry;
 
-/// The context by which raft-rs marks votes of a leadership transfer.
+/// The context with which raft-rs marks vote requests caused by a leadership transfer.
 const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
 
 /// How many heartbeat positions are remembered per peer.
 const POSITIONS: usize = 16;
 
-/// Longest time without progress of a snapshot to a peer. C dqlite gives it no longer for the whole
-/// snapshot.
+/// How long a snapshot transfer may go without progress. C dqlite allows this long for the whole transfer.
 pub(crate) const INSTALL_TIMEOUT_MS: u64 = 30_000;
 
-/// The leader's state of a peer beyond raft-rs's progress.
+/// What the leader knows about a peer, beyond raft-rs's progress.
 #[derive(Debug, Default)]
 pub(crate) struct PeerState {
-    /// A heartbeat went out and no result has come since.
+    /// Whether a heartbeat was sent and no response has arrived since.
     pub(crate) heartbeat_owed: bool,
-    /// Positions of heartbeats that only showed the leader to be alive.
+    /// The positions of heartbeats that were sent only to show liveness.
     positions: VecDeque<u64>,
-    /// The furthest end of the AppendEntries that were sent in this leadership before one was answered; `None` if there
-    /// was none. A node without a log has to reach it before it gets a vote: otherwise it takes itself for a voter that
-    /// has lost its log.
+    /// The highest index sent to the peer in this leadership before its first response, or `None` if nothing was sent.
+    /// A node without a log must reach it before being promoted; otherwise it would take itself for a voter that has
+    /// lost its log.
     pub(crate) shown: Option<u64>,
-    /// One of them has been answered.
+    /// Whether the peer has responded to one of those appends.
     answered: bool,
-    /// Whether its last answer was that of a node of dq; `None` before the first one.
+    /// Whether its last response came from a dq node, or `None` before the first one.
     pub(crate) runs_dq: Option<bool>,
-    /// The features that its last answer has named.
+    /// The features advertised in its last response.
     pub(crate) features: Features,
-    /// Whether it reads transactions of several entries, as the caller has found out. The first releases that do so do
-    /// not say it in their answers.
+    /// Whether it reads multi-entry transactions, as determined by the caller. The first releases that could do so did
+    /// not advertise it.
     pub(crate) found_pieces: Option<bool>,
-    /// The present connection to it has not been answered: another program may have taken its place.
+    /// Whether it has yet to respond on the current connection. A different implementation may have replaced it.
     pub(crate) is_new: bool,
-    /// A snapshot is on its way.
+    /// The snapshot in flight to it.
     pub(crate) snapshot: Option<SnapshotSend>,
 }
 
 impl PeerState {
-    /// Returns whether the peer reads transactions of several entries; `None` if that is not known.
+    /// Returns whether the peer reads multi-entry transactions, or `None` if that is unknown.
     pub(crate) fn reads_pieces(&self) -> Option<bool> {
         match self.runs_dq {
             Some(true) if self.features.pieces => Some(true),
@@ -79,18 +76,18 @@ impl PeerState {
     }
 }
 
-/// A snapshot on its way to a peer.
+/// A snapshot in flight to a peer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SnapshotSend {
-    /// The peer has read all of it.
+    /// Whether the peer has read all of it.
     pub(crate) sent: bool,
-    /// The peer has refused it, which may overtake the end of the stream.
+    /// Whether the peer has rejected it. The rejection can arrive before the stream ends.
     pub(crate) refused: bool,
-    /// The time to give up, ms.
+    /// When to give up, in ms.
     pub(crate) deadline: u64,
 }
 
-/// The relevant part of raft-rs's progress of a peer.
+/// The relevant part of raft-rs's `Progress` for a peer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Follower {
     state: ProgressState,
@@ -116,30 +113,30 @@ pub(crate) struct View<'a> {
     pub(crate) term: u64,
     pub(crate) role: StateRole,
     pub(crate) committed: u64,
-    /// `B`: index of the first entry of this term, while this node leads.
+    /// `B`: the index of this term's first entry, if this node is the leader.
     pub(crate) first_of_term: Option<u64>,
     /// The last entry in memory.
     pub(crate) last: EntryId,
     pub(crate) cache: &'a LogCache,
 }
 
-/// The meaning of a result for raft-rs.
+/// What to do in raft-rs for an incoming response.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Step {
     /// Step this message.
     Message(Box<eraftpb::Message>),
-    /// The peer is alive; nothing else.
+    /// Only mark the peer as alive.
     Alive,
-    /// The snapshot on its way has arrived, and nothing else is known of the peer's log.
+    /// The snapshot has arrived, but nothing else is known about the peer's log.
     SnapshotArrived,
-    /// The snapshot on its way has failed.
+    /// The snapshot transfer has failed.
     SnapshotFailed,
-    /// Its log ends here, before entries that it had acknowledged.
+    /// The peer's log ends here, before entries that it had acknowledged.
     Lost(u64),
 }
 
-/// Translates an outgoing AppendEntries with entries, or a probe without. `None` if it cannot be
-/// expressed: it counts as lost on the network.
+/// Translates an outgoing append or empty probe. Returns `None` if it cannot be sent safely, which is equivalent to
+/// losing it on the network.
 pub(crate) fn append_out(
     view: &View<'_>,
     peer: &mut PeerState,
@@ -167,8 +164,7 @@ pub(crate) fn append_out(
     guarded(view, peer, append)
 }
 
-/// Translates an outgoing heartbeat into an empty AppendEntries, at a position whose entry is
-/// known.
+/// Translates an outgoing heartbeat into an empty AppendEntries at a position whose term is known.
 pub(crate) fn heartbeat_out(
     view: &View<'_>,
     peer: &mut PeerState,
@@ -186,8 +182,8 @@ pub(crate) fn heartbeat_out(
             index: replicated,
             term,
         },
-        // Also if the log no longer reaches back to that position: without a heartbeat the peer
-        // could not answer, and raft-rs would never look at it again.
+        // This includes the case that the log no longer reaches back to that position. Without a heartbeat the peer
+        // could not respond, and raft-rs would never try it again.
         None => {
             if !peer.positions.contains(&view.last.index) {
                 if peer.positions.len() == POSITIONS {
@@ -209,8 +205,8 @@ pub(crate) fn heartbeat_out(
     guarded(view, peer, append)
 }
 
-/// Applies the two rules of every AppendEntries: it reaches B, unless it is for a node of dq, and commits no further
-/// than it reaches.
+/// Enforces the two rules for every AppendEntries: it reaches B unless it is for a dq node, and its commit index does
+/// not exceed its end.
 fn guarded(
     view: &View<'_>,
     peer: &mut PeerState,
@@ -224,8 +220,8 @@ fn guarded(
         peer.runs_dq
     };
     if (ends_short || has_pieces) && reads != Some(true) {
-        // A node that cannot read a piece of a transaction would stop there: it gets a snapshot instead, once there is
-        // one.
+        // A node that cannot read a transaction piece would get stuck on it, so it is sent a snapshot instead, once
+        // there is one.
         if reads == Some(false) {
             view.cache.want_snapshot();
         }
@@ -238,7 +234,7 @@ fn guarded(
     Some(append)
 }
 
-/// Translates an outgoing answer to a leader of this term.
+/// Translates an outgoing response to the current leader.
 pub(crate) fn result_out(message: &eraftpb::Message, echo: Echo) -> AppendEntriesResult {
     AppendEntriesResult {
         term: message.term,
@@ -252,7 +248,7 @@ pub(crate) fn result_out(message: &eraftpb::Message, echo: Echo) -> AppendEntrie
     }
 }
 
-/// Translates outgoing messages that need no state: votes, TimeoutNow.
+/// Translates the outgoing messages that need no per-peer state: votes and TimeoutNow.
 pub(crate) fn plain_out(view: &View<'_>, message: &eraftpb::Message) -> Option<Message> {
     Some(match message.get_msg_type() {
         kind @ (MessageType::MsgRequestVote | MessageType::MsgRequestPreVote) => {
@@ -288,9 +284,8 @@ pub(crate) fn plain_out(view: &View<'_>, message: &eraftpb::Message) -> Option<M
     })
 }
 
-/// Translates an incoming AppendEntries, always into MsgAppend: raft-rs's heartbeat carries no log
-/// position and panics on a commit index beyond the log. The entries' bytes are staged by the
-/// caller.
+/// Translates an incoming AppendEntries. It always becomes a MsgAppend, because raft-rs's heartbeat carries no log
+/// position and panics on a commit index beyond the log. The caller stages the payloads.
 pub(crate) fn append_in(from: u64, to: u64, append: &AppendEntries) -> eraftpb::Message {
     let mut message = base(MessageType::MsgAppend, from, to, append.term);
     message.index = append.prev_index;
@@ -303,19 +298,20 @@ pub(crate) fn append_in(from: u64, to: u64, append: &AppendEntries) -> eraftpb::
     message
 }
 
-/// Takes note of an answer, and of the program that a peer runs.
+/// Records a response, and which implementation the peer runs.
 fn note_answer(peer: &mut PeerState, result: &AppendEntriesResult) {
     let ran_dq = peer.runs_dq.replace(result.echo.is_some()) == Some(true);
     peer.features = result.echo.unwrap_or_default().features;
     peer.is_new = false;
     if ran_dq && result.echo.is_none() {
-        // C dqlite has taken its place, and may answer an append that ends before the first entry of the term.
+        // The peer was replaced by C dqlite, which may be responding to an append that ended before the term's first
+        // entry.
         (peer.shown, peer.answered) = (None, false);
     }
     peer.answered |= peer.shown.is_some();
 }
 
-/// Translates an incoming result of this term while this node leads.
+/// Translates an incoming response from the current term, while this node is the leader.
 pub(crate) fn result_in(
     view: &View<'_>,
     peer: &mut PeerState,
@@ -328,11 +324,11 @@ pub(crate) fn result_in(
     let mut steps = Vec::new();
     let mut response = base(MessageType::MsgAppendResponse, from, view.id, view.term);
     if result.rejected == 0 {
-        // An index beyond this log would stay in `matched` and commit falsely once the log grows.
+        // An index beyond our log would stay in `matched`, and wrongly commit entries once the log grows.
         response.index = result.last_index.min(view.last.index);
         let unverified = follower.matched < first_of_term && response.index >= first_of_term;
         if unverified && peer.shown.is_none() {
-            // A snapshot can be this leadership's first message to it.
+            // A snapshot can be the first message sent to this peer in this leadership.
             let arrived = follower.state == ProgressState::Snapshot
                 && peer.snapshot.is_some()
                 && response.index >= follower.pending_snapshot;
@@ -346,7 +342,8 @@ pub(crate) fn result_in(
         }
     } else if follower.state == ProgressState::Snapshot {
         let pending = follower.pending_snapshot;
-        // A refused heartbeat at the end of the log has the same index. Nodes of dq number their answer to that.
+        // A rejected heartbeat at the end of the log has the same index. dq nodes put a sequence number on that
+        // rejection.
         let numbered = result.echo.is_none_or(|echo| echo.seq > 0);
         let of_heartbeat = pending == view.last.index && numbered;
         let refused = result.rejected == pending && !of_heartbeat;
@@ -365,13 +362,13 @@ pub(crate) fn result_in(
         || (peer.positions.contains(&result.rejected)
             && result.rejected != follower.next_index.saturating_sub(1))
     {
-        // Overtaken, or about a position that only showed the leader to be alive. raft-rs 0.7.0
-        // would let `next_idx` fall to `matched` and below while it probes.
+        // The rejection is stale, or is about a liveness-only position. If we passed it on, raft-rs 0.7.0 would let
+        // `next_idx` drop to `matched` and below while probing.
         steps.push(Step::Alive);
     } else {
         response.reject = true;
         response.index = result.rejected;
-        // A C dqlite follower that is busy reports 0.
+        // A busy C dqlite follower reports 0.
         response.reject_hint = result.last_index.min(view.last.index).max(follower.matched);
         steps.push(Step::Message(Box::new(response)));
     }
@@ -382,13 +379,13 @@ pub(crate) fn result_in(
     steps
 }
 
-/// Returns whether a peer that refuses an append lacks the entry at `index`. A busy node of C
-/// dqlite refuses every append like that.
+/// Returns whether a peer that rejects an append really lacks the entry at `index`. A busy C dqlite node rejects every
+/// append with a last index of 0.
 fn lacks(result: &AppendEntriesResult, index: u64) -> bool {
     result.last_index < index && (result.last_index > 0 || result.echo.is_some())
 }
 
-/// Translates an incoming request for a vote.
+/// Translates an incoming vote request.
 pub(crate) fn vote_in(from: u64, to: u64, request: &RequestVote) -> eraftpb::Message {
     let kind = if request.pre_vote {
         MessageType::MsgRequestPreVote
@@ -404,7 +401,7 @@ pub(crate) fn vote_in(from: u64, to: u64, request: &RequestVote) -> eraftpb::Mes
     message
 }
 
-/// Translates an incoming vote, if it answers the present campaign.
+/// Translates an incoming vote, if it belongs to the current campaign.
 pub(crate) fn vote_result_in(
     view: &View<'_>,
     from: u64,
@@ -436,7 +433,7 @@ pub(crate) fn vote_result_in(
     }
 }
 
-/// Returns a message with the fields that all have.
+/// Returns a message with only the common fields set.
 pub(crate) fn base(kind: MessageType, from: u64, to: u64, term: u64) -> eraftpb::Message {
     let mut message = eraftpb::Message {
         from,

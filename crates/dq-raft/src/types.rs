@@ -1,4 +1,4 @@
-//! Types that the driver, the disk and the node share.
+//! Types shared by the driver, the on-disk log and the server.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use dq_wire::{Configuration, begins_piece};
 
 pub use dq_wire::EntryKind;
 
-/// The bytes of a log entry, in pieces that are never copied: a FRAMES command is a header piece
-/// and one piece per page, each page shared with the database version that it belongs to.
+/// The payload of a log entry, as a list of zero-copy chunks. A FRAMES command has a header chunk and one chunk per
+/// page, each shared with the database version that the page belongs to.
 #[derive(Clone, Default)]
 pub struct Payload {
     chunks: Arc<[Bytes]>,
@@ -17,7 +17,7 @@ pub struct Payload {
 }
 
 impl Payload {
-    /// Returns a payload of the given pieces, in order.
+    /// Returns a payload made of the given chunks, in order.
     pub fn new(chunks: impl Into<Arc<[Bytes]>>) -> Payload {
         let chunks = chunks.into();
         let len = chunks.iter().map(Bytes::len).sum();
@@ -34,12 +34,12 @@ impl Payload {
         self.len == 0
     }
 
-    /// Returns the pieces, in order.
+    /// Returns the chunks, in order.
     pub fn chunks(&self) -> &[Bytes] {
         &self.chunks
     }
 
-    /// Returns one contiguous buffer: free for a single piece, else a copy.
+    /// Returns the payload as one contiguous buffer, copying only if there are several chunks.
     pub fn to_bytes(&self) -> Bytes {
         match &*self.chunks {
             [] => Bytes::new(),
@@ -74,7 +74,7 @@ impl PartialEq for Payload {
     }
 }
 
-/// One entry of the raft log.
+/// One entry of the Raft log.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LogEntry {
     /// Position in the log, from 1.
@@ -83,12 +83,12 @@ pub struct LogEntry {
     pub term: u64,
     /// The type of its content.
     pub kind: EntryKind,
-    /// Its bytes; the length is a multiple of 8.
+    /// The payload, whose length is a multiple of 8.
     pub payload: Payload,
 }
 
 impl LogEntry {
-    /// Returns the CHANGE that brings this configuration.
+    /// Returns a CHANGE entry for this configuration.
     pub(crate) fn change(index: u64, term: u64, configuration: &Configuration) -> LogEntry {
         LogEntry {
             index,
@@ -98,17 +98,17 @@ impl LogEntry {
         }
     }
 
-    /// Returns whether the entry is a piece of a transaction, which C dqlite cannot apply.
+    /// Returns whether the entry is one piece of a multi-entry transaction, which C dqlite cannot apply.
     pub fn is_piece(&self) -> bool {
         let first = self.payload.chunks().first();
         self.kind == EntryKind::Command && first.is_some_and(|chunk| begins_piece(chunk))
     }
 }
 
-/// Consecutive entries that are on disk only, to be read for followers that lag.
+/// A range of evicted entries to read from disk for lagging followers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogRange {
-    /// The term of the leadership that asks. Within one, nothing on disk is ever replaced.
+    /// The term of the requesting leader. Entries on disk are never overwritten within one leadership.
     pub term: u64,
     /// Index of the first entry.
     pub first: u64,
@@ -116,7 +116,7 @@ pub struct LogRange {
     pub last: u64,
 }
 
-/// The description of a snapshot.
+/// A snapshot's metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotMeta {
     /// Index of the last entry that it contains.
@@ -127,18 +127,18 @@ pub struct SnapshotMeta {
     pub timestamp: u64,
     /// The committed configuration as of `index`.
     pub configuration: Configuration,
-    /// Index of the entry that brought it.
+    /// The index of that configuration's entry.
     pub configuration_index: u64,
 }
 
-/// One operation of the log's writer.
+/// One operation for the log writer.
 #[derive(Debug, Clone, PartialEq)]
 pub enum DiskOp {
-    /// Make term and vote durable (`metadata1`, `metadata2`); 0 is no vote.
+    /// Persist the term and vote (in `metadata1` and `metadata2`).
     HardState {
         /// Current term.
         term: u64,
-        /// Node voted for in it.
+        /// The node voted for in that term, or 0 for none.
         vote: u64,
     },
     /// Remove all entries from this index on.
@@ -146,7 +146,7 @@ pub enum DiskOp {
         /// First index to remove.
         from: u64,
     },
-    /// Append entries, contiguous with what is there.
+    /// Append entries that directly follow the existing ones.
     Append {
         /// The entries, in order.
         entries: Vec<LogEntry>,
@@ -157,42 +157,42 @@ pub enum DiskOp {
         /// The snapshot.
         meta: SnapshotMeta,
     },
-    /// After a snapshot that this node has taken: delete closed segments that end before `snapshot_index - trailing +
-    /// 1`, and all but the last two snapshots.
+    /// Compact the log after a local snapshot: delete closed segments that end before `snapshot_index - trailing + 1`,
+    /// and all but the last two snapshots.
     Prune {
         /// Index of the newest snapshot.
         snapshot_index: u64,
         /// Entries to keep before it.
         trailing: u64,
     },
-    /// Store the entry that the log has to reach before this node votes, or forget it: see [`lost`](crate::log::lost).
+    /// Persist or clear the entry that the log must reach before this node votes. See [`lost`](crate::log::lost).
     LostLog {
         /// Term and index of an entry.
         goal: Option<(u64, u64)>,
     },
 }
 
-/// Disk work, carried out in order of `id`; completed as a whole.
+/// A disk write request. Requests are executed in `id` order, and each completes as a whole.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Persist {
-    /// Ascending, gapless; reported back when everything up to it is durable.
+    /// A consecutive id, reported back once this request and all earlier ones are durable.
     pub id: u64,
     /// The operations, in order.
     pub ops: Vec<DiskOp>,
 }
 
-/// The content of a data directory when it was opened.
+/// The state recovered from a data directory.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Recovered {
     /// Current term; 0 for a new node.
     pub term: u64,
-    /// Vote in it; 0 for none.
+    /// The vote in that term, or 0 for none.
     pub vote: u64,
     /// The newest snapshot.
     pub snapshot: Option<SnapshotMeta>,
     /// The entries on disk, contiguous; may begin before the snapshot's index.
     pub entries: Vec<LogEntry>,
-    /// Term and index of the entry that the log has to reach before this node votes, if its former log was lost;
-    /// zeros if the entry is not known.
+    /// If the node lost its log, the term and index of the entry that it must reach before voting. Zeros if that entry
+    /// is not yet known.
     pub lost_log: Option<(u64, u64)>,
 }

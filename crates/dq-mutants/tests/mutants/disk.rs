@@ -1,4 +1,4 @@
-//! Mutants that a single data directory shows.
+//! Mutants that can be caught with a single data directory.
 
 use bytes::Bytes;
 use dq_raft::log::recover::recover;
@@ -9,7 +9,7 @@ use dq_sim::host::recover_options;
 
 use crate::{cases, is_found};
 
-/// Entries of the follower before the snapshot arrives, each in a segment of its own.
+/// The follower's entries before the snapshot arrives, each in its own segment.
 const ENTRIES: u64 = 12;
 
 cases! {
@@ -18,8 +18,8 @@ cases! {
     };
 }
 
-/// Installs a snapshot that ends within the follower's log, but at an entry of a later term, and cuts the power at the
-/// disk operation with this number. Returns what is wrong after the next start.
+/// Installs a snapshot that ends within the follower's log but has a later term there, and cuts the power at the given
+/// disk operation. Returns what is wrong after recovery.
 fn install_and_cut_power(operation: u64) -> Option<String> {
     let disk = SimDisk::new();
     let options = recover_options(4096);

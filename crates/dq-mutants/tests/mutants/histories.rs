@@ -1,5 +1,5 @@
-//! Mutants that connections to a database notice: when it has another history than before, and when a query that is run
-//! again only after a change of its pages has old rows.
+//! Mutants caught by the VFS's model tests: connections that miss a change in a database's history, and watched queries
+//! that miss a change to their pages.
 
 #[path = "../../../dq-vfs/tests/common/mod.rs"]
 mod common;

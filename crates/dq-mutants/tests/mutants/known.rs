@@ -1,7 +1,7 @@
-//! The seed by which each case has found its mutant, in `seeds.txt`.
+//! A cache, in `seeds.txt`, of the seed with which each case last caught its mutant.
 //!
-//! A case tries that seed first, and searches from 1 on only if it passes. So a change of the simulator makes the cases
-//! slower, and no less strict. With `DQ_MUTANT_SEARCH=1` all cases search, and the file is rewritten.
+//! A case tries that seed first, and searches from 1 only if it no longer fails. So a change to the simulator makes the
+//! cases slower but no less strict. With `DQ_MUTANT_SEARCH=1`, all cases search and the file is rewritten.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -25,7 +25,7 @@ pub(crate) fn seed(case: &str) -> Option<u64> {
     (!is_searching()).then(read)?.get(case).copied()
 }
 
-/// Notes the seed that a case has found.
+/// Records the seed that a case has found.
 pub(crate) fn note(case: &str, seed: u64) {
     static WRITING: Mutex<()> = Mutex::new(());
     if is_searching() {

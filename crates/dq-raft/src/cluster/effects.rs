@@ -1,4 +1,4 @@
-//! Carries out a node's effects, and checks them.
+//! Executes and checks a node's effects.
 
 use dq_wire::EntryKind;
 
@@ -35,7 +35,7 @@ impl Cluster {
         match &mut node.process {
             Some(Process::Driver(driver)) => driver.ready(effects),
             Some(Process::Model(model)) => {
-                // C dqlite writes term and vote while it waits. Its snapshots take no time here.
+                // C dqlite writes its term and vote synchronously. Its snapshots are instantaneous here.
                 let durable = &mut node.disk.durable;
                 (durable.term, durable.vote) = (model.term, model.vote);
                 model.ready(effects);
@@ -109,7 +109,7 @@ impl Cluster {
         let other = *self.leaders.entry(term).or_insert(id);
         assert!(other == id, "nodes {other} and {id} lead in term {term}");
         if self.plan.write_interval > 0 {
-            // The effects of this write are carried out with those of the election.
+            // This write's effects are executed together with those of the election.
             self.propose_at(id, EntryKind::Command);
         }
     }
@@ -146,11 +146,11 @@ impl Cluster {
         }
     }
 
-    /// Takes a snapshot of everything that a driver has applied, at once.
+    /// Instantly takes a snapshot of everything that a driver has applied.
     fn snapshot(&mut self, id: u64) {
         let node = self.node_mut(id);
         let index = node.applied;
-        // Effects are carried out one by one, so the driver may be ahead of its node.
+        // Effects are executed one at a time, so the driver may be ahead of its node.
         let driver = node.process.as_mut().and_then(Process::driver);
         let Some(driver) = driver.filter(|driver| driver.applied_index() == index) else {
             return;

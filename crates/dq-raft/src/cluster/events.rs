@@ -1,29 +1,29 @@
-//! Scheduled events, and the passing of time.
+//! The event queue and virtual time.
 
 use super::Cluster;
 use super::node::Process;
 use crate::{LogRange, Message};
 
 pub(super) enum Event {
-    /// A message arrives, if this connection from the first node to the second one has lasted.
+    /// Delivers a message from the first node to the second, unless that connection has since been reset.
     Deliver(u64, u64, u64, Message),
-    /// A cut is over: the first node has a new connection to the second one.
+    /// The first node has reconnected to the second.
     Reconnect(u64, u64),
-    /// Work of a node ends, if this life of it has lasted.
+    /// A node's work completes, unless the node has since restarted.
     Done(u64, u64, Work),
     Start(u64),
-    /// A read arrives at a node that did not run when it was sent, and when this index was known.
+    /// A read reaches a node that was paused when it was sent. The client had seen this index by then.
     Ask(u64, u64),
     Read,
     Write,
     Fault,
 }
 
-/// Work of a node that takes time.
+/// An asynchronous operation of a node.
 pub(super) enum Work {
-    /// The first piece in the disk's queue.
+    /// The first write in the disk's queue.
     Persist,
-    /// Storing this bound on leases, ms.
+    /// Persisting this lease bound, in ms.
     Bound(u64),
     ReadLog(LogRange),
     /// Asking this leader for its members.
@@ -31,7 +31,7 @@ pub(super) enum Work {
 }
 
 impl Event {
-    /// Returns the node that has to run for it.
+    /// Returns the node that must not be paused for this event to happen.
     fn runs_on(&self) -> Option<u64> {
         match *self {
             Event::Deliver(_, id, ..) | Event::Reconnect(id, _) => Some(id),
@@ -47,7 +47,7 @@ impl Cluster {
         self.events.insert((at, self.scheduled), event);
     }
 
-    /// Schedules the end of some work, after a random time in this range.
+    /// Schedules the completion of some work after a random delay in this range.
     pub(super) fn begin(&mut self, id: u64, (shortest, longest): (u64, u64), work: Work) {
         let at = self.now + self.rng.between(shortest, longest);
         let node = self.node(id);
@@ -57,7 +57,7 @@ impl Cluster {
         );
     }
 
-    /// Handles the next event or deadline. Returns false if there is none until `end`.
+    /// Handles the next event or deadline. Returns false if there is none before `end`.
     pub(super) fn step(&mut self, end: u64) -> bool {
         let timers = self.nodes.iter().map(|node| (node.deadline, node.peer.id));
         let (timer, id) = timers.min().expect("a cluster has a node");
@@ -125,7 +125,7 @@ impl Cluster {
                 let found: Vec<_> = found.cloned().collect();
                 self.reached
                     .note_many("entries read back", found.len() as u64);
-                // Reads may fail only where there are snapshots to send instead.
+                // Reads may only fail if a snapshot can be sent instead.
                 let fails = self.plan.snapshot_every != u64::MAX && self.rng.percent(3);
                 let found = (!fails).then_some(found);
                 self.with(id, |driver, now| driver.log_read(now, range, found));

@@ -1,4 +1,4 @@
-//! Faults, several at a time and close together, for the sake of coincidences.
+//! Fault injection. Faults come in bursts, to provoke coincidences.
 
 use dq_wire::Role;
 
@@ -10,7 +10,7 @@ use crate::Recovered;
 use crate::kit::address;
 
 impl Cluster {
-    /// Causes one fault. Returns the time to the next, which is often short.
+    /// Injects one fault. Returns the delay until the next, which is often short.
     pub(super) fn fault(&mut self) -> u64 {
         let fault = *self.rng.pick(&self.plan.faults);
         let at = self.target(fault);
@@ -26,7 +26,7 @@ impl Cluster {
     }
 
     fn strike(&mut self, fault: Fault, at: u64) {
-        // Heartbeats, or election timeouts.
+        // Faults last on the order of a heartbeat or an election timeout.
         let (election, heartbeat) = self.plan.timeouts[0];
         let longest = *self
             .rng
@@ -88,8 +88,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the node that a fault hits: the leader, or any. Processes that die are followers
-    /// then, since the test is about the state that they lose.
+    /// Picks the node for a fault: the leader or a random one. A crash aimed at the leader hits a follower instead,
+    /// since what matters is the state that followers lose.
     fn target(&mut self, fault: Fault) -> u64 {
         let any = 1 + self.rng.below(self.nodes.len() as u64);
         let aimed = self.rng.chance(self.plan.at_leader);
@@ -100,7 +100,7 @@ impl Cluster {
         }
     }
 
-    /// Returns another node; the same one if there is no other.
+    /// Returns a different node, or the same one if there is no other.
     fn other(&mut self, id: u64) -> u64 {
         let count = self.nodes.len() as u64;
         1 + (id + self.rng.below((count - 1).max(1))) % count
@@ -118,7 +118,7 @@ impl Cluster {
         }
     }
 
-    /// Ends a process. Its messages that are under way are lost, or arrive.
+    /// Kills a process. Its in-flight messages are dropped if `lost` is set.
     pub fn crash(&mut self, id: u64, lost: bool) {
         self.node_mut(id).crash();
         self.reset_all(id, lost);
@@ -132,7 +132,7 @@ impl Cluster {
         }
     }
 
-    /// Replaces a node by one with the same id and an empty disk.
+    /// Replaces a node with one that has the same id and an empty disk.
     fn wipe(&mut self, id: u64) {
         self.to_wipe = None;
         let after = self.rng.below(1000);
@@ -142,7 +142,7 @@ impl Cluster {
         self.say(format_args!("{id} is wiped"));
     }
 
-    /// Wipes the server that waits for it, if the change that this leader has committed was its removal.
+    /// Wipes the server scheduled for it, if the change that this leader just committed removed that server.
     pub(super) fn wipe_if_removed(&mut self, leader: u64) {
         if let Some(id) = self.to_wipe.filter(|id| *id != leader)
             && self.driver(leader).configuration().server(id).is_none()
@@ -175,8 +175,7 @@ impl Cluster {
         }
     }
 
-    /// Removes a server, which is then wiped. If one is missing, or has no vote yet, brings that
-    /// back.
+    /// Re-adds a missing server or promotes a non-voter. If there is neither, removes a server, which is then wiped.
     fn remove_or_bring_back(&mut self, id: u64) {
         let Some(leader) = self.leader() else { return };
         let ids = self.ids();

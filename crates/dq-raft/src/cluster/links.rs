@@ -1,4 +1,4 @@
-//! Connections between nodes, and the checks of what is sent on them.
+//! The simulated network, and checks on the messages sent over it.
 
 use bytes::Bytes;
 use dq_wire::raft_rpc::{self, Preamble};
@@ -7,18 +7,18 @@ use super::Cluster;
 use super::events::Event;
 use crate::{LogEntry, Message};
 
-/// One direction between two nodes.
+/// The connection from one node to another.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Link {
-    /// Number of the connection: messages on an earlier one are lost.
+    /// The connection's generation. Messages from earlier generations are dropped.
     life: u64,
     /// Additional delay.
     pub(super) late: u64,
-    /// Arrival of the last message: none overtakes another on the same connection.
+    /// When the last message arrives. Messages on one connection are never reordered.
     last_arrival: u64,
-    /// Nothing arrives before.
+    /// Nothing arrives before this time.
     pub(super) held_until: u64,
-    /// Messages that are sent before are lost.
+    /// Messages sent before this time are dropped.
     cut_until: u64,
 }
 
@@ -31,7 +31,7 @@ impl Cluster {
         !self.unplugged.contains(&one) && !self.unplugged.contains(&other)
     }
 
-    /// Breaks a connection: its messages are lost, or overtaken by later ones.
+    /// Resets a connection. Its in-flight messages are either lost or may be overtaken by later ones.
     pub(super) fn reset(&mut self, from: u64, to: u64, lost: bool) {
         let link = self.link(from, to);
         link.life += u64::from(lost);
@@ -39,7 +39,7 @@ impl Cluster {
         self.schedule(self.now, Event::Reconnect(from, to));
     }
 
-    /// Breaks all connections of a node. The messages to it are lost, and perhaps its own.
+    /// Resets all of a node's connections. Messages to it are lost, and so are its own if `lost` is set.
     pub fn reset_all(&mut self, id: u64, lost: bool) {
         for peer in self.ids().filter(|peer| *peer != id) {
             self.reset(peer, id, true);
@@ -47,7 +47,7 @@ impl Cluster {
         }
     }
 
-    /// Loses the messages that are sent for a while, and perhaps those under way.
+    /// Drops the messages sent for a while and, if `lost` is set, those in flight.
     pub(super) fn cut(&mut self, from: u64, to: u64, lost: bool, length: u64) {
         let until = self.now + length;
         let link = self.link(from, to);
@@ -101,7 +101,7 @@ impl Cluster {
         }
     }
 
-    /// Checks that a message is the same after it was encoded and decoded, and that its entries match all others.
+    /// Checks that a message round-trips through the wire format, and that its entries satisfy log matching.
     fn examine(&mut self, message: &Message) {
         let mut payload = Vec::new();
         if let Message::AppendEntries(append) = message {
@@ -131,9 +131,9 @@ impl Cluster {
         assert_eq!(decoded, *message);
     }
 
-    /// Checks log matching: the same index and term mean the same entry and the same predecessor, in all messages and
-    /// in all durable logs. Entries that are only in memory do not count: a sole voter that crashes before its term is
-    /// durable takes the same term again.
+    /// Checks the log matching property: across all messages and durable logs, the same index and term imply the same
+    /// entry and the same predecessor. Entries that are only in memory are exempt, because a sole voter that crashes
+    /// before its term is durable reuses that term.
     fn check_entry(&mut self, before: u64, entry: &LogEntry) {
         let this = (before, entry.payload.clone());
         let known = self.seen.entry((entry.index, entry.term));

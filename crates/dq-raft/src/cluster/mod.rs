@@ -1,20 +1,21 @@
-//! A cluster of drivers in one thread and in virtual time, with checks after each step.
+//! A deterministic simulation of a cluster of drivers, on one thread and in virtual time, with invariants checked after
+//! every step.
 //!
-//! A node is its [`Driver`] or a model of C dqlite, a list for a disk, and a clock. The cluster takes the place of the
-//! event loop: it passes the time, carries out the effects, stores the bound on leases, and reports connections.
-//! Connections keep their order, and each has its own delays. A crash loses the work that is not durable.
+//! A node consists of a [`Driver`] or a model of C dqlite, a list-based disk, and a clock. The cluster replaces the
+//! event loop: it supplies the time, executes the effects, persists the lease bound, and reports connection changes.
+//! Each connection preserves message order and has its own delays. A crash loses whatever is not durable.
 //!
-//! A test causes its own events, or lets [`run`] choose them by a [`Plan`]. The latter finds stale reads, which take a
-//! coincidence: leases that are running or released, a network that is late in one direction only, an election within
-//! milliseconds. Whole nodes are too slow for that; here thousands of runs take a second.
+//! A test either injects its own events or lets [`run`] generate them from a [`Plan`]. The latter finds stale reads,
+//! which need a coincidence: a lease that is running or released, a network that is slow in one direction, an election
+//! within milliseconds. Simulating whole nodes is too slow for that, whereas thousands of these runs take a second.
 //!
 //! ```text
-//!   writes ─▶ each believed leader     ── applied ─▶ acknowledged: the log is at least this long
-//!                                                          │
-//!   a read at every other node that believes to lead ◀─────┘   confirmed with less: stale
+//!   writes ─▶ each node that thinks it leads ── applied ─▶ acknowledged: the log is at least this long
+//!                                                                │
+//!   a read at every other node that thinks it leads ◀────────────┘   confirmed with less: stale
 //! ```
 //!
-//! A check that fails panics. Left out: databases, clients, and all that the simulation of whole nodes checks.
+//! A failed check panics. Databases and real clients are left to the whole-node simulator.
 
 #![allow(missing_docs, reason = "for tests")]
 
@@ -42,38 +43,38 @@ use links::Link;
 use node::{Clock, Node, Process};
 pub use plan::{Fault, MS, Plan};
 
-/// Most nodes of a cluster.
+/// The maximum number of nodes.
 const NODES_MAX: usize = 8;
 
-/// Nodes, their links, and what the checks remember.
+/// The nodes, their links, and the history that the checks need.
 pub struct Cluster {
     pub plan: Plan,
     pub rng: Rng,
-    /// The time, microseconds.
+    /// The current time in microseconds.
     pub now: u64,
     pub reached: Reached,
-    /// Messages to and from this node are lost, and no sender is told.
+    /// Messages to and from these nodes are silently dropped.
     pub unplugged: Vec<u64>,
     nodes: Vec<Node>,
     links: [[Link; NODES_MAX]; NODES_MAX],
-    /// By time, and in the order in which they were scheduled.
+    /// Ordered by time, then by when they were scheduled.
     events: BTreeMap<(u64, u64), Event>,
     scheduled: u64,
     /// The server that restarts with an empty disk once its removal is committed.
     to_wipe: Option<u64>,
-    /// The last index that was acknowledged, or read.
+    /// The highest index that a client has seen acknowledged or read.
     known: u64,
-    /// The same for writes alone, and whether it has grown since the last reads at other nodes.
+    /// The same for writes only, and whether it has grown since deposed leaders were last probed.
     known_write: (u64, bool),
     leaders: BTreeMap<u64, u64>,
     committed: BTreeMap<u64, LogEntry>,
-    /// Each entry that was sent or stored, by index and term: the term of the one before it, and its bytes.
+    /// Every entry that was sent or stored, by index and term, with its predecessor's term and its payload.
     seen: BTreeMap<(u64, u64), (u64, Payload)>,
-    /// Room for effects.
+    /// A reusable buffer for effects.
     effects: Vec<Effect>,
 }
 
-/// Runs a cluster with the clients and the faults of its plan, and returns its events.
+/// Runs a cluster with the clients and faults of its plan, and returns the event counts.
 pub fn run(plan: Plan, rng: Rng) -> Reached {
     let mut cluster = Cluster::new(plan, rng);
     cluster.schedule(cluster.plan.read_interval, Event::Read);
@@ -121,12 +122,12 @@ impl Cluster {
         cluster
     }
 
-    /// Starts so many voters, with [`Plan::calm`].
+    /// Starts `count` voters with [`Plan::calm`].
     pub fn of_voters(count: u64, seed: u64) -> Cluster {
         Cluster::new(Plan::calm(count), Rng::new(seed))
     }
 
-    /// Adds a node that is down, with the next id.
+    /// Adds a stopped node with the next id.
     pub fn add(&mut self, durable: Recovered) {
         let skew = self.plan.skew;
         let off = if self.plan.extreme {
@@ -159,14 +160,14 @@ impl Cluster {
         self.carry_out(id);
     }
 
-    /// Ends the faults that a test has caused, and starts all nodes that are down.
+    /// Ends the faults that a test has injected, and starts all nodes that are down.
     pub fn heal(&mut self) {
         self.plan.loss = 0;
         self.unplugged.clear();
         self.ids().for_each(|id| self.start(id));
     }
 
-    /// Runs until `done` returns true, or for so many ms. Returns whether it did.
+    /// Runs until `done` returns true or `ms` have passed. Returns whether `done` did.
     pub fn run_until(&mut self, ms: u64, mut done: impl FnMut(&Cluster) -> bool) -> bool {
         let end = self.now + ms * MS;
         while !done(self) {
@@ -182,13 +183,13 @@ impl Cluster {
         self.run_until(ms, |_| false);
     }
 
-    /// Gives a node's driver an input, and carries out the effects. `None` if no driver runs there.
+    /// Feeds an input to a node's driver and executes the effects. Returns `None` if no driver is running there.
     pub fn with<R>(&mut self, id: u64, input: impl FnOnce(&mut Driver, u64) -> R) -> Option<R> {
         let input = |process: &mut Process, now| process.driver().map(|d| input(d, now));
         self.input(id, input).flatten()
     }
 
-    /// As [`Cluster::with`], for a node of either kind.
+    /// Like [`Cluster::with`], for either a driver or a model.
     fn input<R>(&mut self, id: u64, input: impl FnOnce(&mut Process, u64) -> R) -> Option<R> {
         if !self.is_up(id) || self.node(id).paused_until > self.now {
             return None;
@@ -209,7 +210,7 @@ impl Cluster {
         result.unwrap_or(Ok(()))
     }
 
-    /// Proposes a command at the node that leads in the highest term. Returns the entry's index.
+    /// Proposes a command at the leader with the highest term. Returns the entry's index.
     pub fn propose(&mut self, number: u64) -> Option<u64> {
         let leader = self.leader_among(|_| true)?;
         let payload = command(number);
@@ -218,7 +219,7 @@ impl Cluster {
         })?
     }
 
-    /// Has a client ask the leader `id`, a model, to add node `to`, or to make it a voter. Returns whether it begins to.
+    /// Asks the modeled leader `id` to add node `to` or promote it to voter. Returns whether the change started.
     pub fn give_vote(&mut self, id: u64, to: u64) -> bool {
         let began = self.input(id, |process, now| match process {
             Process::Model(model) => model.give_vote(now, &peer(to)),
@@ -227,7 +228,7 @@ impl Cluster {
         began == Some(true)
     }
 
-    /// Returns the driver that leads in the highest term.
+    /// Returns the driver that is leader in the highest term.
     pub fn leader(&self) -> Option<u64> {
         self.leader_among(|node| node.driver().is_some())
     }
@@ -238,7 +239,7 @@ impl Cluster {
         terms.max().map(|(_, id)| id)
     }
 
-    /// Returns the servers that get entries, as the leader sees it.
+    /// Returns the servers that receive entries, according to the leader.
     pub fn members(&self) -> Vec<u64> {
         let leader = self.leader_among(|_| true);
         let configuration = leader.and_then(|id| self.node(id).configuration());
@@ -268,7 +269,7 @@ impl Cluster {
         self.node(id).applied
     }
 
-    /// Returns a line about a node, for the messages of failed tests.
+    /// Describes a node in one line, for test failure messages.
     pub fn describe(&self, id: u64) -> String {
         let state = match &self.node(id).process {
             Some(Process::Driver(driver)) => {
@@ -282,7 +283,7 @@ impl Cluster {
         format!("\nnode {id}: {state}, applied {}", self.applied(id))
     }
 
-    /// Returns the present time of a node: its clock, read after the input.
+    /// Returns the time on a node's clock, as read after the input arrived.
     fn clock(&mut self, id: u64) -> u64 {
         let node = &mut self.nodes[id as usize - 1];
         if let Some((then, left)) = node.sampled.filter(|_| self.plan.clock_per_turn) {

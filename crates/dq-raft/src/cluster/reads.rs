@@ -1,4 +1,4 @@
-//! Clients that write, and read at every node that believes to lead.
+//! Simulated clients, which write and read at every node that believes it is the leader.
 
 use dq_wire::EntryKind;
 
@@ -7,11 +7,11 @@ use super::events::Event;
 use crate::kit::command;
 use crate::{Driver, ReadState};
 
-/// Most reads that wait at one node: the oldest client gives up.
+/// The maximum number of reads waiting at one node. Beyond that, the oldest client gives up.
 const READS_MAX: usize = 4;
 
 impl Cluster {
-    /// Takes note that a client knows what this node has applied.
+    /// Records that a client has seen everything that this node has applied.
     pub(super) fn learn(&mut self, id: u64) {
         let node = &self.nodes[id as usize - 1];
         self.known = self.known.max(node.applied);
@@ -20,7 +20,7 @@ impl Cluster {
         }
     }
 
-    /// Sends reads to the deposed leaders right after a write, before they learn of a new leader.
+    /// Sends reads to deposed leaders right after a write, before they learn of the new leader.
     pub(super) fn tempt(&mut self) {
         while std::mem::take(&mut self.known_write.1) {
             let newest = self.newest_term();
@@ -36,12 +36,12 @@ impl Cluster {
         self.nodes.iter().filter_map(|node| node.led_term).max()
     }
 
-    /// Sends a read to every node that believes to lead.
+    /// Sends a read to every node that believes it is the leader.
     pub fn read(&mut self) {
         self.ids().for_each(|id| self.send_read(id));
     }
 
-    /// Sends a read to this node, if it believes to lead. The request waits for a paused node.
+    /// Sends a read to this node if it believes it is the leader. The request waits while the node is paused.
     fn send_read(&mut self, id: u64) {
         let node = self.node(id);
         match (node.led_term, node.paused_until) {
@@ -103,7 +103,7 @@ impl Cluster {
         }
     }
 
-    /// Writes at this node, if it believes to lead.
+    /// Writes at this node if it believes it is the leader.
     pub(super) fn write(&mut self, id: u64) {
         if self.node(id).led_term.is_some() {
             let payload = command(id);
@@ -113,7 +113,7 @@ impl Cluster {
         }
     }
 
-    /// Proposes an entry, and leaves its effects to the caller. Returns whether the node took it.
+    /// Proposes an entry and leaves its effects to the caller. Returns whether the node accepted it.
     pub(super) fn propose_at(&mut self, id: u64, kind: EntryKind) -> bool {
         let now = self.clock(id);
         let process = self.node_mut(id).process.as_mut();

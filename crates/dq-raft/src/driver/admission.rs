@@ -1,51 +1,51 @@
-//! Admission of messages: the influence of nodes outside the configuration, and how far one message can move this
-//! node's term and log.
+//! Message admission: limits the influence of non-members, and how far one message can advance this node's term and
+//! log.
 //!
-//! A connection states the id of its node, and nothing proves it. So the first rule keeps out nodes that are
-//! not members, and the second one holds for every id:
+//! A connection states its node id without proof. So while the first rule keeps non-members out, the other two apply to
+//! every sender:
 //!
-//! - *Non-members.* While this node leads, or hears a leader, no message of a non-member counts: no request to vote,
-//!   whatever its flags, no entries, no answers. Without a leader its requests count, because raft needs them: the log
-//!   here may end before the entry that made the sender a voter, and a majority may need this vote. A sole voter hears
-//!   other leaders even while it leads: no majority would end its leadership if its directory is new or old, and the
-//!   cluster that it belongs to has another leader.
-//! - *Terms.* One message leads to any term up to [`LEAP_END`], since C dqlite follows any term at once and a
-//!   cluster with such nodes has to stay together. Beyond that a message leads [`STEP`] terms further, so
-//!   that no number of messages that a network can carry uses up the terms that are left.
-//! - *Indexes.* Only a snapshot moves a log by more than its entries: by [`INDEX_LEAP`] at most.
+//! - *Non-members.* While this node is the leader or is hearing from one, it ignores all messages from non-members,
+//!   including vote requests with any flags. Without a leader it accepts their requests, as Raft requires: its log may
+//!   end before the entry that made the sender a voter, and its vote may be needed for a quorum. A sole voter listens
+//!   to other leaders even while it leads. If its directory is fresh or stale and its real cluster has another leader,
+//!   no quorum check would ever depose it.
+//! - *Terms.* One message can advance the term to anything up to [`LEAP_END`], because C dqlite adopts any term
+//!   immediately and a mixed cluster has to stay together. Beyond that, each message advances it by at most [`STEP`],
+//!   so that no feasible number of messages can exhaust the remaining terms.
+//! - *Indexes.* Only a snapshot can advance the log by more than the entries it carries, and by at most [`INDEX_LEAP`].
 //!
 //! ```text
-//!  0              any message leads here at once           LEAP_END  STEP by STEP  FOLLOWED_END  elections  TERM_END
+//!  0              reachable with one message               LEAP_END  STEP by STEP  FOLLOWED_END  elections  TERM_END
 //!  |-------------------------------------------------------------|------------------------|--------------|
 //! ```
 //!
-//! A node that was away while its cluster went beyond `LEAP_END` comes after it in steps, one per message.
+//! A node that was down while its cluster passed `LEAP_END` catches up one step per message.
 //!
-//! A message that does not count is dropped, as if the network had lost it. One of an older term passes: it
-//! changes nothing, and the answer tells its sender the present term.
+//! A message that is not admitted is dropped, as if the network had lost it. Messages from older terms are always
+//! admitted: they change nothing, and the response tells the sender the current term.
 
 use super::{Driver, Effect};
 use crate::log::format::{COUNTED_END, TERM_END};
 use crate::message::Message;
 
-/// Highest term that any message leads to at once.
+/// The highest term that a single message can jump to.
 pub(crate) const LEAP_END: u64 = 3 << 62;
 
-/// How many terms a message leads further where it cannot leap. A correct cluster holds fewer elections than
-/// this while one of its nodes is away.
+/// How far one message can advance the term beyond that. A correct cluster holds fewer elections than this while one of
+/// its nodes is down.
 pub(crate) const STEP: u64 = 1 << 20;
 
-/// Highest term that is approached in steps. Those above, up to [`TERM_END`], are left to elections.
+/// The highest term that is approached in steps. Higher ones, up to [`TERM_END`], are reserved for elections.
 pub(crate) const FOLLOWED_END: u64 = TERM_END - (1 << 60);
 
-/// How many entries a snapshot can be ahead of a log. No cluster commits as many while a node is away.
+/// How far a snapshot can be ahead of the log. No cluster commits this many entries while a node is down.
 pub(super) const INDEX_LEAP: u64 = 1 << 40;
 
-/// Highest index of a snapshot for a node without a log.
+/// The highest snapshot index that a node without a log accepts.
 pub(super) const FIRST_INDEX_MAX: u64 = COUNTED_END / 2;
 
 impl Driver {
-    /// Returns the message if it counts.
+    /// Returns the message if it is admitted.
     pub(super) fn admit(&mut self, from: u64, message: Message) -> Option<Message> {
         let term = message.term();
         let counts = term < self.raw.raft.term
@@ -63,7 +63,7 @@ impl Driver {
         None
     }
 
-    /// Returns whether this message of node `from` counts, given the configuration.
+    /// Returns whether the configuration allows node `from` to send this message.
     fn may_say(&self, from: u64, message: &Message) -> bool {
         let configuration = self.configuration();
         let before = self.membership.previous();
@@ -83,14 +83,14 @@ impl Driver {
         }
     }
 
-    /// Returns whether this node leads, or has heard its leader within an election timeout.
+    /// Returns whether this node is the leader or has heard from one within an election timeout.
     fn hears_leader(&self) -> bool {
         let raft = &self.raw.raft;
         raft.leader_id != 0 && raft.election_elapsed < raft.election_timeout()
     }
 
-    /// Returns whether a message can lead to this term. If not, and no leadership is lost by it, this node advances its
-    /// term as far as one message can.
+    /// Returns whether one message may advance to this term. If not, and there is no leader to disrupt, this node
+    /// advances its term as far as is allowed.
     fn reaches(&mut self, term: u64) -> bool {
         let end = self.raw.raft.term.max(LEAP_END).saturating_add(STEP);
         if term <= end {
@@ -100,14 +100,14 @@ impl Driver {
             let elapsed = self.raw.raft.election_elapsed;
             self.call(|raw| {
                 raw.raft.become_follower(end, 0);
-                // The step is no reason to wait longer with an election.
+                // Advancing the term should not postpone the next election.
                 raw.raft.election_elapsed = elapsed;
             });
         }
         false
     }
 
-    /// Returns whether the log can become that of a snapshot.
+    /// Returns false for a snapshot that is implausibly far ahead of the log.
     fn is_near(&self, message: &Message) -> bool {
         let Message::InstallSnapshot { meta, .. } = message else {
             return true;

@@ -1,33 +1,33 @@
-//! The memory that a driver holds, and its bounds.
+//! Limits on the driver's memory use.
 //!
-//! | what | bound |
+//! | what | limit |
 //! |---|---|
-//! | bytes of the log | [`Options::log_bytes_max`](super::Options), or what is not durable and applied yet |
-//! | entries from a leader that are not durable | [`Bounds::unstored_bytes_max`], or a single message |
-//! | messages that wait for the disk | [`HELD_MAX`], the oldest are lost |
-//! | unacknowledged heartbeat sequences | [`STAMPS_MAX`], the oldest no longer count |
+//! | log payloads | [`Options::log_bytes_max`](super::Options), or whatever is not yet durable and applied |
+//! | received entries that are not durable | [`Bounds::unstored_bytes_max`], or a single message |
+//! | messages waiting for the disk | [`HELD_MAX`]; the oldest are dropped |
+//! | unacknowledged heartbeat sequence numbers | [`STAMPS_MAX`]; the oldest are forgotten |
 //! | known non-members | [`STRANGERS`](super::receive::STRANGERS) |
 //!
-//! A leader's own proposals are bounded by the caller. A dropped message is like one that the network has lost: raft
-//! repeats it if it matters.
+//! The caller limits a leader's own proposals. Dropping a message is like losing it on the network: Raft retransmits it
+//! if it matters.
 
 use super::Driver;
 use crate::message::AppendEntries;
 
-/// Messages that wait for the disk. A disk that hangs must not gather an answer per heartbeat.
+/// The maximum number of messages waiting for the disk. A hung disk must not accumulate one response per heartbeat.
 pub(super) const HELD_MAX: usize = 1024;
 
-/// Sequence numbers of heartbeats that are remembered.
+/// The maximum number of heartbeat sequence numbers to remember.
 pub(super) const STAMPS_MAX: usize = 1 << 16;
 
-/// Memory of an entry beyond its payload, bytes, so that very many empty ones count.
+/// The memory charged per entry on top of its payload, so that many tiny entries still count.
 const ENTRY_COST: u64 = 64;
 
-/// Bounds on memory that the operator sets.
+/// Memory limits that the operator can set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// Bytes of entries received from a leader and not durable, above which further ones are dropped: a
-    /// leader goes on while one disk hangs. A single larger message is taken.
+    /// The limit on received entries that are not yet durable, in bytes. Further ones are dropped, since the leader
+    /// keeps sending while one follower's disk hangs. A single larger message is accepted.
     pub unstored_bytes_max: u64,
 }
 
@@ -39,26 +39,25 @@ impl Default for Bounds {
     }
 }
 
-/// An amount that has a bound.
+/// The current use of a limited resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// Name of the amount.
+    /// The name of the resource.
     pub what: &'static str,
-    /// The present amount.
+    /// The amount in use.
     pub held: u64,
-    /// Its bound.
+    /// The limit.
     pub bound: u64,
 }
 
 impl Driver {
-    /// Sets bounds; before [`Driver::start`].
+    /// Sets the memory limits. Call it before [`Driver::start`].
     pub fn with_bounds(mut self, bounds: Bounds) -> Driver {
         self.bounds = bounds;
         self
     }
 
-    /// Returns the amounts held in memory and their bounds. Costs a few steps per piece of disk work that is
-    /// outstanding.
+    /// Returns the current memory use and its limits. The cost is linear in the number of in-flight disk writes.
     pub fn usage(&self) -> [Usage; 7] {
         let store = self.raw.store();
         let largest = self.pending.iter().map(|p| p.received_bytes).max();
@@ -105,7 +104,7 @@ impl Driver {
         ]
     }
 
-    /// Returns the bytes of a leader's entries whose disk work is outstanding.
+    /// Returns the size of the received entries that are not yet durable.
     pub fn unstored_bytes(&self) -> u64 {
         self.pending.iter().map(|p| p.received_bytes).sum()
     }
@@ -114,7 +113,7 @@ impl Driver {
         self.pending.iter().map(|pending| pending.held.len()).sum()
     }
 
-    /// Returns whether there is no room for the entries of this message.
+    /// Returns whether this message's entries would exceed the limit on unstored bytes.
     pub(super) fn is_crowded_by(&self, append: &AppendEntries) -> bool {
         let unstored = self.unstored_bytes();
         let sizes = append.entries.iter().map(|e| cost(e.payload.len()));
@@ -123,7 +122,7 @@ impl Driver {
             && unstored.saturating_add(sizes.sum()) > self.bounds.unstored_bytes_max
     }
 
-    /// Forgets the oldest of too many messages that wait for the disk.
+    /// Drops the oldest messages waiting for the disk if there are too many.
     pub(super) fn limit_held(&mut self) {
         let mut excess = self.held().saturating_sub(HELD_MAX);
         for pending in &mut self.pending {
@@ -134,7 +133,7 @@ impl Driver {
     }
 }
 
-/// Returns the memory that an entry takes while it waits.
+/// Returns the memory charged for an entry while it waits for the disk.
 pub(super) fn cost(payload: usize) -> u64 {
     payload as u64 + ENTRY_COST
 }

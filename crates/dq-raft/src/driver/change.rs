@@ -1,9 +1,8 @@
-//! Changes of the membership.
+//! Single-server membership changes.
 //!
-//! One server's role changes per CHANGE entry, and one CHANGE is under way at a time. A server that
-//! is to become voter is first brought up to date, in rounds as in section 4.2.1 of the raft
-//! thesis: a round brings it to where the log ended when the round began; it is close enough when
-//! a round takes less than an election timeout.
+//! Each CHANGE entry changes one server, and only one is in progress at a time. Before a server is promoted to voter it
+//! catches up in rounds, as in section 4.2.1 of the Raft thesis. Each round replicates the log as it was when the round
+//! started, and the server is close enough once a round takes less than an election timeout.
 //!
 //! ```text
 //!                 up to date
@@ -13,11 +12,11 @@
 //!   add, remove, demote ---------> Committing
 //! ```
 //!
-//! A CHANGE is proposed only when an entry of the leader's own term is committed. Without that test two leaders one
-//! after the other could each commit a change of one server on disjoint majorities.
+//! A leader proposes a CHANGE only after committing an entry in its own term. Otherwise two successive leaders could
+//! each commit a single-server change with disjoint quorums.
 //!
-//! A leader that takes its own vote away stays in raft-rs's tracker as a learner, for raft-rs looks
-//! itself up there, and steps down when the CHANGE is committed.
+//! A leader that demotes or removes itself stays in raft-rs's tracker as a learner, because raft-rs looks the local
+//! node up there. It steps down when the CHANGE commits.
 
 use std::fmt;
 
@@ -29,48 +28,48 @@ use crate::membership::{is_voter, voters};
 use crate::translate::PeerState;
 use crate::types::Payload;
 
-/// Longest that one round of catching up may take, ms.
+/// The time limit for one catch-up round.
 const ROUND_MS_MAX: u64 = 50_000;
 
-/// Rounds of catching up; the change fails after the last one.
+/// The number of catch-up rounds after which the change fails.
 const ROUNDS_MAX: u32 = 100;
 
-/// Longest address that is accepted, bytes; a whole configuration has to fit in a message's header.
+/// The maximum length of an address. A whole configuration has to fit in a message header.
 const ADDRESS_BYTES_MAX: usize = 4096;
 
 /// Identifies a change in its [`Effect::ChangeDone`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChangeToken(pub u64);
 
-/// The reason why a change of the membership, or a transfer, failed.
+/// Why a membership change or a leadership transfer failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeError {
     /// The id is in use.
     DuplicateId,
     /// The address is in use.
     DuplicateAddress,
-    /// The server has that role already, or no voter would be left.
+    /// The server already has that role, or no voter would be left.
     BadRole,
-    /// The id is 0, unknown, that of the last voter, or, for a transfer, not that of another voter.
+    /// The id is 0, is unknown, belongs to the last voter or, for a transfer, does not belong to another voter.
     BadId,
-    /// This node does not lead, or is transferring its leadership.
+    /// This node is not the leader, or is transferring its leadership.
     NotLeader,
-    /// Leadership ended before the change was committed; it may still be committed.
+    /// Leadership was lost before the change committed. It may still commit.
     LeadershipLost,
-    /// Another change is under way, or no entry of the leader's term is committed yet.
+    /// Another change is in progress, or the leader has not yet committed an entry in its term.
     Busy,
     /// The server did not catch up in time.
     NoConnection,
     /// No such server.
     NotFound,
-    /// The other node did not take over within an election timeout.
+    /// The target did not take over within an election timeout.
     TransferFailed,
-    /// No snapshot could hold the members with their addresses.
+    /// The member list would be too large for a snapshot.
     TooLarge,
 }
 
 impl ChangeError {
-    /// Returns the code of the FAILURE that a client gets.
+    /// Returns the error code for the client's FAILURE response.
     pub fn code(self) -> u64 {
         match self {
             ChangeError::NotLeader => 10250,
@@ -80,7 +79,7 @@ impl ChangeError {
         }
     }
 
-    /// Returns the text that a client gets: that of C dqlite, if it has one.
+    /// Returns the error message for the client, which is C dqlite's where it has one.
     pub fn message(self) -> &'static str {
         match self {
             ChangeError::DuplicateId => "server ID already in use",
@@ -106,7 +105,7 @@ impl fmt::Display for ChangeError {
 
 impl std::error::Error for ChangeError {}
 
-/// The change that is under way.
+/// The membership change in progress.
 pub(super) struct Change {
     token: ChangeToken,
     stage: Stage,
@@ -115,8 +114,8 @@ pub(super) struct Change {
 #[derive(Clone, Copy)]
 enum Stage {
     CatchingUp(CatchUp),
-    /// The CHANGE is in the log at this index; `leaving` if it takes this node's vote away. A server that has caught up
-    /// for it goes on getting entries.
+    /// The CHANGE is in the log at `index`. `leaving` is set if it demotes or removes this node. `promoting` is a
+    /// server that caught up for it, and keeps receiving entries.
     Committing {
         index: u64,
         leaving: bool,
@@ -128,13 +127,14 @@ enum Stage {
 struct CatchUp {
     id: u64,
     round: u32,
-    /// The end of the log when the round began.
+    /// The last index when the round started.
     target: u64,
-    /// The start of the round, ms.
+    /// When the round started, in ms.
     started: u64,
-    /// When a snapshot to the server last made progress in it, or when it began, ms. Its time is limited from there.
+    /// When the round started or a snapshot transfer to the server last made progress, in ms. The round's time limit
+    /// counts from here.
     progress: u64,
-    /// Any other valid change cancels this one.
+    /// Whether any other valid change cancels this one.
     preemptible: bool,
 }
 
@@ -152,10 +152,10 @@ fn check_size(configuration: &Configuration) -> Result<(), ChangeError> {
 }
 
 impl Driver {
-    /// Adds a server as spare.
+    /// Adds a server as a spare.
     ///
     /// # Errors
-    /// At once as described in [`ChangeError`]; later by [`Effect::ChangeDone`] with the token.
+    /// See [`ChangeError`]. Later failures are reported by [`Effect::ChangeDone`] with the returned token.
     pub fn add(&mut self, now_ms: u64, id: u64, address: &str) -> Result<ChangeToken, ChangeError> {
         self.advance_to(now_ms);
         self.may_change()?;
@@ -179,10 +179,10 @@ impl Driver {
         self.begin(configuration)
     }
 
-    /// Gives a server another address.
+    /// Changes a server's address.
     ///
     /// # Errors
-    /// As for [`Driver::add`].
+    /// See [`Driver::add`].
     pub fn change_address(
         &mut self,
         now_ms: u64,
@@ -202,10 +202,10 @@ impl Driver {
         self.begin(configuration)
     }
 
-    /// Gives a server another role. One that becomes voter is brought up to date first.
+    /// Changes a server's role. A server that is promoted to voter catches up first.
     ///
     /// # Errors
-    /// As for [`Driver::add`].
+    /// See [`Driver::add`].
     pub fn assign(&mut self, now_ms: u64, id: u64, role: Role) -> Result<ChangeToken, ChangeError> {
         self.advance_to(now_ms);
         self.may_change()?;
@@ -237,11 +237,11 @@ impl Driver {
         Ok(token)
     }
 
-    /// As [`Driver::assign`], for changes that nobody waits for. While the server catches up, any other valid change
-    /// cancels this one with [`ChangeError::Busy`].
+    /// Like [`Driver::assign`], for background changes that nobody is waiting for. While the server catches up, any
+    /// other valid change cancels this one with [`ChangeError::Busy`].
     ///
     /// # Errors
-    /// As for [`Driver::add`].
+    /// See [`Driver::add`].
     pub fn assign_preemptibly(
         &mut self,
         now_ms: u64,
@@ -271,7 +271,7 @@ impl Driver {
     /// Removes a server.
     ///
     /// # Errors
-    /// As for [`Driver::add`].
+    /// See [`Driver::add`].
     pub fn remove(&mut self, now_ms: u64, id: u64) -> Result<ChangeToken, ChangeError> {
         self.advance_to(now_ms);
         self.may_change()?;
@@ -283,7 +283,7 @@ impl Driver {
         self.begin(configuration)
     }
 
-    /// Returns the server that gets entries because it is to become voter.
+    /// Returns the server that is receiving entries because it is being promoted.
     pub(super) fn promoting(&self) -> Option<u64> {
         match self.change.as_ref()?.stage {
             Stage::CatchingUp(catch_up) => Some(catch_up.id),
@@ -291,19 +291,19 @@ impl Driver {
         }
     }
 
-    /// Returns whether a change is in the log, and waits to be committed. [`Effect::ChangeDone`] tells its end.
+    /// Returns whether a change is in the log and waiting to commit. [`Effect::ChangeDone`] reports the outcome.
     pub fn is_committing_change(&self) -> bool {
         let change = self.change.as_ref();
         change.is_some_and(|change| matches!(change.stage, Stage::Committing { .. }))
     }
 
-    /// Returns true while a change that takes this node's vote away waits to be committed.
+    /// Returns true while a change that demotes or removes this node is waiting to commit.
     pub(super) fn is_leaving(&self) -> bool {
         let change = self.change.as_ref();
         change.is_some_and(|change| matches!(change.stage, Stage::Committing { leaving: true, .. }))
     }
 
-    /// Returns the time at which a change that catches up needs [`Driver::step_change`] again, ms.
+    /// Returns when the current catch-up round times out and [`Driver::step_change`] must run, in ms.
     pub(super) fn change_deadline(&self) -> u64 {
         match self.change.as_ref().map(|change| change.stage) {
             Some(Stage::CatchingUp(catch_up)) => {
@@ -313,7 +313,7 @@ impl Driver {
         }
     }
 
-    /// A snapshot to this peer makes progress: a change that waits for the peer goes on waiting.
+    /// Extends the catch-up round of a peer whose snapshot transfer is making progress.
     pub(super) fn note_snapshot_progress(&mut self, id: u64) {
         let now = self.clock.now();
         if let Some(change) = &mut self.change
@@ -324,7 +324,7 @@ impl Driver {
         }
     }
 
-    /// Continues a change that catches up. Returns true if its state changed.
+    /// Advances a change that is catching up. Returns true if its state changed.
     pub(super) fn step_change(&mut self) -> bool {
         let Some(Change {
             token,
@@ -337,8 +337,8 @@ impl Driver {
         let took = now.saturating_sub(catch_up.started);
         let matched = self.matched(catch_up.id).unwrap_or(0);
         let last = self.last_index();
-        // A server may not be able to read pieces of transactions: with its vote, the next entry could never commit before
-        // a snapshot.
+        // If a server that cannot read transaction pieces became a voter before getting past them, nothing could commit
+        // until it had been sent a snapshot.
         let peer = self.peers.get(&catch_up.id);
         let reads_pieces = peer.and_then(PeerState::reads_pieces) == Some(true);
         let can_go_on = reads_pieces || Some(matched) >= self.raw.store().last_piece();
@@ -374,7 +374,7 @@ impl Driver {
         false
     }
 
-    /// Ends the change whose CHANGE, at `index`, is committed and applied.
+    /// Completes the change whose entry at `index` has been committed and applied.
     pub(super) fn change_committed(&mut self, index: u64) {
         let ours = |change: &mut Change| matches!(change.stage, Stage::Committing { index: at, .. } if at == index);
         if let Some(change) = self.change.take_if(ours) {
@@ -385,7 +385,7 @@ impl Driver {
         }
     }
 
-    /// Makes a leader step down once a committed configuration has taken its vote away.
+    /// Steps down once a configuration in which this leader is not a voter has committed.
     pub(super) fn step_down_if_not_voter(&mut self) {
         let Some(leadership) = self.leadership.filter(|_| !self.membership.is_changing()) else {
             return;
@@ -395,7 +395,7 @@ impl Driver {
         }
     }
 
-    /// Ends the change that is under way.
+    /// Fails the change in progress, if any.
     pub(super) fn fail_change(&mut self, error: ChangeError) {
         if let Some(change) = self.change.take() {
             self.effects.push(Effect::ChangeDone {

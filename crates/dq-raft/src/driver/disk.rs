@@ -24,33 +24,33 @@ use dq_wire::{BARRIER_PAYLOAD, EntryKind};
 use super::{Driver, Pending};
 use crate::membership::voters;
 
-/// Shortest time that a disk may be full, or make no progress, ms.
+/// The minimum grace period for a full or stalled disk.
 const TROUBLE_MS_MIN: u64 = 2_000;
 
-/// Bytes per ms that a disk in order writes at least: much work takes long.
+/// The minimum throughput expected of a healthy disk, so that large writes are given more time.
 const BYTES_PER_MS: u64 = 8 << 10;
 
-/// The trouble of a disk.
+/// A problem with the local disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskTrouble {
-    /// It has no space for further entries.
+    /// There is no space for more entries.
     Full,
-    /// Its work has made no progress for long.
+    /// Writes have made no progress for a long time.
     Hangs,
 }
 
-/// The state of the disk, as far as it is known.
+/// What is known about the local disk.
 #[derive(Debug, Default)]
 pub(super) struct DiskState {
-    /// When it was reported to be full, ms.
+    /// When it was reported full, in ms.
     full_since: Option<u64>,
-    /// When work was last reported durable, ms.
+    /// When a write last completed, in ms.
     progress: u64,
     /// The latest timing of the other voters' disks.
     timing: Option<Timing>,
-    /// No transfer for its sake begins before then, ms.
+    /// The earliest time for the next disk-triggered transfer, in ms.
     next_transfer: u64,
-    /// The transfer under way is for its sake.
+    /// Whether the transfer in progress was triggered by the disk.
     transferring: bool,
 }
 
@@ -65,19 +65,19 @@ struct Timing {
 }
 
 impl Driver {
-    /// Sets whether entries from a leader are refused because the disk is full. They are dropped before raft-rs sees
-    /// them, since it could not take them back. Empty appends and votes are answered as before.
+    /// Sets whether the disk is full. While it is, entries from the leader are dropped before raft-rs sees them, since
+    /// it could not take them back. Heartbeats and votes are still answered.
     pub fn set_disk_full(&mut self, full: bool) {
         let since = self.disk.full_since.unwrap_or(self.clock.now());
         self.disk.full_since = full.then_some(since);
     }
 
-    /// Returns what [`Driver::set_disk_full`] has set.
+    /// Returns the value set by [`Driver::set_disk_full`].
     pub fn is_disk_full(&self) -> bool {
         self.disk.full_since.is_some()
     }
 
-    /// Returns the trouble of the disk, if there is any.
+    /// Returns the local disk's problem, if any.
     pub fn disk_trouble(&self) -> Option<DiskTrouble> {
         if self.hangs_from() <= self.clock.now() {
             Some(DiskTrouble::Hangs)
@@ -86,7 +86,7 @@ impl Driver {
         }
     }
 
-    /// Returns whether a follower has told this leader that its disk is full or does not answer.
+    /// Returns whether a follower has told this leader that its disk is full or hung.
     pub fn reports_disk_trouble(&self, id: u64) -> bool {
         self.peers
             .get(&id)
@@ -117,7 +117,7 @@ impl Driver {
         self.disk.timing.filter(|timing| timing.index == last)
     }
 
-    /// Returns the time from which this disk hangs while those of a majority are known to work, ms.
+    /// Returns the time from which this disk counts as hung while a quorum's disks are known to work, in ms.
     fn hangs_alone_from(&self) -> u64 {
         match self.timing() {
             Some(timing) if timing.is_fast => self.hangs_from(),
@@ -136,7 +136,7 @@ impl Driver {
         hangs_for_long.max(slow.at + self.options.election_timeout_ms)
     }
 
-    /// Returns the time from which a disk without progress counts as hanging, ms.
+    /// Returns the time from which a disk without progress counts as hung, in ms.
     fn hangs_from(&self) -> u64 {
         let Some(Pending { since, .. }) = self.pending.front() else {
             return u64::MAX;
@@ -162,7 +162,7 @@ impl Driver {
             .max(self.disk.next_transfer)
     }
 
-    /// Transfers leadership if it is time, to a voter whose disk is fit.
+    /// Transfers leadership to a voter with a healthy disk, if that is due.
     pub(super) fn make_way(&mut self) {
         let now = self.clock.now();
         if self.disk_deadline() > now {
@@ -199,7 +199,7 @@ impl Driver {
         self.disk.transferring = self.transfer(now, target).is_ok();
     }
 
-    /// Ends the leadership if its transfer has failed while the disk hangs.
+    /// Steps down if a disk-triggered transfer failed and the disk is still hung.
     pub(super) fn transfer_failed(&mut self) {
         let is_needed = std::mem::take(&mut self.disk.transferring)
             && self.hangs_alone_from() <= self.clock.now();
@@ -212,8 +212,8 @@ impl Driver {
         }
     }
 
-    /// Returns the best voter for a leader with a fit disk, among those heard of lately that have stored every
-    /// committed entry.
+    /// Returns the best successor among the voters that have a healthy disk, were heard from recently, and have stored
+    /// every committed entry.
     fn fit_voter(&self) -> Option<u64> {
         let since = self.clock.now();
         let since = since.saturating_sub(self.options.election_timeout_ms);

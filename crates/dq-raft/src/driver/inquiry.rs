@@ -1,16 +1,16 @@
-//! The question of a node without a log to the first leader that contacts it: does it have a vote?
+//! A node without a log asks the first leader that contacts it whether it is a voter.
 //!
 //! ```text
-//!   leader ── append, snapshot ──▶ held here ─ ─ ─ ─ ─ ─ ─ ─ ─▶ handled, and answered
+//!   leader ── append, snapshot ──▶ held here ─ ─ ─ ─ ─ ─ ─ ─ ─▶ handled and answered
 //!                                    └─▶ Driver::inquiry ──▶ the leader's members ──▶ Driver::answered
 //! ```
 //!
-//! Raft's messages have no place for it, so the caller asks over the client protocol, which C dqlite serves too. The
-//! answer is about a time after this node's start. A configuration in a message need not be: messages wait for the
-//! stream that carries them, and the process before this one may have got a vote meanwhile.
+//! The Raft messages cannot carry this query, so the caller sends it over the client protocol, which C dqlite also
+//! serves. The response describes a time after this node started. A configuration in a Raft message might not: messages
+//! queue up while there is no connection, and the previous process may have been promoted in the meantime.
 //!
-//! Without a vote, the node is new, unless [the log shows otherwise](super::stale_configuration). With a vote, or
-//! without an answer, it has [lost its log](super::lost_log).
+//! If the node is not a voter, it is new, unless [the log shows otherwise](super::stale_configuration). If it is a
+//! voter, or there is no response, it has [lost its log](super::lost_log).
 
 use dq_wire::{Configuration, Role};
 
@@ -18,28 +18,28 @@ use super::{Driver, Effect};
 use crate::log::cache::EntryId;
 use crate::message::{Message, PeerId};
 
-/// The state of the question.
+/// The state of the inquiry.
 #[derive(Debug, Default)]
 pub(super) enum Inquiry {
-    /// The caller asks no questions, or there is an answer.
+    /// Inquiries are disabled, or this one has finished.
     #[default]
     Closed,
-    /// No leader has contacted this node.
+    /// No leader has contacted this node yet.
     Open,
-    /// The leader of this message is asked; its newest message waits.
+    /// This leader is being asked, and its latest message is held back.
     Asked {
         leader: PeerId,
         term: u64,
         since: u64,
-        /// The caller has taken the question.
+        /// Whether the caller has picked up the inquiry.
         taken: bool,
         held: Box<Message>,
     },
 }
 
 impl Driver {
-    /// Has a node without a log ask the first leader whether it has a vote; before [`Driver::start`]. The caller looks
-    /// for an [`inquiry`](Driver::inquiry) after each input.
+    /// Makes a node without a log ask its first leader whether it is a voter. Call it before [`Driver::start`], and
+    /// poll [`inquiry`](Driver::inquiry) after each input.
     pub fn with_inquiry(mut self) -> Driver {
         if self.lost_log.is_some() && self.last_index() == 0 {
             self.inquiry = Inquiry::Open;
@@ -47,8 +47,8 @@ impl Driver {
         self
     }
 
-    /// Returns a leader that is to be asked for the members of its cluster, once. The result goes to
-    /// [`Driver::answered`], also if there is none.
+    /// Returns, once, a leader whose member list the caller should fetch. Pass the result to [`Driver::answered`], even
+    /// on failure.
     pub fn inquiry(&mut self) -> Option<PeerId> {
         let Inquiry::Asked { leader, taken, .. } = &mut self.inquiry else {
             return None;
@@ -57,8 +57,8 @@ impl Driver {
         is_new.then(|| leader.clone())
     }
 
-    /// Reports the members that a leader has named, or that it has not answered. Returns false if that was no answer to
-    /// an [`inquiry`](Driver::inquiry).
+    /// Reports the members that a leader listed, or `None` if it did not respond. Returns false if no
+    /// [`inquiry`](Driver::inquiry) to that leader was pending.
     pub fn answered(&mut self, now_ms: u64, from: u64, members: Option<&Configuration>) -> bool {
         let is_asked = |inquiry: &Inquiry| matches!(inquiry, Inquiry::Asked { leader, taken: true, .. } if leader.id == from);
         if self.failed || !is_asked(&self.inquiry) {
@@ -70,7 +70,7 @@ impl Driver {
         true
     }
 
-    /// Keeps a leader's message until the question is answered. Returns any other message.
+    /// Holds back a leader's message until the inquiry finishes. Any other message is returned.
     pub(super) fn hold(&mut self, from: &PeerId, message: Message) -> Option<Message> {
         let is_leaders = matches!(
             message,
@@ -90,7 +90,7 @@ impl Driver {
                 ..
             } if leader == from && *term == message.term() => {
                 let late = *since + 2 * self.options.election_timeout_ms <= now;
-                // A snapshot is not sent again soon.
+                // Prefer to keep a snapshot, since it would not be resent soon.
                 if !matches!(**held, Message::InstallSnapshot { .. }) {
                     **held = message;
                 } else if let Message::InstallSnapshot { meta, .. } = message {
@@ -118,7 +118,7 @@ impl Driver {
         None
     }
 
-    /// Ends the question, and handles the message that has waited for it.
+    /// Finishes the inquiry and handles the message that was held back.
     fn conclude(&mut self, members: Option<&Configuration>) {
         let Inquiry::Asked { leader, held, .. } = std::mem::take(&mut self.inquiry) else {
             return;
@@ -136,7 +136,7 @@ impl Driver {
                 _ => None,
             };
         }
-        // It was checked when it arrived.
+        // It was validated when it arrived.
         let _ = self.dispatch(&leader, *held);
     }
 }

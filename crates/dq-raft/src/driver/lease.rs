@@ -1,5 +1,5 @@
-//! Leases: a follower grants one by not voting for a while, and a leader with leases of a majority answers reads at
-//! once.
+//! Leader leases. A follower grants a lease by promising not to vote for a while, and a leader that holds leases from a
+//! quorum serves reads without a round trip.
 //!
 //! ```text
 //!  leader    heartbeat 8, sent at s ----> follower: grants a lease of L ms, from the receipt on
@@ -7,19 +7,19 @@
 //!            the lease expires here at s + 0.9 L, before it does there
 //! ```
 //!
-//! Clocks have to count: a machine that was stopped with its clock frozen may answer with old data for the rest of a
+//! This relies on clocks: a machine that is suspended with its clock frozen may serve stale reads for the rest of a
 //! lease.
 //!
 //! Invariants:
-//! - The expiries are looked at for each read, with the configuration that is in effect then. One stored end for all
-//!   would be wrong after two changes of the membership.
-//! - While a lease runs, the follower neither votes nor stands, also after a restart: then for the longest lease that
-//!   it may have granted. Only the leader of the present term can end it.
-//! - That leader also ends leases of earlier ones. They are of no use: a majority voted for the present leader, so
-//!   their leases had expired, and none of these followers grants an earlier leader another one. Any majority that
-//!   could confirm a read for an earlier leader has one of them.
-//! - Releasing the leases before a transfer of leadership is final for the term, so a late message cannot end a lease
-//!   that was granted after a transfer that failed.
+//! - Lease expiries are evaluated for each read, against the configuration in effect at that time. A single cached
+//!   expiry would be wrong after two membership changes.
+//! - While its lease is running, a follower neither votes nor campaigns. After a restart it waits out the longest lease
+//!   that it could have granted. Only the leader of the current term can end a lease early.
+//! - That leader also ends leases granted to earlier leaders, which are useless by then. A quorum voted for the current
+//!   leader, so their leases had expired, and none of them will grant an earlier leader another. Any quorum that could
+//!   confirm a read for an earlier leader includes one of them.
+//! - Releasing the leases before a leadership transfer is final for the term. Otherwise a delayed release could end a
+//!   lease granted after the transfer had failed.
 
 use std::collections::BTreeMap;
 
@@ -27,21 +27,21 @@ use super::read_index::ReadMode;
 use super::{Driver, Options};
 use crate::message::{AppendEntries, AppendEntriesResult, Echo, Message};
 
-/// Settings of reads and leases.
+/// Settings for reads and leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadOptions {
-    /// How this node answers reads, and whether it grants leases.
+    /// How this node serves reads, and whether it grants leases.
     pub mode: ReadMode,
-    /// The longest lease, ms, that was durable when this process started; 0 without one. For so long after its start
-    /// the node neither votes nor stands for election.
+    /// The maximum lease length found on disk at startup, or 0 if there was none. The node neither votes nor campaigns
+    /// for this long after it starts.
     pub lease_found_ms: u64,
-    /// The longest lease that is durable now, ms: no lease is longer. [`Driver::lease_bound_wanted`] asks for
-    /// another one.
+    /// The maximum lease length that is durable now. No lease is granted for longer. [`Driver::lease_bound_wanted`]
+    /// requests a change.
     pub lease_bound_ms: u64,
 }
 
 impl ReadOptions {
-    /// The lease that a node with these timeouts grants in mode [`ReadMode::Lease`], ms.
+    /// Returns the length of the lease that a node with these timeouts grants in [`ReadMode::Lease`].
     pub fn lease_ms(options: &Options) -> u64 {
         let two_ticks = 2 * (options.heartbeat_ms / 5).max(1);
         let election = options.election_timeout_ms.saturating_sub(two_ticks);
@@ -52,9 +52,9 @@ impl ReadOptions {
 /// The leases that a leader holds.
 #[derive(Debug, Default)]
 pub(super) struct Held {
-    /// When the lease of each follower expires, ms.
+    /// When each follower's lease expires, in ms.
     expiry: BTreeMap<u64, u64>,
-    /// They are released for the rest of the term.
+    /// Whether the leases are released for the rest of the term.
     pub(super) released: bool,
 }
 
@@ -62,11 +62,11 @@ pub(super) struct Held {
 #[derive(Debug, Default)]
 pub(super) struct Granted {
     until: u64,
-    /// Until when leases of the process before may run.
+    /// When the leases granted by the previous process have certainly expired.
     held_until: u64,
-    /// A longer lease that was not granted, as its length was not durable, ms.
+    /// A lease length that could not be granted because it exceeds the durable bound, in ms.
     wanted: u64,
-    /// The acknowledgement in the next result to this leader.
+    /// The acknowledgement to attach to the next response to this leader.
     acknowledgement: Option<(u64, Echo)>,
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Lease {
 }
 
 impl Held {
-    /// Keeps the leases of these followers.
+    /// Keeps only the leases of these followers.
     pub(super) fn retain(&mut self, keep: impl Fn(&u64) -> bool) {
         self.expiry.retain(|id, _| keep(id));
     }
@@ -90,17 +90,17 @@ impl Held {
 }
 
 impl Driver {
-    /// Sets how reads are answered; before [`Driver::start`].
+    /// Sets how reads are served. Call it before [`Driver::start`].
     pub fn with_reads(mut self, options: ReadOptions) -> Driver {
         self.lease.options = options;
         self
     }
 
-    /// Until when this leader answers reads without a question, ms: one that arrives before then is confirmed as it
-    /// arrives. 0 if none is; without end for a sole voter, and in mode [`ReadMode::Leader`].
+    /// Returns the time until which this leader can serve reads without a round trip, in ms. It is 0 without a lease,
+    /// and `u64::MAX` for a sole voter and in [`ReadMode::Leader`].
     ///
-    /// It depends on the configuration in effect and on leases that may be released: to be asked for again after each
-    /// input, before anything leaves for other nodes.
+    /// The value depends on the current configuration and on leases that may be released. Query it again after each
+    /// input, before sending anything to other nodes.
     pub fn confirmed_until(&self) -> u64 {
         let Some(leadership) = self.leadership else {
             return 0;
@@ -121,7 +121,7 @@ impl Driver {
         expiries.filter(confirmed).max().unwrap_or(0)
     }
 
-    /// Whether a majority's leases run beyond this time.
+    /// Returns whether a quorum's leases extend beyond this time.
     pub(super) fn has_lease_beyond(&self, time: u64) -> bool {
         let held = &self.lease.held;
         self.lease.options.mode == ReadMode::Lease
@@ -129,18 +129,18 @@ impl Driver {
             && self.majority(|id| held.runs_beyond(id, time))
     }
 
-    /// Takes note of a lease that a follower has granted with its acknowledgement of a heartbeat sent at `sent`.
+    /// Records a lease that a follower granted when acknowledging a heartbeat sent at `sent`.
     pub(super) fn renew_lease(&mut self, from: u64, sent: u64, lease_ms: u32) {
         if lease_ms > 0 {
-            // A tenth less, since clocks may differ in rate.
+            // Subtract a tenth to allow for clock drift.
             let until = sent + u64::from(lease_ms) * 9 / 10;
             let expiry = self.lease.held.expiry.entry(from).or_default();
             *expiry = (*expiry).max(until);
         }
     }
 
-    /// Releases all leases for the rest of the term. Returns the last sequence number used before, if there is a
-    /// follower to tell.
+    /// Releases all leases for the rest of the term. If any follower has to be told, returns the last sequence number
+    /// used before the release.
     pub(super) fn release(&mut self) -> Option<u32> {
         let now = self.clock.now();
         self.lease.held.released = true;
@@ -152,20 +152,20 @@ impl Driver {
         Some(before)
     }
 
-    /// Resets the state at the start of a leadership: no number has been used in this term, and no lease was granted.
+    /// Resets the sequence numbers and held leases at the start of a leadership.
     pub(super) fn reset_lead(&mut self) {
         self.read_index.heartbeats = Default::default();
         self.lease.held = Held::default();
     }
 
-    /// Returns the end of the lease that this node has granted, ms. A clean stop keeps the directory locked until then,
-    /// since another program on it would know nothing of the lease.
+    /// Returns when the lease granted by this node expires, in ms. A clean shutdown keeps the directory locked until
+    /// then, because another implementation started on it would not know about the lease.
     pub fn granted_until(&self) -> u64 {
         self.lease.granted.until
     }
 
-    /// Grants a lease for an append that has been stepped and not yet drained, and acknowledges at once unless the
-    /// answer is about to leave anyway.
+    /// Grants a lease for an append that has been stepped but not yet drained. Acknowledges it immediately if the
+    /// regular response would have to wait for the disk.
     pub(super) fn echo_append(&mut self, from: u64, append: &AppendEntries, prev_matches: bool) {
         let raft = &self.raw.raft;
         let accepted = raft.term == append.term && raft.leader_id == from;
@@ -184,7 +184,7 @@ impl Driver {
             raft.term == self.hard_state.0 && !self.pending.iter().any(|p| p.hard_state);
         let waits = !self.pending.is_empty() || !append.entries.is_empty();
         let early = numbered || append.entries.is_empty();
-        // A refusal waits for the disk too. If all disks stall, the leader must still hear from a majority.
+        // Rejections wait for the disk too. If all disks stall, the leader must still hear from a quorum.
         let since = self.pending.front().map(|pending| pending.since);
         let stalls = since.is_some_and(|since| {
             2 * (self.clock.now() - since) >= self.options.election_timeout_ms
@@ -203,7 +203,7 @@ impl Driver {
         }
     }
 
-    /// Renews the lease of the current term's leader; returns its length, ms.
+    /// Renews the current leader's lease and returns its length in ms.
     fn grant_lease(&mut self, append: &AppendEntries) -> u32 {
         let now = self.clock.now();
         let Lease {
@@ -227,7 +227,7 @@ impl Driver {
         length
     }
 
-    /// Returns the acknowledgement that the next result to this leader carries.
+    /// Takes the acknowledgement to attach to the next response to this leader.
     pub(super) fn take_echo(&mut self, to: u64) -> Echo {
         let due = &mut self.lease.granted.acknowledgement;
         match due.take_if(|(leader, _)| *leader == to) {
@@ -236,12 +236,12 @@ impl Driver {
         }
     }
 
-    /// Drops an acknowledgement that no result has carried: it does not belong to the next append.
+    /// Drops an acknowledgement that no response carried, so that it is not attached to the response to a later append.
     pub(super) fn drop_echo(&mut self) {
         self.lease.granted.acknowledgement = None;
     }
 
-    /// Holds the longest lease that the process before may have granted, to whichever leader.
+    /// Honors the longest lease that the previous process could have granted to any leader.
     pub(super) fn hold_old_lease(&mut self) {
         let Lease {
             options, granted, ..
@@ -250,11 +250,11 @@ impl Driver {
         granted.held_until = granted.until;
     }
 
-    /// The longest lease, ms, that the shell is to make durable, if it is not what is durable now: a longer one before
-    /// a longer lease can be granted; a shorter one when the leases of the process before have expired; none for a
-    /// node that leads alone, so that it waits for nothing at its next start.
+    /// Returns a new maximum lease length for the caller to persist, if one is needed. It is raised before a longer
+    /// lease can be granted, and lowered once the previous process's leases have expired. A sole voter that leads sets
+    /// it to 0, so that its next start does not wait.
     ///
-    /// A shorter one is taken by [`Driver::set_lease_bound`] before it is written, a longer one after.
+    /// Pass a lower value to [`Driver::set_lease_bound`] before writing it, and a higher one afterwards.
     pub fn lease_bound_wanted(&self) -> Option<u64> {
         let Lease {
             options, granted, ..
@@ -274,7 +274,7 @@ impl Driver {
         (bound > enough && over).then_some(enough)
     }
 
-    /// Returns the longest lease that is durable now, ms.
+    /// Returns the maximum lease length that is durable now, in ms.
     pub fn lease_bound(&self) -> u64 {
         self.lease.options.lease_bound_ms
     }
@@ -285,18 +285,18 @@ impl Driver {
         self.lease.granted.wanted = 0;
     }
 
-    /// Returns whether a lease forbids this node to vote and to stand.
+    /// Returns whether a granted lease forbids this node to vote or campaign.
     pub(super) fn is_bound(&self) -> bool {
         self.clock.now() < self.lease.granted.until
     }
 
-    /// Ends the lease, since the leader has asked this node to stand for election.
+    /// Ends the granted lease, because the leader has told this node to campaign.
     pub(super) fn end_lease(&mut self) {
         let now = self.clock.now();
         self.lease.granted.until = self.lease.granted.until.min(now);
     }
 
-    /// Returns the highest index below everything that outstanding disk work changes.
+    /// Returns the highest index that no in-flight disk write affects.
     pub(super) fn stored_index(&self) -> u64 {
         let touched = self
             .pending

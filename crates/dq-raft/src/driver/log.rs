@@ -1,4 +1,4 @@
-//! raft-rs logs through `slog`, everything else here through `log`: a bridge.
+//! Forwards raft-rs's `slog` records to the `log` crate.
 
 use std::fmt::{self, Write};
 
@@ -6,8 +6,8 @@ use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer
 
 const TARGET: &str = "dq_raft::raft_rs";
 
-/// Returns a logger for raft-rs. raft-rs's "info" is detail to an operator, so everything below a
-/// warning comes out a level lower.
+/// Returns a logger for raft-rs. Its "info" messages are too detailed for operators, so everything below a warning is
+/// demoted by one level.
 pub(super) fn logger() -> Logger {
     Logger::root(Bridge, o!())
 }
@@ -27,7 +27,7 @@ impl Drain for Bridge {
         };
         if log::log_enabled!(target: TARGET, level) {
             let mut line = Line(record.msg().to_string());
-            // Writing to a String does not fail.
+            // Writing to a `String` cannot fail.
             let _ = record.kv().serialize(record, &mut line);
             let _ = context.serialize(record, &mut line);
             log::log!(target: TARGET, level, "{}", line.0);

@@ -1,9 +1,8 @@
-//! Followers whose next entries are on disk only.
+//! Catches up followers whose next entries have been evicted from memory.
 //!
-//! The log in memory refuses raft-rs such entries and notes where they begin. This module requests
-//! as many of them from disk as fit in one message. When they arrive, raft-rs is asked to send
-//! again, finds them, and their bytes are released. Nothing waits meanwhile: heartbeats and
-//! messages to other followers leave as before.
+//! The log cache tells raft-rs that such entries are unavailable, and records where they start. This module requests
+//! one message's worth from disk. When they arrive, raft-rs is told to send again, and the payloads are then dropped.
+//! Nothing blocks in the meantime: heartbeats and messages to other followers continue.
 //!
 //! ```text
 //!   raft-rs: entries(low)? ──▶ not here ──▶ Effect::ReadLog ──▶   disk read    ──▶ Driver::log_read
@@ -11,15 +10,15 @@
 //!        └──────────── send_append(peer), if the peer is still at low     ◀──────────┘
 //! ```
 //!
-//! The follower sets the pace: no more than [`WINDOW_BYTES`] are under way to it, and each of its
-//! answers makes raft-rs ask for the next entries.
+//! The follower provides backpressure: at most [`WINDOW_BYTES`] are in flight to it, and each of its responses makes
+//! raft-rs ask for the next entries.
 
 use raft::ProgressState;
 
 use super::{Driver, Effect};
 use crate::types::{LogEntry, LogRange};
 
-/// Bytes sent to a follower and not acknowledged above which nothing more is read for it.
+/// Nothing more is read for a follower while this many bytes sent to it are unacknowledged.
 const WINDOW_BYTES: u64 = 8 << 20;
 
 impl Driver {
@@ -45,8 +44,7 @@ impl Driver {
         }
     }
 
-    /// Returns the followers whose next entry is the one at `first` and that have room for it,
-    /// ascending.
+    /// Returns the followers whose next entry is `first` and whose send window is open, in ascending order.
     fn waiting_at(&self, first: u64) -> Vec<u64> {
         let store = self.raw.store();
         let mut ids: Vec<u64> = self
@@ -69,8 +67,8 @@ impl Driver {
         ids
     }
 
-    /// Reports the entries of an [`Effect::ReadLog`], or that they cannot be read: then the
-    /// followers that need them get a snapshot.
+    /// Delivers the entries requested by an [`Effect::ReadLog`], or `None` if they cannot be read. Followers that need
+    /// unreadable entries are sent a snapshot.
     pub fn log_read(&mut self, now_ms: u64, range: LogRange, entries: Option<Vec<LogEntry>>) {
         if self.failed {
             return;
@@ -91,7 +89,7 @@ impl Driver {
         let entries = entries.filter(whole);
         let store = self.raw.mut_store();
         let lent = entries.is_some_and(|entries| store.lend(entries));
-        // Entries that have been compacted meanwhile cannot be read, and that is no error.
+        // It is not an error if the entries were compacted in the meantime.
         if !lent && store.term_at(range.first).is_some() {
             ::log::error!(
                 "node {}: entries {} to {} cannot be read back",
@@ -108,7 +106,7 @@ impl Driver {
         self.raw.mut_store().reclaim(range.first, range.last);
     }
 
-    /// Lets raft-rs send to a follower as much as it can.
+    /// Lets raft-rs send a follower as much as it can.
     fn send_on(&mut self, id: u64) {
         let at = |driver: &Driver| {
             let progress = driver.raw.raft.prs().get(id)?;
@@ -123,7 +121,7 @@ impl Driver {
         }
     }
 
-    /// Releases the bytes of old entries that are applied and durable.
+    /// Evicts the payloads of old entries that are applied and durable.
     pub(super) fn evict(&mut self) {
         let limit = self.evictable();
         let bytes_max = self.options.log_bytes_max;

@@ -1,30 +1,31 @@
-//! A voter that has lost its log.
+//! Safe rejoining for a voter that has lost its log.
 //!
-//! A node that starts with an empty directory under an id that has voted does not know which entries it has
-//! acknowledged. Its vote for a candidate with a shorter log could lose an entry that a client was told of. A part of
-//! its log is no help: that entry may be in the other part.
+//! A node that starts with an empty directory under a voter's id does not know which entries it has acknowledged. If it
+//! voted for a candidate with a shorter log, a committed entry could be lost. Having part of the log back is not
+//! enough, since that entry may be in the missing part.
 //!
 //! ```text
-//!   empty log ──▶ a leader contacts the node: its log reaches entry 40 ──▶ the log here reaches 40
-//!                 no vote, no candidacy                                    a voter like others
+//!   empty log ──▶ a leader reports that its log ends at entry 40 ──▶ the local log reaches 40
+//!                 neither votes nor campaigns                        a normal voter again
 //! ```
 //!
-//! Its former self acknowledged no entry beyond the end of that leader's messages: hence the goal. It is durable before
-//! an entry is (`dq-lost-log`), as the node may restart halfway. If a snapshot comes first, the file says only that there
-//! is a goal.
+//! The node's previous incarnation cannot have acknowledged anything beyond the end of that leader's messages, so that
+//! entry is the *goal*. It is persisted (`dq-lost-log`) before any entry is, because the node may restart halfway. If a
+//! snapshot arrives first, the file only records that there is a goal.
 //!
-//! One danger is left: a leader that was deposed with the former self's vote, and has not noticed. It must not commit
-//! anything with this node's help. So a node that finds itself a voter, in a log that it is sent for the first time,
-//! does not answer for two election timeouts. A leader without a majority has stepped down by then, and the former
-//! self's lease has expired. Both hold if all nodes have the same election timeout. Before it finds itself a voter, it
-//! asks for entries, and acknowledges no heartbeat: that could confirm the deposed leader.
+//! One danger remains: a leader that was deposed with the previous incarnation's vote and has not noticed. It must not
+//! commit anything with this node's help. So when the node finds itself listed as a voter in the log it is being sent,
+//! it stays silent for two election timeouts. By then a leader without a quorum has stepped down, and the previous
+//! incarnation's lease has expired, provided that all nodes use the same election timeout. Until it finds itself
+//! listed, it asks for entries but acknowledges no heartbeats, which could confirm the deposed leader.
 //!
-//! A node that joins has an empty log too, and has lost nothing. Only the leader can tell: the node has a vote in its
-//! configuration, or none. So the first leader that contacts the node is [asked](super::inquiry) before it gets an
-//! answer, and without a vote this state ends at once. Nothing in the log would do instead: a leader that runs C dqlite
-//! gives the vote as soon as a snapshot has arrived, which may be before the goal.
+//! A joining node also has an empty log, but has lost nothing. Only the leader knows which case applies, from whether
+//! the node is a voter in its configuration. So the first leader that makes contact is [asked](super::inquiry) before
+//! it gets a response, and a non-voter leaves this state immediately. The log cannot answer the question: a C dqlite
+//! leader promotes a node as soon as it has received a snapshot, which may be before the goal.
 //!
-//! Where no answer can be had, a leader of dq helps: it gives no vote before the goal is reached (`PeerState::shown`).
+//! If the inquiry fails, a dq leader helps by not promoting the node before it has reached the goal
+//! (`PeerState::shown`).
 
 use dq_wire::EntryKind;
 
@@ -34,21 +35,21 @@ use crate::membership::{is_voter, voters};
 use crate::message::AppendEntries;
 use crate::types::{DiskOp, SnapshotMeta};
 
-/// The knowledge of a log that may have been lost.
+/// The catch-up state of a log that may have been lost.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LostLog {
-    /// The entry that the log has to reach; `None` before a leader has shown it.
+    /// The entry that the log has to reach, or `None` until a leader has reported it.
     goal: Option<EntryId>,
-    /// The term of the last leader that has shown the goal.
+    /// The term of the last leader that reported a goal.
     shown_in: u64,
-    /// Leaders get no answer until then, ms; 0 as long as this node is not known to have had a vote.
+    /// Leaders get no response until this time, in ms. It is 0 until this node is known to have been a voter.
     silent_until: u64,
-    /// The disk has a file about it.
+    /// Whether the marker file exists.
     is_stored: bool,
 }
 
 impl LostLog {
-    /// Returns the state at a start: from the file, or because there is no log.
+    /// Returns the initial state, which is set if the marker file exists or there is no log.
     pub(super) fn at_start(stored: Option<(u64, u64)>, has_log: bool) -> Option<LostLog> {
         let goal = match stored {
             Some((term, index)) if index > 0 => Some(EntryId { index, term }),
@@ -64,24 +65,25 @@ impl LostLog {
     }
 }
 
-/// Returns the rank of a log in elections: by term, then by index.
+/// Returns the key by which Raft compares logs in elections: term, then index.
 pub(super) fn rank(entry: EntryId) -> (u64, u64) {
     (entry.term, entry.index)
 }
 
 impl Driver {
-    /// Returns whether this node may have acknowledged entries that it does not hold. If so, it neither votes nor
-    /// stands.
+    /// Returns whether this node may have acknowledged entries that it no longer has. If so, it neither votes nor
+    /// campaigns.
     pub fn has_lost_log(&self) -> bool {
         self.lost_log.is_some()
     }
 
-    /// Returns whether this node may acknowledge a heartbeat: not before it knows whether its former self had a vote.
+    /// Returns whether this node may acknowledge heartbeats, which it may not until it knows whether it used to be a
+    /// voter.
     pub(super) fn may_acknowledge(&self) -> bool {
         (self.lost_log).is_none_or(|lost| lost.silent_until > 0)
     }
 
-    /// Takes note of the end of a leader's log. Returns false if the leader gets no answer.
+    /// Records where a leader's log ends. Returns false if the node must stay silent.
     pub(super) fn may_answer(&mut self, append: &AppendEntries) -> bool {
         let votes = self.votes_after(append);
         let (node, now) = (self.options.id, self.clock.now());
@@ -104,8 +106,8 @@ impl Driver {
         true
     }
 
-    /// Keeps this node from voting and standing until its log has reached `goal`, or any later goal that it has already.
-    /// With `None`, the next leader sets the goal. The file is written before any entry that arrives with this input.
+    /// Prevents voting and campaigning until the log reaches `goal`, or an existing later goal. With `None`, the next
+    /// leader sets the goal. The marker file is written before any entry that arrives with this input.
     pub(super) fn catch_up_to(&mut self, goal: Option<EntryId>) {
         let lost = self.lost_log.get_or_insert_default();
         let is_later = goal.map(rank) > lost.goal.map(rank);
@@ -119,7 +121,7 @@ impl Driver {
         }
     }
 
-    /// Returns whether this node has a vote in the newest configuration, that of an append included.
+    /// Returns whether this node is a voter in the newest configuration, including any in this append.
     fn votes_after(&self, append: &AppendEntries) -> bool {
         if self.lost_log.is_none() {
             return false;
@@ -132,7 +134,7 @@ impl Driver {
         is_voter(configuration, self.options.id)
     }
 
-    /// Ends the state once the durable log has reached the goal: this node is a voter like others.
+    /// Makes this node a normal voter again once its durable log has reached the goal.
     pub(super) fn settle_lost_log(&mut self) {
         let Some(lost) = self.lost_log else {
             return;
@@ -154,7 +156,8 @@ impl Driver {
         }
     }
 
-    /// Ends the state of a node that has no vote, or begins a cluster: it has not lost a log that matters.
+    /// Clears the state for a node that is not a voter or is bootstrapping a cluster, and so has lost nothing that
+    /// matters.
     pub(super) fn has_lost_nothing(&mut self) {
         let lost = self.lost_log.take();
         if lost.is_some_and(|lost| lost.is_stored) {
@@ -162,9 +165,9 @@ impl Driver {
         }
     }
 
-    /// Has the disk know of the loss before it gets a snapshot, which says nothing of the entries behind it. After a
-    /// restart the snapshot would pass for the whole log. A single other voter has all of these entries, and needs this
-    /// node's vote.
+    /// Persists the marker before a snapshot is installed. A snapshot says nothing about later entries, but after a
+    /// restart it would pass for the whole log. This is skipped if there is only one other voter, which has all those
+    /// entries and needs this node's vote.
     pub(super) fn note_loss_before(&mut self, meta: &SnapshotMeta) {
         let others = voters(&meta.configuration).filter(|id| *id != self.options.id);
         if self.lost_log.is_some() && others.count() > 1 {
@@ -172,7 +175,7 @@ impl Driver {
         }
     }
 
-    /// Asks the disk to store the goal.
+    /// Requests that the goal be persisted.
     fn store_goal(&mut self, goal: Option<EntryId>) {
         let goal = goal.map(rank);
         self.persist(vec![DiskOp::LostLog { goal }]);

@@ -1,4 +1,4 @@
-//! Snapshots that this node has taken, and those that it sends.
+//! Log compaction after local snapshots, and tracking of snapshots sent to followers.
 
 use super::Driver;
 use crate::log::cache::Trailing;
@@ -6,8 +6,8 @@ use crate::translate::{INSTALL_TIMEOUT_MS, PeerState};
 use crate::types::{DiskOp, SnapshotMeta};
 
 impl Driver {
-    /// Reports a snapshot that this node has taken of everything up to `meta.index`. Entries up to it are dropped, here
-    /// and on disk, except `trailing`.
+    /// Reports that this node has taken a snapshot up to `meta.index`. The entries that it covers are dropped from
+    /// memory and disk, except for the `trailing` ones.
     pub fn snapshot_taken(&mut self, meta: SnapshotMeta, trailing: Trailing) {
         if self.failed {
             return;
@@ -15,24 +15,24 @@ impl Driver {
         let snapshot_index = meta.index;
         let mut trailing = trailing;
         let mut needed = self.needed_by_followers();
-        // Pieces of transactions go as soon as nodes that read them need them no more, and at once if another node needs
-        // what comes after them.
+        // Transaction pieces are dropped as soon as no node that can read them needs them, and immediately if any peer
+        // cannot read them.
         if let Some(last) = self.raw.store().last_piece() {
             trailing.entries = trailing.entries.min(snapshot_index.saturating_sub(last));
             let reads = |peer: &PeerState| peer.reads_pieces() != Some(false);
             needed = needed.filter(|_| self.peers.values().all(reads));
         }
         let kept = self.raw.mut_store().compact(meta, trailing, needed);
-        // Entries that followers can still ask for stay on disk, and no others.
+        // Keep exactly the entries on disk that followers can still ask for.
         self.persist(vec![DiskOp::Prune {
             snapshot_index,
             trailing: kept.map_or(trailing.entries, |after| snapshot_index - after),
         }]);
     }
 
-    /// Reports progress of a snapshot: more of it has been written to the peer's connection, or all of it has, and the
-    /// peer keeps the connection open while it checks and installs it. The peer is given time as long as there is
-    /// progress and it answers heartbeats. Returns false if no snapshot to it is under way any more.
+    /// Reports progress on a snapshot transfer: more data was written to the peer's connection, or all of it was and
+    /// the peer is keeping the connection open while it verifies and installs it. The timeout is extended as long as
+    /// there is progress and the peer answers heartbeats. Returns false if no snapshot is in flight to that peer.
     pub fn snapshot_progress(&mut self, now_ms: u64, to: u64) -> bool {
         self.advance_to(now_ms);
         self.drain();
@@ -50,7 +50,7 @@ impl Driver {
         true
     }
 
-    /// Reports that the peer has read all of a snapshot and closed the connection, or that it could not be sent.
+    /// Reports that the peer has read the whole snapshot and closed the connection, or that sending failed.
     pub fn snapshot_sent(&mut self, to: u64, ok: bool) {
         let deadline = self.clock.now() + INSTALL_TIMEOUT_MS;
         let peer = self.peers.get_mut(&to);
@@ -58,7 +58,7 @@ impl Driver {
             return;
         };
         if ok && !send.refused {
-            // The peer's own answer reports the installation.
+            // The peer's own response will report the installation.
             send.sent = true;
             send.deadline = deadline;
         } else {
@@ -74,7 +74,7 @@ impl Driver {
         self.call(|raw| raw.report_snapshot(to, raft::SnapshotStatus::Failure));
     }
 
-    /// Returns the lowest match index among the followers heard of within an election timeout.
+    /// Returns the lowest match index among the followers heard from within an election timeout.
     pub(super) fn needed_by_followers(&self) -> Option<u64> {
         self.leadership?;
         let since = self

@@ -1,18 +1,19 @@
-//! Configurations that are in effect only because the rest of the log has not arrived yet.
+//! Detects configurations that are in effect only because the rest of the log has not arrived yet.
 //!
 //! Raft uses the last configuration in the log. That is safe as long as logs never shrink, but a node that is sent the
-//! log again replays its own past. The first node of a cluster is the only voter in the early entries, and in old
-//! snapshots: if the transfer stalls there, it would elect itself and acknowledge writes that the cluster never sees.
+//! log again replays its own past. A cluster's first node is the only voter in the early entries and in old snapshots.
+//! If replication stalled there, it would elect itself and acknowledge writes that the cluster never sees.
 //!
-//! Two observations reveal such a configuration. After either, the node counts as having [lost its
-//! log](super::lost_log), durably, so it neither stands nor votes until it has caught up.
+//! There are two signs of such a configuration. After either, the node is durably marked as having [lost its
+//! log](super::lost_log), so it neither campaigns nor votes until it has caught up.
 //!
-//! - It has no vote [now](super::inquiry), but had one in the history that it is sent. Its id was in use before.
-//! - It is the only voter of a committed configuration, yet another node leads a later term. Only this node could have
-//!   given that leader a vote, in an entry that it no longer has. This needs no memory of an empty start, so it also
-//!   covers an old copy of the directory, and the C library's first node, which bootstraps any empty directory.
+//! - It is not a voter [now](super::inquiry), but is one in the history that it is being sent. So its id has been used
+//!   before.
+//! - It is the only voter in a committed configuration, yet another node leads a later term. Only this node could have
+//!   promoted that leader, in an entry that it no longer has. This does not depend on having started empty, so it also
+//!   covers a stale copy of the directory, and the C library's first node, which bootstraps any empty directory.
 //!
-//! A node with a new id makes neither observation, so joining writes no extra file.
+//! A node with a fresh id sees neither sign, so joining writes no extra file.
 
 use dq_wire::{Configuration, EntryKind};
 
@@ -35,7 +36,7 @@ impl Driver {
         rank(self.view().last)
     }
 
-    /// Looks for a stale configuration before the entries of an append are stored. `matches` is set if they will be.
+    /// Checks for a stale configuration before an append's entries are stored. `matches` says whether they will be.
     pub(super) fn check_append_for_stale_configuration(
         &mut self,
         append: &AppendEntries,
@@ -60,7 +61,7 @@ impl Driver {
             self.catch_up_to(self.joined_at);
         }
         if is_superseded {
-            // These entries are not enough, since the node is still alone after them.
+            // Reaching the end of these entries is not enough, since the node is still the only voter there.
             let beyond = EntryId {
                 index: end.index + 1,
                 term: append.term,
@@ -69,7 +70,7 @@ impl Driver {
         }
     }
 
-    /// Looks for a stale configuration before a snapshot from the leader of `term` is installed.
+    /// Checks for a stale configuration before a snapshot from the leader of `term` is installed.
     pub(super) fn check_snapshot_for_stale_configuration(
         &mut self,
         term: u64,
@@ -81,19 +82,19 @@ impl Driver {
         };
         let is_superseded = meta.term < term && voters(&meta.configuration).eq([self.options.id]);
         if is_superseded || self.had_vote_in(at, &meta.configuration) {
-            // A snapshot does not say how far the log reaches. The next append does.
+            // A snapshot does not say where the log ends, but the next append will.
             self.catch_up_to(None);
         }
     }
 
-    /// Returns whether a configuration from before this node joined gives it a vote.
+    /// Returns whether a configuration from before this node joined lists it as a voter.
     fn had_vote_in(&self, at: EntryId, configuration: &Configuration) -> bool {
         self.joined_at.is_some_and(|end| rank(at) <= rank(end))
             && is_voter(configuration, self.options.id)
     }
 
-    /// Returns whether a candidate with this last entry can only know a vote of this node's predecessor. Any vote of this
-    /// node was given after it joined.
+    /// Returns whether a candidate's log ends before this node joined. If such a candidate takes this node for a voter,
+    /// it means a previous node with the same id.
     pub(super) fn is_from_before_joining(&self, last: EntryId) -> bool {
         self.joined_at.is_some_and(|end| rank(last) < rank(end))
     }

@@ -1,4 +1,4 @@
-//! The driver's state, for the caller.
+//! Accessors for the driver's state.
 
 use dq_wire::{Configuration, Role};
 use raft::StateRole;
@@ -7,16 +7,16 @@ use super::{Driver, Leadership};
 use crate::membership::voters;
 use crate::translate::PeerState;
 
-/// The present role of a node.
+/// A node's current Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RaftRole {
-    /// It leads.
+    /// The leader.
     Leader,
-    /// It follows, or waits for a leader.
+    /// A follower, with or without a known leader.
     Follower,
-    /// It stands for election.
+    /// A candidate in an election.
     Candidate,
-    /// It asks whether it would be elected.
+    /// A candidate in the pre-vote phase, which asks whether it would be elected.
     PreCandidate,
 }
 
@@ -25,11 +25,11 @@ pub enum RaftRole {
 pub struct PeerProgress {
     /// The peer's id.
     pub id: u64,
-    /// The last index at which its log is known to equal the leader's.
+    /// The highest index at which its log is known to match the leader's.
     pub match_index: u64,
     /// The next index to send to it.
     pub next_index: u64,
-    /// Time of its last message, ms; `None` if there was none.
+    /// When its last message arrived, if any has.
     pub last_contact_ms: Option<u64>,
 }
 
@@ -50,7 +50,7 @@ impl Driver {
         }
     }
 
-    /// Returns the time without a leader after which a node may stand for election, ms.
+    /// Returns how long a node waits without a leader before it may campaign.
     pub fn election_timeout_ms(&self) -> u64 {
         self.options.election_timeout_ms
     }
@@ -60,7 +60,7 @@ impl Driver {
         self.raw.raft.term
     }
 
-    /// Returns id and address of the leader, if one is known.
+    /// Returns the leader's id and address, if a leader is known.
     pub fn leader(&self) -> Option<(u64, String)> {
         let id = self.raw.raft.leader_id;
         if id == 0 || self.failed {
@@ -85,7 +85,7 @@ impl Driver {
         self.raw.raft.raft_log.last_index()
     }
 
-    /// Returns the index behind which the log begins. Entries up to it are in a snapshot only.
+    /// Returns the index just before the log's first entry. Entries up to it exist only in a snapshot.
     pub fn log_begins_after(&self) -> u64 {
         self.raw.store().base()
     }
@@ -101,41 +101,40 @@ impl Driver {
         self.raw.raft.raft_log.applied
     }
 
-    /// Returns the term of the entry at `index`, if it is known. That of [`Driver::applied_index`]
-    /// is known except while a leader's snapshot is being installed, when no snapshot should be
-    /// taken either.
+    /// Returns the term of the entry at `index`, if it is known. The term of [`Driver::applied_index`] is always known,
+    /// except while a leader's snapshot is being installed; no snapshot should be taken then either.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.raw.store().term_at(index)
     }
 
-    /// Returns this node's leadership, while it lasts.
+    /// Returns this node's current leadership, if any.
     pub fn leadership(&self) -> Option<Leadership> {
         self.leadership
     }
 
-    /// Returns how often a leadership has begun or ended. Equal numbers mean that nothing happened
-    /// in between.
+    /// Returns how many times a leadership has begun or ended. If two calls return the same value, nothing changed in
+    /// between.
     pub fn leadership_changes(&self) -> u64 {
         self.leadership_changes
     }
 
-    /// Returns the first index of the current term, while this node leads.
+    /// Returns the first index of the current term, if this node is the leader.
     pub fn term_start(&self) -> Option<u64> {
         self.leadership.map(|leadership| leadership.first_index)
     }
 
-    /// Returns the configuration in effect: the last one in the log.
+    /// Returns the effective configuration, which is the last one in the log.
     pub fn configuration(&self) -> &Configuration {
         self.membership.effective().0
     }
 
-    /// Returns the last configuration that is committed and applied, and the index of its entry:
-    /// the one for a snapshot at [`Driver::applied_index`].
+    /// Returns the last committed and applied configuration, and the index of its entry. This is the configuration for
+    /// a snapshot at [`Driver::applied_index`].
     pub fn committed_configuration(&self) -> (&Configuration, u64) {
         self.membership.committed()
     }
 
-    /// Returns true if this node is the only voter of the configuration in effect.
+    /// Returns true if this node is the only voter in the effective configuration.
     pub fn is_sole_voter(&self) -> bool {
         voters(self.configuration()).eq([self.options.id])
     }
@@ -145,10 +144,10 @@ impl Driver {
         self.transfer.is_some()
     }
 
-    /// Returns a voter or standby that is not known to read transactions of several entries in this leadership, since it
-    /// runs C dqlite or an early release of dq, or has not answered. While there is one, pieces of transactions must not
-    /// be proposed. Nor while such a spare gets a vote: each transaction in pieces would take it another snapshot to catch
-    /// up.
+    /// Returns a voter or standby that is not known, in this leadership, to read multi-entry transactions: it runs C
+    /// dqlite or an early dq release, or has not responded. Transaction pieces must not be proposed while there is one.
+    /// A spare that cannot read them also counts while it is being promoted, because it would need another snapshot for
+    /// each such transaction.
     pub fn not_known_to_read_pieces(&self) -> Option<u64> {
         let reads = |id| self.peers.get(&id).and_then(PeerState::reads_pieces);
         let mut servers = self.configuration().servers.iter();
@@ -160,14 +159,14 @@ impl Driver {
         found.map(|server| server.id)
     }
 
-    /// Returns whether a peer has answered of which only its caller can find out whether it reads transactions of several
-    /// entries: see [`Driver::found_pieces`].
+    /// Returns whether some dq peer has responded without advertising whether it reads multi-entry transactions. The
+    /// caller has to find out and call [`Driver::found_pieces`].
     pub fn is_unsure_of_pieces(&self) -> bool {
         let unsure = |peer: &PeerState| peer.runs_dq == Some(true) && peer.reads_pieces().is_none();
         self.peers.values().any(unsure)
     }
 
-    /// Reports whether a peer reads transactions of several entries. That holds for its present connection.
+    /// Reports whether a peer reads multi-entry transactions. This holds for its current connection.
     pub fn found_pieces(&mut self, id: u64, reads: bool) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.found_pieces = Some(reads);
@@ -180,7 +179,7 @@ impl Driver {
         self.not_known_to_read_pieces()
     }
 
-    /// Returns the leader's view of its peers, ascending by id; empty if this node does not lead.
+    /// Returns the leader's view of its peers, sorted by id. It is empty if this node is not the leader.
     pub fn progress(&self) -> Vec<PeerProgress> {
         let mut peers: Vec<PeerProgress> = Vec::new();
         if self.leadership.is_some() {
@@ -199,7 +198,7 @@ impl Driver {
         peers
     }
 
-    /// Returns the bytes of the log in memory.
+    /// Returns the size of the in-memory log in bytes.
     pub fn log_bytes(&self) -> u64 {
         self.raw.store().bytes()
     }
@@ -209,8 +208,7 @@ impl Driver {
         self.raw.store().get(index)
     }
 
-    /// Returns the bytes that the entries `first..=last` take in a message, as far as the log has
-    /// them.
+    /// Returns the wire size of those entries in `first..=last` that the log has.
     pub fn entries_bytes(&self, first: u64, last: u64) -> u64 {
         self.raw.store().bytes_between(first, last)
     }

@@ -1,34 +1,34 @@
-//! Transfers of leadership: the leader releases its leases, and then asks the target to stand.
+//! Leadership transfer. The leader releases its leases, and then tells the target to campaign.
 
 use super::{ChangeError, Driver, Effect};
 use crate::membership::{is_voter, voters};
 
-/// The transfer of leadership that is under way.
+/// The leadership transfer in progress.
 #[derive(Clone, Copy)]
 pub(super) enum Transfer {
-    /// The followers are told that their leases are released.
+    /// The followers are being told that their leases are released.
     Releasing {
         target: u64,
         /// The last sequence number before the release.
         seq: u32,
-        /// The transfer goes on without acknowledgements from here on, ms.
+        /// When to proceed without waiting for acknowledgements, in ms.
         deadline: u64,
     },
-    /// raft-rs carries out the transfer.
+    /// raft-rs is performing the transfer.
     Asked,
 }
 
 impl Driver {
-    /// Transfers leadership to a voter; 0 chooses the most up to date one. Nothing can be proposed until
-    /// [`Effect::TransferDone`].
+    /// Transfers leadership to a voter. An `id` of 0 picks the one heard from most recently, then the most up to date.
+    /// Nothing can be proposed until [`Effect::TransferDone`].
     ///
     /// # Errors
-    /// At once as described in [`ChangeError`]; later by [`Effect::TransferDone`].
+    /// See [`ChangeError`]. Later failures are reported by [`Effect::TransferDone`].
     pub fn transfer(&mut self, now_ms: u64, id: u64) -> Result<(), ChangeError> {
         self.advance_to(now_ms);
         let target = self.transfer_target(id)?;
         let deadline = self.clock.now() + self.options.heartbeat_ms;
-        // Without a follower to tell, the deadline is now.
+        // If there is no follower to tell, proceed immediately.
         let (seq, deadline) = self.release().map_or((0, 0), |seq| (seq, deadline));
         self.transfer = Some(Transfer::Releasing {
             target,
@@ -39,10 +39,10 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns the voter that [`Driver::transfer`] would make the leader now; 0 stands for the best one.
+    /// Returns the voter that [`Driver::transfer`] would pick for this `id` right now.
     ///
     /// # Errors
-    /// Those of the transfer itself.
+    /// The same as [`Driver::transfer`].
     pub fn transfer_target(&self, id: u64) -> Result<u64, ChangeError> {
         if self.leadership.is_none() || self.transferring() {
             return Err(ChangeError::NotLeader);
@@ -57,9 +57,9 @@ impl Driver {
             .ok_or(ChangeError::NotFound)
     }
 
-    /// Continues a transfer. The target is asked to stand once a majority knows that its leases are released, or when
-    /// the time for that is over, which costs the target at most a refused election. A transfer that raft-rs has given
-    /// up ends here.
+    /// Advances a transfer. The target is told to campaign once a quorum knows that its leases are released, or when
+    /// that times out, which at worst costs the target a lost election. Also reports a transfer that raft-rs has
+    /// abandoned.
     pub(super) fn step_transfer(&mut self) {
         match self.transfer {
             Some(Transfer::Releasing {
@@ -70,7 +70,7 @@ impl Driver {
                 if deadline <= self.clock.now() || self.has_majority_acknowledged(seq) {
                     self.transfer = Some(Transfer::Asked);
                     self.call(|raw| raw.transfer_leader(target));
-                    // raft-rs has given up at once if it does not accept the target.
+                    // raft-rs abandons the transfer immediately if it does not accept the target.
                     self.step_transfer();
                 }
             }
@@ -84,7 +84,8 @@ impl Driver {
         }
     }
 
-    /// Ends a transfer whose target has closed its connection: it has been told to stop at the same time.
+    /// Aborts a transfer whose target has closed its connection, typically because it is being shut down at the same
+    /// time.
     pub(super) fn transfer_target_lost(&mut self, id: u64) {
         match self.transfer {
             Some(Transfer::Releasing { target, .. }) if target == id => {
@@ -97,7 +98,7 @@ impl Driver {
         }
     }
 
-    /// Returns the latest time at which the target of a transfer is asked, ms.
+    /// Returns the latest time at which the transfer target is told to campaign, in ms.
     pub(super) fn transfer_deadline(&self) -> u64 {
         match self.transfer {
             Some(Transfer::Releasing { deadline, .. }) => deadline,

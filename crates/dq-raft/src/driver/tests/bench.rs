@@ -1,4 +1,4 @@
-//! One driver with its effects at hand.
+//! A test fixture that wraps one driver and collects its effects.
 
 use dq_wire::{Configuration, EntryKind};
 
@@ -8,13 +8,13 @@ use crate::log::cache::Trailing;
 use crate::message::*;
 use crate::types::{DiskOp, LogEntry, Payload, Persist, Recovered, SnapshotMeta};
 
-/// More than any log of these tests holds.
+/// More than any log in these tests holds.
 pub(super) const ALL_TRAILING: Trailing = Trailing {
     entries: 1000,
     bytes: 1 << 30,
 };
 
-/// Returns node 1 with room for so many bytes of its log.
+/// Returns node 1 with this limit on its in-memory log.
 pub(super) fn with_room(log_bytes_max: u64, recovered: Recovered) -> Driver {
     let mut options = options(1);
     options.log_bytes_max = log_bytes_max;
@@ -25,7 +25,7 @@ pub(super) fn payload(bytes: Vec<u8>) -> Payload {
     bytes::Bytes::from(bytes).into()
 }
 
-/// A driver with its effects at hand.
+/// A driver and the effects that it has produced.
 pub(super) struct Bench {
     pub(super) driver: Driver,
     pub(super) now: u64,
@@ -67,21 +67,21 @@ impl Bench {
         Bench::new(log(&voters(3), terms))
     }
 
-    /// As [`Bench::of_three`], with settings for reads.
+    /// Like [`Bench::of_three`], with read options.
     pub(super) fn of_three_with(reads: ReadOptions, terms: &[u64]) -> Bench {
         let driver = Driver::new(options(1), log(&voters(3), terms)).expect("valid");
         Bench::of(driver.with_reads(reads))
     }
 
-    /// As [`Bench::of_three`], but leader of the next term with the vote of 2, everything durable.
+    /// Like [`Bench::of_three`], but elected leader of the next term by node 2, with everything durable.
     pub(super) fn leader_of_three(terms: &[u64]) -> Bench {
         let mut bench = Bench::of_three(terms);
         bench.elect();
         bench
     }
 
-    /// Returns a leader of three in term 2 after a restart, with 70 entries of term 1 from index 2 on, none of them known to
-    /// be committed. Each is 1 MiB: together they are more than a leader sends in one message.
+    /// Returns the term 2 leader of three after a restart. It has 70 entries of term 1 from index 2 on, none known to
+    /// be committed. At 1 MiB each, they are more than a leader sends in one message.
     pub(super) fn leader_of_a_long_log(beginning: impl Fn(u32) -> Vec<u8>) -> Bench {
         let mut recovered = log(&voters(3), &[1; 70]);
         for (entry, number) in recovered.entries[1..].iter_mut().zip(0..) {
@@ -95,14 +95,14 @@ impl Bench {
         bench
     }
 
-    /// Gives the driver an input, and takes its effects.
+    /// Feeds the driver an input and collects its effects.
     pub(super) fn input<R>(&mut self, input: impl FnOnce(&mut Driver, u64) -> R) -> R {
         let result = input(&mut self.driver, self.now);
         self.take();
         result
     }
 
-    /// As [`Bench::input`], for a change or a transfer that has to begin.
+    /// Like [`Bench::input`], for a change or transfer that must start successfully.
     #[track_caller]
     pub(super) fn begin<R>(
         &mut self,
@@ -119,7 +119,7 @@ impl Bench {
         self.others.contains(&Effect::SnapshotWanted)
     }
 
-    /// Returns all disk work so far.
+    /// Returns all disk operations so far.
     pub(super) fn ops(&self) -> impl Iterator<Item = &DiskOp> {
         self.persists.iter().flat_map(|persist| &persist.ops)
     }
@@ -147,7 +147,7 @@ impl Bench {
         result.is_err()
     }
 
-    /// Lets time pass in small steps, ms.
+    /// Advances time by `ms`, in small steps.
     pub(super) fn pass(&mut self, ms: u64) {
         for _ in 0..ms / 5 {
             self.now += 5;
@@ -203,8 +203,8 @@ impl Bench {
         assert_eq!(self.driver.role(), RaftRole::Leader);
     }
 
-    /// Has node 2, which runs dq and has the first entry only, take what it is sent in so many messages, each of a bounded
-    /// size. This node leads term 2, whose first entry is 72.
+    /// Catches up node 2, a dq node that has only the first entry, for this many rounds, checking that each message is
+    /// small. This node must be leader of term 2, whose first entry is 72.
     pub(super) fn complete_from_the_first(&mut self, messages: usize) {
         self.receive(2, result(2, 71, 1, dq()));
         let mut has = 1;
@@ -232,17 +232,17 @@ impl Bench {
         index
     }
 
-    /// Proposes an entry of this kind, and returns the answer.
+    /// Proposes an entry of this kind and returns the result.
     pub(super) fn try_propose(&mut self, kind: EntryKind) -> Result<u64, ProposeError> {
         self.driver.propose(self.now, vec![(kind, command(1))])
     }
 
-    /// Delivers a result of the current term.
+    /// Delivers a successful response in the current term.
     pub(super) fn acknowledge(&mut self, from: u64, last_index: u64) {
         self.receive(from, ok(self.driver.term(), last_index));
     }
 
-    /// Delivers a result of the current term from a node of dq.
+    /// Delivers a successful response from a dq node in the current term.
     pub(super) fn echo(&mut self, from: u64, last_index: u64, seq: u32, lease_ms: u32) {
         let echo = plain_echo(seq, lease_ms);
         self.receive(from, result(self.driver.term(), 0, last_index, echo));

@@ -1,4 +1,4 @@
-//! Changes of the membership, and transfers of leadership.
+//! Membership changes and leadership transfers.
 
 use dq_wire::{EntryKind, Role};
 
@@ -24,7 +24,7 @@ fn role(bench: &Bench, id: u64) -> Role {
 }
 
 #[test]
-fn a_change_takes_effect_when_appended_and_ends_when_cut_off() {
+fn change_applies_on_append_and_rolls_back_on_truncation() {
     let four = voters(4);
     let mut bench = Bench::of_three(&[1]);
     let entries = vec![change(3, 2, &four)];
@@ -40,7 +40,7 @@ fn a_change_takes_effect_when_appended_and_ends_when_cut_off() {
 }
 
 #[test]
-fn after_a_restart_the_last_change_of_the_log_is_in_effect() {
+fn restart_uses_last_change_in_log() {
     let mut recovered = log(&voters(3), &[1, 1]);
     let changes = [4, 5].map(|i| change(i, 1, &voters(i)));
     recovered.entries.extend(changes);
@@ -50,7 +50,7 @@ fn after_a_restart_the_last_change_of_the_log_is_in_effect() {
 }
 
 #[test]
-fn nothing_is_changed_before_an_entry_of_the_term_is_committed() {
+fn change_waits_for_commit_in_own_term() {
     let mut bench = Bench::leader_of_three(&[1, 1]);
     let add = |bench: &mut Bench| bench.driver.add(bench.now, 4, "d");
     assert_eq!(add(&mut bench), Err(ChangeError::Busy));
@@ -67,7 +67,7 @@ fn nothing_is_changed_before_an_entry_of_the_term_is_committed() {
 }
 
 #[test]
-fn a_removed_voter_with_the_longest_log_still_stands() {
+fn demoted_voter_with_longest_log_campaigns() {
     let demoted = configuration(&[(1, Role::Standby), (2, Role::Voter)]);
     let mut bench = Bench::new(log(&voters(2), &[1]));
     let entries = vec![change(3, 2, &demoted)];
@@ -80,7 +80,7 @@ fn a_removed_voter_with_the_longest_log_still_stands() {
 }
 
 #[test]
-fn a_change_is_heard_of_when_it_is_durable_here() {
+fn change_is_sent_only_once_durable() {
     let mut bench = Bench::new(log(&voters(2), &[1]));
     bench.elect();
     bench.durable();
@@ -97,7 +97,7 @@ fn a_change_is_heard_of_when_it_is_durable_here() {
 }
 
 #[test]
-fn a_leader_that_removes_itself_leads_until_that_is_committed() {
+fn leader_removing_itself_leads_until_commit() {
     let mut bench = Bench::leader_of_three(&[]);
     bench.acknowledge(2, 2);
     bench.durable();
@@ -122,7 +122,7 @@ fn a_leader_that_removes_itself_leads_until_that_is_committed() {
 }
 
 #[test]
-fn a_spare_becomes_voter_after_it_has_caught_up() {
+fn promotion_waits_for_catch_up() {
     let servers = configuration(&[(1, Role::Voter), (2, Role::Voter), (3, Role::Spare)]);
     let mut bench = Bench::new(log(&servers, &[1, 1]));
     bench.elect();
@@ -150,7 +150,7 @@ fn a_spare_becomes_voter_after_it_has_caught_up() {
 }
 
 #[test]
-fn a_server_that_cannot_be_reached_does_not_become_voter() {
+fn promotion_of_unreachable_server_times_out() {
     let servers = configuration(&[(1, Role::Voter), (3, Role::Spare)]);
     let mut bench = Bench::sole_leader(&servers, &[1, 1]);
     let token = bench.driver.assign(bench.now, 3, Role::Voter).expect("may");
@@ -166,7 +166,7 @@ fn a_server_that_cannot_be_reached_does_not_become_voter() {
 }
 
 #[test]
-fn changes_are_refused_in_the_words_of_c_dqlite() {
+fn change_errors_match_c_dqlite() {
     let servers = configuration(&[(1, Role::Voter), (2, Role::Standby), (3, Role::Spare)]);
     let mut bench = Bench::sole_leader(&servers, &[1]);
     let driver = &mut bench.driver;
@@ -202,7 +202,7 @@ fn changes_are_refused_in_the_words_of_c_dqlite() {
 }
 
 #[test]
-fn an_unanswered_transfer_ends_after_an_election_timeout() {
+fn transfer_fails_after_election_timeout() {
     let mut bench = Bench::leader_of_three(&[]);
     bench.acknowledge(2, 2);
     bench.acknowledge(3, 2);
@@ -225,7 +225,7 @@ fn an_unanswered_transfer_ends_after_an_election_timeout() {
 }
 
 #[test]
-fn a_transfer_ends_at_once_if_its_target_has_gone() {
+fn transfer_fails_if_target_disconnects() {
     let mut bench = Bench::leader_of_three(&[1]);
     bench.acknowledge(2, 2);
     bench.driver.transfer(bench.now, 2).expect("leads");
@@ -240,7 +240,7 @@ fn a_transfer_ends_at_once_if_its_target_has_gone() {
 }
 
 #[test]
-fn a_configuration_stays_small_enough_for_a_snapshot() {
+fn configuration_must_fit_in_snapshot() {
     let mut bench = Bench::leader_of_three(&[1]);
     let refusal = (4..300).find_map(|id| {
         bench.take();
@@ -257,8 +257,9 @@ fn a_configuration_stays_small_enough_for_a_snapshot() {
 }
 
 #[test]
-fn a_voter_of_the_change_before_the_last_stands() {
-    // Its vote came and went, and it knows of neither commit. The other voter may lack the last entry.
+fn voter_of_previous_configuration_campaigns() {
+    // It was promoted and then demoted, and does not know whether either change committed. The other voter may lack the
+    // last entry.
     let with = |role| configuration(&[(1, role), (2, Role::Voter)]);
     let mut log = bootstrapped(&with(Role::Standby));
     for (index, role) in [(2, Role::Voter), (3, Role::Standby)] {
@@ -268,7 +269,7 @@ fn a_voter_of_the_change_before_the_last_stands() {
 }
 
 #[test]
-fn a_preemptible_promotion_yields_to_valid_changes_only() {
+fn preemptible_promotion_yields_only_to_valid_changes() {
     let servers = configuration(&[(1, Role::Voter), (2, Role::Standby)]);
     let mut bench = Bench::sole_leader(&servers, &[1]);
     let stuck = bench.begin(|driver, now| driver.assign_preemptibly(now, 2, Role::Voter));

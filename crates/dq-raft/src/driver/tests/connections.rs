@@ -1,4 +1,4 @@
-//! Numbers of heartbeats, and the connections that carry them.
+//! Which connections may carry heartbeat sequence numbers.
 
 use dq_wire::Role;
 
@@ -9,7 +9,7 @@ use crate::kit::*;
 use crate::message::*;
 
 #[test]
-fn numbers_go_only_to_peers_known_to_be_dq_on_this_connection() {
+fn sequence_numbers_go_only_to_known_dq_peers() {
     let mut bench = leader(ReadOptions::default());
     bench.driver.connected(2);
     bench.input(Driver::confirm);
@@ -23,14 +23,14 @@ fn numbers_go_only_to_peers_known_to_be_dq_on_this_connection() {
 }
 
 #[test]
-fn late_answers_of_a_former_process_do_not_mark_its_successor() {
+fn late_responses_do_not_identify_restarted_peer() {
     let mut bench = leader(ReadOptions::default());
     let is_asked = |bench: &mut Bench| {
         bench.input(Driver::confirm);
         stamps(bench, 2).iter().any(|stamp| stamp.seq > 0)
     };
     assert!(is_asked(&mut bench));
-    // An acknowledgement of the former process arrives after its end, and once more after that.
+    // Acknowledgements from the previous process arrive after it has exited, and again after the reconnect.
     bench.driver.unreachable(2);
     bench.echo(2, 4, 0, 0);
     assert!(!is_asked(&mut bench));
@@ -39,17 +39,17 @@ fn late_answers_of_a_former_process_do_not_mark_its_successor() {
     assert!(!is_asked(&mut bench));
     bench.receive(2, result(bench.driver.term(), 5, 9, echo(0, 0)));
     assert!(!is_asked(&mut bench));
-    // Only the present process can acknowledge an entry that is made now.
+    // Only the current process can acknowledge an entry that is created now.
     let index = bench.propose(1);
     bench.echo(2, index, 0, 0);
     assert!(is_asked(&mut bench));
 }
 
-/// Gives node `id` a vote, and returns the numbers of the first messages to it. Those with a number would not wait for a
-/// connection, and so none would be made.
+/// Promotes node `id` and returns the sequence numbers of the first messages to it. Numbered messages do not wait for a
+/// connection, so they would never cause one to be opened.
 fn numbers_after_vote(bench: &mut Bench, id: u64) -> Vec<u32> {
     bench.begin(|driver, now| driver.assign(now, id, Role::Voter));
-    // The answer to an append for the former member at this address.
+    // A response to an append that was meant for the previous member at this address.
     bench.receive(id, result(bench.driver.term(), 3, 0, echo(0, 0)));
     bench.pass(60);
     let sent = stamps(bench, id);
@@ -57,15 +57,15 @@ fn numbers_after_vote(bench: &mut Bench, id: u64) -> Vec<u32> {
     sent.iter().map(|stamp| stamp.seq).collect()
 }
 
-/// Has node 3 acknowledge everything.
+/// Makes node 3 acknowledge everything.
 fn commit(bench: &mut Bench) {
     bench.durable();
     bench.echo(3, bench.driver.last_index(), 0, 0);
 }
 
 #[test]
-fn a_new_member_at_the_address_of_a_former_one_is_connected_to() {
-    // Node 4 needs entries that are on disk only, so its first message is a heartbeat.
+fn new_member_at_reused_address_is_dialed() {
+    // Node 4 needs evicted entries, so the first message to it is a heartbeat.
     let driver = with_room(0, log(&voters(3), &[1, 1]));
     let mut bench = Bench::of(driver.with_reads(lease(0)));
     bench.elect();
@@ -78,7 +78,7 @@ fn a_new_member_at_the_address_of_a_former_one_is_connected_to() {
 }
 
 #[test]
-fn a_member_that_returns_at_another_address_is_connected_to() {
+fn returning_member_at_new_address_is_dialed() {
     let mut bench = leader(lease(0));
     bench.begin(|driver, now| driver.remove(now, 2));
     commit(&mut bench);

@@ -1,4 +1,4 @@
-//! Leaders whose disk is full or does not answer.
+//! Leaders whose disk is full or hung.
 
 use std::collections::VecDeque;
 
@@ -7,18 +7,18 @@ use crate::driver::{DiskTrouble, RaftRole};
 use crate::kit::*;
 use crate::message::*;
 
-/// Longer than a disk may be in trouble, ms.
+/// Longer than the grace period for disk trouble, in ms.
 const LONG: u64 = 2100;
 
-/// Returns the acknowledgement of a voter whose disk is fit or not.
+/// Returns the acknowledgement of a voter with a healthy or unhealthy disk.
 fn of_disk(fit: bool) -> Option<Echo> {
     let mut echo = dq()?;
     echo.features.disk_unfit = !fit;
     Some(echo)
 }
 
-/// Lets time pass while the other voters, each with a fit disk or not, take all that the leader sends. Returns the voter
-/// that is asked to stand for election, if one is.
+/// Advances time while the other voters accept everything and report their disks as healthy or not. Returns the voter
+/// that was sent TimeoutNow, if any.
 fn pass(bench: &mut Bench, ms: u64, fit: [bool; 2]) -> Option<u64> {
     let mut asked = None;
     for _ in 0..ms / 20 {
@@ -46,7 +46,7 @@ fn leads(bench: &Bench) -> bool {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_transfers_its_leadership_or_steps_down() {
+fn hung_disk_causes_transfer_or_step_down() {
     let mut bench = Bench::leader_of_three(&[1]);
     let asked = pass(&mut bench, LONG, [true; 2]);
     assert_eq!(asked, None, "nothing is written");
@@ -63,7 +63,7 @@ fn a_leader_whose_disk_hangs_transfers_its_leadership_or_steps_down() {
 }
 
 #[test]
-fn a_leader_whose_disk_is_full_transfers_its_leadership_to_a_voter_with_space() {
+fn full_disk_causes_transfer_to_voter_with_space() {
     let mut bench = Bench::leader_of_three(&[1]);
     pass(&mut bench, 100, [true; 2]);
     bench.driver.set_disk_full(true);
@@ -81,7 +81,7 @@ fn a_leader_whose_disk_is_full_transfers_its_leadership_to_a_voter_with_space() 
 }
 
 #[test]
-fn a_leader_goes_on_while_no_other_disk_is_fit() {
+fn leader_stays_if_no_other_disk_is_healthy() {
     let mut bench = Bench::leader_of_three(&[1]);
     bench.propose(1);
     assert_eq!(pass(&mut bench, 3 * LONG, [false; 2]), None);
@@ -94,8 +94,8 @@ fn a_leader_goes_on_while_no_other_disk_is_fit() {
 }
 
 #[test]
-fn a_leader_stays_unless_a_majority_stores_what_it_cannot() {
-    // Followers that answer heartbeats and report no trouble, but store nothing; or only one of them does.
+fn leader_stays_unless_quorum_is_faster() {
+    // The followers answer heartbeats and report no trouble, but at most one of them stores anything.
     for stores in [[false, false], [true, false]] {
         let mut bench = Bench::leader_of_three(&[1]);
         pass(&mut bench, 100, [true; 2]);
@@ -154,7 +154,7 @@ fn a_leader_stays_while_other_disks_are_too_slow_for_an_election() {
 }
 
 #[test]
-fn much_work_for_the_disk_takes_its_time() {
+fn large_write_extends_grace_period() {
     let mut bench = Bench::leader_of_three(&[1]);
     bench.propose_payload(payload(vec![0; 32 << 20]));
     assert_eq!(pass(&mut bench, LONG + 3000, [true; 2]), None);
@@ -162,7 +162,7 @@ fn much_work_for_the_disk_takes_its_time() {
 }
 
 #[test]
-fn a_follower_reports_a_disk_in_trouble() {
+fn follower_reports_disk_trouble() {
     let mut bench = Bench::of_three(&[1]);
     let unfit = |bench: &mut Bench| {
         bench.receive(2, append(1, (2, 1), 2, &[]));
@@ -184,12 +184,12 @@ fn a_follower_reports_a_disk_in_trouble() {
 }
 
 #[test]
-fn a_stalled_follower_answers_heartbeats_beyond_its_log() {
+fn stalled_follower_answers_heartbeats_beyond_its_log() {
     let mut bench = Bench::of_three(&[1]);
     bench.receive(2, append(1, (2, 1), 2, &[1]));
     bench.pass(options(1).election_timeout_ms / 2);
     bench.sent();
-    // It has dropped entry 4, for which it had no room.
+    // It has dropped entry 4 because of backpressure.
     let Message::AppendEntries(mut heartbeat) = append(1, (4, 1), 2, &[]) else {
         unreachable!("made so")
     };

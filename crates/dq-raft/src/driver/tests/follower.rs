@@ -1,4 +1,4 @@
-//! Requests and votes that a node receives, and its state at a start.
+//! How a node handles incoming requests and votes, and its initial state.
 
 use dq_wire::{EntryKind, Role};
 use raft::StateRole;
@@ -16,8 +16,8 @@ fn last_indexes(bench: &mut Bench) -> Vec<u64> {
 }
 
 #[test]
-fn a_heartbeat_commits_no_further_than_it_verifies() {
-    // As raft-rs's own heartbeat this would panic.
+fn heartbeat_commits_only_verified_entries() {
+    // This would panic if it were passed to raft-rs as a heartbeat.
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, append(1, (2, 1), 9, &[]));
     assert_eq!(bench.driver.commit_index(), 2);
@@ -25,7 +25,7 @@ fn a_heartbeat_commits_no_further_than_it_verifies() {
 }
 
 #[test]
-fn results_wait_for_the_disk_except_for_empty_appends() {
+fn responses_wait_for_disk_except_to_heartbeats() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, append(1, (3, 1), 1, &[1]));
     assert_eq!(bench.results(), []);
@@ -38,7 +38,7 @@ fn results_wait_for_the_disk_except_for_empty_appends() {
 }
 
 #[test]
-fn nothing_is_answered_in_a_term_that_is_not_durable() {
+fn responses_wait_for_durable_term() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, append(5, (3, 1), 1, &[]));
     assert_eq!(bench.results(), []);
@@ -47,7 +47,7 @@ fn nothing_is_answered_in_a_term_that_is_not_durable() {
 }
 
 #[test]
-fn a_leader_of_an_older_term_is_told_the_newer_one() {
+fn stale_leader_is_told_current_term() {
     let mut bench = Bench::of_three(&[4, 4]);
     bench.receive(2, append(3, (3, 3), 1, &[]));
     let results = bench.results();
@@ -59,7 +59,7 @@ fn a_leader_of_an_older_term_is_told_the_newer_one() {
 }
 
 #[test]
-fn a_snapshot_without_this_node_is_installed() {
+fn snapshot_without_this_node_is_installed() {
     let others = configuration(&[(2, Role::Voter), (3, Role::Standby), (4, Role::Spare)]);
     let mut bench = Bench::new(Recovered::default());
     let meta = snapshot(9, 3, &others);
@@ -80,7 +80,7 @@ fn a_snapshot_without_this_node_is_installed() {
 }
 
 #[test]
-fn a_snapshot_of_an_older_term_than_the_commit_is_discarded() {
+fn snapshot_older_than_committed_term_is_discarded() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, append(3, (3, 1), 4, &[3]));
     bench.durable();
@@ -112,7 +112,7 @@ fn timeout_now_needs_the_leader_and_a_full_log() {
 }
 
 #[test]
-fn timeout_now_waits_for_the_disk_unless_the_leader_goes_on() {
+fn timeout_now_waits_for_disk_and_yields_to_appends() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, append(1, (3, 1), 1, &[1]));
     bench.receive(2, timeout_now(1, 4, 1));
@@ -128,7 +128,7 @@ fn timeout_now_waits_for_the_disk_unless_the_leader_goes_on() {
 }
 
 #[test]
-fn a_refused_pre_vote_that_echoes_raises_no_term() {
+fn pre_vote_rejection_echo_does_not_raise_term() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.until_pre_candidate();
     bench.receive(2, vote(2, false, true));
@@ -136,20 +136,20 @@ fn a_refused_pre_vote_that_echoes_raises_no_term() {
     bench.receive(3, vote(2, false, true));
     assert_eq!((bench.driver.role(), bench.driver.term()), (Follower, 1));
 
-    // A voter of dq marks the term as its own.
+    // A dq voter marks the term as its own.
     bench.until_pre_candidate();
     bench.receive(2, refusal(2, true));
     assert_eq!(bench.driver.term(), 2);
     bench.durable();
 
-    // The term is higher than an echo can be.
+    // The term is too high to be an echo.
     bench.until_pre_candidate();
     bench.receive(2, vote(9, false, true));
     assert_eq!(bench.driver.term(), 9);
 }
 
 #[test]
-fn votes_count_only_for_the_present_campaign() {
+fn votes_count_only_for_current_campaign() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, vote(2, true, true));
     bench.receive(2, vote(1, true, false));
@@ -173,7 +173,7 @@ fn votes_count_only_for_the_present_campaign() {
 }
 
 #[test]
-fn a_pre_vote_for_a_far_term_lifts_a_node_without_leader() {
+fn pre_vote_advances_term_of_leaderless_node() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, ask(2, 6, (1, 1), true, false));
     assert_eq!(bench.driver.term(), 5);
@@ -184,7 +184,7 @@ fn a_pre_vote_for_a_far_term_lifts_a_node_without_leader() {
 }
 
 #[test]
-fn a_voter_that_has_voted_lets_one_stand_that_is_a_term_behind() {
+fn pre_vote_is_granted_to_node_one_term_behind() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, ask(2, 3, (3, 1), false, false));
     bench.durable();
@@ -204,7 +204,7 @@ fn a_voter_that_has_voted_lets_one_stand_that_is_a_term_behind() {
 }
 
 #[test]
-fn no_node_stands_for_election_while_its_disk_works() {
+fn campaign_waits_for_idle_disk() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, append(1, (3, 1), 1, &[1]));
     bench.pass(3000);
@@ -214,7 +214,7 @@ fn no_node_stands_for_election_while_its_disk_works() {
 }
 
 #[test]
-fn a_log_from_before_the_snapshot_keeps_its_first_term_only() {
+fn first_trailing_entry_keeps_only_its_term() {
     // The term before entry 5 is not known.
     let recovered = Recovered {
         term: 3,
@@ -243,7 +243,7 @@ fn a_log_from_before_the_snapshot_keeps_its_first_term_only() {
 }
 
 #[test]
-fn a_directory_that_raft_would_panic_on_is_refused() {
+fn invalid_recovered_state_is_rejected() {
     let fine = log(&voters(3), &[1, 1]);
     let broken = |f: fn(&mut Recovered)| {
         let mut recovered = fine.clone();
@@ -265,7 +265,7 @@ fn a_directory_that_raft_would_panic_on_is_refused() {
 }
 
 #[test]
-fn an_entry_waits_for_the_disk_work_that_removes_it_first() {
+fn resent_entry_waits_for_its_last_write() {
     let mut bench = Bench::of_three(&[1]);
     bench.receive(2, append(2, (2, 1), 2, &[2]));
     bench.receive(3, append(3, (2, 1), 2, &[3]));
@@ -291,7 +291,7 @@ fn an_entry_waits_for_the_disk_work_that_removes_it_first() {
 }
 
 #[test]
-fn a_follower_without_room_drops_entries_and_answers_the_rest() {
+fn full_disk_drops_entries_but_answers_heartbeats() {
     let mut bench = Bench::of_three(&[1]);
     bench.driver.set_disk_full(true);
     bench.receive(2, append(1, (2, 1), 1, &[1]));
@@ -305,12 +305,12 @@ fn a_follower_without_room_drops_entries_and_answers_the_rest() {
 }
 
 #[test]
-fn entries_are_dropped_while_too_many_wait_for_the_disk() {
+fn entries_are_dropped_above_unstored_limit() {
     let driver = Driver::new(options(1), log(&voters(3), &[1])).expect("valid");
     let mut bench = Bench::of(driver.with_bounds(Bounds {
         unstored_bytes_max: 200,
     }));
-    // Each takes 8 bytes and what an entry costs.
+    // Each is charged 8 bytes plus the per-entry overhead.
     bench.receive(2, append(1, (2, 1), 1, &[1, 1]));
     bench.receive(2, append(1, (4, 1), 1, &[1]));
     assert_eq!(bench.driver.last_index(), 4, "the third is too much");
@@ -323,7 +323,7 @@ fn entries_are_dropped_while_too_many_wait_for_the_disk() {
 }
 
 #[test]
-fn a_disk_that_hangs_gathers_no_answer_per_heartbeat() {
+fn held_responses_are_bounded() {
     let mut bench = Bench::of_three(&[1]);
     bench.receive(2, append(1, (2, 1), 1, &[1]));
     for _ in 0..5000 {
@@ -338,7 +338,7 @@ fn a_disk_that_hangs_gathers_no_answer_per_heartbeat() {
 }
 
 #[test]
-fn hostile_messages_are_refused_and_change_nothing() {
+fn malformed_messages_are_rejected_without_effect() {
     let mut bench = Bench::of_three(&[1, 1]);
     let with = |f: fn(&mut AppendEntries)| {
         let Message::AppendEntries(mut message) = append(1, (3, 1), 1, &[1]) else {

@@ -1,4 +1,4 @@
-//! A leader's messages, and its handling of the answers.
+//! What a leader sends, and how it handles the responses.
 
 use dq_wire::{EntryKind, Role};
 
@@ -12,9 +12,8 @@ use crate::message::*;
 use crate::types::DiskOp;
 
 #[test]
-fn every_append_of_a_leader_reaches_the_first_entry_of_its_term() {
-    // Also the probes of a follower that is far behind, and with entries larger than a message
-    // aims to be.
+fn appends_reach_first_entry_of_term() {
+    // This includes probes of a follower that is far behind, and entries larger than the target message size.
     let mut recovered = log(&voters(3), &[1; 6]);
     for entry in &mut recovered.entries[1..] {
         entry.payload = payload(vec![7; 600_000]);
@@ -34,7 +33,7 @@ fn every_append_of_a_leader_reaches_the_first_entry_of_its_term() {
         let next = bench.driver.progress()[0].next_index;
         bench.receive(2, rejected(2, next - 1, back));
     }
-    // From there on the messages may be smaller: two entries of 600 kB fit in none.
+    // From there on, messages may be smaller: none holds two 600 kB entries.
     for _ in 0..3 {
         bench.propose(1);
     }
@@ -43,7 +42,7 @@ fn every_append_of_a_leader_reaches_the_first_entry_of_its_term() {
 }
 
 #[test]
-fn messages_beyond_the_first_entry_of_the_term_keep_their_size() {
+fn appends_after_first_entry_respect_size_limit() {
     let mut bench = Bench::leader_of_three(&[]);
     bench.sent();
     bench.receive(2, rejected(2, 1, 0));
@@ -62,7 +61,7 @@ fn leader_of_a_long_log() -> Bench {
 }
 
 #[test]
-fn a_follower_of_dq_gets_a_log_of_any_size_in_small_messages() {
+fn dq_follower_catches_up_in_small_messages() {
     let mut bench = leader_of_a_long_log();
     bench.complete_from_the_first(140);
     assert!(!bench.wants_snapshot());
@@ -70,8 +69,8 @@ fn a_follower_of_dq_gets_a_log_of_any_size_in_small_messages() {
 }
 
 #[test]
-fn a_follower_gets_in_one_message_what_no_snapshot_can_have_yet() {
-    // It is needed for the majority, without which the leader cannot apply anything.
+fn c_follower_gets_unapplied_entries_in_one_message() {
+    // The follower is needed for a quorum, without which the leader cannot apply anything.
     let mut bench = leader_of_a_long_log();
     bench.receive(2, rejected(2, 71, 1));
     let appends = bench.appends_to(2);
@@ -83,8 +82,8 @@ fn a_follower_gets_in_one_message_what_no_snapshot_can_have_yet() {
 }
 
 #[test]
-fn a_follower_too_far_behind_for_one_message_gets_a_snapshot() {
-    // What reaches the first entry of the term would be too large.
+fn c_follower_too_far_behind_gets_snapshot() {
+    // A message that reached the first entry of the term would be too large.
     let mut bench = leader_of_a_long_log();
     bench.acknowledge(3, 72);
     bench.durable();
@@ -97,7 +96,7 @@ fn a_follower_too_far_behind_for_one_message_gets_a_snapshot() {
     bench.receive(2, rejected(2, 72, 1));
     let install = install(2, &meta);
     assert!(bench.sent().contains(&(2, install.clone())));
-    // It refuses for lack of room before the leader hears that it has read all.
+    // It rejects the snapshot for lack of space before the leader learns that it was fully read.
     bench.receive(2, rejected(2, 70, 1));
     bench.driver.snapshot_sent(2, true);
     bench.pass(100);
@@ -111,8 +110,8 @@ fn a_follower_too_far_behind_for_one_message_gets_a_snapshot() {
 }
 
 #[test]
-fn a_follower_that_lost_acknowledged_entries_gets_them_again() {
-    // As after a power cut, if the follower's disk reports a sync too early.
+fn lost_acknowledged_entries_are_resent() {
+    // This can happen after a power cut, if the follower's disk lies about syncs.
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.propose(1);
     bench.propose(2);
@@ -121,7 +120,7 @@ fn a_follower_that_lost_acknowledged_entries_gets_them_again() {
     bench.acknowledge(3, 6);
     assert_eq!(bench.driver.commit_index(), 6);
     bench.sent();
-    // A busy node of C dqlite refuses every append like this.
+    // A busy C dqlite node rejects every append like this.
     bench.receive(2, rejected(2, 6, 0));
     assert_eq!(bench.matched(2), 6);
     bench.receive(2, rejected(2, 6, 3));
@@ -132,7 +131,7 @@ fn a_follower_that_lost_acknowledged_entries_gets_them_again() {
     lacking.retain(|append| !append.entries.is_empty());
     assert!(!lacking.is_empty(), "nothing is sent to it");
     assert!(lacking.iter().all(|a| a.prev_index == 3 && a.end() == 6));
-    // An entry that it does not hold again is on one disk of three.
+    // Until the follower has caught up, a new entry is on only one disk out of three.
     bench.propose(1);
     bench.durable();
     assert_eq!(bench.driver.commit_index(), 6);
@@ -143,8 +142,8 @@ fn a_follower_that_lost_acknowledged_entries_gets_them_again() {
 }
 
 #[test]
-fn a_silent_follower_still_gets_heartbeats() {
-    // It may have no vote, and then it is silent until it gets a message.
+fn silent_follower_still_gets_heartbeats() {
+    // It may be a non-voter, which stays silent until it receives a message.
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.durable();
     bench.acknowledge(2, 4);
@@ -160,8 +159,8 @@ fn a_silent_follower_still_gets_heartbeats() {
 }
 
 #[test]
-fn a_heartbeat_stands_at_a_known_entry_and_commits_no_further() {
-    // A peer in Probe hears of the end of the log, one in Replicate of its own position.
+fn heartbeat_uses_known_position() {
+    // A peer in Probe state gets the end of the log, and one in Replicate state its own position.
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.acknowledge(3, 4);
     bench.durable();
@@ -184,7 +183,7 @@ fn a_heartbeat_stands_at_a_known_entry_and_commits_no_further() {
 }
 
 #[test]
-fn a_success_counts_up_to_the_end_of_the_log_in_its_term_only() {
+fn success_is_clamped_to_log_and_term() {
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.receive(2, ok(1, 4));
     assert_eq!(bench.matched(2), 0, "of an older term");
@@ -198,8 +197,8 @@ fn a_success_counts_up_to_the_end_of_the_log_in_its_term_only() {
 }
 
 #[test]
-fn a_success_before_anything_was_sent_proves_nothing() {
-    // The peer was added to the tracker and not sent anything yet.
+fn success_before_first_append_is_ignored() {
+    // The peer was added to the tracker but has not been sent anything yet.
     let view_peer = crate::translate::PeerState::default();
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.driver.peers.insert(2, view_peer);
@@ -211,8 +210,8 @@ fn a_success_before_anything_was_sent_proves_nothing() {
 }
 
 #[test]
-fn a_rejection_does_not_take_back_what_is_matched() {
-    // A C dqlite follower that is busy reports 0.
+fn rejection_keeps_next_index_above_match() {
+    // A busy C dqlite follower reports 0.
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.acknowledge(2, 4);
     bench.driver.unreachable(2);
@@ -223,7 +222,7 @@ fn a_rejection_does_not_take_back_what_is_matched() {
 }
 
 #[test]
-fn a_refused_heartbeat_at_the_end_of_the_log_is_no_mismatch() {
+fn rejected_liveness_heartbeat_is_not_a_mismatch() {
     // While a peer is probed, heartbeats at the end of the log say nothing about its log.
     let mut bench = Bench::leader_of_three(&[1, 1, 1]);
     bench.receive(2, rejected(2, 4, 2));
@@ -236,7 +235,7 @@ fn a_refused_heartbeat_at_the_end_of_the_log_is_no_mismatch() {
 }
 
 #[test]
-fn a_heartbeat_is_answered_once_however_many_results_come() {
+fn heartbeat_response_is_synthesized_once() {
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.receive(2, rejected(2, 3, 1));
     bench.sent();
@@ -251,7 +250,7 @@ fn a_heartbeat_is_answered_once_however_many_results_come() {
 }
 
 #[test]
-fn a_sole_voters_new_term_is_durable_before_it_is_sent() {
+fn sole_voter_persists_term_before_sending() {
     let servers = configuration(&[(1, Role::Voter), (2, Role::Standby)]);
     let mut bench = Bench::new(log(&servers, &[1]));
     assert_eq!(bench.driver.role(), Leader);
@@ -264,7 +263,7 @@ fn a_sole_voters_new_term_is_durable_before_it_is_sent() {
 }
 
 #[test]
-fn a_leadership_that_is_lost_and_won_again_is_another_one() {
+fn regained_leadership_is_a_new_one() {
     // No `Ready` in between would show the loss of leadership.
     let servers = configuration(&[(1, Role::Voter), (2, Role::Standby)]);
     let mut bench = Bench::sole_leader(&servers, &[1]);
@@ -282,7 +281,7 @@ fn a_leadership_that_is_lost_and_won_again_is_another_one() {
 }
 
 #[test]
-fn a_proposal_that_raft_rs_drops_ends_the_leadership() {
+fn dropped_proposal_ends_leadership() {
     let mut bench = Bench::sole_leader(&voters(1), &[1]);
     bench.driver.raw.raft.lead_transferee = Some(9);
     let result = bench.try_propose(EntryKind::Command);
@@ -292,7 +291,7 @@ fn a_proposal_that_raft_rs_drops_ends_the_leadership() {
 }
 
 #[test]
-fn a_failed_disk_ends_everything_at_once() {
+fn disk_failure_stops_driver() {
     let mut bench = Bench::leader_of_three(&[]);
     bench.acknowledge(2, 2);
     bench.try_propose(EntryKind::Command).expect("leads");
@@ -313,7 +312,7 @@ fn a_failed_disk_ends_everything_at_once() {
 }
 
 #[test]
-fn the_cache_keeps_entries_for_live_followers_up_to_its_bound() {
+fn compaction_keeps_entries_for_live_followers() {
     let taken = |bytes| {
         let mut bench = Bench::leader_of_three(&[1; 20]);
         bench.acknowledge(3, 22);
@@ -338,7 +337,7 @@ fn the_cache_keeps_entries_for_live_followers_up_to_its_bound() {
 }
 
 #[test]
-fn an_old_leaders_entries_on_a_c_follower_never_count() {
+fn stale_entries_on_c_follower_never_count() {
     // The C node holds 3..5 of term 2, which were never committed; this node holds 3 of term 1 and
     // leads.
     let durable = log(&voters(3), &[1, 2, 2, 2]);
@@ -389,7 +388,7 @@ fn an_old_leaders_entries_on_a_c_follower_never_count() {
 }
 
 #[test]
-fn a_leader_that_steps_down_may_lead_again() {
+fn leader_can_be_reelected_after_stepping_down() {
     let mut bench = Bench::sole_leader(&voters(1), &[1]);
     let leadership = bench.driver.leadership().expect("leads");
     bench.input(Driver::step_down);

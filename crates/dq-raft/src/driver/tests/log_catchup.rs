@@ -1,4 +1,4 @@
-//! Followers whose entries are on disk only.
+//! Followers that need evicted entries.
 
 use dq_wire::Role;
 
@@ -9,7 +9,7 @@ use crate::log::cache::Trailing;
 use crate::message::*;
 use crate::types::{DiskOp, LogEntry, LogRange};
 
-/// Size of a command in these tests, bytes.
+/// The size of a command in these tests, in bytes.
 const SIZE: usize = 300_000;
 
 const NO_TRAILING: Trailing = Trailing {
@@ -21,8 +21,8 @@ fn big(number: u8) -> crate::types::Payload {
     payload(vec![number; SIZE])
 }
 
-/// Returns a leader of three in term 2, with its first entry at 2, that has written and applied
-/// `count` commands behind it with the help of node 3, and keeps the bytes of about two.
+/// Returns the term 2 leader of three, whose first entry is 2. With node 3's help it has applied `count` further
+/// commands, and it keeps about two payloads in memory.
 fn leader(count: u8) -> Bench {
     let mut bench = Bench::of(with_room(2 * SIZE as u64, log(&voters(3), &[])));
     bench.elect();
@@ -38,7 +38,7 @@ fn leader(count: u8) -> Bench {
     bench
 }
 
-/// Returns [`leader`], to which node 2 answers after it was away since the term's first entry.
+/// Returns [`leader`] just after node 2, which has been away since the term's first entry, has responded.
 fn leader_of_lagging(count: u8) -> Bench {
     let mut bench = leader(count);
     bench.driver.unreachable(2);
@@ -58,7 +58,7 @@ fn asked(bench: &mut Bench) -> Vec<LogRange> {
     others.into_iter().filter_map(range).collect()
 }
 
-/// Reads a range from the disk work so far.
+/// Reads a range of entries from the disk operations so far.
 fn read(bench: &mut Bench, range: LogRange) -> Vec<LogEntry> {
     let appended = bench.ops().filter_map(|op| match op {
         DiskOp::Append { entries } => Some(entries),
@@ -73,7 +73,7 @@ fn give(bench: &mut Bench, range: LogRange, entries: Option<Vec<LogEntry>>) {
 }
 
 #[test]
-fn memory_is_bounded_by_what_is_applied_and_durable() {
+fn eviction_bounds_memory() {
     let bench = leader(20);
     assert!(bench.driver.log_bytes() < 3 * SIZE as u64);
     assert_eq!(bench.driver.term_at(5), Some(2));
@@ -82,7 +82,7 @@ fn memory_is_bounded_by_what_is_applied_and_durable() {
 }
 
 #[test]
-fn entries_stay_in_memory_until_they_are_durable_and_applied() {
+fn eviction_waits_until_durable_and_applied() {
     let mut bench = leader(4);
     for number in 5..15 {
         bench.propose_payload(big(number));
@@ -97,7 +97,7 @@ fn entries_stay_in_memory_until_they_are_durable_and_applied() {
 }
 
 #[test]
-fn a_lagging_follower_gets_every_entry_from_disk() {
+fn lagging_follower_is_served_from_disk() {
     let mut bench = leader_of_lagging(20);
     let mut have = 2;
     let mut reads = 0;
@@ -131,7 +131,7 @@ fn a_lagging_follower_gets_every_entry_from_disk() {
 }
 
 #[test]
-fn heartbeats_and_other_followers_wait_for_no_read() {
+fn disk_reads_do_not_block_other_messages() {
     let mut bench = leader_of_lagging(20);
     assert_eq!(asked(&mut bench).len(), 1);
     bench.sent();
@@ -148,7 +148,7 @@ fn heartbeats_and_other_followers_wait_for_no_read() {
 }
 
 #[test]
-fn no_more_is_read_than_a_follower_takes() {
+fn disk_reads_respect_send_window() {
     let mut bench = leader_of_lagging(60);
     let mut sent = 0;
     let mut have = 2;
@@ -161,7 +161,7 @@ fn no_more_is_read_than_a_follower_takes() {
             let bytes: usize = append.entries.iter().map(|e| e.payload.len()).sum();
             sent += bytes;
             if have == 2 && append.prev_index == 2 {
-                // The first answer makes raft-rs stream; then node 2 is silent.
+                // The first response makes raft-rs pipeline. After that, node 2 is silent.
                 have = append.end();
                 bench.acknowledge(2, have);
             }
@@ -172,7 +172,7 @@ fn no_more_is_read_than_a_follower_takes() {
 }
 
 #[test]
-fn a_follower_of_what_cannot_be_read_gets_a_snapshot() {
+fn unreadable_entries_fall_back_to_snapshot() {
     let mut bench = leader(20);
     let trailing = Trailing {
         entries: 100,
@@ -199,10 +199,10 @@ fn a_follower_of_what_cannot_be_read_gets_a_snapshot() {
 }
 
 #[test]
-fn a_silent_follower_that_needs_a_snapshot_gets_heartbeats() {
+fn silent_follower_behind_snapshot_gets_heartbeats() {
     let mut bench = Bench::leader_of_three(&[]);
     bench.acknowledge(2, 2);
-    // More than may be under way to node 2, which accepts it all and answers nothing.
+    // More than may be in flight to node 2, which receives it all but never responds.
     let mut last = 0;
     for number in 0..300 {
         last = bench.propose(number);
@@ -245,7 +245,7 @@ fn installs(bench: &mut Bench) -> usize {
     sent.iter().filter(install).count()
 }
 
-/// Lets seconds pass in which both followers answer heartbeats.
+/// Advances time by `count` seconds, while both followers answer heartbeats.
 fn seconds(bench: &mut Bench, count: u64, mut each: impl FnMut(&mut Bench)) -> usize {
     let mut sent = 0;
     for _ in 0..count * 20 {
@@ -261,7 +261,7 @@ fn seconds(bench: &mut Bench, count: u64, mut each: impl FnMut(&mut Bench)) -> u
 }
 
 #[test]
-fn a_snapshot_may_take_as_long_as_it_makes_progress() {
+fn snapshot_with_progress_never_times_out() {
     let mut bench = sending();
     bench.now = bench.now.next_multiple_of(1000);
     let again = seconds(&mut bench, 300, |bench| {
@@ -276,7 +276,7 @@ fn a_snapshot_may_take_as_long_as_it_makes_progress() {
     assert!(!bench.driver.snapshot_progress(now, 2), "no follower waits");
 }
 
-/// Returns a leader with a spare, whose log is in its snapshot only, and the last index.
+/// Returns a leader that has a spare and a fully compacted log, and its last index.
 fn with_spare_and_snapshot() -> (Bench, u64) {
     let servers = configuration(&[(1, Role::Voter), (2, Role::Spare)]);
     let mut bench = Bench::sole_leader(&servers, &[1; 20]);
@@ -287,10 +287,10 @@ fn with_spare_and_snapshot() -> (Bench, u64) {
 }
 
 #[test]
-fn a_server_becomes_voter_however_long_its_snapshot_takes() {
+fn promotion_waits_for_slow_snapshot() {
     let (mut bench, last) = with_spare_and_snapshot();
     let token = bench.begin(|driver, now| driver.assign(now, 2, Role::Voter));
-    // It gets a snapshot once it has answered twice.
+    // It is sent a snapshot once it has responded twice.
     bench.receive(2, rejected(2, last, 0));
     bench.pass(60);
     bench.receive(2, rejected(2, last, 0));
@@ -311,13 +311,13 @@ fn a_server_becomes_voter_however_long_its_snapshot_takes() {
 }
 
 #[test]
-fn a_snapshot_can_be_the_first_message_to_a_server() {
+fn snapshot_can_be_first_message() {
     let (mut bench, last) = with_spare_and_snapshot();
     bench.begin(|driver, now| driver.assign(now, 2, Role::Voter));
     bench.sent();
     bench.propose(1);
     assert_eq!(installs(&mut bench), 1);
-    // Its own log may go on behind the snapshot, with entries of another leader.
+    // Its own log may continue past the snapshot, with entries from another leader.
     bench.acknowledge(2, last + 1);
     assert_eq!(bench.matched(2), 0);
     bench.pass(60);
@@ -334,16 +334,16 @@ fn a_snapshot_can_be_the_first_message_to_a_server() {
 }
 
 #[test]
-fn a_snapshot_without_progress_is_sent_again() {
+fn snapshot_without_progress_is_resent() {
     let mut bench = sending();
     assert_eq!(seconds(&mut bench, 25, |_| {}), 0);
     assert!(seconds(&mut bench, 10, |_| {}) > 0);
 }
 
 #[test]
-fn a_refused_snapshot_of_the_whole_log_is_sent_again_soon() {
+fn snapshot_is_resent_soon_after_rejection() {
     let mut bench = sending();
-    // As after a full disk. The same index in a numbered answer is a heartbeat's.
+    // A rejection, as after a full disk. A numbered response with the same index would be to a heartbeat.
     bench.receive(2, result(2, 22, 2, Some(Echo::default())));
     bench.driver.snapshot_sent(2, true);
     let heartbeat = result(2, 22, 2, plain_echo(1, 0));
@@ -358,7 +358,7 @@ fn a_refused_snapshot_of_the_whole_log_is_sent_again_soon() {
 }
 
 #[test]
-fn entries_that_are_not_those_of_the_log_are_not_sent() {
+fn mismatched_entries_from_disk_are_not_sent() {
     let mut bench = leader_of_lagging(20);
     let range = asked(&mut bench)[0];
     let mut entries = read(&mut bench, range);

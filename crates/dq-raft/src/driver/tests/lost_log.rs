@@ -1,4 +1,4 @@
-//! A voter whose log is gone, and is sent to it again.
+//! A voter that has lost its log and is catching up.
 
 use super::bench::*;
 use crate::driver::{Driver, RaftRole};
@@ -7,7 +7,7 @@ use crate::message::Message;
 use crate::types::{DiskOp, LogEntry, Recovered};
 use dq_wire::Role;
 
-/// Returns node 1 without a log, in a cluster in which it has a vote.
+/// Returns node 1 without a log, in a cluster where it is a voter.
 fn wiped() -> Bench {
     Bench::new(Recovered::default())
 }
@@ -34,14 +34,14 @@ fn goals(bench: &Bench) -> Vec<Option<(u64, u64)>> {
 }
 
 #[test]
-fn a_node_without_a_log_gives_no_vote() {
+fn empty_node_does_not_vote() {
     let mut bench = wiped();
     assert!(!votes(&mut bench, 2, (9, 1)));
     assert!(bench.driver.has_lost_log());
 }
 
 #[test]
-fn a_node_without_a_log_confirms_no_leader() {
+fn empty_node_does_not_confirm_leader() {
     let mut bench = wiped();
     let Message::AppendEntries(mut heartbeat) = append(2, (9, 1), 9, &[]) else {
         unreachable!("made so")
@@ -58,12 +58,12 @@ fn a_node_without_a_log_confirms_no_leader() {
 }
 
 #[test]
-fn half_a_log_gives_no_vote_also_after_a_restart() {
+fn partial_log_prevents_voting_across_restart() {
     let mut bench = wiped();
-    // The leader believes that this node has entry 9, and learns better.
+    // The leader believes that this node has entry 9, and is corrected.
     bench.receive(2, append(1, (9, 1), 9, &[]));
     assert_eq!(goals(&bench), [Some((1, 9))]);
-    // It has a vote, as the log says: no answer for two election timeouts.
+    // The log lists it as a voter, so it stays silent for two election timeouts.
     bench.sent();
     bench.receive(2, whole_log(1, 4));
     assert!(bench.results().is_empty());
@@ -80,7 +80,7 @@ fn half_a_log_gives_no_vote_also_after_a_restart() {
     assert!(!votes(&mut bench, 3, (9, 1)));
     bench.pass(10 * options(1).election_timeout_ms);
     assert_eq!(bench.driver.role(), RaftRole::Follower);
-    // The rest of the log makes it a voter like others.
+    // The rest of the log makes it a normal voter again.
     bench.receive(2, append(1, (4, 1), 4, &[1, 1, 1, 1, 1]));
     bench.pass(2 * options(1).election_timeout_ms + 10);
     bench.receive(2, append(1, (4, 1), 4, &[1, 1, 1, 1, 1]));
@@ -90,12 +90,12 @@ fn half_a_log_gives_no_vote_also_after_a_restart() {
 }
 
 #[test]
-fn a_snapshot_alone_gives_no_vote_also_after_a_restart() {
+fn snapshot_alone_prevents_voting_across_restart() {
     for (servers, is_needed) in [(voters(3), false), (voters(2), true)] {
         let mut bench = wiped();
         let meta = snapshot(9, 1, &servers);
         bench.receive(2, install(1, &meta));
-        // What is on disk now, in this order: the loss, and then the snapshot.
+        // The marker must have been written before the snapshot.
         let found = Recovered {
             term: 1,
             snapshot: Some(meta),
@@ -112,7 +112,7 @@ fn a_snapshot_alone_gives_no_vote_also_after_a_restart() {
 }
 
 #[test]
-fn a_goal_that_is_reached_is_forgotten_at_the_start() {
+fn reached_goal_is_cleared_at_startup() {
     let mut reached = log(&voters(3), &[1, 1, 2]);
     reached.lost_log = Some((1, 9));
     let bench = Bench::new(reached);
@@ -120,7 +120,7 @@ fn a_goal_that_is_reached_is_forgotten_at_the_start() {
     assert_eq!(goals(&bench), [None]);
 }
 
-/// Lets several election timeouts pass without a message. Returns whether the node has stood for election.
+/// Lets several election timeouts pass without a message. Returns whether the node campaigned.
 fn stands(bench: &mut Bench) -> bool {
     (0..100).any(|_| {
         bench.durable();
@@ -143,8 +143,8 @@ fn told_standby() -> Bench {
 }
 
 #[test]
-fn a_sole_voter_that_hears_a_later_leader_catches_up_first() {
-    // Its log is the beginning of a longer one, which a leader of term 5 sends again.
+fn sole_voter_catches_up_with_later_leader() {
+    // Its log is a prefix of a longer one, which the leader of term 5 is resending.
     let mut bench = Bench::new(log(&voters(1), &[]));
     assert_eq!(bench.driver.role(), RaftRole::Leader);
     bench.receive(2, append(5, (9, 4), 9, &[]));
@@ -153,7 +153,7 @@ fn a_sole_voter_that_hears_a_later_leader_catches_up_first() {
 }
 
 #[test]
-fn a_sole_voter_by_the_leaders_resignation_stands() {
+fn sole_voter_campaigns_after_leader_resigns() {
     let mut bench = Bench::new(log(&voters(2), &[1]));
     let resigns = LogEntry::change(3, 2, &voters(1));
     bench.receive(2, append_entries(2, (2, 1), 2, vec![resigns]));
@@ -164,7 +164,7 @@ fn a_sole_voter_by_the_leaders_resignation_stands() {
 }
 
 #[test]
-fn a_former_voter_does_not_stand_on_half_a_log() {
+fn former_voter_does_not_campaign_on_partial_log() {
     for early in [voters(1), voters(2)] {
         let mut bench = told_standby();
         bench.receive(
@@ -179,7 +179,7 @@ fn a_former_voter_does_not_stand_on_half_a_log() {
 }
 
 #[test]
-fn a_former_voter_does_not_stand_on_an_old_snapshot() {
+fn former_voter_does_not_campaign_on_old_snapshot() {
     for early in [voters(1), voters(2)] {
         let mut bench = told_standby();
         bench.receive(2, install(5, &snapshot(4, 1, &early)));
@@ -189,7 +189,7 @@ fn a_former_voter_does_not_stand_on_an_old_snapshot() {
 }
 
 #[test]
-fn a_new_node_votes_only_for_logs_from_after_it_joined() {
+fn new_node_votes_only_for_logs_after_it_joined() {
     let mut bench = told_standby();
     let others = configuration(&[(2, Role::Voter), (3, Role::Voter)]);
     bench.receive(2, append_entries(5, (0, 0), 2, log(&others, &[1]).entries));
@@ -201,8 +201,8 @@ fn a_new_node_votes_only_for_logs_from_after_it_joined() {
 }
 
 #[test]
-fn a_loss_that_does_not_matter_is_forgotten_on_disk_too() {
-    // Automatic recovery has set the whole log aside, and has noted that.
+fn harmless_loss_removes_marker() {
+    // Automatic recovery has quarantined the whole log and written the marker.
     let set_aside = || Recovered {
         term: 1,
         lost_log: Some((0, 0)),
@@ -224,7 +224,7 @@ fn a_loss_that_does_not_matter_is_forgotten_on_disk_too() {
 }
 
 #[test]
-fn a_node_without_a_log_begins_a_cluster_when_told_to() {
+fn empty_node_can_bootstrap() {
     let mut bench = wiped();
     assert!(bench.driver.bootstrap(bench.now, &address(1)));
     assert!(!bench.driver.bootstrap(bench.now, &address(1)), "once");

@@ -1,4 +1,4 @@
-//! Transactions in several entries, which only nodes of dq can apply.
+//! Multi-entry transactions, which only dq nodes can apply.
 
 use dq_wire::{Role, encode_piece_header};
 
@@ -12,13 +12,13 @@ fn leader() -> Bench {
     Bench::leader_of_a_long_log(|number| encode_piece_header(b"db", 0, (number, false), []))
 }
 
-/// Returns a member that keeps the leader from making pieces.
+/// Returns a member that prevents the leader from proposing pieces.
 fn obstacle(bench: &Bench) -> Option<u64> {
     bench.driver.not_known_to_read_pieces()
 }
 
 #[test]
-fn a_follower_gets_pieces_before_the_term_without_a_snapshot() {
+fn dq_follower_gets_old_pieces_without_snapshot() {
     let mut bench = leader();
     let first = bench.driver.term_start().expect("leads");
     assert_eq!(first, 72);
@@ -31,7 +31,7 @@ fn a_follower_gets_pieces_before_the_term_without_a_snapshot() {
 }
 
 #[test]
-fn a_node_of_another_kind_gets_a_snapshot_instead_of_pieces() {
+fn c_follower_gets_snapshot_instead_of_pieces() {
     let mut bench = leader();
     assert_eq!(obstacle(&bench), Some(2), "none has answered");
     bench.receive(3, result(2, 0, 72, dq()));
@@ -59,7 +59,7 @@ fn a_node_of_another_kind_gets_a_snapshot_instead_of_pieces() {
 }
 
 #[test]
-fn a_peer_gets_no_pieces_on_a_new_connection_before_it_has_shown_its_program() {
+fn reconnected_peer_gets_no_pieces_until_identified() {
     for echo in [None, dq()] {
         let mut bench = leader();
         bench.receive(2, result(2, 0, 72, dq()));
@@ -84,7 +84,7 @@ fn a_peer_gets_no_pieces_on_a_new_connection_before_it_has_shown_its_program() {
 }
 
 #[test]
-fn no_pieces_are_made_while_a_node_of_another_kind_gets_a_vote() {
+fn promotion_of_c_node_blocks_pieces() {
     let servers = configuration(&[(1, Role::Voter), (2, Role::Spare)]);
     for (echo, expected) in [(None, Some(2)), (dq(), None)] {
         let mut bench = Bench::sole_leader(&servers, &[1; 20]);
@@ -97,13 +97,13 @@ fn no_pieces_are_made_while_a_node_of_another_kind_gets_a_vote() {
 }
 
 #[test]
-fn an_early_release_gets_pieces_only_once_it_is_known_to_read_them() {
+fn early_release_gets_pieces_only_if_supported() {
     for reads in [false, true] {
         let mut bench = leader();
         bench.receive(3, result(2, 0, 72, dq()));
         bench.durable();
         bench.sent();
-        // It names no features.
+        // It advertises no features.
         let early = || Some(Echo::default());
         bench.receive(2, result(2, 71, 1, early()));
         assert!(bench.driver.is_unsure_of_pieces());
@@ -120,7 +120,7 @@ fn an_early_release_gets_pieces_only_once_it_is_known_to_read_them() {
         let pieces = sent.iter().flat_map(|append| &append.entries);
         assert_eq!(pieces.filter(|entry| entry.is_piece()).count() > 0, reads);
         assert_eq!(bench.wants_snapshot(), !reads);
-        // The next process at its place may be of another release.
+        // The next process at that address may run a different release.
         bench.driver.unreachable(2);
         assert_eq!(obstacle(&bench), Some(2));
         assert!(bench.driver.is_unsure_of_pieces());

@@ -1,4 +1,4 @@
-//! Confirmation of leaders for reads, and leases.
+//! Read index and leases.
 
 use dq_wire::{EntryKind, Role};
 
@@ -20,7 +20,7 @@ pub(super) fn lease(found: u64) -> ReadOptions {
     }
 }
 
-/// Returns the leader of three, its first entry applied, with peers known to be nodes of dq.
+/// Returns the leader of three, with its first entry applied and its peers known to run dq.
 pub(super) fn leader(reads: ReadOptions) -> Bench {
     let mut bench = Bench::of_three_with(reads, &[1, 1]);
     bench.elect();
@@ -43,8 +43,8 @@ fn state_at(bench: &Bench, now: u64) -> ReadState {
     bench.driver.read_state(&ticket)
 }
 
-/// Returns the leader of three after node 2 promised it a lease of 150 ms, the time of the question,
-/// and its number.
+/// Returns the leader of three after node 2 has granted it a 150 ms lease, along with the heartbeat's send time and
+/// sequence number.
 fn leader_with_lease() -> (Bench, u64, u32) {
     let mut bench = leader(lease(0));
     bench.propose(1);
@@ -78,7 +78,7 @@ fn stamped(term: u64, prev: (u64, u64), seq: u32, release: bool) -> Message {
 }
 
 #[test]
-fn a_read_waits_for_the_acknowledgement_of_a_later_heartbeat() {
+fn read_waits_for_later_heartbeat() {
     let mut bench = leader(ReadOptions::default());
     let first = ticket(&bench);
     assert_eq!(bench.driver.read_state(&first), Unasked);
@@ -98,7 +98,7 @@ fn a_read_waits_for_the_acknowledgement_of_a_later_heartbeat() {
 }
 
 #[test]
-fn unacknowledged_heartbeats_are_remembered_up_to_a_bound() {
+fn unacknowledged_heartbeats_are_bounded() {
     let mut bench = leader(ReadOptions::default());
     for _ in 0..STAMPS_MAX + 10 {
         bench.driver.confirm(bench.now);
@@ -129,7 +129,7 @@ fn acknowledgements_of_unsent_numbers_never_count() {
 }
 
 #[test]
-fn a_peer_that_turns_out_to_be_dq_gets_a_numbered_heartbeat() {
+fn newly_identified_dq_peer_gets_numbered_heartbeat() {
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.echo(2, 4, 0, 0);
     bench.durable();
@@ -145,7 +145,7 @@ fn a_peer_that_turns_out_to_be_dq_gets_a_numbered_heartbeat() {
 }
 
 #[test]
-fn a_lost_numbered_heartbeat_is_repeated_with_the_regular_ones() {
+fn lost_read_heartbeat_is_retried() {
     let mut bench = leader(ReadOptions::default());
     let ticket = ticket(&bench);
     bench.input(Driver::confirm);
@@ -160,7 +160,7 @@ fn a_lost_numbered_heartbeat_is_repeated_with_the_regular_ones() {
 }
 
 #[test]
-fn without_acknowledgements_a_new_entry_confirms_the_leader() {
+fn read_falls_back_to_new_entry() {
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.acknowledge(2, 4);
     bench.durable();
@@ -192,7 +192,7 @@ fn reads_are_confirmed_only_between_first_entry_and_end_of_term() {
 }
 
 #[test]
-fn a_sole_voter_needs_no_confirmation() {
+fn sole_voter_needs_no_confirmation() {
     let bench = Bench::sole_leader(&voters(1), &[1]);
     let ticket = ticket(&bench);
     assert_eq!(bench.driver.read_state(&ticket), Confirmed);
@@ -200,7 +200,7 @@ fn a_sole_voter_needs_no_confirmation() {
 }
 
 #[test]
-fn a_lease_lasts_nine_tenths_of_its_length_from_the_heartbeat() {
+fn lease_lasts_90_percent_from_send_time() {
     let (mut bench, asked, _) = leader_with_lease();
     assert_eq!(state_at(&bench, asked + 134), Confirmed);
     assert_eq!(state_at(&bench, asked + 135), Unasked);
@@ -212,7 +212,7 @@ fn a_lease_lasts_nine_tenths_of_its_length_from_the_heartbeat() {
 }
 
 #[test]
-fn the_majority_is_that_of_the_configuration_in_effect() {
+fn lease_quorum_uses_effective_configuration() {
     let (mut bench, _, _) = leader_with_lease();
     bench.durable();
     let at = bench.now + 1;
@@ -224,7 +224,7 @@ fn the_majority_is_that_of_the_configuration_in_effect() {
 }
 
 #[test]
-fn a_follower_acknowledges_heartbeats_while_its_disk_is_busy() {
+fn heartbeat_ack_does_not_wait_for_disk() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, append(1, (3, 1), 1, &[1]));
     bench.receive(2, stamped(1, (4, 1), 9, false));
@@ -239,7 +239,7 @@ fn a_follower_acknowledges_heartbeats_while_its_disk_is_busy() {
 }
 
 #[test]
-fn an_acknowledgement_waits_until_its_term_is_durable() {
+fn heartbeat_ack_waits_for_durable_term() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, stamped(5, (3, 1), 9, false));
     assert_eq!(bench.results(), []);
@@ -250,7 +250,7 @@ fn an_acknowledgement_waits_until_its_term_is_durable() {
 }
 
 #[test]
-fn a_node_neither_votes_nor_stands_during_a_lease() {
+fn lease_prevents_voting() {
     let mut bench = Bench::of_three_with(lease(0), &[1, 1]);
     bench.receive(3, stamped(1, (3, 1), 9, false));
     let promise = bench.results()[0].echo.expect("ours").lease_ms;
@@ -269,7 +269,7 @@ fn a_node_neither_votes_nor_stands_during_a_lease() {
 }
 
 #[test]
-fn a_restarted_node_holds_the_longest_earlier_lease() {
+fn lease_is_honored_after_restart() {
     let driver = Driver::new(options(1), log(&voters(1), &[1])).expect("valid");
     let mut driver = driver.with_reads(lease(400));
     driver.start(1000);
@@ -284,7 +284,7 @@ fn a_restarted_node_holds_the_longest_earlier_lease() {
 }
 
 #[test]
-fn the_present_leader_ends_leases_of_earlier_ones_and_no_other_can() {
+fn lease_is_released_only_by_current_leader() {
     let mut bench = Bench::of_three_with(lease(0), &[1, 1]);
     bench.receive(3, stamped(1, (3, 1), 9, false));
     let until = bench.driver.granted_until();
@@ -315,7 +315,7 @@ fn leadership_can_move_to_a_node_that_has_just_started() {
 }
 
 #[test]
-fn before_a_transfer_a_majority_learns_that_leases_are_released() {
+fn transfer_releases_leases_first() {
     let (mut bench, _, seq) = leader_with_lease();
     bench.durable();
     bench.sent();
@@ -326,7 +326,7 @@ fn before_a_transfer_a_majority_learns_that_leases_are_released() {
     let asked = |(_, message): &(u64, Message)| matches!(message, Message::TimeoutNow { .. });
     assert!(bench.sent().iter().any(asked));
 
-    // No follower answers: the target is asked all the same, a heartbeat later.
+    // If no follower responds, the target is told anyway, one heartbeat interval later.
     let (mut bench, _, _) = leader_with_lease();
     bench.driver.transfer(bench.now, 2).expect("leads");
     bench.pass(40);
@@ -336,7 +336,7 @@ fn before_a_transfer_a_majority_learns_that_leases_are_released() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_confirms_no_reads() {
+fn partitioned_leader_confirms_no_reads() {
     let mut cluster = Cluster::of_voters(3, 11);
     assert!(cluster.run_until(2000, |n| n.leader().is_some()));
     cluster.run(50);
@@ -344,8 +344,7 @@ fn a_leader_that_is_cut_off_confirms_no_reads() {
     cluster.unplugged.push(old);
     let other = old % 3 + 1;
     let (term, last_index) = (cluster.driver(old).term(), cluster.driver(old).last_index());
-    // Another node is told to stand, so that the election need not wait for the old leader's
-    // silence.
+    // Tell another node to campaign, so that the election does not have to wait for a timeout.
     let now = timeout_now(term, last_index, term);
     cluster.deliver(other, old, now).expect("well formed");
     assert!(cluster.run_until(40, |n| n.leader() == Some(other)));
@@ -384,7 +383,7 @@ fn standbys_do_not_confirm_a_leader() {
 }
 
 #[test]
-fn no_lease_is_granted_before_its_length_is_durable() {
+fn lease_waits_for_durable_bound() {
     let none = ReadOptions {
         lease_bound_ms: 0,
         ..lease(0)
@@ -404,7 +403,7 @@ fn no_lease_is_granted_before_its_length_is_durable() {
 }
 
 #[test]
-fn a_longer_lease_bound_is_lowered_when_its_leases_have_expired() {
+fn lease_bound_is_lowered_after_old_leases_expire() {
     let longer = |mode| ReadOptions {
         mode,
         lease_found_ms: 400,
@@ -426,7 +425,7 @@ fn a_longer_lease_bound_is_lowered_when_its_leases_have_expired() {
 }
 
 #[test]
-fn a_node_that_leads_alone_needs_no_lease_bound() {
+fn lease_bound_is_cleared_for_sole_voter() {
     let driver = Driver::new(options(1), log(&voters(1), &[1])).expect("valid");
     let mut bench = Bench::of(driver.with_reads(lease(400)));
     bench.pass(390);

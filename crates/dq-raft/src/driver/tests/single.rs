@@ -1,4 +1,4 @@
-//! A cluster of one voter.
+//! A single-voter cluster.
 
 use dq_wire::EntryKind;
 
@@ -14,7 +14,7 @@ fn effects(driver: &mut Driver) -> Vec<Effect> {
 }
 
 #[test]
-fn a_sole_voter_leads_at_once_and_commits_when_its_disk_has() {
+fn sole_voter_leads_immediately_and_commits_when_durable() {
     let mut driver = Driver::new(options(1), bootstrapped(&voters(1))).expect("valid");
     driver.start(5000);
     let leadership = Leadership {
@@ -63,7 +63,7 @@ fn a_sole_voter_leads_at_once_and_commits_when_its_disk_has() {
 }
 
 #[test]
-fn a_node_without_configuration_waits_for_a_leader_for_ever() {
+fn unconfigured_node_never_campaigns() {
     let mut driver = Driver::new(options(9), Recovered::default()).expect("valid");
     driver.start(0);
     assert_eq!(driver.deadline(), u64::MAX);
@@ -77,7 +77,7 @@ fn a_node_without_configuration_waits_for_a_leader_for_ever() {
 }
 
 #[test]
-fn a_sole_voter_with_a_long_log_replays_it_and_goes_on() {
+fn sole_voter_replays_log_after_restart() {
     let mut cluster = Cluster::of_voters(1, 1);
     cluster.run(10);
     for number in 0..50 {
