@@ -51,7 +51,7 @@ pub(crate) struct PeerState {
     /// lost its log.
     pub(crate) shown: Option<u64>,
     /// Whether the peer has responded to one of those appends.
-    answered: bool,
+    has_responded: bool,
     /// Whether its last response came from a dq node, or `None` before the first one.
     pub(crate) runs_dq: Option<bool>,
     /// The features advertised in its last response.
@@ -161,7 +161,7 @@ pub(crate) fn append_out(
         entries,
         stamp: Stamp::default(),
     };
-    guarded(view, peer, append)
+    enforce_append_rules(view, peer, append)
 }
 
 /// Translates an outgoing heartbeat into an empty AppendEntries at a position whose term is known.
@@ -202,12 +202,12 @@ pub(crate) fn heartbeat_out(
         entries: Vec::new(),
         stamp: Stamp::default(),
     };
-    guarded(view, peer, append)
+    enforce_append_rules(view, peer, append)
 }
 
 /// Enforces the two rules for every AppendEntries: it reaches B unless it is for a dq node, and its commit index does
 /// not exceed its end.
-fn guarded(
+fn enforce_append_rules(
     view: &View<'_>,
     peer: &mut PeerState,
     mut append: AppendEntries,
@@ -228,7 +228,7 @@ fn guarded(
         return None;
     }
     append.leader_commit = append.leader_commit.min(append.end());
-    if !peer.answered {
+    if !peer.has_responded {
         peer.shown = peer.shown.max(Some(append.end()));
     }
     Some(append)
@@ -299,16 +299,16 @@ pub(crate) fn append_in(from: u64, to: u64, append: &AppendEntries) -> eraftpb::
 }
 
 /// Records a response, and which implementation the peer runs.
-fn note_answer(peer: &mut PeerState, result: &AppendEntriesResult) {
+fn record_response(peer: &mut PeerState, result: &AppendEntriesResult) {
     let ran_dq = peer.runs_dq.replace(result.echo.is_some()) == Some(true);
     peer.features = result.echo.unwrap_or_default().features;
     peer.is_new = false;
     if ran_dq && result.echo.is_none() {
         // The peer was replaced by C dqlite, which may be responding to an append that ended before the term's first
         // entry.
-        (peer.shown, peer.answered) = (None, false);
+        (peer.shown, peer.has_responded) = (None, false);
     }
-    peer.answered |= peer.shown.is_some();
+    peer.has_responded |= peer.shown.is_some();
 }
 
 /// Translates an incoming response from the current term, while this node is the leader.
@@ -320,7 +320,7 @@ pub(crate) fn result_in(
     result: &AppendEntriesResult,
 ) -> Vec<Step> {
     let first_of_term = view.first_of_term.unwrap_or(u64::MAX);
-    note_answer(peer, result);
+    record_response(peer, result);
     let mut steps = Vec::new();
     let mut response = base(MessageType::MsgAppendResponse, from, view.id, view.term);
     if result.rejected == 0 {

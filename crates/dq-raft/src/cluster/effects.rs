@@ -8,11 +8,11 @@ use super::node::Process;
 use crate::{DiskOp, Driver, Effect, LogEntry, SnapshotMeta, Trailing};
 
 impl Cluster {
-    pub(super) fn carry_out(&mut self, id: u64) {
+    pub(super) fn execute_effects(&mut self, id: u64) {
         let mut effects = std::mem::take(&mut self.effects);
         while self.take_effects(id, &mut effects) {
             for effect in effects.drain(..) {
-                self.carry_out_one(id, effect);
+                self.execute_effect(id, effect);
             }
         }
         self.effects = effects;
@@ -53,9 +53,9 @@ impl Cluster {
         !effects.is_empty()
     }
 
-    fn carry_out_one(&mut self, id: u64, effect: Effect) {
+    fn execute_effect(&mut self, id: u64, effect: Effect) {
         if !matches!(effect, Effect::Send { .. } | Effect::Persist(_)) {
-            self.say(format_args!("{id}: {effect:?}"));
+            self.trace(format_args!("{id}: {effect:?}"));
         }
         match effect {
             Effect::Send {

@@ -73,14 +73,14 @@ impl Cluster {
         } else if let Some((_, event)) = self.events.pop_first() {
             match event.runs_on().map(|id| self.node(id).paused_until) {
                 Some(until) if until > self.now => self.schedule(until, event),
-                _ => self.happen(event),
+                _ => self.handle_event(event),
             }
         }
-        self.tempt();
+        self.probe_deposed_leaders();
         true
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Deliver(from, to, life, message) => self.arrive(from, to, life, message),
             Event::Reconnect(from, to) => _ = self.with(from, |driver, _| driver.unreachable(to)),

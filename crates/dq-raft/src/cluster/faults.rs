@@ -15,8 +15,8 @@ impl Cluster {
         let fault = *self.rng.pick(&self.plan.faults);
         let at = self.target(fault);
         self.reached.note("faults");
-        self.say(format_args!("{fault:?} at {at}"));
-        self.strike(fault, at);
+        self.trace(format_args!("{fault:?} at {at}"));
+        self.inject(fault, at);
         let longest = if self.rng.chance(700) {
             self.plan.burst
         } else {
@@ -25,7 +25,7 @@ impl Cluster {
         1 + self.rng.below(longest)
     }
 
-    fn strike(&mut self, fault: Fault, at: u64) {
+    fn inject(&mut self, fault: Fault, at: u64) {
         // Faults last on the order of a heartbeat or an election timeout.
         let (election, heartbeat) = self.plan.timeouts[0];
         let longest = *self
@@ -34,7 +34,7 @@ impl Cluster {
         let length = 1 + self.rng.below(longest * MS);
         let (until, other) = (self.now + length, self.other(at));
         match fault {
-            Fault::Isolate | Fault::Deaf | Fault::Mute => self.cut_off(fault, at, length),
+            Fault::Isolate | Fault::Deaf | Fault::Mute => self.partition(fault, at, length),
             Fault::Cut => {
                 let lost = self.rng.chance(500);
                 self.cut(at, other, lost, length);
@@ -106,7 +106,7 @@ impl Cluster {
         1 + (id + self.rng.below((count - 1).max(1))) % count
     }
 
-    fn cut_off(&mut self, fault: Fault, id: u64, length: u64) {
+    fn partition(&mut self, fault: Fault, id: u64, length: u64) {
         let lost = self.rng.chance(500);
         for peer in self.ids().filter(|peer| *peer != id) {
             if fault != Fault::Mute {
@@ -139,7 +139,7 @@ impl Cluster {
         self.restart(id, after);
         let disk = &mut self.node_mut(id).disk;
         (disk.durable, disk.bound_ms) = (Recovered::default(), 0);
-        self.say(format_args!("{id} is wiped"));
+        self.trace(format_args!("{id} is wiped"));
     }
 
     /// Wipes the server scheduled for it, if the change that this leader just committed removed that server.

@@ -61,7 +61,7 @@ impl Cluster {
             return;
         }
         if self.plan.examines {
-            self.examine(&message);
+            self.check_message(&message);
         }
         match &mut message {
             Message::AppendEntriesResult(result) if self.plan.silent.contains(&from) => {
@@ -95,14 +95,14 @@ impl Cluster {
 
     pub(super) fn arrive(&mut self, from: u64, to: u64, life: u64, message: Message) {
         if self.link(from, to).life == life && self.are_plugged(from, to) && self.is_up(to) {
-            self.say(format_args!("{from} -> {to}: {message:?}"));
+            self.trace(format_args!("{from} -> {to}: {message:?}"));
             let result = self.deliver(to, from, message);
             assert_eq!(result, Ok(()), "node {to} refuses what node {from} said");
         }
     }
 
     /// Checks that a message round-trips through the wire format, and that its entries satisfy log matching.
-    fn examine(&mut self, message: &Message) {
+    fn check_message(&mut self, message: &Message) {
         let mut payload = Vec::new();
         if let Message::AppendEntries(append) = message {
             let mut before = append.prev_term;

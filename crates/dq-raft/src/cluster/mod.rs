@@ -156,8 +156,8 @@ impl Cluster {
             _ => *self.rng.pick(&self.plan.timeouts),
         };
         node.start(self.now, &self.plan, mode, timeouts, self.rng.word());
-        self.say(format_args!("{id} starts: {mode:?} {timeouts:?}"));
-        self.carry_out(id);
+        self.trace(format_args!("{id} starts: {mode:?} {timeouts:?}"));
+        self.execute_effects(id);
     }
 
     /// Ends the faults that a test has injected, and starts all nodes that are down.
@@ -196,7 +196,7 @@ impl Cluster {
         }
         let now = self.clock(id);
         let result = input(self.node_mut(id).process.as_mut()?, now);
-        self.carry_out(id);
+        self.execute_effects(id);
         Some(result)
     }
 
@@ -301,7 +301,7 @@ impl Cluster {
         &mut self.nodes[id as usize - 1]
     }
 
-    fn say(&self, what: std::fmt::Arguments<'_>) {
+    fn trace(&self, what: std::fmt::Arguments<'_>) {
         if self.plan.verbose {
             println!("{:>9.3} {what}", self.now as f64 / MS as f64);
         }

@@ -21,7 +21,7 @@ impl Cluster {
     }
 
     /// Sends reads to deposed leaders right after a write, before they learn of the new leader.
-    pub(super) fn tempt(&mut self) {
+    pub(super) fn probe_deposed_leaders(&mut self) {
         while std::mem::take(&mut self.known_write.1) {
             let newest = self.newest_term();
             for id in self.ids() {
@@ -57,13 +57,13 @@ impl Cluster {
         }
         let (now, newest) = (self.clock(id), self.newest_term());
         let node = self.node_mut(id);
-        let Some(ticket) = node.driver().and_then(|driver| driver.read_request(now)) else {
+        let Some(request) = node.driver().and_then(|driver| driver.read_request(now)) else {
             return;
         };
         if node.reads.len() >= READS_MAX {
             node.reads.remove(0);
         }
-        node.reads.push((ticket, at_least));
+        node.reads.push((request, at_least));
         if node.led_term.is_some() && node.led_term < newest {
             self.reached.note("reads at a deposed leader");
         }
@@ -76,8 +76,8 @@ impl Cluster {
         let Some(driver) = node.driver() else { return };
         let (mut fresh, mut unasked, mut done) = (false, false, 0);
         let applied = node.applied;
-        reads.retain(|(ticket, at_least)| {
-            let state = driver.read_state(ticket);
+        reads.retain(|(request, at_least)| {
+            let state = driver.read_state(request);
             if state == ReadState::Confirmed {
                 assert!(
                     applied >= *at_least,
@@ -99,7 +99,7 @@ impl Cluster {
         }
         if fresh && self.propose_at(id, EntryKind::Barrier) {
             self.reached.note("entries for reads");
-            self.carry_out(id);
+            self.execute_effects(id);
         }
     }
 

@@ -49,7 +49,9 @@ impl Driver {
     pub(super) fn admit(&mut self, from: u64, message: Message) -> Option<Message> {
         let term = message.term();
         let counts = term < self.raw.raft.term
-            || (self.may_say(from, &message) && self.reaches(term) && self.is_near(&message));
+            || (self.is_allowed_from(from, &message)
+                && self.admits_term(term)
+                && self.is_index_plausible(&message));
         if counts {
             return Some(message);
         }
@@ -64,7 +66,7 @@ impl Driver {
     }
 
     /// Returns whether the configuration allows node `from` to send this message.
-    fn may_say(&self, from: u64, message: &Message) -> bool {
+    fn is_allowed_from(&self, from: u64, message: &Message) -> bool {
         let configuration = self.configuration();
         let before = self.membership.previous();
         let member = configuration.servers.is_empty()
@@ -91,7 +93,7 @@ impl Driver {
 
     /// Returns whether one message may advance to this term. If not, and there is no leader to disrupt, this node
     /// advances its term as far as is allowed.
-    fn reaches(&mut self, term: u64) -> bool {
+    fn admits_term(&mut self, term: u64) -> bool {
         let end = self.raw.raft.term.max(LEAP_END).saturating_add(STEP);
         if term <= end {
             return true;
@@ -108,7 +110,7 @@ impl Driver {
     }
 
     /// Returns false for a snapshot that is implausibly far ahead of the log.
-    fn is_near(&self, message: &Message) -> bool {
+    fn is_index_plausible(&self, message: &Message) -> bool {
         let Message::InstallSnapshot { meta, .. } = message else {
             return true;
         };

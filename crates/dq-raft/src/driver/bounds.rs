@@ -61,7 +61,7 @@ impl Driver {
     pub fn usage(&self) -> [Usage; 7] {
         let store = self.raw.store();
         let largest = self.pending.iter().map(|p| p.received_bytes).max();
-        let strangers = super::receive::STRANGERS + self.configuration().servers.len();
+        let non_members = super::receive::STRANGERS + self.configuration().servers.len();
         [
             Usage {
                 what: "bytes of the log",
@@ -89,7 +89,7 @@ impl Driver {
                 what: "peers remembered",
                 held: self.addresses.len().max(self.contacts.len()) as u64,
                 // Former members count as non-members.
-                bound: 2 * strangers as u64,
+                bound: 2 * non_members as u64,
             },
             Usage {
                 what: "reads of the log",

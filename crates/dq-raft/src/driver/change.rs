@@ -314,7 +314,7 @@ impl Driver {
     }
 
     /// Extends the catch-up round of a peer whose snapshot transfer is making progress.
-    pub(super) fn note_snapshot_progress(&mut self, id: u64) {
+    pub(super) fn extend_catch_up_round(&mut self, id: u64) {
         let now = self.clock.now();
         if let Some(change) = &mut self.change
             && let Stage::CatchingUp(catch_up) = &mut change.stage
@@ -341,10 +341,10 @@ impl Driver {
         // until it had been sent a snapshot.
         let peer = self.peers.get(&catch_up.id);
         let reads_pieces = peer.and_then(PeerState::reads_pieces) == Some(true);
-        let can_go_on = reads_pieces || Some(matched) >= self.raw.store().last_piece();
+        let can_continue = reads_pieces || Some(matched) >= self.raw.store().last_piece();
         let is_close = matched >= catch_up.target && took < self.options.election_timeout_ms;
-        let knows_the_log = peer.and_then(|peer| peer.shown) <= Some(matched);
-        let done = knows_the_log && (matched == last || (is_close && can_go_on));
+        let has_reached_goal = peer.and_then(|peer| peer.shown) <= Some(matched);
+        let done = has_reached_goal && (matched == last || (is_close && can_continue));
         if done && !self.transferring() {
             let configuration = self.with_role(catch_up.id, Role::Voter);
             if self.append_change(token, configuration).is_err() {

@@ -1,22 +1,22 @@
-//! A disk that is full or does not answer, and the leader on it.
+//! Leadership handoff when the leader's disk is full or hung.
 //!
-//! A leader applies an entry when its own disk has it. So if its disk hangs, no client gets an answer, although the
-//! other voters are well and hold the entry; with a full disk it accepts no writes. Neither ends a leadership in raft. So
-//! after some time the leader transfers it to a voter whose disk is fit, and if that fails while its disk hangs, it steps
-//! down. It does not stand again before its disk is idle.
+//! A leader applies an entry only once it is on its own disk. If that disk hangs, no client gets a response even though
+//! the other voters are healthy and have the entry; if it is full, the leader accepts no writes. Raft deposes a leader
+//! for neither. So after a grace period the leader transfers leadership to a voter with a healthy disk, and if that
+//! fails while its disk is hung, it steps down. It does not campaign again until its disk is idle.
 //!
 //! ```text
 //!   disk full, or no progress ── two election timeouts ──▶ transfer ──▶ another leader
 //!                                                             └ fails ─▶ step down, if the disk hangs
 //! ```
 //!
-//! A leader whose disk hangs needs proof that a successor can be elected: the other voters have committed its whole log
-//! without it, and fast enough for an election, in which two disks sync one after the other. Their own reports would not do,
-//! since disks that stall together notice it at slightly different times. If they were too slow, they may have recovered since,
-//! so a leader whose disk keeps hanging appends a barrier and times that.
+//! A leader with a hung disk needs evidence that a successor can be elected: the other voters must have committed its
+//! whole log without it, and fast enough for an election, which takes two consecutive syncs. Their own reports are not
+//! enough, because disks that stall together notice it at slightly different times. If they were too slow, they may
+//! have recovered since, so a leader whose disk stays hung appends a barrier and times that.
 //!
-//! Voters report their disks with each answer ([`Features::disk_unfit`](crate::message::Features)). Those that cannot say
-//! it count as fit, after those that do. A leader without a fit voter stays.
+//! Voters report their disk's health in every response ([`Features::disk_unfit`](crate::message::Features)). Those that
+//! cannot report it are assumed healthy, but ranked last. If no voter is healthy, the leader stays.
 
 use bytes::Bytes;
 use dq_wire::{BARRIER_PAYLOAD, EntryKind};
@@ -25,7 +25,7 @@ use super::{Driver, Pending};
 use crate::membership::voters;
 
 /// The minimum grace period for a full or stalled disk.
-const TROUBLE_MS_MIN: u64 = 2_000;
+const GRACE_PERIOD_MS_MIN: u64 = 2_000;
 
 /// The minimum throughput expected of a healthy disk, so that large writes are given more time.
 const BYTES_PER_MS: u64 = 8 << 10;
@@ -54,13 +54,13 @@ pub(super) struct DiskState {
     transferring: bool,
 }
 
-/// The commit of a leader's last entry by the other voters, before the leader had stored it.
+/// How fast the other voters committed the leader's last entry, before the leader itself had stored it.
 #[derive(Debug, Clone, Copy)]
 struct Timing {
     index: u64,
     /// When it was committed, ms.
     at: u64,
-    /// Their disks were fast enough for an election.
+    /// Whether their disks were fast enough for an election.
     is_fast: bool,
 }
 
@@ -79,7 +79,7 @@ impl Driver {
 
     /// Returns the local disk's problem, if any.
     pub fn disk_trouble(&self) -> Option<DiskTrouble> {
-        if self.hangs_from() <= self.clock.now() {
+        if self.hung_from() <= self.clock.now() {
             Some(DiskTrouble::Hangs)
         } else {
             self.is_disk_full().then_some(DiskTrouble::Full)
@@ -118,9 +118,9 @@ impl Driver {
     }
 
     /// Returns the time from which this disk counts as hung while a quorum's disks are known to work, in ms.
-    fn hangs_alone_from(&self) -> u64 {
+    fn hung_alone_from(&self) -> u64 {
         match self.timing() {
-            Some(timing) if timing.is_fast => self.hangs_from(),
+            Some(timing) if timing.is_fast => self.hung_from(),
             _ => u64::MAX,
         }
     }
@@ -132,21 +132,21 @@ impl Driver {
         };
         // The barrier costs this disk a sync too, which would delay clients if the disk is merely slow. And disks that
         // have stalled together may finish in any order.
-        let hangs_for_long = self.hangs_from().saturating_add(2 * self.patience());
+        let hangs_for_long = self.hung_from().saturating_add(2 * self.grace_period());
         hangs_for_long.max(slow.at + self.options.election_timeout_ms)
     }
 
     /// Returns the time from which a disk without progress counts as hung, in ms.
-    fn hangs_from(&self) -> u64 {
+    fn hung_from(&self) -> u64 {
         let Some(Pending { since, .. }) = self.pending.front() else {
             return u64::MAX;
         };
         let bytes: u64 = self.pending.iter().map(|pending| pending.bytes).sum();
-        since.max(&self.disk.progress) + self.patience() + bytes / BYTES_PER_MS
+        since.max(&self.disk.progress) + self.grace_period() + bytes / BYTES_PER_MS
     }
 
-    fn patience(&self) -> u64 {
-        (2 * self.options.election_timeout_ms).max(TROUBLE_MS_MIN)
+    fn grace_period(&self) -> u64 {
+        (2 * self.options.election_timeout_ms).max(GRACE_PERIOD_MS_MIN)
     }
 
     /// Returns the time at which this leader has to act because of its disk, ms.
@@ -155,8 +155,8 @@ impl Driver {
             return u64::MAX;
         }
         let full = self.disk.full_since;
-        let full = full.map_or(u64::MAX, |since| since + self.patience());
-        self.hangs_alone_from()
+        let full = full.map_or(u64::MAX, |since| since + self.grace_period());
+        self.hung_alone_from()
             .min(self.next_timing())
             .min(full)
             .max(self.disk.next_transfer)
@@ -180,11 +180,11 @@ impl Driver {
                 return;
             }
         }
-        self.disk.next_transfer = now + self.patience();
-        if trouble == DiskTrouble::Hangs && now < self.hangs_alone_from() {
+        self.disk.next_transfer = now + self.grace_period();
+        if trouble == DiskTrouble::Hangs && now < self.hung_alone_from() {
             return;
         }
-        let Some(target) = self.fit_voter() else {
+        let Some(target) = self.healthy_successor() else {
             return;
         };
         let what = match trouble {
@@ -202,7 +202,7 @@ impl Driver {
     /// Steps down if a disk-triggered transfer failed and the disk is still hung.
     pub(super) fn transfer_failed(&mut self) {
         let is_needed = std::mem::take(&mut self.disk.transferring)
-            && self.hangs_alone_from() <= self.clock.now();
+            && self.hung_alone_from() <= self.clock.now();
         if let Some(leadership) = self.leadership.filter(|_| is_needed) {
             ::log::error!(
                 "node {}: disk does not answer, giving up leadership",
@@ -214,7 +214,7 @@ impl Driver {
 
     /// Returns the best successor among the voters that have a healthy disk, were heard from recently, and have stored
     /// every committed entry.
-    fn fit_voter(&self) -> Option<u64> {
+    fn healthy_successor(&self) -> Option<u64> {
         let since = self.clock.now();
         let since = since.saturating_sub(self.options.election_timeout_ms);
         let others = voters(self.configuration()).filter(|id| *id != self.options.id);

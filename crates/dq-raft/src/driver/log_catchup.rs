@@ -57,8 +57,8 @@ impl Driver {
                 ProgressState::Probe => true,
                 ProgressState::Snapshot => false,
                 ProgressState::Replicate => {
-                    let under_way = store.bytes_between(progress.matched + 1, first - 1);
-                    under_way < WINDOW_BYTES
+                    let in_flight = store.bytes_between(progress.matched + 1, first - 1);
+                    in_flight < WINDOW_BYTES
                 }
             })
             .map(|(&id, _)| id)
@@ -100,14 +100,14 @@ impl Driver {
             store.set_unreadable(range.last);
         }
         for id in waiting {
-            self.send_on(id);
+            self.send_remaining(id);
         }
         self.drain();
         self.raw.mut_store().reclaim(range.first, range.last);
     }
 
     /// Lets raft-rs send a follower as much as it can.
-    fn send_on(&mut self, id: u64) {
+    fn send_remaining(&mut self, id: u64) {
         let at = |driver: &Driver| {
             let progress = driver.raw.raft.prs().get(id)?;
             let streams = progress.state == ProgressState::Replicate && !progress.is_paused();

@@ -41,7 +41,7 @@ pub(super) struct LostLog {
     /// The entry that the log has to reach, or `None` until a leader has reported it.
     goal: Option<EntryId>,
     /// The term of the last leader that reported a goal.
-    shown_in: u64,
+    goal_term: u64,
     /// Leaders get no response until this time, in ms. It is 0 until this node is known to have been a voter.
     silent_until: u64,
     /// Whether the marker file exists.
@@ -85,7 +85,7 @@ impl Driver {
 
     /// Records where a leader's log ends. Returns false if the node must stay silent.
     pub(super) fn may_answer(&mut self, append: &AppendEntries) -> bool {
-        let votes = self.votes_after(append);
+        let votes = self.is_voter_after(append);
         let (node, now) = (self.options.id, self.clock.now());
         let Some(lost) = &mut self.lost_log else {
             return true;
@@ -99,8 +99,8 @@ impl Driver {
         if now < lost.silent_until {
             return false;
         }
-        if lost.shown_in < append.term {
-            lost.shown_in = append.term;
+        if lost.goal_term < append.term {
+            lost.goal_term = append.term;
             self.catch_up_to(Some(append.last()));
         }
         true
@@ -122,7 +122,7 @@ impl Driver {
     }
 
     /// Returns whether this node is a voter in the newest configuration, including any in this append.
-    fn votes_after(&self, append: &AppendEntries) -> bool {
+    fn is_voter_after(&self, append: &AppendEntries) -> bool {
         if self.lost_log.is_none() {
             return false;
         }

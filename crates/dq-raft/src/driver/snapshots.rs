@@ -45,7 +45,7 @@ impl Driver {
         };
         if heard {
             send.deadline = now + INSTALL_TIMEOUT_MS;
-            self.note_snapshot_progress(to);
+            self.extend_catch_up_round(to);
         }
         true
     }

@@ -57,7 +57,7 @@ impl Driver {
         let is_superseded = last_term < append.term
             && index <= append.leader_commit
             && voters(configuration).eq([self.options.id]);
-        if changes.iter().any(|(at, c)| self.had_vote_in(*at, c)) {
+        if changes.iter().any(|(at, c)| self.was_voter_in(*at, c)) {
             self.catch_up_to(self.joined_at);
         }
         if is_superseded {
@@ -81,14 +81,14 @@ impl Driver {
             term: meta.term,
         };
         let is_superseded = meta.term < term && voters(&meta.configuration).eq([self.options.id]);
-        if is_superseded || self.had_vote_in(at, &meta.configuration) {
+        if is_superseded || self.was_voter_in(at, &meta.configuration) {
             // A snapshot does not say where the log ends, but the next append will.
             self.catch_up_to(None);
         }
     }
 
     /// Returns whether a configuration from before this node joined lists it as a voter.
-    fn had_vote_in(&self, at: EntryId, configuration: &Configuration) -> bool {
+    fn was_voter_in(&self, at: EntryId, configuration: &Configuration) -> bool {
         self.joined_at.is_some_and(|end| rank(at) <= rank(end))
             && is_voter(configuration, self.options.id)
     }

@@ -15,7 +15,7 @@ pub(super) const ALL_TRAILING: Trailing = Trailing {
 };
 
 /// Returns node 1 with this limit on its in-memory log.
-pub(super) fn with_room(log_bytes_max: u64, recovered: Recovered) -> Driver {
+pub(super) fn with_log_limit(log_bytes_max: u64, recovered: Recovered) -> Driver {
     let mut options = options(1);
     options.log_bytes_max = log_bytes_max;
     Driver::new(options, recovered).expect("valid")
@@ -89,7 +89,7 @@ impl Bench {
             bytes[..beginning.len()].copy_from_slice(&beginning);
             entry.payload = payload(bytes);
         }
-        let mut bench = Bench::of(with_room(1 << 30, recovered));
+        let mut bench = Bench::of(with_log_limit(1 << 30, recovered));
         bench.elect();
         bench.sent();
         bench
@@ -205,7 +205,7 @@ impl Bench {
 
     /// Catches up node 2, a dq node that has only the first entry, for this many rounds, checking that each message is
     /// small. This node must be leader of term 2, whose first entry is 72.
-    pub(super) fn complete_from_the_first(&mut self, messages: usize) {
+    pub(super) fn catch_up_from_first_entry(&mut self, messages: usize) {
         self.receive(2, result(2, 71, 1, dq()));
         let mut has = 1;
         for _ in 0..messages {

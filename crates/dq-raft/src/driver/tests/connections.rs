@@ -66,7 +66,7 @@ fn commit(bench: &mut Bench) {
 #[test]
 fn new_member_at_reused_address_is_dialed() {
     // Node 4 needs evicted entries, so the first message to it is a heartbeat.
-    let driver = with_room(0, log(&voters(3), &[1, 1]));
+    let driver = with_log_limit(0, log(&voters(3), &[1, 1]));
     let mut bench = Bench::of(driver.with_reads(lease(0)));
     bench.elect();
     commit(&mut bench);

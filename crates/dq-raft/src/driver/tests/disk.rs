@@ -128,7 +128,7 @@ fn leader_stays_unless_quorum_is_faster() {
 }
 
 #[test]
-fn a_leader_stays_while_other_disks_are_too_slow_for_an_election() {
+fn leader_stays_if_other_disks_are_too_slow_to_elect() {
     let mut bench = Bench::leader_of_three(&[1]);
     pass(&mut bench, 100, [true; 2]);
     let written = bench.propose(1);

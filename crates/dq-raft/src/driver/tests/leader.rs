@@ -63,7 +63,7 @@ fn leader_of_a_long_log() -> Bench {
 #[test]
 fn dq_follower_catches_up_in_small_messages() {
     let mut bench = leader_of_a_long_log();
-    bench.complete_from_the_first(140);
+    bench.catch_up_from_first_entry(140);
     assert!(!bench.wants_snapshot());
     assert_eq!((bench.matched(2), bench.driver.commit_index()), (72, 72));
 }

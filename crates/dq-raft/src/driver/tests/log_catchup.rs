@@ -24,7 +24,7 @@ fn big(number: u8) -> crate::types::Payload {
 /// Returns the term 2 leader of three, whose first entry is 2. With node 3's help it has applied `count` further
 /// commands, and it keeps about two payloads in memory.
 fn leader(count: u8) -> Bench {
-    let mut bench = Bench::of(with_room(2 * SIZE as u64, log(&voters(3), &[])));
+    let mut bench = Bench::of(with_log_limit(2 * SIZE as u64, log(&voters(3), &[])));
     bench.elect();
     bench.acknowledge(2, 2);
     bench.durable();

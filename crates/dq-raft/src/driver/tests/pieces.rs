@@ -22,7 +22,7 @@ fn dq_follower_gets_old_pieces_without_snapshot() {
     let mut bench = leader();
     let first = bench.driver.term_start().expect("leads");
     assert_eq!(first, 72);
-    bench.complete_from_the_first(140);
+    bench.catch_up_from_first_entry(140);
     assert!(!bench.wants_snapshot());
     assert_eq!(
         (bench.matched(2), bench.driver.commit_index()),

@@ -33,14 +33,14 @@ pub(super) fn leader(reads: ReadOptions) -> Bench {
     bench
 }
 
-fn ticket(bench: &Bench) -> crate::driver::ReadRequest {
+fn read_request(bench: &Bench) -> crate::driver::ReadRequest {
     bench.driver.read_request(bench.now).expect("leads")
 }
 
 /// Returns the state of a read that begins at this time.
 fn state_at(bench: &Bench, now: u64) -> ReadState {
-    let ticket = bench.driver.read_request(now).expect("leads");
-    bench.driver.read_state(&ticket)
+    let read_request = bench.driver.read_request(now).expect("leads");
+    bench.driver.read_state(&read_request)
 }
 
 /// Returns the leader of three after node 2 has granted it a 150 ms lease, along with the heartbeat's send time and
@@ -80,14 +80,14 @@ fn stamped(term: u64, prev: (u64, u64), seq: u32, release: bool) -> Message {
 #[test]
 fn read_waits_for_later_heartbeat() {
     let mut bench = leader(ReadOptions::default());
-    let first = ticket(&bench);
+    let first = read_request(&bench);
     assert_eq!(bench.driver.read_state(&first), Unasked);
     bench.driver.confirm(bench.now);
     assert_eq!(bench.driver.read_state(&first), Waiting);
     bench.take();
     let (seq, release) = (1, false);
     assert_eq!(stamps(&mut bench, 2), [Stamp { seq, release }]);
-    let second = ticket(&bench);
+    let second = read_request(&bench);
     bench.echo(2, 4, 1, 0);
     assert_eq!(bench.driver.read_state(&first), Confirmed);
     let state = bench.driver.read_state(&second);
@@ -104,7 +104,7 @@ fn unacknowledged_heartbeats_are_bounded() {
         bench.driver.confirm(bench.now);
         bench.driver.ready(&mut Vec::new());
     }
-    let first = ticket(&bench);
+    let first = read_request(&bench);
     for usage in bench.driver.usage() {
         assert!(usage.held <= usage.bound, "{usage:?}");
     }
@@ -118,13 +118,13 @@ fn unacknowledged_heartbeats_are_bounded() {
 #[test]
 fn acknowledgements_of_unsent_numbers_never_count() {
     let mut bench = leader(ReadOptions::default());
-    let ticket = ticket(&bench);
+    let read_request = read_request(&bench);
     bench.driver.confirm(bench.now);
     bench.receive(2, result(1, 0, 4, echo(1, 0)));
     bench.echo(2, 4, 77, 0);
-    assert_eq!(bench.driver.read_state(&ticket), Waiting);
+    assert_eq!(bench.driver.read_state(&read_request), Waiting);
     bench.receive(2, result(2, 900, 4, echo(1, 0)));
-    let state = bench.driver.read_state(&ticket);
+    let state = bench.driver.read_state(&read_request);
     assert_eq!(state, Confirmed, "only the term matters");
 }
 
@@ -133,28 +133,28 @@ fn newly_identified_dq_peer_gets_numbered_heartbeat() {
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.echo(2, 4, 0, 0);
     bench.durable();
-    let ticket = ticket(&bench);
+    let read_request = read_request(&bench);
     bench.driver.confirm(bench.now);
-    assert_eq!(bench.driver.read_state(&ticket), Waiting);
+    assert_eq!(bench.driver.read_state(&read_request), Waiting);
     bench.echo(3, 4, 0, 0);
-    assert_eq!(bench.driver.read_state(&ticket), Unasked);
+    assert_eq!(bench.driver.read_state(&read_request), Unasked);
     bench.input(Driver::confirm);
     let seq = stamps(&mut bench, 3).last().expect("a question").seq;
     bench.echo(3, 4, seq, 0);
-    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
+    assert_eq!(bench.driver.read_state(&read_request), Confirmed);
 }
 
 #[test]
 fn lost_read_heartbeat_is_retried() {
     let mut bench = leader(ReadOptions::default());
-    let ticket = ticket(&bench);
+    let read_request = read_request(&bench);
     bench.input(Driver::confirm);
     bench.sent();
     bench.pass(60);
     let seq = stamps(&mut bench, 3).last().expect("a heartbeat").seq;
     assert!(seq > 1);
     bench.echo(3, 4, seq, 0);
-    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
+    assert_eq!(bench.driver.read_state(&read_request), Confirmed);
     bench.pass(60);
     assert_eq!(stamps(&mut bench, 3), [Stamp::default()], "no read waits");
 }
@@ -164,14 +164,14 @@ fn read_falls_back_to_new_entry() {
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.acknowledge(2, 4);
     bench.durable();
-    let ticket = ticket(&bench);
-    assert_eq!(bench.driver.read_state(&ticket), NeedsEntry);
+    let read_request = read_request(&bench);
+    assert_eq!(bench.driver.read_state(&read_request), NeedsEntry);
     bench.try_propose(EntryKind::Barrier).expect("leads");
     bench.take();
-    assert_eq!(bench.driver.read_state(&ticket), Waiting);
+    assert_eq!(bench.driver.read_state(&read_request), Waiting);
     bench.durable();
     bench.acknowledge(2, 5);
-    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
+    assert_eq!(bench.driver.read_state(&read_request), Confirmed);
 }
 
 #[test]
@@ -181,21 +181,21 @@ fn reads_are_confirmed_only_between_first_entry_and_end_of_term() {
     let mut bench = Bench::of_three_with(reads, &[1]);
     assert_eq!(bench.driver.read_request(bench.now), None);
     bench.elect();
-    let ticket = ticket(&bench);
-    assert_eq!(bench.driver.read_state(&ticket), Waiting);
+    let read_request = read_request(&bench);
+    assert_eq!(bench.driver.read_state(&read_request), Waiting);
     bench.acknowledge(2, 3);
     bench.durable();
-    let state = bench.driver.read_state(&ticket);
+    let state = bench.driver.read_state(&read_request);
     assert_eq!(state, Confirmed, "the mode asks for no more");
     bench.receive(2, rejected(9, 1, 0));
-    assert_eq!(bench.driver.read_state(&ticket), Lost);
+    assert_eq!(bench.driver.read_state(&read_request), Lost);
 }
 
 #[test]
 fn sole_voter_needs_no_confirmation() {
     let bench = Bench::sole_leader(&voters(1), &[1]);
-    let ticket = ticket(&bench);
-    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
+    let read_request = read_request(&bench);
+    assert_eq!(bench.driver.read_state(&read_request), Confirmed);
     assert_eq!(bench.driver.confirmed_until(), u64::MAX);
 }
 
@@ -253,8 +253,8 @@ fn heartbeat_ack_waits_for_durable_term() {
 fn lease_prevents_voting() {
     let mut bench = Bench::of_three_with(lease(0), &[1, 1]);
     bench.receive(3, stamped(1, (3, 1), 9, false));
-    let promise = bench.results()[0].echo.expect("ours").lease_ms;
-    assert_eq!(promise, 150, "three heartbeats");
+    let lease_ms = bench.results()[0].echo.expect("ours").lease_ms;
+    assert_eq!(lease_ms, 150, "three heartbeats");
     let until = bench.driver.granted_until();
     assert_eq!(until, bench.now + 150);
     bench.pass(100);
@@ -352,11 +352,11 @@ fn partitioned_leader_confirms_no_reads() {
         cluster.driver(old).leadership().is_some(),
         "it believes to lead"
     );
-    let ticket = cluster.with(old, |driver, now| driver.read_request(now));
-    let ticket = ticket.flatten().expect("leads");
+    let read_request = cluster.with(old, |driver, now| driver.read_request(now));
+    let read_request = read_request.flatten().expect("leads");
     cluster.with(old, |driver, now| driver.confirm(now));
     cluster.run(20);
-    assert_ne!(cluster.driver(old).read_state(&ticket), Confirmed);
+    assert_ne!(cluster.driver(old).read_state(&read_request), Confirmed);
     assert!(cluster.driver(old).leadership().is_some());
 }
 
@@ -375,11 +375,11 @@ fn standbys_do_not_confirm_a_leader() {
         bench.echo(id, 4, 0, 0);
     }
     bench.durable();
-    let ticket = ticket(&bench);
+    let read_request = read_request(&bench);
     bench.driver.confirm(bench.now);
     bench.echo(4, 4, 1, 0);
     bench.echo(5, 4, 1, 0);
-    assert_eq!(bench.driver.read_state(&ticket), Waiting);
+    assert_eq!(bench.driver.read_state(&read_request), Waiting);
 }
 
 #[test]
