@@ -86,7 +86,7 @@ fn body<'a>(lines: &[&'a str], function: Function, edits: &[Edit<'a>]) -> Vec<&'
 }
 
 /// Returns the function that a hunk changes, and the change without its context.
-fn place<'a>(lines: &[&str], hunk: &'a Hunk) -> Result<(Function, Edit<'a>), String> {
+fn locate<'a>(lines: &[&str], hunk: &'a Hunk) -> Result<(Function, Edit<'a>), String> {
     let mut found = lines.windows(hunk.old.len()).enumerate();
     let mut matches = found.by_ref().filter(|(_, window)| *window == hunk.old);
     let error = |why| Err(format!("{why}:\n{}\n", hunk.old.join("\n")));

@@ -352,8 +352,8 @@ impl<D: Disk> LogWriter<D> {
         }
         chunks.push(IoSlice::new(&head));
         for entry in batch {
-            let chunks = entry.payload.chunks().iter();
-            chunks.extend(chunks.map(|chunk| IoSlice::new(chunk)));
+            let payload = entry.payload.chunks().iter();
+            chunks.extend(payload.map(|chunk| IoSlice::new(chunk)));
         }
         self.disk.write_at(&open.file, open.used, &chunks)?;
         let size = chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
