@@ -462,6 +462,6 @@ fn contents<'a>(
 }
 
 /// Unwraps a disk result. The disk never fails here, so an error means that a peer made the node reuse a file name.
-fn works<T>(done: Result<T, DiskError>) -> T {
+fn expect_disk<T>(done: Result<T, DiskError>) -> T {
     done.unwrap_or_else(|error| panic!("unexpected disk error: {error}"))
 }

@@ -8,7 +8,7 @@ use dq_server::internals::node::{Input, Output, Polled};
 use dq_server::internals::{snapshot, storage};
 use dq_sim::host::{DiskWork, Left};
 
-use super::{Deferred, Harness, SENT_MAX, jobs, works};
+use super::{Deferred, Harness, SENT_MAX, expect_disk, jobs};
 
 impl Harness {
     pub(super) fn execute_outputs(&mut self) {
