@@ -13,7 +13,7 @@ use crate::{cases, is_found};
 const ENTRIES: u64 = 12;
 
 cases! {
-    a_log_that_contradicts_its_snapshot: KeepOldLog => |mutant| {
+    log_contradicting_snapshot_kept: KeepOldLog => |mutant| {
         is_found(mutant, 40, install_and_cut_power);
     };
 }

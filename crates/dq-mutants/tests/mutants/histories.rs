@@ -15,10 +15,10 @@ use std::panic::catch_unwind;
 use crate::{cases, is_found};
 
 cases! {
-    the_schema_of_a_commit_that_was_given_up: KeepVoidSchema => |mutant| is_found(mutant, 10, differs);
-    the_schema_of_a_deleted_database: KeepDeletedSchema => |mutant| is_found(mutant, 10, differs);
-    the_schema_before_a_snapshot: KeepOldSchema => |mutant| is_found(mutant, 10, differs);
-    content_that_a_virtual_table_keeps: NoteKnownVersion => |mutant| is_found(mutant, 3, misses);
+    schema_of_discarded_commit_kept: KeepVoidSchema => |mutant| is_found(mutant, 10, differs);
+    schema_of_deleted_database_kept: KeepDeletedSchema => |mutant| is_found(mutant, 10, differs);
+    schema_kept_across_snapshot: KeepOldSchema => |mutant| is_found(mutant, 10, differs);
+    read_set_misses_virtual_table_cache: NoteKnownVersion => |mutant| is_found(mutant, 3, misses);
 }
 
 fn differs(seed: u64) -> Option<String> {

@@ -1,8 +1,8 @@
-//! Each rule that is broken on purpose is noticed, and the same runs pass with the rule intact.
+//! Checks that every mutant is caught, and that the same runs pass on unmutated code.
 //!
-//! `cargo test --workspace --test mutants -- --ignored` builds the program with all mutants, and runs each of its cases
-//! in a process of its own; with `--nocapture` it prints the seed that finds each. `DQ_SIM_VERBOSE=3` prints the events
-//! of seed 3 as well.
+//! `cargo test --workspace --test mutants -- --ignored` builds the binary with all mutants and runs each case in its
+//! own process. With `--nocapture` it prints the seed that catches each mutant. `DQ_SIM_VERBOSE=3` also prints the
+//! events of seed 3.
 
 mod disk;
 mod driver;
@@ -19,11 +19,11 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::{env, thread};
 
-/// Begins the line by which a process reports the seed that has failed.
+/// The prefix of the line on which a child process reports its failing seed.
 const FAILED: &str = "failed: ";
 
-/// Checks that a mutant fails within so many seeds, and that the intact program does not. `run` returns the failure of
-/// a seed.
+/// Checks that a mutant fails within `seeds` seeds, and that the unmutated code does not. `run` returns a seed's
+/// failure, if any.
 fn is_found(mutant: &str, seeds: u64, run: impl Fn(u64) -> Option<String>) {
     if let Ok(seeds) = env::var("DQ_MUTANT_SEEDS") {
         let (first, last) = seeds.split_once("..=").expect("a range");
@@ -57,7 +57,7 @@ fn case() -> String {
     name.expect("a test's thread has its name")
 }
 
-/// Returns the program with all mutants, which the first caller builds.
+/// Returns the binary with all mutants, building it on first use.
 fn program() -> &'static Path {
     static PROGRAM: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let program = PROGRAM.get_or_init(|| {
@@ -70,8 +70,8 @@ fn program() -> &'static Path {
     }
 }
 
-/// Runs the calling test's seeds in a process of this program, and returns the first one that fails, with the reason.
-/// SQLite has one generator of random numbers per process, so a process runs one seed at a time.
+/// Runs the calling test's seeds in a child process, and returns the first failing seed with the reason. SQLite has one
+/// random number generator per process, so a process runs only one seed at a time.
 fn first_failure(program: &Path, mutant: &str, seeds: RangeInclusive<u64>) -> Option<String> {
     let output = Command::new(program)
         .args(["--exact", &case()])
@@ -93,7 +93,7 @@ fn first_failure(program: &Path, mutant: &str, seeds: RangeInclusive<u64>) -> Op
     found.lines().next().map(str::to_owned)
 }
 
-/// Defines tests that are run on request, and lists the mutants that they find.
+/// Defines ignored tests, and lists the mutants that they catch.
 macro_rules! cases {
     ($($name:ident: $mutant:ident => $run:expr;)*) => {
         /// The mutants of these cases.

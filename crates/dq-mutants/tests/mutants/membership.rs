@@ -1,8 +1,8 @@
-//! Mutants of membership rules that a single node shows.
+//! Mutants of membership rules that can be caught with a single node.
 
 use std::collections::BTreeSet;
 
-use dq_fuzz::shell::{Setup, Shell};
+use dq_fuzz::harness::{Harness, Setup};
 use dq_raft::kit::{bootstrapped, configuration, options};
 use dq_raft::log::identity::ClusterId;
 use dq_raft::{ChangeError, ChangeToken, Driver, Effect};
@@ -12,13 +12,13 @@ use dq_wire::raft_rpc::Greeting;
 use crate::{cases, is_found};
 
 cases! {
-    a_left_out_id_that_is_refused_for_ever: LeftOutForEver => |mutant| {
+    left_out_id_rejected_forever: LeftOutForEver => |mutant| {
         is_found(mutant, 1, |_| (!admits_left_out_id(true)).then(|| "it is refused".to_owned()));
     };
-    a_left_out_node_that_is_admitted: AdmitLeftOut => |mutant| {
+    left_out_node_admitted: AdmitLeftOut => |mutant| {
         is_found(mutant, 1, |_| admits_left_out_id(false).then(|| "it is admitted".to_owned()));
     };
-    a_stuck_promotion_that_blocks_the_operator: PromotionLocksOut => |mutant| {
+    stuck_promotion_blocks_operator: PromotionLocksOut => |mutant| {
         is_found(mutant, 1, |_| remove_during_promotion().err().map(|error| error.to_string()));
     };
 }
@@ -27,20 +27,20 @@ cases! {
 /// the recovered cluster since, or names no cluster.
 fn admits_left_out_id(has_joined: bool) -> bool {
     let recovered = ClusterId::after_recovery(None, 5);
-    let mut shell = Shell::start(Setup::of(0, true));
-    shell.machine.identify(Some(recovered), None);
-    shell.machine.leave_out(BTreeSet::from([2]));
+    let mut harness = Harness::start(Setup::of(0, true));
+    harness.machine.identify(Some(recovered), None);
+    harness.machine.leave_out(BTreeSet::from([2]));
     let greeting = Greeting {
         cluster: has_joined.then_some(recovered.0),
-        to: shell.machine.driver().id(),
+        to: harness.machine.driver().id(),
         dialled: b"1",
     };
     let mut hello = Vec::new();
     greeting.encode_connect(&mut hello, 2, b"2");
-    let stream = shell.connect_peer(2);
-    shell.send(stream, &hello);
-    shell.settle();
-    shell.connections().contains(&stream)
+    let stream = harness.connect_peer(2);
+    harness.send(stream, &hello);
+    harness.settle();
+    harness.connections().contains(&stream)
 }
 
 /// Removes a silent standby while role management is promoting it.

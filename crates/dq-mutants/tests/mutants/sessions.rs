@@ -34,7 +34,7 @@ fn exec(harness: &mut Harness, id: u64, sql: &str) -> Option<u64> {
 }
 
 cases! {
-    a_write_of_a_client_that_has_left_long_ago: WriteForDeparted => |mutant| {
+    write_for_disconnected_client: WriteForDeparted => |mutant| {
         is_found(mutant, 1, |_| {
             let (mut harness, [holder, leaver]) = node();
             exec(&mut harness, holder, "CREATE TABLE t (a)");
@@ -47,7 +47,7 @@ cases! {
             (harness.contents() != before).then(|| "a row of a client that has left".to_owned())
         });
     };
-    a_savepoint_that_outlives_its_statement: GuardInAutocommit => |mutant| {
+    savepoint_outlives_statement: GuardInAutocommit => |mutant| {
         is_found(mutant, 1, |_| {
             let (mut harness, [id]) = node();
             let schema = "CREATE TABLE p (id INTEGER PRIMARY KEY); CREATE TABLE v (a); \
@@ -60,7 +60,7 @@ cases! {
             (harness.contents() == before).then(|| "a write that is not committed".to_owned())
         });
     };
-    a_writer_that_reads_no_rows: UnreadRowsKeepLock => |mutant| {
+    unread_rows_hold_write_lock: UnreadRowsKeepLock => |mutant| {
         is_found(mutant, 1, |_| {
             let (mut harness, [holder, other]) = node();
             harness.machine.set_busy_timeout(1000);
@@ -75,7 +75,7 @@ cases! {
             (harness.responses(other) != [FAILURE]).then(|| "the other writer is not refused".to_owned())
         });
     };
-    an_interrupt_before_the_first_row: EarlyInterruptLost => |mutant| {
+    interrupt_before_first_row_lost: EarlyInterruptLost => |mutant| {
         is_found(mutant, 1, |_| {
             let (mut harness, [id]) = node();
             let mut bytes = harness::query(&format!("{NUMBERS} SELECT {ROW} FROM n"));
@@ -86,7 +86,7 @@ cases! {
             (messages.count() > 100).then(|| "rows after an INTERRUPT".to_owned())
         });
     };
-    a_snapshot_labelled_too_early: EarlySnapshot => |mutant| {
+    snapshot_labelled_too_early: EarlySnapshot => |mutant| {
         let kept = corpus::read("session").expect("it can be read");
         let kept: Vec<Vec<u8>> = kept.into_iter().map(|(_, input)| input).collect();
         is_found(mutant, INPUTS_MAX, |seed| {
