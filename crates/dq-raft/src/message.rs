@@ -1,8 +1,7 @@
-//! The messages between raft peers, decoded.
+//! Decoded messages between Raft peers.
 //!
-//! The six messages of dqlite's peer protocol with their fields' meanings; their bytes are in
-//! `dq-wire`. A snapshot's data is not here: the shell streams it to or from files, and a message
-//! only names it.
+//! These are the six messages of dqlite's peer protocol; their encoding is in `dq-wire`. A message only names a
+//! snapshot. The I/O layer streams the snapshot's data to and from files.
 
 use bytes::Bytes;
 use dq_wire::EntryHeader;
@@ -14,7 +13,7 @@ use crate::types::{LogEntry, Payload, SnapshotMeta};
 /// Bit 31 of the sequence number's word: the release bit.
 const RELEASE: u32 = 1 << 31;
 
-/// The sender of a message, as its connection stated in CONNECT.
+/// The sender of a message, as announced in its connection's CONNECT.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerId {
     /// Node id, never 0.
@@ -28,15 +27,15 @@ pub struct PeerId {
 pub enum Message {
     /// Type 1.
     AppendEntries(AppendEntries),
-    /// Type 2; also the answer to type 5.
+    /// Type 2. Also the response to type 5.
     AppendEntriesResult(AppendEntriesResult),
     /// Type 3.
     RequestVote(RequestVote),
     /// Type 4.
     RequestVoteResult(RequestVoteResult),
-    /// Type 5. Outgoing: the shell streams the data of that snapshot, and reports with
-    /// [`Driver::snapshot_sent`](crate::Driver::snapshot_sent). Incoming: the data is on disk
-    /// under its temporary name, and has been checked.
+    /// Type 5. When outgoing, the I/O layer streams the snapshot's data and reports with
+    /// [`Driver::snapshot_sent`](crate::Driver::snapshot_sent). When incoming, the data has been verified and is on
+    /// disk under its temporary name.
     InstallSnapshot {
         /// The leader's term.
         term: u64,
@@ -54,7 +53,7 @@ pub enum Message {
     },
 }
 
-/// Entries of a leader; without any, a heartbeat.
+/// Entries from a leader, or a heartbeat if there are none.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AppendEntries {
     /// The leader's term, never 0.
@@ -63,21 +62,21 @@ pub struct AppendEntries {
     pub prev_index: u64,
     /// Its term.
     pub prev_term: u64,
-    /// The leader's commit index; at most the last entry here in messages of dq.
+    /// The leader's commit index. dq never sends one beyond the last entry in the message.
     pub leader_commit: u64,
     /// The entries, from `prev_index + 1` on.
     pub entries: Vec<LogEntry>,
-    /// Sequence number and release bit, between nodes of dq.
+    /// The heartbeat sequence number and lease release bit, used between dq nodes.
     pub stamp: Stamp,
 }
 
 impl AppendEntries {
-    /// Returns the index of the last entry here, or of the one before.
+    /// Returns the index of the message's last entry, or `prev_index` if it has none.
     pub fn end(&self) -> u64 {
         self.prev_index + self.entries.len() as u64
     }
 
-    /// Returns index and term of that entry.
+    /// Returns the index and term of the entry at [`AppendEntries::end`].
     pub(crate) fn last(&self) -> EntryId {
         EntryId {
             index: self.end(),
@@ -89,46 +88,46 @@ impl AppendEntries {
     }
 }
 
-/// The upper half of an AppendEntries' type word.
+/// A heartbeat sequence number and lease release bit, carried in the upper half of an AppendEntries' type word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stamp {
-    /// 31 bits, 0 for none; ascending within a term.
+    /// A 31-bit number that increases within a term, or 0 for none.
     pub seq: u32,
     /// The leader releases the leases of its followers, for the rest of the term.
     pub release: bool,
 }
 
-/// The answer to AppendEntries and InstallSnapshot. It does not name its request, unless it carries
-/// an acknowledgement.
+/// The response to AppendEntries and InstallSnapshot. It does not identify its request, unless it carries a heartbeat
+/// acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AppendEntriesResult {
     /// The follower's term.
     pub term: u64,
-    /// 0 for success, else the refused position.
+    /// 0 for success, otherwise the rejected index.
     pub rejected: u64,
     /// The follower's last index. C dqlite and dq mean different things by it.
     pub last_index: u64,
-    /// The addition of dq.
+    /// dq's extension, which C dqlite does not send.
     pub echo: Option<Echo>,
 }
 
-/// The mark of a node of dq on its results, bit 63 of `features`.
+/// A heartbeat acknowledgement. dq nodes attach one to every response, and mark it with bit 63 of `features`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Echo {
-    /// The sequence number of the request; 0 if it had none or is not confirmed.
+    /// The request's sequence number, or 0 if it had none or is not being acknowledged.
     pub seq: u32,
-    /// The lease, counted from the receipt of the request, ms.
+    /// The length of the lease granted, counted from receipt of the request.
     pub lease_ms: u32,
-    /// The abilities and the state that the node reports of itself.
+    /// The capabilities and state that the node advertises.
     pub features: Features,
 }
 
-/// Extensions of the protocol, each with a bit of its own. A node that does not know one leaves its bit at zero.
+/// Protocol extensions, one bit each. A node leaves the bits that it does not know at zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Features {
-    /// The node reads transactions of several entries.
+    /// The node can read multi-entry transactions.
     pub pieces: bool,
-    /// Its disk is full, or does not answer: it is no good leader.
+    /// The node's disk is full or hung, so it would make a poor leader.
     pub disk_unfit: bool,
 }
 
@@ -153,31 +152,31 @@ impl Features {
 /// A candidate's request for a vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestVote {
-    /// The term to be elected in; in a pre-vote one more than the candidate's present term.
+    /// The term of the election. In a pre-vote, this is the candidate's current term plus one.
     pub term: u64,
     /// The candidate.
     pub candidate: u64,
     /// Its last index.
     pub last_index: u64,
-    /// The term there.
+    /// The term of its last entry.
     pub last_term: u64,
     /// True if the leader itself asked for this election.
     pub disrupt_leader: bool,
-    /// True for a question that costs no vote.
+    /// True for a pre-vote, which does not use up the voter's vote.
     pub pre_vote: bool,
 }
 
-/// The answer to a request for a vote.
+/// The response to a vote request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestVoteResult {
-    /// The request's term if the vote is granted. A refusal carries the voter's own, but in
-    /// pre-votes C dqlite echoes the request's then too.
+    /// The request's term if the vote is granted. A rejection carries the voter's own term, except that C dqlite echoes
+    /// the request's term when it rejects a pre-vote.
     pub term: u64,
     /// True if the vote is granted.
     pub granted: bool,
-    /// The kind of request that it answers; `None` from old nodes that do not say.
+    /// Whether this responds to a pre-vote, or `None` from old nodes that do not say.
     pub pre_vote: Option<bool>,
-    /// True if `term` is the voter's own even in a refusal, as nodes of dq say.
+    /// True if `term` is the voter's own even in a rejection. dq nodes set this.
     pub own_term: bool,
 }
 
@@ -193,7 +192,7 @@ impl Message {
         }
     }
 
-    /// Returns whether its preamble has a number, which not all nodes can read.
+    /// Returns whether the preamble carries a sequence number, which not all nodes can read.
     pub fn is_numbered(&self) -> bool {
         match self {
             Message::AppendEntries(m) => m.stamp != Stamp::default(),
@@ -202,9 +201,8 @@ impl Message {
         }
     }
 
-    /// Returns the message's header and the number for its preamble. `data_size` is that of the
-    /// snapshot that an InstallSnapshot names, in bytes; the payload of AppendEntries is that of
-    /// its entries, one after the other.
+    /// Returns the message's header and the sequence number for its preamble. `data_size` is the size in bytes of an
+    /// InstallSnapshot's data. The payload of an AppendEntries is the concatenation of its entries' payloads.
     pub fn to_wire(&self, data_size: u64) -> (raft_rpc::Message, u32) {
         let mut seq = 0;
         let header = match self {
@@ -275,10 +273,10 @@ impl Message {
         (header, seq)
     }
 
-    /// Returns a message from its header, the number in its preamble and, for AppendEntries, its
-    /// whole payload. The timestamp of an InstallSnapshot's snapshot is 0: the receiver sets it.
+    /// Builds a message from its header, the sequence number in its preamble and, for AppendEntries, its whole payload.
+    /// An InstallSnapshot gets timestamp 0, for the receiver to fill in.
     ///
-    /// `None` if the payload is not as long as the header says, or an index would overflow.
+    /// Returns `None` if the payload's length does not match the header, or an index would overflow.
     pub fn from_wire(header: raft_rpc::Message, seq: u32, payload: &Bytes) -> Option<Message> {
         Some(match header {
             raft_rpc::Message::AppendEntries(m) => {

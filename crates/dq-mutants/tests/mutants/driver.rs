@@ -1,4 +1,4 @@
-//! Mutants that a single driver shows.
+//! Mutants that can be caught with a single driver.
 
 use dq_raft::kit::{bootstrapped, options, peer, voters};
 use dq_raft::{AppendEntries, Driver, Effect, Message, RaftRole, Recovered, Stamp};
@@ -14,7 +14,7 @@ cases! {
     };
 }
 
-/// Lets a leader of term 5 send a heartbeat.
+/// Delivers a heartbeat from a leader of term 5.
 fn hear_leader(driver: &mut Driver) {
     let heartbeat = AppendEntries {
         term: 5,
@@ -28,7 +28,7 @@ fn hear_leader(driver: &mut Driver) {
     heard.expect("a heartbeat");
 }
 
-/// Returns whether a node without a log asks its first leader whether it has a vote.
+/// Returns whether a node without a log asks its first leader if it is a voter.
 fn asks_its_leader() -> bool {
     let driver = Driver::new(options(1), Recovered::default()).expect("no log");
     let mut driver = driver.with_inquiry();
@@ -37,10 +37,11 @@ fn asks_its_leader() -> bool {
     driver.inquiry().is_some_and(|leader| leader.id == 2)
 }
 
-/// Returns whether a node that is alone in its log elects itself although a leader of a later term has contacted it.
+/// Returns whether a node whose log lists it as sole voter elects itself, even though a leader of a later term has
+/// contacted it.
 ///
-/// Its directory is from the time before the others joined. Restoring it breaks guarantees of this node, so no whole
-/// cluster can be checked then.
+/// Its directory predates the other members. Restoring it breaks this node's guarantees, so a whole-cluster check is
+/// not possible.
 fn elects_itself() -> bool {
     let mut driver = Driver::new(options(1), bootstrapped(&voters(1))).expect("a log");
     driver.start(0);

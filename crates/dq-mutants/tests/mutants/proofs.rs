@@ -1,20 +1,20 @@
-//! Mutants that make reads stale.
+//! Mutants that cause stale reads.
 //!
-//! The rules for confirming leaders are broken one at a time, each under the faults that matter for it, and the
-//! simulation of drivers has to see a stale read.
+//! Each breaks one rule of read confirmation. The driver simulation runs with the faults that target that rule, and
+//! must observe a stale read.
 
 use dq_raft::cluster::{Plan, Rule};
 
 use crate::{cases, is_found};
 
-/// Most seeds until a broken rule is noticed: most take some tens.
+/// The maximum number of seeds to try. Most mutants need a few dozen.
 const SEEDS: u64 = 2000;
 
-/// Returns the failure of a seed, and checks that it is the one that a broken rule leads to.
+/// Returns a seed's failure, and checks that it is the kind that this broken rule should cause.
 fn failure(seed: u64, rule: Rule) -> Option<String> {
     let why = dq_sim::proofs::run(seed, |rng| Plan::aimed(rng, rule)).err()?;
     let is_stale = why.starts_with("stale");
-    // Two majorities decide, each for itself.
+    // Split brain: two quorums decide independently.
     let is_decided_twice = why.contains(" of term ");
     let seen = match rule {
         Rule::SecondChange => is_decided_twice,

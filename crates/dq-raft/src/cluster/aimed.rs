@@ -1,15 +1,14 @@
-//! Plans with the faults that matter to one rule.
+//! Plans whose faults target one safety rule.
 //!
-//! The coincidence that reveals a broken rule occurs once in ten thousand runs of random plans, and once in some tens
-//! of these. With intact rules these plans are the most likely to reveal a mistake, so every other seed takes one of
-//! them.
+//! The coincidence that exposes a broken rule occurs once in ten thousand random plans, but once in a few dozen of
+//! these. They are also the most likely to find a real bug, so half of all seeds use one.
 
 use super::plan::Fault::*;
 use super::plan::{MS, Plan};
 use crate::ReadMode;
 
-/// A rule for the confirmation of leaders, by the name of the mutant that breaks it: see the crate `dq-mutants`.
-/// `ClockPerTurn` is a rule for the program around the driver, and has no mutant.
+/// A safety rule for read confirmation, named after the mutant that breaks it (see the `dq-mutants` crate).
+/// `ClockPerTurn` is a rule for the driver's caller, and has no mutant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
     NoProof,
@@ -35,7 +34,7 @@ pub enum Rule {
     AnswerWithoutLog,
 }
 
-/// The rules that plans are aimed at.
+/// The rules that plans can target.
 pub(super) const AIMED: [Rule; 21] = [
     Rule::NoProof,
     Rule::ForgetPromise,
@@ -60,7 +59,7 @@ pub(super) const AIMED: [Rule; 21] = [
     Rule::AnswerWithoutLog,
 ];
 
-/// Sets long leases, and nodes that restart with short timeouts.
+/// Uses long leases, and nodes that restart with short timeouts.
 fn hasty(plan: &mut Plan) {
     plan.timeouts = vec![(1000, 333), (60, 20), (60, 20)];
     plan.burst = 100 * MS;
@@ -68,7 +67,7 @@ fn hasty(plan: &mut Plan) {
     plan.length = 6000 * MS;
 }
 
-/// Aims a quick plan at a rule.
+/// Adjusts a quick plan to target a rule.
 pub(super) fn aim(plan: &mut Plan, rule: Rule) {
     match rule {
         Rule::NoProof => plan.faults = vec![Isolate, Transfer],
@@ -139,7 +138,7 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.at_leader = 800;
         }
         Rule::StoredLease => {
-            // Node 3 has granted no lease. When it is the only other voter left, the others hear of it late.
+            // Node 3 has granted no lease. When it is the only other voter left, the others find out late.
             plan.silent = vec![3];
             plan.late = vec![(3, 1, 20 * MS), (3, 2, 20 * MS)];
             plan.timeouts = vec![(1000, 333)];
@@ -149,8 +148,8 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
         }
         Rule::OldEntryProves => {
             plan.modes = vec![ReadMode::Quorum];
-            // The others acknowledge no heartbeats, so that only a new entry confirms node 2. Node 1 is soon known to
-            // be up to date, and elected, while most acknowledgements are still on the way.
+            // The others do not acknowledge heartbeats, so only a new entry can confirm node 2. Node 1 is soon known to
+            // be up to date, and is elected while most acknowledgements are still in flight.
             plan.voters = 5;
             plan.silent = vec![1, 3, 4, 5];
             plan.late = vec![
@@ -188,7 +187,8 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.at_leader = 300;
         }
         Rule::AnswerWithoutLog => {
-            // A leader that was paused continues unaware. Node 3 hears late that node 2 leads.
+            // A paused leader resumes without knowing that it was deposed. Node 3 learns late that node 2 is the
+            // leader.
             plan.late = vec![(2, 3, 60 * MS)];
             plan.write_interval = 10 * MS;
             plan.burst = 100 * MS;

@@ -1,4 +1,4 @@
-//! A node: its process, its disk, its clock.
+//! A simulated node: its process, disk and clock.
 
 use std::collections::VecDeque;
 
@@ -12,14 +12,14 @@ use crate::{
     ReadRequest, ReceiveError, Recovered,
 };
 
-/// A clock that shows milliseconds, at a rate of its own.
+/// A millisecond clock with its own drift.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Clock {
     /// In thousandths of the true rate.
     rate: u64,
-    /// Its time at time 0, microseconds.
+    /// Its reading at time 0, in microseconds.
     offset: u64,
-    /// Total time for which it was stopped, in its own microseconds.
+    /// The total time it has been frozen, in its own microseconds.
     stopped: u64,
 }
 
@@ -36,7 +36,7 @@ impl Clock {
         (self.offset + now * self.rate / 1000 - self.stopped) / 1000
     }
 
-    /// Returns the time at which it will show `millis`.
+    /// Returns the true time at which it will read `millis`.
     pub(super) fn time_of(&self, millis: u64) -> u64 {
         if millis > u64::MAX / 1_000_000_000 {
             return u64::MAX;
@@ -45,24 +45,24 @@ impl Clock {
         (left * 1000).div_ceil(self.rate)
     }
 
-    /// Takes so many microseconds of true time off.
+    /// Freezes it for this many microseconds of true time.
     pub(super) fn stop(&mut self, length: u64) {
         self.stopped += length * self.rate / 1000;
     }
 }
 
-/// Durable state, and outstanding work.
+/// The durable state and in-flight writes.
 #[derive(Default)]
 pub(super) struct Disk {
     pub(super) durable: Recovered,
     pub(super) queue: VecDeque<Persist>,
-    /// The first piece of the queue is being written.
+    /// Whether the first write in the queue is in progress.
     pub(super) busy: bool,
-    /// The bound on leases, ms; in a file of its own.
+    /// The lease bound, which has its own file.
     pub(super) bound_ms: u64,
-    /// Another bound is being written.
+    /// Whether a new lease bound is being written.
     pub(super) storing_bound: bool,
-    /// Work that begins before then ends then.
+    /// No write completes before this time.
     pub(super) slow_until: u64,
 }
 
@@ -72,13 +72,13 @@ impl Disk {
         entries.get(index.checked_sub(entries.first()?.index)? as usize)
     }
 
-    /// Returns the last entry on disk that no outstanding work removes or replaces.
+    /// Returns the last entry on disk that no in-flight write removes or overwrites.
     pub(super) fn certain(&self) -> u64 {
         let ops = self.queue.iter().flat_map(|persist| &persist.ops);
         crate::kit::untouched(last_index(&self.durable), ops)
     }
 
-    /// Makes the first piece of work durable; returns its id.
+    /// Completes the first write in the queue and returns its id.
     pub(super) fn complete_one(&mut self) -> u64 {
         self.busy = false;
         let persist = self.queue.pop_front().expect("the disk was busy");
@@ -141,7 +141,7 @@ impl Process {
         Ok(())
     }
 
-    /// Returns the entry's index, if the node leads. A model takes commands only.
+    /// Returns the entry's index if the node is the leader. A model only accepts commands.
     pub(super) fn propose(&mut self, now: u64, kind: EntryKind, payload: Payload) -> Option<u64> {
         match self {
             Process::Driver(driver) => driver.propose(now, vec![(kind, payload)]).ok(),
@@ -155,20 +155,20 @@ pub(super) struct Node {
     pub(super) process: Option<Process>,
     pub(super) disk: Disk,
     pub(super) clock: Clock,
-    /// The deadline of the process, in time of the world.
+    /// The process's deadline, in true time.
     pub(super) deadline: u64,
-    /// Number of the process: events for an earlier one are dropped.
+    /// The process's incarnation. Events for earlier ones are dropped.
     pub(super) life: u64,
-    /// The term in which it believes to lead.
+    /// The term in which it believes that it is the leader.
     pub(super) led_term: Option<u64>,
     pub(super) applied: u64,
     /// The index of the last applied write.
     pub(super) applied_write: u64,
-    /// Reads that wait for confirmation, each with the last index that was known when it was sent.
+    /// Reads awaiting confirmation, each with the highest index that clients had seen when it was sent.
     pub(super) reads: Vec<(ReadRequest, u64)>,
     pub(super) paused_until: u64,
-    /// A time that was read before a pause, and how many inputs of the turn are still to come. Used
-    /// only by nodes that read the clock once a turn.
+    /// A clock reading from before a pause, and how many more inputs will use it. Only for nodes that read the clock
+    /// once per loop iteration.
     pub(super) sampled: Option<(u64, u64)>,
 }
 
@@ -256,7 +256,7 @@ impl Node {
         self.process.as_mut()?.driver()
     }
 
-    /// Returns the configuration in effect, if the node is up.
+    /// Returns the effective configuration, if the node is up.
     pub(super) fn configuration(&self) -> Option<&Configuration> {
         Some(match self.process.as_ref()? {
             Process::Driver(driver) => driver.configuration(),

@@ -1,4 +1,4 @@
-//! The plan of a seed: the cluster, the times, the mix of faults.
+//! The parameters of a simulation run: cluster shape, timing and fault mix.
 
 use dq_wire::{Configuration, Role};
 
@@ -10,69 +10,69 @@ use crate::rng::Rng;
 /// Microseconds per millisecond.
 pub const MS: u64 = 1000;
 
-/// The plan of a run, decided by its seed. Times in microseconds unless named.
+/// The parameters of a run, derived from its seed. Times are in microseconds unless stated otherwise.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Nodes that vote at the beginning.
+    /// The initial number of voters.
     pub voters: u64,
-    /// Nodes that do not, but may be made voters.
+    /// The initial number of standbys. They and the spares may be promoted later.
     pub standbys: u64,
     pub spares: u64,
-    /// The nodes that run other programs.
+    /// The nodes that run C dqlite or an older dq.
     pub models: Vec<(u64, Program)>,
-    /// Modes of reads; every start of a node takes one of them.
+    /// Read modes. A node picks one each time it starts.
     pub modes: Vec<ReadMode>,
-    /// Election timeout and heartbeat interval, ms: the first start takes the first pair, every later start of a node
-    /// any of them.
+    /// Pairs of election timeout and heartbeat interval, in ms. A node's first start uses the first pair, and each
+    /// restart a random one.
     pub timeouts: Vec<(u64, u64)>,
-    /// Largest deviation of a clock's rate, in thousandths.
+    /// The maximum clock drift, in thousandths.
     pub skew: u64,
-    /// Every clock deviates by exactly that much.
+    /// Whether every clock drifts by exactly the maximum.
     pub extreme: bool,
-    /// After some pauses, nodes go by an old time for a few inputs: they read their clocks once a turn, as no program
-    /// may.
+    /// After some pauses, nodes use a stale time for a few inputs. This models reading the clock once per loop
+    /// iteration, which callers must not do.
     pub clock_per_turn: bool,
-    /// Shortest and longest delay of a message.
+    /// The minimum and maximum message delay.
     pub delay: (u64, u64),
-    /// Additional delays, each from one node to another.
+    /// Extra delays, as (from, to, delay).
     pub late: Vec<(u64, u64, u64)>,
-    /// Shortest and longest duration of a piece of disk work.
+    /// The minimum and maximum duration of a disk write.
     pub disk: (u64, u64),
-    /// Shortest and longest time until another bound on leases is durable.
+    /// The minimum and maximum time to persist a new lease bound.
     pub bound: (u64, u64),
-    /// Requests for votes of a thousand that claim to be the leader's wish.
+    /// How many vote requests per thousand falsely set `disrupt_leader`.
     pub disrupt: u64,
-    /// Nodes, by number, that neither acknowledge heartbeats nor grant leases, like those of C dqlite.
+    /// Nodes that, like C dqlite, neither acknowledge heartbeats nor grant leases.
     pub silent: Vec<u64>,
     /// Mean time between reads.
     pub read_interval: u64,
-    /// Mean time between writes; with 0 a new leader makes none either.
+    /// Mean time between writes. With 0, new leaders do not write either.
     pub write_interval: u64,
-    /// Mean time between two groups of faults.
+    /// Mean time between bursts of faults.
     pub fault_interval: u64,
-    /// Longest time between two faults of a group.
+    /// The maximum time between two faults in a burst.
     pub burst: u64,
     /// The kinds of faults; a kind that is listed twice is twice as frequent.
     pub faults: Vec<Fault>,
-    /// Faults of a thousand that hit the leader, if there is one; crashes then hit the others.
+    /// How many faults per thousand target the leader, if there is one. Such crashes hit a follower instead.
     pub at_leader: u64,
     /// Duration of the run.
     pub length: u64,
-    /// Messages of a thousand that break their connection.
+    /// How many messages per thousand reset their connection.
     pub loss: u64,
-    /// Drivers have room for a few entries only, so that followers that lag are served from disk, or get a snapshot.
+    /// Whether drivers cache only a few entries, so that lagging followers are served from disk or sent a snapshot.
     pub short_log: bool,
     /// Entries between two snapshots, with a short log.
     pub snapshot_every: u64,
-    /// A node without a log asks its leader whether it has a vote.
+    /// Whether a node without a log asks its leader if it is a voter.
     pub inquires: bool,
-    /// Each message is encoded and decoded, and each entry compared with all others of its index and term.
+    /// Whether to round-trip every message and check log matching on every entry.
     pub examines: bool,
-    /// Events are printed.
+    /// Whether to print events.
     pub verbose: bool,
 }
 
-/// Three voters, a lease that lasts almost as long as an election timeout, and a quick network.
+/// Three voters, a lease almost as long as the election timeout, and a fast network.
 impl Default for Plan {
     fn default() -> Plan {
         Plan {
@@ -111,44 +111,44 @@ impl Default for Plan {
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A node reaches no other, and none reaches it.
+    /// A node is partitioned from all others in both directions.
     Isolate,
-    /// A node hears nothing.
+    /// A node receives nothing.
     Deaf,
-    /// A node is not heard.
+    /// Nothing that a node sends arrives.
     Mute,
-    /// Two nodes do not reach each other.
+    /// Two nodes are partitioned from each other.
     Cut,
     /// All messages from one node to another are delayed.
     Hold,
-    /// All messages from a node are delayed, or to it, or both.
+    /// All messages from a node, to it, or both are delayed.
     HoldAll,
-    /// A connection breaks; its messages are lost, or arrive after those of the next one.
+    /// A connection is reset. Its messages are lost, or arrive after those of the next connection.
     Reset,
-    /// A process dies and restarts.
+    /// A process crashes and restarts.
     Crash,
     /// A leader is asked to transfer its leadership.
     Transfer,
-    /// A server gets another role, or is removed, or added.
+    /// A server is added, removed or given another role.
     Change,
-    /// The leader takes its own vote away.
+    /// The leader demotes or removes itself.
     Leave,
-    /// A server is removed and comes back with an empty disk. Only in clusters of three, and without other changes: an
-    /// empty server under an old id votes for any candidate that has not heard of two changes.
+    /// A server is removed and comes back with an empty disk. Only in three-node clusters without other changes,
+    /// because an empty server with an old id votes for any candidate that has missed two changes.
     Wipe,
-    /// A voter loses its directory and comes back under its id. Only in clusters of three, without other changes, and
-    /// one directory at a time: the next one when the last has its log again. And only if all nodes always have the
-    /// same timeouts, as operators are told: the length of the lost lease is unknown.
+    /// A voter loses its directory and comes back with the same id. Only in three-node clusters without other changes,
+    /// and only once the previous victim has its log back. All nodes must also keep the same timeouts, as the manual
+    /// tells operators, because the length of the lost lease is unknown.
     Lose,
-    /// A disk takes long.
+    /// A disk stalls.
     SlowDisk,
-    /// A process does not run for a while; its clock continues.
+    /// A process is paused while its clock keeps running.
     Pause,
-    /// A machine stops together with its clock, which breaks a lease.
+    /// A machine is suspended along with its clock, which breaks leases.
     Freeze,
 }
 
-/// All kinds that must never break an invariant.
+/// The faults that must never violate an invariant.
 const FAULTS: [Fault; 15] = [
     Fault::Isolate,
     Fault::Deaf,
@@ -168,7 +168,7 @@ const FAULTS: [Fault; 15] = [
 ];
 
 impl Plan {
-    /// Returns the plan of a seed: a random one, or one aimed at some rule.
+    /// Returns the plan for a seed: either a random one or one that targets some rule.
     pub fn new(rng: &mut Rng) -> Plan {
         if rng.chance(500) {
             let rule = *rng.pick(&AIMED);
@@ -178,7 +178,7 @@ impl Plan {
         }
     }
 
-    /// Returns a plan with the faults that matter to a rule.
+    /// Returns a plan whose faults target a rule.
     pub fn aimed(rng: &mut Rng, rule: Rule) -> Plan {
         let mut plan = Plan::quick(rng);
         aim(&mut plan, rule);
@@ -194,7 +194,7 @@ impl Plan {
         }
     }
 
-    /// Returns a plan for a test that causes all events itself, with every check.
+    /// Returns a plan for a test that injects all events itself, with every check enabled.
     pub fn calm(voters: u64) -> Plan {
         Plan {
             voters,
@@ -209,7 +209,7 @@ impl Plan {
         }
     }
 
-    /// Lets these nodes run C dqlite.
+    /// Makes these nodes run C dqlite.
     pub fn with_c_nodes(mut self, ids: &[u64]) -> Plan {
         self.models = ids.iter().map(|id| (*id, Program::C)).collect();
         self
@@ -268,7 +268,7 @@ impl Plan {
             spares,
             modes,
             timeouts: timeouts.clone(),
-            // The largest that the margin allows: a tenth between the fastest and the slowest.
+            // 45 is the most that the lease margin allows: 10% between the fastest and the slowest clock.
             skew: *rng.pick(&[0, 0, 45]),
             extreme: rng.chance(500),
             delay: (20, longest),

@@ -1,8 +1,8 @@
-//! raft-rs as a pure state machine that speaks dqlite's protocol.
+//! raft-rs wrapped as a deterministic state machine that speaks dqlite's protocol.
 //!
-//! raft-rs decides on terms, votes and commits. The driver owns everything around it: time in ticks, the log in memory,
-//! the order of disk and network, the configuration, and the translation of messages. It has no clock, no socket, no
-//! file, no randomness; every input carries the time, and the driver's [`Effect`]s are to be carried out in order.
+//! raft-rs decides terms, votes and commits. The driver owns everything around it: ticks, the in-memory log, the
+//! ordering of disk writes and messages, the configuration, and message translation. It has no clock, socket, file or
+//! source of randomness. Every input carries the time, and the caller executes the resulting [`Effect`]s in order.
 //!
 //! ```text
 //!   receive, propose, tick, durable ...          effects, in order
@@ -19,21 +19,20 @@
 //! ```
 //!
 //! Invariants:
-//! - After each input raft-rs is drained: nothing is ready in it when a method returns.
-//! - A message that depends on disk work is held until that work is durable. A leader's appends
-//!   may run ahead of its disk, but for those of a term that is itself not durable yet: a single
-//!   voter becomes leader within one call, and after a crash it would use the same term again
-//!   with other entries.
-//! - Whether an entry is persisted is decided by the driver's queue of outstanding disk work, never by raft-rs, which
-//!   counts an entry that was written, replaced and sent again as persisted after the first write.
-//! - No campaign starts while disk work is outstanding, not even one that the leader requests.
-//! - A *leadership* is this node's time as leader of one term: its term and the index of that term's first entry. It
-//!   ends when role or term changes, compared after every single call into raft-rs, since raft-rs itself reports
-//!   nothing about a leadership that was lost and won again in between.
-//! - The election timeout that raft-rs draws from a thread's generator is overwritten after every
-//!   call by a function of seed, node, term and the number of campaigns: runs can be repeated.
+//! - raft-rs is drained after every input: it has no `Ready` left when a method returns.
+//! - A message that depends on a disk write is held until that write is durable. A leader's appends may be sent before
+//!   its own write completes, unless the term itself is not yet durable: a sole voter becomes leader within a single
+//!   call, and after a crash it would reuse the term for different entries.
+//! - The driver's queue of in-flight writes decides whether an entry is persisted. raft-rs cannot be trusted with that:
+//!   if an entry is written, overwritten and then received again, it counts as persisted after the first write.
+//! - No campaign starts while disk writes are in flight, even at the leader's request.
+//! - A *leadership* is this node's tenure as leader of one term, identified by the term and its first index. It ends
+//!   when the role or term changes. That is checked after every call into raft-rs, which would not report a leadership
+//!   that was lost and regained between two `Ready`s.
+//! - raft-rs draws its election timeout from a thread-local generator. After every call it is overwritten with a
+//!   function of the seed, node id, term and campaign count, so that runs are reproducible.
 //!
-//! Left out: connections, files, the databases, and when to take a snapshot.
+//! Connections, files, the databases and the decision when to take a snapshot are the caller's job.
 
 pub(crate) mod admission;
 mod bounds;
@@ -79,37 +78,38 @@ pub use receive::ReceiveError;
 pub use start::DriverError;
 pub use status::{PeerProgress, RaftRole};
 
-/// Largest payload of an entry in bytes: the limit of peers, less room for headers.
+/// The maximum size of an entry's payload in bytes: the peers' message limit, less a margin for headers.
 pub const PAYLOAD_BYTES_MAX: usize = (500 << 20) - (4 << 20);
 
-/// Settings of a driver. All nodes of a cluster need the same two times; no message would reveal a difference.
+/// The configuration of a driver. All nodes in a cluster must use the same election timeout and heartbeat interval; the
+/// protocol cannot detect a mismatch.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// This node's id, not 0.
+    /// This node's id. It must not be 0.
     pub id: u64,
-    /// Time without a leader after which a node may stand for election, ms; drawn between once and
-    /// twice this.
+    /// How long a node waits without a leader before it campaigns. The actual timeout is randomized between one and two
+    /// times this value.
     pub election_timeout_ms: u64,
-    /// Time between heartbeats, ms; less than the election timeout.
+    /// The heartbeat interval. It must be less than the election timeout.
     pub heartbeat_ms: u64,
-    /// Seed of the election timeouts.
+    /// The seed for randomized election timeouts.
     pub seed: u64,
-    /// Bytes of the log in memory above which the oldest entries, once they are durable and
-    /// applied, are kept on disk only. Followers that need those are served from there.
+    /// The size of the in-memory log above which the oldest durable, applied entries are evicted. Followers that need
+    /// them are served from disk.
     pub log_bytes_max: u64,
 }
 
-/// The reason why no entry was proposed.
+/// Why a proposal was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProposeError {
-    /// This node does not lead.
+    /// This node is not the leader.
     NotLeader,
     /// Leadership is being transferred.
     Transferring,
-    /// A change that takes this node's vote away is under way.
+    /// A membership change that demotes or removes this node is in progress.
     Leaving,
-    /// A payload is empty, not a whole number of words, or larger than [`PAYLOAD_BYTES_MAX`]; or
-    /// an entry is a CHANGE, which only the membership methods make.
+    /// A payload is empty, not a whole number of words, or larger than [`PAYLOAD_BYTES_MAX`]; or an entry is a CHANGE,
+    /// which only the membership methods may create.
     Malformed,
 }
 
@@ -126,19 +126,19 @@ impl fmt::Display for ProposeError {
 
 impl std::error::Error for ProposeError {}
 
-/// This node's time as leader of one term.
+/// This node's tenure as leader of one term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leadership {
-    /// Its term.
+    /// The term.
     pub term: u64,
-    /// Index of the term's first entry; a leader serves once it has been applied.
+    /// The index of the term's first entry. The leader may serve requests once that entry is applied.
     pub first_index: u64,
 }
 
-/// An action for the caller, to be carried out in order.
+/// An action for the caller. Effects must be executed in order.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
-    /// Send a message to a peer; it may be lost.
+    /// Send a message to a peer. Delivery is not required.
     Send {
         /// The peer.
         to: u64,
@@ -147,70 +147,69 @@ pub enum Effect {
         /// The message.
         message: Message,
     },
-    /// Do disk work and report it with [`Driver::durable`]. A failure ends the node's
-    /// participation: [`Driver::stop`].
+    /// Perform disk writes and report completion with [`Driver::durable`]. A failure is fatal: call [`Driver::stop`].
     Persist(Persist),
-    /// Read these entries back from disk, for a follower that lags, and report them with
-    /// [`Driver::log_read`]. There are never more of these under way than followers.
+    /// Read these entries from disk for a lagging follower, and pass them to [`Driver::log_read`]. There are never more
+    /// such reads in flight than there are members.
     ReadLog(LogRange),
-    /// Apply this entry: it is committed, and durable here. Entries of all kinds, in index order.
+    /// Apply this entry, which is committed and locally durable. Entries of all kinds are delivered, in index order.
     Apply(LogEntry),
     /// Replace the databases with the content of this snapshot, which is installed and durable.
     Restore(SnapshotMeta),
-    /// Delete the temporary files of a snapshot that arrived and is not wanted.
+    /// Delete the temporary files of a received snapshot that is not needed.
     Discard(SnapshotMeta),
-    /// Take a snapshot: a follower needs one that is newer than the newest. Repeated until there is one.
+    /// Take a snapshot, because a follower needs a newer one than exists. This is repeated until there is one.
     SnapshotWanted,
     /// This node has become the leader.
     LeadershipBegan(Leadership),
-    /// This node leads no more. Entries that were proposed and not applied may commit or not.
+    /// This node is no longer the leader. Entries that were proposed but not applied may or may not commit.
     LeadershipEnded(Leadership),
-    /// A membership change has ended.
+    /// A membership change has finished.
     ChangeDone {
         /// The token of the change.
         token: ChangeToken,
         /// Its result.
         result: Result<(), ChangeError>,
     },
-    /// A transfer of leadership has ended; on success this node leads no more.
+    /// A leadership transfer has finished. On success, this node is no longer the leader.
     TransferDone {
         /// Its result.
         result: Result<(), ChangeError>,
     },
 }
 
-/// Disk work that has been requested and not been reported durable.
+/// An in-flight disk write: requested, but not yet reported durable.
 #[derive(Default)]
 struct Pending {
     persist: u64,
-    /// When it was requested, ms.
+    /// When it was requested, in ms.
     since: u64,
-    /// Bytes of entries in it.
+    /// The size of its entries in bytes.
     bytes: u64,
-    /// The number of the raft-rs `Ready` that becomes persisted with it.
+    /// The number of the raft-rs `Ready` that it persists.
     ready: u64,
-    /// Lowest log index that it changes.
+    /// The lowest log index that it changes.
     touches: Option<u64>,
-    /// First index that it removes.
+    /// The first index that it removes.
     truncates: Option<u64>,
-    /// Last index that it appends.
+    /// The last index that it appends.
     last: u64,
-    /// Bytes of entries in it that came from a leader.
+    /// The size of the entries in it that came from a leader.
     received_bytes: u64,
     hard_state: bool,
-    /// It appends a change of the membership.
+    /// Whether it appends a membership change.
     change: bool,
     restore: Option<SnapshotMeta>,
     held: Vec<(u64, Message)>,
 }
 
-/// The driver. Feed it inputs, take the [`Effect`]s after each, carry them out in order.
+/// A Raft node's state machine. Feed it inputs, collect the [`Effect`]s after each one, and execute them in order.
 pub struct Driver {
     options: Options,
     bounds: Bounds,
     raw: RawNode<LogCache>,
     membership: Membership,
-    /// The source of raft-rs's tracker: the version of the membership, and the server that is being promoted.
+    /// What raft-rs's tracker was last built from: the membership version and the server being promoted.
     tracked: Option<(u64, Option<u64>)>,
     effects: Vec<Effect>,
     failed: bool,
@@ -230,31 +229,31 @@ pub struct Driver {
 
     pending: VecDeque<Pending>,
     next_persist: u64,
-    /// Term and vote as last given to the disk.
+    /// The term and vote that were last submitted to the disk.
     hard_state: (u64, u64),
     incoming_snapshot: Option<SnapshotMeta>,
     told_to_stand: Option<receive::ToldToStand>,
 
     contacts: BTreeMap<u64, u64>,
     addresses: BTreeMap<u64, String>,
-    /// Ranges that are being read from disk for followers that lag, first to last index.
+    /// In-flight disk reads for lagging followers, from first index to last.
     reads: BTreeMap<u64, u64>,
-    /// Bound on them when the last one began: the number of members, some of which may have left since.
+    /// The limit on such reads when the last one started: the number of members, some of which may since have left.
     reads_max: usize,
-    /// Set while the log may be one that this node has lost, and is being sent again.
+    /// Set while this node may have lost its log and is catching up.
     lost_log: Option<lost_log::LostLog>,
     inquiry: inquiry::Inquiry,
-    /// The end of the leader's log when it told this node, which had no log, that it has no vote.
+    /// Where the leader's log ended when it told this node, then without a log, that it is not a voter.
     joined_at: Option<EntryId>,
 }
 
 impl Driver {
-    /// Proposes entries as one message. Returns the index of the last one; if they are applied, then under this term at
-    /// the indexes up to it.
+    /// Proposes a batch of entries and returns the index of the last one. If they are ever applied, it is in the
+    /// current term, at consecutive indexes ending there.
     ///
     /// # Errors
-    /// See [`ProposeError`]. If raft-rs refuses entries that it should accept, leadership is given up, because
-    /// everything that the caller has executed ahead is void.
+    /// See [`ProposeError`]. If raft-rs unexpectedly drops the entries, the node steps down, because everything that
+    /// the caller has executed speculatively is then invalid.
     pub fn propose(
         &mut self,
         now_ms: u64,
@@ -278,7 +277,7 @@ impl Driver {
         result
     }
 
-    /// Gives entries of any kind to raft-rs, without draining it.
+    /// Proposes entries of any kind to raft-rs, without draining it.
     fn append(&mut self, entries: Vec<(EntryKind, Payload)>) -> Result<u64, ProposeError> {
         let Some(leadership) = self.leadership else {
             return Err(ProposeError::NotLeader);
@@ -315,8 +314,8 @@ impl Driver {
         Ok(last)
     }
 
-    /// Gives up leadership, if there is any. For a leader that cannot propose what it has executed: only the end of the
-    /// leadership voids it.
+    /// Steps down if this node is the leader. Use it when something was executed speculatively but cannot be proposed,
+    /// since only the end of the leadership discards it.
     pub fn step_down(&mut self, now_ms: u64) {
         if self.failed {
             return;
@@ -333,8 +332,8 @@ impl Driver {
         effects.extend(self.effects.drain(..));
     }
 
-    /// Ends this node's participation, at a stop or after a failed write or fsync. Its leadership ends, held messages
-    /// and effects that have not been taken are dropped, and all further inputs are ignored.
+    /// Stops the driver, on shutdown or after a failed write or fsync. Any leadership ends, held messages and
+    /// uncollected effects are dropped, and all further inputs are ignored.
     pub fn stop(&mut self) {
         self.failed = true;
         self.effects.clear();
@@ -342,14 +341,14 @@ impl Driver {
         self.end_leadership();
     }
 
-    /// Reports that messages to this peer have been lost. Call it once per connection that breaks.
+    /// Reports that messages to this peer were lost. Call it once per broken connection.
     pub fn unreachable(&mut self, id: u64) {
         if self.failed {
             return;
         }
         self.disconnected(id);
-        // The snapshot on the way, or its answer, is lost too. If it was installed after all, the next probe finds that
-        // out.
+        // Any in-flight snapshot, or its response, is lost too. If it was installed after all, the next probe will show
+        // that.
         let peer = self.peers.get(&id);
         if peer.is_some_and(|peer| peer.snapshot.is_some()) {
             self.snapshot_failed(id);
@@ -359,7 +358,7 @@ impl Driver {
         self.drain();
     }
 
-    /// Asks for a piece of disk work, and returns its id.
+    /// Requests a disk write and returns its id.
     fn persist(&mut self, ops: Vec<DiskOp>) -> u64 {
         let id = self.next_persist;
         self.next_persist += 1;
@@ -367,7 +366,7 @@ impl Driver {
         id
     }
 
-    /// Makes one call into raft-rs, with the steps that have to follow each.
+    /// Makes one call into raft-rs, then pins the election timeout and detects leadership changes.
     fn call<R>(&mut self, f: impl FnOnce(&mut RawNode<LogCache>) -> R) -> R {
         let result = f(&mut self.raw);
         self.pin_timeout();
@@ -397,7 +396,7 @@ impl Driver {
         result
     }
 
-    /// Ends a leadership and everything that belongs to it.
+    /// Ends the current leadership and clears the state that belongs to it.
     fn end_leadership(&mut self) {
         let Some(leadership) = self.leadership.take() else {
             return;
@@ -435,8 +434,8 @@ impl Driver {
     }
 }
 
-/// Returns the configuration in a CHANGE; `None` if it cannot be decoded, or has no voters, since then there could
-/// never be a leader again.
+/// Decodes the configuration in a CHANGE. Returns `None` if it is malformed or has no voters, in which case no leader
+/// could ever be elected again.
 fn decode_change(payload: &Payload) -> Option<Configuration> {
     let configuration = Configuration::decode(&payload.to_bytes()).ok()?;
     let has_voters = voters(&configuration).next().is_some();

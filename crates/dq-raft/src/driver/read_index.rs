@@ -1,13 +1,13 @@
-//! Read index: when a leader may answer a read from its applied state.
+//! Read index: decides when a leader may serve a linearizable read from its applied state.
 //!
-//! A leader that was deposed without noticing would answer with old data. A read that arrived at time `t` is
-//! confirmed by one of these:
+//! A leader that was deposed without noticing would serve stale data. A read that arrived at time `t` is confirmed by
+//! any of these:
 //!
-//! - *entry*: an entry created at or after `t` is applied. Works with any kind of node in the majority.
-//! - *heartbeat*: a majority has acknowledged a heartbeat that was first sent after `t`. Terms only grow, so a
-//!   majority that was in this leader's term after `t` had elected no other leader before. It takes one round trip
-//!   and no clock, and all reads that wait share it. Only nodes of dq number their heartbeats.
-//! - *lease*: a majority has granted a lease that runs beyond `t`: see [`lease`](super::lease).
+//! - *entry*: an entry created at or after `t` has been applied. This works whichever implementation the quorum runs.
+//! - *heartbeat*: a quorum has acknowledged a heartbeat first sent after `t`. Terms only increase, so a quorum that was
+//!   still in this leader's term after `t` had not elected another leader before it. This costs one round trip, which
+//!   all waiting reads share, and needs no clock. Only dq nodes support heartbeat sequence numbers.
+//! - *lease*: a quorum has granted leases that extend beyond `t`. See [`lease`](super::lease).
 //!
 //! ```text
 //!  leader    t: a read arrives, the last sequence number used is 7
@@ -17,14 +17,16 @@
 //! ```
 //!
 //! Invariants:
-//! - A sequence number is never used twice in a term, and an acknowledgement counts only in the term of its number.
-//! - The majority is that of the configuration in effect when the read is confirmed, and the leader counts itself
-//!   only if it is a voter there.
-//! - Numbers go only to peers that have shown, on the present connection, to be nodes of dq: C dqlite's raft up to
-//!   0.15 may end with a number in that place. And a message with a number does not wait for a connection: to a peer
-//!   without one, it would be lost each time. A peer's answers come on a connection of their own, so an answer may be the
-//!   last word of the process before. It is the present one's if it acknowledges an entry that did not exist when the
-//!   former connection was lost, or when the peer became a member.
+//! - A sequence number is never reused within a term, and an acknowledgement only counts in the term in which its
+//!   number was sent.
+//! - The quorum is that of the configuration in effect when the read is confirmed, and the leader counts itself only if
+//!   it is a voter there.
+//! - Sequence numbers are only sent to peers that have shown, on the current connection, that they run dq. C raft up to
+//!   0.15 can crash on a number in that field. Also, a numbered message is not queued while there is no connection, so
+//!   it would never reach a disconnected peer.
+//! - Responses arrive on a separate connection, so one may be a straggler from the peer's previous process. It is known
+//!   to come from the current one if it acknowledges an entry that did not exist when the previous connection was lost
+//!   or the peer became a member.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -36,26 +38,28 @@ use crate::membership::voters;
 use crate::message::{AppendEntriesResult, Message, Stamp};
 use crate::translate;
 
-/// Largest sequence number: 31 bits. A leader that reaches it numbers no more heartbeats in its term.
+/// The largest sequence number, which has 31 bits. A leader that reaches it sends unnumbered heartbeats for the rest of
+/// its term.
 const SEQUENCE_MAX: u32 = (1 << 31) - 1;
 
-/// How a node answers reads.
+/// How a node serves reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReadMode {
-    /// A majority confirms the leader after the read's arrival. Linearizable, without assumptions about clocks.
+    /// A quorum confirms the leader after the read arrives. Linearizable, with no assumptions about clocks.
     #[default]
     Quorum,
-    /// Followers grant leases. Linearizable if clocks count stops, and differ in rate by less than a tenth.
+    /// Followers grant leases. Linearizable as long as clocks keep running while a machine is suspended, and their
+    /// rates differ by less than 10%.
     Lease,
-    /// As C dqlite: a node answers as long as it believes to lead. Reads may be stale.
+    /// As in C dqlite, a node serves reads as long as it believes that it is the leader. Reads may be stale.
     Leader,
 }
 
-/// The arrival of a read, as the leader saw it.
+/// The leader's state when a read arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadRequest {
     leadership_changes: u64,
-    /// ms.
+    /// The arrival time in ms.
     arrival: u64,
     /// The last sequence number used.
     sequence: u32,
@@ -63,51 +67,52 @@ pub struct ReadRequest {
     last_index: u64,
 }
 
-/// Whether a read may be answered from the applied state.
+/// Whether a read may be served from the applied state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadState {
-    /// Yes. It stays so: the applied state only grows.
+    /// Yes. This is final, since the applied state only moves forward.
     Confirmed,
-    /// Not yet, and no heartbeat is under way that could confirm it: [`Driver::confirm`] sends one.
+    /// Not yet, and no heartbeat in flight could confirm it. [`Driver::confirm`] sends one.
     Unasked,
-    /// Not yet: a heartbeat, or an entry, is under way. Ask again after any input.
+    /// Not yet, but a heartbeat or an entry is in flight. Check again after any input.
     Waiting,
-    /// Not yet, and too few peers acknowledge heartbeats: propose an entry, a barrier if there is nothing else, and
-    /// ask again when it is applied.
+    /// Not yet, and too few peers acknowledge heartbeats. Propose an entry (a barrier if there is nothing else) and
+    /// check again once it is applied.
     NeedsEntry,
-    /// Never: the leadership in which the read arrived is over.
+    /// Never, because the leadership in which the read arrived has ended.
     Lost,
 }
 
-/// The heartbeats of one leadership.
+/// The heartbeat sequence numbers of one leadership.
 #[derive(Debug, Default)]
 pub(super) struct Heartbeats {
     /// The last sequence number used.
     sequence: u32,
-    /// When each number was first used, ms; ascending in both.
+    /// Each number with the time it was first used, in ms. Both ascend.
     sent: VecDeque<(u32, u64)>,
     /// The highest number that each peer has acknowledged.
     acknowledged: BTreeMap<u64, u32>,
-    /// Reads wait for an acknowledgement above this number.
+    /// Reads are waiting for an acknowledgement above this number.
     wanted: Option<u32>,
-    /// The number of the last heartbeat that was sent for reads.
+    /// The number of the last heartbeat sent on behalf of reads.
     asked: u32,
-    /// Peers that acknowledge heartbeats and could not be sent that one, as they have not caught up.
+    /// Peers that support sequence numbers but could not be sent that heartbeat, because they have not caught up.
     missed: BTreeSet<u64>,
 }
 
-/// The state of reads.
+/// The state of read confirmation.
 #[derive(Debug, Default)]
 pub(super) struct ReadIndex {
     pub(super) heartbeats: Heartbeats,
-    /// Peers that are nodes of dq, on their present connections.
+    /// Peers known to run dq on their current connections.
     numbering: BTreeSet<u64>,
-    /// The last index of the log when the connection to a peer was lost, until the peer shows its kind again.
+    /// The last log index when the connection to a peer was lost. It is kept until the peer shows again that it runs
+    /// dq.
     lost_at: BTreeMap<u64, u64>,
 }
 
 impl Heartbeats {
-    /// A new sequence number, used for the first time now.
+    /// Allocates a new sequence number.
     fn next(&mut self, now: u64) {
         self.sequence += 1;
         if self.sent.len() >= STAMPS_MAX {
@@ -116,7 +121,8 @@ impl Heartbeats {
         self.sent.push_back((self.sequence, now));
     }
 
-    /// The number for a heartbeat that is sent now: a new one at most once per millisecond. `None` when all are used.
+    /// Returns the number for a heartbeat sent now, allocating at most one per millisecond. Returns `None` when they
+    /// are exhausted.
     fn number(&mut self, now: u64, keep_ms: u64) -> Option<u32> {
         if self.sent.back().is_none_or(|(_, at)| *at < now) {
             if self.sequence >= SEQUENCE_MAX {
@@ -131,7 +137,8 @@ impl Heartbeats {
         Some(self.sequence)
     }
 
-    /// Notes an acknowledgement. Returns when the number was first used, ms; `None` for numbers of other terms.
+    /// Records an acknowledgement. Returns when the number was first used, in ms, or `None` if it is unknown in this
+    /// term.
     fn acknowledge(&mut self, from: u64, sequence: u32) -> Option<u64> {
         let found = self
             .sent
@@ -148,14 +155,14 @@ impl Heartbeats {
             .is_some_and(|highest| *highest > after)
     }
 
-    /// Returns the count of remembered numbers.
+    /// Returns how many numbers are remembered.
     pub(super) fn remembered(&self) -> usize {
         self.sent.len()
     }
 }
 
 impl Driver {
-    /// Notes the arrival of a read at `now_ms`. `None` if this node does not lead.
+    /// Registers a read that arrived at `now_ms`. Returns `None` if this node is not the leader.
     pub fn read_request(&self, now_ms: u64) -> Option<ReadRequest> {
         self.leadership?;
         Some(ReadRequest {
@@ -166,7 +173,7 @@ impl Driver {
         })
     }
 
-    /// Returns whether a read may be answered now, from the applied state.
+    /// Returns whether a read may now be served from the applied state.
     pub fn read_state(&self, read: &ReadRequest) -> ReadState {
         let Some(leadership) = self
             .leadership
@@ -186,7 +193,7 @@ impl Driver {
         if confirmed {
             ReadState::Confirmed
         } else if self.majority(|id| self.numbers_heartbeats(id)) {
-            // An entry may be under way too, but acknowledgements of heartbeats need not wait for disks.
+            // An entry may be in flight too, but a heartbeat is faster because it does not wait for disks.
             if heartbeats.asked > read.sequence {
                 ReadState::Waiting
             } else {
@@ -199,8 +206,8 @@ impl Driver {
         }
     }
 
-    /// Sends a heartbeat for reads that are [`ReadState::Unasked`]: once per turn, after all that has arrived in it. A
-    /// heartbeat that is lost is repeated with the regular ones.
+    /// Sends a heartbeat for reads that are [`ReadState::Unasked`]. Call it once per event loop iteration, after all of
+    /// that iteration's reads have arrived. If the heartbeat is lost, the regular ones take its place.
     pub fn confirm(&mut self, now_ms: u64) {
         if self.failed || self.leadership.is_none() {
             return;
@@ -210,7 +217,7 @@ impl Driver {
         self.drain();
     }
 
-    /// Reports a new connection to this peer, which has to show its kind again.
+    /// Reports a new connection to this peer, which must show again which implementation it runs.
     pub fn connected(&mut self, id: u64) {
         self.read_index.numbering.remove(&id);
         if let Some(peer) = self.peers.get_mut(&id) {
@@ -219,14 +226,14 @@ impl Driver {
         }
     }
 
-    /// Takes note of a lost connection: the next one may be to a process of another kind.
+    /// Records a lost connection. The next one may reach a different implementation.
     pub(super) fn disconnected(&mut self, id: u64) {
         self.connected(id);
         self.read_index.lost_at.insert(id, self.last_index());
     }
 
-    /// Returns whether the voters for which `holds` is true, and this node if it votes, are a majority of the
-    /// configuration in effect.
+    /// Returns whether the voters for which `holds` is true, plus this node if it is a voter, form a quorum of the
+    /// effective configuration.
     pub(super) fn majority(&self, holds: impl Fn(u64) -> bool) -> bool {
         let voters = || voters(self.configuration());
         let count = voters()
@@ -235,13 +242,13 @@ impl Driver {
         2 * count > voters().count()
     }
 
-    /// Returns whether a peer acknowledges heartbeats by their numbers.
+    /// Returns whether a peer can be sent numbered heartbeats.
     fn numbers_heartbeats(&self, id: u64) -> bool {
         let left = self.read_index.heartbeats.sequence < SEQUENCE_MAX;
         left && self.read_index.numbering.contains(&id)
     }
 
-    /// Sends a heartbeat with a new number to each voter that acknowledges numbers.
+    /// Sends a heartbeat with a new number to each voter that supports them.
     pub(super) fn ask_for_acknowledgements(&mut self) {
         let peers: Vec<u64> = voters(self.configuration())
             .filter(|id| self.numbers_heartbeats(*id))
@@ -269,7 +276,7 @@ impl Driver {
         }
     }
 
-    /// Returns the number for an append to this peer that is made now.
+    /// Returns the sequence number for an append to this peer that is sent now.
     pub(super) fn stamp(&mut self, to: u64) -> Stamp {
         let now = self.clock.now();
         let heartbeats = &mut self.read_index.heartbeats;
@@ -288,7 +295,7 @@ impl Driver {
         }
     }
 
-    /// Takes note of a result of this term, while this node leads.
+    /// Processes the heartbeat acknowledgement in a response from the current term, while this node is the leader.
     pub(super) fn note_echo(&mut self, from: u64, result: &AppendEntriesResult) {
         let Some(echo) = result.echo else { return };
         let index = &mut self.read_index;
@@ -301,7 +308,7 @@ impl Driver {
         }
         let heartbeats = &mut index.heartbeats;
         if shown && index.numbering.insert(from) || heartbeats.missed.remove(&from) {
-            // The peer was not asked, and its answer may be the one that is missing.
+            // The peer missed the last heartbeat, and its acknowledgement may be the one that completes the quorum.
             heartbeats.asked = 0;
         }
         let Some(sent) = heartbeats.acknowledge(from, echo.seq) else {
@@ -315,7 +322,7 @@ impl Driver {
         }
     }
 
-    /// Returns whether a majority has acknowledged a heartbeat with a higher number.
+    /// Returns whether a quorum has acknowledged a heartbeat with a number above `after`.
     pub(super) fn has_majority_acknowledged(&self, after: u32) -> bool {
         self.majority(|id| self.read_index.heartbeats.has_acknowledged(id, after))
     }
@@ -325,9 +332,9 @@ impl Driver {
         self.read_index.heartbeats.sequence
     }
 
-    /// Forgets the processes of former members, and of those that `before` did not name, or at another address, when a
-    /// configuration takes effect at `index`: there is no connection to these yet. An answer of theirs may still come, to
-    /// an append for the former member at their address.
+    /// Called when a configuration takes effect at `index`. Forgets what is known about removed members, and about
+    /// members that are new or have a different address than in `before`. There is no connection to those yet, but they
+    /// may still respond to an append meant for the previous member at their address.
     pub(super) fn forget_former_peers(&mut self, before: &Configuration, index: u64) {
         let configuration = self.membership.effective().0;
         let stays = |id: &u64| {

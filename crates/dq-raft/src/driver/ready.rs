@@ -1,8 +1,7 @@
-//! Turns raft-rs's `Ready`s into effects, in order.
+//! Turns each raft-rs `Ready` into effects.
 //!
-//! A `Ready` becomes, in this order: the messages that may go at once, one piece of disk work, the
-//! entries to apply. Messages that depend on disk work wait in the queue of outstanding work, each
-//! with the newest piece that it depends on.
+//! The order is: the messages that can be sent immediately, one disk write, and the entries to apply. A message that
+//! depends on disk writes is held in the queue of in-flight writes, attached to the newest one that it depends on.
 
 use dq_wire::EntryKind;
 use raft::Ready;
@@ -16,14 +15,14 @@ use crate::translate::{self, INSTALL_TIMEOUT_MS, SnapshotSend};
 use crate::types::{DiskOp, LogEntry};
 
 impl Pending {
-    /// Returns true if no other node may hear of this work before it is durable.
+    /// Returns true if no other node may learn of this write before it is durable.
     fn is_secret(&self) -> bool {
         self.hard_state || self.change
     }
 }
 
 impl Driver {
-    /// Reports that everything up to this piece of disk work is durable.
+    /// Reports that this disk write and all earlier ones are durable.
     pub fn durable(&mut self, persist_id: u64) {
         if self.failed {
             return;
@@ -32,9 +31,8 @@ impl Driver {
         while self.pending.front().is_some_and(is_done) {
             let done = self.pending.pop_front().expect("just looked at");
             self.note_disk_progress();
-            // raft-rs forgets that an entry is to be replaced once the entry has been sent again. While a later piece
-            // of work removes the entries of this one, raft-rs is not told of this one: the later piece's number covers
-            // it.
+            // raft-rs forgets that an entry is being overwritten once it has received that entry again. So if a later
+            // write truncates this one's entries, do not report this one; the later write's `Ready` number covers it.
             let overtaken = self
                 .pending
                 .iter()
@@ -43,7 +41,7 @@ impl Driver {
                 self.call(|raw| raw.on_persist_ready(done.ready));
             }
             if let Some(meta) = done.restore {
-                // An older snapshot that a newer one has overtaken is covered by that one.
+                // Skip a snapshot that a newer one has superseded.
                 let newer = self.pending.iter().any(|p| p.restore.is_some());
                 if !newer && !overtaken && meta.index > self.applied_index() {
                     let index = meta.index;
@@ -94,9 +92,9 @@ impl Driver {
         };
         let ops = self.take_disk_ops(&mut ready, &mut pending);
 
-        // A term that is not durable must not be heard of, whatever raft-rs decides. Nor must a change of the
-        // membership: if a crash took it back here, a voter that loses its vote by it would neither vote for this node,
-        // whose log is longer, nor stand itself.
+        // Whatever raft-rs says, nothing may be sent in a term that is not yet durable. The same goes for a membership
+        // change: if a crash rolled it back here, a voter that it demotes would have the longer log, and so would
+        // neither vote for this node nor campaign itself.
         let at_once = self.translate(ready.take_messages());
         let after_disk = self.translate(ready.take_persisted_messages());
         let has_work = !ops.is_empty();
@@ -130,7 +128,8 @@ impl Driver {
         }
     }
 
-    /// Moves the entries and the snapshot of a `Ready` into cache and configuration, and returns the disk's part.
+    /// Moves a `Ready`'s entries and snapshot into the cache and the membership, and returns the disk operations for
+    /// them.
     fn take_disk_ops(&mut self, ready: &mut Ready, pending: &mut Pending) -> Vec<DiskOp> {
         let mut ops = Vec::new();
         if let Some(hs) = ready
@@ -222,7 +221,7 @@ impl Driver {
         self.step_down_if_not_voter();
     }
 
-    /// Brings raft-rs's tracker in line with the configuration in effect.
+    /// Updates raft-rs's tracker to match the effective configuration.
     fn sync_tracker(&mut self) {
         let wanted = (self.membership.version(), self.promoting());
         if self.tracked == Some(wanted) {
@@ -252,7 +251,7 @@ impl Driver {
         }
     }
 
-    /// Translates raft-rs's messages into dqlite's. Those without an equivalent are left out.
+    /// Translates raft-rs's messages into dqlite's, dropping those that have no equivalent.
     fn translate(&mut self, messages: Vec<eraftpb::Message>) -> Vec<(u64, Message)> {
         let mut translated = Vec::with_capacity(messages.len());
         for message in messages {
@@ -262,7 +261,7 @@ impl Driver {
                 MessageType::MsgAppend => translate::append_out(&self.view(), &mut peer, &message)
                     .map(|append| self.stamped(to, append)),
                 MessageType::MsgHeartbeat => {
-                    // The next result answers it too.
+                    // The next append response also counts as the response to this heartbeat.
                     peer.heartbeat_owed = true;
                     self.raw
                         .raft
@@ -316,8 +315,8 @@ impl Driver {
         }
     }
 
-    /// Sends a message. Requests go to the address in the configuration, answers to that of the connection that brought
-    /// the request.
+    /// Sends a message. Requests prefer the address in the configuration, and responses the address announced by the
+    /// requester's connection.
     pub(super) fn send(&mut self, to: u64, mut message: Message) {
         if let Message::AppendEntriesResult(AppendEntriesResult {
             echo: Some(echo), ..

@@ -1,7 +1,7 @@
-//! Messages from peers.
+//! Validation and handling of messages from peers.
 //!
-//! raft-rs trusts its peers: a term of 0 is a local message to it, an index beyond the log with term 0 "matches",
-//! arithmetic may overflow, and unexpected messages make it panic. So everything is checked before it is stepped.
+//! raft-rs trusts its peers: it treats term 0 as a local message, considers an index beyond the log with term 0 a
+//! match, can overflow, and panics on unexpected messages. So every message is validated before it is stepped.
 
 use std::fmt;
 
@@ -19,10 +19,10 @@ use crate::message::{
 use crate::translate::{self, Follower, Step};
 use crate::types::SnapshotMeta;
 
-/// Addresses of peers outside the configuration that are remembered, for answers to them.
+/// How many addresses of non-members to remember, in order to respond to them.
 pub(super) const STRANGERS: usize = 64;
 
-/// A message that no correct peer sends. Nothing was changed; its connection is to be closed.
+/// A message that no correct peer would send. Nothing was changed, and the caller should close the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReceiveError {
     why: &'static str,
@@ -44,24 +44,24 @@ fn refuse_unless(fine: bool, why: &'static str) -> Result<(), ReceiveError> {
     }
 }
 
-/// A leader's request to stand for election.
+/// A pending TimeoutNow request from the leader.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ToldToStand {
     from: u64,
     term: u64,
-    /// The end of its log.
+    /// The leader's last entry.
     last: EntryId,
 }
 
 impl Driver {
-    /// Handles a message from a peer. An InstallSnapshot is passed on when its data is on disk under a temporary name
-    /// and has been checked; it is either installed ([`DiskOp::InstallSnapshot`], later [`Effect::Restore`]) or not
-    /// wanted ([`Effect::Discard`]).
+    /// Handles a message from a peer. Pass an InstallSnapshot only after its data has been verified and stored under a
+    /// temporary name. It is then either installed ([`DiskOp::InstallSnapshot`], followed by [`Effect::Restore`]) or
+    /// discarded ([`Effect::Discard`]).
     ///
     /// [`DiskOp::InstallSnapshot`]: crate::DiskOp::InstallSnapshot
     ///
     /// # Errors
-    /// The message is one that no correct peer sends.
+    /// No correct peer would send this message.
     pub fn receive(
         &mut self,
         now_ms: u64,
@@ -156,7 +156,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Tells the leader of an older term the present one: it reads nothing else of the answer.
+    /// Tells a stale leader the current term. It ignores the rest of the response.
     fn refuse_old_leader(&mut self, from: u64, position: u64) {
         self.refuse(from, position, 0);
     }
@@ -213,8 +213,8 @@ impl Driver {
         self.note_faster_disks();
     }
 
-    /// Has appends reach the first entry of the term while a follower runs C dqlite. Before a follower has answered,
-    /// they begin near that entry.
+    /// Makes appends reach the first entry of the term while any follower runs C dqlite. Until a follower has
+    /// responded, its appends start near that entry anyway.
     fn set_send_floor(&mut self) {
         let runs_c = self.peers.values().any(|peer| peer.runs_dq == Some(false));
         let first = self.leadership.filter(|_| runs_c);
@@ -222,11 +222,10 @@ impl Driver {
         self.raw.mut_store().set_send_floor(first);
     }
 
-    /// Starts over with a follower that no longer holds an entry that it had acknowledged, as after a disk that
-    /// reported a sync too early. raft-rs does not expect that, and this leadership would never send the follower the
-    /// entry again. So its match index is found anew, as at the beginning of a term, and its log counts for no majority
-    /// until then. A message from before the acknowledgement, on a connection that has been overtaken, does no harm
-    /// here.
+    /// Restarts replication to a follower that has lost an entry it had acknowledged, for example because its disk lied
+    /// about a sync. raft-rs does not expect this, and would never resend the entry in this term. So the follower is
+    /// probed again as at the start of a term, and does not count towards any quorum until then. A delayed message from
+    /// before the acknowledgement can also trigger this, harmlessly.
     fn send_again_from(&mut self, from: u64, last: u64) {
         let node = self.options.id;
         let Some(progress) = self.raw.raft.mut_prs().get_mut(from) else {
@@ -265,15 +264,16 @@ impl Driver {
             return;
         }
         let raft = &self.raw.raft;
-        // A node with the best log and the oldest term would never be elected if it did not learn the others' terms:
-        // their refusals may be echoes.
+        // A node with the best log but the oldest term could never be elected unless it learned the others' terms. It
+        // cannot learn them from their rejections, which may just echo its own.
         if request.pre_vote && raft.leader_id == 0 && request.term > raft.term + 1 {
             let term = request.term - 1;
             self.call(|raw| raw.raft.become_follower(term, 0));
         }
-        // A node of C dqlite that is one term behind learns nothing from a refusal of the term that it asks for. It
-        // would ask for ever if no other node can be elected, since its log may be the longest of those that are left.
-        // It learns the present term by standing in it, where a vote that is spent stays spent.
+        // A C dqlite node that is one term behind learns nothing from a rejection in the term that it asks for. If its
+        // log is the longest among the survivors, no other node can win and it would ask forever. Granting the pre-vote
+        // makes it campaign in the current term and so learn it. That is safe, because the real vote has been cast
+        // already.
         let raft = &self.raw.raft;
         let spent = raft.vote != 0 && raft.vote != from;
         if request.pre_vote
@@ -305,8 +305,8 @@ impl Driver {
             self.effects.push(Effect::Discard(meta));
             return;
         }
-        // Committed entries are part of every later log, and terms never fall along a log. Otherwise the snapshot is of
-        // another history.
+        // Committed entries are in every later log, and terms never decrease along a log. A snapshot that violates this
+        // comes from a different history.
         let committed = self.commit_index();
         let is_foreign = if meta.index > committed {
             meta.term < self.term_at(committed).unwrap_or(0)
@@ -334,8 +334,8 @@ impl Driver {
         }
     }
 
-    /// Reports that a snapshot from a leader of this term could not be stored, or was incomplete. The leader hears of
-    /// it at once: otherwise it would wait for the installation, and changes of the membership with it.
+    /// Reports that a snapshot from this term's leader was incomplete or could not be stored. The leader is told
+    /// immediately; otherwise it would keep waiting for the installation, and so would any membership change.
     pub fn refuse_snapshot(&mut self, from: u64, term: u64, index: u64) {
         if self.failed || term != self.raw.raft.term || self.leadership.is_some() {
             return;
@@ -344,8 +344,8 @@ impl Driver {
         self.drain();
     }
 
-    /// Stands for election if the leader has asked for it and has sent nothing since; once the log is durable, as C
-    /// dqlite's leaders before raft 0.18 ask as soon as they have sent the last entry.
+    /// Campaigns if the leader sent TimeoutNow and no entries since. It waits until the log is durable, because C raft
+    /// before 0.18 sends TimeoutNow right after the last entry.
     pub(super) fn stand_if_told(&mut self) {
         let Some(ToldToStand { from, term, last }) = self.told_to_stand else {
             return;
@@ -369,12 +369,12 @@ impl Driver {
     }
 
     fn step(&mut self, message: eraftpb::Message) {
-        // A message that raft-rs refuses is of no use: a response of a peer that has been removed.
+        // raft-rs only rejects messages that do not matter, such as a response from a removed peer.
         let _ = self.call(|raw| raw.step(message));
     }
 }
 
-/// Checks the bounds and relations that hold for every message of a correct peer.
+/// Checks the invariants that every message from a correct peer satisfies.
 fn check(message: &Message, from: u64) -> Result<(), ReceiveError> {
     let counted = |index: u64| refuse_unless(index < COUNTED_END, "an index is too large");
     let position = |index: u64, term: u64, now: u64| {
@@ -403,7 +403,7 @@ fn check(message: &Message, from: u64) -> Result<(), ReceiveError> {
                 refuse_unless(size.is_multiple_of(8), "an entry that is not whole words")?;
             }
         }
-        // Its indexes are clamped where they are used.
+        // The indexes in responses are clamped where they are used.
         Message::AppendEntriesResult(_) | Message::RequestVoteResult(_) => {}
         Message::RequestVote(m) => {
             position(m.last_index, m.last_term, now)?;

@@ -1,4 +1,4 @@
-//! The start of a driver: from the content of a directory, or as the first node of a cluster.
+//! Creating and starting a driver, from a recovered data directory or by bootstrapping a cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -16,10 +16,10 @@ use crate::message::{AppendEntries, Stamp};
 use crate::translate;
 use crate::types::{LogEntry, Recovered, SnapshotMeta};
 
-/// The reason why a driver cannot be made.
+/// Why a driver cannot be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DriverError {
-    /// The options contradict each other.
+    /// The options are invalid.
     Options(&'static str),
     /// The log or the snapshot is invalid, or they contradict each other.
     Log(String),
@@ -37,10 +37,11 @@ impl fmt::Display for DriverError {
 impl std::error::Error for DriverError {}
 
 impl Driver {
-    /// Returns a driver in the state of a data directory. The last CHANGE of the log is in effect.
+    /// Creates a driver from a data directory's recovered state. The last CHANGE in the log is the effective
+    /// configuration.
     ///
     /// # Errors
-    /// The options are invalid, or log and snapshot contradict each other.
+    /// The options are invalid, or the log and the snapshot contradict each other.
     pub fn new(options: Options, recovered: Recovered) -> Result<Driver, DriverError> {
         let ticks = time::Ticks::new(&options)?;
         let Recovered {
@@ -111,8 +112,8 @@ impl Driver {
         Ok(driver)
     }
 
-    /// Starts the driver, once. A sole voter elects itself at once, or when the leases of the process before have
-    /// expired.
+    /// Starts the driver. Call it once. A sole voter elects itself as soon as any leases granted by the previous
+    /// process have expired.
     pub fn start(&mut self, now_ms: u64) {
         self.clock.start(now_ms);
         self.hold_old_lease();
@@ -122,8 +123,8 @@ impl Driver {
         self.drain();
     }
 
-    /// Begins a cluster whose only member, a voter, is this node. Returns false if the node has a log, and so a
-    /// cluster, already.
+    /// Bootstraps a cluster with this node as its only voter. Returns false if the node already has a log, and so a
+    /// cluster.
     pub fn bootstrap(&mut self, now_ms: u64, address: &str) -> bool {
         self.advance_to(now_ms);
         if self.failed || self.last_index() > 0 || !self.disk_is_idle() {
@@ -143,7 +144,8 @@ impl Driver {
         };
         let message = translate::append_in(id, id, &append);
         self.call(|raw| {
-            // raft-rs takes its first entry from a leader. There is none, so nothing is to be answered or followed.
+            // raft-rs only accepts a first entry from a leader. There is none, so discard the response and forget the
+            // leader.
             let result = raw.step(message);
             raw.raft.msgs.clear();
             raw.raft.become_follower(term, 0);
@@ -157,7 +159,7 @@ impl Driver {
     }
 }
 
-/// Returns the settings of raft-rs. Sizes are bounded by the driver.
+/// Returns the raft-rs configuration. Size limits are enforced by the driver instead.
 fn raft_config(id: u64, ticks: &time::Ticks, applied: u64) -> Config {
     Config {
         id,
@@ -182,7 +184,7 @@ fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
     }
 }
 
-/// Refuses a state on which raft-rs would panic.
+/// Rejects a state on which raft-rs would panic.
 fn check_recovered(snapshot: Option<&SnapshotMeta>, entries: &[LogEntry]) -> Result<(), String> {
     let snapshot_index = snapshot.map_or(0, |meta| meta.index);
     if snapshot.is_some_and(|meta| meta.index == 0 || meta.term == 0) {
@@ -211,8 +213,8 @@ fn check_recovered(snapshot: Option<&SnapshotMeta>, entries: &[LogEntry]) -> Res
     Ok(())
 }
 
-/// Returns the configurations of a log. Those behind the snapshot count as uncommitted until their entries are
-/// committed again, except one at index 1, which bootstraps the cluster.
+/// Collects the configurations in a log. Those after the snapshot count as uncommitted until their entries commit
+/// again, except for the bootstrap configuration at index 1.
 fn membership_of(
     snapshot: Option<&SnapshotMeta>,
     entries: &[LogEntry],

@@ -1,19 +1,19 @@
-//! Time in ticks.
+//! Converts real time to raft-rs ticks.
 //!
-//! raft-rs counts ticks and acts at some of them: a heartbeat, a check of the quorum, an election. The driver sleeps
-//! until the next of those and then makes up the ticks since. A message brings the count up to date before it is
-//! handled, but never across such a tick: messages that have arrived go before an election that is due in the same
-//! turn.
+//! raft-rs counts ticks and acts on a few of them, with a heartbeat, a quorum check or an election. The driver sleeps
+//! until the next such tick and then replays the ones in between. An incoming message also brings the count up to date,
+//! but never past a tick that acts, so that messages which have already arrived take priority over an election due in
+//! the same loop iteration.
 
 use raft::StateRole;
 
 use super::{Driver, DriverError, Options};
 use crate::membership::is_voter;
 
-/// Longest election timeout that is accepted, ms: a day.
+/// The maximum election timeout: one day.
 const ELECTION_MS_MAX: u64 = 24 * 3600 * 1000;
 
-/// The length of a tick, and the ticks per timeout.
+/// The tick length, and each timeout in ticks.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ticks {
     ms: u64,
@@ -33,7 +33,7 @@ impl Ticks {
             ));
         }
         let ms = (heartbeat / 5).max(1);
-        // Both are far below 2^32 ticks; rounding up keeps the election the longer one.
+        // Both are far below 2^32 ticks. Rounding up keeps the election timeout the longer one.
         let heartbeat = (heartbeat / ms) as usize;
         let election = (election.div_ceil(ms) as usize).max(heartbeat + 1);
         Ok(Ticks {
@@ -44,7 +44,7 @@ impl Ticks {
     }
 }
 
-/// The present time, and the time of the last tick.
+/// The current time and the time of the last tick.
 #[derive(Debug)]
 pub(super) struct Clock {
     pub(super) ticks: Ticks,
@@ -66,14 +66,14 @@ impl Clock {
         self.last_tick = now;
     }
 
-    /// The present time, ms; it never goes back.
+    /// Returns the current time in ms, which is monotonic.
     pub(super) fn now(&self) -> u64 {
         self.now
     }
 }
 
 impl Driver {
-    /// Returns the time at which [`Driver::tick`] is to be called next, ms; `u64::MAX` if nothing is due.
+    /// Returns when [`Driver::tick`] should next be called, in ms, or `u64::MAX` if nothing is due.
     pub fn deadline(&self) -> u64 {
         if self.failed {
             return u64::MAX;
@@ -101,7 +101,7 @@ impl Driver {
             .min(self.disk_deadline())
     }
 
-    /// Advances the timers. Call it at [`Driver::deadline`]; early calls do no harm.
+    /// Advances the timers. Call it at [`Driver::deadline`]; calling it early is harmless.
     pub fn tick(&mut self, now_ms: u64) {
         if self.failed {
             return;
@@ -109,8 +109,8 @@ impl Driver {
         self.clock.now = self.clock.now.max(now_ms);
         self.campaign_if_alone();
         let due = self.ticks_due();
-        // The last part of a pause of the process does not count: no leader could have broken that silence, and an
-        // election because of it helps no client.
+        // Cap the ticks replayed after the process was paused. No leader could have been heard during the pause, so an
+        // election would help nobody.
         let limit = self.ticks_to_act().unwrap_or(2 * self.clock.ticks.election);
         let run = due.min(limit + self.clock.ticks.heartbeat);
         for _ in 0..run {
@@ -122,7 +122,7 @@ impl Driver {
         self.drain();
     }
 
-    /// Takes note of the time of an input, and makes up the ticks before it.
+    /// Records the time of an input, and replays the ticks before it.
     pub(super) fn advance_to(&mut self, now_ms: u64) {
         self.clock.now = self.clock.now.max(now_ms);
         let limit = self
@@ -146,7 +146,7 @@ impl Driver {
         usize::try_from(ms / self.clock.ticks.ms).unwrap_or(usize::MAX)
     }
 
-    /// Returns the number of the tick, from 1, at which raft-rs acts next; `None` if nothing is due.
+    /// Returns in how many ticks (at least 1) raft-rs next acts, or `None` if nothing is due.
     fn ticks_to_act(&self) -> Option<usize> {
         let raft = &self.raw.raft;
         let left = |timeout: usize, elapsed: usize| timeout.saturating_sub(elapsed).max(1);
@@ -178,7 +178,7 @@ impl Driver {
             }
             self.campaigns += 1;
             if !self.raw.raft.promotable() && self.is_electable() {
-                // raft-rs's own timer is for voters only.
+                // raft-rs's own election timer only fires for voters.
                 self.raw.raft.election_elapsed = 0;
                 self.campaign();
                 self.drain();
@@ -191,16 +191,16 @@ impl Driver {
         self.step_transfer();
     }
 
-    /// Returns true unless disk work is outstanding. A node's vote for itself must not count entries that a crash could
-    /// still take away, and raft-rs panics if a sole voter becomes leader then.
+    /// Returns true if no disk write is in flight. A node's vote for itself must not count entries that a crash could
+    /// still lose, and raft-rs panics if a sole voter becomes leader with unpersisted entries.
     pub(super) fn disk_is_idle(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// Returns true if this node can stand for election: it is a voter, or the change that takes its vote away is not
-    /// known to be committed. This node may be the only one with that change in its log. The remaining voters would
-    /// then need its vote, and it would not give it to their shorter logs. Its own vote does not count, and once
-    /// elected it steps down as soon as the change commits.
+    /// Returns true if this node may campaign: it is a voter, or the change that demotes it is not known to be
+    /// committed. It may be the only node with that change in its log. The remaining voters would then need its vote,
+    /// which it would refuse because their logs are shorter. Its own vote does not count, and if elected it steps down
+    /// as soon as the change commits.
     fn is_electable(&self) -> bool {
         let before = self.membership.previous();
         self.raw.raft.promotable() || before.is_some_and(|before| is_voter(before, self.options.id))
@@ -212,8 +212,8 @@ impl Driver {
         }
     }
 
-    /// Returns true if a sole voter may elect itself. It may not while it follows a leader: then its configuration is
-    /// an old one, of a log that is being sent.
+    /// Returns true if this node is a sole voter that may elect itself. It may not while it follows a leader, because
+    /// its configuration is then a stale one from a log that it is still receiving.
     fn may_elect_itself(&self) -> bool {
         self.leadership.is_none()
             && self.raw.raft.leader_id == 0
@@ -231,7 +231,7 @@ impl Driver {
         }
     }
 
-    /// Replaces the random timeout that raft-rs may have drawn by a reproducible one.
+    /// Replaces any random election timeout that raft-rs has drawn with a deterministic one.
     pub(super) fn pin_timeout(&mut self) {
         let ticks = self.clock.ticks.election as u64;
         let term = self.raw.raft.term;
@@ -248,7 +248,7 @@ impl Driver {
         sends.map(|send| send.deadline).min().unwrap_or(u64::MAX)
     }
 
-    /// Gives up snapshots with which a peer has made no progress for long.
+    /// Abandons snapshot transfers that have made no progress for too long.
     fn expire_snapshots(&mut self) {
         let now = self.clock.now;
         let late = |snapshot: &crate::translate::SnapshotSend| snapshot.deadline <= now;
@@ -268,7 +268,7 @@ impl Driver {
     }
 }
 
-/// The finalizer of splitmix64: every bit of the input changes about half of the output's.
+/// The SplitMix64 finalizer: each input bit flips about half of the output bits.
 fn mix(word: u64) -> u64 {
     let word = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

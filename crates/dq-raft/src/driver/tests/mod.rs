@@ -1,4 +1,4 @@
-//! Tests of single rules of the driver. Those that compute much are in `tests/clusters_of_drivers`.
+//! Unit tests of individual driver rules. CPU-heavy tests are in `tests/clusters_of_drivers`.
 
 mod bench;
 mod change;
