@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_have_number_and_release_bit_in_the_preamble() {
+    fn append_carries_sequence_and_release_bit() {
         check(Message::AppendEntries(append()), 12 | 1 << 31);
         let plain = AppendEntries {
             stamp: Stamp::default(),
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn payloads_of_another_length_than_announced_are_refused() {
+    fn payload_length_must_match_header() {
         let (header, seq) = Message::AppendEntries(append()).to_wire(0);
         for len in [0, 8, 31, 33] {
             let payload = Bytes::from(vec![0; len]);
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn results_mark_their_sender_in_the_features() {
+    fn result_identifies_dq_in_features() {
         let plain = Echo {
             seq: 12,
             lease_ms: 1500,
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn the_other_messages_keep_every_field() {
+    fn other_messages_round_trip() {
         check(ask(2, 5, (9, 4), false, true), 0);
         for pre_vote in [None, Some(true), Some(false)] {
             let own_term = pre_vote.is_some();

@@ -6,10 +6,10 @@ use dq_raft::{AppendEntries, Driver, Effect, Message, RaftRole, Recovered, Stamp
 use crate::{cases, is_found};
 
 cases! {
-    a_sole_voter_that_follows_a_leader: ElectDespiteLeader => |mutant| {
+    sole_voter_ignores_leader: ElectDespiteLeader => |mutant| {
         is_found(mutant, 1, |_| elects_itself().then(|| "it leads".to_owned()));
     };
-    a_new_node_that_asks_no_leader: AskNoLeader => |mutant| {
+    new_node_skips_inquiry: AskNoLeader => |mutant| {
         is_found(mutant, 1, |_| (!asks_its_leader()).then(|| "no question".to_owned()));
     };
 }

@@ -34,24 +34,24 @@ macro_rules! found {
 }
 
 found! {
-    no_proof_at_all: NoProof;
-    a_promise_forgotten_at_a_restart: ForgetPromise;
-    a_promise_kept_for_as_long_as_the_next_one_would_last: WaitNewPromise;
-    a_promise_before_its_length_is_durable: PromiseUnstored;
-    a_bound_lowered_while_a_longer_promise_may_be_running: LowerBoundAtOnce;
-    a_vote_despite_a_promise: VoteDespitePromise;
-    a_vote_because_a_request_claims_to_be_the_leaders_wish: ObeyDisrupt;
-    a_sole_voter_that_elects_itself_despite_a_promise: SoleVoterAtOnce;
-    a_promise_counted_from_its_answer: CoverFromAnswer;
-    a_lease_after_its_release: LeaseAfterRelease;
-    a_release_that_ends_with_the_transfer: ReleaseEnds;
-    a_promise_believed_to_the_last_millisecond: NoMargin;
-    an_echo_of_an_earlier_term: EchoOfAnyTerm;
-    a_leader_without_a_vote_that_counts_itself: CountOneself;
-    the_end_of_a_lease_kept_over_changes: StoredLease;
-    an_entry_that_was_under_way: OldEntryProves;
-    what_a_server_said_before_it_was_removed: KeepStrangers;
-    a_proof_before_the_first_entry_of_its_own: ProofBeforeOwnEntry;
-    a_change_before_the_last_one_is_committed: SecondChange;
-    an_answer_without_a_log: AnswerWithoutLog;
+    read_without_confirmation: NoProof;
+    lease_forgotten_at_restart: ForgetPromise;
+    restart_waits_for_new_lease_length: WaitNewPromise;
+    lease_granted_before_bound_is_durable: PromiseUnstored;
+    lease_bound_lowered_too_early: LowerBoundAtOnce;
+    vote_despite_lease: VoteDespitePromise;
+    disrupt_flag_overrides_lease: ObeyDisrupt;
+    sole_voter_ignores_lease: SoleVoterAtOnce;
+    lease_counted_from_acknowledgement: CoverFromAnswer;
+    lease_used_after_release: LeaseAfterRelease;
+    release_ends_with_transfer: ReleaseEnds;
+    lease_without_drift_margin: NoMargin;
+    acknowledgement_from_earlier_term: EchoOfAnyTerm;
+    non_voting_leader_counts_itself: CountOneself;
+    lease_cached_across_changes: StoredLease;
+    in_flight_entry_confirms_read: OldEntryProves;
+    removed_server_still_counts: KeepStrangers;
+    read_confirmed_before_own_entry: ProofBeforeOwnEntry;
+    overlapping_membership_changes: SecondChange;
+    response_without_log: AnswerWithoutLog;
 }

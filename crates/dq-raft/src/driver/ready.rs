@@ -29,7 +29,7 @@ impl Driver {
         }
         let is_done = |pending: &Pending| pending.persist <= persist_id;
         while self.pending.front().is_some_and(is_done) {
-            let done = self.pending.pop_front().expect("just looked at");
+            let done = self.pending.pop_front().expect("front() returned it");
             self.note_disk_progress();
             // raft-rs forgets that an entry is being overwritten once it has received that entry again. So if a later
             // write truncates this one's entries, do not report this one; the later write's `Ready` number covers it.

@@ -131,7 +131,7 @@ impl Driver {
         for entry in &append.entries {
             let is_valid =
                 entry.kind != EntryKind::Change || decode_change(&entry.payload).is_some();
-            refuse_unless(is_valid, "a CHANGE that is none")?;
+            refuse_unless(is_valid, "a CHANGE entry without a valid configuration")?;
         }
         if append.term < self.raw.raft.term {
             self.refuse_old_leader(from, append.prev_index);
@@ -381,26 +381,35 @@ fn check(message: &Message, from: u64) -> Result<(), ReceiveError> {
         counted(index)?;
         refuse_unless(
             (index == 0) == (term == 0),
-            "a position without term, or the reverse",
+            "a log position in which only one of index and term is 0",
         )?;
-        refuse_unless(term <= now, "a position in the future")
+        refuse_unless(
+            term <= now,
+            "a log position from a later term than the message",
+        )
     };
     let now = message.term();
-    refuse_unless(now > 0, "a message without term")?;
+    refuse_unless(now > 0, "the term is 0")?;
     match message {
         Message::AppendEntries(m) => {
             counted(m.leader_commit)?;
             position(m.prev_index, m.prev_term, now)?;
             counted(m.end())?;
             for (entry, index) in m.entries.iter().zip(m.prev_index + 1..) {
-                refuse_unless(entry.index == index, "entries with gaps")?;
+                refuse_unless(entry.index == index, "entry indexes are not consecutive")?;
                 refuse_unless(
                     index > 1 || entry.kind == EntryKind::Change,
                     "a log that does not begin with a configuration",
                 )?;
-                refuse_unless((1..=now).contains(&entry.term), "an entry of another term")?;
+                refuse_unless(
+                    (1..=now).contains(&entry.term),
+                    "an entry whose term is 0 or later than the message's",
+                )?;
                 let size = entry.payload.len();
-                refuse_unless(size.is_multiple_of(8), "an entry that is not whole words")?;
+                refuse_unless(
+                    size.is_multiple_of(8),
+                    "an entry whose size is not a multiple of 8",
+                )?;
             }
         }
         // The indexes in responses are clamped where they are used.
@@ -416,7 +425,7 @@ fn check(message: &Message, from: u64) -> Result<(), ReceiveError> {
             refuse_unless(has_voters, "a snapshot without voters")?;
             refuse_unless(
                 meta.configuration_index <= meta.index,
-                "a configuration to come",
+                "a snapshot whose configuration is newer than its last entry",
             )?;
         }
         Message::TimeoutNow {

@@ -188,7 +188,7 @@ fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
 fn check_recovered(snapshot: Option<&SnapshotMeta>, entries: &[LogEntry]) -> Result<(), String> {
     let snapshot_index = snapshot.map_or(0, |meta| meta.index);
     if snapshot.is_some_and(|meta| meta.index == 0 || meta.term == 0) {
-        return Err("the snapshot has no position".to_owned());
+        return Err("the snapshot has index 0 or term 0".to_owned());
     }
     let Some(first) = entries.first() else {
         return Ok(());
@@ -207,7 +207,10 @@ fn check_recovered(snapshot: Option<&SnapshotMeta>, entries: &[LogEntry]) -> Res
     if let Some(meta) = snapshot {
         let at = entries.iter().find(|entry| entry.index == meta.index);
         if at.is_some_and(|entry| entry.term != meta.term) {
-            return Err(format!("entry {} is not the snapshot's", meta.index));
+            return Err(format!(
+                "entry {} has a different term than the snapshot",
+                meta.index
+            ));
         }
     }
     Ok(())

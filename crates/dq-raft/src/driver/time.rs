@@ -29,7 +29,7 @@ impl Ticks {
         }
         if heartbeat == 0 || heartbeat >= election || election > ELECTION_MS_MAX {
             return Err(DriverError::Options(
-                "heartbeat and election timeout do not fit",
+                "the heartbeat must be above 0 and below the election timeout, which must be at most a day",
             ));
         }
         let ms = (heartbeat / 5).max(1);
@@ -260,7 +260,7 @@ impl Driver {
             .collect();
         for id in expired {
             ::log::warn!(
-                "node {}: node {id} takes no data of a snapshot, giving up",
+                "node {}: abandoning the snapshot transfer to node {id}, which has stopped making progress",
                 self.options.id
             );
             self.snapshot_failed(id);
