@@ -43,13 +43,13 @@ pub(crate) const INSTALL_TIMEOUT_MS: u64 = 30_000;
 #[derive(Debug, Default)]
 pub(crate) struct PeerState {
     /// Whether a heartbeat was sent and no response has arrived since.
-    pub(crate) heartbeat_owed: bool,
+    pub(crate) heartbeat_pending: bool,
     /// The positions of heartbeats that were sent only to show liveness.
     positions: VecDeque<u64>,
     /// The highest index sent to the peer in this leadership before its first response, or `None` if nothing was sent.
     /// A node without a log must reach it before being promoted; otherwise it would take itself for a voter that has
     /// lost its log.
-    pub(crate) shown: Option<u64>,
+    pub(crate) initial_end: Option<u64>,
     /// Whether the peer has responded to one of those appends.
     has_responded: bool,
     /// Whether its last response came from a dq node, or `None` before the first one.
@@ -229,7 +229,7 @@ fn enforce_append_rules(
     }
     append.leader_commit = append.leader_commit.min(append.end());
     if !peer.has_responded {
-        peer.shown = peer.shown.max(Some(append.end()));
+        peer.initial_end = peer.initial_end.max(Some(append.end()));
     }
     Some(append)
 }
@@ -306,9 +306,9 @@ fn record_response(peer: &mut PeerState, result: &AppendEntriesResult) {
     if ran_dq && result.echo.is_none() {
         // The peer was replaced by C dqlite, which may be responding to an append that ended before the term's first
         // entry.
-        (peer.shown, peer.has_responded) = (None, false);
+        (peer.initial_end, peer.has_responded) = (None, false);
     }
-    peer.has_responded |= peer.shown.is_some();
+    peer.has_responded |= peer.initial_end.is_some();
 }
 
 /// Translates an incoming response from the current term, while this node is the leader.
@@ -327,7 +327,7 @@ pub(crate) fn result_in(
         // An index beyond our log would stay in `matched`, and wrongly commit entries once the log grows.
         response.index = result.last_index.min(view.last.index);
         let unverified = follower.matched < first_of_term && response.index >= first_of_term;
-        if unverified && peer.shown.is_none() {
+        if unverified && peer.initial_end.is_none() {
             // A snapshot can be the first message sent to this peer in this leadership.
             let arrived = follower.state == ProgressState::Snapshot
                 && peer.snapshot.is_some()
@@ -372,7 +372,7 @@ pub(crate) fn result_in(
         response.reject_hint = result.last_index.min(view.last.index).max(follower.matched);
         steps.push(Step::Message(Box::new(response)));
     }
-    if std::mem::take(&mut peer.heartbeat_owed) {
+    if std::mem::take(&mut peer.heartbeat_pending) {
         let response = base(MessageType::MsgHeartbeatResponse, from, view.id, view.term);
         steps.push(Step::Message(Box::new(response)));
     }

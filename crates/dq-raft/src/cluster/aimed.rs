@@ -60,7 +60,7 @@ pub(super) const AIMED: [Rule; 21] = [
 ];
 
 /// Uses long leases, and nodes that restart with short timeouts.
-fn hasty(plan: &mut Plan) {
+fn long_leases_short_restarts(plan: &mut Plan) {
     plan.timeouts = vec![(1000, 333), (60, 20), (60, 20)];
     plan.burst = 100 * MS;
     plan.at_leader = 800;
@@ -72,22 +72,22 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
     match rule {
         Rule::NoProof => plan.faults = vec![Isolate, Transfer],
         Rule::ForgetPromise | Rule::WaitNewPromise => {
-            hasty(plan);
+            long_leases_short_restarts(plan);
             plan.faults = vec![Crash, Crash, Mute, HoldAll];
         }
         Rule::PromiseUnstored => {
-            hasty(plan);
+            long_leases_short_restarts(plan);
             plan.silent = vec![3];
             plan.bound = (20, 4000 * MS);
             plan.faults = vec![Crash, Crash, Mute];
         }
         Rule::LowerBoundAtOnce => {
-            hasty(plan);
+            long_leases_short_restarts(plan);
             plan.silent = vec![3];
             plan.faults = vec![Crash, Crash, Crash, Isolate];
         }
         Rule::VoteDespitePromise | Rule::ObeyDisrupt => {
-            hasty(plan);
+            long_leases_short_restarts(plan);
             plan.disrupt = 500;
             plan.faults = vec![Crash, Cut, Mute];
         }
@@ -96,7 +96,7 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.at_leader = 800;
         }
         Rule::CoverFromAnswer => {
-            hasty(plan);
+            long_leases_short_restarts(plan);
             plan.disrupt = 500;
             plan.faults = vec![SlowDisk, Hold, HoldAll, Crash, Isolate];
         }
@@ -111,7 +111,7 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.length = 2000 * MS;
         }
         Rule::NoMargin => {
-            hasty(plan);
+            long_leases_short_restarts(plan);
             plan.skew = 50;
             plan.extreme = true;
             plan.silent = vec![3];
@@ -165,7 +165,7 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.faults = vec![Transfer];
         }
         Rule::KeepStrangers => {
-            hasty(plan);
+            long_leases_short_restarts(plan);
             plan.silent = vec![3];
             plan.disrupt = 1000;
             plan.burst = 50 * MS;

@@ -121,7 +121,7 @@ impl Cluster {
         let durable = node
             .disk
             .entry(index)
-            .filter(|_| index <= node.disk.certain());
+            .filter(|_| index <= node.disk.stable_index());
         assert_eq!(durable, Some(&entry), "node {id} applies what is durable");
         let first = self.committed.entry(index).or_insert_with(|| entry.clone());
         assert!(
@@ -174,8 +174,8 @@ impl Cluster {
         let node = self.node_mut(id);
         if !node.disk.busy && !node.disk.queue.is_empty() {
             node.disk.busy = true;
-            let (at, life) = (at.max(node.disk.slow_until), node.life);
-            self.schedule(at, Event::Done(id, life, Work::Persist));
+            let (at, generation) = (at.max(node.disk.slow_until), node.generation);
+            self.schedule(at, Event::Done(id, generation, Work::Persist));
         }
     }
 

@@ -53,7 +53,7 @@ impl Cluster {
         let node = self.node(id);
         self.schedule(
             at.max(node.disk.slow_until),
-            Event::Done(id, node.life, work),
+            Event::Done(id, node.generation, work),
         );
     }
 
@@ -82,9 +82,13 @@ impl Cluster {
 
     fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Deliver(from, to, life, message) => self.arrive(from, to, life, message),
+            Event::Deliver(from, to, generation, message) => {
+                self.arrive(from, to, generation, message)
+            }
             Event::Reconnect(from, to) => _ = self.with(from, |driver, _| driver.unreachable(to)),
-            Event::Done(id, life, work) if self.node(id).life == life => self.finish(id, work),
+            Event::Done(id, generation, work) if self.node(id).generation == generation => {
+                self.finish(id, work)
+            }
             Event::Done(..) => {}
             Event::Start(id) => self.start(id),
             Event::Ask(id, at_least) => self.ask(id, at_least),

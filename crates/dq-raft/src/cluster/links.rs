@@ -11,7 +11,7 @@ use crate::{LogEntry, Message};
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Link {
     /// The connection's generation. Messages from earlier generations are dropped.
-    life: u64,
+    generation: u64,
     /// Additional delay.
     pub(super) late: u64,
     /// When the last message arrives. Messages on one connection are never reordered.
@@ -34,7 +34,7 @@ impl Cluster {
     /// Resets a connection. Its in-flight messages are either lost or may be overtaken by later ones.
     pub(super) fn reset(&mut self, from: u64, to: u64, lost: bool) {
         let link = self.link(from, to);
-        link.life += u64::from(lost);
+        link.generation += u64::from(lost);
         (link.last_arrival, link.held_until) = (0, 0);
         self.schedule(self.now, Event::Reconnect(from, to));
     }
@@ -52,7 +52,7 @@ impl Cluster {
         let until = self.now + length;
         let link = self.link(from, to);
         link.cut_until = until;
-        link.life += u64::from(lost);
+        link.generation += u64::from(lost);
         self.schedule(until, Event::Reconnect(from, to));
     }
 
@@ -88,13 +88,16 @@ impl Cluster {
                 .max(link.last_arrival)
                 .max(link.held_until);
             link.last_arrival = at;
-            let life = link.life;
-            self.schedule(at, Event::Deliver(from, to, life, message));
+            let generation = link.generation;
+            self.schedule(at, Event::Deliver(from, to, generation, message));
         }
     }
 
-    pub(super) fn arrive(&mut self, from: u64, to: u64, life: u64, message: Message) {
-        if self.link(from, to).life == life && self.are_plugged(from, to) && self.is_up(to) {
+    pub(super) fn arrive(&mut self, from: u64, to: u64, generation: u64, message: Message) {
+        if self.link(from, to).generation == generation
+            && self.are_plugged(from, to)
+            && self.is_up(to)
+        {
             self.trace(format_args!("{from} -> {to}: {message:?}"));
             let result = self.deliver(to, from, message);
             assert_eq!(result, Ok(()), "node {to} refuses what node {from} said");

@@ -151,7 +151,7 @@ impl Cluster {
             *self.rng.pick(&self.plan.modes)
         };
         let node = &mut self.nodes[id as usize - 1];
-        let timeouts = match node.life {
+        let timeouts = match node.generation {
             0 => self.plan.timeouts[0],
             _ => *self.rng.pick(&self.plan.timeouts),
         };

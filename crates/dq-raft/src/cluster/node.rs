@@ -73,7 +73,7 @@ impl Disk {
     }
 
     /// Returns the last entry on disk that no in-flight write removes or overwrites.
-    pub(super) fn certain(&self) -> u64 {
+    pub(super) fn stable_index(&self) -> u64 {
         let ops = self.queue.iter().flat_map(|persist| &persist.ops);
         crate::kit::untouched(last_index(&self.durable), ops)
     }
@@ -158,7 +158,7 @@ pub(super) struct Node {
     /// The process's deadline, in true time.
     pub(super) deadline: u64,
     /// The process's incarnation. Events for earlier ones are dropped.
-    pub(super) life: u64,
+    pub(super) generation: u64,
     /// The term in which it believes that it is the leader.
     pub(super) led_term: Option<u64>,
     pub(super) applied: u64,
@@ -183,7 +183,7 @@ impl Node {
             },
             clock,
             deadline: u64::MAX,
-            life: 0,
+            generation: 0,
             led_term: None,
             applied: 0,
             applied_write: 0,
@@ -240,7 +240,7 @@ impl Node {
     pub(super) fn crash(&mut self) {
         let durable = std::mem::take(&mut self.disk.durable);
         let mut next = Node::new(self.peer.id, durable, self.clock);
-        (next.life, next.paused_until) = (self.life + 1, self.paused_until);
+        (next.generation, next.paused_until) = (self.generation + 1, self.paused_until);
         (next.disk.bound_ms, next.disk.slow_until) = (self.disk.bound_ms, self.disk.slow_until);
         *self = next;
     }

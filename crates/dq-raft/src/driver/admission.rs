@@ -25,7 +25,7 @@
 //! admitted: they change nothing, and the response tells the sender the current term.
 
 use super::{Driver, Effect};
-use crate::log::format::{COUNTED_END, TERM_END};
+use crate::log::format::{INDEX_END, TERM_END};
 use crate::message::Message;
 
 /// The highest term that a single message can jump to.
@@ -42,7 +42,7 @@ pub(crate) const FOLLOWED_END: u64 = TERM_END - (1 << 60);
 pub(super) const INDEX_LEAP: u64 = 1 << 40;
 
 /// The highest snapshot index that a node without a log accepts.
-pub(super) const FIRST_INDEX_MAX: u64 = COUNTED_END / 2;
+pub(super) const FIRST_INDEX_MAX: u64 = INDEX_END / 2;
 
 impl Driver {
     /// Returns the message if it is admitted.

@@ -6,7 +6,7 @@
 //! | received entries that are not durable | [`Bounds::unstored_bytes_max`], or a single message |
 //! | messages waiting for the disk | [`HELD_MAX`]; the oldest are dropped |
 //! | unacknowledged heartbeat sequence numbers | [`STAMPS_MAX`]; the oldest are forgotten |
-//! | known non-members | [`STRANGERS`](super::receive::STRANGERS) |
+//! | known non-members | [`NON_MEMBERS_MAX`](super::receive::NON_MEMBERS_MAX) |
 //!
 //! The caller limits a leader's own proposals. Dropping a message is like losing it on the network: Raft retransmits it
 //! if it matters.
@@ -61,7 +61,7 @@ impl Driver {
     pub fn usage(&self) -> [Usage; 7] {
         let store = self.raw.store();
         let largest = self.pending.iter().map(|p| p.received_bytes).max();
-        let non_members = super::receive::STRANGERS + self.configuration().servers.len();
+        let non_members = super::receive::NON_MEMBERS_MAX + self.configuration().servers.len();
         [
             Usage {
                 what: "bytes of the log",
@@ -114,7 +114,7 @@ impl Driver {
     }
 
     /// Returns whether this message's entries would exceed the limit on unstored bytes.
-    pub(super) fn is_crowded_by(&self, append: &AppendEntries) -> bool {
+    pub(super) fn exceeds_unstored_limit(&self, append: &AppendEntries) -> bool {
         let unstored = self.unstored_bytes();
         let sizes = append.entries.iter().map(|e| cost(e.payload.len()));
         unstored > 0

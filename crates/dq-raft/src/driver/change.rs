@@ -343,7 +343,7 @@ impl Driver {
         let reads_pieces = peer.and_then(PeerState::reads_pieces) == Some(true);
         let can_continue = reads_pieces || Some(matched) >= self.raw.store().last_piece();
         let is_close = matched >= catch_up.target && took < self.options.election_timeout_ms;
-        let has_reached_goal = peer.and_then(|peer| peer.shown) <= Some(matched);
+        let has_reached_goal = peer.and_then(|peer| peer.initial_end) <= Some(matched);
         let done = has_reached_goal && (matched == last || (is_close && can_continue));
         if done && !self.transferring() {
             let configuration = self.with_role(catch_up.id, Role::Voter);

@@ -93,12 +93,12 @@ impl Driver {
             .is_some_and(|peer| peer.features.disk_unfit)
     }
 
-    pub(super) fn note_disk_progress(&mut self) {
+    pub(super) fn record_disk_progress(&mut self) {
         self.disk.progress = self.clock.now();
     }
 
     /// Times the other voters if they have committed the whole log before this leader has stored it.
-    pub(super) fn note_faster_disks(&mut self) {
+    pub(super) fn record_faster_disks(&mut self) {
         let (at, index) = (self.clock.now(), self.last_index());
         if let Some(newest) = self.pending.back()
             && self.commit_index() == index
@@ -163,7 +163,7 @@ impl Driver {
     }
 
     /// Transfers leadership to a voter with a healthy disk, if that is due.
-    pub(super) fn make_way(&mut self) {
+    pub(super) fn transfer_if_disk_unhealthy(&mut self) {
         let now = self.clock.now();
         if self.disk_deadline() > now {
             return;

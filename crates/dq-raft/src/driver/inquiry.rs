@@ -126,7 +126,7 @@ impl Driver {
         let members = members.filter(|members| !members.servers.is_empty());
         let own = members.map(|members| members.server(self.options.id));
         if own.is_some_and(|own| own.is_none_or(|server| server.role != Role::Voter)) {
-            self.has_lost_nothing();
+            self.clear_lost_log();
             self.joined_at = match &*held {
                 Message::AppendEntries(append) => Some(append.last()),
                 Message::InstallSnapshot { meta, .. } => Some(EntryId {

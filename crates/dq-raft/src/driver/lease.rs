@@ -148,12 +148,12 @@ impl Driver {
         if !self.lease.held.expiry.values().any(|until| *until > now) {
             return None;
         }
-        self.ask_for_acknowledgements();
+        self.send_numbered_heartbeats();
         Some(before)
     }
 
     /// Resets the sequence numbers and held leases at the start of a leadership.
-    pub(super) fn reset_lead(&mut self) {
+    pub(super) fn reset_leader_state(&mut self) {
         self.read_index.heartbeats = Default::default();
         self.lease.held = Held::default();
     }
@@ -166,7 +166,12 @@ impl Driver {
 
     /// Grants a lease for an append that has been stepped but not yet drained. Acknowledges it immediately if the
     /// regular response would have to wait for the disk.
-    pub(super) fn echo_append(&mut self, from: u64, append: &AppendEntries, prev_matches: bool) {
+    pub(super) fn acknowledge_append(
+        &mut self,
+        from: u64,
+        append: &AppendEntries,
+        prev_matches: bool,
+    ) {
         let raft = &self.raw.raft;
         let accepted = raft.term == append.term && raft.leader_id == from;
         let numbered = append.stamp.seq != 0 && self.may_acknowledge();
@@ -228,7 +233,7 @@ impl Driver {
     }
 
     /// Takes the acknowledgement to attach to the next response to this leader.
-    pub(super) fn take_echo(&mut self, to: u64) -> Echo {
+    pub(super) fn take_heartbeat_ack(&mut self, to: u64) -> Echo {
         let due = &mut self.lease.granted.acknowledgement;
         match due.take_if(|(leader, _)| *leader == to) {
             Some((_, echo)) => echo,
@@ -237,12 +242,12 @@ impl Driver {
     }
 
     /// Drops an acknowledgement that no response carried, so that it is not attached to the response to a later append.
-    pub(super) fn drop_echo(&mut self) {
+    pub(super) fn drop_heartbeat_ack(&mut self) {
         self.lease.granted.acknowledgement = None;
     }
 
     /// Honors the longest lease that the previous process could have granted to any leader.
-    pub(super) fn hold_old_lease(&mut self) {
+    pub(super) fn honor_previous_lease(&mut self) {
         let Lease {
             options, granted, ..
         } = &mut self.lease;
@@ -286,7 +291,7 @@ impl Driver {
     }
 
     /// Returns whether a granted lease forbids this node to vote or campaign.
-    pub(super) fn is_bound(&self) -> bool {
+    pub(super) fn is_bound_by_lease(&self) -> bool {
         self.clock.now() < self.lease.granted.until
     }
 

@@ -25,7 +25,7 @@
 //! leader promotes a node as soon as it has received a snapshot, which may be before the goal.
 //!
 //! If the inquiry fails, a dq leader helps by not promoting the node before it has reached the goal
-//! (`PeerState::shown`).
+//! (`PeerState::initial_end`).
 
 use dq_wire::EntryKind;
 
@@ -84,7 +84,7 @@ impl Driver {
     }
 
     /// Records where a leader's log ends. Returns false if the node must stay silent.
-    pub(super) fn may_answer(&mut self, append: &AppendEntries) -> bool {
+    pub(super) fn may_respond(&mut self, append: &AppendEntries) -> bool {
         let votes = self.is_voter_after(append);
         let (node, now) = (self.options.id, self.clock.now());
         let Some(lost) = &mut self.lost_log else {
@@ -135,7 +135,7 @@ impl Driver {
     }
 
     /// Makes this node a normal voter again once its durable log has reached the goal.
-    pub(super) fn settle_lost_log(&mut self) {
+    pub(super) fn finish_lost_log_catch_up(&mut self) {
         let Some(lost) = self.lost_log else {
             return;
         };
@@ -158,7 +158,7 @@ impl Driver {
 
     /// Clears the state for a node that is not a voter or is bootstrapping a cluster, and so has lost nothing that
     /// matters.
-    pub(super) fn has_lost_nothing(&mut self) {
+    pub(super) fn clear_lost_log(&mut self) {
         let lost = self.lost_log.take();
         if lost.is_some_and(|lost| lost.is_stored) {
             self.store_goal(None);
@@ -168,7 +168,7 @@ impl Driver {
     /// Persists the marker before a snapshot is installed. A snapshot says nothing about later entries, but after a
     /// restart it would pass for the whole log. This is skipped if there is only one other voter, which has all those
     /// entries and needs this node's vote.
-    pub(super) fn note_loss_before(&mut self, meta: &SnapshotMeta) {
+    pub(super) fn mark_lost_before_snapshot(&mut self, meta: &SnapshotMeta) {
         let others = voters(&meta.configuration).filter(|id| *id != self.options.id);
         if self.lost_log.is_some() && others.count() > 1 {
             self.catch_up_to(None);

@@ -232,7 +232,7 @@ pub struct Driver {
     /// The term and vote that were last submitted to the disk.
     hard_state: (u64, u64),
     incoming_snapshot: Option<SnapshotMeta>,
-    told_to_stand: Option<receive::ToldToStand>,
+    timeout_now: Option<receive::TimeoutNowRequest>,
 
     contacts: BTreeMap<u64, u64>,
     addresses: BTreeMap<u64, String>,
@@ -390,7 +390,7 @@ impl Driver {
             );
             self.leadership = Some(leadership);
             self.leadership_changes += 1;
-            self.reset_lead();
+            self.reset_leader_state();
             self.effects.push(Effect::LeadershipBegan(leadership));
         }
         result

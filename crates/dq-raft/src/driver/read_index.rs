@@ -213,7 +213,7 @@ impl Driver {
             return;
         }
         self.advance_to(now_ms);
-        self.ask_for_acknowledgements();
+        self.send_numbered_heartbeats();
         self.drain();
     }
 
@@ -249,7 +249,7 @@ impl Driver {
     }
 
     /// Sends a heartbeat with a new number to each voter that supports them.
-    pub(super) fn ask_for_acknowledgements(&mut self) {
+    pub(super) fn send_numbered_heartbeats(&mut self) {
         let peers: Vec<u64> = voters(self.configuration())
             .filter(|id| self.numbers_heartbeats(*id))
             .collect();
@@ -296,18 +296,18 @@ impl Driver {
     }
 
     /// Processes the heartbeat acknowledgement in a response from the current term, while this node is the leader.
-    pub(super) fn note_echo(&mut self, from: u64, result: &AppendEntriesResult) {
+    pub(super) fn record_heartbeat_ack(&mut self, from: u64, result: &AppendEntriesResult) {
         let Some(echo) = result.echo else { return };
         let index = &mut self.read_index;
-        let shown = match index.lost_at.get(&from) {
+        let is_current_process = match index.lost_at.get(&from) {
             Some(lost_at) => result.rejected == 0 && result.last_index > *lost_at,
             None => true,
         };
-        if shown {
+        if is_current_process {
             index.lost_at.remove(&from);
         }
         let heartbeats = &mut index.heartbeats;
-        if shown && index.numbering.insert(from) || heartbeats.missed.remove(&from) {
+        if is_current_process && index.numbering.insert(from) || heartbeats.missed.remove(&from) {
             // The peer missed the last heartbeat, and its acknowledgement may be the one that completes the quorum.
             heartbeats.asked = 0;
         }

@@ -16,7 +16,7 @@ use crate::types::{DiskOp, LogEntry};
 
 impl Pending {
     /// Returns true if no other node may learn of this write before it is durable.
-    fn is_secret(&self) -> bool {
+    fn blocks_messages(&self) -> bool {
         self.hard_state || self.change
     }
 }
@@ -30,20 +30,20 @@ impl Driver {
         let is_done = |pending: &Pending| pending.persist <= persist_id;
         while self.pending.front().is_some_and(is_done) {
             let done = self.pending.pop_front().expect("front() returned it");
-            self.note_disk_progress();
+            self.record_disk_progress();
             // raft-rs forgets that an entry is being overwritten once it has received that entry again. So if a later
             // write truncates this one's entries, do not report this one; the later write's `Ready` number covers it.
-            let overtaken = self
+            let superseded = self
                 .pending
                 .iter()
                 .any(|p| p.truncates.is_some_and(|from| from <= done.last));
-            if !overtaken {
+            if !superseded {
                 self.call(|raw| raw.on_persist_ready(done.ready));
             }
             if let Some(meta) = done.restore {
                 // Skip a snapshot that a newer one has superseded.
                 let newer = self.pending.iter().any(|p| p.restore.is_some());
-                if !newer && !overtaken && meta.index > self.applied_index() {
+                if !newer && !superseded && meta.index > self.applied_index() {
                     let index = meta.index;
                     self.call(|raw| raw.advance_apply_to(index));
                     self.effects.push(Effect::Restore(meta));
@@ -53,8 +53,8 @@ impl Driver {
                 self.send(to, message);
             }
         }
-        self.settle_lost_log();
-        self.stand_if_told();
+        self.finish_lost_log_catch_up();
+        self.campaign_if_requested();
         self.drain();
     }
 
@@ -79,7 +79,7 @@ impl Driver {
         self.read_for_followers();
         self.evict();
         self.limit_held();
-        self.drop_echo();
+        self.drop_heartbeat_ack();
     }
 
     fn handle_ready(&mut self) {
@@ -98,10 +98,10 @@ impl Driver {
         let at_once = self.translate(ready.take_messages());
         let after_disk = self.translate(ready.take_persisted_messages());
         let has_work = !ops.is_empty();
-        if pending.is_secret() {
+        if pending.blocks_messages() {
             pending.held.extend(at_once);
-        } else if let Some(secret) = self.pending.iter_mut().rev().find(|p| p.is_secret()) {
-            secret.held.extend(at_once);
+        } else if let Some(blocking) = self.pending.iter_mut().rev().find(|p| p.blocks_messages()) {
+            blocking.held.extend(at_once);
         } else {
             for (to, message) in at_once {
                 self.send(to, message);
@@ -262,7 +262,7 @@ impl Driver {
                     .map(|append| self.stamped(to, append)),
                 MessageType::MsgHeartbeat => {
                     // The next append response also counts as the response to this heartbeat.
-                    peer.heartbeat_owed = true;
+                    peer.heartbeat_pending = true;
                     self.raw
                         .raft
                         .prs()
@@ -287,7 +287,7 @@ impl Driver {
                     })
                 }
                 MessageType::MsgAppendResponse => {
-                    let echo = self.take_echo(to);
+                    let echo = self.take_heartbeat_ack(to);
                     Some(Message::AppendEntriesResult(translate::result_out(
                         &message, echo,
                     )))

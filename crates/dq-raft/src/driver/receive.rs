@@ -11,7 +11,7 @@ use raft::{SnapshotStatus, StateRole};
 
 use super::{Driver, Effect, decode_change};
 use crate::log::cache::EntryId;
-use crate::log::format::COUNTED_END;
+use crate::log::format::INDEX_END;
 use crate::membership::{TrackerTarget, voters};
 use crate::message::{
     AppendEntries, AppendEntriesResult, Echo, Message, PeerId, RequestVote, RequestVoteResult,
@@ -20,7 +20,7 @@ use crate::translate::{self, Follower, Step};
 use crate::types::SnapshotMeta;
 
 /// How many addresses of non-members to remember, in order to respond to them.
-pub(super) const STRANGERS: usize = 64;
+pub(super) const NON_MEMBERS_MAX: usize = 64;
 
 /// A message that no correct peer would send. Nothing was changed, and the caller should close the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl fmt::Display for ReceiveError {
 
 impl std::error::Error for ReceiveError {}
 
-fn refuse_unless(fine: bool, why: &'static str) -> Result<(), ReceiveError> {
+fn ensure(fine: bool, why: &'static str) -> Result<(), ReceiveError> {
     if fine {
         Ok(())
     } else {
@@ -46,7 +46,7 @@ fn refuse_unless(fine: bool, why: &'static str) -> Result<(), ReceiveError> {
 
 /// A pending TimeoutNow request from the leader.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ToldToStand {
+pub(super) struct TimeoutNowRequest {
     from: u64,
     term: u64,
     /// The leader's last entry.
@@ -71,14 +71,14 @@ impl Driver {
         if self.failed {
             return Ok(());
         }
-        refuse_unless(from.id != 0 && from.id != self.options.id, "invalid sender")?;
+        ensure(from.id != 0 && from.id != self.options.id, "invalid sender")?;
         check(&message, from.id)?;
         self.advance_to(now_ms);
         let Some(message) = self.admit(from.id, message) else {
             self.drain();
             return Ok(());
         };
-        self.note_contact(from);
+        self.record_contact(from);
         if let Some(message) = self.hold(from, message) {
             self.dispatch(from, message)?;
         }
@@ -104,17 +104,17 @@ impl Driver {
                 };
                 if self.raw.raft.leader_id == from.id {
                     let from = from.id;
-                    self.told_to_stand = Some(ToldToStand { from, term, last });
-                    self.stand_if_told();
+                    self.timeout_now = Some(TimeoutNowRequest { from, term, last });
+                    self.campaign_if_requested();
                 }
             }
         }
         Ok(())
     }
 
-    fn note_contact(&mut self, from: &PeerId) {
+    fn record_contact(&mut self, from: &PeerId) {
         let known = self.configuration().server(from.id).is_some();
-        if !known && self.addresses.len() >= STRANGERS + self.configuration().servers.len() {
+        if !known && self.addresses.len() >= NON_MEMBERS_MAX + self.configuration().servers.len() {
             let configuration = self.membership.effective().0;
             self.addresses
                 .retain(|id, _| configuration.server(*id).is_some());
@@ -131,16 +131,17 @@ impl Driver {
         for entry in &append.entries {
             let is_valid =
                 entry.kind != EntryKind::Change || decode_change(&entry.payload).is_some();
-            refuse_unless(is_valid, "a CHANGE entry without a valid configuration")?;
+            ensure(is_valid, "a CHANGE entry without a valid configuration")?;
         }
         if append.term < self.raw.raft.term {
-            self.refuse_old_leader(from, append.prev_index);
+            self.reject_stale_leader(from, append.prev_index);
             return Ok(());
         }
-        if self.is_disk_full() && !append.entries.is_empty() || self.is_crowded_by(&append) {
+        if self.is_disk_full() && !append.entries.is_empty() || self.exceeds_unstored_limit(&append)
+        {
             return Ok(());
         }
-        if !self.may_answer(&append) {
+        if !self.may_respond(&append) {
             return Ok(());
         }
         let message = translate::append_in(from, self.options.id, &append);
@@ -152,16 +153,16 @@ impl Driver {
         let matches = log.match_term(append.prev_index, append.prev_term);
         self.check_append_for_stale_configuration(&append, matches);
         self.step(message);
-        self.echo_append(from, &append, matches);
+        self.acknowledge_append(from, &append, matches);
         Ok(())
     }
 
     /// Tells a stale leader the current term. It ignores the rest of the response.
-    fn refuse_old_leader(&mut self, from: u64, position: u64) {
-        self.refuse(from, position, 0);
+    fn reject_stale_leader(&mut self, from: u64, position: u64) {
+        self.reject(from, position, 0);
     }
 
-    fn refuse(&mut self, from: u64, position: u64, last_index: u64) {
+    fn reject(&mut self, from: u64, position: u64, last_index: u64) {
         let result = AppendEntriesResult {
             term: self.raw.raft.term,
             rejected: position.max(1),
@@ -187,7 +188,7 @@ impl Driver {
         let Some(follower) = self.raw.raft.prs().get(from).map(Follower::from) else {
             return;
         };
-        self.note_echo(from, &result);
+        self.record_heartbeat_ack(from, &result);
         let mut peer = self.peers.remove(&from).unwrap_or_default();
         let steps = translate::result_in(&self.view(), &mut peer, follower, from, &result);
         self.peers.insert(from, peer);
@@ -206,11 +207,11 @@ impl Driver {
                 Step::SnapshotFailed => {
                     self.call(|raw| raw.report_snapshot(from, SnapshotStatus::Failure));
                 }
-                Step::Lost(last) => self.send_again_from(from, last),
+                Step::Lost(last) => self.restart_replication(from, last),
             }
         }
         self.forget_installed_snapshot(from);
-        self.note_faster_disks();
+        self.record_faster_disks();
     }
 
     /// Makes appends reach the first entry of the term while any follower runs C dqlite. Until a follower has
@@ -226,7 +227,7 @@ impl Driver {
     /// about a sync. raft-rs does not expect this, and would never resend the entry in this term. So the follower is
     /// probed again as at the start of a term, and does not count towards any quorum until then. A delayed message from
     /// before the acknowledgement can also trigger this, harmlessly.
-    fn send_again_from(&mut self, from: u64, last: u64) {
+    fn restart_replication(&mut self, from: u64, last: u64) {
         let node = self.options.id;
         let Some(progress) = self.raw.raft.mut_prs().get_mut(from) else {
             return;
@@ -253,7 +254,7 @@ impl Driver {
     }
 
     fn vote_requested(&mut self, from: u64, request: RequestVote) {
-        if self.is_bound() {
+        if self.is_bound_by_lease() {
             return; // whatever its flags: raft-rs would obey one that disrupts
         }
         let last = EntryId {
@@ -301,7 +302,7 @@ impl Driver {
 
     fn snapshot_received(&mut self, from: u64, term: u64, meta: SnapshotMeta) {
         if term < self.raw.raft.term {
-            self.refuse_old_leader(from, meta.index);
+            self.reject_stale_leader(from, meta.index);
             self.effects.push(Effect::Discard(meta));
             return;
         }
@@ -326,7 +327,7 @@ impl Driver {
         snapshot.set_conf_state(target.conf_state());
         self.step(message);
         if self.raw.raft.snap().is_some() {
-            self.note_loss_before(&meta);
+            self.mark_lost_before_snapshot(&meta);
             self.check_snapshot_for_stale_configuration(term, &meta);
             self.incoming_snapshot = Some(meta);
         } else {
@@ -340,14 +341,14 @@ impl Driver {
         if self.failed || term != self.raw.raft.term || self.leadership.is_some() {
             return;
         }
-        self.refuse(from, index, self.last_index());
+        self.reject(from, index, self.last_index());
         self.drain();
     }
 
     /// Campaigns if the leader sent TimeoutNow and no entries since. It waits until the log is durable, because C raft
     /// before 0.18 sends TimeoutNow right after the last entry.
-    pub(super) fn stand_if_told(&mut self) {
-        let Some(ToldToStand { from, term, last }) = self.told_to_stand else {
+    pub(super) fn campaign_if_requested(&mut self) {
+        let Some(TimeoutNowRequest { from, term, last }) = self.timeout_now else {
             return;
         };
         let raft = &self.raw.raft;
@@ -359,7 +360,7 @@ impl Driver {
         if is_valid && !self.disk_is_idle() {
             return;
         }
-        self.told_to_stand = None;
+        self.timeout_now = None;
         if is_valid {
             self.end_lease();
             self.campaigns += 1;
@@ -376,37 +377,37 @@ impl Driver {
 
 /// Checks the invariants that every message from a correct peer satisfies.
 fn check(message: &Message, from: u64) -> Result<(), ReceiveError> {
-    let counted = |index: u64| refuse_unless(index < COUNTED_END, "an index is too large");
+    let counted = |index: u64| ensure(index < INDEX_END, "an index is too large");
     let position = |index: u64, term: u64, now: u64| {
         counted(index)?;
-        refuse_unless(
+        ensure(
             (index == 0) == (term == 0),
             "a log position in which only one of index and term is 0",
         )?;
-        refuse_unless(
+        ensure(
             term <= now,
             "a log position from a later term than the message",
         )
     };
     let now = message.term();
-    refuse_unless(now > 0, "the term is 0")?;
+    ensure(now > 0, "the term is 0")?;
     match message {
         Message::AppendEntries(m) => {
             counted(m.leader_commit)?;
             position(m.prev_index, m.prev_term, now)?;
             counted(m.end())?;
             for (entry, index) in m.entries.iter().zip(m.prev_index + 1..) {
-                refuse_unless(entry.index == index, "entry indexes are not consecutive")?;
-                refuse_unless(
+                ensure(entry.index == index, "entry indexes are not consecutive")?;
+                ensure(
                     index > 1 || entry.kind == EntryKind::Change,
                     "a log that does not begin with a configuration",
                 )?;
-                refuse_unless(
+                ensure(
                     (1..=now).contains(&entry.term),
                     "an entry whose term is 0 or later than the message's",
                 )?;
                 let size = entry.payload.len();
-                refuse_unless(
+                ensure(
                     size.is_multiple_of(8),
                     "an entry whose size is not a multiple of 8",
                 )?;
@@ -416,14 +417,14 @@ fn check(message: &Message, from: u64) -> Result<(), ReceiveError> {
         Message::AppendEntriesResult(_) | Message::RequestVoteResult(_) => {}
         Message::RequestVote(m) => {
             position(m.last_index, m.last_term, now)?;
-            refuse_unless(m.candidate == from, "a vote request for another node")?;
+            ensure(m.candidate == from, "a vote request for another node")?;
         }
         Message::InstallSnapshot { meta, .. } => {
-            refuse_unless(meta.index > 0, "a snapshot without entries")?;
+            ensure(meta.index > 0, "a snapshot without entries")?;
             position(meta.index, meta.term, now)?;
             let has_voters = voters(&meta.configuration).next().is_some();
-            refuse_unless(has_voters, "a snapshot without voters")?;
-            refuse_unless(
+            ensure(has_voters, "a snapshot without voters")?;
+            ensure(
                 meta.configuration_index <= meta.index,
                 "a snapshot whose configuration is newer than its last entry",
             )?;

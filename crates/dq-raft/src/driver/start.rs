@@ -99,7 +99,7 @@ impl Driver {
             next_persist: 1,
             hard_state: (term, vote),
             incoming_snapshot: None,
-            told_to_stand: None,
+            timeout_now: None,
             contacts: BTreeMap::new(),
             addresses: BTreeMap::new(),
             reads: BTreeMap::new(),
@@ -116,8 +116,8 @@ impl Driver {
     /// process have expired.
     pub fn start(&mut self, now_ms: u64) {
         self.clock.start(now_ms);
-        self.hold_old_lease();
-        self.settle_lost_log();
+        self.honor_previous_lease();
+        self.finish_lost_log_catch_up();
         self.drain();
         self.campaign_if_alone();
         self.drain();
@@ -152,7 +152,7 @@ impl Driver {
             result
         })
         .expect("raft-rs takes the first entry of a log");
-        self.has_lost_nothing();
+        self.clear_lost_log();
         self.inquiry = inquiry::Inquiry::Closed;
         self.drain();
         true

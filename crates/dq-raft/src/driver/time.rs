@@ -88,7 +88,7 @@ impl Driver {
                 .last_tick
                 .saturating_add((ticks as u64).saturating_mul(self.clock.ticks.ms))
         });
-        let alone = self.leadership.is_none() && self.is_sole_voter() && self.is_bound();
+        let alone = self.leadership.is_none() && self.is_sole_voter() && self.is_bound_by_lease();
         let bound = if alone {
             self.granted_until()
         } else {
@@ -118,7 +118,7 @@ impl Driver {
         }
         self.clock.last_tick += due as u64 * self.clock.ticks.ms;
         self.expire_snapshots();
-        self.make_way();
+        self.transfer_if_disk_unhealthy();
         self.drain();
     }
 
@@ -173,7 +173,7 @@ impl Driver {
                 self.raw.raft.election_elapsed = 0;
                 return;
             }
-            if self.is_bound() {
+            if self.is_bound_by_lease() {
                 return; // the next tick after the lease is the one
             }
             self.campaigns += 1;
@@ -220,7 +220,7 @@ impl Driver {
             && !self.has_lost_log()
             && self.is_sole_voter()
             && self.disk_is_idle()
-            && !self.is_bound()
+            && !self.is_bound_by_lease()
     }
 
     /// Starts an election if this node is the only voter.

@@ -25,7 +25,7 @@ pub(crate) const SEGMENT_SIZE_MAX: u64 = 5 << 30;
 pub(crate) const SNAPSHOT_META_SIZE_MAX: u64 = 32 + CONFIGURATION_SIZE_MAX as u64;
 /// Indexes and metadata versions from here on are implausible and too close to overflow. The driver rejects indexes
 /// from peers well below this, so a node never writes a file that it cannot read.
-pub(crate) const COUNTED_END: u64 = 1 << 63;
+pub(crate) const INDEX_END: u64 = 1 << 63;
 /// The same limit for terms. It is higher because a single message can push C dqlite nodes, and therefore a mixed
 /// cluster, to almost any term.
 pub(crate) const TERM_END: u64 = 15 << 60;

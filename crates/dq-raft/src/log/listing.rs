@@ -3,7 +3,7 @@
 use dq_wire::disk::names::{self, FileName, SnapshotName};
 
 use crate::disk::Listed;
-use crate::log::format::COUNTED_END;
+use crate::log::format::INDEX_END;
 use crate::log::identity;
 use crate::log::plan::Segment;
 use crate::log::reserve;
@@ -36,12 +36,12 @@ impl Listing {
             match FileName::parse(name) {
                 Some(FileName::Metadata1) => listing.metadata_sizes[0] = Some(*size),
                 Some(FileName::Metadata2) => listing.metadata_sizes[1] = Some(*size),
-                Some(FileName::ClosedSegment { first, last }) if last < COUNTED_END => {
+                Some(FileName::ClosedSegment { first, last }) if last < INDEX_END => {
                     listing.closed.push(Segment { first, last });
                 }
                 Some(FileName::OpenSegment { counter }) => listing.open.push(counter),
-                Some(FileName::Snapshot(name)) if name.index < COUNTED_END => data.push(name),
-                Some(FileName::SnapshotMeta(name)) if name.index < COUNTED_END => metas.push(name),
+                Some(FileName::Snapshot(name)) if name.index < INDEX_END => data.push(name),
+                Some(FileName::SnapshotMeta(name)) if name.index < INDEX_END => metas.push(name),
                 _ if names::is_temporary(name) => listing.temporaries.push(name.clone()),
                 _ if name.starts_with("corrupt-") => listing.set_aside.push(name.clone()),
                 _ if name == names::LOCK_FILE || name == identity::IDENTITY_FILE => {}

@@ -205,7 +205,7 @@ impl Analysis {
                 corrupt(name, format!("decode content of {name}: {why}"))
             })?;
             for (what, number, end) in [
-                ("version", metadata.version, format::COUNTED_END),
+                ("version", metadata.version, format::INDEX_END),
                 ("term", metadata.term, format::TERM_END),
             ] {
                 if number >= end {
