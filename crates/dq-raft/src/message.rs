@@ -98,6 +98,14 @@ pub struct Stamp {
     pub release: bool,
 }
 
+impl Stamp {
+    /// The mark of a fast heartbeat: the release bit without a number, which means nothing otherwise.
+    pub const FAST_HEARTBEAT: Stamp = Stamp {
+        seq: 0,
+        release: true,
+    };
+}
+
 /// The answer to AppendEntries and InstallSnapshot. It does not name its request, unless it carries
 /// an acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,6 +138,8 @@ pub struct Features {
     pub pieces: bool,
     /// Its disk is full, or does not answer: it is no good leader.
     pub disk_unfit: bool,
+    /// It has a failure detector, and wants fast heartbeats.
+    pub failure_detector: bool,
 }
 
 impl Features {
@@ -140,12 +150,17 @@ impl Features {
                 self.disk_unfit,
                 raft_rpc::AppendEntriesResult::FEATURE_DISK_UNFIT,
             )
+            | bit(
+                self.failure_detector,
+                raft_rpc::AppendEntriesResult::FEATURE_FAILURE_DETECTOR,
+            )
     }
 
     fn from_bits(bits: u64) -> Features {
         Features {
             pieces: bits & raft_rpc::AppendEntriesResult::FEATURE_PIECES != 0,
             disk_unfit: bits & raft_rpc::AppendEntriesResult::FEATURE_DISK_UNFIT != 0,
+            failure_detector: bits & raft_rpc::AppendEntriesResult::FEATURE_FAILURE_DETECTOR != 0,
         }
     }
 }
@@ -431,7 +446,11 @@ mod tests {
             ..Echo::default()
         };
         let with = |pieces, disk_unfit| Echo {
-            features: Features { pieces, disk_unfit },
+            features: Features {
+                pieces,
+                disk_unfit,
+                ..Features::default()
+            },
             ..plain
         };
         for (echo, seq, features) in [

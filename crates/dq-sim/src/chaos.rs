@@ -311,6 +311,13 @@ impl World {
             Fault::StaleNames => self.restart_with_stale_names(),
             Fault::AllDisksSlow => return self.stall_all_disks(),
             Fault::StuckStandby => return self.strand_standby(),
+            Fault::ResetLeader
+            | Fault::RejectFollower
+            | Fault::RestartProxy
+            | Fault::RejectAll
+            | Fault::FlapAll
+            | Fault::BriefPause
+            | Fault::Overload => return self.raise_false_alarm(fault, node),
             _ => return false,
         }
         true
@@ -370,6 +377,7 @@ impl World {
     pub(crate) fn heal(&mut self) {
         self.net.mend_all();
         self.confiding = None;
+        self.disturbance = Default::default();
         // Statements that take longer than elections would starve writers that wait for the lock.
         self.plan.deferred_for = self.plan.deferred_for.min(20 * MS);
         // A client that leaves large answers unread while memory is short is disconnected every

@@ -79,6 +79,10 @@ pub struct Report {
     pub program_reads: u64,
     /// Deletions of databases that were acknowledged.
     pub deleted: u64,
+    /// Terms that began during the faults.
+    pub elections: u64,
+    /// Time without a leader during the faults, microseconds.
+    pub leaderless: u64,
     /// Number of nodes.
     pub nodes: usize,
     /// The time that each awaited event took, as a share of its limit, in thousandths.
@@ -170,6 +174,8 @@ pub fn run_plan(seed: u64, plan: Plan, rng: Rng, verbose: bool) -> Report {
             moments,
             program_reads: world.program_reads_done,
             deleted: world.shared.borrow().deleted,
+            elections: world.terms.map_or(0, |(first, last)| last - first),
+            leaderless: world.leaderless,
             nodes: world.plan.nodes,
             shares: std::mem::take(&mut world.shares),
             reached: world.checks[0].reached.iter().copied().collect(),

@@ -27,6 +27,7 @@ use dq_wire::disk::names::SnapshotName;
 use crate::host::{DiskWork, Host, recover_options};
 use crate::message_checks::OnDisk;
 use crate::net::LinkId;
+use crate::plan::DEFAULT_ELECTION_MS;
 use crate::plan::Plan;
 use crate::world::reads::{Asker, Readers};
 
@@ -215,6 +216,9 @@ impl Process {
         loaded.driver = loaded.driver.with_bounds(Bounds {
             unstored_bytes_max: plan.limits.unstored,
         });
+        if loaded.driver.election_timeout_ms() == DEFAULT_ELECTION_MS {
+            loaded.driver = loaded.driver.with_failure_detector();
+        }
         let hard_state = loaded.hard_state;
         let stored = BTreeMap::from([(hard_state.0, loaded.writer.last_index())]);
         let settings = command.settings();

@@ -17,6 +17,9 @@ pub(crate) const MS: u64 = 1000;
 /// Microseconds per second.
 pub(crate) const SECOND: u64 = 1000 * MS;
 
+/// The default election timeout. Nodes with this one have a failure detector.
+pub(crate) const DEFAULT_ELECTION_MS: u64 = 3000;
+
 /// Number of kinds of clients.
 const WORKLOADS: u64 = 6;
 
@@ -75,6 +78,8 @@ pub struct Plan {
     pub at_leader: u64,
     /// Duration of the phase with faults.
     pub chaos: u64,
+    /// Time from the start of that phase to the first fault.
+    pub first_fault: u64,
     /// Mean time between two faults.
     pub fault_interval: u64,
     /// The kinds of faults; a kind that is listed twice is twice as frequent.
@@ -239,6 +244,7 @@ impl Plan {
             retuned: election_ms >= 1000 && rng.chance(300),
             at_leader: *rng.pick(&[0, 500, 800]),
             chaos,
+            first_fault: 1,
             fault_interval: rng.between(election_ms / 4, election_ms * 2) * MS,
             faults,
             slow_reading: *rng.pick(&[0, 0, 500]),
@@ -267,6 +273,40 @@ impl Plan {
             plan.faults.push(Fault::Stop);
         }
         plan
+    }
+
+    /// Returns the plan of a healthy cluster with the default settings, whose leader is hit by these faults.
+    pub fn with_default_timeouts(rng: &mut Rng, faults: &[Fault]) -> Plan {
+        Plan {
+            nodes: 3,
+            mode: ReadMode::Quorum,
+            election_ms: DEFAULT_ELECTION_MS,
+            heartbeat_ms: 500,
+            delay: (20, 300),
+            disk: (30, 2 * MS),
+            deferred_for: 20 * MS,
+            clients: 1,
+            think: 40 * MS,
+            bursts: (5 * SECOND, 300 * MS),
+            churn: false,
+            alone: false,
+            standbys: false,
+            c_nodes: Vec::new(),
+            early_nodes: Vec::new(),
+            retuned: false,
+            at_leader: 1000,
+            chaos: 30 * SECOND,
+            first_fault: if faults.is_empty() { 3600 } else { 1 } * SECOND,
+            fault_interval: 500 * MS,
+            faults: faults.to_vec(),
+            slow_reading: 0,
+            limits: Limits::default(),
+            spares_majority: false,
+            leaders_disks: false,
+            c_library: false,
+            lost_questions: 0,
+            ..Plan::new(rng)
+        }
     }
 
     /// Returns the plan of a seed in which operators repeat one mistake, among some other faults.

@@ -191,6 +191,9 @@ impl AppendEntriesResult {
 
     /// The bit of `features` that says: the disk of this node is full, or does not answer.
     pub const FEATURE_DISK_UNFIT: u64 = 1 << 61;
+
+    /// The bit of `features` that says: this node has a failure detector, and wants fast heartbeats.
+    pub const FEATURE_FAILURE_DETECTOR: u64 = 1 << 60;
 }
 
 /// From a candidate: a request for a vote.

@@ -100,7 +100,7 @@ impl Shell {
                 self.again(storage::store_lease(self.host.disk(), bound_ms));
             }
             // There is no search for a cluster here.
-            Output::Applied(..) | Output::Claimed(_) => {}
+            Output::Applied(..) | Output::Claimed(_) | Output::Redial(_) => {}
             _ => unreachable!("no program reads here, and the host has carried out the rest"),
         }
     }

@@ -12,6 +12,12 @@ cases! {
     a_new_node_that_asks_no_leader: AskNoLeader => |mutant| {
         is_found(mutant, 1, |_| (!asks_its_leader()).then(|| "no question".to_owned()));
     };
+    suspicion_while_the_disk_is_busy: SuspectBeforeDurable => |mutant| {
+        is_found(mutant, 1, |_| stands_after_crash(None, false).then(|| "it stands".to_owned()));
+    };
+    suspicion_with_a_partial_log: SuspectWithoutLog => |mutant| {
+        is_found(mutant, 1, |_| stands_after_crash(Some((5, 9)), true).then(|| "it stands".to_owned()));
+    };
 }
 
 /// Lets a leader of term 5 send a heartbeat.
@@ -26,6 +32,38 @@ fn hear_leader(driver: &mut Driver) {
     };
     let heard = driver.receive(1, &peer(2), Message::AppendEntries(heartbeat));
     heard.expect("a heartbeat");
+}
+
+/// Returns whether a follower stands for election as soon as it sees its leader crash.
+fn stands_after_crash(lost_log: Option<(u64, u64)>, disk_works: bool) -> bool {
+    let recovered = Recovered {
+        lost_log,
+        ..bootstrapped(&voters(3))
+    };
+    let driver = Driver::new(options(1), recovered).expect("a log");
+    let mut driver = driver.with_failure_detector();
+    driver.start(0);
+    let heartbeat = Message::AppendEntries(AppendEntries {
+        term: 5,
+        prev_index: 9,
+        prev_term: 5,
+        leader_commit: 9,
+        entries: Vec::new(),
+        stamp: Stamp::FAST_HEARTBEAT,
+    });
+    // A node that has lost its log ignores leaders at first.
+    for now in (0..=1000).step_by(100) {
+        let heard = driver.receive(now, &peer(2), heartbeat.clone());
+        heard.expect("a heartbeat");
+    }
+    assert_eq!(driver.leader_id(), 2);
+    if disk_works {
+        driver.durable(u64::MAX);
+    }
+    driver.stream_closed(1000, 2);
+    driver.dial_failed(2);
+    (1000..1010).for_each(|now| driver.tick(now));
+    driver.role() == RaftRole::PreCandidate
 }
 
 /// Returns whether a node without a log asks its first leader whether it has a vote.

@@ -54,4 +54,6 @@ found! {
     a_proof_before_the_first_entry_of_its_own: ProofBeforeOwnEntry;
     a_change_before_the_last_one_is_committed: SecondChange;
     an_answer_without_a_log: AnswerWithoutLog;
+    suspicion_despite_a_lease: SuspectDespiteLease;
+    fast_heartbeat_that_releases_a_lease: MarkReleasesLease;
 }

@@ -5,7 +5,7 @@
 //! them.
 
 use super::plan::Fault::*;
-use super::plan::{MS, Plan};
+use super::plan::{DEFAULT_TIMEOUTS, MS, Plan};
 use crate::ReadMode;
 
 /// A rule for the confirmation of leaders, by the name of the mutant that breaks it: see the crate `dq-mutants`.
@@ -33,10 +33,12 @@ pub enum Rule {
     ProofBeforeOwnEntry,
     SecondChange,
     AnswerWithoutLog,
+    SuspectDespiteLease,
+    MarkReleasesLease,
 }
 
 /// The rules that plans are aimed at.
-pub(super) const AIMED: [Rule; 21] = [
+pub(super) const AIMED: [Rule; 23] = [
     Rule::NoProof,
     Rule::ForgetPromise,
     Rule::WaitNewPromise,
@@ -58,6 +60,8 @@ pub(super) const AIMED: [Rule; 21] = [
     Rule::ProofBeforeOwnEntry,
     Rule::SecondChange,
     Rule::AnswerWithoutLog,
+    Rule::SuspectDespiteLease,
+    Rule::MarkReleasesLease,
 ];
 
 /// Sets long leases, and nodes that restart with short timeouts.
@@ -186,6 +190,16 @@ pub(super) fn aim(plan: &mut Plan, rule: Rule) {
             plan.burst = 5 * MS;
             plan.faults = vec![Change, Change, Isolate];
             plan.at_leader = 300;
+        }
+        Rule::SuspectDespiteLease | Rule::MarkReleasesLease => {
+            // A lease lasts three times as long as the silence that the failure detector accepts.
+            plan.timeouts = vec![DEFAULT_TIMEOUTS];
+            plan.modes = vec![ReadMode::Lease, ReadMode::Lease, ReadMode::Quorum];
+            plan.faults = vec![Isolate, Mute, Crash];
+            plan.at_leader = 900;
+            (plan.burst, plan.fault_interval) = (2000 * MS, 1000 * MS);
+            (plan.read_interval, plan.write_interval) = (300 * MS, 300 * MS);
+            plan.length = 16_000 * MS;
         }
         Rule::AnswerWithoutLog => {
             // A leader that was paused continues unaware. Node 3 hears late that node 2 leads.

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use dq_wire::{Configuration, EntryKind};
 
 use super::Plan;
+use super::plan::DEFAULT_TIMEOUTS;
 use crate::c_node::{self, CNode, Program};
 use crate::kit::{last_index, peer, perform};
 use crate::{
@@ -230,6 +231,9 @@ impl Node {
             lease_found_ms: self.disk.bound_ms,
             lease_bound_ms: self.disk.bound_ms,
         });
+        if timeouts == DEFAULT_TIMEOUTS {
+            driver = driver.with_failure_detector();
+        }
         if plan.inquires {
             driver = driver.with_inquiry();
         }

@@ -10,6 +10,9 @@ use crate::rng::Rng;
 /// Microseconds per millisecond.
 pub const MS: u64 = 1000;
 
+/// The default election timeout and heartbeat interval, ms. Drivers with these have a failure detector.
+pub(super) const DEFAULT_TIMEOUTS: (u64, u64) = (3000, 500);
+
 /// The plan of a run, decided by its seed. Times in microseconds unless named.
 #[derive(Debug, Clone)]
 pub struct Plan {

@@ -39,6 +39,7 @@ pub(crate) mod admission;
 mod bounds;
 mod change;
 mod disk;
+mod failure_detector;
 mod inquiry;
 mod lease;
 mod log;
@@ -218,6 +219,7 @@ pub struct Driver {
 
     clock: time::Clock,
     campaigns: u64,
+    detector: failure_detector::FailureDetector,
 
     leadership: Option<Leadership>,
     leadership_changes: u64,
@@ -348,6 +350,7 @@ impl Driver {
             return;
         }
         self.disconnected(id);
+        self.note_connection(id, failure_detector::Connection::Lost);
         // The snapshot on the way, or its answer, is lost too. If it was installed after all, the next probe finds that
         // out.
         let peer = self.peers.get(&id);
@@ -408,6 +411,7 @@ impl Driver {
             leadership.term
         );
         self.leadership_changes += 1;
+        self.note_deposed();
         self.peers.clear();
         self.reads.clear();
         self.raw.mut_store().set_send_floor(0);

@@ -32,9 +32,9 @@ use dq_wire::Configuration;
 
 use super::Driver;
 use super::bounds::STAMPS_MAX;
+use super::failure_detector::Connection;
 use crate::membership::voters;
 use crate::message::{AppendEntriesResult, Message, Stamp};
-use crate::translate;
 
 /// Largest sequence number: 31 bits. A leader that reaches it numbers no more heartbeats in its term.
 const SEQUENCE_MAX: u32 = (1 << 31) - 1;
@@ -212,6 +212,7 @@ impl Driver {
 
     /// Reports a new connection to this peer, which has to show its kind again.
     pub fn connected(&mut self, id: u64) {
+        self.note_connection(id, Connection::Open);
         self.read_index.numbering.remove(&id);
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.found_pieces = None;
@@ -236,7 +237,7 @@ impl Driver {
     }
 
     /// Returns whether a peer acknowledges heartbeats by their numbers.
-    fn numbers_heartbeats(&self, id: u64) -> bool {
+    pub(super) fn numbers_heartbeats(&self, id: u64) -> bool {
         let left = self.read_index.heartbeats.sequence < SEQUENCE_MAX;
         left && self.read_index.numbering.contains(&id)
     }
@@ -255,12 +256,7 @@ impl Driver {
         heartbeats.asked = heartbeats.sequence;
         heartbeats.missed.clear();
         for id in peers {
-            let mut peer = self.peers.remove(&id).unwrap_or_default();
-            let progress = self.raw.raft.prs().get(id);
-            let append = progress
-                .and_then(|pr| translate::heartbeat_out(&self.view(), &mut peer, pr.into()));
-            self.peers.insert(id, peer);
-            if let Some(mut append) = append {
+            if let Some(mut append) = self.heartbeat_for(id) {
                 append.stamp = self.stamp(id);
                 self.send_when_durable(id, Message::AppendEntries(append));
             } else {

@@ -326,6 +326,7 @@ impl Driver {
             echo.features = Features {
                 pieces: true,
                 disk_unfit: self.disk_trouble().is_some(),
+                failure_detector: self.detector.is_enabled,
             };
         }
         let answer = matches!(

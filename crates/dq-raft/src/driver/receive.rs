@@ -133,6 +133,7 @@ impl Driver {
                 entry.kind != EntryKind::Change || decode_change(&entry.payload).is_some();
             refuse_unless(is_valid, "a CHANGE that is none")?;
         }
+        self.watch_append(from, &append);
         if append.term < self.raw.raft.term {
             self.refuse_old_leader(from, append.prev_index);
             return Ok(());
@@ -290,6 +291,7 @@ impl Driver {
             };
             return self.send_when_durable(from, Message::RequestVoteResult(result));
         }
+        self.give_way(&request);
         self.step(translate::vote_in(from, self.options.id, &request));
     }
 

@@ -86,6 +86,7 @@ impl Driver {
             disk: disk::DiskState::default(),
             clock: time::Clock::new(ticks),
             campaigns: 0,
+            detector: Default::default(),
             leadership: None,
             leadership_changes: 0,
             peers: BTreeMap::new(),

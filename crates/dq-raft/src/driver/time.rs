@@ -99,6 +99,7 @@ impl Driver {
             .min(self.change_deadline())
             .min(self.transfer_deadline())
             .min(self.disk_deadline())
+            .min(self.detector_deadline())
     }
 
     /// Advances the timers. Call it at [`Driver::deadline`]; early calls do no harm.
@@ -117,6 +118,7 @@ impl Driver {
             self.one_tick();
         }
         self.clock.last_tick += due as u64 * self.clock.ticks.ms;
+        self.run_detector();
         self.expire_snapshots();
         self.make_way();
         self.drain();
@@ -206,7 +208,7 @@ impl Driver {
         self.raw.raft.promotable() || before.is_some_and(|before| is_voter(before, self.options.id))
     }
 
-    fn campaign(&mut self) {
+    pub(super) fn campaign(&mut self) {
         if let Err(error) = self.call(|raw| raw.campaign()) {
             ::log::error!("node {}: cannot campaign: {error}", self.options.id);
         }

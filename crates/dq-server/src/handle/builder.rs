@@ -119,7 +119,10 @@ impl NodeBuilder {
     }
 
     /// Sets the one-way network latency, from 1 ms to an hour, from which the heartbeat (1.5 times) and election (15
-    /// times) timeouts follow; 500 and 3000 ms unless set. The same on every node.
+    /// times) timeouts follow. The same on every node.
+    ///
+    /// Unless it is set they are 500 and 3000 ms, and the nodes also run a failure detector, which replaces a crashed
+    /// leader at once and a silent one after about half a second.
     pub fn network_latency(mut self, latency: Duration) -> NodeBuilder {
         self.latency_ms = Some(millis(latency));
         self

@@ -198,7 +198,10 @@ impl NodeBuilder {
             bootstrap: self.bootstrap && (id == 1 || id == BOOTSTRAP_ID),
             recover: load::options(self.auto_recovery),
         };
-        let loaded = boot.load(&dir)?;
+        let mut loaded = boot.load(&dir)?;
+        if self.latency_ms.is_none() {
+            loaded.driver = loaded.driver.with_failure_detector();
+        }
         let temp_memory = page_memory::for_temporary_files();
         let temp = TempStore::new(self.dir.clone(), temp_memory, TEMP_DISK_FREE_MIN);
         let vfs = Vfs::register_extended(self.extension, temp).map_err(StartError::Sqlite)?;

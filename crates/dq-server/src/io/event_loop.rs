@@ -370,6 +370,9 @@ impl EventLoop {
         for id in self.parts.peers.flush(now, self.parts.poll.registry()) {
             self.give(Input::PeerLost(id));
         }
+        if self.parts.node.driver().leadership().is_none() {
+            self.parts.peers.stop_keepalive();
+        }
         let held = self.parts.node.held_bytes();
         self.heap.give_back(self.sockets.len(), held);
         // Heartbeats make turns, so this needs no deadline. On a disk that hangs there is no further look.
@@ -428,6 +431,7 @@ impl EventLoop {
         if let Err(why) = &result {
             self.parts.reads.fail(why);
         }
+        self.parts.peers.stop_keepalive();
         // Readers learn at once that no new versions will come.
         drop((self.parts.reads, self.parts.mail));
         self.parts.node.interrupt_all();

@@ -22,6 +22,7 @@ mod farewell;
 pub(crate) mod handshakes;
 mod heap;
 pub(crate) mod host;
+mod keepalive;
 pub mod lease;
 pub mod listener;
 pub(crate) mod log_writer;

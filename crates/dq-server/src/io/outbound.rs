@@ -9,7 +9,8 @@
 //! The pause is a heartbeat at first. It doubles while attempts fail and streams end early, up to four heartbeats and
 //! at most a second: a leader that waited longer would lose its leadership before it reaches a member that has
 //! returned. A node that is stopping closes its streams before it stops accepting new ones, and some applications
-//! (those of go-dqlite with their own connections) end with a panic when a new one arrives after that.
+//! (those of go-dqlite with their own connections) end with a panic when a new one arrives after that. Only a follower
+//! that may have seen its leader crash [skips the pause](Outbound::redial).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -177,6 +178,16 @@ impl<S> Outbound<S> {
         })
     }
 
+    /// Ends the pause before the next attempt to reach a peer.
+    pub fn redial(&mut self, now: u64, id: u64) {
+        if let Some(peer) = self.peers.get_mut(&id)
+            && let State::Idle { retry_at } = &mut peer.state
+        {
+            *retry_at = now;
+            peer.reopen_until = peer.reopen_until.max(now + 1);
+        }
+    }
+
     /// Returns the address of a peer; an empty text if it is not known.
     pub fn address(&self, id: u64) -> &str {
         self.peers.get(&id).map_or("", |peer| &peer.address)
@@ -315,6 +326,21 @@ mod tests {
             streams.ended(now, 2);
             assert!(now <= 1600);
         }
+    }
+
+    #[test]
+    fn redial_skips_one_pause() {
+        let mut streams = Outbound::new(HEARTBEAT_MS);
+        streams.wait(1000, 2, "b", heartbeat());
+        assert_eq!(pause(&mut streams, 1000), 0);
+        streams.connected(1000, 2, ());
+        streams.redial(2000, 2);
+        assert_eq!(streams.deadline(), None, "the stream is open");
+        streams.ended(5000, 2);
+        streams.redial(5000, 2);
+        assert_eq!(pause(&mut streams, 5000), 0);
+        streams.ended(5000, 2);
+        assert_eq!(pause(&mut streams, 5000), 2 * HEARTBEAT_MS);
     }
 
     #[test]

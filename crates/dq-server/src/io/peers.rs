@@ -16,6 +16,7 @@ use mio::event::Event;
 use mio::{Registry, Token};
 
 use super::dial::{Connector, DIAL_TIMEOUT, Link};
+use super::keepalive::Keepalive;
 use super::listener::Stream;
 use super::mailbox::{Mail, Mailbox};
 use super::outbound::{Dial, Outbound};
@@ -43,6 +44,7 @@ pub(crate) struct Peers {
     doubts: Option<Sender<String>>,
     /// The TLS error of each peer that was logged last.
     complaints: BTreeMap<u64, String>,
+    keepalive: Option<Keepalive>,
 }
 
 #[derive(Debug)]
@@ -62,6 +64,7 @@ impl Peers {
             tokens: BTreeMap::new(),
             doubts: None,
             complaints: BTreeMap::new(),
+            keepalive: None,
         }
     }
 
@@ -113,6 +116,30 @@ impl Peers {
         true
     }
 
+    /// Notes a fast heartbeat. From now on, a thread stands in for those that are overdue.
+    pub(crate) fn keep_alive(&mut self, to: u64, address: &str) {
+        if self.keepalive.is_none() {
+            // If there is no thread to be had, the next heartbeat tries again.
+            self.keepalive = Keepalive::start(self.way.clone()).ok();
+        }
+        if let Some(keepalive) = &self.keepalive {
+            keepalive.heartbeat_sent(to, address);
+        }
+    }
+
+    /// Ends that thread.
+    pub(crate) fn stop_keepalive(&mut self) {
+        self.keepalive = None;
+    }
+
+    /// Dials a peer at the next tick. Nodes of the C library, which have no identity, keep their pause: go-dqlite may panic
+    /// at a stream that arrives while its node stops.
+    pub(crate) fn redial(&mut self, now: u64, id: u64) {
+        if self.doubts.is_some() {
+            self.streams.redial(now, id);
+        }
+    }
+
     /// Returns the time at which [`tick`](Peers::tick) is due.
     pub(crate) fn deadline(&self) -> Option<u64> {
         self.streams.deadline()
@@ -139,7 +166,8 @@ impl Peers {
         }
     }
 
-    /// Handles the end of a dial. `token` is for the stream, if there is one. Returns true if there is a new one.
+    /// Handles the end of a dial. `token` is for the stream, if there is one. Returns whether there is a new one;
+    /// `None` if the attempt no longer counts.
     pub(crate) fn dialled(
         &mut self,
         now: u64,
@@ -148,9 +176,9 @@ impl Peers {
         link: io::Result<Link>,
         token: ConnId,
         registry: &Registry,
-    ) -> bool {
+    ) -> Option<bool> {
         if !self.streams.is_dialling(id, attempt) {
-            return false;
+            return None;
         }
         let connected = link.and_then(|link| {
             let (stream, tls) = link.into_parts()?;
@@ -171,12 +199,12 @@ impl Peers {
                     }
                 }
                 self.tokens.insert(token, id);
-                true
+                Some(true)
             }
             Err(error) => {
                 self.complain(id, &error);
                 self.streams.ended(now, id);
-                false
+                Some(false)
             }
         }
     }
@@ -321,6 +349,7 @@ mod tests {
             let registry = self.poll.registry();
             self.peers
                 .dialled(now, id, attempt, link, self.streams, registry)
+                .expect("the last attempt")
         }
 
         /// Waits until the peers notice that a stream has ended.

@@ -64,6 +64,8 @@ pub enum Input<'a> {
     PeerConnected(u64),
     /// The stream to this peer broke, or was closed.
     PeerLost(u64),
+    /// An attempt to open a stream to this peer has failed.
+    DialFailed(u64),
     /// Sending a snapshot to this peer makes progress.
     SnapshotProgress(u64),
     /// Sending a snapshot to this peer has ended; true if all of it was sent.
@@ -109,6 +111,8 @@ pub enum Output {
     /// The node at this address takes this one for a member of its cluster, although this one has no other member: find
     /// out which cluster is to go on.
     Claimed(String),
+    /// Open the stream to this peer again without the usual pause.
+    Redial(u64),
     /// Send a raft message to another node.
     SendPeer {
         /// The node's id.

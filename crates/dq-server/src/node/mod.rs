@@ -199,6 +199,7 @@ impl Node {
                 self.raft.driver.unreachable(id);
                 self.drive();
             }
+            Input::DialFailed(id) => self.raft.driver.dial_failed(id),
             Input::SnapshotProgress(id) => self.snapshot_goes_on(id),
             Input::SnapshotUnreadable(index) => self.snapshot_unreadable(index),
             Input::SnapshotSent(id, sent) => self.snapshot_sent(id, sent),

@@ -15,7 +15,7 @@ use super::{Node, Output};
 use crate::error::NOT_LEADER;
 use crate::exec::{Handle, TypedNull};
 use crate::node::requests::{Request, State, Task};
-use crate::node::session::{Conn, Session};
+use crate::node::session::{Conn, Session, Stage};
 
 /// Longest database name that opens, in bytes: SQLite wants name + 8 to fit in 512.
 const NAME_BYTES_MAX: usize = 504;
@@ -246,6 +246,9 @@ impl Node {
     /// Drops a connection and its state: its transaction is rolled back, its write lock released.
     pub(super) fn forget(&mut self, conn: &mut Conn) {
         let id = conn.id;
+        if let Stage::Peer { id: peer, .. } = conn.stage {
+            self.raft.driver.stream_closed(self.now, peer);
+        }
         if let Some(leader) = &mut self.leadership.leader {
             leader.forget(id);
         }

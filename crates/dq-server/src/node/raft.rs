@@ -140,6 +140,7 @@ impl Node {
             }
         }
         self.raft.effects.running = false;
+        (self.out).extend(self.raft.driver.take_redial().map(Output::Redial));
         self.adopt_leaders_cluster();
         self.name_cluster(false);
         self.snapshot_if_due();

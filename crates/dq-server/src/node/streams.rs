@@ -49,6 +49,9 @@ impl Conn {
 impl Node {
     /// Handles the messages in a peer's buffer.
     pub(super) fn peer_bytes(&mut self, conn: &mut Conn) {
+        if let Stage::Peer { id, .. } = conn.stage {
+            self.raft.driver.bytes_arrived(self.now, id);
+        }
         if let Err(why) = self.take_messages(conn) {
             log::warn!(
                 "node {}: closed a node's connection from {}: {why}",

@@ -94,6 +94,20 @@ pub enum Fault {
     AllDisksSlow,
     /// A voter goes away while the disk of the first standby hangs.
     StuckStandby,
+    /// All connections between a live leader and the other nodes are reset.
+    ResetLeader,
+    /// A firewall resets and refuses the connections between the leader and one follower.
+    RejectFollower,
+    /// Connections of other nodes to the leader are reset and refused for a moment; its own stay.
+    RestartProxy,
+    /// All connections between nodes are reset and refused for a moment.
+    RejectAll,
+    /// No node hears another for a little longer than the failure detector waits.
+    FlapAll,
+    /// The leader does not run for 200 ms.
+    BriefPause,
+    /// Nodes wait for a CPU, alone or all together.
+    Overload,
 }
 
 /// Mistakes of operators, and other situations that need a plan of their own.

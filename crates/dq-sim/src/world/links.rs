@@ -22,8 +22,9 @@ impl World {
 
     pub(super) fn delay(&mut self) -> u64 {
         let (shortest, longest) = self.plan.delay;
-        // Some messages are much later than the others.
-        let factor = if self.rng.chance(10) { 10 } else { 1 };
+        // Some messages are much later than the others, unless the delay is constant.
+        let is_late = self.rng.chance(10) && shortest != longest;
+        let factor = if is_late { 10 } else { 1 };
         self.rng.between(shortest, longest.max(shortest)) * factor
     }
 

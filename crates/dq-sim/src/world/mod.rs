@@ -19,6 +19,7 @@ mod clients;
 mod damage;
 mod disks;
 mod events;
+mod false_alarms;
 mod links;
 mod liveness;
 mod nodes;
@@ -247,6 +248,11 @@ pub(crate) struct World {
     pub(crate) confiding: Option<one_follower::Confiding>,
     /// Situations under way in which a safeguard must do no harm.
     pub(crate) trials: safeguards::Trials,
+    pub(crate) disturbance: false_alarms::Disturbance,
+    /// The highest term at the start of the faults, and now.
+    pub(crate) terms: Option<(u64, u64)>,
+    /// Time without a leader during the faults.
+    pub(crate) leaderless: u64,
     /// A leader has served since the faults ended.
     led: bool,
     /// Counts of answers and of committed entries, each with the time of its last growth.
@@ -318,6 +324,9 @@ impl World {
             phase_since: 0,
             confiding: None,
             trials: Default::default(),
+            disturbance: Default::default(),
+            terms: None,
+            leaderless: 0,
             led: false,
             progress: [(0, 0); 2],
             majority_since: 0,

@@ -421,6 +421,12 @@ impl World {
                 address,
                 message,
             } => self.send_peer(node, process, to, &address, message),
+            Output::Redial(_) if self.plan.c_library => {}
+            Output::Redial(id) => {
+                let local = self.nodes[node].clock.millis(self.now);
+                process.outbound.redial(local, id);
+                self.dial(node, process);
+            }
             Output::Poll(members) => self.ask_members(node, &members),
             Output::Applied(name, version) => process.readers.applied(name, version),
             Output::ReadReady(id, answer) => self.read_ready(node, process, id, answer),

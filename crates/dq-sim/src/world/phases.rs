@@ -21,7 +21,7 @@ impl World {
                     self.enter(Phase::Chaos);
                     self.spawn_workloads();
                     self.workers = self.tasks.len();
-                    self.after(1, Event::Fault);
+                    self.after(self.plan.first_fault, Event::Fault);
                     if self.plan.program_reads {
                         self.after(1, Event::ProgramRead);
                     }
@@ -30,6 +30,7 @@ impl World {
                 }
             }
             Phase::Chaos => {
+                self.measure_leadership(10 * MS);
                 self.look_for_progress();
                 self.look_at_trials();
                 self.continue_recovery_beside();

@@ -87,7 +87,7 @@ impl World {
     }
 
     /// Opens the streams that are due, and comes back for the next one.
-    fn dial(&mut self, node: usize, process: &mut Process) {
+    pub(super) fn dial(&mut self, node: usize, process: &mut Process) {
         let life = self.nodes[node].life;
         let local = self.nodes[node].clock.millis(self.now);
         while let Some(dial) = process.outbound.dial(local) {
@@ -151,6 +151,7 @@ impl World {
             return;
         };
         let there = self.resolve(node, process.outbound.address(to));
+        let there = there.filter(|there| !self.is_rejected(node, *there));
         let answer = there
             .filter(|there| self.gets_answer(node, *there))
             .map(|there| {
@@ -204,6 +205,7 @@ impl World {
                         self.hang_up(link, 0);
                     }
                     process.outbound.ended(local, to);
+                    process.mail.push_back(Mail::Input(Input::DialFailed(to)));
                 }
             }
             self.dial(node, &mut process);

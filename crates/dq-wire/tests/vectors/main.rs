@@ -445,6 +445,7 @@ fn every_message_between_nodes_is_as_documented() {
     let heartbeat = append(3, vec![]);
     examples.message("append-entries-heartbeat", 0, &heartbeat);
     examples.message("append-entries-seq", 42, &heartbeat);
+    examples.message("append-entries-fast", 1 << 31, &heartbeat);
     examples.old_message("append-entries-short", &heartbeat);
     let barrier = append(2, vec![entry_header(3, EntryKind::Barrier, 8)]);
     assert_eq!(barrier.payload_size(), 8);

@@ -4,6 +4,7 @@ mod bench;
 mod change;
 mod connections;
 mod disk;
+mod failure_detector;
 mod follower;
 mod leader;
 mod log_catchup;

@@ -1,6 +1,6 @@
 //! The node's outputs, each given to the socket or the thread that carries it out.
 
-use dq_raft::{DiskOp, Message, Persist};
+use dq_raft::{DiskOp, Message, Persist, Stamp};
 
 use super::EventLoop;
 use crate::exec::Job;
@@ -64,6 +64,7 @@ impl EventLoop {
                     self.parts.peers.set_cluster(id);
                 }
                 Output::Claimed(address) => self.parts.peers.doubt(address),
+                Output::Redial(id) => self.parts.peers.redial(now_ms(), id),
                 Output::SendPeer {
                     to,
                     address,
@@ -135,6 +136,9 @@ impl EventLoop {
             log::error!("message to node {to} dropped: larger than nodes accept");
             return;
         };
+        if matches!(&message, Message::AppendEntries(m) if m.stamp == Stamp::FAST_HEARTBEAT) {
+            self.parts.peers.keep_alive(to, address);
+        }
         let numbered = message.is_numbered();
         if !self
             .parts

@@ -23,8 +23,10 @@ impl EventLoop {
         let token = self.next_conn;
         self.next_conn += 1;
         let (now, registry) = (now_ms(), self.parts.poll.registry());
-        if (self.parts.peers).dialled(now, id, attempt, link, token, registry) {
-            self.give(Input::PeerConnected(id));
+        match (self.parts.peers).dialled(now, id, attempt, link, token, registry) {
+            Some(true) => self.give(Input::PeerConnected(id)),
+            Some(false) => self.give(Input::DialFailed(id)),
+            None => {}
         }
     }
 

@@ -1,0 +1,32 @@
+//! Real nodes with default settings notice a crashed leader by its connections. The simulator checks the durations.
+
+use std::time::Duration;
+
+use compat_tests::kit::{Sql, leader_of, pool_with, voters, within};
+use compat_tests::needs;
+use compat_tests::servers::{Kind, Options};
+
+/// Kills the leader of three, and returns whether a survivor has noticed that before its election timeout.
+fn crash_is_detected(options: &Options) -> bool {
+    let mut servers = voters(&[Kind::Ours; 3], options);
+    pool_with(within(30), &servers, "db").run("CREATE TABLE t (n)");
+    // Nothing shows from outside that the new voters have received a fast heartbeat.
+    std::thread::sleep(Duration::from_secs(1));
+    let leader = leader_of(&servers);
+    servers.remove(leader).kill().expect("it can be killed");
+    pool_with(within(30), &servers, "db").run("INSERT INTO t VALUES (1)");
+    let mut logs = servers.iter().map(|server| server.log());
+    logs.any(|log| log.contains("has closed its connections"))
+}
+
+#[test]
+fn crash_is_detected_by_default() {
+    needs!(Kind::Ours);
+    assert!(crash_is_detected(&Options::default()));
+}
+
+#[test]
+fn latency_setting_turns_the_detector_off() {
+    needs!(Kind::Ours);
+    assert!(!crash_is_detected(&Options::default().latency_ms(50)));
+}

@@ -1,0 +1,174 @@
+//! The failure detector, with the default timeouts.
+
+use super::bench::Bench;
+use crate::driver::{Driver, Options, RaftRole};
+use crate::kit::*;
+use crate::message::*;
+
+/// Returns node `id` of three voters, with a log that ends at 2 in term 1.
+fn node(id: u64) -> Bench {
+    let options = Options {
+        election_timeout_ms: 3000,
+        heartbeat_ms: 500,
+        ..options(id)
+    };
+    let driver = Driver::new(options, log(&voters(3), &[1])).expect("valid");
+    Bench::of(driver.with_failure_detector())
+}
+
+/// Delivers a heartbeat of node 3.
+fn hear(bench: &mut Bench, stamp: Stamp) {
+    let heartbeat = AppendEntries {
+        term: 1,
+        prev_index: 2,
+        prev_term: 1,
+        leader_commit: 2,
+        entries: Vec::new(),
+        stamp,
+    };
+    bench.receive(3, Message::AppendEntries(heartbeat));
+    bench.durable();
+}
+
+fn follower(id: u64) -> Bench {
+    let mut bench = node(id);
+    hear(&mut bench, Stamp::FAST_HEARTBEAT);
+    bench
+}
+
+fn see_crash(bench: &mut Bench) {
+    bench.driver.stream_closed(bench.now, 3);
+    bench.driver.dial_failed(3);
+}
+
+/// Returns the time until the node starts a pre-vote, ms.
+fn time_to_stand(bench: &mut Bench) -> u64 {
+    let start = bench.now;
+    while bench.driver.role() != RaftRole::PreCandidate {
+        bench.now = bench.now.max(bench.driver.deadline());
+        bench.input(Driver::tick);
+    }
+    bench.now - start
+}
+
+#[test]
+fn crash_starts_staggered_pre_votes() {
+    for (id, expected) in [(1, 0), (2, 20)] {
+        let mut bench = follower(id);
+        see_crash(&mut bench);
+        assert_eq!(time_to_stand(&mut bench), expected);
+    }
+}
+
+#[test]
+fn one_broken_direction_is_not_a_crash() {
+    let mut bench = follower(1);
+    bench.driver.dial_failed(3);
+    assert_eq!(time_to_stand(&mut bench), 500);
+    let mut bench = follower(1);
+    bench.driver.stream_closed(bench.now, 3);
+    assert_eq!(time_to_stand(&mut bench), 1500);
+}
+
+#[test]
+fn redial_is_requested_once_both_streams_have_ended() {
+    let mut bench = follower(1);
+    bench.driver.stream_closed(bench.now, 3);
+    assert_eq!(bench.driver.take_redial(), None);
+    for expected in [Some(3), None] {
+        bench.driver.unreachable(3);
+        assert_eq!(bench.driver.take_redial(), expected);
+        bench.driver.connected(3);
+    }
+}
+
+#[test]
+fn silence_adapts_to_recent_gaps() {
+    for (calm_ms, expected) in [(0, 1200), (59_000, 1200), (121_000, 500)] {
+        let mut bench = follower(1);
+        bench.pass(400);
+        for _ in 0..=calm_ms / 100 {
+            hear(&mut bench, Stamp::FAST_HEARTBEAT);
+            bench.pass(100);
+        }
+        assert_eq!(100 + time_to_stand(&mut bench), expected);
+    }
+}
+
+#[test]
+fn own_stall_is_not_silence() {
+    let mut bench = follower(1);
+    bench.now += 1000;
+    assert_eq!(time_to_stand(&mut bench), 350);
+}
+
+#[test]
+fn part_of_a_message_is_not_silence() {
+    let mut bench = follower(1);
+    for _ in 0..20 {
+        bench.pass(100);
+        bench.driver.bytes_arrived(bench.now, 3);
+    }
+    assert_eq!(time_to_stand(&mut bench), 500);
+}
+
+#[test]
+fn unmarked_heartbeats_keep_the_election_timeout() {
+    for mut bench in [node(1), follower(1)] {
+        for _ in 0..11 {
+            bench.pass(100);
+            hear(&mut bench, Stamp::default());
+        }
+        see_crash(&mut bench);
+        assert!(time_to_stand(&mut bench) >= 2900);
+    }
+}
+
+#[test]
+fn false_alarm_is_not_repeated() {
+    let mut bench = follower(1);
+    see_crash(&mut bench);
+    assert_eq!(time_to_stand(&mut bench), 0);
+    hear(&mut bench, Stamp::FAST_HEARTBEAT);
+    see_crash(&mut bench);
+    assert!(time_to_stand(&mut bench) >= 2900);
+}
+
+#[test]
+fn crossing_pre_votes_leave_one_candidate() {
+    for (id, other, expected) in [(1, 2, RaftRole::PreCandidate), (2, 1, RaftRole::Follower)] {
+        let mut bench = follower(id);
+        see_crash(&mut bench);
+        time_to_stand(&mut bench);
+        let request = RequestVote {
+            term: 2,
+            candidate: other,
+            last_index: 2,
+            last_term: 1,
+            disrupt_leader: false,
+            pre_vote: true,
+        };
+        bench.receive(other, Message::RequestVote(request));
+        assert_eq!(bench.driver.role(), expected);
+    }
+}
+
+#[test]
+fn heartbeats_are_marked_unless_a_voter_lacks_the_detector() {
+    let mut detects = Echo::default();
+    detects.features.failure_detector = true;
+    for (third, marked) in [(Some(detects), true), (dq(), false), (None, false)] {
+        let mut bench = node(1);
+        time_to_stand(&mut bench);
+        bench.elect();
+        bench.receive(2, result(2, 0, 3, Some(detects)));
+        bench.receive(3, result(2, 0, 3, third));
+        bench.sent();
+        bench.pass(1000);
+        let sent = bench.sent();
+        let count = |id| sent.iter().filter(|(to, _)| *to == id).count();
+        assert_eq!((count(2), count(3)), (12, if marked { 12 } else { 2 }));
+        let marks = sent.iter().filter(|(_, message)| message.is_numbered());
+        assert_eq!(marks.count(), if marked { 20 } else { 0 });
+    }
+}
