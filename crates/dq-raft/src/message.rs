@@ -97,6 +97,14 @@ pub struct Stamp {
     pub release: bool,
 }
 
+impl Stamp {
+    /// The mark of a fast heartbeat: the release bit without a number, which means nothing otherwise.
+    pub const FAST_HEARTBEAT: Stamp = Stamp {
+        seq: 0,
+        release: true,
+    };
+}
+
 /// The response to AppendEntries and InstallSnapshot. It does not identify its request, unless it carries a heartbeat
 /// acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,6 +137,8 @@ pub struct Features {
     pub pieces: bool,
     /// The node's disk is full or hung, so it would make a poor leader.
     pub disk_unfit: bool,
+    /// It has a failure detector, and wants fast heartbeats.
+    pub failure_detector: bool,
 }
 
 impl Features {
@@ -139,12 +149,17 @@ impl Features {
                 self.disk_unfit,
                 raft_rpc::AppendEntriesResult::FEATURE_DISK_UNFIT,
             )
+            | bit(
+                self.failure_detector,
+                raft_rpc::AppendEntriesResult::FEATURE_FAILURE_DETECTOR,
+            )
     }
 
     fn from_bits(bits: u64) -> Features {
         Features {
             pieces: bits & raft_rpc::AppendEntriesResult::FEATURE_PIECES != 0,
             disk_unfit: bits & raft_rpc::AppendEntriesResult::FEATURE_DISK_UNFIT != 0,
+            failure_detector: bits & raft_rpc::AppendEntriesResult::FEATURE_FAILURE_DETECTOR != 0,
         }
     }
 }
@@ -429,7 +444,11 @@ mod tests {
             ..Echo::default()
         };
         let with = |pieces, disk_unfit| Echo {
-            features: Features { pieces, disk_unfit },
+            features: Features {
+                pieces,
+                disk_unfit,
+                ..Features::default()
+            },
             ..plain
         };
         for (echo, seq, features) in [

@@ -101,7 +101,7 @@ impl Harness {
                 self.feed(storage::store_lease(self.host.disk(), bound_ms));
             }
             // The harness has no cluster discovery.
-            Output::Applied(..) | Output::Claimed(_) => {}
+            Output::Applied(..) | Output::Claimed(_) | Output::Redial(_) => {}
             _ => {
                 unreachable!("the harness makes no in-process reads, and the host handles the rest")
             }

@@ -54,4 +54,6 @@ found! {
     read_confirmed_before_own_entry: ProofBeforeOwnEntry;
     overlapping_membership_changes: SecondChange;
     response_without_log: AnswerWithoutLog;
+    suspicion_despite_a_lease: SuspectDespiteLease;
+    fast_heartbeat_that_releases_a_lease: MarkReleasesLease;
 }

@@ -10,6 +10,9 @@ use crate::rng::Rng;
 /// Microseconds per millisecond.
 pub const MS: u64 = 1000;
 
+/// The default election timeout and heartbeat interval, ms. Drivers with these have a failure detector.
+pub(super) const DEFAULT_TIMEOUTS: (u64, u64) = (3000, 500);
+
 /// The parameters of a run, derived from its seed. Times are in microseconds unless stated otherwise.
 #[derive(Debug, Clone)]
 pub struct Plan {

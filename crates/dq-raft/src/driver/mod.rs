@@ -38,6 +38,7 @@ pub(crate) mod admission;
 mod bounds;
 mod change;
 mod disk;
+mod failure_detector;
 mod inquiry;
 mod lease;
 mod log;
@@ -217,6 +218,7 @@ pub struct Driver {
 
     clock: time::Clock,
     campaigns: u64,
+    detector: failure_detector::FailureDetector,
 
     leadership: Option<Leadership>,
     leadership_changes: u64,
@@ -347,6 +349,7 @@ impl Driver {
             return;
         }
         self.disconnected(id);
+        self.note_connection(id, failure_detector::Connection::Lost);
         // Any in-flight snapshot, or its response, is lost too. If it was installed after all, the next probe will show
         // that.
         let peer = self.peers.get(&id);
@@ -407,6 +410,7 @@ impl Driver {
             leadership.term
         );
         self.leadership_changes += 1;
+        self.note_deposed();
         self.peers.clear();
         self.reads.clear();
         self.raw.mut_store().set_send_floor(0);

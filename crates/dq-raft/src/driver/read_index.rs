@@ -34,9 +34,9 @@ use dq_wire::Configuration;
 
 use super::Driver;
 use super::bounds::STAMPS_MAX;
+use super::failure_detector::Connection;
 use crate::membership::voters;
 use crate::message::{AppendEntriesResult, Message, Stamp};
-use crate::translate;
 
 /// The largest sequence number, which has 31 bits. A leader that reaches it sends unnumbered heartbeats for the rest of
 /// its term.
@@ -219,6 +219,7 @@ impl Driver {
 
     /// Reports a new connection to this peer, which must show again which implementation it runs.
     pub fn connected(&mut self, id: u64) {
+        self.note_connection(id, Connection::Open);
         self.read_index.numbering.remove(&id);
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.found_pieces = None;
@@ -243,7 +244,7 @@ impl Driver {
     }
 
     /// Returns whether a peer can be sent numbered heartbeats.
-    fn numbers_heartbeats(&self, id: u64) -> bool {
+    pub(super) fn numbers_heartbeats(&self, id: u64) -> bool {
         let left = self.read_index.heartbeats.sequence < SEQUENCE_MAX;
         left && self.read_index.numbering.contains(&id)
     }
@@ -262,12 +263,7 @@ impl Driver {
         heartbeats.asked = heartbeats.sequence;
         heartbeats.missed.clear();
         for id in peers {
-            let mut peer = self.peers.remove(&id).unwrap_or_default();
-            let progress = self.raw.raft.prs().get(id);
-            let append = progress
-                .and_then(|pr| translate::heartbeat_out(&self.view(), &mut peer, pr.into()));
-            self.peers.insert(id, peer);
-            if let Some(mut append) = append {
+            if let Some(mut append) = self.heartbeat_for(id) {
                 append.stamp = self.stamp(id);
                 self.send_when_durable(id, Message::AppendEntries(append));
             } else {

@@ -133,6 +133,7 @@ impl Driver {
                 entry.kind != EntryKind::Change || decode_change(&entry.payload).is_some();
             ensure(is_valid, "a CHANGE entry without a valid configuration")?;
         }
+        self.watch_append(from, &append);
         if append.term < self.raw.raft.term {
             self.reject_stale_leader(from, append.prev_index);
             return Ok(());
@@ -291,6 +292,7 @@ impl Driver {
             };
             return self.send_when_durable(from, Message::RequestVoteResult(result));
         }
+        self.give_way(&request);
         self.step(translate::vote_in(from, self.options.id, &request));
     }
 
