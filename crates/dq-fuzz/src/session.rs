@@ -1,123 +1,123 @@
-//! Clients: requests in any order, cut and split anywhere, damaged, from several connections that come
-//! and go, while jobs and the disk take their time.
+//! Fuzzes the client protocol. Requests arrive in any order, truncated, fragmented or corrupted, on several connections
+//! that come and go, while jobs and disk writes are delayed.
 
 use arbitrary::{Result, Unstructured};
 use dq_wire::header::PROTOCOL_V1;
 use dq_wire::request::Request;
 use dq_wire::{ParamsBuf, ValueRef};
 
+use crate::harness::{Answer, Harness, Setup, exec, open, opening, probe_response, query};
 use crate::reached::Reached;
-use crate::shell::{Answer, Setup, Shell, described, exec, open, opening, query};
-use crate::{sql, stops};
+use crate::{shutdown, sql};
 
-/// Most events per input.
+/// The maximum number of events per input.
 const EVENTS_MAX: usize = 300;
 
-/// Most connections at the same time.
+/// The maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 8;
 
-/// Turns of the loop after which a small write and a small read are answered.
+/// The number of loop iterations within which a small write and a small read must complete.
 const BYSTANDER_TURNS: usize = 4;
 
-/// Bytes at the end of an input that choose the events around a stop.
+/// The number of bytes at the end of an input that choose the events around a shutdown.
 const STOP_BYTES: usize = 96;
 
-/// Events that the corpus has to reach.
-pub const REACHES: &[&str] = &[
-    "answer: SQL error",
-    "answer: busy",
-    "answer: database",
-    "answer: disk full",
-    "answer: files",
-    "answer: not found",
-    "answer: not leader",
-    "answer: result",
-    "answer: rows",
-    "answer: statement",
+/// The events that the corpus must cover.
+pub const REQUIRED_EVENTS: &[&str] = &[
+    "response: SQL error",
+    "response: busy",
+    "response: database",
+    "response: disk full",
+    "response: files",
+    "response: not found",
+    "response: not leader",
+    "response: result",
+    "response: rows",
+    "response: statement",
     "bystander served",
     "connection paused",
     "disk: append",
     "disk: prune",
     "job for a worker",
-    "members asked how they are",
+    "members probed",
     "restart",
-    "said: entries",
-    "said: take over",
+    "sent: entries",
+    "sent: TimeoutNow",
     "snapshot taken",
     "stopped",
 ];
 
-/// Runs a session. Afterwards the node has to serve, unless it was removed or lost its vote, and a start has to find
-/// everything on its disk that it holds.
+/// Runs a session. Afterwards the node must still serve clients, unless it was removed or demoted, and a restart must
+/// recover its whole state from disk.
 ///
 /// # Panics
-/// If the node does, or breaks a guarantee.
+/// If the node panics or violates a guarantee.
 pub fn run(bytes: &[u8]) -> Reached {
     run_after(&[], bytes)
 }
 
-/// As [`run`], after a client has sent each of these queries. Their long jobs are still to be run, and every second of
-/// these clients has left.
+/// Like [`run`], but first sends each of these queries from its own client. Their long jobs stay pending, and every
+/// other one of those clients disconnects.
 ///
 /// # Panics
-/// As [`run`].
+/// See [`run`].
 pub fn run_after(greedy: &[&str], bytes: &[u8]) -> Reached {
     let mut u = Unstructured::new(bytes);
     let choice: u8 = u.arbitrary().unwrap_or_default();
-    let mut shell = Shell::start(Setup::of(choice, true));
-    // The node may have granted a lease.
-    shell.pass(10_000);
+    let mut harness = Harness::start(Setup::of(choice, true));
+    // Wait out any lease that the node may have granted.
+    harness.pass(10_000);
     if choice & 16 == 0 {
-        begin(&mut shell);
+        begin(&mut harness);
     }
-    // Every second node is stopped in the end.
-    let stops = choice & 32 != 0;
-    if stops {
-        stops::prepare(&mut shell);
+    // Half of all sessions end with a graceful shutdown.
+    let shutdown = choice & 32 != 0;
+    if shutdown {
+        shutdown::prepare(&mut harness);
     }
     let members = u.ratio(1, 8).unwrap_or(false);
     let mut bystander = Bystander::default();
     for (number, sql) in greedy.iter().enumerate() {
-        begin_greedy(&mut shell, sql, number % 2 == 1);
-        bystander.is_served(&mut shell);
+        begin_greedy(&mut harness, sql, number % 2 == 1);
+        bystander.check_served(&mut harness);
     }
     for _ in 0..EVENTS_MAX {
-        if u.is_empty() || event(&mut u, &mut shell, members, &mut bystander).is_err() {
+        if u.is_empty() || event(&mut u, &mut harness, members, &mut bystander).is_err() {
             break;
         }
-        assert_eq!(shell.fatal, None, "clients have stopped the node");
+        assert_eq!(harness.fatal, None, "clients have stopped the node");
     }
-    bystander.leave(&mut shell);
-    if stops && !members {
+    bystander.leave(&mut harness);
+    if shutdown && !members {
         let last = bytes.len().saturating_sub(STOP_BYTES);
-        stops::run(&mut Unstructured::new(&bytes[last..]), &mut shell);
-        return shell.reached;
+        shutdown::run(&mut Unstructured::new(&bytes[last..]), &mut harness);
+        return harness.reached;
     }
-    for id in shell.connections() {
-        shell.close(id);
+    for id in harness.connections() {
+        harness.close(id);
     }
-    shell.settle();
-    // Changes of members are given up when those do not answer.
-    shell.pass(60_000);
-    shell.settle();
-    let status = shell.machine.status();
+    harness.settle();
+    // Membership changes time out if the members do not respond.
+    harness.pass(60_000);
+    harness.settle();
+    let status = harness.machine.status();
     assert_eq!(
         (status.connections, status.client_memory),
         (0, 0),
         "members: {members}"
     );
-    // A node that is a spare now, or was removed, need not serve.
+    // A node that was demoted or removed need not serve clients.
     if members {
-        shell.reopened();
+        harness.reopened();
     } else {
-        serves(&mut shell);
-        shell.starts_again();
+        check_serves(&mut harness);
+        harness.check_restart();
     }
-    assert_eq!(shell.fatal, None, "clients have stopped the node");
-    shell.reached
+    assert_eq!(harness.fatal, None, "clients have stopped the node");
+    harness.reached
 }
 
-/// Returns the database of a connection: entries of several databases can be applied together.
+/// Picks a connection's database. There are two, so that entries for different databases get applied together.
 fn database(id: u64) -> &'static [u8] {
     match id % 3 {
         0 => b"e",
@@ -125,96 +125,96 @@ fn database(id: u64) -> &'static [u8] {
     }
 }
 
-/// Makes tables and opens two connections.
-fn begin(shell: &mut Shell) {
+/// Opens two connections and creates the tables.
+fn begin(harness: &mut Harness) {
     for _ in 0..2 {
-        let id = shell.connect();
+        let id = harness.connect();
         let tables = sql::TABLES.map(exec).concat();
-        shell.send(id, &[opening(database(id)), tables].concat());
-        shell.settle();
-        assert_eq!(shell.answers(id), [4, 6, 6]);
+        harness.send(id, &[opening(database(id)), tables].concat());
+        harness.settle();
+        assert_eq!(harness.responses(id), [4, 6, 6]);
     }
 }
 
-fn begin_greedy(shell: &mut Shell, sql: &str, leaves: bool) {
-    shell.defer_jobs = true;
-    let id = shell.connect();
-    shell.send(id, &[opening(database(id)), query(sql)].concat());
+fn begin_greedy(harness: &mut Harness, sql: &str, leaves: bool) {
+    harness.defer_jobs = true;
+    let id = harness.connect();
+    harness.send(id, &[opening(database(id)), query(sql)].concat());
     if leaves {
-        shell.close(id);
+        harness.close(id);
     }
 }
 
-/// A client that does nothing but small writes and reads, in a database of its own.
+/// A well-behaved client that only does small writes and reads in its own database.
 #[derive(Debug, Default)]
 struct Bystander {
     conn: Option<u64>,
 }
 
 impl Bystander {
-    /// Writes and reads a row while other clients are in the middle of anything.
+    /// Writes and reads a row, whatever the other clients are in the middle of.
     ///
     /// # Panics
-    /// If the answers depend on a job, an answer or a request of another client.
-    fn is_served(&mut self, shell: &mut Shell) {
-        if !shell.machine.status().leading {
+    /// If it has to wait for another client's job, response or request.
+    fn check_served(&mut self, harness: &mut Harness) {
+        if !harness.machine.status().leading {
             return; // it has just started again
         }
-        shell.disk_full(false);
+        harness.disk_full(false);
         let mut bytes = Vec::new();
         let mut want = Vec::new();
         let id = self.conn.unwrap_or_else(|| {
             bytes = opening(b"bystander");
             bytes.extend(exec("CREATE TABLE IF NOT EXISTS seen (n)"));
             want.extend([4, 6]);
-            shell.connect()
+            harness.connect()
         });
         self.conn = Some(id);
         bytes.extend(exec("INSERT INTO seen VALUES (1)"));
         bytes.extend(query("SELECT * FROM seen ORDER BY rowid DESC LIMIT 1"));
         want.extend([6, 7]);
-        shell.send(id, &bytes);
+        harness.send(id, &bytes);
         for _ in 0..BYSTANDER_TURNS {
-            while shell.run_job_of(id) || shell.finish_disk() {}
-            shell.turn();
+            while harness.run_job_of(id) || harness.finish_disk() {}
+            harness.turn();
         }
-        let results = shell.results(id);
+        let results = harness.results(id);
         let kinds: Vec<u8> = results.iter().map(|(kind, _)| *kind).collect();
-        assert_eq!(kinds, want, "another client waits: {results:?}");
-        shell.reached.note("bystander served");
+        assert_eq!(kinds, want, "the bystander was blocked: {results:?}");
+        harness.reached.note("bystander served");
     }
 
-    fn leave(self, shell: &mut Shell) {
+    fn leave(self, harness: &mut Harness) {
         if let Some(id) = self.conn {
-            shell.close(id);
+            harness.close(id);
         }
     }
 }
 
 /// Checks that a new client can write and read.
-fn serves(shell: &mut Shell) {
+fn check_serves(harness: &mut Harness) {
     let requests = [
         exec("CREATE TABLE alive (n)"),
         exec("INSERT INTO alive VALUES (1)"),
         query("SELECT * FROM alive"),
     ];
-    let id = shell.connect_to(b"afterwards", &requests);
-    shell.settle();
-    assert_eq!(shell.answers(id), [4, 6, 6, 7]);
-    shell.close(id);
+    let id = harness.connect_to(b"afterwards", &requests);
+    harness.settle();
+    assert_eq!(harness.responses(id), [4, 6, 6, 7]);
+    harness.close(id);
 }
 
 fn event(
     u: &mut Unstructured<'_>,
-    shell: &mut Shell,
+    harness: &mut Harness,
     members: bool,
     bystander: &mut Bystander,
 ) -> Result<()> {
-    let mut connections = shell.connections();
+    let mut connections = harness.connections();
     connections.retain(|id| bystander.conn != Some(*id));
     let kind = u.int_in_range(0..=23)?;
     if connections.is_empty() || kind == 0 && connections.len() < CONNECTIONS_MAX {
-        return connect(u, shell);
+        return connect(u, harness);
     }
     let id = *u.choose(&connections)?;
     match kind {
@@ -224,58 +224,58 @@ fn event(
                 request(u, members, &mut bytes)?;
             }
             if u.ratio(1, 6)? {
-                damage(u, &mut bytes)?;
+                corrupt(u, &mut bytes)?;
             }
-            send(u, shell, id, &bytes)?;
+            send(u, harness, id, &bytes)?;
         }
         10 => {
             let count = u.int_in_range(0..=64)?.min(u.len());
             let bytes = u.bytes(count)?;
-            shell.send(id, bytes);
+            harness.send(id, bytes);
         }
         11 => {
-            // Most of a large request, without its end.
+            // The start of a large request, without its end.
             let words: u32 = u.int_in_range(1..=1 << 15)?;
             let mut bytes = words.to_le_bytes().to_vec();
             bytes.extend([u.int_in_range(0..=20)?, 0, 0, 0]);
             bytes.resize(u.int_in_range(8..=8 * words as usize)?, 0);
-            shell.send(id, &bytes);
+            harness.send(id, &bytes);
         }
-        12 => shell.close(id),
-        13 => shell.end_sending(id),
-        14 => shell.read(id, u.arbitrary()?),
-        15 => shell.pass(u.int_in_range(0..=3000)?),
-        16 => shell.turn(),
-        17 => _ = shell.run_job(),
-        18 => _ = shell.finish_disk(),
+        12 => harness.close(id),
+        13 => harness.end_sending(id),
+        14 => harness.read(id, u.arbitrary()?),
+        15 => harness.pass(u.int_in_range(0..=3000)?),
+        16 => harness.turn(),
+        17 => _ = harness.run_job(),
+        18 => _ = harness.finish_disk(),
         19 => {
-            shell.defer_jobs = u.arbitrary()?;
-            shell.defer_disk = u.arbitrary()?;
+            harness.defer_jobs = u.arbitrary()?;
+            harness.defer_disk = u.arbitrary()?;
         }
-        20 => shell.disk_full(u.ratio(1, 4)?),
+        20 => harness.disk_full(u.ratio(1, 4)?),
         21 if u.ratio(1, 4)? => {
-            shell.restart();
+            harness.restart();
             bystander.conn = None;
         }
-        21 if members => shell.hand_over(),
-        22 | 23 if members => members_answer(u, shell)?,
-        // With members that do not exist, there may be no leader.
-        22 => bystander.is_served(shell),
-        _ => shell.turn(),
+        21 if members => harness.transfer_leadership(),
+        22 | 23 if members => members_respond(u, harness)?,
+        // Only without membership changes, which can add nonexistent voters and leave no leader.
+        22 => bystander.check_served(harness),
+        _ => harness.turn(),
     }
     if u.ratio(1, 2)? {
-        shell.turn();
+        harness.turn();
     }
     Ok(())
 }
 
-/// Lets the other members do what the node asks of them, mostly.
-fn members_answer(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
+/// Makes the other members respond to the node, usually positively.
+fn members_respond(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
     let weight = u.int_in_range(0..=3)?;
     let alive = u.ratio(3, 4)?;
-    shell.answer_poll(|id| alive.then(|| described(id % 2, weight)));
+    harness.answer_poll(|id| alive.then(|| probe_response(id % 2, weight)));
     for _ in 0..u.int_in_range(1..=4)? {
-        let answers = [
+        let responses = [
             Answer::Yes,
             Answer::Yes,
             Answer::Yes,
@@ -283,16 +283,16 @@ fn members_answer(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
             Answer::YesLikeC,
             Answer::Nothing,
         ];
-        if !shell.answer_oldest(*u.choose(&answers)?) {
+        if !harness.respond_to_oldest(*u.choose(&responses)?) {
             break;
         }
     }
     Ok(())
 }
 
-/// Opens a connection, which mostly begins with a valid greeting.
-fn connect(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
-    let id = shell.connect();
+/// Opens a connection, usually with a valid handshake.
+fn connect(u: &mut Unstructured<'_>, harness: &mut Harness) -> Result<()> {
+    let id = harness.connect();
     let is_valid = u.ratio(15, 16)?;
     let word = if is_valid {
         PROTOCOL_V1
@@ -303,28 +303,28 @@ fn connect(u: &mut Unstructured<'_>, shell: &mut Shell) -> Result<()> {
     if u.ratio(7, 8)? {
         bytes.extend(open(database(id)));
     }
-    send(u, shell, id, &bytes)
+    send(u, harness, id, &bytes)
 }
 
-/// Sends bytes in pieces.
-fn send(u: &mut Unstructured<'_>, shell: &mut Shell, id: u64, bytes: &[u8]) -> Result<()> {
+/// Sends bytes in several chunks.
+fn send(u: &mut Unstructured<'_>, harness: &mut Harness, id: u64, bytes: &[u8]) -> Result<()> {
     let mut rest = bytes;
     for _ in 0..u.int_in_range(0..=3)? {
         let (piece, later) = rest.split_at(u.int_in_range(0..=rest.len())?);
-        shell.send(id, piece);
+        harness.send(id, piece);
         rest = later;
         if u.ratio(1, 4)? {
-            shell.turn();
+            harness.turn();
         }
     }
     if !rest.is_empty() && u.ratio(15, 16)? {
-        shell.send(id, rest);
+        harness.send(id, rest);
     }
     Ok(())
 }
 
-/// Changes a few bytes, or truncates.
-pub(crate) fn damage(u: &mut Unstructured<'_>, bytes: &mut Vec<u8>) -> Result<()> {
+/// Corrupts a few bytes, or truncates.
+pub(crate) fn corrupt(u: &mut Unstructured<'_>, bytes: &mut Vec<u8>) -> Result<()> {
     for _ in 0..u.int_in_range(1..=3)? {
         if bytes.is_empty() {
             return Ok(());
@@ -340,7 +340,7 @@ pub(crate) fn damage(u: &mut Unstructured<'_>, bytes: &mut Vec<u8>) -> Result<()
     Ok(())
 }
 
-/// Returns a text of SQL: one of the dictionary, several of them, or any bytes.
+/// Returns a SQL string: one or more dictionary entries, or arbitrary bytes.
 fn text(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     let mut text = u.choose(sql::TEXTS)?.as_bytes().to_vec();
     match u.int_in_range(0..=9)? {
@@ -350,7 +350,7 @@ fn text(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
                 text.extend(u.choose(sql::TEXTS)?.as_bytes());
             }
         }
-        1 => damage(u, &mut text)?,
+        1 => corrupt(u, &mut text)?,
         2 => {
             let count = u.int_in_range(0..=40)?.min(u.len());
             text = u.bytes(count)?.to_vec();
@@ -366,7 +366,7 @@ fn params(u: &mut Unstructured<'_>) -> Result<ParamsBuf> {
     let blob = vec![7; 3000];
     let mut values = Vec::new();
     if u.ratio(1, 32)? {
-        // More parameters than the older form of a tuple can count.
+        // More parameters than the older tuple format can count.
         values.resize(u.int_in_range(250..=300)?, ValueRef::Integer(3));
     }
     for _ in 0..u.int_in_range(0..=4)? {
@@ -396,7 +396,7 @@ fn request(u: &mut Unstructured<'_>, members: bool, out: &mut Vec<u8>) -> Result
     let names: [&[u8]; 6] = [b"d", b"e", b"", b":memory:", b"d-wal", &[b'x'; 600]];
     let server = match u.int_in_range(1..=3)? {
         server if members => server,
-        // The only member refuses changes of itself, and there is no node 0.
+        // A sole member rejects changes to itself, and there is no node 0.
         server => server % 2,
     };
     let address = server.to_string().into_bytes();

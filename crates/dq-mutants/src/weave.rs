@@ -1,18 +1,18 @@
-//! Functions with several bodies, one of which is chosen when the program starts.
+//! Gives each mutated function several bodies, one of which is selected at run time.
 //!
-//! The source is formatted by rustfmt, so indentation shows where a function ends, and no parser is needed.
+//! The source is formatted by rustfmt, so indentation shows where a function ends and no parser is needed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::diff::Hunk;
 
-/// Chooses a body: the first line of the function.
+/// The first line of a mutated function, which selects a body.
 const CHOICE: &str = "static MUTANT: ::std::sync::LazyLock<Option<String>> = \
                       ::std::sync::LazyLock::new(|| ::std::env::var(\"DQ_MUTANT\").ok()); \
                       match MUTANT.as_deref() {";
 
-/// Lines of a source file that other lines replace.
+/// A replacement for a range of source lines.
 struct Edit<'a> {
     lines: Range<usize>,
     new: &'a [String],
@@ -29,13 +29,13 @@ struct Function {
     close: usize,
 }
 
-/// Returns a source file in which each function that these mutants change has a body for each of them.
+/// Returns the source with an extra body in each mutated function for every mutant that changes it.
 pub(crate) fn weave(source: &str, changes: &[(&str, &Hunk)]) -> Result<String, Vec<String>> {
     let lines: Vec<&str> = source.lines().collect();
     let mut functions: BTreeMap<Function, BTreeMap<&str, Vec<Edit<'_>>>> = BTreeMap::new();
     let mut errors = Vec::new();
     for (name, hunk) in changes {
-        match place(&lines, hunk) {
+        match locate(&lines, hunk) {
             Ok((function, edit)) => {
                 let mutants = functions.entry(function).or_default();
                 mutants.entry(name).or_default().push(edit);
@@ -77,7 +77,7 @@ pub(crate) fn weave(source: &str, changes: &[(&str, &Hunk)]) -> Result<String, V
 fn body<'a>(lines: &[&'a str], function: Function, edits: &[Edit<'a>]) -> Vec<&'a str> {
     let mut body = lines[..function.close].to_vec();
     let mut edits: Vec<_> = edits.iter().collect();
-    // From the end, so that the numbers of earlier lines stay as they are.
+    // Apply the edits from the end, so that earlier line numbers stay valid.
     edits.sort_by_key(|edit| std::cmp::Reverse(edit.lines.start));
     for edit in edits {
         body.splice(edit.lines.clone(), edit.new.iter().map(String::as_str));
@@ -86,15 +86,15 @@ fn body<'a>(lines: &[&'a str], function: Function, edits: &[Edit<'a>]) -> Vec<&'
 }
 
 /// Returns the function that a hunk changes, and the change without its context.
-fn place<'a>(lines: &[&str], hunk: &'a Hunk) -> Result<(Function, Edit<'a>), String> {
+fn locate<'a>(lines: &[&str], hunk: &'a Hunk) -> Result<(Function, Edit<'a>), String> {
     let mut found = lines.windows(hunk.old.len()).enumerate();
-    let mut places = found.by_ref().filter(|(_, window)| *window == hunk.old);
+    let mut matches = found.by_ref().filter(|(_, window)| *window == hunk.old);
     let error = |why| Err(format!("{why}:\n{}\n", hunk.old.join("\n")));
-    let Some((start, _)) = places.next() else {
-        return error("there is no such text");
+    let Some((start, _)) = matches.next() else {
+        return error("these lines were not found");
     };
-    if places.next().is_some() {
-        return error("this text is there more than once");
+    if matches.next().is_some() {
+        return error("these lines occur more than once");
     }
     let same = |(old, new): &(&String, &String)| old == new;
     let before = hunk.old.iter().zip(&hunk.new).take_while(same).count();
@@ -108,7 +108,7 @@ fn place<'a>(lines: &[&str], hunk: &'a Hunk) -> Result<(Function, Edit<'a>), Str
     };
     match enclosing(lines, &edit.lines) {
         Some(function) => Ok((function, edit)),
-        None => error("this text is not in the body of one function"),
+        None => error("these lines are not inside one function body"),
     }
 }
 
@@ -124,7 +124,7 @@ fn enclosing(lines: &[&str], changed: &Range<usize>) -> Option<Function> {
                 let length = rest.position(|line| indent(line) == depth && line.ends_with(ends))?;
                 Some(start + length)
             };
-            // A function without a body, or with one of the same line, ends otherwise.
+            // Skip declarations without a body and one-line functions, which end in a different character.
             let open = next(head, &['{', '}', ';']).filter(|&open| lines[open].ends_with('{'))?;
             let close = next(open + 1, &['}'])?;
             let encloses = open < changed.start && changed.end <= close;
@@ -132,7 +132,7 @@ fn enclosing(lines: &[&str], changed: &Range<usize>) -> Option<Function> {
         })
 }
 
-/// Returns whether a function begins in this line.
+/// Returns whether a function starts on this line.
 fn is_function(line: &str) -> bool {
     let Some((before, _)) = line.split_once("fn ") else {
         return false;
@@ -175,7 +175,7 @@ impl S {
     }
 
     #[test]
-    fn a_function_gets_a_body_per_mutant() {
+    fn weave_adds_one_body_per_mutant() {
         let context = "        let a = self.a;";
         let one = hunk(&[context, "        a + 1"], &[context, "        a"]);
         let two = hunk(&[context], &["        let a = 2;", "        let a = a;"]);
@@ -201,7 +201,7 @@ impl S {
     }
 
     #[test]
-    fn a_text_that_is_missing_ambiguous_or_in_no_function_is_an_error() {
+    fn weave_rejects_unplaceable_hunks() {
         let changes = [
             ("Missing", hunk(&["        a + 2"], &["        a"])),
             ("Twice", hunk(&["    }"], &["    a }"])),
@@ -211,10 +211,10 @@ impl S {
         let changes: Vec<_> = changes.iter().map(|(name, hunk)| (*name, hunk)).collect();
         let errors = weave(SOURCE, &changes).expect_err("none of them can be made");
         let starts = [
-            "Missing: there is no such text",
-            "Twice: this text is there more than once",
-            "Field: this text is not in the body of one function",
-            "Signature: this text is not in the body of one function",
+            "Missing: these lines were not found",
+            "Twice: these lines occur more than once",
+            "Field: these lines are not inside one function body",
+            "Signature: these lines are not inside one function body",
         ];
         assert_eq!(errors.len(), starts.len());
         for (error, start) in errors.iter().zip(starts) {

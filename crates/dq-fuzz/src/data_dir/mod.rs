@@ -1,7 +1,7 @@
-//! Changed data directories: those of C dqlite and of dq with files changed, truncated, swapped or renamed, and with
-//! invalid contents behind valid checksums.
+//! Fuzzes startup on corrupt data directories. Files from C dqlite and dq are modified, truncated, swapped or renamed,
+//! or given invalid content with valid checksums.
 //!
-//! Mostly a node starts on a disk in memory; sometimes on a real directory, with threads, as programs start it.
+//! The node usually starts on an in-memory disk, and sometimes on a real directory with real threads.
 
 use arbitrary::{Result, Unstructured};
 use dq_raft::log::check::{self, StartReport};
@@ -11,27 +11,27 @@ use dq_server::BOOTSTRAP_ID;
 use dq_wire::header::response_type;
 use dq_wire::request::Request;
 
+use crate::harness::{Harness, Setup, exec, query, request};
 use crate::reached::Reached;
-use crate::shell::{Setup, Shell, exec, query, request};
-use begun::Files;
+use initial::Files;
 
-mod begun;
-mod change;
+mod initial;
+mod mutate;
 mod real;
 
-/// Most changes per input.
-const CHANGES_MAX: usize = 8;
+/// The maximum number of mutations per input.
+const MUTATIONS_MAX: usize = 8;
 
-/// Events that the corpus has to reach.
-pub const REACHES: &[&str] = &[
+/// The events that the corpus must cover.
+pub const REQUIRED_EVENTS: &[&str] = &[
     "a real start",
     "a real start is refused",
-    "answer: database",
-    "answer: rows",
+    "response: database",
+    "response: rows",
     "check: refuses",
     "check: starts",
     "disk: append",
-    "gave up",
+    "fatal error",
     "leads",
     "recovered automatically",
     "refused: directory",
@@ -42,11 +42,11 @@ pub const REACHES: &[&str] = &[
     "started",
 ];
 
-/// Starts a node on a directory.
+/// Starts a node on a mutated directory.
 ///
 /// # Panics
-/// If the start panics, does not name the damage, or changes a directory that it refuses; if it differs from the
-/// prediction of `check`; or if the started node does not answer, or does not start again.
+/// If startup panics, fails without naming the corruption, modifies a directory that it rejects, or disagrees with
+/// `check`; or if the started node does not respond or cannot be restarted.
 pub fn run(bytes: &[u8]) -> Reached {
     let mut u = Unstructured::new(bytes);
     let mut reached = Reached::default();
@@ -58,7 +58,7 @@ pub fn run(bytes: &[u8]) -> Reached {
     if choice.is_multiple_of(16) {
         real::start(&files, u.ratio(1, 4).unwrap_or(false), &mut reached);
     } else {
-        foretold(&files, recovery, &mut reached);
+        check_prediction(&files, recovery, &mut reached);
         in_memory(&files, choice >> 4, &mut reached);
     }
     reached
@@ -69,8 +69,8 @@ fn disk(files: &Files) -> SimDisk {
     SimDisk::with_files(files.map(|(name, content)| (name.as_str(), content.clone())))
 }
 
-/// Compares the reading of a directory with the prediction of `check`. A refused directory is unchanged.
-fn foretold(files: &Files, auto_recovery: bool, reached: &mut Reached) {
+/// Checks that recovery does what `check` predicts, and leaves a rejected directory unchanged.
+fn check_prediction(files: &Files, auto_recovery: bool, reached: &mut Reached) {
     let disk = disk(files);
     let options = RecoverOptions {
         auto_recovery,
@@ -78,12 +78,12 @@ fn foretold(files: &Files, auto_recovery: bool, reached: &mut Reached) {
     };
     let report = check::check(&disk, &options).expect("the disk works");
     assert!(!report.to_string().is_empty());
-    assert!(disk.files() == *files, "a check has changed something");
+    assert!(disk.files() == *files, "check modified the directory");
     let dir = DataDir::with_disk(disk.clone()).expect("it is not locked");
     let recovered = dir.recover(&options).map_err(|error| error.to_string());
-    // Leftover files may be removed before a snapshot is found to be damaged.
+    // Leftover files may be removed before a snapshot turns out to be corrupt.
     let repaired = auto_recovery || recovered.is_ok();
-    let recovered = recovered.and_then(|(recovered, _)| whole(&disk, recovered));
+    let recovered = recovered.and_then(|(recovered, _)| verify_snapshot(&disk, recovered));
     match (report.start, recovered) {
         (
             StartReport::Starts {
@@ -97,7 +97,7 @@ fn foretold(files: &Files, auto_recovery: bool, reached: &mut Reached) {
         ) => {
             reached.note("check: starts");
             for repair in &repairs {
-                reached.note(begun::name_of(repair));
+                reached.note(initial::name_of(repair));
             }
             assert_eq!((recovered.term, recovered.vote), (term, vote));
             let first = recovered.entries.first().map(|entry| entry.index);
@@ -118,17 +118,17 @@ fn foretold(files: &Files, auto_recovery: bool, reached: &mut Reached) {
             now.retain(|name, _| files.contains_key(name));
             assert!(
                 repaired || now == *files,
-                "something was changed, and then: {error}"
+                "recovery modified the directory and then failed: {error}"
             );
         }
         (start, recovered) => {
-            panic!("a check says {start:?}, and a start {recovered:?}");
+            panic!("check predicted {start:?}, but recovery returned {recovered:?}");
         }
     }
 }
 
 /// Returns the recovered state, if its snapshot can be read to the end.
-fn whole(disk: &SimDisk, recovered: Recovered) -> std::result::Result<Recovered, String> {
+fn verify_snapshot(disk: &SimDisk, recovered: Recovered) -> std::result::Result<Recovered, String> {
     if let Some(meta) = &recovered.snapshot {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let mut reader = SnapshotReader::open(disk, meta).map_err(|error| text(&error))?;
@@ -137,14 +137,14 @@ fn whole(disk: &SimDisk, recovered: Recovered) -> std::result::Result<Recovered,
     Ok(recovered)
 }
 
-/// Starts a node, if possible, which serves a client and starts again in the same state.
+/// If the node starts, checks that it serves a client and restarts in the same state.
 fn in_memory(files: &Files, setup: u8, reached: &mut Reached) {
     let setup = Setup {
         id: BOOTSTRAP_ID,
         ..Setup::of(setup, true)
     };
-    let mut shell = match Shell::open(disk(files), setup, 1000) {
-        Ok(shell) => shell,
+    let mut harness = match Harness::open(disk(files), setup, 1000) {
+        Ok(harness) => harness,
         Err(why) => {
             assert!(!why.is_empty());
             reached.note(
@@ -157,25 +157,25 @@ fn in_memory(files: &Files, setup: u8, reached: &mut Reached) {
             return;
         }
     };
-    shell.reached.note("started");
-    shell.pass(5_000);
-    shell.settle();
-    if shell.machine.status().leading {
-        shell.reached.note("leads");
-        look(&mut shell);
-        shell.settle();
+    harness.reached.note("started");
+    harness.pass(5_000);
+    harness.settle();
+    if harness.machine.status().leading {
+        harness.reached.note("leads");
+        exercise(&mut harness);
+        harness.settle();
     }
-    if shell.fatal.is_none() && shell.machine.status().leading {
-        shell.starts_again();
+    if harness.fatal.is_none() && harness.machine.status().leading {
+        harness.check_restart();
     } else {
-        shell.reopened();
+        harness.reopened();
     }
-    reached.add(&shell.reached);
+    reached.add(&harness.reached);
 }
 
-/// Reads all databases, and writes.
-fn look(shell: &mut Shell) {
-    let mut names: Vec<_> = shell.contents().into_keys().collect();
+/// Reads from and writes to every database.
+fn exercise(harness: &mut Harness) {
+    let mut names: Vec<_> = harness.contents().into_keys().collect();
     names.push("new".into());
     for name in names {
         let requests = [
@@ -184,28 +184,28 @@ fn look(shell: &mut Shell) {
             exec("CREATE TABLE another (x)"),
             request(&Request::Dump { name: &name }),
         ];
-        let id = shell.connect_to(&name, &requests);
-        shell.settle();
-        if shell.fatal.is_none() && shell.connections().contains(&id) {
-            let answers = shell.answers(id);
+        let id = harness.connect_to(&name, &requests);
+        harness.settle();
+        if harness.fatal.is_none() && harness.connections().contains(&id) {
+            let responses = harness.responses(id);
             let rows = |kind: &&u8| **kind == response_type::ROWS;
-            let messages = answers.len() - answers.iter().filter(rows).count();
+            let messages = responses.len() - responses.iter().filter(rows).count();
             assert!(
-                answers.len() >= 5 && messages >= 3 || messages >= 5,
-                "{answers:?}"
+                responses.len() >= 5 && messages >= 3 || messages >= 5,
+                "{responses:?}"
             );
         }
-        shell.close(id);
+        harness.close(id);
     }
 }
 
 fn directory(u: &mut Unstructured<'_>) -> Result<Files> {
-    let mut files = u.choose(begun::all())?.clone();
-    for _ in 0..u.int_in_range(0..=CHANGES_MAX)? {
+    let mut files = u.choose(initial::all())?.clone();
+    for _ in 0..u.int_in_range(0..=MUTATIONS_MAX)? {
         if files.is_empty() {
             break;
         }
-        change::change(u, &mut files)?;
+        mutate::mutate(u, &mut files)?;
     }
     Ok(files)
 }

@@ -1,4 +1,4 @@
-//! Starts a node as programs do: with threads, on files.
+//! Starts a real node, with threads and files, as an application would.
 
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -12,18 +12,18 @@ use dq_wire::header::{Header, PROTOCOL_V1};
 use dq_wire::request::Request;
 use dq_wire::response::Response;
 
-use super::begun::Files;
+use super::initial::Files;
+use crate::harness::{open, query, request};
 use crate::reached::Reached;
-use crate::shell::{open, query, request};
 
-/// Longest time for an answer.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long to wait for a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A connector that reaches no node.
+/// A dialer whose connections are always refused.
 #[derive(Debug)]
-struct Alone;
+struct RefusingDialer;
 
-impl Dial for Alone {
+impl Dial for RefusingDialer {
     fn dial(&self, _: &str, _: Duration) -> io::Result<OwnedFd> {
         Err(io::ErrorKind::ConnectionRefused.into())
     }
@@ -48,13 +48,13 @@ pub(super) fn start(files: &Files, recovery: bool, reached: &mut Reached) {
         .bind(BindAddr::Abstract(Vec::new()))
         .network_latency(Duration::from_millis(20))
         .auto_recovery(recovery)
-        .dialer(Alone)
+        .dialer(RefusingDialer)
         .start();
     match started {
         Ok(node) => {
             reached.note("a real start");
-            look(&node);
-            // The node may have ended by itself, on an entry that cannot be applied.
+            exercise(&node);
+            // The node may already have stopped on an entry that cannot be applied.
             let _ = node.stop();
         }
         Err(error) => {
@@ -63,15 +63,18 @@ pub(super) fn start(files: &Files, recovery: bool, reached: &mut Reached) {
             if matches!(error, StartError::Directory(_) | StartError::Recover(_)) && !recovery {
                 for (name, content) in files {
                     let now = std::fs::read(dir.path().join(name)).unwrap_or_default();
-                    assert!(now == *content, "{name} was changed, and then: {error}");
+                    assert!(
+                        now == *content,
+                        "startup modified {name} and then failed: {error}"
+                    );
                 }
             }
         }
     }
 }
 
-/// Asks for the leader, and reads a database if it is this node.
-fn look(node: &Node) {
+/// Asks who the leader is, then tries to read a database.
+fn exercise(node: &Node) {
     let BindAddr::Abstract(name) = node.local_addr() else {
         return;
     };
@@ -80,8 +83,8 @@ fn look(node: &Node) {
     else {
         return;
     };
-    let patient = stream.set_read_timeout(Some(PATIENCE));
-    patient.expect("a socket has this option");
+    let set_timeout = stream.set_read_timeout(Some(RESPONSE_TIMEOUT));
+    set_timeout.expect("a socket has this option");
     let requests = [
         request(&Request::Leader),
         open(b"test.db"),
@@ -95,7 +98,7 @@ fn look(node: &Node) {
     for _ in &requests {
         let mut head = [0; Header::SIZE];
         if let Err(error) = stream.read_exact(&mut head) {
-            // The node ends if it cannot apply its log; silence is a defect.
+            // The node may exit if it cannot apply its log, but it must not hang.
             assert_ne!(error.kind(), io::ErrorKind::WouldBlock, "no answer");
             return;
         }

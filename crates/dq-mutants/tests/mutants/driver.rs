@@ -1,4 +1,4 @@
-//! Mutants that a single driver shows.
+//! Mutants that can be caught with a single driver.
 
 use dq_raft::kit::{bootstrapped, options, peer, voters};
 use dq_raft::{AppendEntries, Driver, Effect, Message, RaftRole, Recovered, Stamp};
@@ -6,15 +6,21 @@ use dq_raft::{AppendEntries, Driver, Effect, Message, RaftRole, Recovered, Stamp
 use crate::{cases, is_found};
 
 cases! {
-    a_sole_voter_that_follows_a_leader: ElectDespiteLeader => |mutant| {
+    sole_voter_ignores_leader: ElectDespiteLeader => |mutant| {
         is_found(mutant, 1, |_| elects_itself().then(|| "it leads".to_owned()));
     };
-    a_new_node_that_asks_no_leader: AskNoLeader => |mutant| {
+    new_node_skips_inquiry: AskNoLeader => |mutant| {
         is_found(mutant, 1, |_| (!asks_its_leader()).then(|| "no question".to_owned()));
+    };
+    suspicion_while_the_disk_is_busy: SuspectBeforeDurable => |mutant| {
+        is_found(mutant, 1, |_| stands_after_crash(None, false).then(|| "it stands".to_owned()));
+    };
+    suspicion_with_a_partial_log: SuspectWithoutLog => |mutant| {
+        is_found(mutant, 1, |_| stands_after_crash(Some((5, 9)), true).then(|| "it stands".to_owned()));
     };
 }
 
-/// Lets a leader of term 5 send a heartbeat.
+/// Delivers a heartbeat from a leader of term 5.
 fn hear_leader(driver: &mut Driver) {
     let heartbeat = AppendEntries {
         term: 5,
@@ -28,7 +34,39 @@ fn hear_leader(driver: &mut Driver) {
     heard.expect("a heartbeat");
 }
 
-/// Returns whether a node without a log asks its first leader whether it has a vote.
+/// Returns whether a follower stands for election as soon as it sees its leader crash.
+fn stands_after_crash(lost_log: Option<(u64, u64)>, disk_works: bool) -> bool {
+    let recovered = Recovered {
+        lost_log,
+        ..bootstrapped(&voters(3))
+    };
+    let driver = Driver::new(options(1), recovered).expect("a log");
+    let mut driver = driver.with_failure_detector();
+    driver.start(0);
+    let heartbeat = Message::AppendEntries(AppendEntries {
+        term: 5,
+        prev_index: 9,
+        prev_term: 5,
+        leader_commit: 9,
+        entries: Vec::new(),
+        stamp: Stamp::FAST_HEARTBEAT,
+    });
+    // A node that has lost its log ignores leaders at first.
+    for now in (0..=1000).step_by(100) {
+        let heard = driver.receive(now, &peer(2), heartbeat.clone());
+        heard.expect("a heartbeat");
+    }
+    assert_eq!(driver.leader_id(), 2);
+    if disk_works {
+        driver.durable(u64::MAX);
+    }
+    driver.stream_closed(1000, 2);
+    driver.dial_failed(2);
+    (1000..1010).for_each(|now| driver.tick(now));
+    driver.role() == RaftRole::PreCandidate
+}
+
+/// Returns whether a node without a log asks its first leader if it is a voter.
 fn asks_its_leader() -> bool {
     let driver = Driver::new(options(1), Recovered::default()).expect("no log");
     let mut driver = driver.with_inquiry();
@@ -37,10 +75,11 @@ fn asks_its_leader() -> bool {
     driver.inquiry().is_some_and(|leader| leader.id == 2)
 }
 
-/// Returns whether a node that is alone in its log elects itself although a leader of a later term has contacted it.
+/// Returns whether a node whose log lists it as sole voter elects itself, even though a leader of a later term has
+/// contacted it.
 ///
-/// Its directory is from the time before the others joined. Restoring it breaks guarantees of this node, so no whole
-/// cluster can be checked then.
+/// Its directory predates the other members. Restoring it breaks this node's guarantees, so a whole-cluster check is
+/// not possible.
 fn elects_itself() -> bool {
     let mut driver = Driver::new(options(1), bootstrapped(&voters(1))).expect("a log");
     driver.start(0);

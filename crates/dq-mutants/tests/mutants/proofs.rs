@@ -1,20 +1,20 @@
-//! Mutants that make reads stale.
+//! Mutants that cause stale reads.
 //!
-//! The rules for confirming leaders are broken one at a time, each under the faults that matter for it, and the
-//! simulation of drivers has to see a stale read.
+//! Each breaks one rule of read confirmation. The driver simulation runs with the faults that target that rule, and
+//! must observe a stale read.
 
 use dq_raft::cluster::{Plan, Rule};
 
 use crate::{cases, is_found};
 
-/// Most seeds until a broken rule is noticed: most take some tens.
+/// The maximum number of seeds to try. Most mutants need a few dozen.
 const SEEDS: u64 = 2000;
 
-/// Returns the failure of a seed, and checks that it is the one that a broken rule leads to.
+/// Returns a seed's failure, and checks that it is the kind that this broken rule should cause.
 fn failure(seed: u64, rule: Rule) -> Option<String> {
     let why = dq_sim::proofs::run(seed, |rng| Plan::aimed(rng, rule)).err()?;
     let is_stale = why.starts_with("stale");
-    // Two majorities decide, each for itself.
+    // Split brain: two quorums decide independently.
     let is_decided_twice = why.contains(" of term ");
     let seen = match rule {
         Rule::SecondChange => is_decided_twice,
@@ -34,24 +34,26 @@ macro_rules! found {
 }
 
 found! {
-    no_proof_at_all: NoProof;
-    a_promise_forgotten_at_a_restart: ForgetPromise;
-    a_promise_kept_for_as_long_as_the_next_one_would_last: WaitNewPromise;
-    a_promise_before_its_length_is_durable: PromiseUnstored;
-    a_bound_lowered_while_a_longer_promise_may_be_running: LowerBoundAtOnce;
-    a_vote_despite_a_promise: VoteDespitePromise;
-    a_vote_because_a_request_claims_to_be_the_leaders_wish: ObeyDisrupt;
-    a_sole_voter_that_elects_itself_despite_a_promise: SoleVoterAtOnce;
-    a_promise_counted_from_its_answer: CoverFromAnswer;
-    a_lease_after_its_release: LeaseAfterRelease;
-    a_release_that_ends_with_the_transfer: ReleaseEnds;
-    a_promise_believed_to_the_last_millisecond: NoMargin;
-    an_echo_of_an_earlier_term: EchoOfAnyTerm;
-    a_leader_without_a_vote_that_counts_itself: CountOneself;
-    the_end_of_a_lease_kept_over_changes: StoredLease;
-    an_entry_that_was_under_way: OldEntryProves;
-    what_a_server_said_before_it_was_removed: KeepStrangers;
-    a_proof_before_the_first_entry_of_its_own: ProofBeforeOwnEntry;
-    a_change_before_the_last_one_is_committed: SecondChange;
-    an_answer_without_a_log: AnswerWithoutLog;
+    read_without_confirmation: NoProof;
+    lease_forgotten_at_restart: ForgetPromise;
+    restart_waits_for_new_lease_length: WaitNewPromise;
+    lease_granted_before_bound_is_durable: PromiseUnstored;
+    lease_bound_lowered_too_early: LowerBoundAtOnce;
+    vote_despite_lease: VoteDespitePromise;
+    disrupt_flag_overrides_lease: ObeyDisrupt;
+    sole_voter_ignores_lease: SoleVoterAtOnce;
+    lease_counted_from_acknowledgement: CoverFromAnswer;
+    lease_used_after_release: LeaseAfterRelease;
+    release_ends_with_transfer: ReleaseEnds;
+    lease_without_drift_margin: NoMargin;
+    acknowledgement_from_earlier_term: EchoOfAnyTerm;
+    non_voting_leader_counts_itself: CountOneself;
+    lease_cached_across_changes: StoredLease;
+    in_flight_entry_confirms_read: OldEntryProves;
+    removed_server_still_counts: KeepStrangers;
+    read_confirmed_before_own_entry: ProofBeforeOwnEntry;
+    overlapping_membership_changes: SecondChange;
+    response_without_log: AnswerWithoutLog;
+    suspicion_despite_a_lease: SuspectDespiteLease;
+    fast_heartbeat_that_releases_a_lease: MarkReleasesLease;
 }

@@ -1,4 +1,4 @@
-//! Carries out a node's effects, and checks them.
+//! Executes and checks a node's effects.
 
 use dq_wire::EntryKind;
 
@@ -8,11 +8,11 @@ use super::node::Process;
 use crate::{DiskOp, Driver, Effect, LogEntry, SnapshotMeta, Trailing};
 
 impl Cluster {
-    pub(super) fn carry_out(&mut self, id: u64) {
+    pub(super) fn execute_effects(&mut self, id: u64) {
         let mut effects = std::mem::take(&mut self.effects);
         while self.take_effects(id, &mut effects) {
             for effect in effects.drain(..) {
-                self.carry_out_one(id, effect);
+                self.execute_effect(id, effect);
             }
         }
         self.effects = effects;
@@ -35,7 +35,7 @@ impl Cluster {
         match &mut node.process {
             Some(Process::Driver(driver)) => driver.ready(effects),
             Some(Process::Model(model)) => {
-                // C dqlite writes term and vote while it waits. Its snapshots take no time here.
+                // C dqlite writes its term and vote synchronously. Its snapshots are instantaneous here.
                 let durable = &mut node.disk.durable;
                 (durable.term, durable.vote) = (model.term, model.vote);
                 model.ready(effects);
@@ -53,9 +53,9 @@ impl Cluster {
         !effects.is_empty()
     }
 
-    fn carry_out_one(&mut self, id: u64, effect: Effect) {
+    fn execute_effect(&mut self, id: u64, effect: Effect) {
         if !matches!(effect, Effect::Send { .. } | Effect::Persist(_)) {
-            self.say(format_args!("{id}: {effect:?}"));
+            self.trace(format_args!("{id}: {effect:?}"));
         }
         match effect {
             Effect::Send {
@@ -109,7 +109,7 @@ impl Cluster {
         let other = *self.leaders.entry(term).or_insert(id);
         assert!(other == id, "nodes {other} and {id} lead in term {term}");
         if self.plan.write_interval > 0 {
-            // The effects of this write are carried out with those of the election.
+            // This write's effects are executed together with those of the election.
             self.propose_at(id, EntryKind::Command);
         }
     }
@@ -121,7 +121,7 @@ impl Cluster {
         let durable = node
             .disk
             .entry(index)
-            .filter(|_| index <= node.disk.certain());
+            .filter(|_| index <= node.disk.stable_index());
         assert_eq!(durable, Some(&entry), "node {id} applies what is durable");
         let first = self.committed.entry(index).or_insert_with(|| entry.clone());
         assert!(
@@ -146,11 +146,11 @@ impl Cluster {
         }
     }
 
-    /// Takes a snapshot of everything that a driver has applied, at once.
+    /// Instantly takes a snapshot of everything that a driver has applied.
     fn snapshot(&mut self, id: u64) {
         let node = self.node_mut(id);
         let index = node.applied;
-        // Effects are carried out one by one, so the driver may be ahead of its node.
+        // Effects are executed one at a time, so the driver may be ahead of its node.
         let driver = node.process.as_mut().and_then(Process::driver);
         let Some(driver) = driver.filter(|driver| driver.applied_index() == index) else {
             return;
@@ -174,8 +174,8 @@ impl Cluster {
         let node = self.node_mut(id);
         if !node.disk.busy && !node.disk.queue.is_empty() {
             node.disk.busy = true;
-            let (at, life) = (at.max(node.disk.slow_until), node.life);
-            self.schedule(at, Event::Done(id, life, Work::Persist));
+            let (at, generation) = (at.max(node.disk.slow_until), node.generation);
+            self.schedule(at, Event::Done(id, generation, Work::Persist));
         }
     }
 

@@ -1,7 +1,7 @@
-//! Messages from peers.
+//! Validation and handling of messages from peers.
 //!
-//! raft-rs trusts its peers: a term of 0 is a local message to it, an index beyond the log with term 0 "matches",
-//! arithmetic may overflow, and unexpected messages make it panic. So everything is checked before it is stepped.
+//! raft-rs trusts its peers: it treats term 0 as a local message, considers an index beyond the log with term 0 a
+//! match, can overflow, and panics on unexpected messages. So every message is validated before it is stepped.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use raft::{SnapshotStatus, StateRole};
 
 use super::{Driver, Effect, decode_change};
 use crate::log::cache::EntryId;
-use crate::log::format::COUNTED_END;
+use crate::log::format::INDEX_END;
 use crate::membership::{TrackerTarget, voters};
 use crate::message::{
     AppendEntries, AppendEntriesResult, Echo, Message, PeerId, RequestVote, RequestVoteResult,
@@ -19,10 +19,10 @@ use crate::message::{
 use crate::translate::{self, Follower, Step};
 use crate::types::SnapshotMeta;
 
-/// Addresses of peers outside the configuration that are remembered, for answers to them.
-pub(super) const STRANGERS: usize = 64;
+/// How many addresses of non-members to remember, in order to respond to them.
+pub(super) const NON_MEMBERS_MAX: usize = 64;
 
-/// A message that no correct peer sends. Nothing was changed; its connection is to be closed.
+/// A message that no correct peer would send. Nothing was changed, and the caller should close the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReceiveError {
     why: &'static str,
@@ -36,7 +36,7 @@ impl fmt::Display for ReceiveError {
 
 impl std::error::Error for ReceiveError {}
 
-fn refuse_unless(fine: bool, why: &'static str) -> Result<(), ReceiveError> {
+fn ensure(fine: bool, why: &'static str) -> Result<(), ReceiveError> {
     if fine {
         Ok(())
     } else {
@@ -44,24 +44,24 @@ fn refuse_unless(fine: bool, why: &'static str) -> Result<(), ReceiveError> {
     }
 }
 
-/// A leader's request to stand for election.
+/// A pending TimeoutNow request from the leader.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ToldToStand {
+pub(super) struct TimeoutNowRequest {
     from: u64,
     term: u64,
-    /// The end of its log.
+    /// The leader's last entry.
     last: EntryId,
 }
 
 impl Driver {
-    /// Handles a message from a peer. An InstallSnapshot is passed on when its data is on disk under a temporary name
-    /// and has been checked; it is either installed ([`DiskOp::InstallSnapshot`], later [`Effect::Restore`]) or not
-    /// wanted ([`Effect::Discard`]).
+    /// Handles a message from a peer. Pass an InstallSnapshot only after its data has been verified and stored under a
+    /// temporary name. It is then either installed ([`DiskOp::InstallSnapshot`], followed by [`Effect::Restore`]) or
+    /// discarded ([`Effect::Discard`]).
     ///
     /// [`DiskOp::InstallSnapshot`]: crate::DiskOp::InstallSnapshot
     ///
     /// # Errors
-    /// The message is one that no correct peer sends.
+    /// No correct peer would send this message.
     pub fn receive(
         &mut self,
         now_ms: u64,
@@ -71,14 +71,14 @@ impl Driver {
         if self.failed {
             return Ok(());
         }
-        refuse_unless(from.id != 0 && from.id != self.options.id, "invalid sender")?;
+        ensure(from.id != 0 && from.id != self.options.id, "invalid sender")?;
         check(&message, from.id)?;
         self.advance_to(now_ms);
         let Some(message) = self.admit(from.id, message) else {
             self.drain();
             return Ok(());
         };
-        self.note_contact(from);
+        self.record_contact(from);
         if let Some(message) = self.hold(from, message) {
             self.dispatch(from, message)?;
         }
@@ -104,17 +104,17 @@ impl Driver {
                 };
                 if self.raw.raft.leader_id == from.id {
                     let from = from.id;
-                    self.told_to_stand = Some(ToldToStand { from, term, last });
-                    self.stand_if_told();
+                    self.timeout_now = Some(TimeoutNowRequest { from, term, last });
+                    self.campaign_if_requested();
                 }
             }
         }
         Ok(())
     }
 
-    fn note_contact(&mut self, from: &PeerId) {
+    fn record_contact(&mut self, from: &PeerId) {
         let known = self.configuration().server(from.id).is_some();
-        if !known && self.addresses.len() >= STRANGERS + self.configuration().servers.len() {
+        if !known && self.addresses.len() >= NON_MEMBERS_MAX + self.configuration().servers.len() {
             let configuration = self.membership.effective().0;
             self.addresses
                 .retain(|id, _| configuration.server(*id).is_some());
@@ -131,16 +131,18 @@ impl Driver {
         for entry in &append.entries {
             let is_valid =
                 entry.kind != EntryKind::Change || decode_change(&entry.payload).is_some();
-            refuse_unless(is_valid, "a CHANGE that is none")?;
+            ensure(is_valid, "a CHANGE entry without a valid configuration")?;
         }
+        self.watch_append(from, &append);
         if append.term < self.raw.raft.term {
-            self.refuse_old_leader(from, append.prev_index);
+            self.reject_stale_leader(from, append.prev_index);
             return Ok(());
         }
-        if self.is_disk_full() && !append.entries.is_empty() || self.is_crowded_by(&append) {
+        if self.is_disk_full() && !append.entries.is_empty() || self.exceeds_unstored_limit(&append)
+        {
             return Ok(());
         }
-        if !self.may_answer(&append) {
+        if !self.may_respond(&append) {
             return Ok(());
         }
         let message = translate::append_in(from, self.options.id, &append);
@@ -152,16 +154,16 @@ impl Driver {
         let matches = log.match_term(append.prev_index, append.prev_term);
         self.check_append_for_stale_configuration(&append, matches);
         self.step(message);
-        self.echo_append(from, &append, matches);
+        self.acknowledge_append(from, &append, matches);
         Ok(())
     }
 
-    /// Tells the leader of an older term the present one: it reads nothing else of the answer.
-    fn refuse_old_leader(&mut self, from: u64, position: u64) {
-        self.refuse(from, position, 0);
+    /// Tells a stale leader the current term. It ignores the rest of the response.
+    fn reject_stale_leader(&mut self, from: u64, position: u64) {
+        self.reject(from, position, 0);
     }
 
-    fn refuse(&mut self, from: u64, position: u64, last_index: u64) {
+    fn reject(&mut self, from: u64, position: u64, last_index: u64) {
         let result = AppendEntriesResult {
             term: self.raw.raft.term,
             rejected: position.max(1),
@@ -187,7 +189,7 @@ impl Driver {
         let Some(follower) = self.raw.raft.prs().get(from).map(Follower::from) else {
             return;
         };
-        self.note_echo(from, &result);
+        self.record_heartbeat_ack(from, &result);
         let mut peer = self.peers.remove(&from).unwrap_or_default();
         let steps = translate::result_in(&self.view(), &mut peer, follower, from, &result);
         self.peers.insert(from, peer);
@@ -206,15 +208,15 @@ impl Driver {
                 Step::SnapshotFailed => {
                     self.call(|raw| raw.report_snapshot(from, SnapshotStatus::Failure));
                 }
-                Step::Lost(last) => self.send_again_from(from, last),
+                Step::Lost(last) => self.restart_replication(from, last),
             }
         }
         self.forget_installed_snapshot(from);
-        self.note_faster_disks();
+        self.record_faster_disks();
     }
 
-    /// Has appends reach the first entry of the term while a follower runs C dqlite. Before a follower has answered,
-    /// they begin near that entry.
+    /// Makes appends reach the first entry of the term while any follower runs C dqlite. Until a follower has
+    /// responded, its appends start near that entry anyway.
     fn set_send_floor(&mut self) {
         let runs_c = self.peers.values().any(|peer| peer.runs_dq == Some(false));
         let first = self.leadership.filter(|_| runs_c);
@@ -222,12 +224,11 @@ impl Driver {
         self.raw.mut_store().set_send_floor(first);
     }
 
-    /// Starts over with a follower that no longer holds an entry that it had acknowledged, as after a disk that
-    /// reported a sync too early. raft-rs does not expect that, and this leadership would never send the follower the
-    /// entry again. So its match index is found anew, as at the beginning of a term, and its log counts for no majority
-    /// until then. A message from before the acknowledgement, on a connection that has been overtaken, does no harm
-    /// here.
-    fn send_again_from(&mut self, from: u64, last: u64) {
+    /// Restarts replication to a follower that has lost an entry it had acknowledged, for example because its disk lied
+    /// about a sync. raft-rs does not expect this, and would never resend the entry in this term. So the follower is
+    /// probed again as at the start of a term, and does not count towards any quorum until then. A delayed message from
+    /// before the acknowledgement can also trigger this, harmlessly.
+    fn restart_replication(&mut self, from: u64, last: u64) {
         let node = self.options.id;
         let Some(progress) = self.raw.raft.mut_prs().get_mut(from) else {
             return;
@@ -254,7 +255,7 @@ impl Driver {
     }
 
     fn vote_requested(&mut self, from: u64, request: RequestVote) {
-        if self.is_bound() {
+        if self.is_bound_by_lease() {
             return; // whatever its flags: raft-rs would obey one that disrupts
         }
         let last = EntryId {
@@ -265,15 +266,16 @@ impl Driver {
             return;
         }
         let raft = &self.raw.raft;
-        // A node with the best log and the oldest term would never be elected if it did not learn the others' terms:
-        // their refusals may be echoes.
+        // A node with the best log but the oldest term could never be elected unless it learned the others' terms. It
+        // cannot learn them from their rejections, which may just echo its own.
         if request.pre_vote && raft.leader_id == 0 && request.term > raft.term + 1 {
             let term = request.term - 1;
             self.call(|raw| raw.raft.become_follower(term, 0));
         }
-        // A node of C dqlite that is one term behind learns nothing from a refusal of the term that it asks for. It
-        // would ask for ever if no other node can be elected, since its log may be the longest of those that are left.
-        // It learns the present term by standing in it, where a vote that is spent stays spent.
+        // A C dqlite node that is one term behind learns nothing from a rejection in the term that it asks for. If its
+        // log is the longest among the survivors, no other node can win and it would ask forever. Granting the pre-vote
+        // makes it campaign in the current term and so learn it. That is safe, because the real vote has been cast
+        // already.
         let raft = &self.raw.raft;
         let spent = raft.vote != 0 && raft.vote != from;
         if request.pre_vote
@@ -290,6 +292,7 @@ impl Driver {
             };
             return self.send_when_durable(from, Message::RequestVoteResult(result));
         }
+        self.give_way(&request);
         self.step(translate::vote_in(from, self.options.id, &request));
     }
 
@@ -301,12 +304,12 @@ impl Driver {
 
     fn snapshot_received(&mut self, from: u64, term: u64, meta: SnapshotMeta) {
         if term < self.raw.raft.term {
-            self.refuse_old_leader(from, meta.index);
+            self.reject_stale_leader(from, meta.index);
             self.effects.push(Effect::Discard(meta));
             return;
         }
-        // Committed entries are part of every later log, and terms never fall along a log. Otherwise the snapshot is of
-        // another history.
+        // Committed entries are in every later log, and terms never decrease along a log. A snapshot that violates this
+        // comes from a different history.
         let committed = self.commit_index();
         let is_foreign = if meta.index > committed {
             meta.term < self.term_at(committed).unwrap_or(0)
@@ -326,7 +329,7 @@ impl Driver {
         snapshot.set_conf_state(target.conf_state());
         self.step(message);
         if self.raw.raft.snap().is_some() {
-            self.note_loss_before(&meta);
+            self.mark_lost_before_snapshot(&meta);
             self.check_snapshot_for_stale_configuration(term, &meta);
             self.incoming_snapshot = Some(meta);
         } else {
@@ -334,20 +337,20 @@ impl Driver {
         }
     }
 
-    /// Reports that a snapshot from a leader of this term could not be stored, or was incomplete. The leader hears of
-    /// it at once: otherwise it would wait for the installation, and changes of the membership with it.
+    /// Reports that a snapshot from this term's leader was incomplete or could not be stored. The leader is told
+    /// immediately; otherwise it would keep waiting for the installation, and so would any membership change.
     pub fn refuse_snapshot(&mut self, from: u64, term: u64, index: u64) {
         if self.failed || term != self.raw.raft.term || self.leadership.is_some() {
             return;
         }
-        self.refuse(from, index, self.last_index());
+        self.reject(from, index, self.last_index());
         self.drain();
     }
 
-    /// Stands for election if the leader has asked for it and has sent nothing since; once the log is durable, as C
-    /// dqlite's leaders before raft 0.18 ask as soon as they have sent the last entry.
-    pub(super) fn stand_if_told(&mut self) {
-        let Some(ToldToStand { from, term, last }) = self.told_to_stand else {
+    /// Campaigns if the leader sent TimeoutNow and no entries since. It waits until the log is durable, because C raft
+    /// before 0.18 sends TimeoutNow right after the last entry.
+    pub(super) fn campaign_if_requested(&mut self) {
+        let Some(TimeoutNowRequest { from, term, last }) = self.timeout_now else {
             return;
         };
         let raft = &self.raw.raft;
@@ -359,7 +362,7 @@ impl Driver {
         if is_valid && !self.disk_is_idle() {
             return;
         }
-        self.told_to_stand = None;
+        self.timeout_now = None;
         if is_valid {
             self.end_lease();
             self.campaigns += 1;
@@ -369,54 +372,63 @@ impl Driver {
     }
 
     fn step(&mut self, message: eraftpb::Message) {
-        // A message that raft-rs refuses is of no use: a response of a peer that has been removed.
+        // raft-rs only rejects messages that do not matter, such as a response from a removed peer.
         let _ = self.call(|raw| raw.step(message));
     }
 }
 
-/// Checks the bounds and relations that hold for every message of a correct peer.
+/// Checks the invariants that every message from a correct peer satisfies.
 fn check(message: &Message, from: u64) -> Result<(), ReceiveError> {
-    let counted = |index: u64| refuse_unless(index < COUNTED_END, "an index is too large");
+    let counted = |index: u64| ensure(index < INDEX_END, "an index is too large");
     let position = |index: u64, term: u64, now: u64| {
         counted(index)?;
-        refuse_unless(
+        ensure(
             (index == 0) == (term == 0),
-            "a position without term, or the reverse",
+            "a log position in which only one of index and term is 0",
         )?;
-        refuse_unless(term <= now, "a position in the future")
+        ensure(
+            term <= now,
+            "a log position from a later term than the message",
+        )
     };
     let now = message.term();
-    refuse_unless(now > 0, "a message without term")?;
+    ensure(now > 0, "the term is 0")?;
     match message {
         Message::AppendEntries(m) => {
             counted(m.leader_commit)?;
             position(m.prev_index, m.prev_term, now)?;
             counted(m.end())?;
             for (entry, index) in m.entries.iter().zip(m.prev_index + 1..) {
-                refuse_unless(entry.index == index, "entries with gaps")?;
-                refuse_unless(
+                ensure(entry.index == index, "entry indexes are not consecutive")?;
+                ensure(
                     index > 1 || entry.kind == EntryKind::Change,
                     "a log that does not begin with a configuration",
                 )?;
-                refuse_unless((1..=now).contains(&entry.term), "an entry of another term")?;
+                ensure(
+                    (1..=now).contains(&entry.term),
+                    "an entry whose term is 0 or later than the message's",
+                )?;
                 let size = entry.payload.len();
-                refuse_unless(size.is_multiple_of(8), "an entry that is not whole words")?;
+                ensure(
+                    size.is_multiple_of(8),
+                    "an entry whose size is not a multiple of 8",
+                )?;
             }
         }
-        // Its indexes are clamped where they are used.
+        // The indexes in responses are clamped where they are used.
         Message::AppendEntriesResult(_) | Message::RequestVoteResult(_) => {}
         Message::RequestVote(m) => {
             position(m.last_index, m.last_term, now)?;
-            refuse_unless(m.candidate == from, "a vote request for another node")?;
+            ensure(m.candidate == from, "a vote request for another node")?;
         }
         Message::InstallSnapshot { meta, .. } => {
-            refuse_unless(meta.index > 0, "a snapshot without entries")?;
+            ensure(meta.index > 0, "a snapshot without entries")?;
             position(meta.index, meta.term, now)?;
             let has_voters = voters(&meta.configuration).next().is_some();
-            refuse_unless(has_voters, "a snapshot without voters")?;
-            refuse_unless(
+            ensure(has_voters, "a snapshot without voters")?;
+            ensure(
                 meta.configuration_index <= meta.index,
-                "a configuration to come",
+                "a snapshot whose configuration is newer than its last entry",
             )?;
         }
         Message::TimeoutNow {

@@ -1,5 +1,4 @@
-//! Reports on a data directory without changing anything: its files, their damage, and the outcome
-//! of a start.
+//! A read-only check of a data directory: lists its files, finds corruption, and predicts whether a node would start.
 
 use std::fmt;
 use std::io::Read;
@@ -11,25 +10,24 @@ use dq_wire::disk::names::{FileName, SnapshotName};
 use crate::disk::{Disk, DiskError};
 use crate::log::format;
 use crate::log::identity;
+use crate::log::listing::Listing;
 use crate::log::load::{last_nonzero, read_closed_segment};
 use crate::log::plan::{FileOp, Segment};
 use crate::log::recover::{RecoverError, RecoverOptions, Suspect, analyze, read_snapshot_meta};
 use crate::log::snapshot::{SnapshotError, SnapshotReader};
 use crate::log::succession;
-use crate::log::survey::Survey;
 use crate::log::torn;
 use crate::types::LogEntry;
 
-/// The content of a data directory.
+/// The result of checking a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// Id of the node that last ran here, if it was a node of dq.
+    /// The id of the node that last ran here, if it was a dq node.
     pub node: Option<u64>,
     /// The members as of the last entry.
     pub members: Vec<Server>,
-    /// Index and term of the last entry, or of the snapshot if no entry follows it. Of several
-    /// directories of a cluster, the one with the highest term has the most complete log, and of
-    /// those the one with the highest index.
+    /// The index and term of the last entry, or of the snapshot if no entry follows it. Among a cluster's directories,
+    /// the most up-to-date log is the one with the highest term, then the highest index.
     pub last: Option<(u64, u64)>,
     /// `metadata1` and `metadata2`, if they exist.
     pub metadata: Vec<FileReport>,
@@ -37,81 +35,81 @@ pub struct Report {
     pub snapshots: Vec<SnapshotReport>,
     /// The closed segments, ascending, then the open ones.
     pub segments: Vec<SegmentReport>,
-    /// Files that a start deletes: unfinished ones, and snapshots without one of their files.
+    /// Files that startup deletes: temporary files and snapshots that lack one of their two files.
     pub leftovers: Vec<String>,
-    /// Damaged files that a start has set aside.
+    /// Corrupt files that an earlier start set aside.
     pub set_aside: Vec<String>,
-    /// Files that no node has written.
+    /// Files that are not part of the log.
     pub others: Vec<String>,
-    /// The outcome of a start.
+    /// What would happen at startup.
     pub start: StartReport,
 }
 
-/// A file, with its content or its damage.
+/// The result of checking one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileReport {
-    /// Its name.
+    /// The file name.
     pub file: String,
-    /// A summary of the content, or the damage.
+    /// A summary of the content, or a description of the corruption.
     pub content: Result<String, String>,
 }
 
-/// A snapshot.
+/// The result of checking a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotReport {
     /// Term, index, timestamp.
     pub name: SnapshotName,
-    /// Members of its configuration, or the damage of its `.meta` file.
+    /// The number of members in its configuration, or why its `.meta` file is corrupt.
     pub members: Result<usize, String>,
-    /// Bytes of its data, decompressed, or their damage.
+    /// The decompressed size of its data, or why the data is corrupt.
     pub data: Result<u64, String>,
 }
 
-/// A segment.
+/// The result of checking a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentReport {
-    /// Its name.
+    /// The file name.
     pub file: String,
     /// Size of the file in bytes.
     pub size: u64,
-    /// Valid entries.
+    /// The number of valid entries.
     pub entries: u64,
-    /// Lowest and highest term of those.
+    /// The lowest and highest term among them.
     pub terms: Option<(u64, u64)>,
-    /// Its damage. A torn end of an open segment is no damage.
+    /// A description of any corruption. A torn write at the end of an open segment does not count.
     pub problem: Option<String>,
 }
 
-/// The outcome of a start.
+/// What would happen at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartReport {
-    /// It would start.
+    /// The node would start.
     Starts {
-        /// With this term,
+        /// The current term.
         term: u64,
-        /// this vote (0: none),
+        /// The vote in that term, or 0 for none.
         vote: u64,
-        /// this snapshot,
+        /// The snapshot that would be loaded.
         snapshot: Option<SnapshotName>,
-        /// these entries (first and last index),
+        /// The first and last index of the entries that would be loaded.
         entries: Option<(u64, u64)>,
-        /// after this has been done to the files.
+        /// The file operations that would be performed first.
         repairs: Vec<FileOp>,
-        /// Remarks that it would log.
+        /// The warnings that would be logged.
         notes: Vec<String>,
     },
-    /// It would not start.
+    /// The node would refuse to start.
     Refuses {
         /// The file to look at.
         file: String,
         /// The reason.
         detail: String,
-        /// True if automatic recovery would set segments aside, and lose their entries.
+        /// Whether automatic recovery would get past it by setting segments aside and losing their entries.
         can_recover_automatically: bool,
     },
 }
 
-/// The node for which a start is examined.
+/// The node whose startup is being predicted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Starter {
     /// Its id.
@@ -120,18 +118,18 @@ pub struct Starter {
     pub address: String,
 }
 
-/// Examines a directory. Takes no lock: the report on a running node's directory may be wrong.
+/// Checks a directory. It takes no lock, so the report may be wrong if a node is running there.
 ///
 /// # Errors
-/// The disk's; damage is part of the report.
+/// Only disk errors. Corruption is part of the report.
 pub fn check<D: Disk>(disk: &D, options: &RecoverOptions) -> Result<Report, DiskError> {
     check_for(disk, options, None)
 }
 
-/// As [`check`], with the outcome of a start of this node.
+/// Like [`check`], but also checks that the given node may start in this directory.
 ///
 /// # Errors
-/// The disk's; damage is part of the report.
+/// Only disk errors. Corruption is part of the report.
 pub fn check_for<D: Disk>(
     disk: &D,
     options: &RecoverOptions,
@@ -140,7 +138,7 @@ pub fn check_for<D: Disk>(
     let files = disk.list()?;
     let node = identity::read(disk)?;
     let (start, members, last) = start_report(disk, options, node, starter)?;
-    let survey = Survey::of(&files);
+    let listing = Listing::of(&files);
     let size_of = |name: &str| {
         let file = files.iter().find(|file| file.name == name);
         file.map_or(0, |file| file.size)
@@ -152,14 +150,14 @@ pub fn check_for<D: Disk>(
         metadata: Vec::new(),
         snapshots: Vec::new(),
         segments: Vec::new(),
-        leftovers: [survey.temporaries.clone(), survey.halves.clone()].concat(),
-        set_aside: survey.set_aside.clone(),
-        others: survey.others.clone(),
+        leftovers: [listing.temporaries.clone(), listing.orphans.clone()].concat(),
+        set_aside: listing.set_aside.clone(),
+        others: listing.others.clone(),
         start,
     };
     for (name, size) in format::METADATA_NAMES
         .into_iter()
-        .zip(survey.metadata_sizes)
+        .zip(listing.metadata_sizes)
     {
         if size.is_some() {
             report.metadata.push(FileReport {
@@ -168,16 +166,16 @@ pub fn check_for<D: Disk>(
             });
         }
     }
-    for name in &survey.snapshots {
+    for name in &listing.snapshots {
         report.snapshots.push(check_snapshot(disk, *name)?);
     }
-    report.refuse_damaged_snapshot();
-    for segment in &survey.closed {
+    report.refuse_corrupt_snapshot();
+    for segment in &listing.closed {
         let name = segment.file_name();
         let size = size_of(&name);
         report.segments.push(check_closed(disk, *segment, size)?);
     }
-    for counter in &survey.open {
+    for counter in &listing.open {
         let name = format::open_segment_name(*counter);
         let size = size_of(&name);
         report.segments.push(check_open(disk, name, size)?);
@@ -186,8 +184,8 @@ pub fn check_for<D: Disk>(
 }
 
 impl Report {
-    /// Runs `examine` on the snapshots whose files are undamaged: the log does not know the meaning
-    /// of their bytes.
+    /// Runs `examine` on each snapshot whose files are intact, so that the caller can validate the content, which is
+    /// opaque to the log.
     pub fn examine_snapshots(
         &mut self,
         mut examine: impl FnMut(SnapshotName) -> Result<(), SnapshotError>,
@@ -197,11 +195,11 @@ impl Report {
                 snapshot.data = Err(error.to_string());
             }
         }
-        self.refuse_damaged_snapshot();
+        self.refuse_corrupt_snapshot();
     }
 
-    /// Reports a damaged newest snapshot as an obstacle: a start reads no other one in its place.
-    fn refuse_damaged_snapshot(&mut self) {
+    /// Marks the start as refused if the newest snapshot is corrupt, since startup never falls back to an older one.
+    fn refuse_corrupt_snapshot(&mut self) {
         if let (StartReport::Starts { .. }, Some(newest)) = (&self.start, self.snapshots.last())
             && let Err(detail) = &newest.data
         {
@@ -213,7 +211,7 @@ impl Report {
         }
     }
 
-    /// Returns true if nothing is damaged and a node would start.
+    /// Returns true if nothing is corrupt and a node would start.
     pub fn is_sound(&self) -> bool {
         let is_whole = |s: &SnapshotReport| s.members.is_ok() && s.data.is_ok();
         self.metadata.iter().all(|file| file.content.is_ok())
@@ -223,15 +221,15 @@ impl Report {
     }
 }
 
-/// The outcome of a start, the members, and the last entry.
-type Outlook = (StartReport, Vec<Server>, Option<(u64, u64)>);
+/// The predicted startup, the members, and the last entry.
+type Prediction = (StartReport, Vec<Server>, Option<(u64, u64)>);
 
 fn start_report<D: Disk>(
     disk: &D,
     options: &RecoverOptions,
     node: Option<u64>,
     starter: Option<&Starter>,
-) -> Result<Outlook, DiskError> {
+) -> Result<Prediction, DiskError> {
     let refuses = |file: String, detail: String, can_recover_automatically| {
         let start = StartReport::Refuses {
             file,
@@ -336,7 +334,7 @@ fn check_open<D: Disk>(disk: &D, file: String, size: u64) -> Result<SegmentRepor
         Ok(decoded) => {
             report.describe(&decoded.entries);
             let used = last_nonzero(&content).map_or(0, |last| last + 1);
-            if let Some(why) = torn::damage(&content, decoded.end, used) {
+            if let Some(why) = torn::corruption(&content, decoded.end, used) {
                 report.problem = Some(format!("damaged batch at byte {}{why}", decoded.end));
             }
         }
@@ -396,7 +394,7 @@ impl fmt::Display for Report {
             }
         }
         for (files, what) in [
-            (&self.leftovers, "left over, a start deletes it"),
+            (&self.leftovers, "leftover file, deleted at the next start"),
             (&self.set_aside, "set aside by an earlier start"),
             (&self.others, "not part of the log"),
         ] {

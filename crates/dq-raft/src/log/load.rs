@@ -1,5 +1,5 @@
-//! Reads the segments of a data directory: which of them make up the log, and their entries. The
-//! decisions are described in [`recover`](crate::log::recover).
+//! Loads the segments of a data directory and decides which of them make up the log. The rules are described in
+//! [`recover`](crate::log::recover).
 
 use bytes::Bytes;
 use dq_wire::disk::names::FileName;
@@ -7,12 +7,12 @@ use dq_wire::disk::names::FileName;
 use crate::disk::Disk;
 use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect, corrupt, set_aside};
 use crate::log::format;
+use crate::log::listing::Listing;
 use crate::log::plan::{self, FileOp, Segment};
-use crate::log::survey::Survey;
 use crate::log::torn;
 use crate::types::LogEntry;
 
-/// The log in its segments.
+/// The log as loaded from its segments.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     /// The closed segments after the repairs.
@@ -22,28 +22,29 @@ pub(crate) struct Log {
     pub(crate) notes: Vec<String>,
     pub(crate) read: Vec<String>,
     /// Open segments with entries, and the size of their valid batches.
-    pub(crate) doubtful: Vec<(String, u64)>,
+    pub(crate) maybe_unsynced: Vec<(String, u64)>,
 }
 
 impl Log {
     pub(crate) fn read<D: Disk>(
         disk: &D,
-        survey: &Survey,
+        listing: &Listing,
         analysis: &Analysis,
         options: &RecoverOptions,
     ) -> Result<Log, RecoverError> {
         let snapshot_index = analysis.recovered.snapshot.as_ref().map_or(0, |s| s.index);
         let mut log = Log::default();
-        let open = OpenSegments::read(disk, &survey.open)?;
-        let closed = log.settle_pairs(disk, &survey.closed, &open)?;
-        log.keep_run(&closed, snapshot_index, &open, survey)?;
+        let open = OpenSegments::read(disk, &listing.open)?;
+        let closed = log.finish_truncation(disk, &listing.closed, &open)?;
+        log.keep_contiguous_run(&closed, snapshot_index, &open, listing)?;
         log.read_closed(disk, snapshot_index, options.trailing_bytes_max)?;
-        log.take_open(open, snapshot_index, options.now_nanos);
+        log.close_open_segments(open, snapshot_index, options.now_nanos);
         Ok(log)
     }
 
-    /// Resolves two segments with the same first index: the shorter one stays, and all after it go.
-    fn settle_pairs<D: Disk>(
+    /// Finishes an interrupted truncation, which leaves two segments with the same first index. The shorter one is kept
+    /// and everything after it is removed.
+    fn finish_truncation<D: Disk>(
         &mut self,
         disk: &D,
         closed: &[Segment],
@@ -69,7 +70,7 @@ impl Log {
             return refused("have different entries");
         }
         self.notes.push(format!(
-            "a truncation after entry {} was cut short: finished",
+            "completing an interrupted truncation after entry {}",
             short.last
         ));
         self.repairs
@@ -78,12 +79,12 @@ impl Log {
     }
 
     /// Keeps the longest contiguous run that ends with the newest segment.
-    fn keep_run(
+    fn keep_contiguous_run(
         &mut self,
         closed: &[Segment],
         snapshot_index: u64,
         open: &OpenSegments,
-        survey: &Survey,
+        listing: &Listing,
     ) -> Result<(), RecoverError> {
         let Some(newest) = closed.last() else {
             return Ok(());
@@ -99,7 +100,7 @@ impl Log {
         };
         if !begins_right || begin > 0 && closed[begin - 1].last >= first {
             let (expected, missing) = match begin {
-                0 => (snapshot_index + 1, survey.what_is_missing()),
+                0 => (snapshot_index + 1, listing.missing_snapshot_hint()),
                 _ => (closed[begin - 1].last + 1, String::new()),
             };
             let name = closed[begin].file_name();
@@ -122,7 +123,7 @@ impl Log {
         }
         if begin > 0 {
             self.notes.push(format!(
-                "{begin} closed segments from before the snapshot are left over: removed"
+                "removing {begin} leftover closed segments from before the snapshot"
             ));
         }
         self.repairs
@@ -131,7 +132,7 @@ impl Log {
         Ok(())
     }
 
-    /// Reads the run from its end, and stops where only more old entries than enough would follow.
+    /// Reads the closed segments from newest to oldest, skipping the rest once enough trailing entries are loaded.
     fn read_closed<D: Disk>(
         &mut self,
         disk: &D,
@@ -160,15 +161,16 @@ impl Log {
         Ok(())
     }
 
-    /// Numbers the entries of open segments and makes those closed ones.
-    fn take_open(&mut self, open: OpenSegments, snapshot_index: u64, now_nanos: u64) {
+    /// Assigns indexes to the entries of the open segments, and plans to close those segments.
+    fn close_open_segments(&mut self, open: OpenSegments, snapshot_index: u64, now_nanos: u64) {
         for (counter, content) in open.segments {
             let name = format::open_segment_name(counter);
             match content {
                 OpenContent::Nothing => self.repairs.push(FileOp::Remove { file: name }),
                 OpenContent::Torn => {
-                    self.notes
-                        .push(format!("the first write to {name} was torn: set aside"));
+                    self.notes.push(format!(
+                        "setting {name} aside because its first write was torn"
+                    ));
                     let file = FileName::OpenSegment { counter };
                     self.repairs.push(set_aside(&file, now_nanos));
                 }
@@ -186,13 +188,13 @@ impl Log {
                     };
                     if discarded > 0 {
                         self.notes.push(format!(
-                            "{name}: {discarded} bytes after entry {} are no whole batch: cut off",
+                            "{name}: discarding an incomplete batch of {discarded} bytes after entry {}",
                             segment.last
                         ));
                     }
                     self.repairs.extend(plan::close(&name, end, segment));
                     self.read.push(name.clone());
-                    self.doubtful.push((name, end));
+                    self.maybe_unsynced.push((name, end));
                     self.segments.push(segment);
                     self.entries.append(&mut entries);
                 }
@@ -211,7 +213,7 @@ struct OpenSegments {
 enum OpenContent {
     /// Only zeros, or an empty file.
     Nothing,
-    /// Other bytes, but no valid batch.
+    /// Nonzero bytes, but no valid batch.
     Torn,
     /// Valid batches up to `end`; their indexes are not known yet.
     Entries {
@@ -228,7 +230,7 @@ impl OpenSegments {
         for counter in counters {
             let content = read_open_segment(disk, *counter)?;
             if let OpenContent::Entries { .. } = content {
-                // A segment is durable before the next one gets data, so earlier ones are whole.
+                // A segment is synced before the next one is written to, so all earlier ones must be intact.
                 let damaged = segments.iter().find(|(_, earlier)| match earlier {
                     OpenContent::Nothing => false,
                     OpenContent::Torn => true,
@@ -273,8 +275,8 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
     };
     let Ok(end) = format::valid_size(&content) else {
         return match content.first_chunk().map(|word| u64::from_le_bytes(*word)) {
-            // A torn first write can lack its first sector, and the first batch's header with it.
-            Some(0) if torn::lacks_only_its_head(&content, last_byte + 1) => {
+            // A torn first write may be missing its first sector, which includes the first batch header.
+            Some(0) if torn::lacks_only_format_word(&content, last_byte + 1) => {
                 Err(damaged(format!("{name}: the format version is missing")))
             }
             Some(0) | None => Ok(OpenContent::Torn),
@@ -283,12 +285,12 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
             ))),
         };
     };
-    if let Some(why) = torn::damage(&content, end, last_byte + 1) {
+    if let Some(why) = torn::corruption(&content, end, last_byte + 1) {
         return Err(damaged(format!(
             "{name}: the batch at byte {end} is damaged{why}"
         )));
     }
-    // Entries are slices of the buffer: they must not keep megabytes of zeros in memory.
+    // Entries are slices of this buffer, and should not pin megabytes of zeros in memory.
     let content = if end < content.len() / 2 {
         Bytes::copy_from_slice(&content[..end])
     } else {
@@ -304,8 +306,7 @@ fn read_open_segment<D: Disk>(disk: &D, counter: u64) -> Result<OpenContent, Rec
     }
 }
 
-/// Returns the position of the last byte that is not zero. Fast, since most of an open segment is
-/// zeros.
+/// Returns the position of the last nonzero byte. It compares whole blocks, since an open segment is mostly zeros.
 pub(crate) fn last_nonzero(content: &[u8]) -> Option<usize> {
     const ZEROS: [u8; 4096] = [0; 4096];
 
@@ -323,7 +324,7 @@ pub(crate) fn last_nonzero(content: &[u8]) -> Option<usize> {
     None
 }
 
-/// Reads a closed segment, which must be whole.
+/// Reads a closed segment, which must be intact.
 pub(crate) fn read_closed_segment<D: Disk>(
     disk: &D,
     segment: Segment,

@@ -1,19 +1,17 @@
-//! Reads entries back that are no longer in memory.
+//! Reads evicted entries back from disk.
 //!
-//! The log's writer continues meanwhile on a thread of its own, and reports nothing to the reader.
-//! So the reader goes by the names in the directory, as a recovery does, and lists them again when
-//! a file has been renamed before it was opened. It is asked only for entries that were durable
-//! before, so they are in a closed segment or in the open one, unless they have been pruned.
+//! The log writer keeps running on its own thread and does not coordinate with the reader. So the reader finds segments
+//! by listing the directory, as recovery does, and lists it again if a file is renamed before it can be opened. Only
+//! durable entries are requested, so they are in a closed segment or the open one unless they have been pruned.
 //!
 //! ```text
-//!   names ──▶ segment ──▶ batch, batch, batch
-//!                           │      └─ the one that has the first entry: data checked and taken
-//!                           └─ skipped by its header
+//!   listing ──▶ segment ──▶ batch, batch, batch
+//!                             │      └─ contains the first wanted entry: verified and returned
+//!                             └─ skipped after reading its header
 //! ```
 //!
-//! The next read continues where the last one stopped: a follower that is served from a long log
-//! costs one pass over it. A batch that is larger than the requested range may be read more than
-//! once.
+//! A cursor remembers where each read stopped, so catching a follower up from a long log takes one pass over it. A
+//! batch that is larger than the requested range may be read more than once.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -27,20 +25,20 @@ use dq_wire::{EntryHeader, Reader};
 
 use crate::disk::{Disk, DiskError};
 use crate::log::format;
+use crate::log::listing::Listing;
 use crate::log::plan::Segment;
-use crate::log::survey::Survey;
 use crate::types::{LogEntry, LogRange};
 
-/// The reason why entries cannot be read back.
+/// Why entries cannot be read back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadError {
     /// The disk failed.
     Disk(DiskError),
-    /// A segment is damaged.
+    /// A segment is corrupt.
     Corrupt {
-        /// Its name.
+        /// The file name.
         file: String,
-        /// The damage.
+        /// What is wrong with it.
         detail: &'static str,
     },
     /// No segment has this entry: it has been pruned.
@@ -65,27 +63,26 @@ impl From<DiskError> for ReadError {
     }
 }
 
-/// Positions that are remembered: one for each follower that is served at the same time.
-const PLACES: usize = 8;
+/// The number of cursors to keep, one for each follower that is catching up concurrently.
+const CURSORS_MAX: usize = 8;
 
-/// Listings of the directory before giving up: the writer may rename a file between a listing and
-/// an open.
-const LOOKS: usize = 5;
+/// How often to list the directory before giving up. The writer may rename a file between the listing and the open.
+const LISTINGS_MAX: usize = 5;
 
-/// Data that is only checked is read in pieces of this size.
-const PIECE: usize = 64 << 10;
+/// Data that is only needed for the checksum is read in chunks of this size.
+const CHUNK_SIZE: usize = 64 << 10;
 
 /// Reads entries of one data directory. See the [module documentation](self).
 #[derive(Debug)]
 pub struct LogReader<D: Disk> {
     disk: D,
     term: u64,
-    places: VecDeque<Place<D::File>>,
+    cursors: VecDeque<Cursor<D::File>>,
 }
 
-/// A batch in a segment.
+/// The position of a batch in a segment.
 #[derive(Debug)]
-struct Place<F> {
+struct Cursor<F> {
     file: F,
     name: String,
     /// Where the batch begins.
@@ -95,7 +92,7 @@ struct Place<F> {
 }
 
 /// The headers of a batch.
-struct Head {
+struct BatchHeader {
     entries: Vec<EntryHeader>,
     data_checksum: u32,
     data_offset: u64,
@@ -108,27 +105,27 @@ impl<D: Disk> LogReader<D> {
         LogReader {
             disk,
             term: 0,
-            places: VecDeque::new(),
+            cursors: VecDeque::new(),
         }
     }
 
-    /// Reads these entries. They must have been durable before; as much memory is used as they take.
+    /// Reads a range of entries, which must already be durable. Memory use is proportional to their size.
     ///
     /// # Errors
     /// See [`ReadError`].
     pub fn read(&mut self, range: LogRange) -> Result<Vec<LogEntry>, ReadError> {
         if self.term != range.term {
-            // The log may have been cut back and written anew between two leaderships.
-            self.places.clear();
+            // The log may have been truncated and rewritten since this node was last leader.
+            self.cursors.clear();
             self.term = range.term;
         }
-        let known = self.places.iter().position(|at| at.index == range.first);
-        let mut place = known.and_then(|at| self.places.remove(at));
+        let known = self.cursors.iter().position(|at| at.index == range.first);
+        let mut cursor = known.and_then(|at| self.cursors.remove(at));
         let mut entries = Vec::new();
         let mut next = range.first;
         let mut looked_for = None;
         while next <= range.last {
-            let mut at = match place.take() {
+            let mut at = match cursor.take() {
                 Some(at) => at,
                 None if looked_for == Some(next) => return Err(ReadError::Gone(next)),
                 None => {
@@ -137,7 +134,7 @@ impl<D: Disk> LogReader<D> {
                 }
             };
             // At the end of a segment the log continues in another.
-            let Some(head) = self.head(&at)? else {
+            let Some(head) = self.batch_header(&at)? else {
                 continue;
             };
             let end = at.index + head.entries.len() as u64;
@@ -149,76 +146,77 @@ impl<D: Disk> LogReader<D> {
                 at.offset = head.end;
                 at.index = end;
             }
-            place = Some(at);
+            cursor = Some(at);
         }
-        if let Some(at) = place {
-            self.places.push_front(at);
-            self.places.truncate(PLACES);
+        if let Some(at) = cursor {
+            self.cursors.push_front(at);
+            self.cursors.truncate(CURSORS_MAX);
         }
         Ok(entries)
     }
 
-    /// Returns the position of the segment that has this entry, at its first batch.
-    fn find(&self, index: u64) -> Result<Place<D::File>, ReadError> {
-        for _ in 0..LOOKS {
-            let survey = Survey::of(&self.disk.list()?);
+    /// Returns a cursor at the first batch of the segment that contains this entry.
+    fn find(&self, index: u64) -> Result<Cursor<D::File>, ReadError> {
+        for _ in 0..LISTINGS_MAX {
+            let listing = Listing::of(&self.disk.list()?);
             let holds = |s: &&Segment| s.first <= index && index <= s.last;
-            let place = match survey.closed.iter().find(holds) {
+            let cursor = match listing.closed.iter().find(holds) {
                 Some(segment) => self.open(&segment.file_name(), segment.first),
-                None => self.find_open(&survey),
+                None => self.find_open(&listing),
             };
-            match place {
+            match cursor {
                 Err(ReadError::Disk(error)) if error.is_not_found() => {}
                 Ok(None) => {}
-                Ok(Some(place)) if place.index > index => return Err(ReadError::Gone(index)),
-                Ok(Some(place)) => return Ok(place),
+                Ok(Some(cursor)) if cursor.index > index => return Err(ReadError::Gone(index)),
+                Ok(Some(cursor)) => return Ok(cursor),
                 Err(error) => return Err(error),
             }
         }
         Err(ReadError::Gone(index))
     }
 
-    /// Returns the position of the segment that is being written to, if there is one: all before it
-    /// are closed, and those after it are empty.
+    /// Returns a cursor at the start of the active segment, if there is one. All earlier segments are closed and all
+    /// later ones are empty.
     ///
-    /// Its entries are counted from the last closed one. A listing misses that one if it gets its name meanwhile, and the
-    /// entries would count as others, of which nothing tells them apart if terms and sizes are the same. A segment gets
-    /// entries when all before it have their names. So a listing that begins later has them all, and has to agree.
-    fn find_open(&self, survey: &Survey) -> Result<Option<Place<D::File>>, ReadError> {
-        let closed = survey.closed.last().map(|segment| segment.last);
-        let before = closed.or(survey.snapshots.last().map(|snapshot| snapshot.index));
+    /// Its indexes are counted on from the last closed segment. A listing can miss a segment that is being renamed, and
+    /// the entries would then get the wrong indexes, undetectably if their terms and sizes match. A segment receives
+    /// entries only after all earlier ones have been renamed, so a second listing is complete and must agree with the
+    /// first.
+    fn find_open(&self, listing: &Listing) -> Result<Option<Cursor<D::File>>, ReadError> {
+        let closed = listing.closed.last().map(|segment| segment.last);
+        let before = closed.or(listing.snapshots.last().map(|snapshot| snapshot.index));
         let first = before.unwrap_or(0) + 1;
-        for counter in &survey.open {
-            let place = self.open(&format::open_segment_name(*counter), first)?;
-            if place.is_some() {
-                let later = Survey::of(&self.disk.list()?);
+        for counter in &listing.open {
+            let cursor = self.open(&format::open_segment_name(*counter), first)?;
+            if cursor.is_some() {
+                let later = Listing::of(&self.disk.list()?);
                 let agrees =
-                    (&later.closed, &later.snapshots) == (&survey.closed, &survey.snapshots);
-                return Ok(place.filter(|_| agrees));
+                    (&later.closed, &later.snapshots) == (&listing.closed, &listing.snapshots);
+                return Ok(cursor.filter(|_| agrees));
             }
         }
         Ok(None)
     }
 
     /// Opens a segment; `None` if nothing was written to it yet.
-    fn open(&self, name: &str, index: u64) -> Result<Option<Place<D::File>>, ReadError> {
+    fn open(&self, name: &str, index: u64) -> Result<Option<Cursor<D::File>>, ReadError> {
         let file = self.disk.open(name)?;
         let mut word = [0; SEGMENT_HEAD.len()];
         self.disk.read_at(&file, 0, &mut word)?;
         match word {
-            SEGMENT_HEAD => Ok(Some(Place {
+            SEGMENT_HEAD => Ok(Some(Cursor {
                 file,
                 name: name.to_owned(),
                 offset: format::SEGMENT_HEADER_SIZE,
                 index,
             })),
             word if word == [0; SEGMENT_HEAD.len()] => Ok(None),
-            _ => Err(corrupt(name, "its format is another")),
+            _ => Err(corrupt(name, "unknown format version")),
         }
     }
 
-    /// Returns the headers of the batch at a position; `None` at the end of the segment.
-    fn head(&self, at: &Place<D::File>) -> Result<Option<Head>, ReadError> {
+    /// Returns the header of the batch at the cursor, or `None` at the end of the segment.
+    fn batch_header(&self, at: &Cursor<D::File>) -> Result<Option<BatchHeader>, ReadError> {
         const FIXED: usize = format::BATCH_HEADER_SIZE as usize;
         const CHECKSUMS: usize = 8;
 
@@ -230,8 +228,8 @@ impl<D: Disk> LogReader<D> {
         if got < FIXED || count == 0 {
             return Ok(None);
         }
-        let room = size.saturating_sub(at.offset + format::BATCH_HEADER_SIZE);
-        let fits = |count: &usize| (*count * EntryHeader::SIZE) as u64 <= room;
+        let available = size.saturating_sub(at.offset + format::BATCH_HEADER_SIZE);
+        let fits = |count: &usize| (*count * EntryHeader::SIZE) as u64 <= available;
         let count = usize::try_from(count).ok();
         let Some(count) = count
             .filter(|count| *count <= BATCH_ENTRIES_MAX)
@@ -244,16 +242,16 @@ impl<D: Disk> LogReader<D> {
         let got = self.disk.read_at(&at.file, header_offset, &mut header)?;
         let header_checksum = u32::from_le_bytes([h0, h1, h2, h3]);
         if got < header.len() || checksum(&header) != header_checksum {
-            return Err(corrupt(&at.name, "a batch's header has another checksum"));
+            return Err(corrupt(&at.name, "batch header checksum mismatch"));
         }
         let entries = decode_batch_header(&mut Reader::new(&header), BATCH_ENTRIES_MAX)
-            .map_err(|_| corrupt(&at.name, "a batch's header makes no sense"))?;
+            .map_err(|_| corrupt(&at.name, "invalid batch header"))?;
         let data_offset = header_offset + header.len() as u64;
         let data_size: u64 = entries.iter().map(|entry| u64::from(entry.size)).sum();
         if data_offset + data_size > size {
             return Err(corrupt(&at.name, "a batch is cut short"));
         }
-        Ok(Some(Head {
+        Ok(Some(BatchHeader {
             entries,
             data_checksum: u32::from_le_bytes([d0, d1, d2, d3]),
             data_offset,
@@ -261,18 +259,18 @@ impl<D: Disk> LogReader<D> {
         }))
     }
 
-    /// Checks the data of a batch, and returns the wanted entries of it.
+    /// Verifies a batch's data checksum and appends the wanted entries to `entries`.
     fn take(
         &self,
-        at: &Place<D::File>,
-        head: &Head,
+        at: &Cursor<D::File>,
+        head: &BatchHeader,
         wanted: RangeInclusive<u64>,
         entries: &mut Vec<LogEntry>,
     ) -> Result<(), ReadError> {
         let before = entries.len();
         let mut sum = Checksum::new();
         let mut offset = head.data_offset;
-        let mut piece = vec![0; PIECE];
+        let mut chunk = vec![0; CHUNK_SIZE];
         let mut read = |offset: u64, buffer: &mut [u8]| -> Result<(), ReadError> {
             let got = self.disk.read_at(&at.file, offset, buffer)?;
             if got < buffer.len() {
@@ -295,14 +293,14 @@ impl<D: Disk> LogReader<D> {
                 offset = end;
             }
             while offset < end {
-                let size = piece.len().min((end - offset) as usize);
-                read(offset, &mut piece[..size])?;
+                let size = chunk.len().min((end - offset) as usize);
+                read(offset, &mut chunk[..size])?;
                 offset += size as u64;
             }
         }
         if sum.value() != head.data_checksum {
             entries.truncate(before);
-            return Err(corrupt(&at.name, "a batch's data have another checksum"));
+            return Err(corrupt(&at.name, "batch data checksum mismatch"));
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Several voters, with and without faults.
+//! Multi-node clusters, with and without faults.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use dq_raft::rng::Rng;
 use dq_raft::{ChangeError, ReadMode};
 use dq_wire::Role;
 
-/// Events of runs with all faults.
+/// The events that a run with all faults must cover.
 const EVENTS: [&str; 10] = [
     "elections",
     "leaderships lost",
@@ -22,8 +22,7 @@ const EVENTS: [&str; 10] = [
     "entries read back",
 ];
 
-/// Heals everything and requires that all members apply a new entry, and with it all before it.
-/// Returns its index.
+/// Heals all faults and requires every member to apply a new entry, and so all earlier ones. Returns its index.
 fn must_recover(cluster: &mut Cluster) -> u64 {
     cluster.heal();
     for _ in 0..20 {
@@ -39,8 +38,8 @@ fn must_recover(cluster: &mut Cluster) -> u64 {
     panic!("a healed cluster makes progress");
 }
 
-/// Runs random faults, proposals, transfers and changes. The cluster checks safety at every step.
-/// Only drivers transfer leadership and change roles.
+/// Runs random faults, proposals, transfers and membership changes. The cluster checks safety at every step. Only dq
+/// nodes transfer leadership and change roles.
 fn run_with_faults(plan: Plan, seed: u64) -> Reached {
     let mut cluster = Cluster::new(plan, Rng::new(seed));
     let servers = *cluster.ids().end();
@@ -82,7 +81,7 @@ fn run_with_faults(plan: Plan, seed: u64) -> Reached {
 }
 
 /// Returns a plan with slow and lossy connections, and frequent snapshots.
-fn rough(voters: u64) -> Plan {
+fn faulty_plan(voters: u64) -> Plan {
     Plan {
         loss: 20,
         delay: (0, 20 * MS),
@@ -93,13 +92,13 @@ fn rough(voters: u64) -> Plan {
     }
 }
 
-/// Runs drivers with every fault, once for each seed, and requires these events.
+/// Runs a cluster with all faults once per seed, and requires that these events occur.
 fn drivers_with_faults(plan: &Plan, seeds: Range<u64>, events: &[&str]) {
     let mut reached = Reached::default();
     for seed in seeds {
         let mut plan = plan.clone();
         plan.modes = vec![[ReadMode::Quorum, ReadMode::Lease][seed as usize % 2]];
-        // Every third disk is slower than the network: then a crash finds much that is not durable.
+        // In every third run the disk is slower than the network, so that a crash loses more unsynced data.
         if seed.is_multiple_of(3) {
             (plan.delay, plan.disk) = ((0, 4 * MS), (0, 120 * MS));
         }
@@ -124,23 +123,23 @@ fn three_voters_elect_a_leader_and_apply_its_entries() {
 
 #[test]
 fn three_voters_keep_acknowledged_entries_under_faults() {
-    drivers_with_faults(&rough(3), 0..40, &EVENTS);
+    drivers_with_faults(&faulty_plan(3), 0..40, &EVENTS);
 }
 
 #[test]
 fn five_voters_keep_acknowledged_entries_under_faults() {
-    drivers_with_faults(&rough(5), 100..120, &EVENTS);
+    drivers_with_faults(&faulty_plan(5), 100..120, &EVENTS);
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
-    let run = |seed| run_with_faults(rough(3), seed);
+fn runs_are_deterministic() {
+    let run = |seed| run_with_faults(faulty_plan(3), seed);
     assert_eq!(run(5), run(5));
     assert_ne!(run(5), run(6));
 }
 
 #[test]
-fn a_transfer_makes_the_target_leader_and_reports_success() {
+fn transfer_elects_target_and_reports_success() {
     let mut cluster = Cluster::of_voters(3, 3);
     assert!(cluster.run_until(2000, |n| n.leader().is_some()));
     cluster.run(50);
@@ -156,8 +155,8 @@ fn a_transfer_makes_the_target_leader_and_reports_success() {
 }
 
 #[test]
-fn a_sole_voter_and_promoted_standbys_keep_acknowledged_entries() {
-    let mut plan = rough(1);
+fn growing_cluster_keeps_acknowledged_entries() {
+    let mut plan = faulty_plan(1);
     (plan.standbys, plan.spares) = (1, 1);
     let events = ["elections", "restores", "truncations", "changes"];
     drivers_with_faults(&plan, 200..230, &events);
@@ -168,7 +167,7 @@ fn mixed_clusters_keep_acknowledged_entries_under_faults() {
     let mut reached = Reached::default();
     for seed in 0..30 {
         for (voters, c_nodes) in [(3, &[2][..]), (3, &[1, 3]), (5, &[2, 4])] {
-            let mut plan = rough(voters).with_c_nodes(c_nodes);
+            let mut plan = faulty_plan(voters).with_c_nodes(c_nodes);
             plan.skew = 20;
             reached.add(&run_with_faults(plan, seed));
         }

@@ -1,5 +1,4 @@
-//! Peers that send anything: no message that can be decoded may make a driver panic or change a
-//! committed entry.
+//! Peers that send arbitrary messages. No decodable message may make a driver panic or change a committed entry.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +17,7 @@ fn number(random: &mut Rng) -> u64 {
     }
 }
 
-/// Returns `usual` in so many of a hundred cases, and else any number.
+/// Returns `usual` with the given probability, and otherwise an arbitrary number.
 fn mostly(random: &mut Rng, percent: usize, usual: impl FnOnce(&mut Rng) -> u64) -> u64 {
     if random.percent(percent) {
         usual(random)
@@ -87,7 +86,7 @@ fn message(random: &mut Rng, driver: &Driver) -> Message {
 }
 
 #[test]
-fn no_messages_make_a_driver_panic_or_revoke_applied_entries() {
+fn random_messages_never_panic_or_revoke_entries() {
     let mut refused = 0;
     let mut led = 0;
     for seed in 0..400 {

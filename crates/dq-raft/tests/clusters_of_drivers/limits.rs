@@ -1,5 +1,5 @@
-//! Every number of every message at its limits, from members and from others: the cluster elects a leader and
-//! commits afterwards, also after a restart.
+//! Boundary values in every numeric field of every message, from members and non-members. Afterwards the cluster must
+//! still elect a leader and commit, including after a restart.
 
 use dq_raft::cluster::*;
 use dq_raft::kit::*;
@@ -27,19 +27,19 @@ const LIMITS: [u64; 17] = [
 ];
 
 /// An id that is in no configuration.
-const STRANGER: u64 = 99;
+const NON_MEMBER: u64 = 99;
 
 const ALL: [u64; 3] = [1, 2, 3];
 
-/// A number in a message.
+/// A numeric field of a message.
 enum Number<'a> {
     Long(&'a mut u64),
     Short(&'a mut u32),
-    /// Of 31 bits.
+    /// A 31-bit field.
     Sequence(&'a mut u32),
 }
 
-/// Returns all numbers of a message. The patterns name each field, so that a new field breaks the build here.
+/// Returns all numeric fields of a message. The patterns are exhaustive, so that a new field breaks the build here.
 fn numbers(message: &mut Message) -> Vec<Number<'_>> {
     use Number::{Long, Sequence, Short};
     match message {
@@ -119,7 +119,7 @@ fn numbers(message: &mut Message) -> Vec<Number<'_>> {
     }
 }
 
-/// Returns messages that fit a log that ends at `last`, of a term that no node is in.
+/// Returns one message of each kind that matches a log ending at `last`, in a term that no node has reached.
 fn messages(from: u64, term: u64, last: (u64, u64)) -> Vec<Message> {
     let echo = plain_echo(1, 1);
     vec![
@@ -164,11 +164,11 @@ fn restart_all(cluster: &mut Cluster) {
     cluster.heal();
 }
 
-/// Returns whether a message lies about the log and not about a number: no node can tell such a lie from the truth. The
-/// other fields of an append stay in it.
-fn tells_another_history(message: &mut Message, driver: &Driver, may_append: bool) -> bool {
+/// Returns whether a message lies about the log's history, as opposed to merely holding an extreme number. No node can
+/// detect such a lie. An append is defused by dropping its entries and keeping its other fields.
+fn forges_history(message: &mut Message, driver: &Driver, may_append: bool) -> bool {
     match message {
-        // A leader's commit index is final, and an uncommitted entry of an append is a history that may have happened.
+        // A leader's commit index is final, whereas an uncommitted entry is a history that could have happened.
         Message::AppendEntries(append) => {
             if append.leader_commit > driver.last_index() || !may_append {
                 append.entries.clear();
@@ -182,11 +182,11 @@ fn tells_another_history(message: &mut Message, driver: &Driver, may_append: boo
     }
 }
 
-/// Puts each limit into one number of one kind of message, and requires progress after each.
+/// Puts each boundary value into one field of one kind of message, and requires progress after each.
 fn try_limits(from: u64, kind: usize, field: usize, led: bool) {
     for limit in LIMITS {
         for to in (1..=3).filter(|to| *to != from) {
-            // Two lies about what is committed could not both be true.
+            // Use a new cluster each time, since two false claims about what is committed would contradict each other.
             let mut cluster = working(&[]);
             let leader = cluster.leader();
             if !led {
@@ -202,13 +202,13 @@ fn try_limits(from: u64, kind: usize, field: usize, led: bool) {
                 Number::Short(number) => *number = limit as u32,
                 Number::Sequence(number) => *number = limit as u32 & (u32::MAX >> 1),
             }
-            if tells_another_history(&mut message, cluster.driver(to), led || from != STRANGER) {
+            if forges_history(&mut message, cluster.driver(to), led || from != NON_MEMBER) {
                 continue;
             }
             let text = format!("{message:?} from {from} to {to}");
             // A message may also be refused as malformed.
             let _ = cluster.deliver(to, from, message);
-            if led && from == STRANGER {
+            if led && from == NON_MEMBER {
                 must_commit(&mut cluster, &ALL, &format!("after {text}"));
                 assert_eq!(cluster.leader(), leader, "{text}");
                 assert_eq!(cluster.driver(to).term(), term, "{text}");
@@ -229,31 +229,31 @@ fn try_all(from: u64, led: bool) {
 }
 
 #[test]
-fn numbers_of_a_member_at_their_limits_stop_no_cluster() {
+fn member_extremes_do_not_block_commits() {
     try_all(2, true);
 }
 
 #[test]
-fn numbers_of_a_member_at_their_limits_stop_no_election() {
+fn member_extremes_do_not_block_elections() {
     try_all(2, false);
 }
 
 #[test]
-fn numbers_of_a_non_member_depose_no_leader() {
-    try_all(STRANGER, true);
+fn non_member_extremes_do_not_depose_leader() {
+    try_all(NON_MEMBER, true);
 }
 
 #[test]
-fn numbers_of_a_non_member_at_their_limits_stop_no_election() {
-    try_all(STRANGER, false);
+fn non_member_extremes_do_not_block_elections() {
+    try_all(NON_MEMBER, false);
 }
 
 #[test]
-fn a_sole_voter_follows_a_leader_that_it_does_not_know() {
+fn sole_voter_follows_unknown_leader() {
     let mut cluster = Cluster::of_voters(1, 1);
     must_commit(&mut cluster, &[1], "at first");
     let beat = append(cluster.driver(1).term() + 1, (100, 1), 0, &[]);
-    let heard = cluster.deliver(1, STRANGER, beat);
+    let heard = cluster.deliver(1, NON_MEMBER, beat);
     assert_eq!((heard, cluster.leader()), (Ok(()), None));
 }
 
@@ -262,7 +262,7 @@ fn ask_for_term(cluster: &mut Cluster, to: u64, from: u64, term: u64) {
 }
 
 #[test]
-fn a_node_that_was_away_follows_its_cluster_to_any_term() {
+fn returning_node_catches_up_to_any_term() {
     let mut cluster = working(&[]);
     cluster.crash(3, true);
     for step in 1..=5 {
@@ -276,11 +276,11 @@ fn a_node_that_was_away_follows_its_cluster_to_any_term() {
 }
 
 #[test]
-fn nodes_of_c_dqlite_are_followed_to_a_non_members_term() {
+fn mixed_cluster_follows_c_node_to_huge_term() {
     for c_nodes in [&[2][..], &[2, 3]] {
         for term in [(1 << 62) - 1, (1 << 63) - 1, 1 << 63, LEAP_END] {
             let mut cluster = working(c_nodes);
-            ask_for_term(&mut cluster, 2, STRANGER, term);
+            ask_for_term(&mut cluster, 2, NON_MEMBER, term);
             let when = format!("with {c_nodes:?} after term {term}");
             must_commit(&mut cluster, &ALL, &when);
             assert!(cluster.driver(1).term() >= term);
@@ -291,9 +291,9 @@ fn nodes_of_c_dqlite_are_followed_to_a_non_members_term() {
 }
 
 #[test]
-fn a_node_of_c_dqlite_near_the_last_term_disturbs_no_other() {
+fn c_node_near_max_term_does_not_disrupt() {
     let mut cluster = working(&[2]);
-    ask_for_term(&mut cluster, 2, STRANGER, u64::MAX - STEP);
+    ask_for_term(&mut cluster, 2, NON_MEMBER, u64::MAX - STEP);
     must_commit(&mut cluster, &[1, 3], "at first");
     let (leader, term) = (cluster.leader(), cluster.driver(1).term());
     cluster.run(5000);

@@ -5,7 +5,7 @@ use dq_raft::log::writer::LogWriter;
 use dq_raft::sim_disk::SimDisk;
 use dq_raft::{DiskOp, FsDisk, LogEntry, LogRange, LogReader, ReadError};
 
-use crate::directories::*;
+use crate::fixtures::*;
 
 fn range(first: u64, last: u64) -> LogRange {
     LogRange {
@@ -21,15 +21,15 @@ fn log(first: u64, last: u64) -> Vec<LogEntry> {
     (first..=last).map(|i| entry(i, 1, words(i))).collect()
 }
 
-/// Writes a log of so many entries, in batches of three.
+/// Writes a log of `last` entries, in batches of three.
 fn written<D: Disk>(disk: &D, last: u64) -> LogWriter<D> {
     let (_, mut writer) = open(disk).unwrap();
     write(&mut writer, 1, [hard_state(1, 1)]);
-    write_on(&mut writer, 1, last);
+    append_range(&mut writer, 1, last);
     writer
 }
 
-fn write_on<D: Disk>(writer: &mut LogWriter<D>, first: u64, last: u64) {
+fn append_range<D: Disk>(writer: &mut LogWriter<D>, first: u64, last: u64) {
     for begin in (first..=last).step_by(3) {
         let batch = log(begin, last.min(begin + 2));
         write(writer, begin + 1, [append(batch)]);
@@ -47,15 +47,15 @@ fn check<D: Disk>(disk: &D) {
             assert_eq!(read.as_ref(), Ok(&log(first, last)), "{first} to {last}");
         }
     }
-    // Two positions that are read in turn do not disturb each other, nor does the writer, which
-    // closes the segment that one of them has open.
+    // Two interleaved cursors do not disturb each other. Nor does the writer, when it closes a segment that one of them
+    // has open.
     let mut reader = LogReader::new(disk.clone());
     for first in 90..=100 {
         assert_eq!(reader.read(range(first, first)), Ok(log(first, first)));
         let other = first - 60;
         assert_eq!(reader.read(range(other, other)), Ok(log(other, other)));
     }
-    write_on(&mut writer, 101, 160);
+    append_range(&mut writer, 101, 160);
     assert_eq!(reader.read(range(101, 160)), Ok(log(101, 160)));
     writer.close().unwrap();
     assert_eq!(reader.read(range(1, 160)), Ok(log(1, 160)));
@@ -83,7 +83,7 @@ fn only_pruned_entries_are_gone() {
     assert_eq!(reader.read(range(1, 3)), Err(ReadError::Gone(1)));
     assert_eq!(reader.read(range(41, 60)), Ok(log(41, 60)));
     assert_eq!(reader.read(range(61, 61)), Err(ReadError::Gone(61)));
-    // Entries behind a snapshot without any closed segment are counted from it.
+    // Without a closed segment, indexes are counted on from the snapshot.
     let (disk, mut writer) = empty();
     let meta = write_snapshot(&disk, (70, 1), b"hello").unwrap();
     let install = DiskOp::InstallSnapshot { meta };
@@ -95,9 +95,9 @@ fn only_pruned_entries_are_gone() {
 }
 
 #[test]
-fn a_segment_that_is_closed_during_a_listing_shifts_no_entry() {
+fn segment_missed_by_listing_does_not_shift_indexes() {
     let (disk, mut writer) = empty();
-    // Entries of one size: nothing else tells them apart.
+    // The entries have the same size, so only their payloads tell them apart.
     let log = entries(1..=30, 1, 60);
     write(&mut writer, 1, [hard_state(1, 1)]);
     for (entry, id) in log.iter().zip(2..) {
@@ -134,7 +134,7 @@ fn entries_replaced_by_another_leader_are_not_read() {
 }
 
 #[test]
-fn every_flipped_bit_is_noticed_or_outside_of_what_is_read() {
+fn bit_flips_never_return_wrong_entries() {
     let disk = SimDisk::new();
     written(&disk, 12).close().unwrap();
     let files = disk.files();
@@ -144,9 +144,9 @@ fn every_flipped_bit_is_noticed_or_outside_of_what_is_read() {
             continue;
         }
         for at in (0..content.len()).step_by(7) {
-            let mut damaged = files.clone();
-            damaged.get_mut(name).unwrap()[at] ^= 1 << (at % 8);
-            let disk = disk_with(&damaged);
+            let mut corrupted = files.clone();
+            corrupted.get_mut(name).unwrap()[at] ^= 1 << (at % 8);
+            let disk = disk_with(&corrupted);
             match LogReader::new(disk).read(range(1, 12)) {
                 Ok(read) => assert_eq!(read, log(1, 12), "byte {at} of {name}"),
                 Err(error) => {

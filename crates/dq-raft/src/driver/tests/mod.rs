@@ -1,9 +1,10 @@
-//! Tests of single rules of the driver. Those that compute much are in `tests/clusters_of_drivers`.
+//! Unit tests of individual driver rules. CPU-heavy tests are in `tests/clusters_of_drivers`.
 
 mod bench;
 mod change;
 mod connections;
 mod disk;
+mod failure_detector;
 mod follower;
 mod leader;
 mod log_catchup;

@@ -1,4 +1,4 @@
-//! Confirmation of leaders for reads, and leases.
+//! Read index and leases.
 
 use dq_wire::{EntryKind, Role};
 
@@ -20,7 +20,7 @@ pub(super) fn lease(found: u64) -> ReadOptions {
     }
 }
 
-/// Returns the leader of three, its first entry applied, with peers known to be nodes of dq.
+/// Returns the leader of three, with its first entry applied and its peers known to run dq.
 pub(super) fn leader(reads: ReadOptions) -> Bench {
     let mut bench = Bench::of_three_with(reads, &[1, 1]);
     bench.elect();
@@ -33,18 +33,18 @@ pub(super) fn leader(reads: ReadOptions) -> Bench {
     bench
 }
 
-fn ticket(bench: &Bench) -> crate::driver::ReadRequest {
+fn read_request(bench: &Bench) -> crate::driver::ReadRequest {
     bench.driver.read_request(bench.now).expect("leads")
 }
 
 /// Returns the state of a read that begins at this time.
 fn state_at(bench: &Bench, now: u64) -> ReadState {
-    let ticket = bench.driver.read_request(now).expect("leads");
-    bench.driver.read_state(&ticket)
+    let read_request = bench.driver.read_request(now).expect("leads");
+    bench.driver.read_state(&read_request)
 }
 
-/// Returns the leader of three after node 2 promised it a lease of 150 ms, the time of the question,
-/// and its number.
+/// Returns the leader of three after node 2 has granted it a 150 ms lease, along with the heartbeat's send time and
+/// sequence number.
 fn leader_with_lease() -> (Bench, u64, u32) {
     let mut bench = leader(lease(0));
     bench.propose(1);
@@ -78,16 +78,16 @@ fn stamped(term: u64, prev: (u64, u64), seq: u32, release: bool) -> Message {
 }
 
 #[test]
-fn a_read_waits_for_the_acknowledgement_of_a_later_heartbeat() {
+fn read_waits_for_later_heartbeat() {
     let mut bench = leader(ReadOptions::default());
-    let first = ticket(&bench);
+    let first = read_request(&bench);
     assert_eq!(bench.driver.read_state(&first), Unasked);
     bench.driver.confirm(bench.now);
     assert_eq!(bench.driver.read_state(&first), Waiting);
     bench.take();
     let (seq, release) = (1, false);
     assert_eq!(stamps(&mut bench, 2), [Stamp { seq, release }]);
-    let second = ticket(&bench);
+    let second = read_request(&bench);
     bench.echo(2, 4, 1, 0);
     assert_eq!(bench.driver.read_state(&first), Confirmed);
     let state = bench.driver.read_state(&second);
@@ -98,13 +98,13 @@ fn a_read_waits_for_the_acknowledgement_of_a_later_heartbeat() {
 }
 
 #[test]
-fn unacknowledged_heartbeats_are_remembered_up_to_a_bound() {
+fn unacknowledged_heartbeats_are_bounded() {
     let mut bench = leader(ReadOptions::default());
     for _ in 0..STAMPS_MAX + 10 {
         bench.driver.confirm(bench.now);
         bench.driver.ready(&mut Vec::new());
     }
-    let first = ticket(&bench);
+    let first = read_request(&bench);
     for usage in bench.driver.usage() {
         assert!(usage.held <= usage.bound, "{usage:?}");
     }
@@ -118,60 +118,60 @@ fn unacknowledged_heartbeats_are_remembered_up_to_a_bound() {
 #[test]
 fn acknowledgements_of_unsent_numbers_never_count() {
     let mut bench = leader(ReadOptions::default());
-    let ticket = ticket(&bench);
+    let read_request = read_request(&bench);
     bench.driver.confirm(bench.now);
     bench.receive(2, result(1, 0, 4, echo(1, 0)));
     bench.echo(2, 4, 77, 0);
-    assert_eq!(bench.driver.read_state(&ticket), Waiting);
+    assert_eq!(bench.driver.read_state(&read_request), Waiting);
     bench.receive(2, result(2, 900, 4, echo(1, 0)));
-    let state = bench.driver.read_state(&ticket);
+    let state = bench.driver.read_state(&read_request);
     assert_eq!(state, Confirmed, "only the term matters");
 }
 
 #[test]
-fn a_peer_that_turns_out_to_be_dq_gets_a_numbered_heartbeat() {
+fn newly_identified_dq_peer_gets_numbered_heartbeat() {
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.echo(2, 4, 0, 0);
     bench.durable();
-    let ticket = ticket(&bench);
+    let read_request = read_request(&bench);
     bench.driver.confirm(bench.now);
-    assert_eq!(bench.driver.read_state(&ticket), Waiting);
+    assert_eq!(bench.driver.read_state(&read_request), Waiting);
     bench.echo(3, 4, 0, 0);
-    assert_eq!(bench.driver.read_state(&ticket), Unasked);
+    assert_eq!(bench.driver.read_state(&read_request), Unasked);
     bench.input(Driver::confirm);
     let seq = stamps(&mut bench, 3).last().expect("a question").seq;
     bench.echo(3, 4, seq, 0);
-    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
+    assert_eq!(bench.driver.read_state(&read_request), Confirmed);
 }
 
 #[test]
-fn a_lost_numbered_heartbeat_is_repeated_with_the_regular_ones() {
+fn lost_read_heartbeat_is_retried() {
     let mut bench = leader(ReadOptions::default());
-    let ticket = ticket(&bench);
+    let read_request = read_request(&bench);
     bench.input(Driver::confirm);
     bench.sent();
     bench.pass(60);
     let seq = stamps(&mut bench, 3).last().expect("a heartbeat").seq;
     assert!(seq > 1);
     bench.echo(3, 4, seq, 0);
-    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
+    assert_eq!(bench.driver.read_state(&read_request), Confirmed);
     bench.pass(60);
     assert_eq!(stamps(&mut bench, 3), [Stamp::default()], "no read waits");
 }
 
 #[test]
-fn without_acknowledgements_a_new_entry_confirms_the_leader() {
+fn read_falls_back_to_new_entry() {
     let mut bench = Bench::leader_of_three(&[1, 1]);
     bench.acknowledge(2, 4);
     bench.durable();
-    let ticket = ticket(&bench);
-    assert_eq!(bench.driver.read_state(&ticket), NeedsEntry);
+    let read_request = read_request(&bench);
+    assert_eq!(bench.driver.read_state(&read_request), NeedsEntry);
     bench.try_propose(EntryKind::Barrier).expect("leads");
     bench.take();
-    assert_eq!(bench.driver.read_state(&ticket), Waiting);
+    assert_eq!(bench.driver.read_state(&read_request), Waiting);
     bench.durable();
     bench.acknowledge(2, 5);
-    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
+    assert_eq!(bench.driver.read_state(&read_request), Confirmed);
 }
 
 #[test]
@@ -181,26 +181,26 @@ fn reads_are_confirmed_only_between_first_entry_and_end_of_term() {
     let mut bench = Bench::of_three_with(reads, &[1]);
     assert_eq!(bench.driver.read_request(bench.now), None);
     bench.elect();
-    let ticket = ticket(&bench);
-    assert_eq!(bench.driver.read_state(&ticket), Waiting);
+    let read_request = read_request(&bench);
+    assert_eq!(bench.driver.read_state(&read_request), Waiting);
     bench.acknowledge(2, 3);
     bench.durable();
-    let state = bench.driver.read_state(&ticket);
+    let state = bench.driver.read_state(&read_request);
     assert_eq!(state, Confirmed, "the mode asks for no more");
     bench.receive(2, rejected(9, 1, 0));
-    assert_eq!(bench.driver.read_state(&ticket), Lost);
+    assert_eq!(bench.driver.read_state(&read_request), Lost);
 }
 
 #[test]
-fn a_sole_voter_needs_no_confirmation() {
+fn sole_voter_needs_no_confirmation() {
     let bench = Bench::sole_leader(&voters(1), &[1]);
-    let ticket = ticket(&bench);
-    assert_eq!(bench.driver.read_state(&ticket), Confirmed);
+    let read_request = read_request(&bench);
+    assert_eq!(bench.driver.read_state(&read_request), Confirmed);
     assert_eq!(bench.driver.confirmed_until(), u64::MAX);
 }
 
 #[test]
-fn a_lease_lasts_nine_tenths_of_its_length_from_the_heartbeat() {
+fn lease_lasts_90_percent_from_send_time() {
     let (mut bench, asked, _) = leader_with_lease();
     assert_eq!(state_at(&bench, asked + 134), Confirmed);
     assert_eq!(state_at(&bench, asked + 135), Unasked);
@@ -212,7 +212,7 @@ fn a_lease_lasts_nine_tenths_of_its_length_from_the_heartbeat() {
 }
 
 #[test]
-fn the_majority_is_that_of_the_configuration_in_effect() {
+fn lease_quorum_uses_effective_configuration() {
     let (mut bench, _, _) = leader_with_lease();
     bench.durable();
     let at = bench.now + 1;
@@ -224,7 +224,7 @@ fn the_majority_is_that_of_the_configuration_in_effect() {
 }
 
 #[test]
-fn a_follower_acknowledges_heartbeats_while_its_disk_is_busy() {
+fn heartbeat_ack_does_not_wait_for_disk() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, append(1, (3, 1), 1, &[1]));
     bench.receive(2, stamped(1, (4, 1), 9, false));
@@ -239,7 +239,7 @@ fn a_follower_acknowledges_heartbeats_while_its_disk_is_busy() {
 }
 
 #[test]
-fn an_acknowledgement_waits_until_its_term_is_durable() {
+fn heartbeat_ack_waits_for_durable_term() {
     let mut bench = Bench::of_three(&[1, 1]);
     bench.receive(2, stamped(5, (3, 1), 9, false));
     assert_eq!(bench.results(), []);
@@ -250,11 +250,11 @@ fn an_acknowledgement_waits_until_its_term_is_durable() {
 }
 
 #[test]
-fn a_node_neither_votes_nor_stands_during_a_lease() {
+fn lease_prevents_voting() {
     let mut bench = Bench::of_three_with(lease(0), &[1, 1]);
     bench.receive(3, stamped(1, (3, 1), 9, false));
-    let promise = bench.results()[0].echo.expect("ours").lease_ms;
-    assert_eq!(promise, 150, "three heartbeats");
+    let lease_ms = bench.results()[0].echo.expect("ours").lease_ms;
+    assert_eq!(lease_ms, 150, "three heartbeats");
     let until = bench.driver.granted_until();
     assert_eq!(until, bench.now + 150);
     bench.pass(100);
@@ -269,7 +269,7 @@ fn a_node_neither_votes_nor_stands_during_a_lease() {
 }
 
 #[test]
-fn a_restarted_node_holds_the_longest_earlier_lease() {
+fn lease_is_honored_after_restart() {
     let driver = Driver::new(options(1), log(&voters(1), &[1])).expect("valid");
     let mut driver = driver.with_reads(lease(400));
     driver.start(1000);
@@ -284,7 +284,7 @@ fn a_restarted_node_holds_the_longest_earlier_lease() {
 }
 
 #[test]
-fn the_present_leader_ends_leases_of_earlier_ones_and_no_other_can() {
+fn lease_is_released_only_by_current_leader() {
     let mut bench = Bench::of_three_with(lease(0), &[1, 1]);
     bench.receive(3, stamped(1, (3, 1), 9, false));
     let until = bench.driver.granted_until();
@@ -315,7 +315,7 @@ fn leadership_can_move_to_a_node_that_has_just_started() {
 }
 
 #[test]
-fn before_a_transfer_a_majority_learns_that_leases_are_released() {
+fn transfer_releases_leases_first() {
     let (mut bench, _, seq) = leader_with_lease();
     bench.durable();
     bench.sent();
@@ -326,7 +326,7 @@ fn before_a_transfer_a_majority_learns_that_leases_are_released() {
     let asked = |(_, message): &(u64, Message)| matches!(message, Message::TimeoutNow { .. });
     assert!(bench.sent().iter().any(asked));
 
-    // No follower answers: the target is asked all the same, a heartbeat later.
+    // If no follower responds, the target is told anyway, one heartbeat interval later.
     let (mut bench, _, _) = leader_with_lease();
     bench.driver.transfer(bench.now, 2).expect("leads");
     bench.pass(40);
@@ -336,7 +336,7 @@ fn before_a_transfer_a_majority_learns_that_leases_are_released() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_confirms_no_reads() {
+fn partitioned_leader_confirms_no_reads() {
     let mut cluster = Cluster::of_voters(3, 11);
     assert!(cluster.run_until(2000, |n| n.leader().is_some()));
     cluster.run(50);
@@ -344,8 +344,7 @@ fn a_leader_that_is_cut_off_confirms_no_reads() {
     cluster.unplugged.push(old);
     let other = old % 3 + 1;
     let (term, last_index) = (cluster.driver(old).term(), cluster.driver(old).last_index());
-    // Another node is told to stand, so that the election need not wait for the old leader's
-    // silence.
+    // Tell another node to campaign, so that the election does not have to wait for a timeout.
     let now = timeout_now(term, last_index, term);
     cluster.deliver(other, old, now).expect("well formed");
     assert!(cluster.run_until(40, |n| n.leader() == Some(other)));
@@ -353,11 +352,11 @@ fn a_leader_that_is_cut_off_confirms_no_reads() {
         cluster.driver(old).leadership().is_some(),
         "it believes to lead"
     );
-    let ticket = cluster.with(old, |driver, now| driver.read_request(now));
-    let ticket = ticket.flatten().expect("leads");
+    let read_request = cluster.with(old, |driver, now| driver.read_request(now));
+    let read_request = read_request.flatten().expect("leads");
     cluster.with(old, |driver, now| driver.confirm(now));
     cluster.run(20);
-    assert_ne!(cluster.driver(old).read_state(&ticket), Confirmed);
+    assert_ne!(cluster.driver(old).read_state(&read_request), Confirmed);
     assert!(cluster.driver(old).leadership().is_some());
 }
 
@@ -376,15 +375,15 @@ fn standbys_do_not_confirm_a_leader() {
         bench.echo(id, 4, 0, 0);
     }
     bench.durable();
-    let ticket = ticket(&bench);
+    let read_request = read_request(&bench);
     bench.driver.confirm(bench.now);
     bench.echo(4, 4, 1, 0);
     bench.echo(5, 4, 1, 0);
-    assert_eq!(bench.driver.read_state(&ticket), Waiting);
+    assert_eq!(bench.driver.read_state(&read_request), Waiting);
 }
 
 #[test]
-fn no_lease_is_granted_before_its_length_is_durable() {
+fn lease_waits_for_durable_bound() {
     let none = ReadOptions {
         lease_bound_ms: 0,
         ..lease(0)
@@ -404,7 +403,7 @@ fn no_lease_is_granted_before_its_length_is_durable() {
 }
 
 #[test]
-fn a_longer_lease_bound_is_lowered_when_its_leases_have_expired() {
+fn lease_bound_is_lowered_after_old_leases_expire() {
     let longer = |mode| ReadOptions {
         mode,
         lease_found_ms: 400,
@@ -426,7 +425,7 @@ fn a_longer_lease_bound_is_lowered_when_its_leases_have_expired() {
 }
 
 #[test]
-fn a_node_that_leads_alone_needs_no_lease_bound() {
+fn lease_bound_is_cleared_for_sole_voter() {
     let driver = Driver::new(options(1), log(&voters(1), &[1])).expect("valid");
     let mut bench = Bench::of(driver.with_reads(lease(400)));
     bench.pass(390);

@@ -1,4 +1,4 @@
-//! Changes to a directory.
+//! Mutations of a data directory.
 
 use std::io::{Read, Write};
 
@@ -9,20 +9,20 @@ use dq_wire::disk::snapshot_meta::SnapshotMetaFile;
 use dq_wire::{EntryHeader, EntryKind};
 use lz4_flex::frame::{FrameDecoder, FrameEncoder, FrameInfo};
 
-use super::begun::Files;
+use super::initial::Files;
 use crate::peer::data;
-use crate::session::damage;
+use crate::session::corrupt;
 
-/// Largest content to which a snapshot is unpacked.
+/// The most bytes to decompress from a snapshot.
 const CONTENT_MAX: u64 = 4 << 20;
 
-/// Changes a directory in one way.
-pub(super) fn change(u: &mut Unstructured<'_>, files: &mut Files) -> Result<()> {
+/// Applies one mutation to a directory.
+pub(super) fn mutate(u: &mut Unstructured<'_>, files: &mut Files) -> Result<()> {
     let names: Vec<String> = files.keys().cloned().collect();
     let name = u.choose(&names)?.clone();
     let mut content = files.get(&name).cloned().unwrap_or_default();
     match u.int_in_range(0..=11)? {
-        0 => damage(u, &mut content)?,
+        0 => corrupt(u, &mut content)?,
         1 => {
             let at = u.int_in_range(0..=content.len() / 8)? * 8;
             let word = number(u)?.to_le_bytes();
@@ -52,7 +52,7 @@ pub(super) fn change(u: &mut Unstructured<'_>, files: &mut Files) -> Result<()> 
             let others = files.insert(other, content);
             content = others.unwrap_or_default();
         }
-        7..=9 => within(u, &name, &mut content)?,
+        7..=9 => mutate_content(u, &name, &mut content)?,
         10 => {
             let metadata = Metadata {
                 version: number(u)?,
@@ -72,7 +72,7 @@ pub(super) fn change(u: &mut Unstructured<'_>, files: &mut Files) -> Result<()> 
     Ok(())
 }
 
-/// Returns a small number, one at an edge, or any.
+/// Returns a small number, a boundary value, or an arbitrary number.
 fn number(u: &mut Unstructured<'_>) -> Result<u64> {
     Ok(match u.int_in_range(0..=7)? {
         0 => u64::MAX - u.int_in_range(0..=1)?,
@@ -97,8 +97,8 @@ fn new_name(u: &mut Unstructured<'_>) -> Result<String> {
     })
 }
 
-/// Changes the content of a file, and corrects its checksums.
-fn within(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result<()> {
+/// Mutates the decoded content of a file and re-encodes it with valid checksums.
+fn mutate_content(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result<()> {
     if name.ends_with(".meta") {
         if let Ok(mut file) = SnapshotMetaFile::decode(content) {
             match u.int_in_range(0..=4)? {
@@ -126,7 +126,7 @@ fn within(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result
             plain = content.clone();
         }
         match u.int_in_range(0..=4)? {
-            0 => damage(u, &mut plain)?,
+            0 => corrupt(u, &mut plain)?,
             1 if plain.len() > 8 => {
                 let at = u.int_in_range(0..=plain.len() / 8 - 1)? * 8;
                 plain[at..at + 8].copy_from_slice(&number(u)?.to_le_bytes());
@@ -168,7 +168,7 @@ fn within(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result
                             let kinds = [EntryKind::Command, EntryKind::Barrier, EntryKind::Change];
                             kind = *u.choose(&kinds)?;
                         }
-                        2 => damage(u, &mut bytes)?,
+                        2 => corrupt(u, &mut bytes)?,
                         3 => bytes.truncate(u.int_in_range(0..=bytes.len())?),
                         _ => {}
                     }
@@ -190,8 +190,7 @@ fn within(u: &mut Unstructured<'_>, name: &str, content: &mut Vec<u8>) -> Result
     Ok(())
 }
 
-/// Returns a snapshot file with this content, in the format of C dqlite, in that of dq, or in
-/// another valid one.
+/// Encodes a snapshot file with this content: raw, or as an LZ4 frame with or without a content checksum.
 fn pack(u: &mut Unstructured<'_>, plain: Vec<u8>) -> Result<Vec<u8>> {
     let form = u.int_in_range(0..=3)?;
     if form == 0 {
@@ -200,6 +199,8 @@ fn pack(u: &mut Unstructured<'_>, plain: Vec<u8>) -> Result<Vec<u8>> {
     let info = FrameInfo::new().content_size(Some(plain.len() as u64));
     let info = info.content_checksum(form > 1);
     let mut packed = FrameEncoder::with_frame_info(info, Vec::new());
-    packed.write_all(&plain).expect("memory takes it");
-    Ok(packed.finish().expect("memory takes it"))
+    packed
+        .write_all(&plain)
+        .expect("writing to a Vec cannot fail");
+    Ok(packed.finish().expect("writing to a Vec cannot fail"))
 }

@@ -1,9 +1,9 @@
-//! Snapshots, metadata and other files beside the segments.
+//! Corruption in snapshots, metadata and other files that are not segments.
 
 use super::*;
 
 #[test]
-fn unfinished_files_are_removed_and_unknown_ones_left_alone() {
+fn temporary_files_are_removed_and_unknown_ones_kept() {
     let mut files = log(&[1; 8], &[4, 8]);
     add_snapshot(&mut files, 4, 1);
     add_snapshot(&mut files, 5, 1);
@@ -38,7 +38,7 @@ fn unfinished_files_are_removed_and_unknown_ones_left_alone() {
 }
 
 #[test]
-fn an_incomplete_snapshot_that_the_log_needs_is_named() {
+fn incomplete_snapshot_is_named_in_error() {
     let mut files = log(&[1; 8], &[4, 8]);
     files.remove(&closed(1, 4));
     add_snapshot(&mut files, 4, 1);
@@ -55,21 +55,21 @@ fn an_incomplete_snapshot_that_the_log_needs_is_named() {
             "{detail}"
         );
     }
-    // Data without its `.meta` file, and no log: no crash leaves that, so the file stays.
+    // A data file without its `.meta` file or a log. No crash leaves that, so the file is kept.
     let mut files = Files::new();
     add_snapshot(&mut files, 4, 1);
     files.insert("metadata1".into(), metadata(1, 1, 0));
     assert_eq!(start(&files).unwrap().0.snapshot.unwrap().index, 4);
     files.remove("snapshot-1-4-1.meta");
     assert_eq!(refusal(&files).0, "snapshot-1-4-1.meta");
-    // Members without data: an installation was cut short.
+    // A `.meta` file without data means that an installation was interrupted.
     add_snapshot(&mut files, 4, 1);
     files.remove("snapshot-1-4-1");
     assert_eq!(start(&files).unwrap().0.snapshot, None);
 }
 
 #[test]
-fn only_the_newest_snapshot_counts_and_must_be_whole() {
+fn newest_snapshot_must_be_intact() {
     let mut files = log(&[1; 8], &[4, 8]);
     add_snapshot(&mut files, 4, 1);
     add_snapshot(&mut files, 6, 1);
@@ -81,7 +81,7 @@ fn only_the_newest_snapshot_counts_and_must_be_whole() {
 }
 
 #[test]
-fn every_state_of_the_metadata_files_is_known() {
+fn metadata_states_are_all_classified() {
     let good = log(&[1; 2], &[]);
     let with = |one: Option<&[u8]>, two: Option<&[u8]>| {
         let mut files = good.clone();
@@ -100,7 +100,7 @@ fn every_state_of_the_metadata_files_is_known() {
     let (old, new) = (metadata(3, 7, 1), metadata(4, 8, 2));
     assert_eq!(terms(&with(Some(&old), Some(&new))), (8, 2));
     assert_eq!(terms(&with(Some(&metadata(5, 9, 0)), Some(&new))), (9, 0));
-    // The first write of the second file was torn. Later ones find both files there, so a vote is lost.
+    // The first write of the second file was torn. For any later write both files already exist, so a vote may be lost.
     let first = metadata(1, 7, 1);
     assert_eq!(terms(&with(Some(&first), None)), (7, 1));
     let cut = (0..32).map(|size| new[..size].to_vec());
@@ -118,7 +118,7 @@ fn every_state_of_the_metadata_files_is_known() {
     let (file, detail) = refusal(&with(Some(&old), Some(&longer)));
     assert_eq!(file, "metadata2");
     assert_eq!(detail, "metadata2 has size 33 instead of 32");
-    // Two that were not written one after the other: one of them is damaged.
+    // If the two are not consecutive writes, one of them is corrupt.
     for (one, two, file) in [
         ((3, 7, 1), (3, 8, 2), "metadata2"),
         ((4, 7, 1), (3, 8, 2), "metadata1"),
@@ -141,12 +141,12 @@ fn every_state_of_the_metadata_files_is_known() {
         "decode content of metadata2: bad format version 2"
     );
     refusal(&with(Some(&old), Some(&metadata(0, 1, 1))));
-    // Losing both would forget votes: entries prove that there were some.
+    // Losing both would forget votes, and the entries prove that metadata once existed.
     assert_eq!(refusal(&with(None, None)).0, "metadata1");
 }
 
 #[test]
-fn a_snapshot_with_the_highest_index_is_found_again() {
+fn snapshot_with_huge_index_is_recovered() {
     // Peers may send indexes below 1 << 62, and entries may follow.
     let index = (1 << 62) + 1;
     let mut files = log(&[1; 2], &[]);
@@ -157,7 +157,7 @@ fn a_snapshot_with_the_highest_index_is_found_again() {
 }
 
 #[test]
-fn metadata_that_leave_no_room_to_count_on_are_refused() {
+fn metadata_near_overflow_is_rejected() {
     for (version, term) in [(u64::MAX, 9), (1 << 63, 9), (3, u64::MAX), (3, 15 << 60)] {
         let mut files = log(&[1; 2], &[]);
         files.insert("metadata1".into(), metadata(version, term, 0));
@@ -173,7 +173,7 @@ fn metadata_that_leave_no_room_to_count_on_are_refused() {
 }
 
 #[test]
-fn writing_goes_on_in_the_older_metadata_file() {
+fn metadata_writes_resume_in_older_file() {
     let mut files = log(&[1; 2], &[]);
     files.insert("metadata2".into(), metadata(2, 10, 3));
     let (_, disk, mut writer) = start(&files).unwrap();

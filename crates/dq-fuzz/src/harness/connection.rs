@@ -1,4 +1,4 @@
-//! Connections as seen by the other side.
+//! The remote end of a connection to the node.
 
 use std::collections::VecDeque;
 
@@ -10,32 +10,32 @@ use dq_wire::response::Response;
 use crate::reached::Reached;
 
 #[derive(Debug, Default)]
-pub(super) struct Wire {
-    /// Bytes for the node that it does not want to read now.
+pub(super) struct Connection {
+    /// Bytes buffered while the node has paused reading.
     pub(super) inbox: VecDeque<Bytes>,
     pub(super) paused: bool,
-    /// An answer without its end.
+    /// An incomplete response.
     partial: Vec<u8>,
-    /// Whole answers: type, and the code of a failure or the rows that a write has changed.
-    pub(super) answers: Vec<(u8, u64)>,
-    /// The node is to be notified when the client reads.
+    /// Complete responses: the type, and the error code or number of changed rows.
+    pub(super) responses: Vec<(u8, u64)>,
+    /// Whether the node wants to be notified when the client reads.
     pub(super) notify: bool,
     pub(super) reading: bool,
-    /// The other side is a node, with this id: nothing is decoded.
+    /// The peer's id if this is a peer connection, whose output is not decoded.
     pub(super) peer: Option<u64>,
 }
 
-impl Wire {
-    /// Returns a connection whose other side reads.
-    pub(super) fn new(peer: Option<u64>) -> Wire {
-        Wire {
+impl Connection {
+    /// Returns a connection whose remote end is reading.
+    pub(super) fn new(peer: Option<u64>) -> Connection {
+        Connection {
             reading: true,
             peer,
-            ..Wire::default()
+            ..Connection::default()
         }
     }
 
-    /// Takes answers, which have to be whole messages that can be decoded.
+    /// Receives response bytes, and checks that each complete message decodes.
     pub(super) fn take(&mut self, pieces: &[Bytes], reached: &mut Reached) {
         if self.peer.is_some() {
             return;
@@ -50,7 +50,7 @@ impl Wire {
             let Some(body) = self.partial.get(start..start + size) else {
                 break;
             };
-            // The decoding of those two depends on the request.
+            // These two can only be decoded if the request is known.
             let plain = !matches!(header.kind, response_type::SERVER | response_type::SERVERS);
             let kind = header.kind;
             let response = match Response::decode(&header, body) {
@@ -60,7 +60,7 @@ impl Wire {
                     Err(error)
                 }
                 Err(error) if plain => {
-                    panic!("an answer of type {kind} cannot be decoded: {error}")
+                    panic!("a response of type {kind} cannot be decoded: {error}")
                 }
                 response => response.inspect(|response| reached.note(name(response))),
             };
@@ -69,33 +69,33 @@ impl Wire {
                 Ok(Response::Result { rows_affected, .. }) => rows_affected,
                 _ => 0,
             };
-            self.answers.push((kind, value));
+            self.responses.push((kind, value));
             at = start + size;
         }
         self.partial.drain(..at);
     }
 }
 
-/// Returns the name of an answer in [`Reached`].
+/// Returns the event name of a response, for [`Reached`].
 fn name(response: &Response<'_>) -> &'static str {
     match response {
         Response::Failure { code, .. } => match code {
-            1 => "answer: SQL error",
-            5 => "answer: busy",
-            7 => "answer: no memory",
-            9 => "answer: interrupted",
-            12 => "answer: not found",
-            13 => "answer: disk full",
-            19 | 787 | 1555 | 2067 => "answer: constraint",
-            10250 => "answer: not leader",
-            10506 => "answer: leadership lost",
-            _ => "answer: another failure",
+            1 => "response: SQL error",
+            5 => "response: busy",
+            7 => "response: no memory",
+            9 => "response: interrupted",
+            12 => "response: not found",
+            13 => "response: disk full",
+            19 | 787 | 1555 | 2067 => "response: constraint",
+            10250 => "response: not leader",
+            10506 => "response: leadership lost",
+            _ => "response: other failure",
         },
-        Response::Db { .. } => "answer: database",
-        Response::Stmt { .. } => "answer: statement",
-        Response::Result { .. } => "answer: result",
-        Response::Rows(_) => "answer: rows",
-        Response::Files { .. } => "answer: files",
-        _ => "answer: another",
+        Response::Db { .. } => "response: database",
+        Response::Stmt { .. } => "response: statement",
+        Response::Result { .. } => "response: result",
+        Response::Rows(_) => "response: rows",
+        Response::Files { .. } => "response: files",
+        _ => "response: other",
     }
 }
