@@ -1,6 +1,6 @@
 //! The limits in docs/REFERENCE.md: each value is taken, and the next one refused with a reason, on a connection that
 //! stays usable. Limits on time and on the requests of clients are in `dq-fuzz/tests/limits.rs`, and those on large
-//! values in `hostile/memory.rs` and `dq-vfs/src/memory_budget.rs`.
+//! values in `hostile/memory.rs` and `dq-vfs/src/ffi/alloc.rs`.
 //!
 //! The ignored tests take gigabytes, or depend on the clock: `cargo test --test limits -- --ignored --test-threads 1`.
 

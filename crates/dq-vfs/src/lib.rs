@@ -64,55 +64,35 @@ compile_error!(
     "dq needs a 64-bit target: it maps databases and their page file into the address space"
 );
 
-mod blocks;
-mod bus_error;
 mod connection;
 mod deprecated;
 mod ffi;
-mod file_view;
-mod kernel_page;
-mod memory_budget;
-mod page;
-mod page_file;
-mod partial;
-mod radix;
-mod read_set;
-mod reclaim;
-mod region;
-mod replacement;
-mod scan;
-mod shared;
-mod slab;
-mod space;
+mod functions;
+mod pages;
 mod sqlite;
-mod temp;
 mod version;
-mod wal;
-mod wal_index;
-mod write_back;
 
+pub use connection::shared::Notice;
+pub use connection::temp::TempStore;
 pub use connection::{Access, Write, WriteSet};
 #[allow(deprecated)]
 pub use deprecated::{Place, Ration, Turns};
-pub use ffi::memory::large_value_bytes;
+pub use ffi::alloc::{MemoryBudget, Permit, large_value_bytes};
 pub use ffi::process::{
     Extension, ExtensionInit, check_sqlite, is_single_threaded, use_sqlite_exclusively,
 };
 pub use ffi::vfs::{SystemWorld, Vfs, World, seed_randomness};
-pub use file_view::FileView;
-pub use memory_budget::{MemoryBudget, Permit};
-pub use page::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
-pub use partial::PartialVersion;
-pub use reclaim::free_in_background;
-pub use shared::Notice;
-pub use slab::{
+pub use pages::mmap::FileView;
+pub use pages::reclaim::free_in_background;
+pub use pages::slab::{
     limit_page_memory, live_pages, map_large_buffers, page_file_bytes, pages_freed_here,
     resident_bytes, trim_heap,
 };
+pub use pages::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
 pub use sqlite::db::{Db, Prepared, SCHEMA_STEPS, TxnState};
 pub use sqlite::error::Error;
 pub use sqlite::interrupt::InterruptHandle;
 pub use sqlite::reuse::{Actions, is_true};
 pub use sqlite::stmt::{BindRef, ColumnRef, Step, Stmt};
-pub use temp::TempStore;
+pub use version::builder::PartialVersion;
 pub use version::{ApplyError, Version};

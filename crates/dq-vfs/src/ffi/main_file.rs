@@ -7,8 +7,8 @@ use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
 
 use super::{COMMON_METHODS, code, deliver, delivered, shared};
-use crate::page_file;
-use crate::region::REGION_SIZE;
+use crate::connection::wal_index::REGION_SIZE;
+use crate::pages::spill;
 use crate::{PAGE_SIZE, PageNo};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
@@ -267,7 +267,7 @@ unsafe extern "C" fn x_fetch(
     let refused = page.filter(|page| {
         shared.budget.is_set()
             && (shared.budget.notifies() || !connection.is_writing())
-            && page_file::is_on_disk(*page)
+            && spill::is_on_disk(*page)
             && shared.budget.refuse_to_wait()
     });
     if refused.is_some() {

@@ -11,15 +11,10 @@
 //! to the connection's [`Shared`], which outlives both. A temporary file owns its state. A panic in a
 //! callback aborts the process, so no transaction is applied in part.
 
-pub(crate) mod function;
+pub(crate) mod alloc;
 pub(crate) mod main_file;
-pub(crate) mod math;
-pub(crate) mod memory;
 pub(crate) mod process;
-pub(crate) mod random;
-pub(crate) mod replace;
 pub(crate) mod temp_file;
-pub(crate) mod types;
 pub(crate) mod vfs;
 pub(crate) mod wal_file;
 
@@ -32,7 +27,7 @@ use std::ffi::{c_int, c_void};
 use libsqlite3_sys as sqlite;
 
 use crate::connection::Code;
-use crate::shared::Shared;
+use crate::connection::shared::Shared;
 
 /// The memory that SQLite allocates for an open file: `szOsFile` bytes, aligned to 8.
 #[repr(C)]

@@ -14,7 +14,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use libsqlite3_sys as sqlite;
 
-use super::memory;
+use super::alloc;
 use crate::Error;
 
 /// Oldest supported version of SQLite: SQLITE_OPEN_EXRESCODE was added in 3.37.
@@ -78,7 +78,7 @@ pub(crate) fn configure() -> Result<bool, Error> {
 
 fn initialise() -> Result<bool, Error> {
     // The system's library may outlive this one, so it must not keep pointers to its functions.
-    if cfg!(feature = "bundled-sqlite") && !memory::wrap_allocator() {
+    if cfg!(feature = "bundled-sqlite") && !alloc::wrap_allocator() {
         log::info!(
             "SQLite was initialised before the first node: the memory of running statements is not limited"
         );

@@ -1,4 +1,4 @@
-//! The VFS functions for [temporary files](crate::temp).
+//! The VFS functions for [temporary files](crate::connection::temp).
 
 use std::ffi::{c_int, c_void};
 use std::io;
@@ -8,7 +8,7 @@ use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
 
 use super::{COMMON_METHODS, File, deliver, delivered, inside};
-use crate::temp::{TempFile, TempStore};
+use crate::connection::temp::{TempFile, TempStore};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
     xClose: Some(x_close),

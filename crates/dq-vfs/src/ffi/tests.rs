@@ -9,10 +9,10 @@ use std::sync::Arc;
 use libsqlite3_sys::*;
 
 use super::{File, main_file, opening, wal_file};
-use crate::region::REGION_SIZE;
-use crate::shared::Shared;
-use crate::temp::TempStore;
-use crate::wal_index::{HEADER_SIZE, summary};
+use crate::connection::shared::Shared;
+use crate::connection::temp::TempStore;
+use crate::connection::wal_index::REGION_SIZE;
+use crate::connection::wal_index::{HEADER_SIZE, summary};
 use crate::{Access, PAGE_SIZE, Page, PageNo, Version, Vfs, World, Write};
 use open::Open;
 

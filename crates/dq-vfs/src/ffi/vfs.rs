@@ -11,8 +11,8 @@ use sqlite::{sqlite3_file, sqlite3_vfs};
 use super::process::{self, Extension};
 use super::{File, OPENING, main_file, temp_file, wal_file};
 use crate::Error;
+use crate::connection::temp::TempStore;
 use crate::sqlite::self_test;
-use crate::temp::TempStore;
 
 /// Maximum length of a file name, including suffixes appended by SQLite. dqlite has the same limit: names
 /// of databases have at most 504 bytes.
@@ -158,7 +158,7 @@ fn add(world: Box<dyn World>) -> Result<&'static CStr, Error> {
 ///
 /// There is one generator per process. Intended for simulations that must be reproducible.
 pub fn seed_randomness(seed: u32) {
-    super::random::IS_SEEDED.store(true, std::sync::atomic::Ordering::Relaxed);
+    crate::functions::random::IS_SEEDED.store(true, std::sync::atomic::Ordering::Relaxed);
     // SAFETY: the operation takes an int and a connection or null.
     unsafe {
         sqlite::sqlite3_test_control(

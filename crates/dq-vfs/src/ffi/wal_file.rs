@@ -7,7 +7,7 @@ use sqlite::{sqlite3_file, sqlite3_io_methods};
 
 use super::{COMMON_METHODS, code, deliver, delivered, shared};
 use crate::Page;
-use crate::wal::{FRAME_HEADER_SIZE, Part, WAL_HEADER_SIZE, Wal};
+use crate::connection::wal::{FRAME_HEADER_SIZE, Part, WAL_HEADER_SIZE, Wal};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
     xRead: Some(x_read),

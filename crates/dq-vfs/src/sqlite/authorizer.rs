@@ -7,7 +7,7 @@ use libsqlite3_sys as sqlite;
 
 use super::stmt::string;
 use crate::PAGE_SIZE;
-use crate::shared::Shared;
+use crate::connection::shared::Shared;
 
 /// PRAGMAs that are always refused.
 const REFUSED: [&[u8]; 4] = [
@@ -89,7 +89,7 @@ fn may_attach(shared: &Shared, name: Option<&[u8]>) -> bool {
     name.map_or(shared.allow_computed_attach, <[u8]>::is_empty)
 }
 
-/// Returns whether a setting has no effect, because it would keep more in memory than [temporary files](crate::temp) may
+/// Returns whether a setting has no effect, because it would keep more in memory than [temporary files](crate::connection::temp) may
 /// take there, or apply to the whole process. It is not refused: programs set these for tuning, and work without them.
 fn is_ignored(pragma: &[u8], argument: Option<&[u8]>) -> bool {
     let Some(argument) = argument else {

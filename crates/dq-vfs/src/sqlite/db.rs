@@ -9,14 +9,13 @@ use libsqlite3_sys as sqlite;
 use super::authorizer::authorize;
 use super::handle::{Handle, on_autovacuum, on_commit, on_progress};
 use super::stmt::Stmt;
+use crate::connection::shared::{Notice, Shared};
 use crate::connection::{Access, Write, WriteSet};
 use crate::ffi;
-use crate::ffi::function::Registered;
-use crate::ffi::memory::Mark;
+use crate::ffi::alloc::Mark;
 use crate::ffi::process;
 use crate::ffi::vfs::PATHNAME_MAX;
-use crate::ffi::{math, random, replace, types};
-use crate::shared::{Notice, Shared};
+use crate::functions::{Registered, admin, math, random};
 use crate::{Error, InterruptHandle, PAGE_SIZE, PageNo, Version, Vfs};
 
 /// A number of steps (see [`Db::set_notice`]) in which SQLite reads the schema of some 500 tables and indexes, which takes a few
@@ -161,8 +160,8 @@ impl Db {
             let registered = Registered::on(db).map_err(Error::from_code)?;
             check(math::complete(db, &registered))?;
             check(random::add(db, &registered))?;
-            check(replace::add(db, shared))?;
-            check(types::add(db))?;
+            check(admin::register_put_pages(db, shared))?;
+            check(admin::register_declared_types(db))?;
             for option in [
                 sqlite::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE,
                 sqlite::SQLITE_DBCONFIG_ENABLE_FKEY,
@@ -470,7 +469,7 @@ impl fmt::Debug for Db {
 #[cfg(all(test, feature = "bundled-sqlite"))]
 mod tests {
     use super::*;
-    use crate::ffi::memory;
+    use crate::ffi::alloc;
 
     #[test]
     fn memory_of_a_connection_is_what_sqlite_reports() {
@@ -483,7 +482,7 @@ mod tests {
         let statements: Vec<_> = (0..1000).map(|_| prepare(&mut db)).collect();
         let counted = db.memory() - opened;
         // SAFETY: the connection is open, and used by this thread alone.
-        let reported = unsafe { memory::ask(db.handle.enter().db()) };
+        let reported = unsafe { alloc::ask(db.handle.enter().db()) };
         assert!(counted > 1000 * sql.len());
         assert!(
             counted.abs_diff(reported) < counted / 10,

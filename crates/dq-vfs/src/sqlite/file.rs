@@ -9,8 +9,8 @@ use libsqlite3_sys as sqlite;
 
 use super::db::Db;
 use super::handle::Handle;
+use crate::connection::shared::Shared;
 use crate::ffi::process;
-use crate::shared::Shared;
 use crate::{Error, Vfs};
 
 impl Db {

@@ -16,11 +16,12 @@ use log::error;
 
 use super::authorizer::authorize;
 use super::interrupt::InterruptHandle;
+use crate::Error;
 use crate::connection::Connection;
-use crate::ffi::memory::Mark;
+use crate::connection::shared::Shared;
+use crate::ffi::alloc::Mark;
 use crate::ffi::{self, process};
-use crate::shared::Shared;
-use crate::{Error, reclaim};
+use crate::pages::reclaim;
 
 pub(crate) struct Handle {
     db: *mut sqlite::sqlite3,

@@ -7,8 +7,8 @@ use libsqlite3_sys as sqlite;
 
 use super::handle::Entered;
 use crate::Error;
-use crate::ffi::function::Registered;
-use crate::shared::Shared;
+use crate::connection::shared::Shared;
+use crate::functions::Registered;
 
 /// What the authorizer was asked while SQLite prepared a statement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

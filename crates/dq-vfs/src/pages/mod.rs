@@ -1,10 +1,13 @@
 //! A page: 4096 bytes that never change, shared by reference counting.
 
+pub(crate) mod mmap;
+pub(crate) mod reclaim;
+pub(crate) mod slab;
+pub(crate) mod spill;
+
 use std::fmt;
 use std::ptr::NonNull;
 use std::sync::atomic::{Ordering, fence};
-
-use crate::slab;
 
 /// Size of a page in bytes. dqlite supports no other size.
 pub const PAGE_SIZE: usize = 4096;

@@ -13,11 +13,16 @@
 //! ```
 //!
 //! All numbers are in the machine's byte order. For the layout, see SQLite's `wal.c`.
+//!
+//! A region of the WAL-index: 32 KiB that SQLite has a pointer to while the file is open.
 
 #![expect(
     clippy::host_endian_bytes,
     reason = "the WAL-index is in the machine's byte order"
 )]
+
+use std::ptr::NonNull;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Size of the header in bytes, including the shared data after it.
 pub(crate) const HEADER_SIZE: usize = 136;
@@ -86,6 +91,103 @@ fn checksum(bytes: &[u8]) -> [u32; 2] {
     sums
 }
 
+/// Size of a region in bytes, as SQLite requests it.
+pub(crate) const REGION_SIZE: usize = 32 * 1024;
+
+/// Maximum number of unused regions that are kept for new connections: mapping a region takes several
+/// times as long as filling it with zeros.
+const SPARE_MAX: usize = 16;
+
+/// A region. It is filled with zeros at first, and its address never changes.
+pub(crate) struct Region(NonNull<u8>);
+
+// SAFETY: the memory belongs to the region alone; SQLite uses it only in calls on the connection
+// that the region belongs to, and these are made by one thread at a time.
+unsafe impl Send for Region {}
+
+impl Region {
+    /// Returns a new region, or `None` if there is no memory.
+    pub(crate) fn map() -> Option<Region> {
+        let spare = spare().pop();
+        if let Some(region) = spare {
+            // SAFETY: the range is exactly the mapping, and only this function has the region.
+            unsafe { region.0.as_ptr().write_bytes(0, REGION_SIZE) };
+            return Some(region);
+        }
+        // A mapping of its own, so that `discard` affects no other region where kernel pages are larger than a region.
+        // SAFETY: an anonymous mapping at an address of the kernel's choice.
+        let address = unsafe {
+            libc::mmap(
+                std::ptr::null_mut(),
+                REGION_SIZE,
+                libc::PROT_READ | libc::PROT_WRITE,
+                libc::MAP_PRIVATE | libc::MAP_ANONYMOUS,
+                -1,
+                0,
+            )
+        };
+        if address == libc::MAP_FAILED {
+            return None;
+        }
+        NonNull::new(address.cast()).map(Region)
+    }
+
+    /// Returns the address for SQLite.
+    pub(crate) fn as_ptr(&self) -> *mut u8 {
+        self.0.as_ptr()
+    }
+
+    /// Returns a copy of the WAL-index header.
+    pub(crate) fn header(&self) -> [u8; HEADER_SIZE] {
+        let mut header = [0; HEADER_SIZE];
+        // SAFETY: the region is longer than the header. Nothing writes to it at the same time, since this
+        // thread is either in a callback of SQLite or outside of all its calls.
+        unsafe {
+            header
+                .as_mut_ptr()
+                .copy_from_nonoverlapping(self.0.as_ptr(), HEADER_SIZE)
+        };
+        header
+    }
+
+    /// Writes the WAL-index header.
+    pub(crate) fn set_header(&mut self, header: &[u8; HEADER_SIZE]) {
+        // SAFETY: as above.
+        unsafe {
+            self.0
+                .as_ptr()
+                .copy_from_nonoverlapping(header.as_ptr(), HEADER_SIZE)
+        };
+    }
+
+    /// Gives the memory back to the operating system. The region then has zeros after the new header.
+    pub(crate) fn discard(&mut self, header: &[u8; HEADER_SIZE]) {
+        // SAFETY: the range is exactly this region's mapping.
+        unsafe { libc::madvise(self.0.as_ptr().cast(), REGION_SIZE, libc::MADV_DONTNEED) };
+        self.set_header(header);
+    }
+}
+
+impl Drop for Region {
+    fn drop(&mut self) {
+        let mut spare = spare();
+        if spare.len() < SPARE_MAX {
+            return spare.push(Region(self.0));
+        }
+        drop(spare);
+        // SAFETY: the range is exactly this region's mapping, and SQLite does not use it any more: regions
+        // live as long as the connection's main file is open.
+        unsafe { libc::munmap(self.0.as_ptr().cast(), REGION_SIZE) };
+    }
+}
+
+/// Returns the unused regions.
+fn spare() -> MutexGuard<'static, Vec<Region>> {
+    static SPARE: Mutex<Vec<Region>> = Mutex::new(Vec::new());
+    // Each change is a single step, so a panic leaves a valid list.
+    SPARE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -120,5 +222,22 @@ mod tests {
         assert_eq!(header[96..104], [0; 8]);
         assert_eq!(header[104..120], [255; 16]);
         assert_eq!(header[128..136], [0; 8]);
+    }
+
+    #[test]
+    fn a_region_that_was_used_before_is_zero() {
+        let header = [7; HEADER_SIZE];
+        for _ in 0..3 {
+            let regions: Vec<Region> = (0..SPARE_MAX + 3).filter_map(|_| Region::map()).collect();
+            assert_eq!(regions.len(), SPARE_MAX + 3);
+            for mut region in regions {
+                // SAFETY: the region has this length, and only this test uses it.
+                let bytes = unsafe { std::slice::from_raw_parts_mut(region.as_ptr(), REGION_SIZE) };
+                assert!(bytes.iter().all(|byte| *byte == 0));
+                bytes.fill(9);
+                region.set_header(&header);
+            }
+            assert!(spare().len() <= SPARE_MAX);
+        }
     }
 }

@@ -1,14 +1,70 @@
+//! The SQL function with which a client replaces a database by a file's pages: `dq_put_pages(FIRST, PAGES)`.
+//!
+//! It adds consecutive pages, of which the first has the number FIRST. The transaction's COMMIT makes a database of them,
+//! if they are one as a whole. Restored databases are exact copies therefore, whatever their schema has.
+//!
 //! The SQL function with which a client learns the types that a statement's columns were declared with:
 //! `dq_declared_types(SQL)`.
 //!
 //! It returns a blob with the type of each column and a zero byte behind it, or NULL if the text is no statement with
 //! columns. The statement is prepared, and not run.
 
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, c_char, c_int, c_void};
 
 use libsqlite3_sys as sqlite;
 
-use super::function::{self, text_of};
+use super::{blob_of, text_of};
+use crate::PAGE_SIZE;
+use crate::connection::shared::Shared;
+use crate::connection::wal::LARGE_FRAMES;
+use crate::version::builder::Refusal;
+
+/// Adds the function to a connection. Returns SQLite's code.
+///
+/// # Safety
+/// The connection is open, and used by this thread only; `shared` is that of the connection, and outlives it.
+pub(crate) unsafe fn register_put_pages(db: *mut sqlite::sqlite3, shared: *mut c_void) -> c_int {
+    // Triggers and views cannot call it.
+    let function = (c"dq_put_pages", 2, sqlite::SQLITE_DIRECTONLY);
+    // SAFETY: as required of the caller.
+    unsafe { super::add(db, function, put_pages, shared) }
+}
+
+/// # Safety
+/// SQLite calls this with two values, on a connection that [`register_put_pages`] was called for.
+unsafe extern "C" fn put_pages(
+    context: *mut sqlite::sqlite3_context,
+    _count: c_int,
+    values: *mut *mut sqlite::sqlite3_value,
+) {
+    // SAFETY: `register_put_pages` has passed this pointer, and there are two values, which are valid during this call.
+    let (shared, first, bytes) = unsafe {
+        let shared = &*sqlite::sqlite3_user_data(context).cast::<Shared>();
+        let bytes = blob_of(*values.add(1));
+        (shared, sqlite::sqlite3_value_int64(*values), bytes)
+    };
+    let mut connection = shared.connection.borrow_mut();
+    let pages = connection.replacement_pages();
+    let has_room = pages < LARGE_FRAMES || shared.temp.has_room((pages * PAGE_SIZE) as u64);
+    let put = if has_room {
+        connection.put_pages(first, bytes)
+    } else {
+        Err(Refusal::Full)
+    };
+    // SAFETY: the context is valid during this call, and SQLite copies the text.
+    unsafe {
+        match put {
+            Ok(()) => sqlite::sqlite3_result_null(context),
+            Err(Refusal::Full) => {
+                sqlite::sqlite3_result_error_code(context, sqlite::SQLITE_FULL);
+            }
+            Err(Refusal::Misuse(why)) => {
+                let (text, size) = (why.as_ptr().cast(), why.len() as c_int);
+                sqlite::sqlite3_result_error(context, text, size);
+            }
+        }
+    }
+}
 
 /// First words of the statements that are prepared. SQLite carries out others, such as some PRAGMAs, in doing so.
 const PREPARED: [&[u8]; 7] = [
@@ -19,15 +75,15 @@ const PREPARED: [&[u8]; 7] = [
 ///
 /// # Safety
 /// The connection is open, and used by this thread only.
-pub(crate) unsafe fn add(db: *mut sqlite::sqlite3) -> c_int {
+pub(crate) unsafe fn register_declared_types(db: *mut sqlite::sqlite3) -> c_int {
     // Triggers and views cannot call it.
     let function = (c"dq_declared_types", 1, sqlite::SQLITE_DIRECTONLY);
     // SAFETY: as required of the caller.
-    unsafe { function::add(db, function, declared_types, std::ptr::null_mut()) }
+    unsafe { super::add(db, function, declared_types, std::ptr::null_mut()) }
 }
 
 /// # Safety
-/// SQLite calls this with one value, on a connection that [`add`] was called for.
+/// SQLite calls this with one value, on a connection that [`register_declared_types`] was called for.
 unsafe extern "C" fn declared_types(
     context: *mut sqlite::sqlite3_context,
     _count: c_int,

@@ -1,12 +1,16 @@
 //! Functions of SQL that this crate adds to its connections.
 
+pub(crate) mod admin;
+pub(crate) mod math;
+pub(crate) mod random;
+
 use std::ffi::{CStr, CString, c_int, c_void};
 use std::ptr::null_mut;
 
 use libsqlite3_sys as sqlite;
 
 /// What SQLite calls for a function: with its context, and the number of values and the values that it was called with.
-pub(super) type Call =
+type Call =
     unsafe extern "C" fn(*mut sqlite::sqlite3_context, c_int, *mut *mut sqlite::sqlite3_value);
 
 /// The functions that a connection has in addition to SQLite's built-in ones, as names and numbers of arguments: those of
@@ -58,7 +62,7 @@ impl Registered {
 ///
 /// # Safety
 /// The connection is open, and used by this thread only. `call` may be called with `data` as long as the connection lives.
-pub(super) unsafe fn add(
+unsafe fn add(
     db: *mut sqlite::sqlite3,
     (name, arguments, flags): (&CStr, c_int, c_int),
     call: Call,
@@ -85,7 +89,7 @@ pub(super) unsafe fn add(
 ///
 /// # Safety
 /// The value is valid for `'a`, and is not converted meanwhile.
-pub(super) unsafe fn blob_of<'a>(value: *mut sqlite::sqlite3_value) -> &'a [u8] {
+unsafe fn blob_of<'a>(value: *mut sqlite::sqlite3_value) -> &'a [u8] {
     // SAFETY: guaranteed by the caller. The size is asked for after the address, as a conversion may change both.
     unsafe {
         let start = sqlite::sqlite3_value_blob(value).cast::<u8>();
@@ -102,7 +106,7 @@ pub(super) unsafe fn blob_of<'a>(value: *mut sqlite::sqlite3_value) -> &'a [u8] 
 ///
 /// # Safety
 /// As for [`blob_of`].
-pub(super) unsafe fn text_of<'a>(value: *mut sqlite::sqlite3_value) -> Option<&'a [u8]> {
+unsafe fn text_of<'a>(value: *mut sqlite::sqlite3_value) -> Option<&'a [u8]> {
     // SAFETY: guaranteed by the caller. The size is that after the conversion.
     unsafe {
         let start = sqlite::sqlite3_value_text(value);

@@ -10,7 +10,7 @@ use std::ffi::{CStr, c_int, c_void};
 
 use libsqlite3_sys as sqlite;
 
-use super::function::{self, Registered};
+use super::Registered;
 
 unsafe extern "C" {
     safe fn acos(x: f64) -> f64;
@@ -124,7 +124,7 @@ unsafe fn add(db: *mut sqlite::sqlite3, registered: &Registered) -> c_int {
         }
         let data = std::ptr::from_ref(function).cast_mut().cast::<c_void>();
         // SAFETY: as required of the caller; the data live as long as the process.
-        let rc = unsafe { function::add(db, (name, arguments, flags), call, data) };
+        let rc = unsafe { super::add(db, (name, arguments, flags), call, data) };
         if rc != sqlite::SQLITE_OK {
             return rc;
         }

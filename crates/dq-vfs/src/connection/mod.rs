@@ -41,24 +41,73 @@
 //! - A version is only pinned if SQLite has no schema in memory, or has one of the same [history](Version::history).
 //!
 //! The node, not this module, knows which version is the head, and which connection may write.
+//!
+//! What the node grants to a connection, and what it gets back.
+//!
+//! The main file and the WAL, as SQLite reads and writes them.
+//!
+//! Transactions that delete or replace the whole database.
 
-mod access;
-mod files;
-mod whole;
+pub(crate) mod shared;
+pub(crate) mod temp;
+pub(crate) mod wal;
+pub(crate) mod wal_index;
 
-pub use access::{Access, Write, WriteSet};
-
-use log::error;
-
-use crate::Version;
-use crate::region::Region;
-use crate::replacement::Replacement;
-use crate::wal::Wal;
-use crate::wal_index::{self, HEADER_SIZE};
-
-use libsqlite3_sys as sqlite;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use libsqlite3_sys as sqlite;
+use log::error;
+
+use crate::version::builder::{Refusal, Replacement, all_pages};
+use crate::version::{damaged_page_one, deleted_page_one};
+use crate::{PAGE_SIZE, Page, PageNo, Version};
+use wal::{Part, WAL_HEADER_SIZE, Wal, commit_size, frame_page_no};
+use wal_index::{HEADER_SIZE, Region};
+
+/// The version that a connection reads, and its permission to write.
+#[derive(Clone, Debug)]
+pub struct Access {
+    /// The version that the next transaction reads.
+    pub pin: Version,
+    /// The permission to write.
+    pub write: Write,
+}
+
+/// The permission of a connection to write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Write {
+    /// Writing is not allowed. SQLite's write lock and commits fail with SQLITE_BUSY (5), and
+    /// [`Db::wanted_write`](crate::Db::wanted_write) then returns true.
+    None,
+    /// The connection has the database's write lock. SQLite can write if the connection's pinned version or
+    /// its own last commit is the head; otherwise writing fails with SQLITE_BUSY_SNAPSHOT (517).
+    Slot {
+        /// Number of the head.
+        head: u64,
+    },
+    /// Writing is allowed, but commits fail with this extended result code and roll back.
+    Refuse {
+        /// An extended result code of SQLite other than SQLITE_BUSY, such as 10250.
+        code: i32,
+    },
+}
+
+/// The pages that one transaction has changed.
+#[derive(Clone, Debug)]
+pub struct WriteSet {
+    /// Number of the version that the transaction started from. The write sets of one job have the same
+    /// base: each applies on top of the ones before it.
+    pub base: u64,
+    /// The changed pages in their final state, sorted by number, without duplicates or pages beyond
+    /// `page_count`.
+    pub pages: Vec<(PageNo, Page)>,
+    /// Size of the database in pages after the transaction.
+    pub page_count: u32,
+    /// The transaction is a `PRAGMA delete_database`: the only page is page 1 with size field 0, as dqlite
+    /// replicates it. Nothing of the base remains.
+    pub delete_database: bool,
+}
 
 /// Number of frames above which the WAL begins again at the next pin. Each may hold a page.
 const KEPT_FRAMES: usize = 32;
@@ -519,4 +568,202 @@ impl Connection {
 pub(crate) fn unnamed_number() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1 << 63);
     NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+impl Connection {
+    /// Returns the version that the main file shows.
+    pub(crate) fn main(&self) -> Option<&Version> {
+        self.pin
+            .as_ref()
+            .or_else(|| self.grant.as_ref().map(|grant| &grant.pin))
+    }
+
+    /// Returns a page of the main file as SQLite sees it.
+    pub(crate) fn main_page(&self, page_no: PageNo) -> Option<&Page> {
+        let version = self.main()?;
+        if page_no == PageNo(1) && !version.has_sound_header() {
+            Some(damaged_page_one())
+        } else {
+            version.page(page_no)
+        }
+    }
+
+    /// Returns a pointer to the page at `offset`. SQLite returns it by `unfetch` before the version is unpinned.
+    pub(crate) fn fetch(&mut self, offset: u64, amount: usize) -> Option<NonNull<u8>> {
+        if amount > PAGE_SIZE || !offset.is_multiple_of(PAGE_SIZE as u64) {
+            return None;
+        }
+        let page_no = u32::try_from(offset / PAGE_SIZE as u64)
+            .ok()?
+            .checked_add(1)?;
+        let page = self.pin.as_ref()?.page(PageNo(page_no))?;
+        self.fetched += 1;
+        Some(NonNull::from(page.bytes()).cast())
+    }
+
+    pub(crate) fn unfetch(&mut self) {
+        self.fetched = self.fetched.saturating_sub(1);
+        if self.fetched == 0 {
+            self.overdue.clear();
+        }
+    }
+
+    /// `PRAGMA mmap_size`: sets the limit unless it is negative, and returns the previous one.
+    pub(crate) fn set_mmap_size(&mut self, bytes: i64) -> i64 {
+        let before = self.mmap_size;
+        if bytes >= 0 {
+            self.mmap_size = bytes;
+        }
+        before
+    }
+
+    pub(crate) fn wal(&self) -> &Wal {
+        &self.wal
+    }
+
+    /// Writes the WAL's header or the header of a frame.
+    pub(crate) fn write_wal_header(&mut self, part: Part, bytes: &[u8]) -> Result<(), Code> {
+        let written = self.write_header(part, bytes);
+        // SQLite rolls the transaction back.
+        self.committing &= written.is_ok();
+        written
+    }
+
+    fn write_header(&mut self, part: Part, bytes: &[u8]) -> Result<(), Code> {
+        let failed = Code(sqlite::SQLITE_IOERR_WRITE);
+        match part {
+            Part::WalHeader => {
+                let header: [u8; WAL_HEADER_SIZE] = bytes.try_into().map_err(|_| failed)?;
+                self.wal.set_header(header);
+            }
+            Part::FrameHeader(index) => {
+                let header = bytes.try_into().map_err(|_| failed)?;
+                // SQLite may correct the header of the old database. Other changes would be lost.
+                if !self.replacement.is_empty() && frame_page_no(&header) != 1 {
+                    return Err(failed);
+                }
+                // This is the only place where a commit can fail and roll back cleanly.
+                if commit_size(&header) != 0 {
+                    self.may_commit()?;
+                }
+                if !self
+                    .wal
+                    .stays_within(index, frame_page_no(&header), self.page_limit)
+                {
+                    self.over_page_limit = true;
+                    return Err(Code(sqlite::SQLITE_FULL));
+                }
+                if self.writing.is_none() || !self.wal.set_frame_header(index, header) {
+                    return Err(failed);
+                }
+            }
+            Part::FramePage(_) => return Err(failed),
+        }
+        Ok(())
+    }
+
+    /// Writes the page of a frame.
+    pub(crate) fn write_wal_page(&mut self, index: usize, page: Page) -> Result<(), Code> {
+        if self.writing.is_some() && self.wal.set_frame_page(index, page) {
+            Ok(())
+        } else {
+            Err(Code(sqlite::SQLITE_IOERR_WRITE))
+        }
+    }
+}
+
+impl Connection {
+    /// Returns whether SQLite has only corrected the header: if page 1 states a wrong size, SQLite writes it in
+    /// every transaction.
+    fn corrects_header(&self, pages: &[(PageNo, Page)]) -> bool {
+        let [(PageNo(1), new)] = pages else {
+            return false;
+        };
+        // All bytes except change counter, size, and the fields that SQLite updates at each change.
+        let rest = |page: &Page| {
+            let bytes = *page.bytes();
+            [&bytes[..24], &bytes[32..92], &bytes[100..]].concat()
+        };
+        let old = self.pin.as_ref().and_then(|pin| pin.page(PageNo(1)));
+        old.is_some_and(|old| rest(old) == rest(new))
+    }
+
+    /// Creates the write set that deletes the database.
+    fn delete_database(&mut self, base: u64) {
+        let Some(old) = self.page_one() else { return };
+        let version = Version::from_pages(unnamed_number(), [deleted_page_one(old)]);
+        self.continue_with(base, version, true);
+    }
+
+    /// Creates the write set that replaces all pages.
+    fn replace_database(&mut self, base: u64, replacement: Replacement) {
+        let version = replacement.into_version(unnamed_number(), self.page_one());
+        self.continue_with(base, version, false);
+    }
+
+    /// Returns the newest page 1: that of the frames, or of the pinned version.
+    fn page_one(&self) -> Option<&Page> {
+        let pinned = || self.pin.as_ref()?.page(PageNo(1));
+        self.wal.page_one().or_else(pinned)
+    }
+
+    /// Creates a write set of all pages of `version`, which the next transaction reads.
+    fn continue_with(&mut self, base: u64, version: Version, delete_database: bool) {
+        self.write_sets.push(WriteSet {
+            base,
+            pages: all_pages(&version),
+            page_count: version.page_count(),
+            delete_database,
+        });
+        // A running statement can continue to read the pinned version, but cannot write.
+        let replaced_by = Some(version);
+        self.chain = Some(Chain { base, replaced_by });
+        self.shown = CacheState::Nothing;
+    }
+
+    /// Takes pages of the database that is to replace this one when the open transaction commits.
+    pub(crate) fn put_pages(&mut self, first: i64, bytes: &[u8]) -> Result<(), Refusal> {
+        if self.writing.is_none() {
+            return Err(Refusal::Misuse(
+                "pages are taken in a write transaction only: use BEGIN IMMEDIATE",
+            ));
+        }
+        if self.wal.has_uncommitted() || self.delete_asked {
+            return Err(Refusal::Misuse(
+                "a transaction that takes pages must do nothing else",
+            ));
+        }
+        if self.replacement.len() + bytes.len() / PAGE_SIZE > self.page_limit {
+            self.over_page_limit = true;
+            return Err(Refusal::Full);
+        }
+        self.replacement.put(first, bytes)
+    }
+
+    /// Returns the number of pages that are to replace the database.
+    pub(crate) fn replacement_pages(&self) -> usize {
+        self.replacement.len()
+    }
+
+    /// Records that the open transaction deletes the database. Returns an error message if it cannot.
+    pub(crate) fn ask_delete_database(&mut self) -> Result<(), &'static str> {
+        if self.writing.is_none() {
+            return Err(
+                "PRAGMA delete_database must be run in a write transaction. \
+                        Use BEGIN IMMEDIATE to start one.",
+            );
+        }
+        if self.wal.has_uncommitted() {
+            return Err(
+                "PRAGMA delete_database must be the only statement run in the transaction.",
+            );
+        }
+        self.delete_asked = true;
+        Ok(())
+    }
+
+    /// Returns whether the open transaction deletes or replaces the database.
+    pub(crate) fn is_deleting(&self) -> bool {
+        self.delete_asked || !self.replacement.is_empty()
+    }
 }

@@ -18,8 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::blocks::file_system;
-use crate::write_back;
+use crate::pages::spill::{check_writeback, file_system_space};
 
 /// Size of a piece of a file in memory. Pieces do not move when the file grows.
 const PIECE: usize = 64 * 1024;
@@ -171,7 +170,7 @@ impl TempFile {
                     buffer.resize(length, 0);
                     file.read_exact_at(&mut buffer, at)?;
                     // Afterwards, since the content may have gone right before.
-                    if write_back::check(file).is_err() || is_damaged.get() {
+                    if check_writeback(file).is_err() || is_damaged.get() {
                         is_damaged.set(true);
                         return Err(io::Error::other("it could not be written to the disk"));
                     }
@@ -310,7 +309,7 @@ fn write_pieces(
 
 /// Returns an error unless unprivileged processes have `bytes` of free space on the file system.
 fn check_space(file: &File, bytes: u64) -> io::Result<()> {
-    let (_, left) = file_system(file)?;
+    let (_, left) = file_system_space(file)?;
     if left >= bytes {
         Ok(())
     } else {

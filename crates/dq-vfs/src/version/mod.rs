@@ -14,16 +14,19 @@
 //!
 //! The node, not this module, knows which version is committed and which one is the head.
 
+pub(crate) mod builder;
+mod radix;
+pub(crate) mod read_set;
+
 use std::fmt;
 use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::connection::unnamed_number;
-use crate::page::PENDING_BYTE_PAGE;
-use crate::radix::Tree;
-use crate::scan;
-use crate::{PAGE_SIZE, Page, PageNo};
+use crate::pages::mmap;
+use crate::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
+use radix::Tree;
 
 /// Offset in page 1 of the size of the database in pages.
 const SIZE_OFFSET: usize = 28;
@@ -261,7 +264,7 @@ impl Version {
     /// Like [`Version::pages`], for reading each page once: pages read from the page file do not displace
     /// others from memory.
     pub fn scan(&self) -> impl Iterator<Item = &Page> {
-        scan::scan(self)
+        mmap::scan(self)
     }
 
     /// Returns a 56-bit fingerprint of the content: the sum modulo 2^56, over all pages, of the XXH3-64

@@ -17,19 +17,29 @@
 //!   process with a signal.
 //! - At most one slab without live pages has disk blocks, beside those whose blocks are being freed.
 //! - A process has one file, which is never mapped elsewhere: page addresses are looked up without a lock.
+//!
+//! Disk blocks of files, which each system allocates and frees in its own way.
+//!
+//! Errors of the writes that the kernel makes later.
+//!
+//! What is written to a file, or to a mapping of it, goes to the disk when the kernel finds time. If that fails, the kernel
+//! counts it as written all the same: once it needs the memory, the file reads as zeros there, or as it did before. Only a
+//! sync reports that, and the page file and temporary files are never synced. So this module asks for the error alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::ptr::NonNull;
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicU32;
+use std::thread;
+use std::time::Duration;
 
-use crate::PAGE_SIZE;
-use crate::{blocks, bus_error, kernel_page, slab, write_back};
+use super::mmap::{self, kernel_page_size, kernel_page_start};
+use super::{PAGE_SIZE, slab};
 
 /// Number of bytes for which disk blocks are allocated and freed together.
 const SLAB_SIZE: usize = 1 << 20;
@@ -68,16 +78,16 @@ pub(crate) fn is_on_disk(page: NonNull<u8>) -> bool {
     let mut found = 0;
     // SAFETY: pages of the file are mapped, and `found` has room for the result of one kernel page.
     contains(address)
-        && unsafe { libc::mincore(kernel_page::start_of(address) as _, 1, &mut found) } == 0
+        && unsafe { libc::mincore(kernel_page_start(address) as _, 1, &mut found) } == 0
         && found & 1 == 0
 }
 
 /// Advises the kernel on the use of a page of the file, and of its neighbours in the same kernel page. Errors are ignored,
 /// since the advice is optional.
 pub(crate) fn advise(page: NonNull<u8>, advice: libc::c_int) {
-    let start = kernel_page::start_of(page.as_ptr() as usize);
+    let start = kernel_page_start(page.as_ptr() as usize);
     // SAFETY: the page is alive and so mapped, and none of the advice given here changes any content.
-    unsafe { libc::madvise(start as _, kernel_page::size(), advice) };
+    unsafe { libc::madvise(start as _, kernel_page_size(), advice) };
 }
 
 impl Mapping {
@@ -112,7 +122,7 @@ pub(crate) struct EmptySlab {
 
 impl Drop for EmptySlab {
     fn drop(&mut self) {
-        let freed = blocks::free(self.file, self.number * SLAB_SIZE, SLAB_SIZE);
+        let freed = punch_hole(self.file, self.number * SLAB_SIZE, SLAB_SIZE);
         slab::blocks_freed(self.number, freed);
     }
 }
@@ -126,12 +136,12 @@ impl PageFile {
         let file = create_unlinked(directory)?;
         let size = mapping_size(&file)?;
         file.set_len(size as u64)?;
-        blocks::allocate(&file, 0, SLAB_SIZE)?;
-        bus_error::end_with_message()?;
+        allocate_blocks(&file, 0, SLAB_SIZE)?;
+        mmap::install_sigbus_handler()?;
         let base = map(Some(&file), size)?;
         let counts_size = size / PAGE_SIZE * size_of::<AtomicU32>();
         let counts = map(None, counts_size).inspect_err(|_| unmap(base, size))?;
-        let watched = file.try_clone().and_then(write_back::watch);
+        let watched = file.try_clone().and_then(watch_writeback);
         watched.inspect_err(|_| {
             unmap(base, size);
             unmap(counts, counts_size);
@@ -225,7 +235,7 @@ impl PageFile {
         if gap >= self.slab_count {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        blocks::allocate(self.file, gap * SLAB_SIZE, SLAB_SIZE)?;
+        allocate_blocks(self.file, gap * SLAB_SIZE, SLAB_SIZE)?;
         self.slabs.insert(gap, ALL_FREE);
         self.with_free.insert(gap);
         self.free += SLAB_PAGES;
@@ -254,7 +264,7 @@ fn create_unlinked(directory: &Path) -> io::Result<File> {
 
 /// Returns the size of the mapping: the size of the file system in bytes, within the limits.
 fn mapping_size(file: &File) -> io::Result<usize> {
-    let (size, _) = blocks::file_system(file)?;
+    let (size, _) = file_system_space(file)?;
     // SAFETY: both fields are numbers, for which zeros are values.
     let mut limit: libc::rlimit = unsafe { std::mem::zeroed() };
     // SAFETY: `limit` is valid for a write.
@@ -292,4 +302,118 @@ pub(crate) fn map(file: Option<&File>, size: usize) -> io::Result<usize> {
 fn unmap(address: usize, size: usize) {
     // SAFETY: the range is a whole mapping, to which nothing refers.
     unsafe { libc::munmap(address as *mut libc::c_void, size) };
+}
+
+/// Returns the size of a file's file system, and what it has left for unprivileged processes, in bytes.
+pub(crate) fn file_system_space(file: &File) -> io::Result<(u64, u64)> {
+    /// Systems have different types for the number of blocks.
+    fn bytes(blocks: impl Into<u64>, size: impl Into<u64>) -> u64 {
+        blocks.into().saturating_mul(size.into())
+    }
+    // SAFETY: all fields are numbers, for which zeros are values.
+    let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
+    // SAFETY: the descriptor is open, and `found` is valid for a write.
+    match unsafe { libc::fstatvfs(file.as_raw_fd(), &mut found) } {
+        0 => Ok((
+            bytes(found.f_blocks, found.f_frsize),
+            bytes(found.f_bavail, found.f_frsize),
+        )),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Allocates the blocks of a part of a file that has no content yet, also on file systems that do not support
+/// `fallocate`.
+#[cfg(not(target_os = "macos"))]
+fn allocate_blocks(file: &File, offset: usize, size: usize) -> io::Result<()> {
+    loop {
+        // SAFETY: the descriptor is open.
+        match unsafe { libc::posix_fallocate(file.as_raw_fd(), offset as _, size as _) } {
+            0 => return Ok(()),
+            libc::EINTR => {}
+            // glibc falls back to writing by itself, but musl does not.
+            libc::EOPNOTSUPP => return write_zeros(file, offset, size),
+            error => return Err(io::Error::from_raw_os_error(error)),
+        }
+    }
+}
+
+/// Allocates the blocks of a part of a file that has no content yet. macOS has blocks only for what is written.
+#[cfg(target_os = "macos")]
+fn allocate_blocks(file: &File, offset: usize, size: usize) -> io::Result<()> {
+    write_zeros(file, offset, size)
+}
+
+fn write_zeros(file: &File, offset: usize, size: usize) -> io::Result<()> {
+    file.write_all_at(&vec![0; size], offset as u64)
+}
+
+/// Frees the blocks of a part of a file, which then reads as zeros. Returns whether that was possible.
+#[cfg(not(target_os = "macos"))]
+fn punch_hole(file: &File, offset: usize, size: usize) -> bool {
+    let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    let (offset, size) = (offset as libc::off_t, size as libc::off_t);
+    // SAFETY: the descriptor is open.
+    unsafe { libc::fallocate(file.as_raw_fd(), punch, offset, size) == 0 }
+}
+
+/// Frees the blocks of a part of a file, which then reads as zeros. Returns whether that was possible.
+#[cfg(target_os = "macos")]
+fn punch_hole(file: &File, offset: usize, size: usize) -> bool {
+    let hole = libc::fpunchhole_t {
+        fp_flags: 0,
+        reserved: 0,
+        fp_offset: offset as libc::off_t,
+        fp_length: size as libc::off_t,
+    };
+    // SAFETY: the descriptor is open, and `hole` is valid for a read.
+    unsafe { libc::fcntl(file.as_raw_fd(), libc::F_PUNCHHOLE, &hole) == 0 }
+}
+
+/// Time between two questions. The kernel rarely needs the memory of a page so soon after it has written it.
+const WRITEBACK_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns an error if a write to the file has failed since the last call. Neither writes nor waits.
+#[cfg(target_os = "linux")]
+pub(crate) fn check_writeback(file: &File) -> io::Result<()> {
+    /// Behind the end of any file: there is no write to wait for, and the error is that of the whole file.
+    const PAST_END: libc::off64_t = 1 << 60;
+
+    let wait = libc::SYNC_FILE_RANGE_WAIT_BEFORE;
+    // SAFETY: the descriptor is open.
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), PAST_END, 1, wait) } == 0 {
+        return Ok(());
+    }
+    let error = io::Error::last_os_error();
+    match error.raw_os_error() {
+        Some(libc::EIO | libc::ENOSPC | libc::EDQUOT) => Err(error),
+        // The file system does not support the question.
+        _ => Ok(()),
+    }
+}
+
+/// Does nothing: other systems report the error at a sync only.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn check_writeback(_file: &File) -> io::Result<()> {
+    Ok(())
+}
+
+/// Ends the process with a message as soon as a write to this file fails, since it cannot continue without its pages.
+fn watch_writeback(file: File) -> io::Result<()> {
+    if cfg!(not(target_os = "linux")) {
+        return Ok(());
+    }
+    let watcher = thread::Builder::new().name("dq-pages".to_owned());
+    let watching = watcher.spawn(move || {
+        loop {
+            thread::sleep(WRITEBACK_POLL_INTERVAL);
+            if let Err(error) = check_writeback(&file) {
+                let why = format!(
+                    "pages of databases cannot be written to the disk: {error}: the node ends\n"
+                );
+                mmap::exit_with_message(why.as_bytes());
+            }
+        }
+    });
+    watching.map(drop)
 }

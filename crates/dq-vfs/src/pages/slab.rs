@@ -14,12 +14,12 @@
 //!
 //! A freed page is first *hot*: still resident, and the next one to be allocated. When there are too many
 //! hot pages, most of them become *cold*: their memory is returned by `madvise(MADV_DONTNEED)`, one call
-//! per run of adjacent pages, and only the address range is kept. Where [kernel pages](crate::kernel_page) are larger
+//! per run of adjacent pages, and only the address range is kept. Where [kernel pages](kernel_page_size) are larger
 //! than database pages, a kernel page is returned once all database pages in it are cold. A slab with only cold pages
-//! goes back to the [address space](crate::space).
+//! goes back to the [address space](Space).
 //!
 //! The number of slabs may be [limited](limit_page_memory). Pages beyond the limit are stored in a
-//! [file](crate::page_file), unless the disk is full.
+//! [file](crate::pages::spill), unless the disk is full.
 //!
 //! Invariants:
 //! - A page of a slab is live (its count is above zero), hot, cold, or on the way from hot to cold.
@@ -27,6 +27,21 @@
 //!   corrupt database, SQLite may read a little past the end of a page.
 //! - The pool's lock is not held while memory or disk blocks are returned, nor while code outside of this module runs: the
 //!   event loop allocates pages.
+//!
+//! Address space for the slabs of the page allocator.
+//!
+//! A process may have only so many mappings, 65,530 by default on Linux (`vm.max_map_count`): one for each slab would end
+//! the process at 64 GiB of pages. So slabs are parts of larger mappings. These grow with the memory that is in use, so
+//! that a small database reserves little, and 1 TiB takes about a thousand.
+//!
+//! ```text
+//!   mapping                          mapping, twice as large and more
+//!  +--------+--------+--------+     +--------+--------+-- ~ --+--------+
+//!  | slab   | vacant | slab   |     | slab   | slab   |       | vacant |
+//!  +--------+--------+--------+     +--------+--------+-- ~ --+--------+
+//! ```
+//!
+//! A vacant slab is an address range without memory. A mapping whose slabs are all vacant is unmapped.
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::cell::Cell;
@@ -37,9 +52,9 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::page_file::{self, PageFile};
-use crate::space::{SLAB_SIZE, Space};
-use crate::{PAGE_SIZE, kernel_page, reclaim};
+use super::mmap::{kernel_page_size, kernel_page_start};
+use super::spill::{self, PageFile};
+use super::{PAGE_SIZE, reclaim};
 
 /// Number of pages in a slab that hold data; the last one holds the reference counts.
 const SLAB_PAGES: usize = SLAB_SIZE / PAGE_SIZE - 1;
@@ -151,7 +166,7 @@ pub(crate) unsafe fn free(page: NonNull<u8>) {
     let address = page.as_ptr() as usize;
     let mut pool = pool();
     if let Some(file) = &mut pool.file
-        && page_file::contains(address)
+        && spill::contains(address)
     {
         let empty = file.free(address);
         drop(pool);
@@ -190,7 +205,7 @@ impl Drop for Heat {
 /// `page` came from [`allocate`] and has not been passed to [`free`] since, for as long as the
 /// result is used.
 pub(crate) unsafe fn count<'a>(page: NonNull<u8>) -> &'a AtomicU32 {
-    if let Some(count) = page_file::count(page) {
+    if let Some(count) = spill::count(page) {
         return count;
     }
     let address = page.as_ptr() as usize;
@@ -321,10 +336,10 @@ impl Pool {
         let slab = self.slabs.get_mut(&base);
         let slab = slab.expect("every page lies in a slab");
         let mut unused = Vec::new();
-        let same_kernel_page = |one: &usize, next: &usize| (one ^ next) < kernel_page::size();
+        let same_kernel_page = |one: &usize, next: &usize| (one ^ next) < kernel_page_size();
         for cooling in pages.chunk_by(same_kernel_page) {
-            let start = kernel_page::start_of(cooling[0]);
-            let neighbours = (start..start + kernel_page::size()).step_by(PAGE_SIZE);
+            let start = kernel_page_start(cooling[0]);
+            let neighbours = (start..start + kernel_page_size()).step_by(PAGE_SIZE);
             let slot = |address: usize| (address - base) / PAGE_SIZE;
             // The slot with the reference counts is never cold.
             let is_free = |address| cooling.contains(&address) || slab.is_cold(slot(address));
@@ -434,3 +449,150 @@ impl Slab {
 }
 
 const _: () = assert!(SLAB_PAGES * size_of::<AtomicU32>() <= PAGE_SIZE && SLAB_PAGES == 255);
+
+/// Size and alignment of a slab in bytes.
+const SLAB_SIZE: usize = 1 << 20;
+
+/// Numbers of slabs in the smallest and in the largest mapping.
+const SLABS_MIN: usize = 4;
+const SLABS_MAX: usize = 1024;
+
+/// The part of the address space in use that a new mapping adds, as a divisor.
+const GROWTH: usize = 8;
+
+/// The mappings of a pool.
+struct Space {
+    /// By address.
+    mappings: BTreeMap<usize, Mapping>,
+    /// Addresses of the vacant slabs. The lowest is used first, so that other mappings become empty.
+    vacant: BTreeSet<usize>,
+    /// Number of slabs in all mappings.
+    slabs: usize,
+}
+
+struct Mapping {
+    /// Number of slabs.
+    slabs: usize,
+    /// Number of slabs that are not vacant.
+    used: usize,
+}
+
+/// A mapping that nothing uses any more. It is unmapped when dropped.
+struct Unused {
+    base: usize,
+    size: usize,
+}
+
+impl Space {
+    const fn new() -> Space {
+        Space {
+            mappings: BTreeMap::new(),
+            vacant: BTreeSet::new(),
+            slabs: 0,
+        }
+    }
+
+    /// Returns the address of a slab that reads as zeros; `None` if the operating system has no memory.
+    fn take(&mut self) -> Option<usize> {
+        if self.vacant.is_empty() {
+            let wanted = (self.slabs / GROWTH).clamp(SLABS_MIN, SLABS_MAX);
+            // A limit of the process may leave room for a small mapping only.
+            self.map(wanted).or_else(|| self.map(1))?;
+        }
+        let slab = self.vacant.pop_first()?;
+        self.mapping_of(slab).1.used += 1;
+        Some(slab)
+    }
+
+    /// Takes back a slab whose memory was returned to the operating system.
+    fn give_back(&mut self, slab: usize) -> Option<Unused> {
+        let (base, mapping) = self.mapping_of(slab);
+        mapping.used -= 1;
+        let slabs = mapping.slabs;
+        if mapping.used > 0 {
+            self.vacant.insert(slab);
+            return None;
+        }
+        for number in 0..slabs {
+            self.vacant.remove(&(base + number * SLAB_SIZE));
+        }
+        self.mappings.remove(&base);
+        self.slabs -= slabs;
+        Some(Unused {
+            base,
+            size: slabs * SLAB_SIZE,
+        })
+    }
+
+    /// Returns the mapping with this slab, and its address.
+    fn mapping_of(&mut self, slab: usize) -> (usize, &mut Mapping) {
+        let before = self.mappings.range_mut(..=slab);
+        let (base, mapping) = before.last().expect("every slab lies in a mapping");
+        (*base, mapping)
+    }
+
+    fn map(&mut self, slabs: usize) -> Option<()> {
+        let size = slabs * SLAB_SIZE;
+        // One slab more leaves room for an aligned range inside; the rest is unmapped.
+        let start = spill::map(None, size + SLAB_SIZE).ok()?;
+        let base = start.next_multiple_of(SLAB_SIZE);
+        let (before, after) = (base - start, start + SLAB_SIZE - base);
+        // SAFETY: both ranges lie in the mapping just made and outside of the slabs. The advice keeps the kernel from
+        // putting huge pages under a slab of which only a few pages are in use.
+        unsafe {
+            if before > 0 {
+                libc::munmap(start as *mut libc::c_void, before);
+            }
+            if after > 0 {
+                libc::munmap((base + size) as *mut libc::c_void, after);
+            }
+            #[cfg(target_os = "linux")]
+            libc::madvise(base as *mut libc::c_void, size, libc::MADV_NOHUGEPAGE);
+        }
+        let addresses = (0..slabs).map(|number| base + number * SLAB_SIZE);
+        self.vacant.extend(addresses);
+        self.mappings.insert(base, Mapping { slabs, used: 0 });
+        self.slabs += slabs;
+        Some(())
+    }
+}
+
+impl Drop for Unused {
+    fn drop(&mut self) {
+        // SAFETY: the range is a whole mapping of a `Space`, which has forgotten it, and no slab in it was in use.
+        unsafe { libc::munmap(self.base as *mut libc::c_void, self.size) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_slabs_take_few_mappings_and_all_go_back() {
+        let mut space = Space::new();
+        let mut slabs: Vec<usize> = (0..100_000).map(|_| space.take().unwrap()).collect();
+        assert!(space.mappings.len() < 200, "{}", space.mappings.len());
+        assert!(space.slabs < 100_000 + SLABS_MAX);
+        assert!(slabs.iter().all(|slab| slab % SLAB_SIZE == 0));
+        slabs.sort_unstable();
+        slabs.dedup();
+        assert_eq!(slabs.len(), 100_000);
+
+        // Every second one stays: the others are used again, and no mapping is split.
+        let mappings = space.mappings.len();
+        let (kept, freed): (Vec<_>, Vec<_>) = (0..).zip(slabs).partition(|(n, _)| n % 2 == 0);
+        for (_, slab) in &freed {
+            assert!(space.give_back(*slab).is_none());
+        }
+        let again: Vec<usize> = freed.iter().map(|_| space.take().unwrap()).collect();
+        assert_eq!(space.mappings.len(), mappings);
+
+        let all = again
+            .into_iter()
+            .chain(kept.into_iter().map(|(_, slab)| slab));
+        let unused = all.filter_map(|slab| space.give_back(slab)).count();
+        assert_eq!(unused, mappings);
+        assert_eq!((space.slabs, space.vacant.len()), (0, 0));
+    }
+}

@@ -18,7 +18,8 @@
 //! - A page in a write set is never changed: a write creates a new page.
 //! - While the write lock is free, `frames.len() == published`.
 
-use crate::{PAGE_SIZE, Page, PageNo, reclaim};
+use crate::pages::reclaim;
+use crate::{PAGE_SIZE, Page, PageNo};
 
 /// Size of the file's header in bytes.
 pub(crate) const WAL_HEADER_SIZE: usize = 32;

@@ -16,11 +16,12 @@
 //! Invariant: `sum` of a node equals the wrapping sum of the hashes of all pages below it.
 //!
 //! Dropping a tree frees the nodes that no other tree shares: a few after a small transaction, all of them if it was the last
-//! one of a database. From a certain number on, this is [left to another thread](crate::reclaim).
+//! one of a database. From a certain number on, this is [left to another thread](crate::pages::reclaim).
 
 use std::sync::Arc;
 
-use crate::{Page, reclaim};
+use crate::Page;
+use crate::pages::reclaim;
 
 const BITS: u32 = 4;
 const WIDTH: usize = 1 << BITS;

@@ -4,11 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use crate::connection::Connection;
-use crate::ffi::memory::Held;
-use crate::read_set::ReadSet;
+use crate::connection::temp::TempStore;
+use crate::ffi::alloc::Held;
 use crate::sqlite::interrupt::Ended;
 use crate::sqlite::reuse::Traces;
-use crate::temp::TempStore;
+use crate::version::read_set::ReadSet;
 
 /// Number of steps between checks whether a statement without a budget has been interrupted for good: some
 /// hundred microseconds.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use libsqlite3_sys as sqlite;
 
-use super::function::{self, Call, Registered};
+use super::{Call, Registered};
 
 /// Bytes that a thread asks for at once, for small values.
 const STOCK: usize = 512;
@@ -18,7 +18,7 @@ const STOCK: usize = 512;
 const PART: usize = 16 * 1024;
 
 /// SQLite's generator has been seeded, so that values have to come from there.
-pub(super) static IS_SEEDED: AtomicBool = AtomicBool::new(false);
+pub(crate) static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     /// Random bytes, and how many at their beginning are unused.
@@ -39,7 +39,7 @@ pub(crate) unsafe fn add(db: *mut sqlite::sqlite3, registered: &Registered) -> c
         }
         let function = (name, arguments, sqlite::SQLITE_INNOCUOUS);
         // SAFETY: as required of the caller; the functions have no data.
-        match unsafe { function::add(db, function, call, std::ptr::null_mut()) } {
+        match unsafe { super::add(db, function, call, std::ptr::null_mut()) } {
             sqlite::SQLITE_OK => {}
             rc => return rc,
         }
