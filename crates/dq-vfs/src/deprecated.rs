@@ -1,4 +1,4 @@
-//! Items of earlier releases that have a new name or no purpose any more.
+//! Items from earlier releases that have been renamed or no longer do anything.
 
 #![allow(deprecated)]
 
@@ -10,13 +10,13 @@ pub type Ration = crate::MemoryBudget;
 #[deprecated(note = "renamed to Permit")]
 pub type Place = crate::Permit;
 
-/// Has no effect: the kernel schedules the threads of long statements.
+/// Has no effect: the kernel schedules the threads that run long statements.
 #[deprecated(note = "has no effect")]
 #[derive(Clone, Debug)]
 pub struct Turns(());
 
 impl Turns {
-    /// Returns a handle without effect.
+    /// Returns a handle that does nothing.
     pub fn of_this_thread() -> Turns {
         Turns(())
     }

@@ -1,4 +1,5 @@
-//! SQLite databases in memory as a sequence of immutable versions, and connections to them.
+//! An in-memory SQLite VFS with multi-version concurrency control (MVCC): a database is a sequence of immutable,
+//! copy-on-write versions.
 //!
 //! ```
 //! use dq_vfs::{ColumnRef, Db, Access, Step, Version, Vfs, Write};
@@ -26,8 +27,8 @@
 //! # Ok::<(), dq_vfs::Error>(())
 //! ```
 //!
-//! dqlite replicates the pages that transactions change. This crate runs SQLite so that the node gets
-//! these pages, and decides which transactions take effect.
+//! dqlite replicates the pages that a transaction changes. This crate runs SQLite in such a way that the node can
+//! capture those pages and decide which transactions take effect.
 //!
 //! ```text
 //!             Access { pin, write }                       WriteSet { base, pages, .. }
@@ -39,25 +40,24 @@
 //!       └───────────────── Version::successor(number, pages, page_count) ◀───────────────┘
 //! ```
 //!
-//! A [`Version`] maps page numbers to shared [`Page`]s. A [`Db`] is one SQLite connection in WAL
-//! mode. It reads from a version that the node passes to it. Its commits stay in its private WAL, and
-//! are returned as [`WriteSet`]s. The node decides whether a write set becomes a version, its number,
-//! and when readers see it. It also decides which connection may write. There are no checkpoints, no
-//! shared memory and no locks between connections.
+//! A [`Version`] maps page numbers to shared [`Page`]s. A [`Db`] is one SQLite connection in WAL mode. It reads the
+//! version that the node gives it. Its commits stay in its private WAL and are returned as [`WriteSet`]s. The node
+//! decides whether a write set becomes a version, what number it gets and when readers see it. The node also decides
+//! which connection may write. There are no checkpoints, no shared memory and no locks between connections.
 //!
-//! The order of calls for a job on a connection:
+//! To run a job on a connection:
 //!
-//! 1. [`Db::grant`]: the version to read, and whether the job may write.
-//! 2. Statements: [`Db::prepare`], [`Stmt::bind`], [`Stmt::step`], ...
-//! 3. [`Db::take_captures`] returns the write sets. The node makes a version of each, or discards it
-//!    and all later ones.
-//! 4. [`Db::published`] with the last version made. Without it, the next grant discards the commits.
-//! 5. [`Db::release`], unless another job follows at once.
+//! 1. Call [`Db::grant`] with the version to read and the permission to write, if any.
+//! 2. Run statements: [`Db::prepare`], [`Stmt::bind`], [`Stmt::step`], ...
+//! 3. Collect the write sets with [`Db::take_captures`]. Turn each into a version, or discard it together with all
+//!    later ones.
+//! 4. Pass the last new version to [`Db::published`]. Otherwise the next grant discards the commits.
+//! 5. Call [`Db::release`], unless another job follows immediately.
 //!
-//! Rules for the node: version numbers are below 2^63, and never used twice in a process, even after an
-//! earlier version has become the head again. Only one connection per database has [`Write::Slot`].
+//! The node must keep version numbers below 2^63 and never reuse one within a process, even after it has reset the head
+//! to an earlier version. Only one connection per database may hold [`Write::Slot`].
 //!
-//! This crate does not choose versions, queue writers, or deal with raft or disks.
+//! This crate does not choose versions or queue writers, and knows nothing about Raft or durable storage.
 
 #[cfg(not(target_pointer_width = "64"))]
 compile_error!(

@@ -1,5 +1,5 @@
-//! A thread that drops something large frees no more than the first part of it: the event loop of a node would keep
-//! everybody waiting.
+//! Deferred deallocation: a thread that drops something large frees only a bounded part of it, because on a node's
+//! event loop a long pause would stall every client.
 
 mod common;
 
@@ -9,21 +9,21 @@ use std::time::{Duration, Instant};
 use common::{Node, execute, next_number, prepare};
 use dq_vfs::{Db, Page, Version, free_in_background, live_pages, pages_freed_here};
 
-/// Number of pages in what is dropped, and how many of them may be freed by the thread that drops it.
+/// Number of pages that are dropped, and how many of them the dropping thread may free itself.
 const LARGE: usize = 20_000;
 const AT_ONCE: u64 = 3_000;
 
 /// More pages than SQLite keeps in its cache, where they are not counted.
 const CACHED: usize = 2_000;
 
-/// The number of live pages is one of the whole process.
+/// Serialises the tests, because the live page count is process-wide.
 fn turn() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
     free_in_background();
     TURN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs `end`, which makes at least `LARGE` pages unused, and waits until they are free.
+/// Runs `end`, which releases at least `LARGE` pages, and checks that another thread frees them.
 #[track_caller]
 fn ends_large(end: impl FnOnce()) {
     let (freed, live) = (pages_freed_here(), live_pages());

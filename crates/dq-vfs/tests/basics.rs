@@ -159,7 +159,7 @@ fn a_statement_that_depends_on_a_number_is_not_prepared_again_for_the_same_numbe
     let mut stmt = prepare(&mut db, sql);
     let mut run = |values: [BindRef<'_>; 4]| {
         for (value, index) in values.into_iter().zip(1..) {
-            // What is not bound is NULL.
+            // Unbound parameters are NULL.
             if value != BindRef::Null {
                 stmt.bind(index, value).unwrap();
             }
@@ -202,7 +202,7 @@ fn writers_that_take_turns_read_none_of_their_old_frames() {
         node.must(db, "PRAGMA cache_size = 2; PRAGMA cache_spill = 2");
     }
     let plain = "UPDATE t SET n = n + 1";
-    // Some transactions write frames before their end, and take them back.
+    // Some transactions spill frames and then roll them back.
     let spilled = "BEGIN; UPDATE t SET n = n + 1; SAVEPOINT s; \
                    UPDATE t SET n = -1, filler = zeroblob(40000); ROLLBACK TO s; COMMIT";
     for n in 1..=200 {

@@ -1,5 +1,5 @@
-//! Tests of damaged databases, as in a corrupt snapshot or from a malicious peer. They must give errors,
-//! never a crash, and all nodes must get the same pages.
+//! Corrupt databases, as from a bad snapshot or a malicious peer. They must cause errors but never a crash, and all
+//! nodes must end up with the same pages.
 //!
 //! `DQ_VFS_SEED` and `DQ_VFS_STEPS` set the seed and the length of the random test.
 
@@ -32,7 +32,7 @@ fn damaged(version: &Version, random: &mut Random) -> Version {
         });
         let mut bytes = *version.page(number).unwrap().bytes();
         for _ in 0..1 + random.below(20) {
-            // The headers of the file and of pages are at the start.
+            // Favour the start of the page, where the file and page headers are.
             let end = if random.one_in(2) { 120 } else { 4096 };
             let value = random.next() as u8;
             bytes[random.below(end) as usize] = if random.one_in(3) { 255 } else { value };

@@ -1,8 +1,8 @@
-//! Random test: no sequence of calls by the node leads to a wrong version.
+//! Random test: no sequence of calls by the node produces a wrong version.
 //!
-//! Three connections run random jobs. Grants are refused, missing or old, commits are discarded, the head
-//! is set back, statements are interrupted, and limits are exceeded. Each transaction preserves an
-//! invariant, which must hold in every version. All connections must read the same as a new one.
+//! Three connections run random jobs. Grants are refused, missing or stale, commits are discarded, the head is rolled
+//! back, statements are interrupted, and limits are exceeded. Each transaction preserves an invariant, which must hold
+//! in every version. Every connection must read the same as a fresh one.
 //!
 //! `DQ_VFS_SEED` and `DQ_VFS_STEPS` set the seed and the length of the test.
 
@@ -21,7 +21,7 @@ const INVARIANT: &str = "SELECT (SELECT n FROM counter) = (SELECT count(*) FROM 
 struct World {
     node: Node,
     connections: Vec<(Option<Stmt>, Db)>,
-    /// Versions that the head may be set back to, oldest first.
+    /// Versions that the head may be rolled back to, oldest first.
     history: Vec<Version>,
     random: Random,
     published: u64,
@@ -79,8 +79,8 @@ impl World {
             {
                 *cursor = None;
             }
-            // Errors are expected, but half an entry must not stay: an interrupt between its statements does
-            // not roll back.
+            // Errors are expected, but an interrupt between statements does not roll back, and half a log entry must
+            // not remain.
             let sql = transaction(&mut self.random);
             if execute(db, &sql).is_err() && sql.contains("entry") {
                 db.rollback();
@@ -115,7 +115,7 @@ impl World {
         grant
     }
 
-    /// Makes versions of the write sets as a node does, or discards some of them.
+    /// Publishes the write sets as a node would, or sometimes discards them.
     fn publish(&mut self, who: usize, usual: bool) {
         let db = &mut self.connections[who].1;
         let write_sets = db.take_captures();

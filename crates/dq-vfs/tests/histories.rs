@@ -1,6 +1,6 @@
-//! Connections that survive the end of a database's history read the schema of the next one.
+//! Connections that outlive a database's history must reload the schema from the next one.
 //!
-//! `DQ_VFS_SEED` and `DQ_VFS_STEPS` set the first of three seeds and the number of leaderships.
+//! `DQ_VFS_SEED` and `DQ_VFS_STEPS` set the first of three seeds and the number of leader terms.
 
 mod common;
 #[path = "common/histories.rs"]
@@ -29,7 +29,7 @@ fn a_statement_after_a_transaction_finds_another_schema_in_the_same_job() {
     execute(&mut reader, "BEGIN; SELECT * FROM t").unwrap();
     node.head = Version::empty(next_number());
     node.must(&mut writer, "CREATE TABLE u (y); INSERT INTO u VALUES (2)");
-    // The transaction goes on with its version, and only the statement after it gets this one.
+    // The open transaction keeps its version. Only the statement after it sees the new one.
     reader.grant(node.read_grant());
     assert_eq!(execute(&mut reader, "SELECT * FROM t; COMMIT"), Ok(vec![]));
     assert!(execute(&mut reader, "SELECT * FROM t").is_err());

@@ -1,5 +1,4 @@
-//! Tests that unused pages and versions are freed. The counters are per process, so these tests run one
-//! after the other.
+//! Unused pages and versions are freed. The counters are process-wide, so these tests run one at a time.
 
 mod common;
 
@@ -155,7 +154,7 @@ fn memory_goes_back_to_the_operating_system() {
     }
 }
 
-/// A process may have 65,530 mappings, and not only for pages.
+/// A process is limited to 65,530 mappings, and needs some for other things.
 #[cfg(target_os = "linux")]
 #[test]
 fn pages_take_few_mappings() {

@@ -1,5 +1,5 @@
-//! Random SQL on three connections, run by this VFS and by SQLite's own. Rows, error codes, messages and
-//! counters must be equal, and the databases valid.
+//! Differential test: random SQL on three connections, run on this VFS and on stock SQLite. Rows, error codes, messages
+//! and counters must match, and the databases must stay intact.
 //!
 //! `DQ_VFS_SEED` and `DQ_VFS_STEPS` set the seed and the length of the test.
 

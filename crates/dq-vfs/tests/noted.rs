@@ -1,4 +1,4 @@
-//! Queries whose noted pages have not changed return the same rows: random transactions on all kinds of storage.
+//! Read sets: a query returns the same rows as long as the pages it read are unchanged, whatever transactions run.
 //!
 //! `DQ_VFS_SEED` and `DQ_VFS_STEPS` set the first of two seeds and the number of transactions.
 

@@ -1,5 +1,4 @@
-//! Test of the page file and of file views. The memory limit and the page file are per process, so there is only one
-//! test.
+//! The page file and file views. The memory limit and the page file are process-wide, so a single test covers them.
 
 #![cfg(target_os = "linux")]
 
@@ -17,7 +16,7 @@ use dq_vfs::{
 
 const MIB: usize = 1 << 20;
 
-/// Environment variable for a child process that is to lose a file; its value says which one.
+/// Environment variable that tells a child process which mapped file to truncate.
 const CHILD: &str = "DQ_TEST_LOSE";
 
 fn pages(numbers: std::ops::Range<u32>) -> Vec<Page> {
@@ -30,7 +29,7 @@ fn number(page: &Page) -> u32 {
     u32::from_le_bytes(*page.bytes().first_chunk().unwrap())
 }
 
-/// Returns the page file of this process by its descriptor, since it has no name.
+/// Finds this process's page file through its descriptor, since it is unlinked.
 fn page_file() -> Option<PathBuf> {
     let descriptors = fs::read_dir("/proc/self/fd").unwrap();
     let mut paths = descriptors.map(|entry| entry.unwrap().path());
@@ -91,7 +90,7 @@ fn pages_beyond_the_limit_lie_in_a_file() {
     }
 }
 
-/// Makes the kernel drop the pages of a version that are in the file.
+/// Makes the kernel evict those pages of a version that are in the page file.
 fn page_out(version: &Version) {
     for page in version.pages() {
         // SAFETY: it has no preconditions.
@@ -103,7 +102,7 @@ fn page_out(version: &Version) {
     }
 }
 
-/// Checks that a statement with a budget does not wait for pages that are only on the disk.
+/// Checks that a statement with a step budget does not block on non-resident pages.
 fn wait_for_no_disk() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (i INTEGER PRIMARY KEY, x)");
     let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 8000)";
@@ -155,7 +154,7 @@ fn lose_view() {
     unreachable!("the file is empty, and begins with {}", view.as_ref()[0]);
 }
 
-/// Reads a page that the disk cannot read back.
+/// Reads pages whose backing file has been truncated.
 fn lose_pages() {
     limit_page_memory(MIB, &std::env::temp_dir());
     let pages = pages(0..1000);

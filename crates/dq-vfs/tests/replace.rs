@@ -1,11 +1,11 @@
-//! Tests of `dq_put_pages`, with which a client replaces a database by the pages of another one.
+//! `dq_put_pages`, which lets a client replace a database with the pages of another.
 
 mod common;
 
 use common::Node;
 use dq_vfs::{Db, PAGE_SIZE, Version};
 
-/// Returns the pages of a database that these statements make.
+/// Returns the content of the database that these statements create.
 fn pages(sql: &str) -> Vec<u8> {
     let (node, _) = Node::with(sql);
     content(&node.head)
@@ -77,7 +77,7 @@ fn a_rollback_and_a_refused_commit_change_nothing() {
         (format!("BEGIN; {all}"), true),
         (format!("BEGIN IMMEDIATE; {}", put(2, &bytes)), true),
         (format!("BEGIN IMMEDIATE; {}", put(1, &bytes[1..])), true),
-        // A part of the database, another file, and other changes in the transaction.
+        // An incomplete database, a file that is not a database, and other changes in the same transaction.
         (format!("BEGIN IMMEDIATE; {part}; COMMIT"), true),
         (format!("BEGIN IMMEDIATE; {other_file}; COMMIT"), true),
         (format!("BEGIN IMMEDIATE; {insert}; {all}; COMMIT"), true),

@@ -1,4 +1,4 @@
-//! The schema that a connection has in memory: it is loaded once and whole, and prepared statements follow its changes.
+//! A connection's cached schema: it is loaded once and completely, and prepared statements follow changes to it.
 
 mod common;
 

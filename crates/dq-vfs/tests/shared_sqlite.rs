@@ -1,5 +1,5 @@
-//! An application that uses the same SQLite as this crate, as it does through rusqlite, sqlx or diesel. SQLite is configured
-//! once per process, so each order of starting runs in a process of its own.
+//! An application that shares this crate's SQLite, as it would through rusqlite, sqlx or diesel. SQLite is configured
+//! once per process, so each startup order runs in its own process.
 
 mod common;
 #[path = "common/stock.rs"]
@@ -106,7 +106,7 @@ fn use_both(folder: &Folder) {
     );
     node.must(&mut db, "INSERT INTO t VALUES (zeroblob(3000000))");
 
-    // SQLite parses URIs here, with which a client could reach real files.
+    // URIs are enabled here, and a client could use one to reach real files.
     let file = folder.path().join("escaped.db");
     let uri = format!("file:{}?vfs=unix&mode=rwc", file.display());
     assert_eq!(

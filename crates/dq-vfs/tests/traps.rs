@@ -1,4 +1,4 @@
-//! Tests of known pitfalls of SQLite's WAL code.
+//! Known pitfalls of SQLite's WAL code.
 
 mod common;
 

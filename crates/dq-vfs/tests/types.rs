@@ -1,4 +1,4 @@
-//! Tests of `dq_declared_types`, with which a client learns the declared types of a statement's columns.
+//! `dq_declared_types`, which gives a client the declared types of a statement's columns.
 
 mod common;
 

@@ -1,52 +1,43 @@
-//! The state of one connection: its locks, the pinned version, and the private WAL.
+//! The state of one connection: its locks, its pinned version and its private WAL.
 //!
-//! SQLite assumes that its connections share a database file, a WAL and a WAL-index. Here, each connection
-//! has its own: the main file is the pinned version, and the WAL and the WAL-index are private. Only two
-//! locks have an effect.
+//! SQLite assumes that connections share a database file, a WAL and a WAL-index. Here each connection has its own: the
+//! main file is the pinned version, and the WAL and the WAL-index are private. Only two locks matter.
 //!
-//! *The read lock* (a shared lock on a read slot). Taking it pins the granted version. If the header and
-//! the frames are of another version, the frames are retired and the header is rewritten to "all frames are
-//! in the main file, N pages". SQLite notices the change, drops its cache and tries again, as if another
-//! process had committed and made a checkpoint. Releasing the lock unpins the version.
+//! *The read lock* (a shared lock on a read slot). Taking it pins the granted version. If the WAL-index header and the
+//! frames belong to another version, the frames are retired and the header is rewritten to say "fully checkpointed, N
+//! pages". SQLite notices the change, drops its cache and retries, as if another process had committed and
+//! checkpointed. Releasing the lock unpins the version.
 //!
-//! *The write lock.* The grant says whether it may be taken. When it is released, the header shows whether
-//! SQLite has committed, and the changed pages become a [`WriteSet`]. The node makes a version of it, or
-//! discards it.
+//! *The write lock.* The grant says whether it may be taken. When it is released, the header shows whether SQLite
+//! committed, and the changed pages become a [`WriteSet`]. The node turns that into a version or discards it.
 //!
 //! ```text
 //!            grant                 read lock              commit
-//!   idle  ──────────▶  granted  ─────────────▶  pinned  ─────────▶  chain  (shown: Chain)
+//!   idle  ──────────▶  granted  ─────────────▶  pinned  ─────────▶  chain  (cached: Chain)
 //!    ▲                    ▲                        │                   │ published(version)
 //!    │ release            └── read lock released ──┘                   ▼
-//!    └──────────────────────────────────────────────────  shown: Version(number), frames kept
+//!    └──────────────────────────────────────────────────  cached: Version(number), frames kept
 //! ```
 //!
-//! Frames of the connection's own commits are kept until another connection writes: header, frames and
-//! cache still match the head, so retiring them would only take time. The WAL begins again only after some
-//! transactions, since SQLite then clears 32 KiB of its index.
+//! The frames of a connection's own commits are kept until another connection writes: the header, frames and cache
+//! still match the head, so retiring them would be wasted work. The WAL is restarted only every few transactions,
+//! because a restart makes SQLite clear 32 KiB of its index.
 //!
-//! *The schema.* SQLite keeps the schema in memory until it finds another schema cookie in a version. That is not enough
-//! if a version does not continue those that the connection has seen: its own commits were discarded, or the database is
-//! another one of the same name. Nor does SQLite check the cookie for a statement that opens no table, and if it is interrupted
-//! while it loads the statistics of ANALYZE, it silently continues without them. In all these cases [`Db`](crate::Db) makes
-//! SQLite forget the schema before the next statement.
+//! *The schema.* SQLite caches the schema until it sees a different schema cookie. That is not enough when a version
+//! does not descend from those the connection has seen, because its own commits were discarded or the database was
+//! replaced by another of the same name. SQLite also skips the cookie check for a statement that opens no table, and if
+//! it is interrupted while loading ANALYZE statistics, it silently continues without them. In all these cases
+//! [`Db`](crate::Db) makes SQLite reload the schema before the next statement.
 //!
 //! Invariants:
 //! - The pinned version does not change while a read slot or the write lock is held.
-//! - This module writes the header only when the first region is mapped, and when the read lock is taken
-//!   with no other lock held: never within a transaction.
-//! - Frames are only read on top of the version that they were written on, or of one that equals it with
-//!   the frames applied.
-//! - With no lock, no unpublished commit and no grant, no version is held.
-//! - A version is only pinned if SQLite has no schema in memory, or has one of the same [history](Version::history).
+//! - This module writes the header only when the first region is mapped, and when the read lock is taken with no other
+//!   lock held: never within a transaction.
+//! - Frames are only read on top of the version they were written on, or of that version with the frames applied.
+//! - A connection with no lock, no unpublished commit and no grant holds no version.
+//! - A version is only pinned if SQLite has no cached schema, or has one from the same [history](Version::history).
 //!
-//! The node, not this module, knows which version is the head, and which connection may write.
-//!
-//! What the node grants to a connection, and what it gets back.
-//!
-//! The main file and the WAL, as SQLite reads and writes them.
-//!
-//! Transactions that delete or replace the whole database.
+//! Only the node knows which version is the head and which connection may write.
 
 pub(crate) mod shared;
 pub(crate) mod temp;
@@ -74,21 +65,21 @@ pub struct Access {
     pub write: Write,
 }
 
-/// The permission of a connection to write.
+/// A connection's permission to write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Write {
     /// Writing is not allowed. SQLite's write lock and commits fail with SQLITE_BUSY (5), and
     /// [`Db::wanted_write`](crate::Db::wanted_write) then returns true.
     None,
-    /// The connection has the database's write lock. SQLite can write if the connection's pinned version or
-    /// its own last commit is the head; otherwise writing fails with SQLITE_BUSY_SNAPSHOT (517).
+    /// The connection holds the database's write lock. SQLite can write if the connection's pinned version or its own
+    /// last commit is the head; otherwise writes fail with SQLITE_BUSY_SNAPSHOT (517).
     Slot {
         /// Number of the head.
         head: u64,
     },
     /// Writing is allowed, but commits fail with this extended result code and roll back.
     Refuse {
-        /// An extended result code of SQLite other than SQLITE_BUSY, such as 10250.
+        /// An SQLite extended result code other than SQLITE_BUSY, such as 10250.
         code: i32,
     },
 }
@@ -104,12 +95,12 @@ pub struct WriteSet {
     pub pages: Vec<(PageNo, Page)>,
     /// Size of the database in pages after the transaction.
     pub page_count: u32,
-    /// The transaction is a `PRAGMA delete_database`: the only page is page 1 with size field 0, as dqlite
-    /// replicates it. Nothing of the base remains.
+    /// Whether the transaction ran `PRAGMA delete_database`. As in dqlite, its only page is then page 1 with a size
+    /// field of 0. Nothing of the base remains.
     pub delete_database: bool,
 }
 
-/// Number of frames above which the WAL begins again at the next pin. Each may hold a page.
+/// The WAL is restarted at the next pin once it has more frames than this. Each frame may keep a page alive.
 const KEPT_FRAMES: usize = 32;
 
 /// Indexes of the locks in a WAL-index.
@@ -118,10 +109,10 @@ const CHECKPOINT_SLOT: usize = 1;
 const FIRST_READ_SLOT: usize = 3;
 const SLOTS: usize = 8;
 
-/// The content that header, frames and SQLite's cache represent.
+/// What the WAL-index header, the frames and SQLite's page cache currently represent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CacheState {
-    /// None that can be used again: the next pin retires the frames.
+    /// Nothing reusable: the next pin retires the frames.
     Nothing,
     /// The version with this number.
     Version(u64),
@@ -129,15 +120,15 @@ enum CacheState {
     Chain,
 }
 
-/// The connection's commits that have not become versions yet.
+/// The connection's commits that have not been published as versions yet.
 struct Chain {
-    /// Number of the version before the first of them.
+    /// Number of the version that the first of them was based on.
     base: u64,
-    /// After a transaction that has deleted or replaced the database: the version that the next read lock pins.
+    /// If a transaction has deleted or replaced the database, the version that the next read lock pins.
     replaced_by: Option<Version>,
 }
 
-/// A result code of SQLite other than SQLITE_OK.
+/// An SQLite result code other than SQLITE_OK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Code(pub(crate) i32);
 
@@ -145,35 +136,35 @@ pub(crate) struct Connection {
     grant: Option<Access>,
     pin: Option<Version>,
     shown: CacheState,
-    /// The frames are the connection's own commits, so publishing them gives the cached content its number.
+    /// Whether the frames are this connection's own commits, so that the cache stays valid when they are published.
     own_frames: bool,
     chain: Option<Chain>,
-    /// The [history](Version::history) of the schema that SQLite has in memory; `None` if it has none.
+    /// The [history](Version::history) of SQLite's cached schema, if it has one.
     history: Option<u64>,
-    /// The schema cookie of the version that SQLite has that schema from.
+    /// The schema cookie of the version that the cached schema was read from.
     schema_cookie: Option<u32>,
-    /// SQLite was interrupted, perhaps while it loaded the schema.
+    /// Whether the cached schema may be wrong, for example because SQLite was interrupted while loading it.
     schema_is_suspect: bool,
     wal: Wal,
     regions: Vec<Region>,
-    /// Bit set of the read slots that are held.
+    /// Bitmap of the read slots that are held.
     read_slots: u8,
-    /// While the write lock is held: number of the version that the transaction started from.
+    /// While the write lock is held, the number of the version that the transaction started from.
     writing: Option<u64>,
-    /// Number of pointers into pages of the pinned version that SQLite has not returned.
+    /// Number of outstanding xFetch pointers into the pinned version.
     fetched: usize,
-    /// Unpinned versions that SQLite still had pointers into; see `unpin_if_idle`.
+    /// Unpinned versions that are kept alive because SQLite still had pointers into them; see `unpin_if_idle`.
     overdue: Vec<Version>,
     write_sets: Vec<WriteSet>,
     wanted_write: bool,
     page_limit: usize,
-    /// A transaction has exceeded that limit.
+    /// Whether a transaction has exceeded `page_limit`.
     over_page_limit: bool,
-    /// The open transaction has run `PRAGMA delete_database`.
+    /// Whether the open transaction has run `PRAGMA delete_database`.
     delete_asked: bool,
     /// The database that replaces this one when the open transaction commits.
     replacement: Replacement,
-    /// SQLite has begun to commit the open transaction.
+    /// Whether SQLite has started to commit the open transaction.
     committing: bool,
     mmap_size: i64,
 }
@@ -206,11 +197,11 @@ impl Connection {
         }
     }
 
-    // Calls of the node.
+    // Called by the node.
 
     pub(crate) fn grant(&mut self, grant: Access) {
         if self.write_sets.is_empty() && self.chain.take().is_some() {
-            // The node has taken the write sets and made no version of them: discard these commits.
+            // The node took the write sets but did not publish them, so discard these commits.
             self.shown = CacheState::Nothing;
             self.history = Some(unnamed_number());
             // An open transaction on top of them has no valid base any more.
@@ -220,7 +211,7 @@ impl Connection {
         self.grant = Some(grant);
     }
 
-    /// Returns whether SQLite must forget the schema before its next statement.
+    /// Returns whether SQLite must drop its cached schema before the next statement.
     pub(crate) fn has_other_schema(&self) -> bool {
         let (Some(Access { pin, .. }), Some(history)) = (&self.grant, self.history) else {
             return false;
@@ -231,19 +222,19 @@ impl Connection {
                 || self.schema_cookie != Some(pin.schema_cookie()))
     }
 
-    /// Makes SQLite forget the schema before the next statement that runs outside of a transaction.
+    /// Makes SQLite reload the schema before the next statement that runs outside a transaction.
     pub(crate) fn distrust_schema(&mut self) {
         self.schema_is_suspect = true;
     }
 
-    /// Records that SQLite has forgotten the schema.
+    /// Records that SQLite has dropped its cached schema.
     pub(crate) fn schema_forgotten(&mut self) {
         self.history = None;
         self.schema_cookie = None;
         self.schema_is_suspect = false;
     }
 
-    /// Ends a job. Returns whether SQLite should drop its cache, since the last transactions were large.
+    /// Ends a job. Returns whether SQLite should drop its page cache because the last transactions were large.
     pub(crate) fn release(&mut self) -> bool {
         self.grant = None;
         self.unpin_if_idle();
@@ -255,7 +246,7 @@ impl Connection {
         large
     }
 
-    /// Frees memory that is only kept for speed. Returns whether SQLite may drop its cache too.
+    /// Frees memory that only serves as a cache. Returns whether SQLite may drop its page cache too.
     pub(crate) fn shrink(&mut self) -> bool {
         if !self.is_settled() {
             return false;
@@ -335,7 +326,7 @@ impl Connection {
         extend: bool,
     ) -> Result<Option<NonNull<u8>>, Code> {
         while self.regions.len() <= index {
-            // Region 0 is created even for a reader; without its header, SQLite would run a recovery.
+            // Region 0 is created even for a reader, because SQLite would run WAL recovery if it found no header.
             if !extend && index != 0 {
                 return Ok(None);
             }
@@ -383,7 +374,8 @@ impl Connection {
             return Err(Code(sqlite::SQLITE_BUSY));
         }
         if first >= FIRST_READ_SLOT && count > 1 {
-            // SQLite would begin the WAL again, which only a pin may do. It appends instead, as beside a reader.
+            // SQLite wants to restart the WAL, which may only happen at a pin. On SQLITE_BUSY it appends instead, as it
+            // does when there are active readers.
             return Err(Code(sqlite::SQLITE_BUSY));
         }
         if !slots.contains(&WRITE_SLOT) {
@@ -472,12 +464,12 @@ impl Connection {
         };
         let version = grant.pin.clone();
         if self.schema_cookie == Some(0) && self.history != Some(version.history()) {
-            // The first table of a database begins a new history. SQLite has no schema that it could mistake for the new one.
+            // Creating the first table starts a new history. SQLite has no cached schema to mistake for the new one.
             (self.history, self.schema_cookie) = (None, None);
             self.schema_is_suspect = true;
         }
         if *self.history.get_or_insert(version.history()) != version.history() {
-            // SQLite could not forget the schema, because a transaction or statement on TEMP tables still uses it.
+            // SQLite could not drop the cached schema, because a transaction or statement on TEMP tables still uses it.
             return Err(Code(sqlite::SQLITE_IOERR_SHMLOCK));
         }
         self.schema_cookie
@@ -491,7 +483,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Makes the header match `version`, with no frame to read.
+    /// Rewrites the WAL-index header so that SQLite reads all of `version` from the main file.
     fn show(&mut self, version: &Version) {
         if self.wal.frame_count() > KEPT_FRAMES {
             self.wal.restart();
@@ -510,7 +502,7 @@ impl Connection {
         self.read_slots == 0 && self.writing.is_none()
     }
 
-    /// Returns whether the frames can be dropped: nothing is being read, and nothing waits to be published.
+    /// Returns whether the frames can be dropped: nothing is being read, and no commit awaits publication.
     fn is_settled(&self) -> bool {
         self.is_idle() && self.chain.is_none()
     }
@@ -528,8 +520,7 @@ impl Connection {
             return;
         };
         if self.fetched > 0 {
-            // SQLite should return every pointer before it releases its lock. If it has not, the pages must
-            // stay in memory.
+            // SQLite should unfetch every page before it releases its lock. If it has not, the pages must stay alive.
             error!(
                 "{} pages were not returned with the read lock",
                 self.fetched
@@ -538,8 +529,8 @@ impl Connection {
         }
     }
 
-    /// Records that SQLite begins to commit, so that releasing the write lock is no rollback. Returns false if
-    /// the commit must fail now, because there will be no commit frame to fail at.
+    /// The commit hook: records that the coming release of the write lock is a commit, not a rollback. Returns false if
+    /// the commit must fail now, because it will write no commit frame at which it could be rejected.
     pub(crate) fn commit_begins(&mut self) -> bool {
         let replaces = !self.replacement.is_empty();
         self.committing = !replaces && !self.delete_asked
@@ -564,14 +555,14 @@ impl Connection {
     }
 }
 
-/// Returns a number that no version of the node has: those are below 2^63.
+/// Returns a fresh version number for internal use. It cannot collide with the node's numbers, which are below 2^63.
 pub(crate) fn unnamed_number() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1 << 63);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 impl Connection {
-    /// Returns the version that the main file shows.
+    /// Returns the version that backs the main file.
     pub(crate) fn main(&self) -> Option<&Version> {
         self.pin
             .as_ref()
@@ -588,7 +579,7 @@ impl Connection {
         }
     }
 
-    /// Returns a pointer to the page at `offset`. SQLite returns it by `unfetch` before the version is unpinned.
+    /// Returns a pointer to the page at `offset`. SQLite releases it with `unfetch` before the version is unpinned.
     pub(crate) fn fetch(&mut self, offset: u64, amount: usize) -> Option<NonNull<u8>> {
         if amount > PAGE_SIZE || !offset.is_multiple_of(PAGE_SIZE as u64) {
             return None;
@@ -638,7 +629,7 @@ impl Connection {
             }
             Part::FrameHeader(index) => {
                 let header = bytes.try_into().map_err(|_| failed)?;
-                // SQLite may correct the header of the old database. Other changes would be lost.
+                // SQLite may fix up the old database's header. Any other change would be lost in the replacement.
                 if !self.replacement.is_empty() && frame_page_no(&header) != 1 {
                     return Err(failed);
                 }
@@ -673,13 +664,13 @@ impl Connection {
 }
 
 impl Connection {
-    /// Returns whether SQLite has only corrected the header: if page 1 states a wrong size, SQLite writes it in
-    /// every transaction.
+    /// Returns whether the only change is SQLite fixing up the header. If page 1 states the wrong size, every write
+    /// transaction does that.
     fn corrects_header(&self, pages: &[(PageNo, Page)]) -> bool {
         let [(PageNo(1), new)] = pages else {
             return false;
         };
-        // All bytes except change counter, size, and the fields that SQLite updates at each change.
+        // Compare everything except the change counter, the size and the fields that SQLite updates on every write.
         let rest = |page: &Page| {
             let bytes = *page.bytes();
             [&bytes[..24], &bytes[32..92], &bytes[100..]].concat()
@@ -701,13 +692,13 @@ impl Connection {
         self.continue_with(base, version, false);
     }
 
-    /// Returns the newest page 1: that of the frames, or of the pinned version.
+    /// Returns the latest page 1, from the WAL or else from the pinned version.
     fn page_one(&self) -> Option<&Page> {
         let pinned = || self.pin.as_ref()?.page(PageNo(1));
         self.wal.page_one().or_else(pinned)
     }
 
-    /// Creates a write set of all pages of `version`, which the next transaction reads.
+    /// Emits a write set with all pages of `version`, and makes the next transaction read that version.
     fn continue_with(&mut self, base: u64, version: Version, delete_database: bool) {
         self.write_sets.push(WriteSet {
             base,
@@ -721,7 +712,7 @@ impl Connection {
         self.shown = CacheState::Nothing;
     }
 
-    /// Takes pages of the database that is to replace this one when the open transaction commits.
+    /// Adds pages of the database that will replace this one when the open transaction commits.
     pub(crate) fn put_pages(&mut self, first: i64, bytes: &[u8]) -> Result<(), Refusal> {
         if self.writing.is_none() {
             return Err(Refusal::Misuse(
@@ -740,7 +731,7 @@ impl Connection {
         self.replacement.put(first, bytes)
     }
 
-    /// Returns the number of pages that are to replace the database.
+    /// Returns the number of replacement pages received so far.
     pub(crate) fn replacement_pages(&self) -> usize {
         self.replacement.len()
     }

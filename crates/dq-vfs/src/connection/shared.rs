@@ -1,4 +1,4 @@
-//! The state of a connection that its callbacks access through pointers.
+//! The per-connection state that SQLite's callbacks reach through raw pointers.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use crate::sqlite::interrupt::Ended;
 use crate::sqlite::reuse::Traces;
 use crate::version::read_set::ReadSet;
 
-/// Number of steps between checks whether a statement without a budget has been interrupted for good: some
-/// hundred microseconds.
+/// Number of VM steps between checks for a permanent interrupt when there is no step budget: a few hundred
+/// microseconds.
 const LOOK_STEPS: u64 = 20_000;
 
-/// Boxed before SQLite opens the database, and freed after it has closed it. Only one thread uses it at
-/// a time: the one that holds the handle's lock, including the callbacks in its calls.
+/// Boxed before SQLite opens the database and freed after it closes it. Only the thread that holds the handle's lock
+/// uses it, either directly or from a callback.
 pub(crate) struct Shared {
     /// Borrowed only within one callback or method, never across a call into SQLite.
     pub(crate) connection: RefCell<Connection>,
@@ -24,15 +24,17 @@ pub(crate) struct Shared {
     pub(crate) memory: Held,
     /// Whether ATTACH with a computed name is allowed, because it can only reach this crate's VFS.
     pub(crate) allow_computed_attach: bool,
-    /// A statement has attached a database, perhaps only for itself, as VACUUM does.
+    /// Whether a statement has attached a database, even if only while it ran, as VACUUM does.
     pub(crate) has_attached: Cell<bool>,
-    /// Syncs are still on. Switching them off makes SQLite load the schema, so that waits for the first statement.
+    /// Whether `PRAGMA synchronous=OFF` has yet to run. It loads the schema, so it is deferred to the first statement.
     pub(crate) has_syncs: Cell<bool>,
-    /// SQLite is running a statement of this crate, which the authorizer neither restricts nor records.
+    /// Whether SQLite is running one of this crate's own statements, which the authorizer neither restricts nor
+    /// records.
     pub(crate) is_internal: Cell<bool>,
-    /// The open transaction only stands in for one that was rolled back: see [`Db::abort_transaction`](crate::Db::abort_transaction).
+    /// Whether the open transaction is a placeholder for one that was rolled back; see
+    /// [`Db::abort_transaction`](crate::Db::abort_transaction).
     pub(crate) is_aborted: Cell<bool>,
-    /// An extension has added functions.
+    /// Whether an extension may have added functions.
     pub(crate) is_extended: bool,
     pub(crate) temp: Arc<TempStore>,
     pub(crate) reads: ReadSet,
@@ -59,36 +61,37 @@ impl Shared {
     }
 }
 
-/// Called when a statement takes long.
+/// A callback that is invoked when a statement turns out to be slow.
 pub type Notice = Arc<dyn Fn() + Send + Sync>;
 
-/// Virtual machine steps left for statements. With a budget, a statement does not wait for a disk either.
+/// The virtual machine steps that statements may still take. A statement with a budget does not block on disk I/O
+/// either.
 #[derive(Default)]
 pub(crate) struct Budget {
     left: Cell<Option<u64>>,
-    /// Called at the end of the budget, or before a wait for a disk. Then the statement goes on.
+    /// Called when the budget runs out, or before blocking on disk I/O. The statement then continues without a budget.
     notice: RefCell<Option<Notice>>,
     /// Number of steps between two calls of the progress handler.
     period: Cell<u64>,
     over: Cell<bool>,
-    /// The budget is over because a statement would have had to wait for a disk.
+    /// Whether the budget was ended because a statement would have blocked on disk I/O.
     refused: Cell<bool>,
 }
 
 impl Budget {
-    /// Sets the budget. Returns the number of steps after which SQLite must call [`Budget::spend`].
+    /// Sets the budget. Returns the interval, in steps, at which SQLite must call [`StepBudget::spend`].
     pub(crate) fn set(&self, steps: Option<u64>, notice: Option<Notice>) -> i32 {
         self.notice.replace(notice);
         self.over.set(false);
         self.refused.set(false);
         self.left.set(steps);
-        // The budget is exact within an eighth, and calls are too rare to take measurable time.
+        // This is accurate to within an eighth of the budget, and the calls are too rare to have a measurable cost.
         let period = steps.map_or(LOOK_STEPS, |steps| (steps / 8).clamp(1, 1000));
         self.period.set(period);
         period as i32
     }
 
-    /// Subtracts one period. Returns whether the statement must end.
+    /// Subtracts one period. Returns whether the statement must be interrupted.
     pub(crate) fn spend(&self) -> bool {
         let Some(left) = self.left.get() else {
             return false;
@@ -101,7 +104,7 @@ impl Budget {
         self.over.get()
     }
 
-    /// Gives the notice, if there is one, and removes the budget. Returns false if there is none.
+    /// If there is a callback, lifts the budget and invokes it. Returns whether there was one.
     fn notify(&self) -> bool {
         let notice = self.notice.take();
         if let Some(notice) = &notice {
@@ -120,8 +123,8 @@ impl Budget {
         self.left.get().is_some()
     }
 
-    /// Called before a statement waits for a disk. If it has a budget, ends the budget and returns true: the statement
-    /// must fail with SQLITE_INTERRUPT. SQLite may then wait to roll it back.
+    /// Called before a statement blocks on disk I/O. If it has a budget and no callback, ends the budget and returns
+    /// true: the statement must fail with SQLITE_INTERRUPT. SQLite may then block while rolling it back.
     pub(crate) fn refuse_to_wait(&self) -> bool {
         let refuses = self.is_set() && !self.over.get() && !self.notify();
         if refuses {
@@ -131,7 +134,7 @@ impl Budget {
         refuses
     }
 
-    /// Returns whether a statement that exceeds the budget goes on.
+    /// Returns whether a statement that exceeds the budget continues after a callback.
     pub(crate) fn notifies(&self) -> bool {
         self.notice.borrow().is_some()
     }

@@ -1,8 +1,8 @@
-//! Temporary files of SQLite: sorted rows, the copy made by VACUUM, temporary tables.
+//! SQLite's temporary files: sorter runs, the copy made by VACUUM, and temporary tables.
 //!
 //! ```text
-//!   write ──▶ memory, up to a limit for all files of the store
-//!               └─ full ──▶ this file moves to an unlinked one in the directory
+//!   write ──▶ memory, up to a limit shared by all files of the store
+//!               └─ full ──▶ this file spills to an unlinked file in the directory
 //!                             └─ full, or no directory ──▶ SQLITE_FULL: the statement fails
 //! ```
 //!
@@ -20,16 +20,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::pages::spill::{check_writeback, file_system_space};
 
-/// Size of a piece of a file in memory. Pieces do not move when the file grows.
+/// In-memory files are stored in chunks of this size, so that growing a file never copies it.
 const PIECE: usize = 64 * 1024;
 
-/// Number of bytes by which a file on disk grows before the free space is checked again.
+/// Number of bytes by which a file on disk may grow before the free space is checked again.
 const STRIDE: u64 = 16 << 20;
 
-/// The place for a node's temporary files, with its limits.
+/// Storage for a node's temporary files, with its limits.
 #[derive(Debug)]
 pub struct TempStore {
-    /// Directory for files that exceed the memory limit; `None` if they must not.
+    /// The directory to which files spill beyond the memory limit; `None` if they may not spill.
     directory: Option<PathBuf>,
     /// Memory limit for all files together, in bytes.
     memory_max: u64,
@@ -49,8 +49,8 @@ impl TempStore {
         }
     }
 
-    /// Creates a store with up to `memory_max` bytes in memory. Files beyond that are stored in `directory`, as long as
-    /// `free_min` bytes stay free there.
+    /// Creates a store that keeps up to `memory_max` bytes in memory. Further files spill to `directory`, as long as
+    /// that leaves `free_min` bytes free.
     pub fn new(directory: PathBuf, memory_max: u64, free_min: u64) -> TempStore {
         TempStore {
             directory: Some(directory),
@@ -60,13 +60,13 @@ impl TempStore {
         }
     }
 
-    /// Returns the memory that all files take, in bytes.
+    /// Returns the memory used by all files, in bytes.
     pub fn in_memory(&self) -> u64 {
         self.in_memory.load(Ordering::Relaxed)
     }
 
-    /// Returns whether this much more can be stored next to the temporary files. A store without a directory has no
-    /// limit.
+    /// Returns whether the directory's file system has space for `bytes` more. Always true for a store without a
+    /// directory.
     pub(crate) fn has_room(&self, bytes: u64) -> bool {
         let Some(directory) = &self.directory else {
             return true;
@@ -88,12 +88,12 @@ impl TempStore {
         self.in_memory.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Creates a file and removes its name.
+    /// Creates a file and unlinks it.
     fn create(&self) -> io::Result<File> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let directory = self.directory.as_ref().ok_or(io::ErrorKind::StorageFull)?;
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        // If the process ends right here, the next start removes files with this prefix.
+        // If the process dies before the unlink, the next start removes files with this prefix.
         let path = directory.join(format!("tmp-sql-{}-{number}", std::process::id()));
         let mut options = OpenOptions::new();
         let file = options
@@ -111,7 +111,7 @@ impl TempStore {
 #[derive(Debug)]
 pub(crate) struct TempFile {
     store: Arc<TempStore>,
-    /// The file is not needed to roll back the statement that writes it.
+    /// Whether the file belongs to a single statement and is not needed to roll it back.
     ends_with_statement: bool,
     place: Place,
     size: u64,
@@ -124,7 +124,7 @@ enum Place {
         file: File,
         /// The file size up to which the free space has been checked.
         granted: u64,
-        /// Some of it was not written to the disk, and may be gone.
+        /// Whether writeback has failed, so that some of the content may be lost.
         is_damaged: Cell<bool>,
     },
 }
@@ -143,8 +143,8 @@ impl TempFile {
         self.size
     }
 
-    /// Reads up to `amount` bytes from `offset`, and passes them to `deliver` in pieces and in order.
-    /// Returns the number of bytes read.
+    /// Reads up to `amount` bytes from `offset` and passes them to `deliver` in order, chunk by chunk. Returns the
+    /// number of bytes read.
     pub(crate) fn read(
         &self,
         offset: u64,
@@ -161,7 +161,7 @@ impl TempFile {
             match &self.place {
                 Place::Memory(pieces) => match pieces.get((at / PIECE as u64) as usize) {
                     Some(Some(piece)) => deliver(have, &piece[within..within + length]),
-                    // This piece has never been written.
+                    // This chunk has never been written.
                     _ => deliver(have, &[0; PIECE][..length]),
                 },
                 Place::Disk {
@@ -169,7 +169,7 @@ impl TempFile {
                 } => {
                     buffer.resize(length, 0);
                     file.read_exact_at(&mut buffer, at)?;
-                    // Afterwards, since the content may have gone right before.
+                    // Check after the read, since the content could have been lost just before it.
                     if check_writeback(file).is_err() || is_damaged.get() {
                         is_damaged.set(true);
                         return Err(io::Error::other("it could not be written to the disk"));
@@ -182,12 +182,12 @@ impl TempFile {
         Ok(have)
     }
 
-    /// Writes, and moves the file to the disk if the memory limit is reached. A file that ends with its statement moves
-    /// only if `may_wait` returns true.
+    /// Writes `bytes`, spilling the file to disk if the memory limit is reached. A statement-scoped file spills only if
+    /// `may_wait` returns true.
     ///
     /// # Errors
-    /// [`io::ErrorKind::StorageFull`]: there is no room. [`io::ErrorKind::WouldBlock`]: the statement may not wait.
-    /// Others come from the disk.
+    /// [`io::ErrorKind::StorageFull`] if there is no space, [`io::ErrorKind::WouldBlock`] if the statement may not
+    /// block, or an I/O error.
     pub(crate) fn write(
         &mut self,
         offset: u64,
@@ -279,7 +279,7 @@ impl Drop for TempFile {
     }
 }
 
-/// Writes to pieces in memory. Returns false, and writes nothing, if the store has no room for them.
+/// Writes to in-memory chunks. Returns false, and writes nothing, if that would exceed the store's memory limit.
 fn write_pieces(
     pieces: &mut Vec<Option<Box<[u8; PIECE]>>>,
     store: &TempStore,
@@ -330,7 +330,7 @@ mod tests {
         found
     }
 
-    /// Writes, truncates and reads around the boundaries of pieces.
+    /// Writes, truncates and reads around chunk boundaries.
     fn check(store: TempStore, moves: bool) {
         let store = Arc::new(store);
         let mut file = TempFile::new(store.clone(), false);

@@ -1,10 +1,9 @@
-//! The private WAL of a connection: frames in memory, each with a header and a shared page.
+//! A connection's private WAL: in-memory frames, each with a header and a shared page.
 //!
-//! SQLite appends frames while it writes a transaction: the header before the page up to release 3.54, and after it since.
-//! Any order works here. SQLite overwrites the data of a frame if it spills
-//! a page twice (the header follows at commit), and reuses frame numbers after ROLLBACK TO. Therefore the
-//! changes of a transaction are known only after its commit, from the number of its last frame and the
-//! database size.
+//! SQLite appends frames as it writes a transaction. Up to release 3.54 it writes the header before the page, and later
+//! releases write it after; either order works here. SQLite also overwrites a frame's data if it spills a page twice
+//! (the header follows at commit), and reuses frame numbers after ROLLBACK TO. A transaction's changes are therefore
+//! only known after it commits, from its last frame number and the database size.
 //!
 //! ```text
 //! WAL file:  32 bytes | frame 1: 24 bytes, page | frame 2: 24 bytes, page | ..
@@ -15,7 +14,7 @@
 //!
 //! Invariants:
 //! - `retired <= published <= frames.len()`.
-//! - A page in a write set is never changed: a write creates a new page.
+//! - A page in a write set is never modified: every write creates a new page.
 //! - While the write lock is free, `frames.len() == published`.
 
 use crate::pages::reclaim;
@@ -27,13 +26,13 @@ pub(crate) const WAL_HEADER_SIZE: usize = 32;
 pub(crate) const FRAME_HEADER_SIZE: usize = 24;
 const FRAME_SIZE: usize = FRAME_HEADER_SIZE + PAGE_SIZE;
 
-/// Number of frames from which on a transaction needs more space in the log than is set aside for others: 256 MiB.
+/// From this many frames (256 MiB), a transaction needs more disk space for the Raft log than is normally reserved.
 pub(crate) const LARGE_FRAMES: usize = 65_536;
 
-/// Number of frames that are freed where they are dropped (4 MiB). More are [left to another thread](reclaim).
+/// Maximum number of frames that are freed inline (4 MiB). More are [deferred to a background thread](reclaim).
 const FREED_AT_ONCE: usize = 1024;
 
-/// Number of frames after which that space is checked again: 64 MiB.
+/// A large transaction rechecks the free disk space after this many frames (64 MiB).
 const CHECKED_FRAMES: usize = 16_384;
 
 /// The part of the WAL file that a write changes.
@@ -117,7 +116,7 @@ impl Wal {
         frame.map(|frame| frame.page = Some(page)).is_some()
     }
 
-    /// Returns a frame of the open transaction. As in a file, what has not been written yet reads as zeros.
+    /// Returns a frame of the open transaction. As in a sparse file, unwritten frames read as zeros.
     fn uncommitted_frame(&mut self, index: usize) -> Option<&mut Frame> {
         if index >= self.frames.len() {
             self.frames.resize_with(index + 1, Frame::default);
@@ -145,21 +144,21 @@ impl Wal {
         pages.push(page_no);
         pages.sort_unstable();
         pages.dedup();
-        // Each new frame adds at most one page, so the next count is not needed before.
+        // Each new frame adds at most one page, so the limit cannot be exceeded before then.
         self.recount_at = frames + limit.saturating_sub(pages.len());
         pages.len() <= limit
     }
 
-    /// Returns the bytes that the transaction takes in the log with the frame at `index`, each time that it has become
-    /// so much larger that the disk may have no room for it.
+    /// If the frame at `index` is due for a disk space check, returns the size that the transaction will have in the
+    /// Raft log.
     pub(crate) fn log_bytes_to_check(&self, index: usize) -> Option<u64> {
         let frames = (index + 1).saturating_sub(self.published);
         let due = frames >= LARGE_FRAMES && frames.is_multiple_of(CHECKED_FRAMES);
         due.then_some((frames * PAGE_SIZE) as u64)
     }
 
-    /// Passes up to `amount` bytes from `offset` to `sink`, in pieces with their position in the result.
-    /// Returns the number of bytes read, which end before the page of a retired frame: SQLite then fails.
+    /// Passes up to `amount` bytes from `offset` to `sink` in chunks, each with its position in the result. Returns the
+    /// number of bytes read. The read stops short at the page of a retired frame, which makes SQLite fail.
     pub(crate) fn read(
         &self,
         offset: u64,
@@ -178,7 +177,8 @@ impl Wal {
         (at - offset) as usize
     }
 
-    /// Returns the bytes from `offset`, which is before the end, to the end of the part that contains it.
+    /// Returns the bytes from `offset`, which must be within the file, to the end of the header or page that contains
+    /// it.
     fn piece(&self, offset: u64) -> Option<&[u8]> {
         let Some(behind) = (offset as usize).checked_sub(WAL_HEADER_SIZE) else {
             return Some(&self.header[offset as usize..]);
@@ -256,7 +256,7 @@ impl Wal {
         }
     }
 
-    /// Returns whether there are so many frames that freeing them takes long.
+    /// Returns whether there are too many frames to free inline.
     pub(crate) fn is_large(&self) -> bool {
         self.frames.len() > FREED_AT_ONCE
     }
@@ -267,7 +267,7 @@ impl Wal {
             return self.frames.truncate(count);
         }
         let mut rest = std::mem::take(&mut self.frames);
-        // Without moving those that follow.
+        // Move only the frames that are kept, not the many that follow.
         self.frames = rest[..count].iter_mut().map(std::mem::take).collect();
         reclaim::free(rest);
     }

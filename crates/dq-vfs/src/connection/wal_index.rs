@@ -1,9 +1,9 @@
-//! The header of a WAL-index as bytes.
+//! A connection's private WAL-index: its memory regions and the format of its header.
 //!
-//! The first 136 bytes of the WAL-index describe the WAL: two copies of a 48-byte header, then the data
-//! that checkpoints and readers share. SQLite writes them only at a commit. They are sufficient to show
-//! SQLite another state of the database: with a header for "all frames are backfilled, N pages" it reads the
-//! main file, and if the header differs from the last one it has seen, it drops its cache.
+//! The first 136 bytes of the WAL-index describe the WAL: two copies of a 48-byte header, then the checkpoint and
+//! reader state. SQLite writes them only on commit. Rewriting them is enough to switch SQLite to another version of the
+//! database: a header that says "all frames are backfilled, N pages" makes it read the main file, and any change to the
+//! header makes it drop its page cache.
 //!
 //! ```text
 //!   0 version  4 unused  8 change counter  12 initialised, byte order, page size
@@ -12,9 +12,7 @@
 //!  96 backfilled frames  100 five read marks  120 lock bytes  128 attempted backfill  132 unused
 //! ```
 //!
-//! All numbers are in the machine's byte order. For the layout, see SQLite's `wal.c`.
-//!
-//! A region of the WAL-index: 32 KiB that SQLite has a pointer to while the file is open.
+//! All numbers are in native byte order. See SQLite's `wal.c` for the layout.
 
 #![expect(
     clippy::host_endian_bytes,
@@ -40,8 +38,8 @@ pub(crate) struct Summary {
     pub(crate) page_count: u32,
 }
 
-/// Returns the header of a WAL whose `frames` are all in a main file of `page_count` pages. To SQLite, headers
-/// with different version numbers are different.
+/// Returns the header of a WAL whose `frames` have all been backfilled into a main file of `page_count` pages.
+/// Different version numbers give headers that SQLite sees as different.
 pub(crate) fn checkpointed(version_number: u64, page_count: u32, frames: u32) -> [u8; HEADER_SIZE] {
     let mut header = [0; 48];
     header[..4].copy_from_slice(&FORMAT.to_ne_bytes());
@@ -94,11 +92,12 @@ fn checksum(bytes: &[u8]) -> [u32; 2] {
 /// Size of a region in bytes, as SQLite requests it.
 pub(crate) const REGION_SIZE: usize = 32 * 1024;
 
-/// Maximum number of unused regions that are kept for new connections: mapping a region takes several
-/// times as long as filling it with zeros.
+/// Maximum number of unused regions that are pooled for new connections. Mapping a region takes several times as long
+/// as zeroing one.
 const SPARE_MAX: usize = 16;
 
-/// A region. It is filled with zeros at first, and its address never changes.
+/// A 32 KiB region of the WAL-index. It starts out zeroed and never moves, because SQLite keeps a pointer to it while
+/// the file is open.
 pub(crate) struct Region(NonNull<u8>);
 
 // SAFETY: the memory belongs to the region alone; SQLite uses it only in calls on the connection
@@ -114,7 +113,8 @@ impl Region {
             unsafe { region.0.as_ptr().write_bytes(0, REGION_SIZE) };
             return Some(region);
         }
-        // A mapping of its own, so that `discard` affects no other region where kernel pages are larger than a region.
+        // Each region gets its own mapping, so that `discard` cannot affect another one where kernel pages are larger
+        // than a region.
         // SAFETY: an anonymous mapping at an address of the kernel's choice.
         let address = unsafe {
             libc::mmap(
@@ -160,7 +160,7 @@ impl Region {
         };
     }
 
-    /// Gives the memory back to the operating system. The region then has zeros after the new header.
+    /// Returns the memory to the operating system. The region then holds the new header followed by zeros.
     pub(crate) fn discard(&mut self, header: &[u8; HEADER_SIZE]) {
         // SAFETY: the range is exactly this region's mapping.
         unsafe { libc::madvise(self.0.as_ptr().cast(), REGION_SIZE, libc::MADV_DONTNEED) };

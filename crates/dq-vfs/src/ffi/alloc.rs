@@ -1,22 +1,18 @@
-//! A wrapper around SQLite's allocator that counts the memory of each connection.
+//! A wrapper around SQLite's allocator that does per-connection accounting and enforces a memory budget.
 //!
-//! While a thread is inside a connection, all its allocations count for that connection, and memory that it
-//! frees is subtracted. This takes one addition per allocation, and includes everything: statements, schema,
-//! cache, sorters, virtual tables.
+//! **Accounting.** While a thread is inside a connection, everything it allocates or frees is charged to that
+//! connection. This costs one addition per allocation and covers statements, schema, cache, sorters and virtual tables.
+//! Allocations by the application's own connections pass through uncounted.
 //!
-//! Large allocations are subject to the [memory budget](MemoryBudget). Those of the application's own connections
-//! pass through unchanged, and count for nothing.
+//! **Budget.** Large values of all running statements share a [`MemoryBudget`]. Each statement may always hold
+//! [`EXEMPT_BYTES`] of them, and more while the total stays within the budget. Beyond that it needs one of a few
+//! [`Permit`]s, so that a single value larger than the whole budget still works. Without a permit the allocation fails,
+//! and SQLite fails the statement with SQLITE_NOMEM. The check happens at allocation time because a statement's memory
+//! use is not known in advance. Writers have their own permits, so readers cannot starve them.
 //!
-//! The wrapper is not installed on the system's SQLite, and cannot be once SQLite is initialised. Then there is no budget, and
-//! SQLite is asked for the sum, which takes time in proportion to the number of objects, and does not include sorters and
-//! virtual tables.
-//!
-//! A memory budget for the large values of all running statements together.
-//!
-//! Each statement may hold [`FREE_BYTES`] of large values, and more while the total stays within the budget. Beyond both it
-//! needs one of a few [`Permit`]s, so that a single value larger than the whole budget still works. Without a permit the
-//! allocation fails, and SQLite fails the statement with SQLITE_NOMEM. The decision is made at the allocation because the size
-//! of a statement is not known when it starts. Writers have permits of their own, so that readers cannot use them up.
+//! The wrapper is not installed on the system's SQLite, and cannot be installed once SQLite is initialised. There is
+//! then no budget, and usage comes from `sqlite3_db_status`, which is linear in the number of objects and misses
+//! sorters and virtual tables.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -25,18 +21,18 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use libsqlite3_sys as sqlite;
 
-/// SQLite is asked again after one call per this many bytes.
+/// Without the wrapper, a measurement is reused for one call per this many bytes, which amortises its cost.
 const ASKED_BYTES: usize = 64 * 1024;
 
-/// SQLite allocates with the functions below.
+/// Whether the wrapper is installed.
 static COUNTED: AtomicBool = AtomicBool::new(false);
 
-/// Size from which an allocation counts as large: those of values, not of statements or schemas.
+/// Allocations of at least this size count as large. In practice they are values, not statements or schemas.
 const LARGE: usize = 64 * 1024;
 
 static LARGE_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// The functions of the allocator that is wrapped.
+/// The methods of the underlying allocator.
 struct Wrapped {
     allocate: unsafe extern "C" fn(c_int) -> *mut c_void,
     reallocate: unsafe extern "C" fn(*mut c_void, c_int) -> *mut c_void,
@@ -87,11 +83,11 @@ pub(crate) struct Held {
     counted: Cell<isize>,
     /// The connection's part of [`LARGE_BYTES`].
     large: Cell<usize>,
-    /// The last sum that SQLite reported, and the number of further calls that return it.
+    /// The last total that SQLite reported, and the number of further calls that may reuse it.
     asked: Cell<(usize, usize)>,
 }
 
-/// The balance of this thread when it entered a connection.
+/// This thread's allocation balance at the moment it entered a connection.
 #[derive(Clone, Copy)]
 pub(crate) struct Mark(isize);
 
@@ -109,7 +105,7 @@ impl Drop for Held {
 
 impl Held {
     fn set_large(&self, bytes: usize) {
-        // The addition wraps around where the connection's part shrinks.
+        // A decrease is added as its two's complement.
         let change = bytes.wrapping_sub(self.large.replace(bytes));
         LARGE_BYTES.fetch_add(change, Ordering::Relaxed);
     }
@@ -202,7 +198,7 @@ unsafe extern "C" fn x_malloc(bytes: c_int) -> *mut c_void {
         return std::ptr::null_mut();
     }
     let wrapped = wrapped();
-    // SAFETY: guaranteed by the caller; only a successful allocation is asked for its size.
+    // SAFETY: guaranteed by the caller; xSize is only called for a successful allocation.
     unsafe {
         let memory = (wrapped.allocate)(bytes);
         if !memory.is_null() {
@@ -216,7 +212,7 @@ unsafe extern "C" fn x_malloc(bytes: c_int) -> *mut c_void {
 /// Called by SQLite only: `memory` came from this allocator, and `bytes` is above 0.
 unsafe extern "C" fn x_realloc(memory: *mut c_void, bytes: c_int) -> *mut c_void {
     let wrapped = wrapped();
-    // SAFETY: guaranteed by the caller; only a successful allocation is asked for its size.
+    // SAFETY: guaranteed by the caller; xSize is only called for a successful allocation.
     unsafe {
         let before = (wrapped.size)(memory) as usize;
         if !may_grow(before, bytes) {
@@ -241,13 +237,13 @@ unsafe extern "C" fn x_free(memory: *mut c_void) {
     }
 }
 
-/// Bytes of large values that a statement may hold in any case.
+/// Bytes of large values that a statement may hold regardless of the budget.
 const FREE_BYTES: usize = 4 << 20;
 
 /// Number of readers, and of writers, that may exceed the budget at the same time.
 const PERMITS: usize = 2;
 
-/// The permits in use in the whole process: those of readers, and those of writers.
+/// The number of permits in use across the process: readers' first, then writers'.
 static TAKEN: [AtomicUsize; 2] = [const { AtomicUsize::new(0) }; 2];
 
 thread_local! {
@@ -267,7 +263,7 @@ enum State {
 pub struct MemoryBudget {
     /// The limit for the large values of the whole process, in bytes.
     pub bytes_max: usize,
-    /// The statement's connection holds a write lock.
+    /// Whether the statement's connection holds a write lock.
     pub is_writer: bool,
 }
 
@@ -282,7 +278,7 @@ impl Drop for Permit {
 }
 
 impl MemoryBudget {
-    /// Runs statements under this budget. Returns the permit that they took, if any, to be kept as long as their result.
+    /// Runs statements under this budget. Returns the permit they acquired, if any; keep it as long as their result.
     pub fn apply<T>(self, statements: impl FnOnce() -> T) -> (T, Option<Permit>) {
         WAS_REFUSED.set(false);
         STATE.set(State::Limited {
@@ -303,7 +299,7 @@ impl MemoryBudget {
     }
 }
 
-/// The budget of this thread. A panic ends it too, since other nodes of the process need its permit.
+/// Clears this thread's budget on drop, so that a panic does not leak a permit that other nodes in the process need.
 struct Applied(MemoryBudget);
 
 impl Applied {

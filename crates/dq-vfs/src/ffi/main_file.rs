@@ -1,4 +1,4 @@
-//! The database file of a connection: reads come from the pinned version, writes never happen.
+//! A connection's main database file. Reads come from the pinned version, and it is never written.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr::NonNull;
@@ -123,7 +123,7 @@ unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mu
         sqlite::SQLITE_FCNTL_PRAGMA => unsafe { pragma(file, arg.cast()) },
         sqlite::SQLITE_FCNTL_MMAP_SIZE => {
             let arg = arg.cast::<i64>();
-            // SAFETY: this operation's argument is a limit, and its result goes to the same place.
+            // SAFETY: this operation's argument is an in-out pointer to the limit.
             unsafe {
                 let before = shared(file)
                     .connection
@@ -230,7 +230,7 @@ unsafe extern "C" fn x_shm_lock(
     })
 }
 
-/// The WAL-index belongs to one connection, whose lock orders the threads that use it.
+/// No barrier is needed: the WAL-index belongs to one connection, whose lock synchronises the threads that use it.
 ///
 /// # Safety
 /// Called by SQLite only.
@@ -263,7 +263,7 @@ unsafe extern "C" fn x_fetch(
         (Ok(offset), Ok(amount)) => connection.fetch(offset, amount),
         _ => None,
     };
-    // Rolling back a transaction that has written requires its pages.
+    // A write transaction is allowed to block, since rolling it back would need its pages anyway.
     let refused = page.filter(|page| {
         shared.budget.is_set()
             && (shared.budget.notifies() || !connection.is_writing())
@@ -282,8 +282,7 @@ unsafe extern "C" fn x_fetch(
             .reads
             .note(PageNo((offset / PAGE_SIZE as i64) as u32 + 1));
     }
-    // SAFETY: guaranteed by the caller. Without a page SQLite reads by xRead. SQLite never writes
-    // through the pointer.
+    // SAFETY: guaranteed by the caller. On null, SQLite falls back to xRead. It never writes through the pointer.
     unsafe { result.write(page.map_or(std::ptr::null_mut(), |page| page.as_ptr().cast())) };
     sqlite::SQLITE_OK
 }

@@ -1,4 +1,4 @@
-//! The VFS interface for SQLite: tables of functions, each a thin wrapper around safe code.
+//! The callbacks that SQLite invokes: the VFS method tables, each entry a thin wrapper around safe code.
 //!
 //! | SQLite opens | with | gets |
 //! |---|---|---|
@@ -7,9 +7,9 @@
 //! | a temporary file | no name | [`temp_file`] |
 //! | anything else | | SQLITE_CANTOPEN |
 //!
-//! Each open file is a [`File`]: SQLite's part, then one pointer. For the main file and the WAL it points
-//! to the connection's [`Shared`], which outlives both. A temporary file owns its state. A panic in a
-//! callback aborts the process, so no transaction is applied in part.
+//! Each open file is a [`File`]: SQLite's base struct followed by one pointer. For the main file and the WAL, it points
+//! to the connection's [`Shared`], which outlives both. A temporary file owns its state. A panic in a callback aborts
+//! the process, so a transaction is never partially applied.
 
 pub(crate) mod alloc;
 pub(crate) mod main_file;
@@ -38,7 +38,7 @@ pub(crate) struct File {
 
 const _: () = assert!(align_of::<File>() <= 8);
 
-/// The methods that the kinds of files share. Each kind adds those for its content.
+/// The methods common to all kinds of file. Each kind adds its own for reading and writing.
 const COMMON_METHODS: sqlite::sqlite3_io_methods = sqlite::sqlite3_io_methods {
     iVersion: 1,
     xClose: Some(x_close_nothing),
@@ -151,8 +151,7 @@ unsafe extern "C" fn x_check_reserved_lock(
     sqlite::SQLITE_OK
 }
 
-/// With these flags, SQLite neither repeats the commit frame up to a sector's end nor syncs between
-/// writes.
+/// With these flags, SQLite neither pads a commit to the sector boundary nor syncs between writes.
 ///
 /// # Safety
 /// Called by SQLite only, for any file.
@@ -160,10 +159,10 @@ unsafe extern "C" fn x_device_characteristics(_file: *mut sqlite::sqlite3_file) 
     sqlite::SQLITE_IOCAP_POWERSAFE_OVERWRITE | sqlite::SQLITE_IOCAP_SEQUENTIAL
 }
 
-/// Copies a piece of a file into the buffer of an xRead.
+/// Copies a chunk of a file into the buffer of an xRead.
 ///
 /// # Safety
-/// `buffer` is valid for writes of `at + piece.len()` bytes and does not overlap `piece`.
+/// `buffer` is valid for writes of `at + chunk.len()` bytes and does not overlap `chunk`.
 unsafe fn deliver(buffer: *mut c_void, at: usize, piece: &[u8]) {
     // SAFETY: guaranteed by the caller. The buffer may be uninitialised, so no slice is made of it.
     unsafe {
@@ -174,7 +173,7 @@ unsafe fn deliver(buffer: *mut c_void, at: usize, piece: &[u8]) {
     }
 }
 
-/// Ends an xRead that has delivered `have` bytes: fills the rest with zeros, and returns the result code.
+/// Finishes an xRead that has copied `have` bytes: zero-fills the rest and returns the result code.
 ///
 /// # Safety
 /// `buffer` is valid for writes of `amount` bytes.

@@ -1,11 +1,11 @@
-//! The SQLite library of the process.
+//! Process-wide SQLite configuration.
 //!
-//! Cargo links one copy of SQLite, bundled or not, so the application may use it too: through rusqlite, sqlx or diesel, before
-//! or after it starts a node. By default this crate therefore configures only its own connections. Process-wide settings are
-//! for programs that call [`use_sqlite_exclusively`].
+//! Cargo links a single copy of SQLite, bundled or not, so the application may also use it through rusqlite, sqlx or
+//! diesel, before or after starting a node. By default this crate therefore configures only its own connections.
+//! Applications opt in to process-wide settings with [`use_sqlite_exclusively`].
 //!
-//! Without mutexes, only one thread at a time may use SQLite, for all connections together. [`serial`]
-//! ensures that for this crate. The program must not use SQLite at the same time.
+//! If SQLite has no mutexes, only one thread at a time may use it, across all connections. [`serial`] enforces that for
+//! this crate, and the application must not use SQLite concurrently.
 
 use std::cell::Cell;
 use std::ffi::{c_char, c_int, c_void};
@@ -30,10 +30,10 @@ pub fn use_sqlite_exclusively() {
     IS_EXCLUSIVE.store(true, Ordering::Relaxed);
 }
 
-/// Checks the version of the process's SQLite. Does not initialise SQLite.
+/// Checks the version of the linked SQLite without initialising it.
 ///
 /// # Errors
-/// SQLite is too old; the message has its version.
+/// SQLite is too old. The message includes its version.
 pub fn check_sqlite() -> Result<(), Error> {
     // SAFETY: it can be called at any time.
     check_version(unsafe { sqlite::sqlite3_libversion_number() })
@@ -59,8 +59,8 @@ pub fn is_single_threaded() -> bool {
     WITHOUT_MUTEXES.load(Ordering::Acquire)
 }
 
-/// Returns the lock for all of SQLite, if SQLite has no mutexes. It is taken before any connection's lock,
-/// and never twice by a thread.
+/// Takes the global SQLite lock if SQLite has no mutexes. It must be taken before any connection's lock, and is not
+/// reentrant.
 pub(crate) fn serial() -> Option<MutexGuard<'static, ()>> {
     static SERIAL: Mutex<()> = Mutex::new(());
     if !is_single_threaded() {
@@ -77,7 +77,7 @@ pub(crate) fn configure() -> Result<bool, Error> {
 }
 
 fn initialise() -> Result<bool, Error> {
-    // The system's library may outlive this one, so it must not keep pointers to its functions.
+    // The system's library may stay loaded after this one is unloaded, so it must not keep pointers to our functions.
     if cfg!(feature = "bundled-sqlite") && !alloc::wrap_allocator() {
         log::info!(
             "SQLite was initialised before the first node: the memory of running statements is not limited"
@@ -125,8 +125,8 @@ fn has_mutexes() -> bool {
     }
 }
 
-/// The entry point of an SQLite extension. Its arguments are a connection, a place for an error message
-/// allocated by `sqlite3_mprintf`, and SQLite's table of functions (`sqlite3_api_routines`).
+/// The entry point of an SQLite extension. Its arguments are a connection, an out-pointer for an error message
+/// allocated by `sqlite3_mprintf`, and SQLite's function table (`sqlite3_api_routines`).
 pub type ExtensionInit =
     unsafe extern "C" fn(db: *mut c_void, error: *mut *mut c_char, api: *const c_void) -> c_int;
 
@@ -139,8 +139,8 @@ impl Extension {
     /// Creates an extension with this entry point.
     ///
     /// # Safety
-    /// `init` fulfils the requirements for entry points in <https://sqlite.org/loadext.html>. Any number of
-    /// threads can call it at the same time, until the process ends.
+    /// `init` meets the requirements for entry points in <https://sqlite.org/loadext.html>, and can be called from any
+    /// number of threads concurrently for the life of the process.
     pub unsafe fn new(init: ExtensionInit) -> Extension {
         Extension(init)
     }
@@ -154,8 +154,8 @@ thread_local! {
 /// Runs `open`, in which SQLite opens a connection and calls the extension's entry point.
 pub(crate) fn extended<T>(extension: Option<Extension>, open: impl FnOnce() -> T) -> T {
     if extension.is_some() {
-        // SAFETY: the function lives as long as the process. Registering it again has no effect, unless the
-        // program has removed it.
+        // SAFETY: the function lives as long as the process. Registering it again has no effect, unless the application
+        // has removed it.
         let rc = unsafe { sqlite::sqlite3_auto_extension(Some(extend)) };
         if rc != sqlite::SQLITE_OK {
             log::warn!("SQLite does not take an extension: {rc}");

@@ -1,4 +1,4 @@
-//! The VFS functions for [temporary files](crate::connection::temp).
+//! The file methods for [temporary files](crate::connection::temp).
 
 use std::ffi::{c_int, c_void};
 use std::io;
@@ -26,7 +26,7 @@ const SIZE_MAX: u64 = 1 << 46;
 pub(super) fn open(flags: c_int) -> *mut c_void {
     let store = inside().map(|shared| shared.temp.clone());
     let store = store.unwrap_or_else(|| Arc::new(TempStore::unbounded()));
-    // Sorters, and the internal tables of a statement. SQLite opens no journal with the exclusive flag.
+    // Sorter files and a statement's transient tables. SQLite never opens a real journal with the exclusive flag.
     const SORT: c_int = sqlite::SQLITE_OPEN_TEMP_JOURNAL | sqlite::SQLITE_OPEN_EXCLUSIVE;
     let ends_with_statement = flags & sqlite::SQLITE_OPEN_TRANSIENT_DB != 0 || flags & SORT == SORT;
     Box::into_raw(Box::new(TempFile::new(store, ends_with_statement))).cast()

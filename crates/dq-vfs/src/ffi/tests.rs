@@ -1,4 +1,4 @@
-//! Tests of the VFS functions, called in the way that SQLite calls them. Each test covers one requirement.
+//! Contract tests that call the VFS methods the way SQLite does. Each test covers one requirement.
 
 mod open;
 
@@ -34,7 +34,7 @@ fn at(index: i64) -> i64 {
     32 + index * (24 + PAGE)
 }
 
-/// Returns the header of a frame. Only that of a commit has a size.
+/// Returns a frame header. Only a commit frame has a non-zero size.
 fn header(page_no: u8, size: u8) -> Vec<u8> {
     [vec![0, 0, 0, page_no, 0, 0, 0, size], vec![9; 16]].concat()
 }

@@ -1,4 +1,4 @@
-//! Registration of the VFS, and its functions that do not belong to a file.
+//! Registration of the VFS, and the methods that do not belong to an open file.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,11 +14,11 @@ use crate::Error;
 use crate::connection::temp::TempStore;
 use crate::sqlite::self_test;
 
-/// Maximum length of a file name, including suffixes appended by SQLite. dqlite has the same limit: names
-/// of databases have at most 504 bytes.
+/// Maximum length of a file name, including the suffixes that SQLite appends. dqlite has the same limit, which leaves
+/// 504 bytes for a database name.
 pub(crate) const PATHNAME_MAX: c_int = 512;
 
-/// Milliseconds from the start of the Julian day numbers, noon of 24 November 4714 BC, to 1970.
+/// The Unix epoch in milliseconds since the Julian epoch, noon on 24 November 4714 BC.
 const UNIX_EPOCH_MS: i64 = 210_866_760_000_000;
 
 /// SQLite's source of time and randomness.
@@ -51,14 +51,14 @@ impl World for SystemWorld {
     }
 }
 
-/// The in-memory VFS. It stays registered with SQLite until the process ends.
+/// The in-memory VFS. It stays registered with SQLite until the process exits.
 ///
-/// All that take time and randomness from the operating system share one registration, so creating and
-/// dropping many of them leaks no memory.
+/// All instances that use the operating system's time and randomness share one registration, so creating and dropping
+/// many of them leaks no memory.
 #[derive(Debug)]
 pub struct Vfs {
     name: &'static CStr,
-    /// SQLite never treats a name as a URI.
+    /// Whether URI file names are disabled in SQLite.
     pub(crate) names_are_plain: bool,
     /// Called for each new connection.
     pub(crate) extension: Option<Extension>,
@@ -68,10 +68,11 @@ pub struct Vfs {
 impl Vfs {
     /// Registers a VFS that takes time and randomness from the operating system.
     ///
-    /// The first registration in a process initialises SQLite, and checks with one transaction that it works with this VFS.
+    /// The first registration in a process initialises SQLite and runs a self-test transaction to check that it works
+    /// with this VFS.
     ///
     /// # Errors
-    /// SQLite is too old, or fails that check. The message names its version.
+    /// SQLite is too old or fails the self-test. The message includes its version.
     pub fn register() -> Result<Arc<Vfs>, Error> {
         Vfs::register_extended(None, TempStore::unbounded())
     }
@@ -93,10 +94,9 @@ impl Vfs {
         }))
     }
 
-    /// Registers a VFS with another source of time and randomness.
+    /// Registers a VFS with a custom source of time and randomness.
     ///
-    /// `random()` does not use it: SQLite has one generator per process for that, see
-    /// [`seed_randomness`].
+    /// `random()` does not use it, because SQLite has one generator per process; see [`seed_randomness`].
     pub fn register_with(world: Box<dyn World>) -> Result<Arc<Vfs>, Error> {
         process::check_sqlite()?;
         let names_are_plain = process::configure()?;
@@ -114,12 +114,12 @@ impl Vfs {
     }
 }
 
-/// Registers a VFS with SQLite until the process ends. Returns its name.
+/// Registers a VFS with SQLite for the life of the process. Returns its name.
 fn add(world: Box<dyn World>) -> Result<&'static CStr, Error> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let name = format!("dq-vfs-{}", NEXT.fetch_add(1, Ordering::Relaxed));
     let name = CString::new(name).expect("the name has no zero byte");
-    // SQLite keeps these pointers until the process ends.
+    // Leaked, because SQLite keeps these pointers for the life of the process.
     let name: &'static CStr = Box::leak(name.into_boxed_c_str());
     let world: &'static mut Box<dyn World> = Box::leak(Box::new(world));
     let vfs = Box::leak(Box::new(sqlite3_vfs {
@@ -147,7 +147,7 @@ fn add(world: Box<dyn World>) -> Result<&'static CStr, Error> {
         xNextSystemCall: None,
     }));
     let _serial = process::serial();
-    // SAFETY: the table and all it points to live until the process ends.
+    // SAFETY: the table and everything it points to are leaked.
     match unsafe { sqlite::sqlite3_vfs_register(vfs, 0) } {
         sqlite::SQLITE_OK => Ok(name),
         code => Err(Error::from_code(code)),
@@ -180,7 +180,7 @@ unsafe extern "C" fn x_open(
     out_flags: *mut c_int,
 ) -> c_int {
     let file = file.cast::<File>();
-    // SQLite closes a file that has methods, even after an error.
+    // SQLite calls xClose whenever pMethods is set, even if xOpen failed.
     // SAFETY: guaranteed by the caller.
     unsafe { (*file).base.pMethods = std::ptr::null() };
 

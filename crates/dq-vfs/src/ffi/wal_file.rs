@@ -1,4 +1,4 @@
-//! The VFS functions for the private WAL of a connection.
+//! The file methods for a connection's private WAL.
 
 use std::ffi::{c_int, c_void};
 
@@ -32,7 +32,7 @@ unsafe extern "C" fn x_read(
     // SAFETY: guaranteed by the caller.
     let connection = unsafe { shared(file) }.connection.borrow();
     let have = connection.wal().read(offset, amount, |at, piece| {
-        // SAFETY: the pieces end before `amount`, and frames do not overlap SQLite's buffers.
+        // SAFETY: the chunks lie within `amount`, and frames do not overlap SQLite's buffers.
         unsafe { deliver(buffer, at, piece) };
     });
     // SAFETY: guaranteed by the caller.

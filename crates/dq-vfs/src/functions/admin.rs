@@ -1,13 +1,11 @@
-//! The SQL function with which a client replaces a database by a file's pages: `dq_put_pages(FIRST, PAGES)`.
+//! SQL functions for dq's own tools.
 //!
-//! It adds consecutive pages, of which the first has the number FIRST. The transaction's COMMIT makes a database of them,
-//! if they are one as a whole. Restored databases are exact copies therefore, whatever their schema has.
+//! `dq_put_pages(FIRST, PAGES)` restores a database from a file. It adds consecutive pages starting at number FIRST,
+//! and COMMIT replaces the database with them if they form a complete one. The result is an exact copy, whatever the
+//! schema contains.
 //!
-//! The SQL function with which a client learns the types that a statement's columns were declared with:
-//! `dq_declared_types(SQL)`.
-//!
-//! It returns a blob with the type of each column and a zero byte behind it, or NULL if the text is no statement with
-//! columns. The statement is prepared, and not run.
+//! `dq_declared_types(SQL)` returns the declared types of a statement's result columns as a blob of NUL-terminated
+//! strings, or NULL if SQL is not a statement with result columns. The statement is prepared but not run.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 
@@ -19,10 +17,10 @@ use crate::connection::shared::Shared;
 use crate::connection::wal::LARGE_FRAMES;
 use crate::version::builder::Refusal;
 
-/// Adds the function to a connection. Returns SQLite's code.
+/// Registers `dq_put_pages` on a connection. Returns SQLite's result code.
 ///
 /// # Safety
-/// The connection is open, and used by this thread only; `shared` is that of the connection, and outlives it.
+/// The connection is open, and used by this thread only; `shared` is the connection's state and outlives it.
 pub(crate) unsafe fn register_put_pages(db: *mut sqlite::sqlite3, shared: *mut c_void) -> c_int {
     // Triggers and views cannot call it.
     let function = (c"dq_put_pages", 2, sqlite::SQLITE_DIRECTONLY);
@@ -66,12 +64,13 @@ unsafe extern "C" fn put_pages(
     }
 }
 
-/// First words of the statements that are prepared. SQLite carries out others, such as some PRAGMAs, in doing so.
+/// Only statements that start with one of these keywords are prepared. Others, such as some PRAGMAs, take effect during
+/// preparation.
 const PREPARED: [&[u8]; 7] = [
     b"DELETE", b"INSERT", b"REPLACE", b"SELECT", b"UPDATE", b"VALUES", b"WITH",
 ];
 
-/// Adds the function to a connection. Returns SQLite's code.
+/// Registers `dq_declared_types` on a connection. Returns SQLite's result code.
 ///
 /// # Safety
 /// The connection is open, and used by this thread only.

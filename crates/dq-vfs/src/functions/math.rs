@@ -1,9 +1,8 @@
-//! SQLite's mathematical functions, for a copy that was compiled without them.
+//! SQLite's math functions, for builds of SQLite that lack them.
 //!
 //! A build script cannot set the compile options of `libsqlite3-sys`, and a stock build leaves these functions out. If
-//! only some members of a cluster had them, a schema that uses `sqrt` would fail after a change of leadership. So they
-//! are added to connections where SQLite has none. They call the same functions of the C library as SQLite's own, and
-//! return the same values.
+//! only some members of a cluster had them, a schema that uses `sqrt` would break after a leader change. So we register
+//! them wherever SQLite has none. They call the same C library functions as SQLite's own and return the same values.
 
 use std::f64::consts::PI;
 use std::ffi::{CStr, c_int, c_void};
@@ -34,17 +33,17 @@ unsafe extern "C" {
     safe fn tanh(x: f64) -> f64;
 }
 
-/// A function of SQL. Arguments that are not numbers give NULL.
+/// An SQL math function. Non-numeric arguments give NULL.
 #[derive(Clone, Copy)]
 enum Function {
     Constant(f64),
-    /// Integers stay as they are.
+    /// Returns integer arguments unchanged.
     Rounding(fn(f64) -> f64),
     One(extern "C" fn(f64) -> f64),
     Two(extern "C" fn(f64, f64) -> f64),
-    /// Of positive numbers only.
+    /// Defined for positive numbers only.
     Logarithm(extern "C" fn(f64) -> f64),
-    /// To a positive base other than 1, the first argument.
+    /// The first argument is the base, which must be positive and not 1.
     AnyLogarithm,
 }
 
@@ -96,12 +95,12 @@ extern "C" fn sqrt(x: f64) -> f64 {
     x.sqrt()
 }
 
-/// Adds the functions to a connection if this SQLite was compiled without them. Returns SQLite's code.
+/// Registers the functions on a connection if SQLite was compiled without them. Returns SQLite's result code.
 ///
 /// # Safety
 /// The connection is open, and used by this thread only.
 pub(crate) unsafe fn complete(db: *mut sqlite::sqlite3, registered: &Registered) -> c_int {
-    // SAFETY: the text ends with a zero.
+    // SAFETY: the string is NUL-terminated.
     if unsafe { sqlite::sqlite3_compileoption_used(c"ENABLE_MATH_FUNCTIONS".as_ptr()) } != 0 {
         return sqlite::SQLITE_OK;
     }
@@ -141,7 +140,7 @@ unsafe extern "C" fn call(
 ) {
     // SAFETY: `add` has passed this pointer.
     let function = unsafe { *sqlite::sqlite3_user_data(context).cast::<Function>() };
-    // SAFETY: each function asks for the values that it has, which are valid during this call.
+    // SAFETY: each function reads only the arguments it was registered with, which are valid during this call.
     let value = |index: usize| unsafe { *values.add(index) };
     let is_integer = |index| {
         // SAFETY: as above.
@@ -175,7 +174,7 @@ unsafe extern "C" fn call(
         }
     };
     if let Some(result) = result {
-        // SAFETY: the context is valid during this call. Not a number is NULL.
+        // SAFETY: the context is valid during this call. SQLite turns NaN into NULL.
         unsafe { sqlite::sqlite3_result_double(context, result) };
     }
 }
@@ -235,7 +234,7 @@ mod tests {
     fn results_are_those_of_sqlite_itself() {
         let vfs = Vfs::register().unwrap();
         let open = || Version::empty(1).open_to_read(&vfs, b"math").unwrap();
-        // SAFETY: the text ends with a zero.
+        // SAFETY: the string is NUL-terminated.
         let has = unsafe { sqlite::sqlite3_compileoption_used(c"ENABLE_MATH_FUNCTIONS".as_ptr()) };
         assert_eq!(has, 1, "the options in .cargo/config.toml are in effect");
         let (mut own, mut added) = (open(), open());

@@ -1,4 +1,4 @@
-//! Functions of SQL that this crate adds to its connections.
+//! The SQL functions that this crate registers on its connections.
 
 pub(crate) mod admin;
 pub(crate) mod math;
@@ -9,17 +9,17 @@ use std::ptr::null_mut;
 
 use libsqlite3_sys as sqlite;
 
-/// What SQLite calls for a function: with its context, and the number of values and the values that it was called with.
+/// The implementation of an SQL function. SQLite passes the context, the argument count and the arguments.
 type Call =
     unsafe extern "C" fn(*mut sqlite::sqlite3_context, c_int, *mut *mut sqlite::sqlite3_value);
 
-/// The functions that a connection has in addition to SQLite's built-in ones, as names and numbers of arguments: those of
-/// extensions, and those that the application registered with `sqlite3_auto_extension`.
+/// The names and arities of a connection's non-built-in functions: those from extensions, including any that the
+/// application registered with `sqlite3_auto_extension`.
 #[derive(Default)]
 pub(crate) struct Registered(Vec<(CString, c_int)>);
 
 impl Registered {
-    /// Asks SQLite for them. Does not load the schema.
+    /// Lists the functions of a connection, without loading the schema.
     ///
     /// # Safety
     /// The connection is open, and used by this thread only.
@@ -58,10 +58,11 @@ impl Registered {
     }
 }
 
-/// Adds a function with this name, number of arguments and flags. Returns SQLite's code.
+/// Registers a function with this name, arity and flags. Returns SQLite's result code.
 ///
 /// # Safety
-/// The connection is open, and used by this thread only. `call` may be called with `data` as long as the connection lives.
+/// The connection is open, and used by this thread only. `call` may be called with `data` as long as the connection
+/// lives.
 unsafe fn add(
     db: *mut sqlite::sqlite3,
     (name, arguments, flags): (&CStr, c_int, c_int),
@@ -69,7 +70,7 @@ unsafe fn add(
     data: *mut c_void,
 ) -> c_int {
     let flags = sqlite::SQLITE_UTF8 | flags;
-    // SAFETY: as required of the caller; the name ends with a zero, and SQLite copies it.
+    // SAFETY: guaranteed by the caller; the name is NUL-terminated, and SQLite copies it.
     unsafe {
         sqlite::sqlite3_create_function_v2(
             db,
@@ -90,7 +91,7 @@ unsafe fn add(
 /// # Safety
 /// The value is valid for `'a`, and is not converted meanwhile.
 unsafe fn blob_of<'a>(value: *mut sqlite::sqlite3_value) -> &'a [u8] {
-    // SAFETY: guaranteed by the caller. The size is asked for after the address, as a conversion may change both.
+    // SAFETY: guaranteed by the caller. The size is read after the pointer, because a type conversion may change both.
     unsafe {
         let start = sqlite::sqlite3_value_blob(value).cast::<u8>();
         let len = sqlite::sqlite3_value_bytes(value).unsigned_abs() as usize;
@@ -102,7 +103,7 @@ unsafe fn blob_of<'a>(value: *mut sqlite::sqlite3_value) -> &'a [u8] {
     }
 }
 
-/// Returns a value as text; `None` if it is NULL, or memory is short.
+/// Returns a value as text, or `None` if it is NULL or SQLite is out of memory.
 ///
 /// # Safety
 /// As for [`blob_of`].

@@ -1,7 +1,7 @@
-//! The SQL functions `random` and `randomblob`, with random bytes from the operating system.
+//! The SQL functions `random` and `randomblob`, backed by the operating system's generator.
 //!
-//! SQLite's generator has one lock, which each commit of the process needs too. A long statement that calls these functions
-//! would hold it much of the time, and so block all writes.
+//! SQLite's own generator has a global lock that every commit in the process also takes. A long statement that called
+//! the built-in functions would hold that lock much of the time and stall all writes.
 
 use std::cell::RefCell;
 use std::ffi::c_int;
@@ -11,21 +11,21 @@ use libsqlite3_sys as sqlite;
 
 use super::{Call, Registered};
 
-/// Bytes that a thread asks for at once, for small values.
+/// Size of the per-thread buffer from which small values are served.
 const STOCK: usize = 512;
 
-/// Bytes that are taken from SQLite's generator at a time. Its lock is free in between.
+/// Bytes taken from SQLite's generator per call. Its lock is released between calls.
 const PART: usize = 16 * 1024;
 
-/// SQLite's generator has been seeded, so that values have to come from there.
+/// Whether SQLite's generator has been seeded, in which case values must come from it to be reproducible.
 pub(crate) static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
-    /// Random bytes, and how many at their beginning are unused.
+    /// Buffered random bytes, and how many at the start are still unused.
     static UNUSED: RefCell<([u8; STOCK], usize)> = const { RefCell::new(([0; STOCK], 0)) };
 }
 
-/// Adds both functions to a connection, unless the application has its own. Returns SQLite's code.
+/// Registers both functions on a connection, unless the application has its own. Returns SQLite's result code.
 ///
 /// # Safety
 /// The connection is open, and used by this thread only.

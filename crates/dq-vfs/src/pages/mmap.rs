@@ -1,19 +1,12 @@
-//! Files mapped into memory: the kernel reads pages on access, and drops them when it needs memory.
+//! Memory-mapped files, and the kernel behaviour that comes with them.
 //!
-//! Handling of disk errors in mapped files.
-//!
-//! If the kernel cannot read a mapped page from the disk, it sends SIGBUS to the thread that accesses it. The process
-//! then ends with a message, since it cannot continue without the page.
-//!
-//! The kernel's page size, which may be larger than a database page: 16 KiB on a Raspberry Pi 5, 64 KiB on some servers.
-//!
-//! `madvise` and `mincore` reject an address that is not aligned to a kernel page, and round the length up to whole kernel
-//! pages. A call for one database page would therefore also affect its neighbours.
-//!
-//! Reading every page once without displacing frequently read pages from memory.
-//!
-//! Pages that are only on the disk are requested in groups, so that the disk can read several at a time. After they
-//! have been read, the kernel drops them first.
+//! - **I/O errors arrive as SIGBUS.** If the kernel cannot read a mapped page from disk, it signals the thread that
+//!   touched it. The process cannot continue without the page, so our handler prints a message and exits.
+//! - **Kernel pages may be larger than database pages:** 16 KiB on a Raspberry Pi 5, 64 KiB on some servers. `madvise`
+//!   and `mincore` reject unaligned addresses and round lengths up, so a call for one database page also affects its
+//!   neighbours.
+//! - **Scans pollute the page cache.** [`scan`] prefetches non-resident pages in batches, so that the disk can read
+//!   several at once, and afterwards marks them for early eviction, so that they do not displace the working set.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,12 +17,12 @@ use std::sync::{LazyLock, Mutex, OnceLock, PoisonError, TryLockError};
 use super::{PAGE_SIZE, Page, PageNo, spill};
 use crate::Version;
 
-/// Size of each view, by its address.
+/// The size of each live view, keyed by its address.
 static VIEWS: Mutex<BTreeMap<usize, usize>> = Mutex::new(BTreeMap::new());
 
-/// The first bytes of a file, mapped into memory.
+/// A read-only memory mapping of the start of a file.
 ///
-/// While the view exists, nothing may write to these bytes or truncate them; see [`FileView::new`].
+/// The mapped bytes must not be modified or truncated while the view exists; see [`FileView::new`].
 #[derive(Debug)]
 pub struct FileView {
     base: usize,
@@ -37,14 +30,14 @@ pub struct FileView {
 }
 
 impl FileView {
-    /// Maps the first `size` bytes of `file`, at least one. The file must not be shorter.
+    /// Maps the first `size` bytes of `file`. `size` must be at least 1 and at most the length of the file.
     ///
-    /// Only for files that no other process writes to, such as those in a locked directory, and that this
-    /// process does not change any more. The end of the file may be truncated if that part of the view is
-    /// not read again. If the disk cannot read a page back, the process ends with a message and status 1.
+    /// Use this only for files that no other process writes to, such as those in a locked directory, and that this
+    /// process has finished writing. The file may be truncated as long as the removed part is not read again. If a page
+    /// cannot be read from disk, the process prints a message and exits with status 1.
     ///
     /// # Errors
-    /// The file system does not support mapping, or there is no address space.
+    /// The file system does not support mapping, or the address space is exhausted.
     pub fn new(file: &File, size: usize) -> io::Result<FileView> {
         install_sigbus_handler()?;
         // SAFETY: a new read-only mapping at an address of the kernel's choice.
@@ -61,7 +54,7 @@ impl FileView {
         if address == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the mapping was just made. Without this advice the kernel reads only little ahead.
+        // SAFETY: the mapping was just created. Without this advice the kernel does little readahead.
         unsafe { libc::madvise(address, size, libc::MADV_SEQUENTIAL) };
         let base = address as usize;
         let mut views = VIEWS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -86,13 +79,14 @@ impl Drop for FileView {
     }
 }
 
-/// Returns whether this address is in a view. Safe in a signal handler: it neither blocks nor allocates.
+/// Returns whether the address lies in a [`FileView`]. Safe in a signal handler: it neither sleeps nor allocates.
 fn is_in_view(address: usize) -> bool {
     let views = loop {
         match VIEWS.try_lock() {
             Ok(views) => break views,
             Err(TryLockError::Poisoned(views)) => break views.into_inner(),
-            // No view is read under the lock, so another thread holds it, for microseconds.
+            // Views are never read under the lock, so the holder is another thread and will release it within
+            // microseconds.
             Err(TryLockError::WouldBlock) => std::hint::spin_loop(),
         }
     };
@@ -100,14 +94,13 @@ fn is_in_view(address: usize) -> bool {
     before.is_some_and(|(base, size)| address - base < *size)
 }
 
-/// Installs a signal handler that ends the process with a message and status 1 if a page of the
-/// [page file](crate::pages::spill) or a [view](crate::FileView) cannot be read back. Other SIGBUS signals are passed to
-/// the previous handler.
+/// Installs a SIGBUS handler that prints a message and exits with status 1 if a page of the [page file](spill) or of a
+/// [`FileView`] cannot be read. Any other SIGBUS goes to the previous handler.
 pub(crate) fn install_sigbus_handler() -> io::Result<()> {
     if PREVIOUS_ACTION.get().is_some() {
         return Ok(());
     }
-    // SAFETY: all fields are numbers or optional functions, for which zeros are values.
+    // SAFETY: all fields are integers or optional function pointers, for which zero is valid.
     let (mut before, mut ours) = unsafe {
         (
             std::mem::zeroed::<libc::sigaction>(),
@@ -124,14 +117,14 @@ pub(crate) fn install_sigbus_handler() -> io::Result<()> {
     }
     ours.sa_sigaction = on_sigbus as *const () as usize;
     ours.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
-    // SAFETY: the handler only calls functions that are allowed in signal handlers.
+    // SAFETY: the handler only calls async-signal-safe functions.
     match unsafe { libc::sigaction(libc::SIGBUS, &ours, std::ptr::null_mut()) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// Ends the process with a message and status 1. Allowed in signal handlers.
+/// Writes `message` to standard error and exits with status 1. Async-signal-safe.
 pub(crate) fn exit_with_message(message: &[u8]) -> ! {
     // SAFETY: the message is valid for reads of its length.
     unsafe {
@@ -147,15 +140,15 @@ extern "C" fn on_sigbus(signal: i32, info: *mut libc::siginfo_t, _context: *mut 
     const MESSAGE: &[u8] =
         b"data cannot be read back from the disk, or a file was cut off: the node ends\n";
 
-    // SAFETY: the kernel passes valid information. `write`, `_exit`, `sigaction` and `raise` may be called in a
-    // handler, and `PREVIOUS_ACTION` was set before this one was.
+    // SAFETY: the kernel passes a valid `info`. `write`, `_exit`, `sigaction` and `raise` are async-signal-safe, and
+    // `PREVIOUS_ACTION` was set before this handler was installed.
     unsafe {
         let is_fault = (*info).si_code > 0;
         let address = (*info).si_addr() as usize;
         if is_fault && (spill::contains(address) || is_in_view(address)) {
             exit_with_message(MESSAGE);
         }
-        // The instruction is executed again, and fails again, with the previous handler.
+        // On return, the faulting instruction runs again and triggers the previous handler.
         if let Some(before) = PREVIOUS_ACTION.get() {
             libc::sigaction(signal, before, std::ptr::null_mut());
         }
@@ -181,7 +174,7 @@ pub(crate) fn kernel_page_start(address: usize) -> usize {
     address & !(kernel_page_size() - 1)
 }
 
-/// Number of pages in a group: 256 KiB.
+/// Number of pages that are prefetched together (256 KiB).
 const GROUP: u32 = 64;
 
 /// Returns all pages of a version in order.
@@ -195,7 +188,7 @@ pub(crate) fn scan(version: &Version) -> impl Iterator<Item = &Page> {
 
 struct Group<'a> {
     pages: std::vec::IntoIter<&'a Page>,
-    /// The pages that were not in memory.
+    /// The pages that were not resident and had to be prefetched.
     read: Vec<&'a Page>,
 }
 
@@ -214,7 +207,7 @@ impl<'a> Group<'a> {
     }
 }
 
-/// The advice that a page will hardly be read again; only Linux has one that keeps its content.
+/// Advises the kernel to evict a page early. Only Linux has such advice that preserves the content.
 #[cfg(target_os = "linux")]
 const COLD: libc::c_int = libc::MADV_COLD;
 #[cfg(not(target_os = "linux"))]

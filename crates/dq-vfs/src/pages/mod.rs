@@ -1,4 +1,7 @@
-//! A page: 4096 bytes that never change, shared by reference counting.
+//! Immutable, reference-counted database pages, and the memory behind them.
+//!
+//! Pages come from a [slab allocator](slab) and [spill] to a memory-mapped file beyond the memory limit. Large
+//! structures are [freed in the background](reclaim).
 
 pub(crate) mod mmap;
 pub(crate) mod reclaim;
@@ -12,13 +15,13 @@ use std::sync::atomic::{Ordering, fence};
 /// Size of a page in bytes. dqlite supports no other size.
 pub const PAGE_SIZE: usize = 4096;
 
-/// The page at byte 2^30 of a database file. SQLite never uses it, since its locks are there.
+/// The lock-byte page, at byte 2^30 of a database file. SQLite reserves it for file locks and never stores data in it.
 /// See <https://sqlite.org/fileformat2.html#the_lock_byte_page>.
 pub const PENDING_BYTE_PAGE: PageNo = PageNo(0x4000_0000 / PAGE_SIZE as u32 + 1);
 
-/// Number of a page in a database, from 1.
+/// A page number. The first page of a database is 1.
 ///
-/// The number 0 is valid as a value, but no version has a page with it.
+/// 0 is representable, but no version has a page 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PageNo(pub u32);
 
@@ -28,10 +31,10 @@ impl fmt::Display for PageNo {
     }
 }
 
-/// A page: [`PAGE_SIZE`] bytes, immutable and reference-counted.
+/// A page of [`PAGE_SIZE`] bytes, immutable and reference-counted.
 ///
-/// Cloning one takes an atomic addition. At least 256 bytes after a page are mapped memory, because
-/// SQLite may read a little past the end of a page of a corrupt database.
+/// Cloning costs one atomic increment. A page is always followed by at least 256 bytes of mapped memory, because SQLite
+/// may read slightly past the end of a page in a corrupt database.
 pub struct Page(NonNull<u8>);
 
 // SAFETY: the bytes never change once the page is made, and the count is atomic.
@@ -40,13 +43,12 @@ unsafe impl Send for Page {}
 unsafe impl Sync for Page {}
 
 impl Page {
-    /// Copies `bytes` into a new page. Fills it with zeros up to [`PAGE_SIZE`], and ignores bytes beyond
-    /// that.
+    /// Copies `bytes` into a new page, padding with zeros or truncating to [`PAGE_SIZE`].
     pub fn copy_from(bytes: &[u8]) -> Page {
         let page = slab::allocate();
         let n = bytes.len().min(PAGE_SIZE);
-        // SAFETY: only this function has the page until it is returned. It is PAGE_SIZE bytes long, and new, so
-        // that `bytes` cannot overlap it.
+        // SAFETY: this function has exclusive access to the page until it returns. The page is PAGE_SIZE bytes long and
+        // newly allocated, so `bytes` cannot overlap it.
         unsafe {
             page.as_ptr().copy_from_nonoverlapping(bytes.as_ptr(), n);
             page.as_ptr().add(n).write_bytes(0, PAGE_SIZE - n);
@@ -67,8 +69,7 @@ impl Page {
 
     /// Returns the content.
     pub fn bytes(&self) -> &[u8; PAGE_SIZE] {
-        // SAFETY: the page is alive as long as `self`, written before it was shared, and never
-        // again.
+        // SAFETY: the page lives as long as `self`, and is never written to once it is shared.
         unsafe { self.0.cast::<[u8; PAGE_SIZE]>().as_ref() }
     }
 
@@ -77,7 +78,7 @@ impl Page {
         self.0
     }
 
-    /// Returns whether both are the same page in memory, not only equal.
+    /// Returns whether both refer to the same allocation, which is stronger than having equal content.
     pub fn is_same(&self, other: &Page) -> bool {
         self.0 == other.0
     }
@@ -94,7 +95,7 @@ impl Clone for Page {
     fn clone(&self) -> Page {
         // SAFETY: `self` keeps the page alive.
         let before = unsafe { slab::count(self.0) }.fetch_add(1, Ordering::Relaxed);
-        // So many references would be a leak, and an overflow would free a page in use.
+        // As in `Arc`: this many references must be a leak, and an overflow would free a page that is in use.
         assert!(before < u32::MAX / 2);
         Page(self.0)
     }
@@ -102,8 +103,8 @@ impl Clone for Page {
 
 impl Drop for Page {
     fn drop(&mut self) {
-        // SAFETY: `self` keeps the page alive until the count is lowered. The reference that lowers it to
-        // zero is the last one, and frees the page.
+        // SAFETY: `self` keeps the page alive until the count is decremented. Only the last reference brings it to zero
+        // and frees the page.
         unsafe {
             if slab::count(self.0).fetch_sub(1, Ordering::Release) == 1 {
                 fence(Ordering::Acquire);

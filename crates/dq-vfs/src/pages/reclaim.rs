@@ -1,19 +1,19 @@
-//! Frees large structures on a thread of their own.
+//! Deferred deallocation: large structures are freed on a background thread.
 //!
-//! Freeing a GB of pages takes up to half a second, most of it in the kernel. A thread that leads a cluster or serves
-//! clients cannot spare that, and it is rarely explicit: a reader ends, a client disconnects, a new version takes the place
-//! of the last one. So everything in this crate that may be large frees no more than its first part where it is dropped,
-//! and passes the rest on to [`free`].
+//! Freeing a gigabyte of pages takes up to half a second, mostly in the kernel. A thread that leads a cluster or serves
+//! clients cannot afford that pause, and the drop is rarely explicit: a reader finishes, a client disconnects, a new
+//! version replaces the last one. So anything in this crate that can be large frees a bounded amount inline and hands
+//! the rest to [`free`].
 //!
 //! ```text
 //!   Tree       more than 64 leaves ───┐
-//!   Wal        more than 1024 frames ─┼──▶ free ──▶ thread `dq-free`, which ends when it has been idle for a while
+//!   Wal        more than 1024 frames ─┼──▶ free ──▶ thread `dq-free`, which exits when idle
 //!   Db         with such a WAL ───────┤
 //!   page pool  many unused pages ─────┘
 //! ```
 //!
-//! Without [`free_in_background`] the rest is freed at once, on the same thread: programs without such a thread, and
-//! simulations, have nothing to wait for.
+//! Unless [`free_in_background`] has been called, the rest is freed inline too, so simulations and applications that
+//! want no extra thread have nothing to wait for.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -21,10 +21,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Time after which the thread ends if there is nothing to free.
+/// How long the thread waits for more garbage before it exits.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Stack of the thread, bytes: SQLite closes connections there, which may call functions of the program.
+/// Stack size of the thread. SQLite closes connections on it, which can call into the application.
 const STACK_BYTES: usize = 8 << 20;
 
 static IN_BACKGROUND: AtomicBool = AtomicBool::new(false);
@@ -40,17 +40,18 @@ thread_local! {
 
 struct Queue {
     garbage: VecDeque<Box<dyn Send>>,
-    /// Id of the process in which the thread runs, or is about to. A forked process has a copy of this, and no thread.
+    /// The ID of the process in which the thread is running or starting. A forked child inherits the queue but not the
+    /// thread.
     thread_in: Option<u32>,
 }
 
-/// Makes this process free large databases, versions and transactions on a thread of their own, which exists while there is
-/// something to free.
+/// Makes this process free large databases, versions and transactions on a background thread, which is started on
+/// demand and exits when idle.
 pub fn free_in_background() {
     IN_BACKGROUND.store(true, Ordering::Relaxed);
 }
 
-/// Drops a value that may take long to free: here, or on the thread for that, in the order of the calls.
+/// Drops a value that may be slow to free, either inline or on the background thread. Values are dropped in call order.
 pub(crate) fn free(garbage: impl Send + 'static) {
     if !IN_BACKGROUND.load(Ordering::Relaxed) || IS_THREAD.get() {
         return drop(garbage);
@@ -78,7 +79,7 @@ fn run() {
         let waited = ARRIVED.wait_timeout_while(queue(), IDLE, |queue| queue.garbage.is_empty());
         let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let Some(garbage) = queue.garbage.pop_front() else {
-            // Under the same lock, so that nothing arrives in between.
+            // Still under the lock, so that no garbage can be queued for a thread that is exiting.
             queue.thread_in = None;
             return std::mem::forget(end);
         };
@@ -87,7 +88,7 @@ fn run() {
     }
 }
 
-/// Lets another thread take over if this one panics.
+/// Allows a new thread to be started if this one panics.
 struct End;
 
 impl Drop for End {

@@ -1,8 +1,7 @@
-//! The allocator for pages, which returns unused memory to the operating system.
+//! A slab allocator for pages that returns unused memory to the operating system.
 //!
-//! General allocators keep freed memory: after a long read of an old version of 200 MB has ended, malloc
-//! may still hold these 200 MB. Pages have one size and are freed in large numbers, so they have an
-//! allocator of their own.
+//! General-purpose allocators hold on to freed memory: after a long reader releases an old 200 MB version, malloc may
+//! keep all 200 MB. Pages have a single size and are freed in bulk, so they get their own allocator.
 //!
 //! ```text
 //!  slab, 1 MiB, aligned to its size
@@ -12,36 +11,19 @@
 //!                                        reference count of page i at 4 * i
 //! ```
 //!
-//! A freed page is first *hot*: still resident, and the next one to be allocated. When there are too many
-//! hot pages, most of them become *cold*: their memory is returned by `madvise(MADV_DONTNEED)`, one call
-//! per run of adjacent pages, and only the address range is kept. Where [kernel pages](kernel_page_size) are larger
-//! than database pages, a kernel page is returned once all database pages in it are cold. A slab with only cold pages
-//! goes back to the [address space](Space).
+//! A freed page starts out *hot*: still resident, and the next to be reused. When there are too many hot pages, most of
+//! them become *cold*: their memory is released with one `madvise(MADV_DONTNEED)` per run of adjacent pages, and only
+//! the address range is kept. Where [kernel pages](kernel_page_size) are larger than database pages, a kernel page is
+//! released once all database pages in it are cold. A slab whose pages are all cold goes back to the [`AddressSpace`].
 //!
-//! The number of slabs may be [limited](limit_page_memory). Pages beyond the limit are stored in a
-//! [file](crate::pages::spill), unless the disk is full.
+//! The number of slabs can be [limited](limit_page_memory). Further pages [spill] to a file, unless the disk is full.
 //!
 //! Invariants:
-//! - A page of a slab is live (its count is above zero), hot, cold, or on the way from hot to cold.
-//! - The memory after every page is mapped for at least 4096 bytes: the next page or the counts. In a
-//!   corrupt database, SQLite may read a little past the end of a page.
-//! - The pool's lock is not held while memory or disk blocks are returned, nor while code outside of this module runs: the
+//! - Each page of a slab is live (its count is above zero), hot, cold, or in transition from hot to cold.
+//! - Each page is followed by at least 4096 mapped bytes: the next page or the counts. SQLite may read slightly past
+//!   the end of a page in a corrupt database.
+//! - The pool's lock is never held while memory or disk blocks are released, or while unrelated code runs, because the
 //!   event loop allocates pages.
-//!
-//! Address space for the slabs of the page allocator.
-//!
-//! A process may have only so many mappings, 65,530 by default on Linux (`vm.max_map_count`): one for each slab would end
-//! the process at 64 GiB of pages. So slabs are parts of larger mappings. These grow with the memory that is in use, so
-//! that a small database reserves little, and 1 TiB takes about a thousand.
-//!
-//! ```text
-//!   mapping                          mapping, twice as large and more
-//!  +--------+--------+--------+     +--------+--------+-- ~ --+--------+
-//!  | slab   | vacant | slab   |     | slab   | slab   |       | vacant |
-//!  +--------+--------+--------+     +--------+--------+-- ~ --+--------+
-//! ```
-//!
-//! A vacant slab is an address range without memory. A mapping whose slabs are all vacant is unmapped.
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::cell::Cell;
@@ -60,7 +42,7 @@ use super::{PAGE_SIZE, reclaim};
 const SLAB_PAGES: usize = SLAB_SIZE / PAGE_SIZE - 1;
 /// Number of hot pages that are always kept (1 MiB).
 const HOT_MIN: usize = 256;
-/// Maximum number of pages whose memory is returned without the lock being taken in between (64 MiB).
+/// Maximum number of hot pages that are taken from the pool for release at a time (64 MiB).
 const COOLED_AT_ONCE: usize = 16_384;
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
@@ -105,11 +87,10 @@ pub fn limit_page_memory(bytes: usize, directory: &Path) {
     pool.directory = Some(directory.to_owned());
 }
 
-/// Returns free memory of the C allocator to the operating system.
+/// Returns the C allocator's free memory to the operating system.
 ///
-/// The allocator may keep a large freed buffer in its heap because of a small one above it that is still
-/// in use. This function examines the whole heap, which takes milliseconds. Call it after much memory has
-/// been freed at once.
+/// A small live allocation at the top of the heap can keep the allocator from releasing large freed buffers below it.
+/// This function walks the whole heap, which takes milliseconds, so call it only after freeing a lot of memory.
 pub fn trim_heap() {
     // SAFETY: it has no preconditions, and takes the allocator's locks.
     #[cfg(target_env = "gnu")]
@@ -118,12 +99,12 @@ pub fn trim_heap() {
     }
 }
 
-/// Makes the C allocator map each large buffer separately, so that its memory is returned when it is freed.
-/// Applies to the whole process.
+/// Makes the C allocator `mmap` each large buffer, so that freeing the buffer returns its memory. Affects the whole
+/// process.
 ///
-/// By default, glibc stops doing so after the first large buffer has been freed. After a start, the memory
-/// of the log would then stay in the process in addition to that of the databases. Intended for programs
-/// that run a node; a library leaves this to its program.
+/// By default glibc raises its mmap threshold once a large buffer has been freed. The memory used to load the log at
+/// startup would then stay in the process, on top of the databases. This is meant for executables; a library should
+/// leave the choice to its host application.
 pub fn map_large_buffers() {
     // SAFETY: it has no preconditions, and takes the allocator's locks.
     #[cfg(target_env = "gnu")]
@@ -183,14 +164,14 @@ pub(crate) unsafe fn free(page: NonNull<u8>) {
     }
 }
 
-/// Puts back a slab of the file whose disk blocks were freed, or could not be.
+/// Tells the page file whether the disk blocks of an empty slab could be freed.
 pub(crate) fn blocks_freed(slab: usize, freed: bool) {
     if let Some(file) = &mut pool().file {
         file.blocks_freed(slab, freed);
     }
 }
 
-/// Returns most of the hot pages to the operating system when it is dropped.
+/// Calls [`cool`] when dropped, so that the work can be handed to [`reclaim::free`].
 struct Heat;
 
 impl Drop for Heat {
@@ -224,7 +205,7 @@ fn pool() -> MutexGuard<'static, Pool> {
     POOL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A bit set of the cold pages in one slab.
+/// A bitmap of the cold pages in one slab.
 struct Slab {
     cold: [u64; 4],
 }
@@ -232,7 +213,7 @@ struct Slab {
 struct Pool {
     /// Addresses of free pages that are resident, the most recently freed last.
     hot: VecDeque<usize>,
-    /// A thread is returning memory of hot pages.
+    /// Whether a thread is releasing the memory of hot pages.
     is_cooling: bool,
     space: Space,
     /// All slabs with pages, by address.
@@ -244,7 +225,7 @@ struct Pool {
     /// Directory for the file, which is created when it is first needed.
     directory: Option<PathBuf>,
     file: Option<PageFile>,
-    /// The last attempt to allocate a page in the file failed.
+    /// Whether the last attempt to allocate a page in the file failed.
     is_file_full: bool,
     /// An error to be logged after the lock is released.
     complaint: Option<String>,
@@ -296,7 +277,7 @@ impl Pool {
         NonNull::new((base + slot * PAGE_SIZE) as *mut u8)
     }
 
-    /// Allocates a page in the file, if the memory limit is reached and the file has room.
+    /// Allocates a page in the file, if the memory limit has been reached and the disk has space.
     fn allocate_in_file(&mut self) -> Option<NonNull<u8>> {
         if self.slabs.len() < self.slabs_max {
             return None;
@@ -323,15 +304,15 @@ impl Pool {
         Some(base)
     }
 
-    /// Returns the hot pages that have to cool next, the longest unused first.
+    /// Takes the next hot pages to release, least recently freed first.
     fn take_hot(&mut self) -> Vec<usize> {
         let excess = self.hot.len().saturating_sub(HOT_MIN / 2);
         self.hot.drain(..excess.min(COOLED_AT_ONCE)).collect()
     }
 
-    /// Prepares to return the memory of `pages`, which are sorted, belong to one slab and were just taken from the hot list.
-    /// Returns the database pages of all kernel pages that they leave unused, in order. Cold ones among them cannot be
-    /// allocated until they are passed to [`Pool::cooled`].
+    /// Prepares to release the memory of `pages`, which are sorted, belong to one slab and were just taken from the hot
+    /// list. Returns, in order, the database pages of every kernel page that is now completely unused. The cold ones
+    /// among them cannot be allocated until they are passed to [`Pool::cooled`].
     fn reserve_kernel_pages(&mut self, base: usize, pages: &[usize]) -> Vec<usize> {
         let slab = self.slabs.get_mut(&base);
         let slab = slab.expect("every page lies in a slab");
@@ -356,7 +337,8 @@ impl Pool {
         unused
     }
 
-    /// Marks these pages of one slab as cold. Returns whether the slab is now empty; then the pool has forgotten it.
+    /// Marks these pages of one slab as cold. Returns true if the slab is now empty, in which case it has been removed
+    /// from the pool.
     fn cooled<'a>(&mut self, base: usize, pages: impl Iterator<Item = &'a usize>) -> bool {
         let slab = self.slabs.get_mut(&base);
         let slab = slab.expect("every page lies in a slab");
@@ -391,8 +373,8 @@ fn cool() {
             let slab = slab_of(pages[0]);
             let reserved = pool().reserve_kernel_pages(slab, pages);
             for run in reserved.chunk_by(|one, next| one + PAGE_SIZE == *next) {
-                // SAFETY: these are whole kernel pages of a slab, whose database pages are neither live nor free to be
-                // allocated.
+                // SAFETY: these are whole kernel pages of a slab, and their database pages are neither live nor
+                // available for allocation.
                 unsafe { return_memory(run[0], run.len() * PAGE_SIZE) };
             }
             let is_empty = pool().cooled(slab, pages.iter().chain(&reserved));
@@ -400,7 +382,7 @@ fn cool() {
                 // SAFETY: the pool has forgotten the slab, so neither its pages nor their counts are in use.
                 unsafe { return_memory(slab, SLAB_SIZE) };
                 let unused = pool().space.give_back(slab);
-                // Unmapped without the lock.
+                // Unmap outside the lock.
                 drop(unused);
             }
         }
@@ -416,7 +398,7 @@ unsafe fn return_memory(start: usize, size: usize) {
     unsafe { libc::madvise(start as *mut libc::c_void, size, libc::MADV_DONTNEED) };
 }
 
-/// Returns the address of the slab with this page.
+/// Returns the address of the slab that contains this page.
 fn slab_of(page: usize) -> usize {
     page & !(SLAB_SIZE - 1)
 }
@@ -457,12 +439,25 @@ const SLAB_SIZE: usize = 1 << 20;
 const SLABS_MIN: usize = 4;
 const SLABS_MAX: usize = 1024;
 
-/// The part of the address space in use that a new mapping adds, as a divisor.
+/// A new mapping grows the reserved address space by 1/`GROWTH`.
 const GROWTH: usize = 8;
 
-/// The mappings of a pool.
+/// The virtual address space from which slabs are carved.
+///
+/// Linux limits a process to 65,530 mappings by default (`vm.max_map_count`), so one mapping per slab would abort the
+/// process at 64 GiB of pages. Slabs therefore share larger mappings, which grow geometrically: a small database
+/// reserves little, and 1 TiB takes about a thousand.
+///
+/// ```text
+///   mapping                          later, larger mapping
+///  +--------+--------+--------+     +--------+--------+-- ~ --+--------+
+///  | slab   | vacant | slab   |     | slab   | slab   |       | vacant |
+///  +--------+--------+--------+     +--------+--------+-- ~ --+--------+
+/// ```
+///
+/// A vacant slab is an address range with no memory behind it. A mapping is unmapped once all its slabs are vacant.
 struct Space {
-    /// By address.
+    /// Keyed by base address.
     mappings: BTreeMap<usize, Mapping>,
     /// Addresses of the vacant slabs. The lowest is used first, so that other mappings become empty.
     vacant: BTreeSet<usize>,
@@ -477,7 +472,7 @@ struct Mapping {
     used: usize,
 }
 
-/// A mapping that nothing uses any more. It is unmapped when dropped.
+/// A mapping that is no longer used. Dropping it unmaps it.
 struct Unused {
     base: usize,
     size: usize,
@@ -496,7 +491,7 @@ impl Space {
     fn take(&mut self) -> Option<usize> {
         if self.vacant.is_empty() {
             let wanted = (self.slabs / GROWTH).clamp(SLABS_MIN, SLABS_MAX);
-            // A limit of the process may leave room for a small mapping only.
+            // A resource limit may still allow a smaller mapping.
             self.map(wanted).or_else(|| self.map(1))?;
         }
         let slab = self.vacant.pop_first()?;
@@ -524,7 +519,7 @@ impl Space {
         })
     }
 
-    /// Returns the mapping with this slab, and its address.
+    /// Returns the base address of the mapping that contains this slab, and the mapping.
     fn mapping_of(&mut self, slab: usize) -> (usize, &mut Mapping) {
         let before = self.mappings.range_mut(..=slab);
         let (base, mapping) = before.last().expect("every slab lies in a mapping");
@@ -533,12 +528,12 @@ impl Space {
 
     fn map(&mut self, slabs: usize) -> Option<()> {
         let size = slabs * SLAB_SIZE;
-        // One slab more leaves room for an aligned range inside; the rest is unmapped.
+        // Over-allocate by one slab to get an aligned range, then unmap the excess.
         let start = spill::map(None, size + SLAB_SIZE).ok()?;
         let base = start.next_multiple_of(SLAB_SIZE);
         let (before, after) = (base - start, start + SLAB_SIZE - base);
-        // SAFETY: both ranges lie in the mapping just made and outside of the slabs. The advice keeps the kernel from
-        // putting huge pages under a slab of which only a few pages are in use.
+        // SAFETY: both ranges lie within the new mapping and outside the slabs. The advice stops the kernel from
+        // backing a sparsely used slab with huge pages.
         unsafe {
             if before > 0 {
                 libc::munmap(start as *mut libc::c_void, before);
@@ -559,7 +554,8 @@ impl Space {
 
 impl Drop for Unused {
     fn drop(&mut self) {
-        // SAFETY: the range is a whole mapping of a `Space`, which has forgotten it, and no slab in it was in use.
+        // SAFETY: the range is a whole mapping that has been removed from its `AddressSpace`, and none of its slabs is
+        // in use.
         unsafe { libc::munmap(self.base as *mut libc::c_void, self.size) };
     }
 }
@@ -579,7 +575,7 @@ mod tests {
         slabs.dedup();
         assert_eq!(slabs.len(), 100_000);
 
-        // Every second one stays: the others are used again, and no mapping is split.
+        // Free every second slab. They are reused, and no mapping is split.
         let mappings = space.mappings.len();
         let (kept, freed): (Vec<_>, Vec<_>) = (0..).zip(slabs).partition(|(n, _)| n % 2 == 0);
         for (_, slab) in &freed {

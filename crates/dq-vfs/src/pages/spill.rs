@@ -1,4 +1,4 @@
-//! Pages beyond the memory limit, in a mapped unlinked file that the kernel writes and reads back.
+//! The page file: pages beyond the memory limit spill to an unlinked, memory-mapped file.
 //!
 //! ```text
 //!  address space, as large as the file system      counts, in ordinary memory
@@ -8,23 +8,18 @@
 //!   256 pages    256 pages
 //! ```
 //!
-//! The mapping is shared, so its pages are the kernel's cache of the file, and the kernel decides which of them
-//! stay in memory. Counts are stored separately, since a new version of a database changes the counts of many
-//! pages that it never reads.
+//! The mapping is shared, so it is backed by the page cache and the kernel decides which pages stay resident. Reference
+//! counts are kept outside the file, because creating a version changes the counts of many pages that it never reads.
 //!
 //! Invariants:
-//! - A slab has disk blocks before its first page is allocated. Writing to a hole on a full disk would end the
-//!   process with a signal.
-//! - At most one slab without live pages has disk blocks, beside those whose blocks are being freed.
-//! - A process has one file, which is never mapped elsewhere: page addresses are looked up without a lock.
+//! - A slab has disk blocks before its first page is allocated. Writing to a hole on a full disk would kill the process
+//!   with a signal.
+//! - At most one empty slab has disk blocks, apart from those whose blocks are being freed.
+//! - A process has one page file, and its mapping never moves, so page addresses can be looked up without a lock.
 //!
-//! Disk blocks of files, which each system allocates and frees in its own way.
-//!
-//! Errors of the writes that the kernel makes later.
-//!
-//! What is written to a file, or to a mapping of it, goes to the disk when the kernel finds time. If that fails, the kernel
-//! counts it as written all the same: once it needs the memory, the file reads as zeros there, or as it did before. Only a
-//! sync reports that, and the page file and temporary files are never synced. So this module asks for the error alone.
+//! The kernel writes dirty pages back asynchronously. If writeback fails, it still marks them clean, and after eviction
+//! they read as zeros or as their old content. Normally only a sync reports this, but neither the page file nor
+//! SQLite's temporary files are ever synced. [`check_writeback`] polls for the error instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -41,11 +36,11 @@ use std::time::Duration;
 use super::mmap::{self, kernel_page_size, kernel_page_start};
 use super::{PAGE_SIZE, slab};
 
-/// Number of bytes for which disk blocks are allocated and freed together.
+/// Disk blocks are allocated and freed in units of this many bytes.
 const SLAB_SIZE: usize = 1 << 20;
 const SLAB_PAGES: usize = SLAB_SIZE / PAGE_SIZE;
 
-/// Maximum size of the file: supported by all file systems for Linux, and a small part of the address space.
+/// Maximum size of the file. Every Linux file system supports it, and it is a small part of the address space.
 const SIZE_MAX: u64 = 1 << 40;
 
 static MAPPING: OnceLock<Mapping> = OnceLock::new();
@@ -76,17 +71,17 @@ pub(crate) fn contains(address: usize) -> bool {
 pub(crate) fn is_on_disk(page: NonNull<u8>) -> bool {
     let address = page.as_ptr() as usize;
     let mut found = 0;
-    // SAFETY: pages of the file are mapped, and `found` has room for the result of one kernel page.
+    // SAFETY: pages of the file are mapped, and `found` holds the result for one kernel page.
     contains(address)
         && unsafe { libc::mincore(kernel_page_start(address) as _, 1, &mut found) } == 0
         && found & 1 == 0
 }
 
-/// Advises the kernel on the use of a page of the file, and of its neighbours in the same kernel page. Errors are ignored,
-/// since the advice is optional.
+/// Calls `madvise` for the kernel page that contains `page`, which also affects its neighbours. The advice is only a
+/// hint, so errors are ignored.
 pub(crate) fn advise(page: NonNull<u8>, advice: libc::c_int) {
     let start = kernel_page_start(page.as_ptr() as usize);
-    // SAFETY: the page is alive and so mapped, and none of the advice given here changes any content.
+    // SAFETY: the page is live and therefore mapped, and callers never give advice that changes its content.
     unsafe { libc::madvise(start as _, kernel_page_size(), advice) };
 }
 
@@ -97,16 +92,16 @@ impl Mapping {
     }
 }
 
-/// The file, and its free pages.
+/// The page file and its free lists.
 pub(crate) struct PageFile {
-    /// Open as long as the process runs, as it is mapped.
+    /// Stays open for the life of the process, like its mapping.
     file: &'static File,
     base: usize,
     /// Number of slabs in the mapping.
     slab_count: usize,
-    /// Slabs with disk blocks, each with a bit set of its free pages.
+    /// The slabs that have disk blocks, each with a bitmap of its free pages.
     slabs: BTreeMap<usize, [u64; SLAB_PAGES / 64]>,
-    /// Numbers of the slabs that have free pages. The lowest is used first, so that the others can be freed.
+    /// The slabs that have free pages. The lowest is used first, so that the others can drain and be freed.
     with_free: BTreeSet<usize>,
     /// Number of free pages with disk blocks.
     free: usize,
@@ -114,7 +109,7 @@ pub(crate) struct PageFile {
     emptied: usize,
 }
 
-/// A slab without live pages. Its disk blocks are freed when it is dropped, which may take long.
+/// A slab with no live pages. Dropping it frees its disk blocks, which can be slow.
 pub(crate) struct EmptySlab {
     file: &'static File,
     number: usize,
@@ -128,10 +123,10 @@ impl Drop for EmptySlab {
 }
 
 impl PageFile {
-    /// Creates the file of this process in a directory, with disk blocks for the first slab.
+    /// Creates the process's page file in `directory` and allocates disk blocks for the first slab.
     ///
     /// # Errors
-    /// The directory is not writable or full, or its file system lacks a required feature.
+    /// The directory is not writable, or its file system is full or lacks a required feature.
     pub(crate) fn create(directory: &Path) -> io::Result<PageFile> {
         let file = create_unlinked(directory)?;
         let size = mapping_size(&file)?;
@@ -170,7 +165,7 @@ impl PageFile {
     /// Allocates a page.
     ///
     /// # Errors
-    /// The disk has no room for another slab.
+    /// The disk has no space for another slab.
     pub(crate) fn allocate(&mut self) -> io::Result<NonNull<u8>> {
         let number = match self.with_free.first() {
             Some(number) => *number,
@@ -189,8 +184,8 @@ impl PageFile {
         Ok(NonNull::new(address as *mut u8).expect("no mapping begins at 0"))
     }
 
-    /// Frees a page that [`allocate`](PageFile::allocate) has returned and that is not referenced any more. Returns a slab
-    /// that is not needed now, to be dropped when the pool is not locked.
+    /// Frees an unreferenced page that came from [`allocate`](PageFile::allocate). If its slab is no longer needed,
+    /// returns it so that the caller can drop it after unlocking the pool.
     pub(crate) fn free(&mut self, address: usize) -> Option<EmptySlab> {
         let within = address - self.base;
         let (number, slot) = (within / SLAB_SIZE, within % SLAB_SIZE / PAGE_SIZE);
@@ -205,7 +200,7 @@ impl PageFile {
         if !is_empty || self.free < 2 * SLAB_PAGES {
             return None;
         }
-        // Nothing allocates from it before its blocks are freed.
+        // Nothing may be allocated from the slab while its blocks are being freed.
         self.with_free.remove(&number);
         self.free -= SLAB_PAGES;
         self.emptied += 1;
@@ -215,7 +210,7 @@ impl PageFile {
         })
     }
 
-    /// Forgets an empty slab whose disk blocks were freed. Otherwise its pages are used again.
+    /// Forgets an empty slab if its disk blocks were freed. If that failed, makes its pages available again.
     pub(crate) fn blocks_freed(&mut self, number: usize, freed: bool) {
         self.emptied -= 1;
         if freed {
@@ -245,9 +240,9 @@ impl PageFile {
 
 const ALL_FREE: [u64; SLAB_PAGES / 64] = [u64::MAX; SLAB_PAGES / 64];
 
-/// Creates a file and removes its name.
+/// Creates a file and unlinks it.
 fn create_unlinked(directory: &Path) -> io::Result<File> {
-    // If the process ends right here, the next start removes files with this prefix.
+    // If the process dies before the unlink, the next start removes files with this prefix.
     let path = directory.join(format!("tmp-pages-{}", std::process::id()));
     let file = OpenOptions::new()
         .mode(0o600)
@@ -262,16 +257,16 @@ fn create_unlinked(directory: &Path) -> io::Result<File> {
     }
 }
 
-/// Returns the size of the mapping: the size of the file system in bytes, within the limits.
+/// Returns the size to map: that of the file system, capped by `RLIMIT_FSIZE` and [`SIZE_MAX`].
 fn mapping_size(file: &File) -> io::Result<usize> {
     let (size, _) = file_system_space(file)?;
-    // SAFETY: both fields are numbers, for which zeros are values.
+    // SAFETY: both fields are integers, for which zero is valid.
     let mut limit: libc::rlimit = unsafe { std::mem::zeroed() };
     // SAFETY: `limit` is valid for a write.
     if unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &mut limit) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    // Writing beyond the limit would end the process with a signal.
+    // Writing beyond the limit would kill the process with SIGXFSZ.
     let size = size.min(limit.rlim_cur).clamp(0, SIZE_MAX) / SLAB_SIZE as u64;
     match size {
         0 | 1 => Err(io::ErrorKind::StorageFull.into()),
@@ -279,7 +274,7 @@ fn mapping_size(file: &File) -> io::Result<usize> {
     }
 }
 
-/// Maps a file from its beginning, or anonymous memory that is allocated when it is written to.
+/// Maps a file from its start or, without a file, anonymous memory that is committed on first write.
 pub(crate) fn map(file: Option<&File>, size: usize) -> io::Result<usize> {
     let (flags, descriptor) = match file {
         Some(file) => (libc::MAP_SHARED, file.as_raw_fd()),
@@ -298,19 +293,20 @@ pub(crate) fn map(file: Option<&File>, size: usize) -> io::Result<usize> {
     }
 }
 
-/// Undoes [`map`] for a mapping that was not used.
+/// Undoes [`map`] for a mapping that was never used.
 fn unmap(address: usize, size: usize) {
     // SAFETY: the range is a whole mapping, to which nothing refers.
     unsafe { libc::munmap(address as *mut libc::c_void, size) };
 }
 
-/// Returns the size of a file's file system, and what it has left for unprivileged processes, in bytes.
+/// Returns the total size of the file system that holds `file`, and the space available to unprivileged processes, in
+/// bytes.
 pub(crate) fn file_system_space(file: &File) -> io::Result<(u64, u64)> {
-    /// Systems have different types for the number of blocks.
+    /// The types of the block counts vary between platforms.
     fn bytes(blocks: impl Into<u64>, size: impl Into<u64>) -> u64 {
         blocks.into().saturating_mul(size.into())
     }
-    // SAFETY: all fields are numbers, for which zeros are values.
+    // SAFETY: all fields are integers, for which zero is valid.
     let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
     // SAFETY: the descriptor is open, and `found` is valid for a write.
     match unsafe { libc::fstatvfs(file.as_raw_fd(), &mut found) } {
@@ -322,8 +318,7 @@ pub(crate) fn file_system_space(file: &File) -> io::Result<(u64, u64)> {
     }
 }
 
-/// Allocates the blocks of a part of a file that has no content yet, also on file systems that do not support
-/// `fallocate`.
+/// Preallocates disk blocks for an unwritten range of a file, even on file systems without `fallocate`.
 #[cfg(not(target_os = "macos"))]
 fn allocate_blocks(file: &File, offset: usize, size: usize) -> io::Result<()> {
     loop {
@@ -331,14 +326,14 @@ fn allocate_blocks(file: &File, offset: usize, size: usize) -> io::Result<()> {
         match unsafe { libc::posix_fallocate(file.as_raw_fd(), offset as _, size as _) } {
             0 => return Ok(()),
             libc::EINTR => {}
-            // glibc falls back to writing by itself, but musl does not.
+            // glibc falls back to writing zeros itself, but musl does not.
             libc::EOPNOTSUPP => return write_zeros(file, offset, size),
             error => return Err(io::Error::from_raw_os_error(error)),
         }
     }
 }
 
-/// Allocates the blocks of a part of a file that has no content yet. macOS has blocks only for what is written.
+/// Preallocates disk blocks for an unwritten range of a file. On macOS that requires writing to it.
 #[cfg(target_os = "macos")]
 fn allocate_blocks(file: &File, offset: usize, size: usize) -> io::Result<()> {
     write_zeros(file, offset, size)
@@ -348,7 +343,7 @@ fn write_zeros(file: &File, offset: usize, size: usize) -> io::Result<()> {
     file.write_all_at(&vec![0; size], offset as u64)
 }
 
-/// Frees the blocks of a part of a file, which then reads as zeros. Returns whether that was possible.
+/// Frees the disk blocks of a range, which then reads as zeros. Returns whether it succeeded.
 #[cfg(not(target_os = "macos"))]
 fn punch_hole(file: &File, offset: usize, size: usize) -> bool {
     let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
@@ -357,7 +352,7 @@ fn punch_hole(file: &File, offset: usize, size: usize) -> bool {
     unsafe { libc::fallocate(file.as_raw_fd(), punch, offset, size) == 0 }
 }
 
-/// Frees the blocks of a part of a file, which then reads as zeros. Returns whether that was possible.
+/// Frees the disk blocks of a range, which then reads as zeros. Returns whether it succeeded.
 #[cfg(target_os = "macos")]
 fn punch_hole(file: &File, offset: usize, size: usize) -> bool {
     let hole = libc::fpunchhole_t {
@@ -370,13 +365,15 @@ fn punch_hole(file: &File, offset: usize, size: usize) -> bool {
     unsafe { libc::fcntl(file.as_raw_fd(), libc::F_PUNCHHOLE, &hole) == 0 }
 }
 
-/// Time between two questions. The kernel rarely needs the memory of a page so soon after it has written it.
+/// The kernel rarely evicts a page this soon after writing it back, so we normally see an error before the data is
+/// lost.
 const WRITEBACK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns an error if a write to the file has failed since the last call. Neither writes nor waits.
+/// Returns an error if writeback of the file has failed since the last call. Neither starts nor waits for any I/O.
 #[cfg(target_os = "linux")]
 pub(crate) fn check_writeback(file: &File) -> io::Result<()> {
-    /// Behind the end of any file: there is no write to wait for, and the error is that of the whole file.
+    /// An offset past the end of any file. There is no write to wait for there, but errors are tracked per file, so
+    /// they are still reported.
     const PAST_END: libc::off64_t = 1 << 60;
 
     let wait = libc::SYNC_FILE_RANGE_WAIT_BEFORE;
@@ -387,18 +384,18 @@ pub(crate) fn check_writeback(file: &File) -> io::Result<()> {
     let error = io::Error::last_os_error();
     match error.raw_os_error() {
         Some(libc::EIO | libc::ENOSPC | libc::EDQUOT) => Err(error),
-        // The file system does not support the question.
+        // The file system does not support this call.
         _ => Ok(()),
     }
 }
 
-/// Does nothing: other systems report the error at a sync only.
+/// Does nothing: other systems report writeback errors only on sync.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn check_writeback(_file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Ends the process with a message as soon as a write to this file fails, since it cannot continue without its pages.
+/// Starts a thread that exits the process with a message when writeback of this file fails, since pages would be lost.
 fn watch_writeback(file: File) -> io::Result<()> {
     if cfg!(not(target_os = "linux")) {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Restrictions on statements, checked while SQLite prepares them. Refused statements fail with
-//! SQLITE_AUTH (23), as in dqlite 1.18.6 (`src/vfs.c`).
+//! The authorizer callback, which restricts statements as SQLite prepares them. Denied statements fail with SQLITE_AUTH
+//! (23), as in dqlite 1.18.6 (`src/vfs.c`).
 
 use std::ffi::{c_char, c_int, c_void};
 
@@ -28,11 +28,12 @@ const REFUSED_WITH_ARGUMENT: [&[u8]; 7] = [
     b"data_store_directory",
 ];
 
-/// Allowed arguments of `PRAGMA writable_schema`: those that do not turn it on. With a writable schema, a client
-/// can make its database unreadable, or SQLite read arbitrary bytes as a table. C dqlite allows it.
+/// The values of `PRAGMA writable_schema` that do not turn it on. With a writable schema, a client could make its
+/// database unreadable, or make SQLite interpret arbitrary bytes as a table. C dqlite allows it.
 const SCHEMA_STAYS: [&[u8]; 5] = [b"off", b"0", b"false", b"no", b"reset"];
 
-/// Largest cache that a client may set for its connection, bytes. Temporary tables and sorts fill it before they use files.
+/// The largest page cache that a client may configure, in bytes. Temporary tables and sorts fill the cache before they
+/// spill to files.
 const CACHE_MAX: u64 = 64 << 20;
 
 /// # Safety
@@ -89,14 +90,15 @@ fn may_attach(shared: &Shared, name: Option<&[u8]>) -> bool {
     name.map_or(shared.allow_computed_attach, <[u8]>::is_empty)
 }
 
-/// Returns whether a setting has no effect, because it would keep more in memory than [temporary files](crate::connection::temp) may
-/// take there, or apply to the whole process. It is not refused: programs set these for tuning, and work without them.
+/// Returns whether a PRAGMA is silently ignored, because it would bypass the memory limit for [temporary
+/// files](crate::connection::temp) or affect the whole process. These are not denied: applications set them for tuning
+/// and work without them.
 fn is_ignored(pragma: &[u8], argument: Option<&[u8]>) -> bool {
     let Some(argument) = argument else {
         return false;
     };
     let is = |name: &[u8]| pragma.eq_ignore_ascii_case(name);
-    // Threads that sort are not inside a connection, so their files would have no limit.
+    // Sorter threads run outside any connection, so their files would have no limit.
     is(b"temp_store")
         || is(b"threads")
         || is(b"soft_heap_limit")
@@ -104,13 +106,13 @@ fn is_ignored(pragma: &[u8], argument: Option<&[u8]>) -> bool {
         || (is(b"cache_size") || is(b"default_cache_size")) && cache_bytes(argument) > CACHE_MAX
 }
 
-/// Returns the size of a cache that is given in pages, or below 0 in KiB.
+/// Converts a `cache_size` argument to bytes. Positive values are pages and negative values are KiB.
 fn cache_bytes(argument: &[u8]) -> u64 {
     let number = str::from_utf8(argument).ok();
     match number.and_then(|number| number.parse::<i64>().ok()) {
         Some(pages @ 0..) => pages.unsigned_abs().saturating_mul(PAGE_SIZE as u64),
         Some(kib) => kib.unsigned_abs().saturating_mul(1024),
-        // SQLite reads other forms too, such as 0x7fffffff.
+        // SQLite also accepts other forms, such as 0x7fffffff. Assume the worst.
         None => u64::MAX,
     }
 }

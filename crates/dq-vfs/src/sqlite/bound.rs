@@ -1,14 +1,15 @@
-//! The values that SQLite has for the parameters of a statement.
+//! A cache of the values bound to a statement's parameters.
 //!
-//! Binding a value, even the same one, makes SQLite prepare a statement again whose plan depends on it, as for `LIMIT ?`:
-//! that takes longer than running it. So integers stay bound between two runs, and are bound only if they change.
+//! If the query plan depends on a parameter, as with `LIMIT ?`, binding it makes SQLite re-prepare the statement even
+//! if the value is the same. That costs more than running it. So integers stay bound between runs and are rebound only
+//! when they change.
 
 use super::stmt::BindRef;
 
-/// Number of parameters whose values are known. SQLite tells as many apart.
+/// Number of parameters that are tracked. SQLite tracks plan dependencies individually for about as many.
 const KNOWN_MAX: usize = 32;
 
-/// The values of the first parameters.
+/// The values currently bound to the first parameters.
 #[derive(Debug, Default)]
 pub(super) struct Bound {
     values: Vec<Value>,
@@ -19,7 +20,7 @@ pub(super) struct Bound {
 enum Value {
     Null,
     Integer(i64),
-    /// The integer of the last run: NULL in the next one, unless it is bound again.
+    /// An integer left over from the last run. It must become NULL before the next run unless it is bound again.
     Former(i64),
     Other,
 }
@@ -35,7 +36,7 @@ impl Value {
 }
 
 impl Bound {
-    /// Returns whether SQLite has this value for a parameter, counted from 1, so that it need not be bound.
+    /// Returns whether the parameter (1-based) already has this value, so that binding can be skipped.
     pub(super) fn has(&mut self, index: usize, value: &BindRef<'_>) -> bool {
         let Some(known) = index.checked_sub(1).and_then(|at| self.values.get_mut(at)) else {
             return false;
@@ -51,18 +52,18 @@ impl Bound {
         }
     }
 
-    /// Notes that SQLite has got a value.
+    /// Records that a value has been bound.
     pub(super) fn note(&mut self, index: usize, value: &BindRef<'_>) {
         if (1..=KNOWN_MAX).contains(&index) {
             if self.values.len() < index {
-                // Until they are bound, the others before it are NULL.
+                // Earlier parameters are NULL until they are bound.
                 self.values.resize(index, Value::Null);
             }
             self.values[index - 1] = Value::of(value);
         }
     }
 
-    /// Ends a run: integers may stay. Returns whether the parameter has to be set to NULL.
+    /// Clears a parameter after a run, lazily if it is an integer. Returns whether it must be set to NULL now.
     pub(super) fn clear(&mut self, index: usize) -> bool {
         match index.checked_sub(1).and_then(|at| self.values.get_mut(at)) {
             Some(Value::Null | Value::Former(_)) => false,
@@ -81,7 +82,7 @@ impl Bound {
         }
     }
 
-    /// Begins a run: returns the parameters that got no value for it, and have to be set to NULL.
+    /// Called before a run. Returns the parameters that still hold a stale integer and must be set to NULL.
     pub(super) fn take_former(&mut self) -> Vec<usize> {
         if !std::mem::take(&mut self.has_former) {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! SQLite's checks of a version that has come from a disk or from another node.
+//! Integrity checks for a version that was loaded from disk or received from another node.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ impl Version {
         Ok(db)
     }
 
-    /// Checks that SQLite can read the schema. Takes time in proportion to the schema's size, and executes
-    /// nothing in it.
+    /// Checks that SQLite can read the schema, without executing anything in it. Runs in time proportional to the size
+    /// of the schema.
     ///
     /// # Errors
-    /// SQLite's error for the damage.
+    /// SQLite's error for the corruption.
     pub fn check_schema(&self, vfs: &Arc<Vfs>) -> Result<(), Error> {
         let mut db = self.open_to_read(vfs, b"check_schema")?;
         db.prepare(b"SELECT 1 FROM sqlite_schema").map(|_| ())

@@ -1,11 +1,11 @@
-//! Errors of SQLite.
+//! SQLite errors.
 
 use std::ffi::CStr;
 use std::fmt;
 
 use libsqlite3_sys as sqlite;
 
-/// An error of SQLite.
+/// An error reported by SQLite.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Error {
     /// The extended result code, see <https://sqlite.org/rescode.html>. Its low byte is the primary

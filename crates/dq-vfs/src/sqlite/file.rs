@@ -25,10 +25,10 @@ impl Db {
         Db::open_file_with(vfs, path, |_| {})
     }
 
-    /// As [`Db::open_file`], but without the modules of virtual tables: only the tables that hold their data can be read.
+    /// Like [`Db::open_file`], but without virtual table modules, so only their shadow tables can be read.
     ///
     /// # Errors
-    /// As [`Db::open_file`].
+    /// As for [`Db::open_file`].
     pub fn open_file_without_modules(vfs: &Arc<Vfs>, path: &Path) -> Result<Db, Error> {
         Db::open_file_with(vfs, path, |db| {
             // SAFETY: the connection is open, and no other thread has it; null is the empty list of modules to keep.
@@ -67,8 +67,8 @@ impl Db {
         adjust(db);
         drop(serial);
         let db = Db::of(Handle::new(db, shared));
-        // With memory mapping, truncating the file could end the process. The schema is not trusted, since
-        // the file may come from anywhere.
+        // With memory mapping, truncating the file could crash the process. The schema is untrusted because the file
+        // may come from anywhere.
         for pragma in [c"PRAGMA mmap_size=0", c"PRAGMA trusted_schema=OFF"] {
             db.execute(pragma)?;
         }

@@ -28,11 +28,11 @@ pub(crate) struct Handle {
     /// The state for callbacks. Boxed, since SQLite keeps pointers to it.
     shared: Box<Shared>,
     interrupt: InterruptHandle,
-    /// A thread is inside a call.
+    /// A spin lock, held while a thread is inside a call.
     locked: AtomicBool,
-    /// The `Db` has been dropped: remaining statements can only be dropped.
+    /// Whether the `Db` has been dropped. Its remaining statements can then only be dropped.
     closed: AtomicBool,
-    /// It had a large transaction, which may still be rolled back on another thread: so its statements are dropped there.
+    /// Whether a large transaction is being rolled back in the background. Statements are then finalized there too.
     is_left_behind: AtomicBool,
 }
 
@@ -56,7 +56,7 @@ impl Handle {
         }
     }
 
-    /// Enters the connection. Waits only if a statement is used on another thread than its `Db`.
+    /// Locks the connection for this thread. Waits only if a statement and its `Db` are used on different threads.
     pub(super) fn enter(&self) -> Entered<'_> {
         let serial = process::serial();
         while self.locked.swap(true, Ordering::Acquire) {
@@ -71,7 +71,7 @@ impl Handle {
         }
     }
 
-    /// Returns what the authorizer was asked for the statement that was just prepared.
+    /// Returns the actions that the authorizer saw for the statement that was just prepared.
     ///
     /// # Safety
     /// This thread has entered the connection.
@@ -86,7 +86,8 @@ impl Handle {
     /// Called when the `Db` is dropped: rolls back its transaction.
     pub(super) fn close(self: &Arc<Handle>) {
         self.closed.store(true, Ordering::Relaxed);
-        // An SQLite without mutexes belongs to the program as soon as it has dropped its last connection.
+        // If SQLite has no mutexes, the application may use it as soon as it has dropped our last connection, so
+        // nothing can be left to a background thread.
         let may_wait = process::serial().is_none();
         let is_large = self.enter().connection().wal().is_large();
         if is_large && may_wait {
@@ -138,7 +139,7 @@ impl Drop for Handle {
     }
 }
 
-/// Rolls back the transaction of a connection when it is dropped.
+/// Rolls back a connection's transaction when dropped.
 struct Closing(Arc<Handle>);
 
 impl Drop for Closing {
@@ -147,7 +148,7 @@ impl Drop for Closing {
     }
 }
 
-/// Finalizes a statement of a connection when it is dropped.
+/// Finalizes a statement when dropped.
 struct Ended(Arc<Handle>, *mut sqlite::sqlite3_stmt);
 
 // SAFETY: the statement is only used with its connection's lock held, and SQLite statements may be used on any thread.
@@ -161,7 +162,7 @@ impl Drop for Ended {
     }
 }
 
-/// Access to the connection for the current thread, until it is dropped.
+/// A guard that gives the current thread exclusive access to the connection.
 pub(super) struct Entered<'a> {
     handle: &'a Handle,
     entered_at: Mark,
@@ -185,7 +186,7 @@ impl Entered<'_> {
         self.shared().connection.borrow_mut()
     }
 
-    /// Returns the error for the code that the last call on the connection has returned, unless it is SQLITE_OK.
+    /// Converts the result code of the last call on the connection into a `Result`.
     pub(super) fn check(&self, rc: c_int) -> Result<(), Error> {
         match rc {
             sqlite::SQLITE_OK => Ok(()),
@@ -204,8 +205,8 @@ impl Entered<'_> {
         }
     }
 
-    /// Makes SQLite reload the schema and prepare all statements again if what it has in memory may be wrong, as soon as
-    /// that is safe. Call this before each statement.
+    /// If the cached schema may be stale, makes SQLite reload it and re-prepare all statements as soon as that is safe.
+    /// Call this before each statement.
     pub(super) fn renew_schema(&self) -> Result<(), Error> {
         let connection = &self.shared().connection;
         if self.shared().ended.take_unhandled() {
@@ -220,8 +221,8 @@ impl Entered<'_> {
         }
         let sql = c"PRAGMA writable_schema = RESET";
         let mut stmt = null_mut();
-        // SQLite forgets it while it prepares this statement.
-        // SAFETY: the connection is open, and this thread has entered it; the text ends with a zero byte.
+        // SQLite drops the cached schema while it prepares this statement.
+        // SAFETY: the connection is open, and this thread has entered it; the SQL is NUL-terminated.
         self.check(self.internally(|| unsafe {
             sqlite::sqlite3_prepare_v2(self.db(), sql.as_ptr(), -1, &mut stmt, null_mut())
         }))?;
@@ -232,8 +233,9 @@ impl Entered<'_> {
         Ok(())
     }
 
-    /// Returns whether a running statement, or a transaction on any of the connection's databases, depends on the schema in
-    /// memory. Forgetting it then would free tables under the statement, and keep ROLLBACK from undoing changes to it.
+    /// Returns whether a running statement, or a transaction on any of the connection's databases, depends on the
+    /// cached schema. Dropping it would free tables that the statement is using, and keep ROLLBACK from undoing schema
+    /// changes.
     fn uses_schema(&self) -> bool {
         // SAFETY: the connection is open, and this thread has entered it; null stands for all of its databases.
         unsafe {
@@ -246,8 +248,9 @@ impl Entered<'_> {
         }
     }
 
-    /// Makes SQLite prepare each statement again before its next run. By itself, SQLite notices a schema change only in
-    /// statements that open a table of the changed database, and not, for example, in a query of a view of constants.
+    /// Makes SQLite re-prepare each statement before its next run. On its own, SQLite notices a schema change only in
+    /// statements that open a table of the changed database, and would miss, for example, a query on a view of
+    /// constants.
     pub(super) fn expire_statements(&self) {
         let shared = std::ptr::from_ref(self.shared()).cast_mut().cast();
         // Setting an authorizer expires all statements, since it might not allow them. It fails only for a closed connection.
@@ -255,13 +258,14 @@ impl Entered<'_> {
         unsafe { sqlite::sqlite3_set_authorizer(self.db(), Some(authorize), shared) };
     }
 
-    /// Switches syncs off before the first statement, as the VFS ignores them. This loads the schema.
+    /// Turns syncs off before the first statement, since the VFS ignores them. This loads the schema.
     pub(super) fn switch_syncs_off(&self) -> Result<(), Error> {
         if !self.shared().has_syncs.get() || self.connection().main().is_none() {
             return Ok(());
         }
         let rc = self.internally(|| self.execute(c"PRAGMA synchronous=OFF"));
-        // If the schema is corrupt, statements that need it fail by themselves. Others work: the database can be deleted.
+        // If the schema is corrupt, statements that need it report that themselves. Others still work, so the database
+        // can be deleted.
         if [sqlite::SQLITE_INTERRUPT, sqlite::SQLITE_NOMEM].contains(&rc) {
             return Err(Error::from_code(rc));
         }
@@ -269,7 +273,7 @@ impl Entered<'_> {
         Ok(())
     }
 
-    /// Runs a statement of this crate, which the authorizer neither restricts nor records.
+    /// Runs one of this crate's own statements, which the authorizer neither restricts nor records.
     pub(super) fn internally(&self, run: impl FnOnce() -> c_int) -> c_int {
         self.shared().is_internal.set(true);
         let rc = run();
@@ -301,8 +305,8 @@ pub(super) unsafe extern "C" fn on_progress(shared: *mut c_void) -> c_int {
     c_int::from(shared.budget.spend() || shared.ended.is_set())
 }
 
-/// Returns the number of free pages that an auto-vacuum removes at a commit: all, or none if the database is
-/// being deleted, since SQLite would fail if it is damaged.
+/// Returns how many free pages auto-vacuum should remove on commit: all of them, or none if the database is being
+/// deleted, since vacuuming a corrupt database would fail.
 ///
 /// # Safety
 /// As for [`on_progress`].

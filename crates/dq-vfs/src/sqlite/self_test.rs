@@ -1,7 +1,7 @@
-//! A check at start-up that the process's SQLite works with this VFS.
+//! A startup self-test that checks that the linked SQLite works with this VFS.
 //!
-//! The VFS relies on how SQLite locks and writes its WAL, which is stable but not an interface. With a system library, a
-//! distribution upgrade can bring a release that dq has never been tested with.
+//! The VFS relies on how SQLite locks and writes its WAL, which is stable but not a public interface. With a system
+//! library, a distribution upgrade can bring in a release that dq has never been tested with.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use libsqlite3_sys as sqlite;
 use crate::connection::unnamed_number;
 use crate::{Access, ColumnRef, Db, Error, Step, Version, Vfs, Write};
 
-/// A transaction that spills pages to the WAL, rewrites them, and takes some back.
+/// A transaction that spills pages to the WAL, rewrites them, and rolls some back.
 const TRANSACTION: &std::ffi::CStr = c"PRAGMA cache_size = 1; BEGIN;
     CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(20000)), (1);
     SAVEPOINT s; INSERT INTO t VALUES (zeroblob(20000)); ROLLBACK TO s;

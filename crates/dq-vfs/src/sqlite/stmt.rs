@@ -20,11 +20,11 @@ pub struct Stmt {
     bound: Bound,
     shape: Shape,
     actions: Actions,
-    /// SQLite's copy of the text, which stays in its place until the statement is finalized.
+    /// SQLite's copy of the SQL, which does not move until the statement is finalized.
     sql: *const [u8],
 }
 
-/// The properties of a statement that change only in a step, when SQLite prepares it again.
+/// Cached properties of a statement. They change only when a step re-prepares it.
 #[derive(Clone, Copy)]
 struct Shape {
     reprepared: i32,
@@ -129,8 +129,8 @@ impl Stmt {
         self.actions
     }
 
-    /// Returns how many times SQLite has prepared the statement again because the schema had changed: then the columns
-    /// may be others.
+    /// Returns how many times SQLite has re-prepared the statement after a schema change. The columns may differ each
+    /// time.
     pub fn reprepared(&self) -> i32 {
         self.shape.reprepared
     }
@@ -141,8 +141,8 @@ impl Stmt {
         self.shape.readonly
     }
 
-    /// Returns whether the statement writes, but only to TEMP tables or attached temporary databases, which belong to its
-    /// connection. This is a hint too, since it describes the schema at the time when the statement was first prepared.
+    /// Returns whether the statement writes only to TEMP tables or attached temporary databases, which are private to
+    /// its connection. This too is a hint, since it reflects the schema when the statement was first prepared.
     pub fn writes_only_temp(&self) -> bool {
         self.actions.writes_temp && !self.actions.writes_main
     }
@@ -163,7 +163,7 @@ impl Stmt {
         unsafe { string(sqlite::sqlite3_column_name(self.stmt, index)) }.unwrap_or_default()
     }
 
-    /// Returns the type of a column in the table's definition; `None` for an expression.
+    /// Returns the declared type of a column, or `None` for an expression.
     pub fn column_decltype(&self, index: usize) -> Option<&[u8]> {
         let _entered = self.handle.enter();
         let index = c_int::try_from(index).ok()?;
@@ -171,7 +171,7 @@ impl Stmt {
         unsafe { string(sqlite::sqlite3_column_decltype(self.stmt, index)) }
     }
 
-    /// Returns the text of the statement.
+    /// Returns the SQL of the statement.
     pub fn sql(&self) -> &[u8] {
         // SAFETY: the text lives as long as the statement, and does not change.
         unsafe { &*self.sql }
@@ -217,7 +217,8 @@ impl Stmt {
     /// Sets all parameters to NULL.
     pub fn clear_bindings(&mut self) {
         let _entered = self.handle.enter();
-        // One by one: `sqlite3_clear_bindings` makes SQLite prepare a statement again whose plan depends on any of them.
+        // Clear them one by one: `sqlite3_clear_bindings` forces a re-prepare if the query plan depends on any
+        // parameter.
         // SAFETY: the statement is open, and this thread has entered its connection.
         unsafe {
             for (number, index) in (1..=sqlite::sqlite3_bind_parameter_count(self.stmt)).zip(1..) {
@@ -280,7 +281,7 @@ impl Stmt {
         }
     }
 
-    /// Lets only COMMIT and ROLLBACK run, which both end an [aborted](crate::Db::abort_transaction) transaction.
+    /// Allows only COMMIT and ROLLBACK, either of which ends an [aborted](crate::Db::abort_transaction) transaction.
     fn step_in_aborted_transaction(&self, entered: &Entered<'_>) -> Result<Step, Error> {
         let fail = |code, message: &str| {
             Err(Error {
@@ -296,7 +297,7 @@ impl Stmt {
             );
         }
         if self.actions.begins {
-            // As in any open transaction: clients find out this way whether there is one.
+            // The same error as in any open transaction, because clients use BEGIN to probe for one.
             return fail(
                 sqlite::SQLITE_ERROR,
                 "cannot start a transaction within a transaction",

@@ -1,25 +1,26 @@
-//! A version whose pages arrive in several pieces.
+//! Versions that are built incrementally.
 //!
-//! No reader sees it before the last piece, so it may be of any size meanwhile: it grows with its pages, and gets its
-//! size at the end. Its pages are in the memory for pages, or in the page file, as those of other versions.
+//! A [`PartialVersion`] collects a transaction that is replicated in chunks. No reader sees it before the last chunk,
+//! so its size can be arbitrary until then: it grows as pages arrive and is set at the end. Its pages count against the
+//! memory limit and spill to the page file like any others.
 //!
-//! The content that replaces a database at the end of a transaction: all its pages, as a client has sent them.
+//! A [`Replacement`] collects the pages that a client sends to replace a whole database on commit.
 
 use super::{has_sound_begin, restored_page_one, size_after, size_field};
 use crate::{ApplyError, PAGE_SIZE, Page, PageNo, Version};
 
-/// A version to which pages are still added.
+/// A version that is still receiving pages.
 #[derive(Clone, Debug)]
 pub struct PartialVersion {
     version: Version,
     /// Size of the database before the transaction.
     base_size: u32,
-    /// Size in the new page 1, if there is one.
+    /// The size field of the new page 1, if there is one.
     stated_size: Option<u32>,
 }
 
 impl PartialVersion {
-    /// Begins with the pages of `base`.
+    /// Starts from the pages of `base`.
     pub fn new(base: &Version) -> PartialVersion {
         PartialVersion {
             version: base.clone(),
@@ -46,37 +47,37 @@ impl PartialVersion {
         Ok(())
     }
 
-    /// Returns the pages so far, as a version of no meaning.
+    /// Returns the pages added so far, as a version that is not a valid database.
     #[deprecated(note = "drop it: that takes no longer than for other versions")]
     pub fn abandon(self) -> Version {
         self.version
     }
 
-    /// Returns the version with all pages, as [`Version::apply`] would have made it of them.
+    /// Returns the finished version, the same that [`Version::apply`] would produce from all pages at once.
     ///
     /// # Errors
-    /// The database grows, and its last page is missing.
+    /// The database grows, but its last page is missing.
     pub fn finish(self, number: u64) -> Result<Version, ApplyError> {
         let page_count = size_after(self.base_size, self.stated_size);
         if page_count > self.version.page_count() {
             return Err(ApplyError::LastPageMissing { page_count });
         }
         let version = self.version.successor(number, &[], page_count);
-        // Begins a new history, as a piece may have done that without a number of its own.
+        // Start a new history: a chunk may already have started one under the base's number.
         Ok(version.with_number(number))
     }
 }
 
-/// The reason why pages are refused.
+/// Why replacement pages were rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// The call is wrong.
+    /// The call is invalid; the message says why.
     Misuse(&'static str),
     /// The transaction is too large.
     Full,
 }
 
-/// Pages from page 1 on. Empty while the open transaction replaces nothing.
+/// The new content of a database, from page 1. Empty unless the open transaction replaces the database.
 #[derive(Default)]
 pub(crate) struct Replacement(Vec<Page>);
 
@@ -90,7 +91,7 @@ impl Replacement {
         self.0.len()
     }
 
-    /// Adds consecutive pages from `first` on. Pages that are there are written again, since a statement may run twice.
+    /// Adds consecutive pages starting at `first`. Existing pages are overwritten, because a statement may be retried.
     pub(crate) fn put(&mut self, first: i64, bytes: &[u8]) -> Result<(), Refusal> {
         let start = usize::try_from(first).ok().and_then(|n| n.checked_sub(1));
         let start = start.filter(|start| *start <= self.0.len());
@@ -109,7 +110,7 @@ impl Replacement {
         Ok(())
     }
 
-    /// Returns whether the pages are a whole database, as far as its header tells.
+    /// Returns whether the pages form a complete database, judging by its header.
     pub(crate) fn is_complete(&self) -> bool {
         let first = self.0.first();
         first.is_some_and(|page| {
@@ -118,7 +119,7 @@ impl Replacement {
         })
     }
 
-    /// Returns the pages as a version, after one whose first page is `old`.
+    /// Turns the pages into the successor of a version whose page 1 is `old`.
     pub(crate) fn into_version(mut self, number: u64, old: Option<&Page>) -> Version {
         if let Some(first) = self.0.first_mut() {
             *first = restored_page_one(first, old);
@@ -127,10 +128,10 @@ impl Replacement {
     }
 }
 
-/// Returns all pages of a version, as a transaction that writes each.
+/// Returns all pages of a version in the form of a write set.
 pub(crate) fn all_pages(version: &Version) -> Vec<(PageNo, Page)> {
     let numbered = (1..).map(PageNo).zip(version.pages().cloned());
-    // SQLite never writes this one.
+    // SQLite never writes the lock-byte page.
     numbered
         .filter(|(page_no, _)| *page_no != crate::PENDING_BYTE_PAGE)
         .collect()

@@ -1,18 +1,18 @@
-//! An immutable state of a database: its pages and their number.
+//! Immutable, copy-on-write versions of a database (MVCC).
 //!
-//! A database is a sequence of versions. Cloning one takes O(1). A new one copies only the paths of the
-//! page table that lead to changed pages, and shares everything else. A reader holds a version while it
-//! reads. When the last reference to a version is dropped, the pages that only it has are freed.
+//! A database is a sequence of versions. Cloning a version is O(1). A new version copies only the paths of the page
+//! table that lead to changed pages, and shares everything else. A reader pins a version by holding a clone. Dropping
+//! the last reference frees the pages that no other version shares.
 //!
 //! Invariants:
 //! - The page table has no page beyond the page count.
-//! - `fingerprint` depends only on the content, not on the transactions that led to it.
-//! - Numbers identify versions: each new version has a number that no database of the process has used
-//!   before. SQLite keeps using its page cache if the number is the same.
-//! - Versions with the same `history` follow each other, so that each of their schemas has a cookie of its own. SQLite
-//!   keeps using its schema if the cookie is the same.
+//! - `fingerprint` depends only on the content, not on the transactions that produced it.
+//! - Each new version has a number that no database in the process has used before. SQLite keeps its page cache as long
+//!   as the number stays the same.
+//! - Versions with the same `history` descend from one another, so the schema cookie identifies a schema among them.
+//!   SQLite keeps its cached schema as long as the cookie stays the same.
 //!
-//! The node, not this module, knows which version is committed and which one is the head.
+//! Only the node knows which version is committed and which is the head.
 
 pub(crate) mod builder;
 mod radix;
@@ -40,7 +40,7 @@ const HEADER_BEGIN: &[u8; 24] = b"SQLite format 3\0\x10\0\x02\x02\0\x40\x20\x20"
 pub struct Version {
     number: u64,
     page_count: u32,
-    /// Number of the version that has begun the history.
+    /// Number of the version that started this history.
     history: u64,
     /// Number of pages that this version and its predecessors have replaced or removed.
     replaced: u64,
@@ -60,11 +60,11 @@ pub enum ApplyError {
 }
 
 impl Version {
-    /// Creates an empty database: the page that SQLite writes when a new file with 4096-byte pages is
-    /// switched to WAL mode.
+    /// Creates an empty database: the page that SQLite writes when a new file with 4096-byte pages is switched to WAL
+    /// mode.
     ///
-    /// The "written by" field is a constant, so that nodes with different builds of SQLite start
-    /// from the same bytes.
+    /// The header's SQLite version field is a constant, so that nodes with different builds of SQLite start from the
+    /// same bytes.
     pub fn empty(number: u64) -> Version {
         Version::from_pages(number, [Page::copy_from(&empty_page_one())])
     }
@@ -103,8 +103,8 @@ impl Version {
         Version {
             number,
             page_count,
-            // After a single page there may be another database: each node begins and deletes it by itself, with its own idea
-            // of the schema cookie.
+            // A single-page database may be followed by an unrelated one: each node creates and deletes databases
+            // locally, so their schema cookies can differ.
             history: if self.page_count > 1 {
                 self.history
             } else {
@@ -115,10 +115,10 @@ impl Version {
         }
     }
 
-    /// Creates the next version by applying a FRAMES log entry, of dq or of C dqlite.
+    /// Creates the next version by applying a FRAMES log entry written by dq or C dqlite.
     ///
-    /// As in dqlite since 1.18.2, page 1 of the entry has the new size; 0, written by
-    /// `PRAGMA delete_database`, means 1. Without page 1 the size does not change.
+    /// As in dqlite since 1.18.2, the new size comes from page 1 of the entry. A size of 0, which
+    /// `PRAGMA delete_database` writes, means 1. If the entry has no page 1, the size does not change.
     pub fn apply(&self, number: u64, pages: &[(PageNo, Page)]) -> Result<Version, ApplyError> {
         let page_count = self.size_after(pages)?;
         Ok(self.successor(number, pages, page_count))
@@ -138,13 +138,13 @@ impl Version {
         Ok(page_count)
     }
 
-    /// Returns whether every node that applies `pages` to this version gets `page_count` pages.
+    /// Returns whether every node that applies `pages` to this version ends up with `page_count` pages.
     ///
-    /// For this, page 1 must state that size (0 counts as 1), or be missing if the size does not change. If
-    /// the database grows, its last page must be included. SQLite always writes transactions like this;
-    /// others must not be replicated.
+    /// Page 1 must state that size (0 counts as 1), and may be missing only if the size does not change. If the
+    /// database grows, its last page must be included. SQLite's transactions always meet these conditions; any that do
+    /// not must not be replicated.
     pub fn check_size(&self, pages: &[(PageNo, Page)], page_count: u32) -> bool {
-        // Does not create the version, which would hash every page.
+        // Avoids creating the version, which would hash every page.
         self.size_after(pages) == Ok(page_count)
     }
 
@@ -160,15 +160,15 @@ impl Version {
         self
     }
 
-    /// Returns this version under a number that SQLite has not seen, so that it reads all pages again. The schema that it
-    /// has in memory stays valid.
+    /// Returns this version under a number that SQLite has not seen, which invalidates its page cache but not its
+    /// cached schema.
     pub(crate) fn renumbered(mut self) -> Version {
         self.number = unnamed_number();
         self
     }
 
-    /// Returns this version as the beginning of another history than that of `void`, a successor whose transactions are
-    /// not valid. Connections that have read `void` then read the schema again.
+    /// Returns this version as the start of a history distinct from that of `void`, a successor whose transactions have
+    /// been discarded. Connections that have read `void` then reload the schema.
     #[must_use]
     pub fn instead_of(&self, void: &Version) -> Version {
         let mut version = self.clone();
@@ -183,14 +183,15 @@ impl Version {
         (self.history, self.schema_cookie())
     }
 
-    /// Returns a number that two versions share only if one of them is the result of valid transactions on the other one.
+    /// Returns a number that two versions share only if one descends from the other through valid transactions.
     ///
-    /// SQLite recognises a schema by its cookie, which counts the changes. Schemas of different histories may have the same.
+    /// SQLite identifies a schema by its cookie, a change counter. Different schemas in different histories can have
+    /// the same cookie.
     pub(crate) fn history(&self) -> u64 {
         self.history
     }
 
-    /// Returns the number that SQLite increments at each change of the schema.
+    /// Returns the counter that SQLite increments on every schema change.
     pub(crate) fn schema_cookie(&self) -> u32 {
         self.page(PageNo(1)).map_or(0, |page| page.be32(40))
     }
@@ -200,9 +201,9 @@ impl Version {
         self.page_count
     }
 
-    /// Returns the page with this number; `None` for 0 and beyond the end.
+    /// Returns the page with this number, or `None` for 0 and beyond the end.
     ///
-    /// The page at the pending byte, which SQLite never writes, consists of zeros.
+    /// The lock-byte page, which SQLite never writes, is all zeros.
     pub fn page(&self, page_no: PageNo) -> Option<&Page> {
         if page_no.0 < 1 || page_no.0 > self.page_count {
             return None;
@@ -210,8 +211,8 @@ impl Version {
         Some(self.tree.get(page_no.0 - 1).unwrap_or_else(|| zero_page()))
     }
 
-    /// Returns the number of pages that the versions after `older`, up to this one, have replaced or removed.
-    /// It is at least that of [`Version::pages_not_in`], and takes O(1).
+    /// Returns how many pages the versions after `older`, up to and including this one, have replaced or removed. This
+    /// is an O(1) upper bound for [`Version::pages_not_in`].
     pub fn replaced_since(&self, older: &Version) -> u64 {
         match self.replaced.checked_sub(older.replaced) {
             Some(replaced) => replaced,
@@ -220,18 +221,19 @@ impl Version {
         }
     }
 
-    /// Returns the number of pages of this version that `newer` does not share. These are freed with this
-    /// version, unless another one shares them. Takes time in proportion to the result.
+    /// Returns how many pages of this version `newer` does not share. They are freed with this version unless a third
+    /// one shares them. Runs in time proportional to the result.
     pub fn pages_not_in(&self, newer: &Version) -> u64 {
         let mut count = 0;
         self.tree.only_here(&newer.tree, &mut |_| count += 1);
         count
     }
 
-    /// Returns the pages of this version that `newer` has replaced or removed, in order. Takes time in proportion to the
-    /// result.
+    /// Returns the pages of this version that `newer` has replaced or removed, in order. Runs in time proportional to
+    /// the result.
     ///
-    /// Page 1 counts only if a query could notice: each transaction changes its counters.
+    /// Any transaction may update the counters on page 1, so that page is included only if a query could observe the
+    /// change.
     pub fn changes_to(&self, newer: &Version) -> Vec<PageNo> {
         let mut pages = Vec::new();
         let mut found = |position| pages.push(PageNo(position + 1));
@@ -242,8 +244,8 @@ impl Version {
         pages
     }
 
-    /// Returns whether page 1 is the same except for what each transaction may change: change counter, size, list of free
-    /// pages, and the version of SQLite that has written it.
+    /// Returns whether page 1 is the same, ignoring the fields that any transaction may update: the change counter, the
+    /// size, the freelist and the SQLite version.
     fn has_schema_of(&self, other: &Version) -> bool {
         let (Some(here), Some(there)) = (self.page(PageNo(1)), other.page(PageNo(1))) else {
             return false;
@@ -261,14 +263,13 @@ impl Version {
         (1..=self.page_count).filter_map(|page_no| self.page(PageNo(page_no)))
     }
 
-    /// Like [`Version::pages`], for reading each page once: pages read from the page file do not displace
-    /// others from memory.
+    /// Like [`Version::pages`], but for a single pass: pages read from the page file do not evict the working set.
     pub fn scan(&self) -> impl Iterator<Item = &Page> {
         mmap::scan(self)
     }
 
-    /// Returns a 56-bit fingerprint of the content: the sum modulo 2^56, over all pages, of the XXH3-64
-    /// hash of the page with the page's number as seed; pages of zeros count 0.
+    /// Returns a 56-bit fingerprint of the content: the sum, modulo 2^56, of each page's XXH3-64 hash seeded with its
+    /// page number. All-zero pages count as 0.
     pub fn fingerprint(&self) -> u64 {
         self.tree.sum() & ((1 << 56) - 1)
     }
@@ -289,7 +290,7 @@ impl Version {
             .is_some_and(|page| has_sound_begin(page) && size_field(page) <= self.page_count)
     }
 
-    /// Returns whether the database has no content: it was deleted, or never written to.
+    /// Returns whether the database has no content because it was deleted or never written to.
     pub fn holds_nothing(&self) -> bool {
         let as_opened = |page: &Page| *page.bytes() == empty_page_one();
         self.is_empty_database()
@@ -319,11 +320,11 @@ impl fmt::Display for ApplyError {
 
 impl std::error::Error for ApplyError {}
 
-/// Puts a page and its hash into the table. Returns whether it replaces another one.
+/// Inserts a page and its hash into the page table. Returns whether it replaced another page.
 fn put(tree: &mut Tree, page_no: PageNo, page: &Page) -> bool {
     let bytes = page.bytes();
-    // The page at the pending byte always counts as zeros. SQLite does not write it, so entries that
-    // have it must not give a different version.
+    // SQLite never writes the lock-byte page, so it always counts as zeros. An entry that includes it must produce the
+    // same version as one that does not.
     if page_no == PENDING_BYTE_PAGE {
         return false;
     }
@@ -335,12 +336,12 @@ fn put(tree: &mut Tree, page_no: PageNo, page: &Page) -> bool {
     tree.set(page_no.0 - 1, page.clone(), hash)
 }
 
-/// Returns the size of a database after a transaction. `stated` is that in the new page 1, if there is one.
+/// Returns the size of a database after a transaction. `stated` is the size field of the new page 1, if there is one.
 pub(crate) fn size_after(before: u32, stated: Option<u32>) -> u32 {
     stated.map_or(before, |size| size.max(1))
 }
 
-/// Returns whether a page 1 begins as that of a replicated database.
+/// Returns whether page 1 starts with the header of a replicated database.
 pub(crate) fn has_sound_begin(page_one: &Page) -> bool {
     let bytes = page_one.bytes();
     bytes[..20] == HEADER_BEGIN[..20] && bytes[21..24] == HEADER_BEGIN[21..]
@@ -355,8 +356,8 @@ fn zero_page() -> &'static Page {
     &ZERO
 }
 
-/// Replaces a page 1 without a valid header when SQLite reads it. It is that of a database with a damaged
-/// schema, so that statements fail but the database can be deleted.
+/// Returns the page that SQLite is shown in place of a page 1 with an invalid header. It has a valid header and a
+/// corrupt schema, so statements fail but the database can still be deleted.
 pub(crate) fn damaged_page_one() -> &'static Page {
     static DAMAGED: std::sync::LazyLock<Page> = std::sync::LazyLock::new(|| {
         let mut bytes = empty_page_one();
@@ -381,10 +382,10 @@ fn empty_page_one() -> [u8; PAGE_SIZE] {
 
 /// Returns page 1 after `PRAGMA delete_database`, the only page that is replicated.
 ///
-/// As in dqlite since 1.18.3 (`src/vfs.c`), it has the first hundred bytes of the old page 1 with the
-/// fields of a new database, the size 0 to mark the deletion, and an empty schema. The schema cookie is
-/// incremented, so that statements are prepared again. The "valid for" number is a constant, so that
-/// SQLite ignores the size field. A damaged header is replaced completely.
+/// As in dqlite since 1.18.3 (`src/vfs.c`), it keeps the old 100-byte header with the fields reset to those of a new
+/// database, a size of 0 to mark the deletion, and an empty schema. The schema cookie is incremented so that statements
+/// are re-prepared. The version-valid-for number is a constant, so that SQLite ignores the size field. A corrupt header
+/// is replaced entirely.
 pub(crate) fn deleted_page_one(old: &Page) -> Page {
     let mut bytes = empty_page_one();
     let (schema_format, encoding) = (old.be32(44), old.be32(56));
@@ -402,10 +403,10 @@ pub(crate) fn deleted_page_one(old: &Page) -> Page {
     Page::copy_from(&bytes)
 }
 
-/// Returns page 1 of a file, for a database that had page 1 `old`.
+/// Adapts page 1 of a restored file so that it can replace a database whose page 1 was `old`.
 ///
-/// It says that the database is in WAL mode, as all replicas are, and that its size is valid. The schema cookie is above
-/// the old one, so that statements are prepared again.
+/// The result is in WAL mode, like every replica, and its size field is marked valid. Its schema cookie is one above
+/// the old one, so that statements are re-prepared.
 pub(crate) fn restored_page_one(new: &Page, old: Option<&Page>) -> Page {
     let mut bytes = *new.bytes();
     bytes[18..20].copy_from_slice(&HEADER_BEGIN[18..20]);

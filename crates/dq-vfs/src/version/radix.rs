@@ -1,9 +1,8 @@
-//! The page table of a version: a persistent radix tree.
+//! The page table of a version: a persistent radix tree with path copying.
 //!
-//! Nodes have sixteen children. Leaves contain pages and their hashes. A new tree copies the nodes on
-//! the paths to its changed pages, and shares all others. Each node has the sum of the hashes below
-//! it, so that the root's sum is the fingerprint of the database. The persistent vectors of libraries
-//! take twice the time per change.
+//! Each node has sixteen children. Leaves hold pages and their hashes. An update copies the nodes on the paths to the
+//! changed pages and shares the rest. Each node stores the sum of the hashes below it, so the root's sum is the
+//! fingerprint of the database. Off-the-shelf persistent vectors take twice as long per update.
 //!
 //! ```text
 //! root ──┬─ [0] ──┬─ leaf: pages 1..=16
@@ -11,12 +10,13 @@
 //!        └─ [1] ──── leaf: pages 257..=272
 //! ```
 //!
-//! Positions start at 0 (page number − 1). A missing page counts as a page of zeros, whose hash is 0.
-//! In practice, only the page at the pending byte is missing.
-//! Invariant: `sum` of a node equals the wrapping sum of the hashes of all pages below it.
+//! Positions start at 0 (page number − 1). A missing page counts as all zeros, with hash 0. In practice only the
+//! lock-byte page is missing.
 //!
-//! Dropping a tree frees the nodes that no other tree shares: a few after a small transaction, all of them if it was the last
-//! one of a database. From a certain number on, this is [left to another thread](crate::pages::reclaim).
+//! Invariant: a node's `sum` is the wrapping sum of the hashes of all pages below it.
+//!
+//! Dropping a tree frees the nodes that no other tree shares: a few after a small transaction, all of them for the last
+//! version of a database. Beyond a threshold this is [deferred to a background thread](reclaim).
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ use crate::pages::reclaim;
 const BITS: u32 = 4;
 const WIDTH: usize = 1 << BITS;
 
-/// Number of leaves that are freed where a tree is dropped (4 MiB of pages).
+/// Maximum number of leaves that a drop frees inline (4 MiB of pages).
 const FREED_AT_ONCE: usize = 64;
 
 #[derive(Clone, Default)]
@@ -73,7 +73,7 @@ impl Tree {
         }
     }
 
-    /// Puts `page` with its `hash` at `position`. Returns whether it replaces another page.
+    /// Stores `page` and its `hash` at `position`. Returns whether it replaced another page.
     pub(crate) fn set(&mut self, position: u32, page: Page, hash: u64) -> bool {
         while !fits(position, self.height) {
             self.height += 1;
@@ -90,13 +90,13 @@ impl Tree {
         set_below(&mut self.root, self.height, position, page, hash).1
     }
 
-    /// Calls `found` with the position of each page of this tree that `other` does not share, in order. Takes time in
-    /// proportion to the difference, not to the size.
+    /// Calls `found`, in order, with the position of each page that `other` does not share. Shared subtrees are
+    /// skipped, so the cost is proportional to the difference.
     pub(crate) fn only_here(&self, other: &Tree, found: &mut dyn FnMut(u32)) {
         let mut height = self.height;
         let (mut here, mut there) = (self.root.as_ref(), other.root.as_ref());
         let mut rest = Vec::new();
-        // The root of the lower tree corresponds to the first child of the higher one's root.
+        // The root of the shorter tree corresponds to the leftmost node at that level of the taller one.
         while height > other.height
             && let Some(Children::Inner(nodes)) = here.map(|node| &node.children)
         {
@@ -139,7 +139,7 @@ impl Drop for Tree {
     }
 }
 
-/// Frees a node and those below it that are not shared, up to a number of leaves. Adds the others to `rest`.
+/// Frees a node and its unshared descendants, up to `leaves` leaves. Pushes the remaining subtrees onto `rest`.
 fn free_below(node: Arc<Node>, leaves: &mut usize, rest: &mut Vec<Arc<Node>>) {
     if *leaves == 0 {
         return rest.push(node);
@@ -158,7 +158,7 @@ fn free_below(node: Arc<Node>, leaves: &mut usize, rest: &mut Vec<Arc<Node>>) {
     }
 }
 
-/// Returns whether a tree of this height has `position`.
+/// Returns whether a tree of this height can hold `position`.
 fn fits(position: u32, height: u32) -> bool {
     u64::from(position) >> (BITS * (height + 1)) == 0
 }
@@ -167,8 +167,8 @@ fn digit(position: u32, level: u32) -> usize {
     (position >> (BITS * level)) as usize & (WIDTH - 1)
 }
 
-/// Calls `found` for the pages below `here` that `there`, the node at the same place, does not share. `start` is the first
-/// position below both.
+/// Calls `found` for the pages below `here` that `there`, the corresponding node of the other tree, does not share.
+/// `start` is the first position that both cover.
 fn only_below(
     here: Option<&Arc<Node>>,
     there: Option<&Arc<Node>>,

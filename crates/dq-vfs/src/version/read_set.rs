@@ -1,31 +1,31 @@
-//! The pages that statements have read, for programs that want to know when a result may have changed.
+//! Read sets: the pages that a query has read, which tell a watcher when its result may have changed.
 //!
-//! A query is a function of the pages that it reads: as long as each of them is the same, it finds the same pages, and
-//! returns the same rows. SQLite fetches a page of the main file each time it needs it. Only page 1 stays in its cache,
-//! with the schema, so that page always counts as read.
+//! A query is a function of the pages it reads: while they are unchanged, it visits the same pages and returns the same
+//! rows. SQLite fetches a page from the main file every time it needs it. The exception is page 1, which it caches
+//! along with the schema, so page 1 is always in the set.
 
 use std::cell::{Cell, RefCell};
 
 use crate::PageNo;
 
-/// Number of entries at which duplicates are removed for the first time.
+/// Length at which the set is first deduplicated.
 const FIRST_CHECK: usize = 256;
 
-/// Notes page numbers while it is on.
+/// Records the numbers of the pages read between [`ReadSet::begin`] and [`ReadSet::end`].
 #[derive(Default)]
 pub(crate) struct ReadSet {
     is_on: Cell<bool>,
-    /// Scans fetch a page several times in a row.
+    /// The last page recorded. Scans fetch the same page several times in a row.
     last: Cell<u32>,
     pages: RefCell<Vec<PageNo>>,
-    /// The length at which duplicates are removed.
+    /// Length at which the set is next deduplicated.
     check_at: Cell<usize>,
     most: Cell<usize>,
     is_over: Cell<bool>,
 }
 
 impl ReadSet {
-    /// Notes pages from now on, up to this number of distinct ones.
+    /// Starts recording, up to `limit` distinct pages.
     pub(crate) fn begin(&self, most: usize) {
         self.pages.replace(vec![PageNo(1)]);
         self.check_at.set(FIRST_CHECK);
@@ -35,7 +35,7 @@ impl ReadSet {
         self.is_on.set(true);
     }
 
-    /// Ends it. Returns the pages in order, or `None` if there were too many.
+    /// Stops recording. Returns the pages in order, or `None` if there were too many.
     pub(crate) fn end(&self) -> Option<Vec<PageNo>> {
         self.is_on.set(false);
         self.remove_duplicates();
@@ -43,7 +43,7 @@ impl ReadSet {
         (!self.is_over.get()).then_some(pages)
     }
 
-    /// Notes a read of something that any transaction may change, such as the number of pages.
+    /// Records a read of something that any transaction may change, such as the page count.
     pub(crate) fn note_all(&self) {
         self.is_over.set(true);
     }

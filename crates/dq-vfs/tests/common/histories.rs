@@ -1,6 +1,6 @@
-//! A model of databases whose versions do not continue each other: commits that are given up, leaderships that end, databases
-//! that are deleted and created again, snapshots. Connections that survive all of that are compared with SQLite on a file that
-//! has seen only the valid transactions.
+//! A model of a database whose history is broken by discarded commits, lost leadership, deletion and re-creation, and
+//! snapshots. Connections that live through all of this are compared with stock SQLite on a file that has seen only the
+//! valid transactions.
 
 #![allow(unreachable_pub, reason = "a module of tests")]
 
@@ -27,7 +27,7 @@ impl Client {
     /// Runs a statement that stays prepared.
     fn run(&mut self, access: Access, sql: &str) -> Result<Rows, Error> {
         self.db.grant(access);
-        // SQLite refuses some statements, such as the creation of a table that exists, without a look at the schema cookie.
+        // SQLite rejects some statements, such as creating an existing table, without checking the schema cookie.
         execute(&mut self.db, "SELECT count(*) FROM sqlite_schema")?;
         if !self.prepared.contains_key(sql) {
             let stmt = self.db.prepare(sql.as_bytes())?.stmt.expect("a statement");
@@ -70,7 +70,7 @@ impl Histories {
         }
     }
 
-    /// One leadership: transactions that are all valid or all void in the end.
+    /// Runs one leader's term. Its transactions are either all committed or all discarded.
     fn leadership(&mut self) {
         let (committed, logged) = (self.node.head.clone(), self.node.log.len());
         self.stock.execute("BEGIN").unwrap();
@@ -107,7 +107,7 @@ impl Histories {
         self.compare(ours, sql);
     }
 
-    /// The transaction commits in its connection, and becomes no version.
+    /// Commits a transaction on its connection but never publishes it.
     fn give_up(&mut self, who: usize, sql: &str) {
         self.note(&format!("{who}: {sql}, which is given up"));
         self.stock.execute("SAVEPOINT void").unwrap();
@@ -131,7 +131,7 @@ impl Histories {
         self.compare(ours, &sql);
     }
 
-    /// A follower gets the leader's transactions as entries, pieces or a snapshot, and is read.
+    /// Replicates to the follower through log entries, chunks or a snapshot, then reads from it.
     fn follow(&mut self) {
         let log = std::mem::take(&mut self.node.log);
         if self.random.one_in(4) {
@@ -154,7 +154,7 @@ impl Histories {
         }
         let sql = self.query();
         for who in 0..self.readers.len() {
-            // The others find several versions later what has changed.
+            // Readers that are skipped see the changes several versions later.
             if self.random.one_in(2) {
                 self.note(&format!("reader {who}: {sql}"));
                 let reader = &mut self.readers[who];
@@ -165,7 +165,7 @@ impl Histories {
         }
     }
 
-    /// Deletes the database and begins another one of the same name.
+    /// Deletes the database and creates another of the same name.
     fn recreate(&mut self) {
         self.note("the database is deleted");
         let mut db = self.node.open();
@@ -202,7 +202,7 @@ impl Histories {
         format!("SELECT * FROM t{}", self.random.below(3))
     }
 
-    /// Runs a statement in SQLite as well, and compares the results.
+    /// Runs a statement on stock SQLite too, and compares the results.
     fn compare(&self, ours: Result<Rows, Error>, sql: &str) {
         let story = || self.trail[self.trail.len().saturating_sub(30)..].join("\n");
         assert_eq!(ours, self.stock.execute(sql), "\n{}", story());
@@ -213,7 +213,7 @@ impl Histories {
     }
 }
 
-/// Runs so many leaderships. Panics if a connection reads or writes something else than SQLite.
+/// Runs `leaderships` terms. Panics if a connection's results differ from stock SQLite's.
 pub fn run(seed: u64, leaderships: u64) {
     let mut histories = Histories::new(seed);
     for _ in 0..leaderships {

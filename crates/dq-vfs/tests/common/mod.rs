@@ -86,7 +86,7 @@ impl Node {
         self.holder.is_none_or(|holder| holder == who)
     }
 
-    /// Lets connection `who` keep the write lock after a job, as long as its transaction writes.
+    /// Lets connection `who` keep the write lock after a job if it has an open write transaction.
     pub fn update_holder(&mut self, who: usize, db: &Db) {
         if db.txn_state() == TxnState::Write {
             self.holder = Some(who);
@@ -95,7 +95,7 @@ impl Node {
         }
     }
 
-    /// Checks a write set, and makes the next head of it: every node must get the same size from it.
+    /// Applies a write set to the head, after checking that every node would derive the same size from it.
     #[track_caller]
     pub fn advance(&mut self, write_set: &WriteSet) {
         let (pages, size) = (&write_set.pages, write_set.page_count);
@@ -113,7 +113,7 @@ impl Node {
         assert_eq!(self.head.fingerprint(), applied.fingerprint());
     }
 
-    /// Makes versions of the commits of `db`.
+    /// Turns the commits of `db` into versions. Returns how many there were.
     pub fn publish(&mut self, db: &mut Db) -> usize {
         let write_sets = db.take_captures();
         let count = write_sets.len();
@@ -192,7 +192,7 @@ pub fn prepare(db: &mut Db, sql: &str) -> Stmt {
     db.prepare(sql.as_bytes()).unwrap().stmt.unwrap()
 }
 
-/// Runs all statements of `sql` under the present grant. Returns the rows of the last one.
+/// Runs all statements of `sql` under the current grant. Returns the rows of the last one.
 pub fn execute(db: &mut Db, sql: &str) -> Result<Rows, Error> {
     let mut rest = sql.as_bytes();
     let mut rows = Vec::new();
@@ -247,7 +247,7 @@ impl From<&str> for Value {
     }
 }
 
-/// A random number generator that a seed makes reproducible.
+/// A seeded xorshift random number generator.
 pub struct Random(u64);
 
 impl Random {

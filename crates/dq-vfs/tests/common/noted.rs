@@ -1,7 +1,7 @@
-//! All kinds of queries on all kinds of storage, whose noted pages decide whether they are run again.
+//! A model of watches: many kinds of query on many kinds of table, each rerun only when a page in its read set changes.
 //!
-//! After each random transaction, another connection runs every query. One that was not run again, as none of its pages has
-//! changed, must still have the right rows.
+//! After each random transaction, a separate connection runs every query as an oracle. A watch that was not rerun must
+//! still have the right rows.
 
 #![allow(unreachable_pub, reason = "a module of tests")]
 
@@ -101,7 +101,7 @@ impl Watch {
         }
     }
 
-    /// Runs the query, with the statement of the last time.
+    /// Runs the query, reusing its prepared statement.
     fn run(&mut self, db: &mut Db, version: &Version) {
         db.grant_noted(version.clone(), usize::MAX);
         let rows = self.rows(db);
@@ -124,13 +124,13 @@ impl Watch {
     }
 }
 
-/// Returns the watches after so many transactions.
+/// Runs `steps` transactions and returns the watches.
 pub fn run(seed: u64, steps: u64) -> Vec<Watch> {
     let mut random = Random::new(seed);
     let mut node = Node::new();
     let (mut writer, mut watcher, mut judge) = (node.open(), node.open(), node.open());
     if random.one_in(2) {
-        // Pages move when others become free.
+        // Auto-vacuum relocates pages when others are freed.
         node.must(&mut writer, "PRAGMA auto_vacuum = FULL; VACUUM");
     }
     node.must(&mut writer, SCHEMA);
@@ -220,7 +220,7 @@ fn statement(random: &mut Random, step: u64) -> String {
             y + 3
         ),
         18 if x < 50 => format!("DELETE FROM place WHERE id = {id}"),
-        // SQLite writes texts of the same length in place: of a long one, only an overflow page changes.
+        // SQLite overwrites a value of the same length in place, so for a long one only an overflow page changes.
         18 => format!(
             "UPDATE note SET text = substr(text, 1, 8999) || printf('%07d', {step}) || substr(text, 9007)
              WHERE id BETWEEN 40 AND 60 AND length(text) > 9100"

@@ -1,4 +1,4 @@
-//! SQLite with its own VFS and ordinary files, for comparison.
+//! Stock SQLite, with its own VFS and ordinary files, as an oracle.
 
 #![allow(dead_code, reason = "each test file uses its part")]
 #![allow(unreachable_pub, reason = "a module of tests")]
@@ -39,7 +39,7 @@ impl Drop for Folder {
     }
 }
 
-/// A new database of this VFS, and one of SQLite's own, on which the same statements run.
+/// Two new databases, one on this VFS and one on stock SQLite, that run the same statements.
 pub struct Both {
     node: Node,
     ours: Db,

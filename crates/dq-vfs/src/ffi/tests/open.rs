@@ -1,4 +1,4 @@
-//! A file of the VFS, with its functions as methods.
+//! A safe wrapper around an open VFS file.
 
 use super::*;
 
