@@ -6,7 +6,7 @@ use common::{Node, Value, code, execute, failure, prepare};
 use dq_vfs::{BindRef, ColumnRef, Db, Step, Version, Write};
 
 #[test]
-fn what_one_connection_commits_another_reads_after_publication() {
+fn published_commit_is_visible_to_others() {
     let mut node = Node::new();
     let (mut a, mut b) = (node.open(), node.open());
     node.must(&mut a, "CREATE TABLE t (x); INSERT INTO t VALUES (1), (2)");
@@ -17,18 +17,18 @@ fn what_one_connection_commits_another_reads_after_publication() {
 }
 
 #[test]
-fn without_a_slot_a_write_is_busy_and_asks_for_it() {
+fn write_without_slot_is_busy() {
     let (node, mut db) = Node::with("CREATE TABLE t (x)");
     db.grant(node.read_grant());
     assert_eq!(code(&mut db, "INSERT INTO t VALUES (1)"), 5);
     assert!(db.wanted_write());
-    assert!(!db.wanted_write(), "told once");
+    assert!(!db.wanted_write(), "it is reported once");
     assert_eq!(execute(&mut db, "SELECT * FROM t").unwrap().len(), 0);
     assert!(!db.wanted_write());
 }
 
 #[test]
-fn a_read_transaction_that_fell_behind_cannot_write() {
+fn stale_read_transaction_cannot_write() {
     let mut node = Node::new();
     let (mut a, mut b) = (node.open(), node.open());
     node.must(&mut a, "CREATE TABLE t (x)");
@@ -45,7 +45,7 @@ fn a_read_transaction_that_fell_behind_cannot_write() {
 }
 
 #[test]
-fn a_refused_commit_rolls_back_and_keeps_its_code() {
+fn refused_commit_rolls_back_with_its_code() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     let refuse = Write::Refuse { code: 10250 };
     db.grant(node.grant_with(refuse));
@@ -63,7 +63,7 @@ fn a_refused_commit_rolls_back_and_keeps_its_code() {
 }
 
 #[test]
-fn a_transaction_begun_while_commits_are_refused_commits_when_they_are_not() {
+fn transaction_commits_once_refusal_ends() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     db.grant(node.grant_with(Write::Refuse { code: 10250 }));
     execute(&mut db, "BEGIN; INSERT INTO t VALUES (1)").unwrap();
@@ -73,7 +73,7 @@ fn a_transaction_begun_while_commits_are_refused_commits_when_they_are_not() {
 }
 
 #[test]
-fn a_commit_without_a_slot_stays_open_for_another_try() {
+fn commit_without_slot_can_be_retried() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x); BEGIN; INSERT INTO t VALUES (1)");
     db.grant(node.read_grant());
     assert_eq!(code(&mut db, "COMMIT"), 5);
@@ -83,7 +83,7 @@ fn a_commit_without_a_slot_stays_open_for_another_try() {
 }
 
 #[test]
-fn two_commits_of_one_job_build_on_each_other() {
+fn commits_in_one_job_build_on_each_other() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     db.grant(node.grant());
     let sql = "INSERT INTO t VALUES (1); INSERT INTO t SELECT x + 1 FROM t; SELECT sum(x) FROM t";
@@ -94,7 +94,7 @@ fn two_commits_of_one_job_build_on_each_other() {
 }
 
 #[test]
-fn commits_that_were_not_published_never_happened() {
+fn unpublished_commits_are_discarded() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     db.grant(node.grant());
     let sql = "INSERT INTO t VALUES (1); INSERT INTO t VALUES (2)";
@@ -107,7 +107,7 @@ fn commits_that_were_not_published_never_happened() {
 }
 
 #[test]
-fn names_that_sqlite_would_not_open_here_are_refused() {
+fn special_names_are_rejected() {
     let node = Node::new();
     let (longest, too_long) = ("x".repeat(504), "x".repeat(505));
     for name in ["", ":memory:", "a\0b", "x-wal", "x-journal", &too_long] {
@@ -126,14 +126,14 @@ fn names_that_sqlite_would_not_open_here_are_refused() {
 }
 
 #[test]
-fn a_version_without_pages_cannot_be_opened() {
+fn version_without_pages_cannot_be_opened() {
     let node = Node::new();
     let nothing = Version::from_pages(common::next_number(), []);
     assert_eq!(Db::open(&node.vfs, b"test", nothing).unwrap_err().code, 26);
 }
 
 #[test]
-fn settings_are_those_of_dqlite() {
+fn settings_match_dqlite() {
     let (mut node, mut db) = Node::opened();
     for (pragma, value) in [
         ("journal_mode", Value::from("wal")),
@@ -151,7 +151,7 @@ fn settings_are_those_of_dqlite() {
 }
 
 #[test]
-fn a_statement_that_depends_on_a_number_is_not_prepared_again_for_the_same_number() {
+fn rebinding_same_integer_does_not_reprepare() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (a INTEGER PRIMARY KEY, b)");
     node.must(&mut db, "INSERT INTO t VALUES (1, 'x'), (2, 'y'), (3, 'z')");
     db.grant(node.read_grant());
@@ -191,7 +191,7 @@ fn a_statement_that_depends_on_a_number_is_not_prepared_again_for_the_same_numbe
 }
 
 #[test]
-fn writers_that_take_turns_read_none_of_their_old_frames() {
+fn alternating_writers_ignore_stale_frames() {
     let mut node = Node::new();
     let mut dbs = [node.open(), node.open()];
     node.must(
@@ -210,12 +210,12 @@ fn writers_that_take_turns_read_none_of_their_old_frames() {
         node.must(db, if n % 7 == 0 { spilled } else { plain });
         assert_eq!(node.integer(db, "SELECT n FROM t"), n);
     }
-    let is_sound = "SELECT integrity_check = 'ok' FROM pragma_integrity_check";
-    assert_eq!(node.integer(&mut dbs[0], is_sound), 1);
+    let is_intact = "SELECT integrity_check = 'ok' FROM pragma_integrity_check";
+    assert_eq!(node.integer(&mut dbs[0], is_intact), 1);
 }
 
 #[test]
-fn a_statement_that_is_prepared_again_keeps_its_text_and_gets_the_new_columns() {
+fn reprepared_statement_gets_new_columns() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     let sql = "SELECT * FROM t WHERE x IS NOT ?";
     db.grant(node.read_grant());

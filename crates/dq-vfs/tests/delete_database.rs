@@ -16,7 +16,7 @@ fn filled() -> (Node, dq_vfs::Db) {
 }
 
 #[test]
-fn in_a_transaction_of_its_own_it_leaves_an_empty_database_for_all() {
+fn delete_empties_database_for_all_connections() {
     let (mut node, mut db) = filled();
     let mut other = node.open();
     node.must(&mut other, "SELECT count(*) FROM t");
@@ -37,7 +37,7 @@ fn in_a_transaction_of_its_own_it_leaves_an_empty_database_for_all() {
 }
 
 #[test]
-fn the_next_write_makes_it_a_database_again() {
+fn write_after_delete_recreates_database() {
     let (mut node, mut db) = filled();
     let mut other = node.open();
     node.must(&mut db, DELETE);
@@ -50,7 +50,7 @@ fn the_next_write_makes_it_a_database_again() {
 }
 
 #[test]
-fn statements_of_the_same_job_find_the_empty_database() {
+fn delete_is_visible_in_the_same_job() {
     let (mut node, mut db) = filled();
     let sql = format!("{DELETE}; CREATE TABLE u (y); INSERT INTO u VALUES (1); SELECT * FROM u");
     assert_eq!(node.integer(&mut db, &sql), 1);
@@ -61,7 +61,7 @@ fn statements_of_the_same_job_find_the_empty_database() {
 }
 
 #[test]
-fn outside_of_a_write_transaction_it_is_an_error() {
+fn delete_needs_a_write_transaction() {
     let (mut node, mut db) = filled();
     let text = "PRAGMA delete_database must be run in a write transaction. \
                  Use BEGIN IMMEDIATE to start one.";
@@ -74,7 +74,7 @@ fn outside_of_a_write_transaction_it_is_an_error() {
 }
 
 #[test]
-fn with_other_changes_it_is_ignored_and_they_are_kept() {
+fn delete_is_ignored_with_other_changes() {
     let (mut node, mut db) = filled();
     for sql in [
         "BEGIN IMMEDIATE; PRAGMA delete_database; INSERT INTO t VALUES (2); COMMIT",
@@ -87,7 +87,7 @@ fn with_other_changes_it_is_ignored_and_they_are_kept() {
 }
 
 #[test]
-fn with_changes_that_were_spilled_it_is_an_error() {
+fn delete_fails_after_spilled_changes() {
     let (mut node, mut db) = filled();
     let sql = "PRAGMA cache_size = 5; BEGIN; INSERT INTO t VALUES (zeroblob(500000)); \
                PRAGMA delete_database";
@@ -99,7 +99,7 @@ fn with_changes_that_were_spilled_it_is_an_error() {
 }
 
 #[test]
-fn a_rollback_takes_it_back() {
+fn rollback_cancels_delete() {
     let (mut node, mut db) = filled();
     let commits = node.log.len();
     node.must(&mut db, "BEGIN IMMEDIATE; PRAGMA delete_database; ROLLBACK");
@@ -112,7 +112,7 @@ fn a_rollback_takes_it_back() {
 }
 
 #[test]
-fn a_refused_commit_deletes_nothing() {
+fn refused_commit_deletes_nothing() {
     let (mut node, mut db) = filled();
     for write in [Write::Refuse { code: 10250 }, Write::None] {
         node.must(&mut db, "BEGIN IMMEDIATE; PRAGMA delete_database");
@@ -125,7 +125,7 @@ fn a_refused_commit_deletes_nothing() {
 }
 
 #[test]
-fn a_reader_in_a_transaction_keeps_what_was_there() {
+fn open_reader_keeps_its_snapshot() {
     let (mut node, mut db) = filled();
     let mut reader = node.open();
     node.must(&mut reader, "BEGIN; SELECT * FROM t");
@@ -136,7 +136,7 @@ fn a_reader_in_a_transaction_keeps_what_was_there() {
 }
 
 #[test]
-fn a_cursor_of_the_same_connection_reads_on_but_cannot_write() {
+fn open_cursor_keeps_reading_but_cannot_write() {
     let (mut node, mut db) = filled();
     node.must(&mut db, "INSERT INTO t VALUES (1), (2)");
     db.grant(node.grant());

@@ -52,7 +52,7 @@ impl World {
     fn step(&mut self) {
         let who = self.random.below(CONNECTIONS as u64) as usize;
         if self.random.one_in(60) {
-            self.set_head_back();
+            self.roll_back_head();
         }
         if self.random.one_in(100) {
             self.connections[who] = (None, self.node.open());
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    fn set_head_back(&mut self) {
+    fn roll_back_head(&mut self) {
         let keep = 1 + self.random.below(self.history.len() as u64) as usize;
         self.history.truncate(keep);
         self.node.head = self.history[keep - 1].clone();
@@ -198,7 +198,7 @@ fn transaction(random: &mut Random) -> String {
 }
 
 #[test]
-fn every_version_keeps_the_invariant_whatever_happens_to_connections() {
+fn invariant_survives_connection_faults() {
     let (seed, steps) = seed_and_steps(1_500);
     println!("DQ_VFS_SEED={seed} DQ_VFS_STEPS={steps}");
     let mut world = World::new(seed);

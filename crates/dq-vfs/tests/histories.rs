@@ -12,7 +12,7 @@ use common::{Node, execute, next_number, seed_and_steps};
 use dq_vfs::Version;
 
 #[test]
-fn surviving_connections_read_and_write_what_is_valid() {
+fn connections_match_sqlite_across_histories() {
     let (first, leaderships) = seed_and_steps(1_000);
     for seed in first..first + 3 {
         println!("DQ_VFS_SEED={seed} DQ_VFS_STEPS={leaderships}");
@@ -21,7 +21,7 @@ fn surviving_connections_read_and_write_what_is_valid() {
 }
 
 #[test]
-fn a_statement_after_a_transaction_finds_another_schema_in_the_same_job() {
+fn schema_reloads_after_transaction_in_same_job() {
     let mut node = Node::new();
     let (mut writer, mut reader) = (node.open(), node.open());
     node.must(&mut writer, "CREATE TABLE t (x); INSERT INTO t VALUES (1)");

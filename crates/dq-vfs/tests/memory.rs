@@ -7,10 +7,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use common::{Node, Random, next_number, prepare};
 use dq_vfs::{Page, PageNo, Step, Version, live_pages, resident_bytes};
 
-static TURN: Mutex<()> = Mutex::new(());
+static SERIAL: Mutex<()> = Mutex::new(());
 
-fn turn() -> MutexGuard<'static, ()> {
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+fn serial() -> MutexGuard<'static, ()> {
+    SERIAL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Allowance for the pages of empty databases created elsewhere, and the page of zeros.
@@ -23,8 +23,8 @@ fn check_live_below(end: usize) {
 }
 
 #[test]
-fn all_pages_are_freed_with_the_last_holder() {
-    let _turn = turn();
+fn pages_are_freed_with_the_last_reference() {
+    let _serial = serial();
     let before = live_pages();
     {
         let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
@@ -39,8 +39,8 @@ fn all_pages_are_freed_with_the_last_holder() {
 }
 
 #[test]
-fn an_idle_connection_pins_nothing() {
-    let _turn = turn();
+fn idle_connection_pins_nothing() {
+    let _serial = serial();
     let (mut node, mut writer) =
         Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (zeroblob(4000000))");
     let mut idle: Vec<_> = (0..10).map(|_| node.open()).collect();
@@ -57,8 +57,8 @@ fn an_idle_connection_pins_nothing() {
 }
 
 #[test]
-fn a_reader_holds_its_version_until_its_statement_ends() {
-    let _turn = turn();
+fn reader_pins_version_until_statement_ends() {
+    let _serial = serial();
     let (mut node, mut writer) =
         Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1), (zeroblob(4000000))");
     let mut reader = node.open();
@@ -79,8 +79,8 @@ fn a_reader_holds_its_version_until_its_statement_ends() {
 }
 
 #[test]
-fn a_large_transaction_leaves_nothing_behind_in_its_connection() {
-    let _turn = turn();
+fn large_transaction_retains_no_pages() {
+    let _serial = serial();
     let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     node.must(&mut db, "INSERT INTO t VALUES (zeroblob(4000000))");
     let mut other = node.open();
@@ -91,8 +91,8 @@ fn a_large_transaction_leaves_nothing_behind_in_its_connection() {
 }
 
 #[test]
-fn shrinking_an_idle_connection_drops_its_frames_and_harms_nothing() {
-    let _turn = turn();
+fn shrink_drops_frames_safely() {
+    let _serial = serial();
     let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     for i in 0..100 {
         node.must(&mut db, "INSERT INTO t VALUES (1)");
@@ -111,8 +111,8 @@ fn shrinking_an_idle_connection_drops_its_frames_and_harms_nothing() {
 }
 
 #[test]
-fn memory_goes_back_to_the_operating_system() {
-    let _turn = turn();
+fn memory_returns_to_the_operating_system() {
+    let _serial = serial();
     let before = resident_bytes();
     let pages = 20_000;
     let mut version = Version::empty(next_number());
@@ -157,8 +157,8 @@ fn memory_goes_back_to_the_operating_system() {
 /// A process is limited to 65,530 mappings, and needs some for other things.
 #[cfg(target_os = "linux")]
 #[test]
-fn pages_take_few_mappings() {
-    let _turn = turn();
+fn pages_use_few_mappings() {
+    let _serial = serial();
     let mappings = || {
         let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
         maps.lines().count()

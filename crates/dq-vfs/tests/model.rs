@@ -10,7 +10,7 @@ mod stock;
 use common::{Node, Random, Rows, execute, next_number, next_row, seed_and_steps};
 use dq_vfs::{Db, Error, PageNo, Stmt, TxnState, Version};
 use std::collections::BTreeMap;
-use stock::{Folder, Stock, StockStmt};
+use stock::{Stock, StockStmt, TempDir};
 
 const CONNECTIONS: usize = 3;
 
@@ -27,7 +27,7 @@ struct Model {
     node: Node,
     pairs: Vec<Pair>,
     random: Random,
-    trail: Vec<String>,
+    steps_taken: Vec<String>,
     refused: u64,
     /// Old versions with their fingerprints.
     kept: Vec<(Version, u64)>,
@@ -84,10 +84,10 @@ impl Model {
                 self.advance_cursor(who);
             }
             (Err(ours), Err(stock)) => {
-                assert_eq!(ours, stock, "{}", self.story());
+                assert_eq!(ours, stock, "{}", self.recent_steps());
                 self.end_job(who);
             }
-            _ => panic!("only one side prepares: {}", self.story()),
+            _ => panic!("only one side prepares: {}", self.recent_steps()),
         }
     }
 
@@ -103,7 +103,7 @@ impl Model {
             };
             let ours = next_row(ours);
             let stock = stock.step();
-            assert_eq!(ours, stock, "{}", self.story());
+            assert_eq!(ours, stock, "{}", self.recent_steps());
             if !matches!(ours, Ok(Some(_))) {
                 self.pairs[who].cursor = None;
             }
@@ -148,7 +148,7 @@ impl Model {
         if ours.as_ref().is_err_and(|error| error.code & 0xff == 5) {
             self.refused += 1;
         }
-        assert_eq!(ours, stock, "{}", self.story());
+        assert_eq!(ours, stock, "{}", self.recent_steps());
         let Pair { ours, stock, .. } = &self.pairs[who];
         let ours = (ours.autocommit(), ours.changes(), ours.last_insert_rowid());
         let stock = (
@@ -156,7 +156,7 @@ impl Model {
             stock.changes(),
             stock.last_insert_rowid(),
         );
-        assert_eq!(ours, stock, "{}", self.story());
+        assert_eq!(ours, stock, "{}", self.recent_steps());
     }
 
     /// Checks that an old version has not changed, and that its fingerprint matches its content.
@@ -252,19 +252,19 @@ impl Model {
     }
 
     fn note(&mut self, who: usize, text: &str) {
-        self.trail.push(format!("{who}: {text}"));
+        self.steps_taken.push(format!("{who}: {text}"));
     }
 
     /// Returns the last statements before a failure.
-    fn story(&self) -> String {
-        let start = self.trail.len().saturating_sub(40);
-        format!("\n{}", self.trail[start..].join("\n"))
+    fn recent_steps(&self) -> String {
+        let start = self.steps_taken.len().saturating_sub(40);
+        format!("\n{}", self.steps_taken[start..].join("\n"))
     }
 }
 
 fn run(name: &str, auto_vacuum: &str, seed: u64, steps: u64) {
     println!("DQ_VFS_SEED={seed} DQ_VFS_STEPS={steps}");
-    let folder = Folder::new(name);
+    let dir = TempDir::new(name);
     let mut node = Node::new();
     let setup = format!(
         "PRAGMA auto_vacuum={auto_vacuum}; VACUUM; \
@@ -275,7 +275,7 @@ fn run(name: &str, auto_vacuum: &str, seed: u64, steps: u64) {
     let mut pairs = Vec::new();
     for i in 0..CONNECTIONS {
         let mut ours = node.open();
-        let stock = Stock::open(&folder.path().join("db"));
+        let stock = Stock::open(&dir.path().join("db"));
         if i == 0 {
             node.must(&mut ours, &setup);
             stock.execute(&setup).unwrap();
@@ -292,7 +292,7 @@ fn run(name: &str, auto_vacuum: &str, seed: u64, steps: u64) {
         node,
         pairs,
         random,
-        trail: Vec::new(),
+        steps_taken: Vec::new(),
         refused: 0,
         kept: Vec::new(),
     };
@@ -301,7 +301,7 @@ fn run(name: &str, auto_vacuum: &str, seed: u64, steps: u64) {
     println!("{steps} steps, {commits} commits, {refused} refused with BUSY");
     assert!(
         model.refused > steps / 50,
-        "the connections got into each other's way"
+        "the connections must contend for the write lock"
     );
     for who in 0..CONNECTIONS {
         model.pairs[who].cursor = None;
@@ -318,13 +318,13 @@ fn run(name: &str, auto_vacuum: &str, seed: u64, steps: u64) {
 }
 
 #[test]
-fn random_sql_has_the_same_results_as_on_stock_sqlite() {
+fn random_sql_matches_stock_sqlite() {
     let (seed, steps) = seed_and_steps(3_000);
     run("model", "none", seed, steps);
 }
 
 #[test]
-fn random_sql_with_auto_vacuum_has_the_same_results_as_on_stock_sqlite() {
+fn random_sql_with_auto_vacuum_matches_stock_sqlite() {
     let (seed, steps) = seed_and_steps(2_000);
     run("model-full", "full", seed + 1, steps);
     run("model-incremental", "incremental", seed + 2, steps);

@@ -9,7 +9,7 @@ mod queries;
 use common::seed_and_steps;
 
 #[test]
-fn no_change_of_a_result_is_missed() {
+fn read_sets_miss_no_changes() {
     let (first, steps) = seed_and_steps(600);
     let mut changes = vec![0; queries::QUERIES.len()];
     for seed in first..first + 2 {

@@ -44,10 +44,10 @@ fn blocks() -> usize {
 }
 
 #[test]
-fn pages_beyond_the_limit_lie_in_a_file() {
+fn pages_spill_beyond_the_memory_limit() {
     match std::env::var(CHILD).as_deref() {
-        Ok("pages") => return lose_pages(),
-        Ok(_) => return lose_view(),
+        Ok("pages") => return read_truncated_pages(),
+        Ok(_) => return read_truncated_view(),
         Err(_) => {}
     }
     // The file is created only when it is needed. Without a valid directory, pages stay in memory.
@@ -78,15 +78,15 @@ fn pages_beyond_the_limit_lie_in_a_file() {
     assert_eq!(page_file_bytes(), 0);
     assert!(blocks() <= 3 * MIB, "{}", blocks());
 
-    wait_for_no_disk();
+    check_budget_does_not_block();
 
     for what in ["pages", "view"] {
         let mut child = Command::new(std::env::current_exe().unwrap());
-        child.args(["--exact", "pages_beyond_the_limit_lie_in_a_file"]);
+        child.args(["--exact", "pages_spill_beyond_the_memory_limit"]);
         let child = child.env(CHILD, what).output().unwrap();
-        let said = String::from_utf8_lossy(&child.stderr).into_owned();
-        assert_eq!(child.status.code(), Some(1), "{said}");
-        assert!(said.contains("cannot be read back"), "{said}");
+        let stderr = String::from_utf8_lossy(&child.stderr).into_owned();
+        assert_eq!(child.status.code(), Some(1), "{stderr}");
+        assert!(stderr.contains("cannot be read back"), "{stderr}");
     }
 }
 
@@ -103,7 +103,7 @@ fn page_out(version: &Version) {
 }
 
 /// Checks that a statement with a step budget does not block on non-resident pages.
-fn wait_for_no_disk() {
+fn check_budget_does_not_block() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (i INTEGER PRIMARY KEY, x)");
     let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 8000)";
     let insert = format!("INSERT INTO t {rows} SELECT i, zeroblob(3900) FROM n");
@@ -142,20 +142,20 @@ fn view() -> (File, FileView) {
 }
 
 #[test]
-fn a_view_has_the_bytes_of_its_file() {
+fn view_maps_its_file() {
     let (file, view) = view();
     drop(file);
     assert!(view.as_ref() == vec![7; 1_000_000]);
 }
 
-fn lose_view() {
+fn read_truncated_view() {
     let (file, view) = view();
     file.set_len(0).unwrap();
     unreachable!("the file is empty, and begins with {}", view.as_ref()[0]);
 }
 
 /// Reads pages whose backing file has been truncated.
-fn lose_pages() {
+fn read_truncated_pages() {
     limit_page_memory(MIB, &std::env::temp_dir());
     let pages = pages(0..1000);
     let file = File::options().write(true).open(page_file().unwrap());

@@ -34,7 +34,7 @@ const OTHER: &str =
                      PRAGMA user_version = 7";
 
 #[test]
-fn the_pages_become_the_database_for_all_connections() {
+fn put_pages_replaces_database_for_all_connections() {
     let bytes = pages(OTHER);
     for before in [
         "SELECT 1",
@@ -62,7 +62,7 @@ fn the_pages_become_the_database_for_all_connections() {
 }
 
 #[test]
-fn a_rollback_and_a_refused_commit_change_nothing() {
+fn failed_replacement_changes_nothing() {
     let bytes = pages(OTHER);
     let (mut node, mut db) = Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     let before = content(&node.head);
@@ -94,7 +94,7 @@ fn a_rollback_and_a_refused_commit_change_nothing() {
 }
 
 #[test]
-fn a_replacement_above_the_limit_of_a_transaction_is_refused() {
+fn replacement_respects_the_page_limit() {
     let bytes = pages(OTHER);
     let (mut node, mut db) = Node::opened();
     db.set_page_limit(4);

@@ -9,7 +9,7 @@ use common::{Node, Value, prepare};
 use dq_vfs::{ColumnRef, Db, SCHEMA_STEPS, Step, Stmt};
 
 #[test]
-fn large_schema_is_loaded_by_the_first_statement_with_a_notice() {
+fn large_schema_loads_lazily_with_a_notice() {
     let tables: String = (0..1000)
         .map(|n| format!("CREATE TABLE t{n} (a);"))
         .collect();
@@ -30,7 +30,7 @@ fn large_schema_is_loaded_by_the_first_statement_with_a_notice() {
 }
 
 #[test]
-fn statistics_survive_an_interrupt_at_any_step_of_loading_them() {
+fn statistics_survive_interrupted_loading() {
     let (mut node, mut db) = Node::with(
         "CREATE TABLE t (owner, state); CREATE INDEX by_owner ON t (owner); CREATE INDEX by_state ON t (state);
          WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2000) INSERT INTO t SELECT i / 10, i % 2 FROM n",
@@ -69,7 +69,7 @@ fn first_integer(node: &Node, db: &mut Db, stmt: &mut Stmt) -> Option<i64> {
 }
 
 #[test]
-fn statements_that_open_no_table_follow_schema_changes() {
+fn tableless_statements_follow_schema_changes() {
     let view = |n: i64| format!("CREATE VIEW v AS WITH c(n) AS (VALUES ({n})) SELECT * FROM c");
     let (mut node, mut own) = Node::with(&view(1));
     let mut other = node.open();
@@ -104,7 +104,7 @@ fn statements_that_open_no_table_follow_schema_changes() {
 }
 
 #[test]
-fn statements_are_not_prepared_again_without_a_schema_change() {
+fn statements_reprepare_only_on_schema_change() {
     let (mut node, mut writer) = Node::with("CREATE TABLE t (a)");
     let mut db = node.open();
     db.grant(node.read_grant());
@@ -118,7 +118,7 @@ fn statements_are_not_prepared_again_without_a_schema_change() {
 }
 
 #[test]
-fn writes_to_temp_tables_are_told_from_others() {
+fn temp_only_writes_are_recognised() {
     let (node, mut db) = Node::with(
         "CREATE TABLE t (a); CREATE TEMP TABLE scratch (a); CREATE TEMP TABLE inbox (a);
          CREATE TEMP TRIGGER forward AFTER INSERT ON inbox BEGIN INSERT INTO t VALUES (new.a); END",
@@ -204,7 +204,7 @@ fn postponed_reload_follows_the_transaction() {
 }
 
 #[test]
-fn transaction_on_temp_tables_sees_the_first_table_of_a_database() {
+fn temp_transaction_sees_first_table() {
     let (mut node, mut db) = Node::with("CREATE TEMP TABLE s (a); BEGIN; INSERT INTO s VALUES (1)");
     let mut other = node.open();
     node.must(&mut other, "CREATE TABLE t (a)");

@@ -12,7 +12,7 @@ use std::ptr::null_mut;
 use common::{Node, Value};
 use dq_vfs::Db;
 use libsqlite3_sys as sqlite;
-use stock::{Folder, Stock};
+use stock::{Stock, TempDir};
 
 const FIRST: &str = "DQ_TEST_OPENS_FIRST";
 
@@ -57,8 +57,8 @@ unsafe extern "C" fn add_functions(
 }
 
 /// Returns the process-wide settings that the application's next connection gets.
-fn settings(folder: &Folder) -> String {
-    let own = Stock::open(&folder.path().join("own.db"));
+fn settings(dir: &TempDir) -> String {
+    let own = Stock::open(&dir.path().join("own.db"));
     let pragmas = [
         "mmap_size",
         "hard_heap_limit",
@@ -94,7 +94,7 @@ fn settings(folder: &Folder) -> String {
     )
 }
 
-fn use_both(folder: &Folder) {
+fn use_both(dir: &TempDir) {
     let (mut node, mut db) = Node::with("CREATE TABLE t (a)");
     node.must(
         &mut db,
@@ -107,7 +107,7 @@ fn use_both(folder: &Folder) {
     node.must(&mut db, "INSERT INTO t VALUES (zeroblob(3000000))");
 
     // URIs are enabled here, and a client could use one to reach real files.
-    let file = folder.path().join("escaped.db");
+    let file = dir.path().join("escaped.db");
     let uri = format!("file:{}?vfs=unix&mode=rwc", file.display());
     assert_eq!(
         node.code(&mut db, &format!("ATTACH '' || '{uri}' AS o")),
@@ -134,26 +134,26 @@ fn use_both(folder: &Folder) {
 }
 
 #[test]
-fn application_keeps_its_settings_and_functions_in_either_order() {
+fn application_settings_survive_either_startup_order() {
     if let Ok(first) = std::env::var(FIRST) {
-        let folder = Folder::new("shared");
+        let dir = TempDir::new("shared");
         if first != "dq" {
-            settings(&folder);
+            settings(&dir);
         }
         if first != "alone" {
-            use_both(&folder);
+            use_both(&dir);
         }
-        return eprintln!("{}", settings(&folder));
+        return eprintln!("{}", settings(&dir));
     }
     let [alone, application, dq] = ["alone", "application", "dq"].map(|first| {
         let mut child = Command::new(std::env::current_exe().unwrap());
         let output = child.arg("--nocapture").env(FIRST, first).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(
-            output.status.success() && !said.is_empty(),
-            "{first}: {said}"
+            output.status.success() && !stderr.is_empty(),
+            "{first}: {stderr}"
         );
-        said
+        stderr
     });
     assert_eq!((&application, &dq), (&alone, &alone));
 }

@@ -13,7 +13,7 @@ const ENDLESS: &str =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT sum(i) FROM n";
 
 #[test]
-fn a_connection_moves_between_threads_with_its_statements() {
+fn connection_moves_between_threads() {
     let (node, mut db) = Node::with("CREATE TABLE t (x)");
     let stmt = prepare(&mut db, "INSERT INTO t VALUES (?)");
     let mut state = (node, db, stmt);
@@ -36,7 +36,7 @@ fn a_connection_moves_between_threads_with_its_statements() {
 }
 
 #[test]
-fn readers_on_many_threads_each_see_one_version() {
+fn concurrent_readers_each_see_one_version() {
     let (mut node, mut writer) =
         Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (0), (0), (0)");
     thread::scope(|scope| {
@@ -75,7 +75,7 @@ fn readers_on_many_threads_each_see_one_version() {
 }
 
 #[test]
-fn databases_on_many_threads_do_not_mind_each_other() {
+fn concurrent_databases_are_independent() {
     thread::scope(|scope| {
         for seed in 0..4 {
             scope.spawn(move || {
@@ -99,7 +99,7 @@ fn databases_on_many_threads_do_not_mind_each_other() {
 }
 
 #[test]
-fn a_statement_on_another_thread_than_its_connection_is_safe() {
+fn statement_is_safe_on_another_thread() {
     let (node, mut db) = Node::with("CREATE TABLE t (x); INSERT INTO t VALUES ('some text')");
     db.grant(node.read_grant());
     let mut stmt = prepare(&mut db, "SELECT x FROM t");
@@ -118,7 +118,7 @@ fn a_statement_on_another_thread_than_its_connection_is_safe() {
 }
 
 #[test]
-fn an_interrupt_from_another_thread_ends_the_statement_and_leaves_no_trace() {
+fn interrupt_rolls_back_cleanly() {
     let (mut node, mut db) = Node::with("PRAGMA cache_size = 5; CREATE TABLE t (x)");
     let handle = db.interrupt_handle();
     let insert = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) \
@@ -158,7 +158,7 @@ fn an_interrupt_from_another_thread_ends_the_statement_and_leaves_no_trace() {
 }
 
 #[test]
-fn a_connection_that_was_ended_runs_nothing_that_starts_later() {
+fn permanent_interrupt_stops_later_statements() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     db.interrupt_handle().end();
     for sql in [ENDLESS, "INSERT INTO t VALUES (1)", "SELECT 1"] {
@@ -184,7 +184,7 @@ fn a_connection_that_was_ended_runs_nothing_that_starts_later() {
 }
 
 #[test]
-fn going_over_the_budget_interrupts_with_nothing_lost() {
+fn step_budget_interrupts_without_data_loss() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     let insert = |n: u32| {
         format!(
@@ -206,7 +206,7 @@ fn going_over_the_budget_interrupts_with_nothing_lost() {
 }
 
 #[test]
-fn several_registrations_live_side_by_side() {
+fn registrations_coexist() {
     let (a, b) = (Vfs::register().unwrap(), Vfs::register().unwrap());
     let node = Node::new();
     let mut dbs = [a, b].map(|vfs| Db::open(&vfs, b"same name", node.head.clone()).unwrap());

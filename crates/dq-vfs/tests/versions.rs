@@ -7,7 +7,7 @@ mod stock;
 use common::next_number;
 use dq_vfs::{ApplyError, PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo, Version};
 use proptest::prelude::*;
-use stock::{Folder, Stock};
+use stock::{Stock, TempDir};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Returns a page filled with `fill`.
@@ -54,7 +54,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn successors_hold_what_was_written_and_leave_their_base_alone(
+    fn successors_match_the_model(
         steps in prop::collection::vec((1u32..600, prop::collection::vec((1u32..600, 0u8..4), 0..40)), 1..12),
     ) {
         let mut model: Vec<u8> = vec![9];
@@ -99,7 +99,7 @@ proptest! {
     }
 
     #[test]
-    fn applying_any_pages_never_panics_and_gives_the_size_of_page_one(
+    fn apply_takes_size_from_page_one(
         size in 0u32..40,
         numbers in prop::collection::vec(prop_oneof![0u32..50, Just(u32::MAX)], 0..20),
     ) {
@@ -123,9 +123,9 @@ proptest! {
 }
 
 #[test]
-fn the_empty_database_is_what_sqlite_makes() {
-    let folder = Folder::new("empty");
-    let path = folder.path().join("db");
+fn empty_database_matches_sqlite() {
+    let dir = TempDir::new("empty");
+    let path = dir.path().join("db");
     drop(Stock::open(&path));
     let stock = std::fs::read(&path).unwrap();
     let ours = Version::empty(next_number());
@@ -137,7 +137,7 @@ fn the_empty_database_is_what_sqlite_makes() {
 }
 
 #[test]
-fn two_empty_databases_are_equal_on_all_nodes() {
+fn empty_database_has_a_fixed_fingerprint() {
     let (a, b) = (Version::empty(1), Version::empty(2));
     assert_eq!(a.fingerprint(), b.fingerprint());
     assert_eq!(
@@ -150,7 +150,7 @@ fn two_empty_databases_are_equal_on_all_nodes() {
 }
 
 #[test]
-fn a_size_field_of_zero_means_one_page() {
+fn size_field_of_zero_means_one_page() {
     let base = Version::from_pages(next_number(), (1..=9).map(page));
     let deleted = base
         .apply(next_number(), &[(PageNo(1), page_one(0))])
@@ -161,11 +161,11 @@ fn a_size_field_of_zero_means_one_page() {
 }
 
 #[test]
-fn sizes_that_nodes_would_disagree_on_are_found() {
+fn check_size_rejects_ambiguous_sizes() {
     let base = Version::from_pages(next_number(), (1..=9).map(page));
     let one = |size| (PageNo(1), page_one(size));
     let other = |n| (PageNo(n), page(5));
-    for (pages, size, sound) in [
+    for (pages, size, is_valid) in [
         (vec![other(3)], 9, true),
         (vec![other(3)], 8, false),
         (vec![one(8)], 8, true),
@@ -175,12 +175,12 @@ fn sizes_that_nodes_would_disagree_on_are_found() {
         (vec![other(10)], 10, false),
         (vec![(PageNo(0), page(1))], 9, false),
     ] {
-        assert_eq!(base.check_size(&pages, size), sound, "{pages:?} {size}");
+        assert_eq!(base.check_size(&pages, size), is_valid, "{pages:?} {size}");
     }
 }
 
 #[test]
-fn the_page_at_the_pending_byte_counts_nothing_even_if_written() {
+fn lock_byte_page_is_ignored() {
     let end = PENDING_BYTE_PAGE.0 + 1;
     let base = Version::from_pages(next_number(), [page(1)]);
     let without = base.successor(next_number(), &[(PageNo(end), page(2))], end);
@@ -194,7 +194,7 @@ fn the_page_at_the_pending_byte_counts_nothing_even_if_written() {
 }
 
 #[test]
-fn numbers_up_to_the_largest_fit() {
+fn largest_page_number_fits() {
     let last = u32::MAX;
     let base = Version::from_pages(next_number(), [page(1)]);
     let large = base.successor(next_number(), &[(PageNo(last), page(2))], last);
@@ -207,7 +207,7 @@ fn numbers_up_to_the_largest_fit() {
 }
 
 #[test]
-fn a_successor_shares_the_pages_that_did_not_change() {
+fn successor_shares_unchanged_pages() {
     let base = Version::from_pages(next_number(), (0..200).map(|i| page(i as u8)));
     let next = base.successor(next_number(), &[(PageNo(7), page(1))], 200);
     let shared: Vec<bool> = base
@@ -219,7 +219,7 @@ fn a_successor_shares_the_pages_that_did_not_change() {
 }
 
 #[test]
-fn short_and_long_content_is_filled_and_cut() {
+fn copy_from_pads_and_truncates() {
     assert_eq!(Page::copy_from(b"ab").bytes()[..4], [b'a', b'b', 0, 0]);
     assert_eq!(Page::copy_from(&[7; 5000]).as_ref(), [7; PAGE_SIZE]);
     assert_eq!(page(1), page(1));

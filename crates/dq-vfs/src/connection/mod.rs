@@ -50,8 +50,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use libsqlite3_sys as sqlite;
 use log::error;
 
-use crate::version::builder::{Refusal, Replacement, all_pages};
-use crate::version::{damaged_page_one, deleted_page_one};
+use crate::version::builder::{Replacement, ReplacementError, all_pages};
+use crate::version::{corrupt_page_one, deleted_page_one};
 use crate::{PAGE_SIZE, Page, PageNo, Version};
 use wal::{Part, WAL_HEADER_SIZE, Wal, commit_size, frame_page_no};
 use wal_index::{HEADER_SIZE, Region};
@@ -101,7 +101,7 @@ pub struct WriteSet {
 }
 
 /// The WAL is restarted at the next pin once it has more frames than this. Each frame may keep a page alive.
-const KEPT_FRAMES: usize = 32;
+const RETAINED_FRAMES_MAX: usize = 32;
 
 /// Indexes of the locks in a WAL-index.
 const WRITE_SLOT: usize = 0;
@@ -135,7 +135,7 @@ pub(crate) struct Code(pub(crate) i32);
 pub(crate) struct Connection {
     grant: Option<Access>,
     pin: Option<Version>,
-    shown: CacheState,
+    cached: CacheState,
     /// Whether the frames are this connection's own commits, so that the cache stays valid when they are published.
     own_frames: bool,
     chain: Option<Chain>,
@@ -154,14 +154,14 @@ pub(crate) struct Connection {
     /// Number of outstanding xFetch pointers into the pinned version.
     fetched: usize,
     /// Unpinned versions that are kept alive because SQLite still had pointers into them; see `unpin_if_idle`.
-    overdue: Vec<Version>,
+    still_fetched: Vec<Version>,
     write_sets: Vec<WriteSet>,
     wanted_write: bool,
     page_limit: usize,
     /// Whether a transaction has exceeded `page_limit`.
     over_page_limit: bool,
     /// Whether the open transaction has run `PRAGMA delete_database`.
-    delete_asked: bool,
+    delete_requested: bool,
     /// The database that replaces this one when the open transaction commits.
     replacement: Replacement,
     /// Whether SQLite has started to commit the open transaction.
@@ -174,7 +174,7 @@ impl Connection {
         Connection {
             grant: None,
             pin: None,
-            shown: CacheState::Nothing,
+            cached: CacheState::Nothing,
             own_frames: false,
             chain: None,
             history: None,
@@ -185,12 +185,12 @@ impl Connection {
             read_slots: 0,
             writing: None,
             fetched: 0,
-            overdue: Vec::new(),
+            still_fetched: Vec::new(),
             write_sets: Vec::new(),
             wanted_write: false,
             page_limit: usize::MAX,
             over_page_limit: false,
-            delete_asked: false,
+            delete_requested: false,
             replacement: Replacement::default(),
             committing: false,
             mmap_size: i64::MAX,
@@ -202,33 +202,33 @@ impl Connection {
     pub(crate) fn grant(&mut self, grant: Access) {
         if self.write_sets.is_empty() && self.chain.take().is_some() {
             // The node took the write sets but did not publish them, so discard these commits.
-            self.shown = CacheState::Nothing;
-            self.history = Some(unnamed_number());
+            self.cached = CacheState::Nothing;
+            self.history = Some(internal_number());
             // An open transaction on top of them has no valid base any more.
-            self.writing = self.writing.map(|_| unnamed_number());
+            self.writing = self.writing.map(|_| internal_number());
             self.unpin_if_idle();
         }
         self.grant = Some(grant);
     }
 
     /// Returns whether SQLite must drop its cached schema before the next statement.
-    pub(crate) fn has_other_schema(&self) -> bool {
+    pub(crate) fn is_schema_stale(&self) -> bool {
         let (Some(Access { pin, .. }), Some(history)) = (&self.grant, self.history) else {
             return false;
         };
-        self.is_settled()
+        self.is_quiescent()
             && (self.schema_is_suspect
                 || history != pin.history()
                 || self.schema_cookie != Some(pin.schema_cookie()))
     }
 
     /// Makes SQLite reload the schema before the next statement that runs outside a transaction.
-    pub(crate) fn distrust_schema(&mut self) {
+    pub(crate) fn invalidate_schema(&mut self) {
         self.schema_is_suspect = true;
     }
 
     /// Records that SQLite has dropped its cached schema.
-    pub(crate) fn schema_forgotten(&mut self) {
+    pub(crate) fn schema_dropped(&mut self) {
         self.history = None;
         self.schema_cookie = None;
         self.schema_is_suspect = false;
@@ -238,25 +238,25 @@ impl Connection {
     pub(crate) fn release(&mut self) -> bool {
         self.grant = None;
         self.unpin_if_idle();
-        let large = self.is_settled() && self.wal.frame_count() > KEPT_FRAMES;
+        let large = self.is_quiescent() && self.wal.frame_count() > RETAINED_FRAMES_MAX;
         if large {
             self.wal.restart();
-            self.shown = CacheState::Nothing;
+            self.cached = CacheState::Nothing;
         }
         large
     }
 
     /// Frees memory that only serves as a cache. Returns whether SQLite may drop its page cache too.
     pub(crate) fn shrink(&mut self) -> bool {
-        if !self.is_settled() {
+        if !self.is_quiescent() {
             return false;
         }
         self.wal.restart();
-        self.shown = CacheState::Nothing;
+        self.cached = CacheState::Nothing;
         for (i, region) in self.regions.iter_mut().enumerate() {
             // Only the first region has a header. Its number matches no version, so the next pin rewrites it.
             let header = if i == 0 {
-                wal_index::checkpointed(unnamed_number(), 0, 0)
+                wal_index::checkpointed(internal_number(), 0, 0)
             } else {
                 [0; HEADER_SIZE]
             };
@@ -266,7 +266,7 @@ impl Connection {
     }
 
     pub(crate) fn published(&mut self, version: &Version) {
-        if self.chain.is_none() && (!self.own_frames || self.shown == CacheState::Nothing) {
+        if self.chain.is_none() && (!self.own_frames || self.cached == CacheState::Nothing) {
             return;
         }
         let chain = self.chain.take();
@@ -277,7 +277,7 @@ impl Connection {
             *writing = version.number();
         }
         let replaced = chain.is_some_and(|chain| chain.replaced_by.is_some());
-        self.shown = match self.shown {
+        self.cached = match self.cached {
             CacheState::Chain | CacheState::Version(_) if self.own_frames && !replaced => {
                 CacheState::Version(version.number())
             }
@@ -335,9 +335,9 @@ impl Connection {
                 let main = self
                     .main()
                     .map(|version| (version.number(), version.page_count()));
-                let (number, page_count) = main.unwrap_or((unnamed_number(), 0));
+                let (number, page_count) = main.unwrap_or((internal_number(), 0));
                 region.set_header(&wal_index::checkpointed(number, page_count, 0));
-                self.shown = CacheState::Version(number);
+                self.cached = CacheState::Version(number);
             }
             self.regions.push(region);
         }
@@ -347,7 +347,7 @@ impl Connection {
     pub(crate) fn unmap_regions(&mut self) {
         self.regions.clear();
         self.wal.restart();
-        self.shown = CacheState::Nothing;
+        self.cached = CacheState::Nothing;
     }
 
     pub(crate) fn lock_shared(&mut self, slot: usize) -> Result<(), Code> {
@@ -382,7 +382,7 @@ impl Connection {
             // The read marks are private to this connection.
             return Ok(());
         }
-        let shown = match (self.shown, &self.chain) {
+        let cached_base = match (self.cached, &self.chain) {
             (CacheState::Version(number), _) => Some(number),
             (CacheState::Chain, Some(chain)) => Some(chain.base),
             _ => None,
@@ -392,15 +392,17 @@ impl Connection {
                 self.wanted_write = true;
                 return Err(Code(sqlite::SQLITE_BUSY));
             }
-            Write::Slot { head } if shown != Some(head) => {
+            Write::Slot { head } if cached_base != Some(head) => {
                 return Err(Code(sqlite::SQLITE_BUSY_SNAPSHOT));
             }
             // A commit under this grant will fail. Under a later one it succeeds if the transaction's base is
             // still the head.
-            Write::Slot { .. } | Write::Refuse { .. } => shown.unwrap_or_else(unnamed_number),
+            Write::Slot { .. } | Write::Refuse { .. } => {
+                cached_base.unwrap_or_else(internal_number)
+            }
         };
         self.writing = Some(base);
-        self.delete_asked = false;
+        self.delete_requested = false;
         self.replacement = Replacement::default();
         self.committing = false;
         Ok(())
@@ -420,12 +422,13 @@ impl Connection {
         let (mx_frame, page_count) = summary.map_or((0, 0), |summary| {
             (summary.mx_frame as usize, summary.page_count)
         });
-        let deletes = self.delete_asked && self.committing;
+        let deletes = self.delete_requested && self.committing;
         let replacement = std::mem::take(&mut self.replacement);
         let written = self.wal.end_write(mx_frame, page_count);
         if self.committing && !replacement.is_empty() {
             self.replace_database(base, replacement);
-        } else if let Some(pages) = written.filter(|pages| !deletes || !self.corrects_header(pages))
+        } else if let Some(pages) =
+            written.filter(|pages| !deletes || !self.only_fixes_header(pages))
         {
             self.write_sets.push(WriteSet {
                 base,
@@ -437,12 +440,12 @@ impl Connection {
                 base,
                 replaced_by: None,
             });
-            self.shown = CacheState::Chain;
+            self.cached = CacheState::Chain;
             self.own_frames = true;
         } else if deletes {
             self.delete_database(base);
         }
-        self.delete_asked = false;
+        self.delete_requested = false;
         self.committing = false;
         self.unpin_if_idle();
     }
@@ -452,9 +455,9 @@ impl Connection {
         if let Some(chain) = &mut self.chain {
             // Later transactions of the job read its own commits.
             if let Some(version) = chain.replaced_by.take() {
-                self.show(&version);
+                self.switch_to(&version);
                 self.pin = Some(version);
-                self.shown = CacheState::Chain;
+                self.cached = CacheState::Chain;
             }
             return Ok(());
         }
@@ -474,18 +477,18 @@ impl Connection {
         }
         self.schema_cookie
             .get_or_insert_with(|| version.schema_cookie());
-        if self.shown != CacheState::Version(version.number())
-            || self.wal.frame_count() > KEPT_FRAMES
+        if self.cached != CacheState::Version(version.number())
+            || self.wal.frame_count() > RETAINED_FRAMES_MAX
         {
-            self.show(&version);
+            self.switch_to(&version);
         }
         self.pin = Some(version);
         Ok(())
     }
 
     /// Rewrites the WAL-index header so that SQLite reads all of `version` from the main file.
-    fn show(&mut self, version: &Version) {
-        if self.wal.frame_count() > KEPT_FRAMES {
+    fn switch_to(&mut self, version: &Version) {
+        if self.wal.frame_count() > RETAINED_FRAMES_MAX {
             self.wal.restart();
         }
         let frames = self.wal.retire();
@@ -494,7 +497,7 @@ impl Connection {
             let header = wal_index::checkpointed(version.number(), version.page_count(), frames);
             region.set_header(&header);
         }
-        self.shown = CacheState::Version(version.number());
+        self.cached = CacheState::Version(version.number());
     }
 
     /// Returns whether no lock is held that needs the pinned version.
@@ -503,7 +506,7 @@ impl Connection {
     }
 
     /// Returns whether the frames can be dropped: nothing is being read, and no commit awaits publication.
-    fn is_settled(&self) -> bool {
+    fn is_quiescent(&self) -> bool {
         self.is_idle() && self.chain.is_none()
     }
 
@@ -522,10 +525,10 @@ impl Connection {
         if self.fetched > 0 {
             // SQLite should unfetch every page before it releases its lock. If it has not, the pages must stay alive.
             error!(
-                "{} pages were not returned with the read lock",
+                "SQLite released its read lock while it still held {} pages",
                 self.fetched
             );
-            self.overdue.push(version);
+            self.still_fetched.push(version);
         }
     }
 
@@ -533,7 +536,7 @@ impl Connection {
     /// the commit must fail now, because it will write no commit frame at which it could be rejected.
     pub(crate) fn commit_begins(&mut self) -> bool {
         let replaces = !self.replacement.is_empty();
-        self.committing = !replaces && !self.delete_asked
+        self.committing = !replaces && !self.delete_requested
             || self.may_commit().is_ok() && (!replaces || self.replacement.is_complete());
         self.committing
     }
@@ -556,7 +559,7 @@ impl Connection {
 }
 
 /// Returns a fresh version number for internal use. It cannot collide with the node's numbers, which are below 2^63.
-pub(crate) fn unnamed_number() -> u64 {
+pub(crate) fn internal_number() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1 << 63);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
@@ -572,8 +575,8 @@ impl Connection {
     /// Returns a page of the main file as SQLite sees it.
     pub(crate) fn main_page(&self, page_no: PageNo) -> Option<&Page> {
         let version = self.main()?;
-        if page_no == PageNo(1) && !version.has_sound_header() {
-            Some(damaged_page_one())
+        if page_no == PageNo(1) && !version.has_valid_header() {
+            Some(corrupt_page_one())
         } else {
             version.page(page_no)
         }
@@ -595,7 +598,7 @@ impl Connection {
     pub(crate) fn unfetch(&mut self) {
         self.fetched = self.fetched.saturating_sub(1);
         if self.fetched == 0 {
-            self.overdue.clear();
+            self.still_fetched.clear();
         }
     }
 
@@ -666,7 +669,7 @@ impl Connection {
 impl Connection {
     /// Returns whether the only change is SQLite fixing up the header. If page 1 states the wrong size, every write
     /// transaction does that.
-    fn corrects_header(&self, pages: &[(PageNo, Page)]) -> bool {
+    fn only_fixes_header(&self, pages: &[(PageNo, Page)]) -> bool {
         let [(PageNo(1), new)] = pages else {
             return false;
         };
@@ -682,14 +685,14 @@ impl Connection {
     /// Creates the write set that deletes the database.
     fn delete_database(&mut self, base: u64) {
         let Some(old) = self.page_one() else { return };
-        let version = Version::from_pages(unnamed_number(), [deleted_page_one(old)]);
-        self.continue_with(base, version, true);
+        let version = Version::from_pages(internal_number(), [deleted_page_one(old)]);
+        self.capture_whole(base, version, true);
     }
 
     /// Creates the write set that replaces all pages.
     fn replace_database(&mut self, base: u64, replacement: Replacement) {
-        let version = replacement.into_version(unnamed_number(), self.page_one());
-        self.continue_with(base, version, false);
+        let version = replacement.into_version(internal_number(), self.page_one());
+        self.capture_whole(base, version, false);
     }
 
     /// Returns the latest page 1, from the WAL or else from the pinned version.
@@ -699,7 +702,7 @@ impl Connection {
     }
 
     /// Emits a write set with all pages of `version`, and makes the next transaction read that version.
-    fn continue_with(&mut self, base: u64, version: Version, delete_database: bool) {
+    fn capture_whole(&mut self, base: u64, version: Version, delete_database: bool) {
         self.write_sets.push(WriteSet {
             base,
             pages: all_pages(&version),
@@ -709,24 +712,24 @@ impl Connection {
         // A running statement can continue to read the pinned version, but cannot write.
         let replaced_by = Some(version);
         self.chain = Some(Chain { base, replaced_by });
-        self.shown = CacheState::Nothing;
+        self.cached = CacheState::Nothing;
     }
 
     /// Adds pages of the database that will replace this one when the open transaction commits.
-    pub(crate) fn put_pages(&mut self, first: i64, bytes: &[u8]) -> Result<(), Refusal> {
+    pub(crate) fn put_pages(&mut self, first: i64, bytes: &[u8]) -> Result<(), ReplacementError> {
         if self.writing.is_none() {
-            return Err(Refusal::Misuse(
-                "pages are taken in a write transaction only: use BEGIN IMMEDIATE",
+            return Err(ReplacementError::Misuse(
+                "dq_put_pages must run in a write transaction: use BEGIN IMMEDIATE",
             ));
         }
-        if self.wal.has_uncommitted() || self.delete_asked {
-            return Err(Refusal::Misuse(
-                "a transaction that takes pages must do nothing else",
+        if self.wal.has_uncommitted() || self.delete_requested {
+            return Err(ReplacementError::Misuse(
+                "a transaction that calls dq_put_pages must make no other changes",
             ));
         }
         if self.replacement.len() + bytes.len() / PAGE_SIZE > self.page_limit {
             self.over_page_limit = true;
-            return Err(Refusal::Full);
+            return Err(ReplacementError::Full);
         }
         self.replacement.put(first, bytes)
     }
@@ -737,7 +740,7 @@ impl Connection {
     }
 
     /// Records that the open transaction deletes the database. Returns an error message if it cannot.
-    pub(crate) fn ask_delete_database(&mut self) -> Result<(), &'static str> {
+    pub(crate) fn request_delete(&mut self) -> Result<(), &'static str> {
         if self.writing.is_none() {
             return Err(
                 "PRAGMA delete_database must be run in a write transaction. \
@@ -749,12 +752,12 @@ impl Connection {
                 "PRAGMA delete_database must be the only statement run in the transaction.",
             );
         }
-        self.delete_asked = true;
+        self.delete_requested = true;
         Ok(())
     }
 
     /// Returns whether the open transaction deletes or replaces the database.
     pub(crate) fn is_deleting(&self) -> bool {
-        self.delete_asked || !self.replacement.is_empty()
+        self.delete_requested || !self.replacement.is_empty()
     }
 }

@@ -5,23 +5,23 @@ use std::sync::Arc;
 
 use crate::connection::Connection;
 use crate::connection::temp::TempStore;
-use crate::ffi::alloc::Held;
+use crate::ffi::alloc::MemoryUsage;
 use crate::sqlite::interrupt::Ended;
 use crate::sqlite::reuse::Traces;
 use crate::version::read_set::ReadSet;
 
 /// Number of VM steps between checks for a permanent interrupt when there is no step budget: a few hundred
 /// microseconds.
-const LOOK_STEPS: u64 = 20_000;
+const INTERRUPT_POLL_STEPS: u64 = 20_000;
 
 /// Boxed before SQLite opens the database and freed after it closes it. Only the thread that holds the handle's lock
 /// uses it, either directly or from a callback.
 pub(crate) struct Shared {
     /// Borrowed only within one callback or method, never across a call into SQLite.
     pub(crate) connection: RefCell<Connection>,
-    pub(crate) budget: Budget,
+    pub(crate) budget: StepBudget,
     pub(crate) ended: Ended,
-    pub(crate) memory: Held,
+    pub(crate) memory: MemoryUsage,
     /// Whether ATTACH with a computed name is allowed, because it can only reach this crate's VFS.
     pub(crate) allow_computed_attach: bool,
     /// Whether a statement has attached a database, even if only while it ran, as VACUUM does.
@@ -45,9 +45,9 @@ impl Shared {
     pub(crate) fn new(allow_computed_attach: bool, temp: Arc<TempStore>) -> Shared {
         Shared {
             connection: RefCell::new(Connection::new()),
-            budget: Budget::default(),
+            budget: StepBudget::default(),
             ended: Ended::default(),
-            memory: Held::default(),
+            memory: MemoryUsage::default(),
             allow_computed_attach,
             has_attached: Cell::new(false),
             has_syncs: Cell::new(false),
@@ -67,26 +67,26 @@ pub type Notice = Arc<dyn Fn() + Send + Sync>;
 /// The virtual machine steps that statements may still take. A statement with a budget does not block on disk I/O
 /// either.
 #[derive(Default)]
-pub(crate) struct Budget {
+pub(crate) struct StepBudget {
     left: Cell<Option<u64>>,
     /// Called when the budget runs out, or before blocking on disk I/O. The statement then continues without a budget.
     notice: RefCell<Option<Notice>>,
     /// Number of steps between two calls of the progress handler.
     period: Cell<u64>,
-    over: Cell<bool>,
+    exhausted: Cell<bool>,
     /// Whether the budget was ended because a statement would have blocked on disk I/O.
     refused: Cell<bool>,
 }
 
-impl Budget {
+impl StepBudget {
     /// Sets the budget. Returns the interval, in steps, at which SQLite must call [`StepBudget::spend`].
     pub(crate) fn set(&self, steps: Option<u64>, notice: Option<Notice>) -> i32 {
         self.notice.replace(notice);
-        self.over.set(false);
+        self.exhausted.set(false);
         self.refused.set(false);
         self.left.set(steps);
         // This is accurate to within an eighth of the budget, and the calls are too rare to have a measurable cost.
-        let period = steps.map_or(LOOK_STEPS, |steps| (steps / 8).clamp(1, 1000));
+        let period = steps.map_or(INTERRUPT_POLL_STEPS, |steps| (steps / 8).clamp(1, 1000));
         self.period.set(period);
         period as i32
     }
@@ -99,9 +99,9 @@ impl Budget {
         let left = left.saturating_sub(self.period.get());
         self.left.set(Some(left));
         if left == 0 && !self.notify() {
-            self.over.set(true);
+            self.exhausted.set(true);
         }
-        self.over.get()
+        self.exhausted.get()
     }
 
     /// If there is a callback, lifts the budget and invokes it. Returns whether there was one.
@@ -115,7 +115,7 @@ impl Budget {
     }
 
     pub(crate) fn is_over(&self) -> bool {
-        self.over.get()
+        self.exhausted.get()
     }
 
     /// Returns whether statements have a budget.
@@ -126,9 +126,9 @@ impl Budget {
     /// Called before a statement blocks on disk I/O. If it has a budget and no callback, ends the budget and returns
     /// true: the statement must fail with SQLITE_INTERRUPT. SQLite may then block while rolling it back.
     pub(crate) fn refuse_to_wait(&self) -> bool {
-        let refuses = self.is_set() && !self.over.get() && !self.notify();
+        let refuses = self.is_set() && !self.exhausted.get() && !self.notify();
         if refuses {
-            self.over.set(true);
+            self.exhausted.set(true);
             self.refused.set(true);
         }
         refuses

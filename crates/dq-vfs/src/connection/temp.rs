@@ -21,10 +21,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::pages::spill::{check_writeback, file_system_space};
 
 /// In-memory files are stored in chunks of this size, so that growing a file never copies it.
-const PIECE: usize = 64 * 1024;
+const CHUNK: usize = 64 * 1024;
 
 /// Number of bytes by which a file on disk may grow before the free space is checked again.
-const STRIDE: u64 = 16 << 20;
+const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
 /// Storage for a node's temporary files, with its limits.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl TempStore {
 
     /// Returns whether the directory's file system has space for `bytes` more. Always true for a store without a
     /// directory.
-    pub(crate) fn has_room(&self, bytes: u64) -> bool {
+    pub(crate) fn has_space(&self, bytes: u64) -> bool {
         let Some(directory) = &self.directory else {
             return true;
         };
@@ -75,16 +75,16 @@ impl TempStore {
         File::open(directory).is_ok_and(|directory| check_space(&directory, wanted).is_ok())
     }
 
-    fn take(&self, bytes: u64) -> bool {
+    fn reserve(&self, bytes: u64) -> bool {
         let before = self.in_memory.fetch_add(bytes, Ordering::Relaxed);
         let fits = before.saturating_add(bytes) <= self.memory_max;
         if !fits {
-            self.give_back(bytes);
+            self.unreserve(bytes);
         }
         fits
     }
 
-    fn give_back(&self, bytes: u64) {
+    fn unreserve(&self, bytes: u64) {
         self.in_memory.fetch_sub(bytes, Ordering::Relaxed);
     }
 
@@ -112,29 +112,29 @@ impl TempStore {
 pub(crate) struct TempFile {
     store: Arc<TempStore>,
     /// Whether the file belongs to a single statement and is not needed to roll it back.
-    ends_with_statement: bool,
-    place: Place,
+    is_statement_scoped: bool,
+    storage: Storage,
     size: u64,
 }
 
 #[derive(Debug)]
-enum Place {
-    Memory(Vec<Option<Box<[u8; PIECE]>>>),
+enum Storage {
+    Memory(Vec<Option<Box<[u8; CHUNK]>>>),
     Disk {
         file: File,
         /// The file size up to which the free space has been checked.
-        granted: u64,
+        checked_size: u64,
         /// Whether writeback has failed, so that some of the content may be lost.
-        is_damaged: Cell<bool>,
+        is_corrupt: Cell<bool>,
     },
 }
 
 impl TempFile {
-    pub(crate) fn new(store: Arc<TempStore>, ends_with_statement: bool) -> TempFile {
+    pub(crate) fn new(store: Arc<TempStore>, is_statement_scoped: bool) -> TempFile {
         TempFile {
             store,
-            ends_with_statement,
-            place: Place::Memory(Vec::new()),
+            is_statement_scoped,
+            storage: Storage::Memory(Vec::new()),
             size: 0,
         }
     }
@@ -156,23 +156,23 @@ impl TempFile {
         let mut buffer = Vec::new();
         while offset + (have as u64) < end {
             let at = offset + have as u64;
-            let within = (at % PIECE as u64) as usize;
-            let length = (PIECE - within).min((end - at) as usize);
-            match &self.place {
-                Place::Memory(pieces) => match pieces.get((at / PIECE as u64) as usize) {
-                    Some(Some(piece)) => deliver(have, &piece[within..within + length]),
+            let within = (at % CHUNK as u64) as usize;
+            let length = (CHUNK - within).min((end - at) as usize);
+            match &self.storage {
+                Storage::Memory(chunks) => match chunks.get((at / CHUNK as u64) as usize) {
+                    Some(Some(chunk)) => deliver(have, &chunk[within..within + length]),
                     // This chunk has never been written.
-                    _ => deliver(have, &[0; PIECE][..length]),
+                    _ => deliver(have, &[0; CHUNK][..length]),
                 },
-                Place::Disk {
-                    file, is_damaged, ..
+                Storage::Disk {
+                    file, is_corrupt, ..
                 } => {
                     buffer.resize(length, 0);
                     file.read_exact_at(&mut buffer, at)?;
                     // Check after the read, since the content could have been lost just before it.
-                    if check_writeback(file).is_err() || is_damaged.get() {
-                        is_damaged.set(true);
-                        return Err(io::Error::other("it could not be written to the disk"));
+                    if check_writeback(file).is_err() || is_corrupt.get() {
+                        is_corrupt.set(true);
+                        return Err(io::Error::other("an earlier write to the disk failed"));
                     }
                     deliver(have, &buffer);
                 }
@@ -195,69 +195,74 @@ impl TempFile {
         may_wait: impl FnOnce() -> bool,
     ) -> io::Result<()> {
         let end = offset + bytes.len() as u64;
-        if let Place::Memory(pieces) = &mut self.place {
-            if write_pieces(pieces, &self.store, offset, bytes) {
+        if let Storage::Memory(chunks) = &mut self.storage {
+            if write_chunks(chunks, &self.store, offset, bytes) {
                 self.size = self.size.max(end);
                 return Ok(());
             }
-            if self.ends_with_statement && !may_wait() {
+            if self.is_statement_scoped && !may_wait() {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
-            self.move_to_disk()?;
+            self.spill()?;
         }
-        let Place::Disk { file, granted, .. } = &mut self.place else {
+        let Storage::Disk {
+            file, checked_size, ..
+        } = &mut self.storage
+        else {
             return Err(io::ErrorKind::StorageFull.into());
         };
-        if end > *granted {
-            let more = end + STRIDE;
-            check_space(file, self.store.free_min + (more - *granted))?;
-            *granted = more;
+        if end > *checked_size {
+            let more = end + SPACE_CHECK_BYTES;
+            check_space(file, self.store.free_min + (more - *checked_size))?;
+            *checked_size = more;
         }
         file.write_all_at(bytes, offset)?;
         self.size = self.size.max(end);
         Ok(())
     }
 
-    fn move_to_disk(&mut self) -> io::Result<()> {
+    fn spill(&mut self) -> io::Result<()> {
         let file = self.store.create()?;
-        let granted = self.size + STRIDE;
-        check_space(&file, self.store.free_min + granted)?;
+        let checked_size = self.size + SPACE_CHECK_BYTES;
+        check_space(&file, self.store.free_min + checked_size)?;
         file.set_len(self.size)?;
-        if let Place::Memory(pieces) = &self.place {
-            for (number, piece) in pieces.iter().enumerate() {
-                let offset = (number * PIECE) as u64;
-                let length = self.size.saturating_sub(offset).min(PIECE as u64) as usize;
-                if let Some(piece) = piece {
-                    file.write_all_at(&piece[..length], offset)?;
+        if let Storage::Memory(chunks) = &self.storage {
+            for (number, chunk) in chunks.iter().enumerate() {
+                let offset = (number * CHUNK) as u64;
+                let length = self.size.saturating_sub(offset).min(CHUNK as u64) as usize;
+                if let Some(chunk) = chunk {
+                    file.write_all_at(&chunk[..length], offset)?;
                 }
             }
         }
         self.release();
-        self.place = Place::Disk {
+        self.storage = Storage::Disk {
             file,
-            granted,
-            is_damaged: Cell::new(false),
+            checked_size,
+            is_corrupt: Cell::new(false),
         };
         Ok(())
     }
 
     /// Truncates the file, or extends it with zeros.
     pub(crate) fn truncate(&mut self, size: u64) -> io::Result<()> {
-        match &mut self.place {
-            Place::Memory(pieces) if size < self.size => {
-                let kept = (size.div_ceil(PIECE as u64) as usize).min(pieces.len());
-                let gone = pieces.drain(kept..).flatten().count();
-                self.store.give_back((gone * PIECE) as u64);
-                if !size.is_multiple_of(PIECE as u64)
-                    && let Some(Some(last)) = pieces.get_mut((size / PIECE as u64) as usize)
+        match &mut self.storage {
+            Storage::Memory(chunks) if size < self.size => {
+                let kept = (size.div_ceil(CHUNK as u64) as usize).min(chunks.len());
+                let gone = chunks.drain(kept..).flatten().count();
+                self.store.unreserve((gone * CHUNK) as u64);
+                if !size.is_multiple_of(CHUNK as u64)
+                    && let Some(Some(last)) = chunks.get_mut((size / CHUNK as u64) as usize)
                 {
-                    last[(size % PIECE as u64) as usize..].fill(0);
+                    last[(size % CHUNK as u64) as usize..].fill(0);
                 }
             }
-            Place::Memory(_) => {}
-            Place::Disk { file, granted, .. } => {
+            Storage::Memory(_) => {}
+            Storage::Disk {
+                file, checked_size, ..
+            } => {
                 file.set_len(size)?;
-                *granted = (*granted).min(size);
+                *checked_size = (*checked_size).min(size);
             }
         }
         self.size = size;
@@ -266,9 +271,9 @@ impl TempFile {
 
     /// Frees the memory of the file.
     fn release(&mut self) {
-        if let Place::Memory(pieces) = &mut self.place {
-            let held = pieces.drain(..).flatten().count();
-            self.store.give_back((held * PIECE) as u64);
+        if let Storage::Memory(chunks) = &mut self.storage {
+            let held = chunks.drain(..).flatten().count();
+            self.store.unreserve((held * CHUNK) as u64);
         }
     }
 }
@@ -280,28 +285,28 @@ impl Drop for TempFile {
 }
 
 /// Writes to in-memory chunks. Returns false, and writes nothing, if that would exceed the store's memory limit.
-fn write_pieces(
-    pieces: &mut Vec<Option<Box<[u8; PIECE]>>>,
+fn write_chunks(
+    chunks: &mut Vec<Option<Box<[u8; CHUNK]>>>,
     store: &TempStore,
     offset: u64,
     bytes: &[u8],
 ) -> bool {
-    let (first, end) = (offset / PIECE as u64, offset + bytes.len() as u64);
-    let range = first as usize..end.div_ceil(PIECE as u64) as usize;
-    let missing = |number: &usize| !matches!(pieces.get(*number), Some(Some(_)));
+    let (first, end) = (offset / CHUNK as u64, offset + bytes.len() as u64);
+    let range = first as usize..end.div_ceil(CHUNK as u64) as usize;
+    let missing = |number: &usize| !matches!(chunks.get(*number), Some(Some(_)));
     let new = range.clone().filter(missing).count();
-    if new > 0 && !store.take((new * PIECE) as u64) {
+    if new > 0 && !store.reserve((new * CHUNK) as u64) {
         return false;
     }
-    if pieces.len() < range.end {
-        pieces.resize_with(range.end, || None);
+    if chunks.len() < range.end {
+        chunks.resize_with(range.end, || None);
     }
     let mut left = bytes;
-    let mut within = (offset % PIECE as u64) as usize;
-    for piece in &mut pieces[range] {
-        let piece = piece.get_or_insert_with(|| Box::new([0; PIECE]));
-        let (now, later) = left.split_at(left.len().min(PIECE - within));
-        piece[within..within + now.len()].copy_from_slice(now);
+    let mut within = (offset % CHUNK as u64) as usize;
+    for chunk in &mut chunks[range] {
+        let chunk = chunk.get_or_insert_with(|| Box::new([0; CHUNK]));
+        let (now, later) = left.split_at(left.len().min(CHUNK - within));
+        chunk[within..within + now.len()].copy_from_slice(now);
         (left, within) = (later, 0);
     }
     true
@@ -331,77 +336,77 @@ mod tests {
     }
 
     /// Writes, truncates and reads around chunk boundaries.
-    fn check(store: TempStore, moves: bool) {
+    fn check(store: TempStore, spills: bool) {
         let store = Arc::new(store);
         let mut file = TempFile::new(store.clone(), false);
         let mut model = Vec::new();
-        let piece = PIECE as u64;
-        for (step, offset) in [0, 10, piece - 3, 3 * piece, 2 * piece - 1, 100]
+        let chunk = CHUNK as u64;
+        for (step, offset) in [0, 10, chunk - 3, 3 * chunk, 2 * chunk - 1, 100]
             .into_iter()
             .enumerate()
         {
-            let bytes: Vec<u8> = (0..PIECE + 7).map(|at| (at * (step + 3)) as u8).collect();
+            let bytes: Vec<u8> = (0..CHUNK + 7).map(|at| (at * (step + 3)) as u8).collect();
             file.write(offset, &bytes, || true).unwrap();
             let end = offset as usize + bytes.len();
             model.resize(model.len().max(end), 0);
             model[offset as usize..end].copy_from_slice(&bytes);
             assert_eq!(content(&file, 0, model.len() + 9), model, "step {step}");
         }
-        for size in [3 * PIECE - 2, PIECE, PIECE + 5, 1] {
+        for size in [3 * CHUNK - 2, CHUNK, CHUNK + 5, 1] {
             file.truncate(size as u64).unwrap();
             model.resize(size, 0);
             assert_eq!(file.size(), size as u64);
-            assert_eq!(content(&file, 0, 5 * PIECE), model, "{size} bytes");
+            assert_eq!(content(&file, 0, 5 * CHUNK), model, "{size} bytes");
         }
-        assert_eq!(matches!(file.place, Place::Disk { .. }), moves);
+        assert_eq!(matches!(file.storage, Storage::Disk { .. }), spills);
         drop(file);
         assert_eq!(store.in_memory(), 0);
     }
 
     #[test]
-    fn a_file_holds_what_was_written_in_memory_and_on_disk() {
+    fn file_round_trips_in_memory_and_on_disk() {
         check(TempStore::unbounded(), false);
         let directory = std::env::temp_dir();
-        check(TempStore::new(directory.clone(), 2 * PIECE as u64, 0), true);
+        check(TempStore::new(directory.clone(), 2 * CHUNK as u64, 0), true);
         check(TempStore::new(directory, 0, 0), true);
     }
 
     #[test]
-    fn a_file_moves_to_the_disk_with_the_first_byte_above_the_limit() {
-        let store = TempStore::new(std::env::temp_dir(), 2 * PIECE as u64, 0);
+    fn file_spills_just_above_the_limit() {
+        let store = TempStore::new(std::env::temp_dir(), 2 * CHUNK as u64, 0);
         let mut file = TempFile::new(Arc::new(store), false);
-        for (size, moves) in [(2 * PIECE, false), (2 * PIECE + 1, true)] {
+        for (size, spills) in [(2 * CHUNK, false), (2 * CHUNK + 1, true)] {
             file.write(0, &vec![7; size], || true).unwrap();
-            assert_eq!(matches!(file.place, Place::Disk { .. }), moves);
+            assert_eq!(matches!(file.storage, Storage::Disk { .. }), spills);
         }
     }
 
     #[test]
-    fn what_ends_with_a_statement_that_may_not_wait_stays_in_memory() {
-        let store = Arc::new(TempStore::new(std::env::temp_dir(), PIECE as u64, 0));
+    fn statement_file_spills_only_if_it_may_block() {
+        let store = Arc::new(TempStore::new(std::env::temp_dir(), CHUNK as u64, 0));
         let mut sort = TempFile::new(store.clone(), true);
-        sort.write(0, b"first", || unreachable!("there is room"))
+        sort.write(0, b"first", || unreachable!("it fits in memory"))
             .unwrap();
-        let error = sort.write(PIECE as u64, b"second", || false).unwrap_err();
+        let error = sort.write(CHUNK as u64, b"second", || false).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
         let mut journal = TempFile::new(store, false);
         journal
-            .write(0, b"x", || unreachable!("it has to go on"))
+            .write(0, b"x", || unreachable!("a journal always spills"))
             .unwrap();
-        sort.write(PIECE as u64, b"second", || true).unwrap();
-        assert_eq!(content(&sort, PIECE as u64, 9), b"second");
+        sort.write(CHUNK as u64, b"second", || true).unwrap();
+        assert_eq!(content(&sort, CHUNK as u64, 9), b"second");
     }
 
     #[test]
-    fn without_room_a_write_fails_and_changes_nothing() {
+    fn write_without_space_changes_nothing() {
         let full = |store: TempStore| {
             let mut file = TempFile::new(Arc::new(store), false);
             file.write(0, b"first", || true).unwrap();
-            let error = file.write(PIECE as u64, b"second", || true).unwrap_err();
+            let error = file.write(CHUNK as u64, b"second", || true).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::StorageFull);
             assert_eq!(content(&file, 0, 9), b"first");
         };
-        let memory_max = PIECE as u64;
+        let memory_max = CHUNK as u64;
         full(TempStore::new(
             std::env::temp_dir(),
             memory_max,

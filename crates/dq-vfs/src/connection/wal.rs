@@ -30,10 +30,10 @@ const FRAME_SIZE: usize = FRAME_HEADER_SIZE + PAGE_SIZE;
 pub(crate) const LARGE_FRAMES: usize = 65_536;
 
 /// Maximum number of frames that are freed inline (4 MiB). More are [deferred to a background thread](reclaim).
-const FREED_AT_ONCE: usize = 1024;
+const INLINE_FREE_MAX: usize = 1024;
 
 /// A large transaction rechecks the free disk space after this many frames (64 MiB).
-const CHECKED_FRAMES: usize = 16_384;
+const SPACE_CHECK_INTERVAL: usize = 16_384;
 
 /// The part of the WAL file that a write changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,8 +69,8 @@ impl Wal {
         if offset == 0 {
             return (amount == WAL_HEADER_SIZE).then_some(Part::WalHeader);
         }
-        let behind = usize::try_from(offset).ok()?.checked_sub(WAL_HEADER_SIZE)?;
-        let (index, within) = (behind / FRAME_SIZE, behind % FRAME_SIZE);
+        let past_header = usize::try_from(offset).ok()?.checked_sub(WAL_HEADER_SIZE)?;
+        let (index, within) = (past_header / FRAME_SIZE, past_header % FRAME_SIZE);
         match (within, amount) {
             (0, FRAME_HEADER_SIZE) => Some(Part::FrameHeader(index)),
             (FRAME_HEADER_SIZE, PAGE_SIZE) => Some(Part::FramePage(index)),
@@ -153,7 +153,7 @@ impl Wal {
     /// Raft log.
     pub(crate) fn log_bytes_to_check(&self, index: usize) -> Option<u64> {
         let frames = (index + 1).saturating_sub(self.published);
-        let due = frames >= LARGE_FRAMES && frames.is_multiple_of(CHECKED_FRAMES);
+        let due = frames >= LARGE_FRAMES && frames.is_multiple_of(SPACE_CHECK_INTERVAL);
         due.then_some((frames * PAGE_SIZE) as u64)
     }
 
@@ -168,10 +168,10 @@ impl Wal {
         let end = self.size().min(offset.saturating_add(amount as u64));
         let mut at = offset;
         while at < end
-            && let Some(piece) = self.piece(at)
+            && let Some(chunk) = self.chunk(at)
         {
-            let n = piece.len().min((end - at) as usize);
-            sink((at - offset) as usize, &piece[..n]);
+            let n = chunk.len().min((end - at) as usize);
+            sink((at - offset) as usize, &chunk[..n]);
             at += n as u64;
         }
         (at - offset) as usize
@@ -179,11 +179,11 @@ impl Wal {
 
     /// Returns the bytes from `offset`, which must be within the file, to the end of the header or page that contains
     /// it.
-    fn piece(&self, offset: u64) -> Option<&[u8]> {
-        let Some(behind) = (offset as usize).checked_sub(WAL_HEADER_SIZE) else {
+    fn chunk(&self, offset: u64) -> Option<&[u8]> {
+        let Some(past_header) = (offset as usize).checked_sub(WAL_HEADER_SIZE) else {
             return Some(&self.header[offset as usize..]);
         };
-        let (index, within) = (behind / FRAME_SIZE, behind % FRAME_SIZE);
+        let (index, within) = (past_header / FRAME_SIZE, past_header % FRAME_SIZE);
         let frame = &self.frames[index];
         Some(match within.checked_sub(FRAME_HEADER_SIZE) {
             None => &frame.header[within..],
@@ -258,12 +258,12 @@ impl Wal {
 
     /// Returns whether there are too many frames to free inline.
     pub(crate) fn is_large(&self) -> bool {
-        self.frames.len() > FREED_AT_ONCE
+        self.frames.len() > INLINE_FREE_MAX
     }
 
     /// Removes the frames from this index on.
     fn truncate(&mut self, count: usize) {
-        if self.frames.len() <= count + FREED_AT_ONCE {
+        if self.frames.len() <= count + INLINE_FREE_MAX {
             return self.frames.truncate(count);
         }
         let mut rest = std::mem::take(&mut self.frames);
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retired_frame_has_its_header_and_no_page() {
+    fn retired_frame_keeps_only_its_header() {
         let mut wal = Wal::default();
         let mut header = [0; FRAME_HEADER_SIZE];
         header[3] = 1;

@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_says_no_frames_and_the_number_of_pages() {
+    fn header_has_no_frames_and_the_page_count() {
         let header = checkpointed(7, 99, 0);
         let found = summary(&header);
         assert_eq!((found.mx_frame, found.page_count), (0, 99));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_two_versions_differ_in_the_part_that_sqlite_compares() {
+    fn headers_differ_between_versions() {
         let base = checkpointed(1, 1, 0);
         for number in [0, 2, 1 << 32 | 1, u64::MAX] {
             let other = checkpointed(number, 1, 0);
@@ -210,14 +210,14 @@ mod tests {
     }
 
     #[test]
-    fn frames_that_remain_are_backfilled() {
+    fn retired_frames_are_backfilled() {
         let header = checkpointed(1, 1, 5);
         assert_eq!(summary(&header).mx_frame, 5);
         assert_eq!(header[96..100], header[16..20]);
     }
 
     #[test]
-    fn read_marks_are_unused_and_nothing_is_backfilled() {
+    fn read_marks_start_unused() {
         let header = checkpointed(1, 1, 0);
         assert_eq!(header[96..104], [0; 8]);
         assert_eq!(header[104..120], [255; 16]);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_was_used_before_is_zero() {
+    fn reused_region_is_zeroed() {
         let header = [7; HEADER_SIZE];
         for _ in 0..3 {
             let regions: Vec<Region> = (0..SPARE_MAX + 3).filter_map(|_| Region::map()).collect();

@@ -22,10 +22,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use libsqlite3_sys as sqlite;
 
 /// Without the wrapper, a measurement is reused for one call per this many bytes, which amortises its cost.
-const ASKED_BYTES: usize = 64 * 1024;
+const BYTES_PER_CACHED_CALL: usize = 64 * 1024;
 
 /// Whether the wrapper is installed.
-static COUNTED: AtomicBool = AtomicBool::new(false);
+static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
 
 /// Allocations of at least this size count as large. In practice they are values, not statements or schemas.
 const LARGE: usize = 64 * 1024;
@@ -79,12 +79,12 @@ thread_local! {
 
 /// The memory of one connection in bytes.
 #[derive(Default)]
-pub(crate) struct Held {
+pub(crate) struct MemoryUsage {
     counted: Cell<isize>,
     /// The connection's part of [`LARGE_BYTES`].
     large: Cell<usize>,
     /// The last total that SQLite reported, and the number of further calls that may reuse it.
-    asked: Cell<(usize, usize)>,
+    cached: Cell<(usize, usize)>,
 }
 
 /// This thread's allocation balance at the moment it entered a connection.
@@ -97,13 +97,13 @@ impl Mark {
     }
 }
 
-impl Drop for Held {
+impl Drop for MemoryUsage {
     fn drop(&mut self) {
         self.set_large(0);
     }
 }
 
-impl Held {
+impl MemoryUsage {
     fn set_large(&self, bytes: usize) {
         // A decrease is added as its two's complement.
         let change = bytes.wrapping_sub(self.large.replace(bytes));
@@ -121,17 +121,17 @@ impl Held {
     /// # Safety
     /// `db` is the connection, it is open, and no other thread uses it.
     pub(crate) unsafe fn bytes(&self, db: *mut sqlite::sqlite3) -> usize {
-        if COUNTED.load(Ordering::Relaxed) {
+        if IS_INSTALLED.load(Ordering::Relaxed) {
             return usize::try_from(self.counted.get()).unwrap_or(0);
         }
-        let (bytes, questions) = self.asked.get();
-        if questions > 0 {
-            self.asked.set((bytes, questions - 1));
+        let (bytes, calls_left) = self.cached.get();
+        if calls_left > 0 {
+            self.cached.set((bytes, calls_left - 1));
             return bytes;
         }
         // SAFETY: guaranteed by the caller.
         let bytes = unsafe { ask(db) };
-        self.asked.set((bytes, bytes / ASKED_BYTES));
+        self.cached.set((bytes, bytes / BYTES_PER_CACHED_CALL));
         bytes
     }
 }
@@ -183,7 +183,7 @@ pub(crate) fn wrap_allocator() -> bool {
         sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_MALLOC, &raw const methods)
             == sqlite::SQLITE_OK
     };
-    COUNTED.store(is_installed, Ordering::Relaxed);
+    IS_INSTALLED.store(is_installed, Ordering::Relaxed);
     is_installed
 }
 
@@ -238,7 +238,7 @@ unsafe extern "C" fn x_free(memory: *mut c_void) {
 }
 
 /// Bytes of large values that a statement may hold regardless of the budget.
-const FREE_BYTES: usize = 4 << 20;
+const EXEMPT_BYTES: usize = 4 << 20;
 
 /// Number of readers, and of writers, that may exceed the budget at the same time.
 const PERMITS: usize = 2;
@@ -285,8 +285,8 @@ impl MemoryBudget {
             budget: self,
             held: 0,
         });
-        let applied = Applied(self);
-        (statements(), applied.end())
+        let guard = BudgetGuard(self);
+        (statements(), guard.end())
     }
 
     /// Returns whether an allocation was refused on this thread since the last [`MemoryBudget::apply`] began.
@@ -300,16 +300,16 @@ impl MemoryBudget {
 }
 
 /// Clears this thread's budget on drop, so that a panic does not leak a permit that other nodes in the process need.
-struct Applied(MemoryBudget);
+struct BudgetGuard(MemoryBudget);
 
-impl Applied {
+impl BudgetGuard {
     fn end(&self) -> Option<Permit> {
         let has_permit = matches!(STATE.replace(State::Unlimited), State::HasPermit);
         has_permit.then(|| Permit(self.0.taken()))
     }
 }
 
-impl Drop for Applied {
+impl Drop for BudgetGuard {
     fn drop(&mut self) {
         self.end();
     }
@@ -323,7 +323,7 @@ fn admit(bytes: usize, in_use: usize) -> bool {
     let held = held + bytes;
     let one_more = |taken| (taken < PERMITS).then_some(taken + 1);
     let taken = budget.taken();
-    let state = if held <= FREE_BYTES || in_use + bytes <= budget.bytes_max {
+    let state = if held <= EXEMPT_BYTES || in_use + bytes <= budget.bytes_max {
         State::Limited { budget, held }
     } else if (taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more)).is_ok() {
         State::HasPermit
@@ -362,11 +362,11 @@ mod tests {
     }
 
     #[test]
-    fn large_statements_over_the_budget_need_a_permit() {
-        let large = [FREE_BYTES, 1];
+    fn budget_overrun_needs_a_permit() {
+        let large = [EXEMPT_BYTES, 1];
         let fits = |is_writer, sizes: &[usize], in_use| allocate(is_writer, sizes, in_use).0;
         assert!(matches!(
-            allocate(false, &large, BUDGET - FREE_BYTES),
+            allocate(false, &large, BUDGET - EXEMPT_BYTES),
             (true, None)
         ));
         let permit = |_| allocate(false, &[BUDGET, BUDGET], 1).1.expect("a permit");
@@ -374,10 +374,11 @@ mod tests {
 
         assert!(!fits(false, &large, BUDGET) && MemoryBudget::was_exceeded());
         assert!(fits(false, &large, BUDGET - 1) && !MemoryBudget::was_exceeded());
-        assert!(fits(false, &[FREE_BYTES], BUDGET), "it is small");
+        assert!(fits(false, &[EXEMPT_BYTES], BUDGET), "it is small");
         assert!(fits(true, &large, BUDGET), "writers have their own permits");
         assert!(admit(BUDGET, BUDGET), "this thread has no budget now");
-        let one_at_a_time = || (0..9).all(|_| (admit(FREE_BYTES, BUDGET), release(FREE_BYTES)).0);
+        let one_at_a_time =
+            || (0..9).all(|_| (admit(EXEMPT_BYTES, BUDGET), release(EXEMPT_BYTES)).0);
         assert!(budget(false).apply(one_at_a_time).0);
         permits.pop();
         assert!(fits(false, &large, BUDGET));

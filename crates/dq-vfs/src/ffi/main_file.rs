@@ -6,7 +6,7 @@ use std::ptr::NonNull;
 use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
 
-use super::{COMMON_METHODS, code, deliver, delivered, shared};
+use super::{COMMON_METHODS, code, deliver, finish_read, shared};
 use crate::connection::wal_index::REGION_SIZE;
 use crate::pages::spill;
 use crate::{PAGE_SIZE, PageNo};
@@ -60,14 +60,14 @@ unsafe extern "C" fn x_read(
             break;
         };
         shared.reads.note(page_no);
-        let piece = &page.bytes()[within..];
-        let n = piece.len().min(amount - have);
+        let chunk = &page.bytes()[within..];
+        let n = chunk.len().min(amount - have);
         // SAFETY: `have + n <= amount`, and pages do not overlap SQLite's buffers.
-        unsafe { deliver(buffer, have, &piece[..n]) };
+        unsafe { deliver(buffer, have, &chunk[..n]) };
         have += n;
     }
     // SAFETY: guaranteed by the caller.
-    unsafe { delivered(buffer, have, amount) }
+    unsafe { finish_read(buffer, have, amount) }
 }
 
 /// Only checkpoints would write to the main file, and there are none.
@@ -143,7 +143,7 @@ unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mu
 unsafe fn pragma(file: *mut sqlite3_file, args: *mut *mut c_char) -> c_int {
     // SAFETY: guaranteed by the caller.
     let (name, argument) = unsafe { (CStr::from_ptr(*args.add(1)), *args.add(2)) };
-    let refusal = if name.to_bytes().eq_ignore_ascii_case(b"delete_database") {
+    let message = if name.to_bytes().eq_ignore_ascii_case(b"delete_database") {
         if !argument.is_null() {
             return sqlite::SQLITE_NOTFOUND;
         }
@@ -151,10 +151,10 @@ unsafe fn pragma(file: *mut sqlite3_file, args: *mut *mut c_char) -> c_int {
         match unsafe { shared(file) }
             .connection
             .borrow_mut()
-            .ask_delete_database()
+            .request_delete()
         {
             Ok(()) => return sqlite::SQLITE_OK,
-            Err(refusal) => refusal,
+            Err(message) => message,
         }
     } else if name.to_bytes().eq_ignore_ascii_case(b"locking_mode") {
         // With exclusive locking, SQLite would not take the locks that this VFS depends on.
@@ -167,8 +167,8 @@ unsafe fn pragma(file: *mut sqlite3_file, args: *mut *mut c_char) -> c_int {
     unsafe {
         *args = sqlite::sqlite3_mprintf(
             c"%.*s".as_ptr(),
-            refusal.len() as c_int,
-            refusal.as_ptr().cast::<c_char>(),
+            message.len() as c_int,
+            message.as_ptr().cast::<c_char>(),
         );
     }
     sqlite::SQLITE_ERROR

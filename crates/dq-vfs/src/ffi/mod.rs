@@ -163,13 +163,13 @@ unsafe extern "C" fn x_device_characteristics(_file: *mut sqlite::sqlite3_file) 
 ///
 /// # Safety
 /// `buffer` is valid for writes of `at + chunk.len()` bytes and does not overlap `chunk`.
-unsafe fn deliver(buffer: *mut c_void, at: usize, piece: &[u8]) {
+unsafe fn deliver(buffer: *mut c_void, at: usize, chunk: &[u8]) {
     // SAFETY: guaranteed by the caller. The buffer may be uninitialised, so no slice is made of it.
     unsafe {
         buffer
             .cast::<u8>()
             .add(at)
-            .copy_from_nonoverlapping(piece.as_ptr(), piece.len());
+            .copy_from_nonoverlapping(chunk.as_ptr(), chunk.len());
     }
 }
 
@@ -177,7 +177,7 @@ unsafe fn deliver(buffer: *mut c_void, at: usize, piece: &[u8]) {
 ///
 /// # Safety
 /// `buffer` is valid for writes of `amount` bytes.
-unsafe fn delivered(buffer: *mut c_void, have: usize, amount: usize) -> c_int {
+unsafe fn finish_read(buffer: *mut c_void, have: usize, amount: usize) -> c_int {
     if have >= amount {
         return sqlite::SQLITE_OK;
     }

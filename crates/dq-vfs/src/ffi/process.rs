@@ -158,7 +158,7 @@ pub(crate) fn extended<T>(extension: Option<Extension>, open: impl FnOnce() -> T
         // has removed it.
         let rc = unsafe { sqlite::sqlite3_auto_extension(Some(extend)) };
         if rc != sqlite::SQLITE_OK {
-            log::warn!("SQLite does not take an extension: {rc}");
+            log::warn!("cannot register the extension with SQLite: result code {rc}");
         }
     }
     EXTENDING.set(extension);
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_sqlite_is_refused_by_its_number() {
+    fn old_sqlite_is_rejected() {
         assert!(check_version(3_037_000).is_ok());
         let error = check_version(3_034_001).unwrap_err();
         assert_eq!(
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn mutexes_are_there_unless_a_program_has_switched_them_off() {
+    fn mutexes_are_enabled_by_default() {
         assert!(configure().is_ok());
         assert!(has_mutexes());
         assert!(serial().is_none());

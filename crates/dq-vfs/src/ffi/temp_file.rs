@@ -7,7 +7,7 @@ use std::sync::Arc;
 use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
 
-use super::{COMMON_METHODS, File, deliver, delivered, inside};
+use super::{COMMON_METHODS, File, deliver, finish_read, inside};
 use crate::connection::temp::{TempFile, TempStore};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
@@ -28,8 +28,8 @@ pub(super) fn open(flags: c_int) -> *mut c_void {
     let store = store.unwrap_or_else(|| Arc::new(TempStore::unbounded()));
     // Sorter files and a statement's transient tables. SQLite never opens a real journal with the exclusive flag.
     const SORT: c_int = sqlite::SQLITE_OPEN_TEMP_JOURNAL | sqlite::SQLITE_OPEN_EXCLUSIVE;
-    let ends_with_statement = flags & sqlite::SQLITE_OPEN_TRANSIENT_DB != 0 || flags & SORT == SORT;
-    Box::into_raw(Box::new(TempFile::new(store, ends_with_statement))).cast()
+    let is_statement_scoped = flags & sqlite::SQLITE_OPEN_TRANSIENT_DB != 0 || flags & SORT == SORT;
+    Box::into_raw(Box::new(TempFile::new(store, is_statement_scoped))).cast()
 }
 
 fn code_of(error: &io::Error, otherwise: c_int) -> c_int {
@@ -37,7 +37,7 @@ fn code_of(error: &io::Error, otherwise: c_int) -> c_int {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => sqlite::SQLITE_FULL,
         io::ErrorKind::WouldBlock => sqlite::SQLITE_INTERRUPT,
         _ => {
-            log::warn!("cannot use a temporary file of SQLite: {error}");
+            log::warn!("I/O error on an SQLite temporary file: {error}");
             otherwise
         }
     }
@@ -81,7 +81,7 @@ unsafe extern "C" fn x_read(
         Err(error) => return code_of(&error, sqlite::SQLITE_IOERR_READ),
     };
     // SAFETY: guaranteed by the caller.
-    unsafe { delivered(buffer, have, amount) }
+    unsafe { finish_read(buffer, have, amount) }
 }
 
 /// # Safety

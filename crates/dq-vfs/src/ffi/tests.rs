@@ -14,7 +14,7 @@ use crate::connection::temp::TempStore;
 use crate::connection::wal_index::REGION_SIZE;
 use crate::connection::wal_index::{HEADER_SIZE, summary};
 use crate::{Access, PAGE_SIZE, Page, PageNo, Version, Vfs, World, Write};
-use open::Open;
+use open::OpenFile;
 
 fn table(vfs: &Vfs) -> *mut sqlite3_vfs {
     // SAFETY: the name is a string.
@@ -52,25 +52,25 @@ const CHECKPOINT: c_int = 1;
 const READ_0: c_int = 3;
 
 #[test]
-fn a_file_that_fails_to_open_has_no_methods() {
+fn failed_open_clears_methods() {
     let vfs = Vfs::register().unwrap();
     for flags in [
         SQLITE_OPEN_MAIN_DB,
         SQLITE_OPEN_MAIN_JOURNAL,
         SQLITE_OPEN_SUPER_JOURNAL,
     ] {
-        let mut open = Open::blank();
+        let mut open = OpenFile::blank();
         assert_eq!(open.x_open(&vfs, Some(c"other"), flags), SQLITE_CANTOPEN);
         assert!(
             open.file.base.pMethods.is_null(),
-            "SQLite closes what has methods"
+            "SQLite would close a file that has methods"
         );
     }
 }
 
 #[test]
-fn a_read_is_the_pinned_page_and_ends_with_zeros() {
-    let mut open = Open::main(version(1, 3), Write::None);
+fn read_returns_pinned_page_and_zero_fills() {
+    let mut open = OpenFile::main(version(1, 3), Write::None);
     assert_eq!(open.size(), 3 * PAGE);
     assert_eq!(open.read(PAGE_SIZE, PAGE), (0, vec![2; PAGE_SIZE]));
     let within = PAGE + 24;
@@ -83,8 +83,8 @@ fn a_read_is_the_pinned_page_and_ends_with_zeros() {
 }
 
 #[test]
-fn offsets_and_amounts_out_of_range_are_errors() {
-    let mut open = Open::main(version(1, 1), Write::None);
+fn out_of_range_offsets_are_errors() {
+    let mut open = OpenFile::main(version(1, 1), Write::None);
     assert_eq!(open.read(1, -1).0, SQLITE_IOERR_READ);
     assert_eq!(open.read(1, i64::MAX).0, SQLITE_IOERR_SHORT_READ);
     assert_eq!(open.write(&[0], 0), SQLITE_IOERR_WRITE);
@@ -93,15 +93,15 @@ fn offsets_and_amounts_out_of_range_are_errors() {
     assert_eq!(wal.write(&[0; 24], -1), SQLITE_IOERR_WRITE);
     assert_eq!(wal.write(&[0; 24], i64::MAX), SQLITE_IOERR_WRITE);
     assert_eq!(wal.write(&[0; 5], 32), SQLITE_IOERR_WRITE);
-    let mut temporary = Open::temporary();
+    let mut temporary = OpenFile::temporary();
     assert_eq!(temporary.read(1, -1).0, SQLITE_IOERR_READ);
     assert_eq!(temporary.write(&[0], -1), SQLITE_IOERR_WRITE);
     assert_eq!(temporary.write(&[0], i64::MAX), SQLITE_FULL);
 }
 
 #[test]
-fn no_lock_above_shared_is_given() {
-    let mut open = Open::main(version(1, 1), Write::None);
+fn locks_above_shared_are_busy() {
+    let mut open = OpenFile::main(version(1, 1), Write::None);
     let x_lock = open.methods().xLock.unwrap();
     for (level, rc) in [
         (SQLITE_LOCK_SHARED, SQLITE_OK),
@@ -114,8 +114,8 @@ fn no_lock_above_shared_is_given() {
 }
 
 #[test]
-fn the_first_region_comes_with_its_header_even_for_a_reader() {
-    let mut open = Open::main(version(7, 5), Write::None);
+fn first_region_always_has_a_header() {
+    let mut open = OpenFile::main(version(7, 5), Write::None);
     let (rc, region) = open.shm_map(0, false);
     assert_eq!(rc, SQLITE_OK);
     assert_eq!(region as usize % 8, 0);
@@ -135,8 +135,8 @@ fn the_first_region_comes_with_its_header_even_for_a_reader() {
 }
 
 #[test]
-fn the_pin_moves_only_with_the_first_read_lock() {
-    let mut open = Open::reading(version(1, 1), Write::None);
+fn pin_moves_only_on_first_read_lock() {
+    let mut open = OpenFile::reading(version(1, 1), Write::None);
     assert_eq!(open.connection().pinned(), Some(1));
     open.grant(version(2, 2), Write::None);
     assert_eq!(open.size(), PAGE, "the transaction keeps what it reads");
@@ -157,9 +157,9 @@ fn the_pin_moves_only_with_the_first_read_lock() {
 }
 
 #[test]
-fn the_write_lock_follows_the_grant() {
+fn write_lock_follows_the_grant() {
     let one = version(1, 1);
-    let mut open = Open::reading(one.clone(), Write::None);
+    let mut open = OpenFile::reading(one.clone(), Write::None);
     for (write, rc) in [
         (Write::None, SQLITE_BUSY),
         (Write::Slot { head: 9 }, SQLITE_BUSY_SNAPSHOT),
@@ -177,8 +177,8 @@ fn the_write_lock_follows_the_grant() {
 }
 
 #[test]
-fn checkpoints_never_get_their_lock() {
-    let mut open = Open::main(version(1, 1), Write::Slot { head: 1 });
+fn checkpoint_lock_is_always_busy() {
+    let mut open = OpenFile::main(version(1, 1), Write::Slot { head: 1 });
     assert_eq!(open.shm_lock(CHECKPOINT, EXCLUSIVE_LOCK), SQLITE_BUSY);
     let x_shm_lock = open.methods().xShmLock.unwrap();
     // SAFETY: the file is open.
@@ -187,8 +187,8 @@ fn checkpoints_never_get_their_lock() {
 }
 
 #[test]
-fn fetched_pages_stay_while_the_read_lock_is_held() {
-    let mut open = Open::main(version(1, 3), Write::None);
+fn fetched_pages_live_with_the_read_lock() {
+    let mut open = OpenFile::main(version(1, 3), Write::None);
     assert!(open.fetch(2).is_null(), "nothing is pinned");
     open.shm_map(0, false);
     open.shm_lock(READ_0, SHARED_LOCK);
@@ -210,8 +210,8 @@ fn fetched_pages_stay_while_the_read_lock_is_held() {
 }
 
 #[test]
-fn a_page_that_was_not_returned_outlives_the_pin() {
-    let mut open = Open::reading(version(1, 2), Write::None);
+fn unreturned_page_outlives_the_pin() {
+    let mut open = OpenFile::reading(version(1, 2), Write::None);
     let page = open.fetch(2);
     open.shm_lock(READ_0, SHARED_UNLOCK);
     open.connection().release();
@@ -220,8 +220,8 @@ fn a_page_that_was_not_returned_outlives_the_pin() {
 }
 
 #[test]
-fn frames_are_read_back_and_cut_at_the_end() {
-    let mut open = Open::reading(version(1, 3), Write::Slot { head: 1 });
+fn wal_frames_round_trip() {
+    let mut open = OpenFile::reading(version(1, 3), Write::Slot { head: 1 });
     let mut wal = open.wal();
     assert_eq!(wal.size(), 0);
     assert_ne!(wal.write(&header(1, 0), at(0)), 0, "without the write lock");
@@ -246,8 +246,8 @@ fn frames_are_read_back_and_cut_at_the_end() {
 }
 
 #[test]
-fn a_commit_is_what_the_header_says_when_the_write_lock_goes() {
-    let mut open = Open::main(version(1, 3), Write::Slot { head: 1 });
+fn commit_is_captured_on_write_unlock() {
+    let mut open = OpenFile::main(version(1, 3), Write::Slot { head: 1 });
     let (_, region) = open.shm_map(0, false);
     open.shm_lock(READ_0, SHARED_LOCK);
     open.shm_lock(WRITE, EXCLUSIVE_LOCK);
@@ -275,8 +275,8 @@ fn a_commit_is_what_the_header_says_when_the_write_lock_goes() {
 }
 
 #[test]
-fn a_transaction_beyond_its_limit_is_refused_as_full() {
-    let mut open = Open::reading(version(1, 3), Write::Slot { head: 1 });
+fn page_limit_counts_distinct_pages() {
+    let mut open = OpenFile::reading(version(1, 3), Write::Slot { head: 1 });
     open.connection().set_page_limit(2);
     open.shm_lock(WRITE, EXCLUSIVE_LOCK);
     let mut wal = open.wal();
@@ -291,8 +291,8 @@ fn a_transaction_beyond_its_limit_is_refused_as_full() {
 }
 
 #[test]
-fn mmap_size_is_remembered_and_answered() {
-    let mut open = Open::main(version(1, 1), Write::None);
+fn mmap_size_round_trips() {
+    let mut open = OpenFile::main(version(1, 1), Write::None);
     let mut ask = |mut value: i64| {
         let x_file_control = open.methods().xFileControl.unwrap();
         let op = SQLITE_FCNTL_MMAP_SIZE;
@@ -307,8 +307,8 @@ fn mmap_size_is_remembered_and_answered() {
 }
 
 #[test]
-fn pragmas_that_are_not_ours_are_left_to_sqlite() {
-    let mut open = Open::main(version(1, 1), Write::None);
+fn unknown_pragmas_are_left_to_sqlite() {
+    let mut open = OpenFile::main(version(1, 1), Write::None);
     assert_eq!(open.pragma(c"user_version", None), (SQLITE_NOTFOUND, None));
     assert_eq!(
         open.pragma(c"delete_database", Some(c"1")),
@@ -324,8 +324,8 @@ fn pragmas_that_are_not_ours_are_left_to_sqlite() {
 }
 
 #[test]
-fn temporary_files_hold_what_is_written_and_zeros_between() {
-    let mut file = Open::temporary();
+fn temp_file_holes_read_as_zeros() {
+    let mut file = OpenFile::temporary();
     assert_eq!(file.write(b"end", 200_000), 0);
     assert_eq!(file.write(b"start", 0), 0);
     assert_eq!(file.size(), 200_003);
@@ -343,8 +343,8 @@ fn temporary_files_hold_what_is_written_and_zeros_between() {
 }
 
 #[test]
-fn a_temporary_file_that_was_cut_reads_as_zeros_when_it_grows_again() {
-    let mut file = Open::temporary();
+fn temp_file_regrows_with_zeros() {
+    let mut file = OpenFile::temporary();
     assert_eq!(file.write(&[1; 100], 0), 0);
     let x_truncate = file.methods().xTruncate.unwrap();
     // SAFETY: the file is open.
@@ -360,7 +360,7 @@ fn a_temporary_file_that_was_cut_reads_as_zeros_when_it_grows_again() {
 }
 
 #[test]
-fn a_write_ahead_log_exists_and_a_journal_does_not() {
+fn access_finds_wal_but_no_journal() {
     let vfs = Vfs::register().unwrap();
     let table = table(&vfs);
     // SAFETY: the table lives as long as the process.
@@ -374,7 +374,7 @@ fn a_write_ahead_log_exists_and_a_journal_does_not() {
 }
 
 #[test]
-fn names_stay_as_they_are_and_too_long_ones_do_not_fit() {
+fn full_pathname_is_unchanged_or_too_long() {
     let vfs = Vfs::register().unwrap();
     let table = table(&vfs);
     let mut out = [1 as c_char; 8];
@@ -392,7 +392,7 @@ fn names_stay_as_they_are_and_too_long_ones_do_not_fit() {
 }
 
 #[test]
-fn sleeping_takes_no_time_and_libraries_cannot_be_loaded() {
+fn sleep_dlopen_and_delete_do_nothing() {
     let vfs = Vfs::register().unwrap();
     let table = table(&vfs);
     let start = std::time::Instant::now();
@@ -438,7 +438,7 @@ fn time_and_randomness_come_from_the_world() {
 }
 
 #[test]
-fn the_main_file_promises_what_spares_padding_and_syncs() {
+fn device_flags_avoid_padding_and_syncs() {
     let flags = SQLITE_IOCAP_POWERSAFE_OVERWRITE | SQLITE_IOCAP_SEQUENTIAL;
     for methods in [&main_file::METHODS, &wal_file::METHODS] {
         // SAFETY: the function does not look at the file.

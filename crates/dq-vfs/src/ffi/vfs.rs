@@ -46,7 +46,7 @@ impl World for SystemWorld {
 
     fn randomness(&self, bytes: &mut [u8]) {
         if let Err(error) = getrandom::fill(bytes) {
-            warn!("no randomness from the operating system: {error}");
+            warn!("cannot get random bytes from the operating system: {error}");
         }
     }
 }

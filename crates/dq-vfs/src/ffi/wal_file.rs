@@ -5,7 +5,7 @@ use std::ffi::{c_int, c_void};
 use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
 
-use super::{COMMON_METHODS, code, deliver, delivered, shared};
+use super::{COMMON_METHODS, code, deliver, finish_read, shared};
 use crate::Page;
 use crate::connection::wal::{FRAME_HEADER_SIZE, Part, WAL_HEADER_SIZE, Wal};
 
@@ -31,12 +31,12 @@ unsafe extern "C" fn x_read(
     };
     // SAFETY: guaranteed by the caller.
     let connection = unsafe { shared(file) }.connection.borrow();
-    let have = connection.wal().read(offset, amount, |at, piece| {
+    let have = connection.wal().read(offset, amount, |at, chunk| {
         // SAFETY: the chunks lie within `amount`, and frames do not overlap SQLite's buffers.
-        unsafe { deliver(buffer, at, piece) };
+        unsafe { deliver(buffer, at, chunk) };
     });
     // SAFETY: guaranteed by the caller.
-    unsafe { delivered(buffer, have, amount) }
+    unsafe { finish_read(buffer, have, amount) }
 }
 
 /// # Safety
@@ -58,7 +58,7 @@ unsafe extern "C" fn x_write(
     let mut connection = shared.connection.borrow_mut();
     if let Part::FrameHeader(index) = part
         && let Some(bytes) = connection.wal().log_bytes_to_check(index)
-        && !shared.temp.has_room(bytes)
+        && !shared.temp.has_space(bytes)
     {
         return sqlite::SQLITE_FULL;
     }

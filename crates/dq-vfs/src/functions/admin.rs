@@ -15,7 +15,7 @@ use super::{blob_of, text_of};
 use crate::PAGE_SIZE;
 use crate::connection::shared::Shared;
 use crate::connection::wal::LARGE_FRAMES;
-use crate::version::builder::Refusal;
+use crate::version::builder::ReplacementError;
 
 /// Registers `dq_put_pages` on a connection. Returns SQLite's result code.
 ///
@@ -43,20 +43,20 @@ unsafe extern "C" fn put_pages(
     };
     let mut connection = shared.connection.borrow_mut();
     let pages = connection.replacement_pages();
-    let has_room = pages < LARGE_FRAMES || shared.temp.has_room((pages * PAGE_SIZE) as u64);
-    let put = if has_room {
+    let has_space = pages < LARGE_FRAMES || shared.temp.has_space((pages * PAGE_SIZE) as u64);
+    let put = if has_space {
         connection.put_pages(first, bytes)
     } else {
-        Err(Refusal::Full)
+        Err(ReplacementError::Full)
     };
     // SAFETY: the context is valid during this call, and SQLite copies the text.
     unsafe {
         match put {
             Ok(()) => sqlite::sqlite3_result_null(context),
-            Err(Refusal::Full) => {
+            Err(ReplacementError::Full) => {
                 sqlite::sqlite3_result_error_code(context, sqlite::SQLITE_FULL);
             }
-            Err(Refusal::Misuse(why)) => {
+            Err(ReplacementError::Misuse(why)) => {
                 let (text, size) = (why.as_ptr().cast(), why.len() as c_int);
                 sqlite::sqlite3_result_error(context, text, size);
             }
@@ -66,7 +66,7 @@ unsafe extern "C" fn put_pages(
 
 /// Only statements that start with one of these keywords are prepared. Others, such as some PRAGMAs, take effect during
 /// preparation.
-const PREPARED: [&[u8]; 7] = [
+const PREPARABLE_KEYWORDS: [&[u8]; 7] = [
     b"DELETE", b"INSERT", b"REPLACE", b"SELECT", b"UPDATE", b"VALUES", b"WITH",
 ];
 
@@ -112,7 +112,10 @@ unsafe extern "C" fn declared_types(
 unsafe fn types_of(db: *mut sqlite::sqlite3, sql: &[u8]) -> Option<Vec<u8>> {
     let end = sql.iter().position(|byte| !byte.is_ascii_alphabetic());
     let first = &sql[..end.unwrap_or(sql.len())];
-    if !PREPARED.iter().any(|word| word.eq_ignore_ascii_case(first)) {
+    if !PREPARABLE_KEYWORDS
+        .iter()
+        .any(|word| word.eq_ignore_ascii_case(first))
+    {
         return None;
     }
     let size = c_int::try_from(sql.len()).ok()?;

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn results_are_those_of_sqlite_itself() {
+    fn results_match_sqlite() {
         let vfs = Vfs::register().unwrap();
         let open = || Version::empty(1).open_to_read(&vfs, b"math").unwrap();
         // SAFETY: the string is NUL-terminated.

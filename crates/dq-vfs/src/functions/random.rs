@@ -12,17 +12,17 @@ use libsqlite3_sys as sqlite;
 use super::{Call, Registered};
 
 /// Size of the per-thread buffer from which small values are served.
-const STOCK: usize = 512;
+const BUFFER_SIZE: usize = 512;
 
 /// Bytes taken from SQLite's generator per call. Its lock is released between calls.
-const PART: usize = 16 * 1024;
+const CHUNK_SIZE: usize = 16 * 1024;
 
 /// Whether SQLite's generator has been seeded, in which case values must come from it to be reproducible.
 pub(crate) static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     /// Buffered random bytes, and how many at the start are still unused.
-    static UNUSED: RefCell<([u8; STOCK], usize)> = const { RefCell::new(([0; STOCK], 0)) };
+    static BUFFER: RefCell<([u8; BUFFER_SIZE], usize)> = const { RefCell::new(([0; BUFFER_SIZE], 0)) };
 }
 
 /// Registers both functions on a connection, unless the application has its own. Returns SQLite's result code.
@@ -95,23 +95,23 @@ fn fill(bytes: &mut [u8]) {
     if !IS_SEEDED.load(Ordering::Relaxed) && fill_from_system(bytes).is_ok() {
         return;
     }
-    for part in bytes.chunks_mut(PART) {
+    for part in bytes.chunks_mut(CHUNK_SIZE) {
         // SAFETY: the part is valid for writes of its length.
         unsafe { sqlite::sqlite3_randomness(part.len() as c_int, part.as_mut_ptr().cast()) };
     }
 }
 
 fn fill_from_system(bytes: &mut [u8]) -> Result<(), getrandom::Error> {
-    if bytes.len() > STOCK {
+    if bytes.len() > BUFFER_SIZE {
         return getrandom::fill(bytes);
     }
-    UNUSED.with_borrow_mut(|(stock, unused)| {
+    BUFFER.with_borrow_mut(|(buffer, unused)| {
         if *unused < bytes.len() {
-            getrandom::fill(stock)?;
-            *unused = STOCK;
+            getrandom::fill(buffer)?;
+            *unused = BUFFER_SIZE;
         }
         *unused -= bytes.len();
-        bytes.copy_from_slice(&stock[*unused..][..bytes.len()]);
+        bytes.copy_from_slice(&buffer[*unused..][..bytes.len()]);
         Ok(())
     })
 }

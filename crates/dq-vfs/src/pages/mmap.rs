@@ -138,7 +138,7 @@ static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
 extern "C" fn on_sigbus(signal: i32, info: *mut libc::siginfo_t, _context: *mut libc::c_void) {
     const MESSAGE: &[u8] =
-        b"data cannot be read back from the disk, or a file was cut off: the node ends\n";
+        b"a mapped file cannot be read back: the disk failed or the file was truncated. Exiting; check the disk\n";
 
     // SAFETY: the kernel passes a valid `info`. `write`, `_exit`, `sigaction` and `raise` are async-signal-safe, and
     // `PREVIOUS_ACTION` was set before this handler was installed.
@@ -175,34 +175,36 @@ pub(crate) fn kernel_page_start(address: usize) -> usize {
 }
 
 /// Number of pages that are prefetched together (256 KiB).
-const GROUP: u32 = 64;
+const PREFETCH_PAGES: u32 = 64;
 
 /// Returns all pages of a version in order.
 pub(crate) fn scan(version: &Version) -> impl Iterator<Item = &Page> {
-    let first_pages = (1..=version.page_count()).step_by(GROUP as usize);
+    let first_pages = (1..=version.page_count()).step_by(PREFETCH_PAGES as usize);
     first_pages.flat_map(|first| {
-        let last = version.page_count().min(first.saturating_add(GROUP - 1));
-        Group::new((first..=last).filter_map(|page_no| version.page(PageNo(page_no))))
+        let last = version
+            .page_count()
+            .min(first.saturating_add(PREFETCH_PAGES - 1));
+        PrefetchBatch::new((first..=last).filter_map(|page_no| version.page(PageNo(page_no))))
     })
 }
 
-struct Group<'a> {
+struct PrefetchBatch<'a> {
     pages: std::vec::IntoIter<&'a Page>,
     /// The pages that were not resident and had to be prefetched.
-    read: Vec<&'a Page>,
+    prefetched: Vec<&'a Page>,
 }
 
-impl<'a> Group<'a> {
-    fn new(pages: impl Iterator<Item = &'a Page>) -> Group<'a> {
+impl<'a> PrefetchBatch<'a> {
+    fn new(pages: impl Iterator<Item = &'a Page>) -> PrefetchBatch<'a> {
         let pages: Vec<&Page> = pages.collect();
         let on_disk = |page: &&Page| spill::is_on_disk(page.address());
-        let read: Vec<&Page> = pages.iter().copied().filter(on_disk).collect();
-        for page in &read {
+        let prefetched: Vec<&Page> = pages.iter().copied().filter(on_disk).collect();
+        for page in &prefetched {
             spill::advise(page.address(), libc::MADV_WILLNEED);
         }
-        Group {
+        PrefetchBatch {
             pages: pages.into_iter(),
-            read,
+            prefetched,
         }
     }
 }
@@ -213,7 +215,7 @@ const COLD: libc::c_int = libc::MADV_COLD;
 #[cfg(not(target_os = "linux"))]
 const COLD: libc::c_int = libc::MADV_NORMAL;
 
-impl<'a> Iterator for Group<'a> {
+impl<'a> Iterator for PrefetchBatch<'a> {
     type Item = &'a Page;
 
     fn next(&mut self) -> Option<&'a Page> {
@@ -221,9 +223,9 @@ impl<'a> Iterator for Group<'a> {
     }
 }
 
-impl Drop for Group<'_> {
+impl Drop for PrefetchBatch<'_> {
     fn drop(&mut self) {
-        for page in &self.read {
+        for page in &self.prefetched {
             spill::advise(page.address(), COLD);
         }
     }

@@ -22,7 +22,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How long the thread waits for more garbage before it exits.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stack size of the thread. SQLite closes connections on it, which can call into the application.
 const STACK_BYTES: usize = 8 << 20;
@@ -30,19 +30,19 @@ const STACK_BYTES: usize = 8 << 20;
 static IN_BACKGROUND: AtomicBool = AtomicBool::new(false);
 static QUEUE: Mutex<Queue> = Mutex::new(Queue {
     garbage: VecDeque::new(),
-    thread_in: None,
+    thread_pid: None,
 });
 static ARRIVED: Condvar = Condvar::new();
 
 thread_local! {
-    static IS_THREAD: Cell<bool> = const { Cell::new(false) };
+    static IS_RECLAIM_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
 struct Queue {
     garbage: VecDeque<Box<dyn Send>>,
     /// The ID of the process in which the thread is running or starting. A forked child inherits the queue but not the
     /// thread.
-    thread_in: Option<u32>,
+    thread_pid: Option<u32>,
 }
 
 /// Makes this process free large databases, versions and transactions on a background thread, which is started on
@@ -53,19 +53,19 @@ pub fn free_in_background() {
 
 /// Drops a value that may be slow to free, either inline or on the background thread. Values are dropped in call order.
 pub(crate) fn free(garbage: impl Send + 'static) {
-    if !IN_BACKGROUND.load(Ordering::Relaxed) || IS_THREAD.get() {
+    if !IN_BACKGROUND.load(Ordering::Relaxed) || IS_RECLAIM_THREAD.get() {
         return drop(garbage);
     }
     let mut queue = queue();
     queue.garbage.push_back(Box::new(garbage));
     let process = std::process::id();
-    if queue.thread_in == Some(process) {
+    if queue.thread_pid == Some(process) {
         return ARRIVED.notify_one();
     }
     let thread = std::thread::Builder::new().name("dq-free".to_owned());
     let spawned = thread.stack_size(STACK_BYTES).spawn(run);
-    queue.thread_in = spawned.is_ok().then_some(process);
-    if queue.thread_in.is_none() {
+    queue.thread_pid = spawned.is_ok().then_some(process);
+    if queue.thread_pid.is_none() {
         let garbage = std::mem::take(&mut queue.garbage);
         drop(queue);
         drop(garbage);
@@ -73,15 +73,16 @@ pub(crate) fn free(garbage: impl Send + 'static) {
 }
 
 fn run() {
-    IS_THREAD.set(true);
-    let end = End;
+    IS_RECLAIM_THREAD.set(true);
+    let guard = PanicGuard;
     loop {
-        let waited = ARRIVED.wait_timeout_while(queue(), IDLE, |queue| queue.garbage.is_empty());
+        let waited =
+            ARRIVED.wait_timeout_while(queue(), IDLE_TIMEOUT, |queue| queue.garbage.is_empty());
         let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let Some(garbage) = queue.garbage.pop_front() else {
             // Still under the lock, so that no garbage can be queued for a thread that is exiting.
-            queue.thread_in = None;
-            return std::mem::forget(end);
+            queue.thread_pid = None;
+            return std::mem::forget(guard);
         };
         drop(queue);
         drop(garbage);
@@ -89,11 +90,11 @@ fn run() {
 }
 
 /// Allows a new thread to be started if this one panics.
-struct End;
+struct PanicGuard;
 
-impl Drop for End {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
-        queue().thread_in = None;
+        queue().thread_pid = None;
     }
 }
 

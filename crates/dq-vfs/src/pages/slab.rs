@@ -43,7 +43,7 @@ const SLAB_PAGES: usize = SLAB_SIZE / PAGE_SIZE - 1;
 /// Number of hot pages that are always kept (1 MiB).
 const HOT_MIN: usize = 256;
 /// Maximum number of hot pages that are taken from the pool for release at a time (64 MiB).
-const COOLED_AT_ONCE: usize = 16_384;
+const COOL_BATCH_PAGES: usize = 16_384;
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 static LIVE: AtomicUsize = AtomicUsize::new(0);
@@ -123,10 +123,10 @@ const LARGE: libc::c_int = 1 << 20;
 pub(crate) fn allocate() -> NonNull<u8> {
     let mut pool = pool();
     let page = pool.allocate();
-    let complaint = pool.complaint.take();
+    let pending_error = pool.pending_error.take();
     drop(pool);
-    if let Some(complaint) = complaint {
-        log::error!("{complaint}");
+    if let Some(pending_error) = pending_error {
+        log::error!("{pending_error}");
     }
     let Some(page) = page else {
         handle_alloc_error(Layout::new::<[u8; PAGE_SIZE]>());
@@ -160,7 +160,7 @@ pub(crate) unsafe fn free(page: NonNull<u8>) {
     let due = pool.hot.len() >= HOT_MIN + LIVE.load(Ordering::Relaxed) / 16;
     if due && !std::mem::replace(&mut pool.is_cooling, true) {
         drop(pool);
-        reclaim::free(Heat);
+        reclaim::free(DeferredCooling);
     }
 }
 
@@ -172,9 +172,9 @@ pub(crate) fn blocks_freed(slab: usize, freed: bool) {
 }
 
 /// Calls [`cool`] when dropped, so that the work can be handed to [`reclaim::free`].
-struct Heat;
+struct DeferredCooling;
 
-impl Drop for Heat {
+impl Drop for DeferredCooling {
     fn drop(&mut self) {
         cool();
     }
@@ -215,7 +215,7 @@ struct Pool {
     hot: VecDeque<usize>,
     /// Whether a thread is releasing the memory of hot pages.
     is_cooling: bool,
-    space: Space,
+    space: AddressSpace,
     /// All slabs with pages, by address.
     slabs: BTreeMap<usize, Slab>,
     /// Addresses of the slabs that have cold pages. The lowest is used first, so that the others become empty.
@@ -228,7 +228,7 @@ struct Pool {
     /// Whether the last attempt to allocate a page in the file failed.
     is_file_full: bool,
     /// An error to be logged after the lock is released.
-    complaint: Option<String>,
+    pending_error: Option<String>,
 }
 
 impl Pool {
@@ -236,14 +236,14 @@ impl Pool {
         Pool {
             hot: VecDeque::new(),
             is_cooling: false,
-            space: Space::new(),
+            space: AddressSpace::new(),
             slabs: BTreeMap::new(),
             with_cold: BTreeSet::new(),
             slabs_max: usize::MAX,
             directory: None,
             file: None,
             is_file_full: false,
-            complaint: None,
+            pending_error: None,
         }
     }
 
@@ -290,7 +290,7 @@ impl Pool {
         if let Err(error) = &allocated
             && !self.is_file_full
         {
-            self.complaint = Some(complaint(directory, self.slabs_max, error));
+            self.pending_error = Some(spill_error_message(directory, self.slabs_max, error));
         }
         self.is_file_full = allocated.is_err();
         allocated.ok()
@@ -307,7 +307,7 @@ impl Pool {
     /// Takes the next hot pages to release, least recently freed first.
     fn take_hot(&mut self) -> Vec<usize> {
         let excess = self.hot.len().saturating_sub(HOT_MIN / 2);
-        self.hot.drain(..excess.min(COOLED_AT_ONCE)).collect()
+        self.hot.drain(..excess.min(COOL_BATCH_PAGES)).collect()
     }
 
     /// Prepares to release the memory of `pages`, which are sorted, belong to one slab and were just taken from the hot
@@ -381,7 +381,7 @@ fn cool() {
             if is_empty {
                 // SAFETY: the pool has forgotten the slab, so neither its pages nor their counts are in use.
                 unsafe { return_memory(slab, SLAB_SIZE) };
-                let unused = pool().space.give_back(slab);
+                let unused = pool().space.release(slab);
                 // Unmap outside the lock.
                 drop(unused);
             }
@@ -404,9 +404,9 @@ fn slab_of(page: usize) -> usize {
 }
 
 /// Returns the log message for pages that exceed the memory limit.
-fn complaint(directory: &Path, slabs_max: usize, error: &io::Error) -> String {
+fn spill_error_message(directory: &Path, slabs_max: usize, error: &io::Error) -> String {
     format!(
-        "no room in {} for pages of databases, using more than {} MiB of memory: {error}; free disk space",
+        "cannot spill database pages to {}, so they exceed the memory limit of {} MiB: {error}; free disk space",
         directory.display(),
         slabs_max * (SLAB_SIZE >> 20)
     )
@@ -456,7 +456,7 @@ const GROWTH: usize = 8;
 /// ```
 ///
 /// A vacant slab is an address range with no memory behind it. A mapping is unmapped once all its slabs are vacant.
-struct Space {
+struct AddressSpace {
     /// Keyed by base address.
     mappings: BTreeMap<usize, Mapping>,
     /// Addresses of the vacant slabs. The lowest is used first, so that other mappings become empty.
@@ -473,14 +473,14 @@ struct Mapping {
 }
 
 /// A mapping that is no longer used. Dropping it unmaps it.
-struct Unused {
+struct UnusedMapping {
     base: usize,
     size: usize,
 }
 
-impl Space {
-    const fn new() -> Space {
-        Space {
+impl AddressSpace {
+    const fn new() -> AddressSpace {
+        AddressSpace {
             mappings: BTreeMap::new(),
             vacant: BTreeSet::new(),
             slabs: 0,
@@ -500,7 +500,7 @@ impl Space {
     }
 
     /// Takes back a slab whose memory was returned to the operating system.
-    fn give_back(&mut self, slab: usize) -> Option<Unused> {
+    fn release(&mut self, slab: usize) -> Option<UnusedMapping> {
         let (base, mapping) = self.mapping_of(slab);
         mapping.used -= 1;
         let slabs = mapping.slabs;
@@ -513,7 +513,7 @@ impl Space {
         }
         self.mappings.remove(&base);
         self.slabs -= slabs;
-        Some(Unused {
+        Some(UnusedMapping {
             base,
             size: slabs * SLAB_SIZE,
         })
@@ -552,7 +552,7 @@ impl Space {
     }
 }
 
-impl Drop for Unused {
+impl Drop for UnusedMapping {
     fn drop(&mut self) {
         // SAFETY: the range is a whole mapping that has been removed from its `AddressSpace`, and none of its slabs is
         // in use.
@@ -565,8 +565,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_slabs_take_few_mappings_and_all_go_back() {
-        let mut space = Space::new();
+    fn address_space_uses_few_mappings_and_releases_them() {
+        let mut space = AddressSpace::new();
         let mut slabs: Vec<usize> = (0..100_000).map(|_| space.take().unwrap()).collect();
         assert!(space.mappings.len() < 200, "{}", space.mappings.len());
         assert!(space.slabs < 100_000 + SLABS_MAX);
@@ -579,7 +579,7 @@ mod tests {
         let mappings = space.mappings.len();
         let (kept, freed): (Vec<_>, Vec<_>) = (0..).zip(slabs).partition(|(n, _)| n % 2 == 0);
         for (_, slab) in &freed {
-            assert!(space.give_back(*slab).is_none());
+            assert!(space.release(*slab).is_none());
         }
         let again: Vec<usize> = freed.iter().map(|_| space.take().unwrap()).collect();
         assert_eq!(space.mappings.len(), mappings);
@@ -587,7 +587,7 @@ mod tests {
         let all = again
             .into_iter()
             .chain(kept.into_iter().map(|(_, slab)| slab));
-        let unused = all.filter_map(|slab| space.give_back(slab)).count();
+        let unused = all.filter_map(|slab| space.release(slab)).count();
         assert_eq!(unused, mappings);
         assert_eq!((space.slabs, space.vacant.len()), (0, 0));
     }

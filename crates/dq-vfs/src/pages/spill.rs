@@ -406,7 +406,7 @@ fn watch_writeback(file: File) -> io::Result<()> {
             thread::sleep(WRITEBACK_POLL_INTERVAL);
             if let Err(error) = check_writeback(&file) {
                 let why = format!(
-                    "pages of databases cannot be written to the disk: {error}: the node ends\n"
+                    "database pages cannot be written to the disk: {error}. Exiting; check the disk\n"
                 );
                 mmap::exit_with_message(why.as_bytes());
             }

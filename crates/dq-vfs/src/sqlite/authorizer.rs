@@ -30,7 +30,7 @@ const REFUSED_WITH_ARGUMENT: [&[u8]; 7] = [
 
 /// The values of `PRAGMA writable_schema` that do not turn it on. With a writable schema, a client could make its
 /// database unreadable, or make SQLite interpret arbitrary bytes as a table. C dqlite allows it.
-const SCHEMA_STAYS: [&[u8]; 5] = [b"off", b"0", b"false", b"no", b"reset"];
+const WRITABLE_SCHEMA_OFF: [&[u8]; 5] = [b"off", b"0", b"false", b"no", b"reset"];
 
 /// The largest page cache that a client may configure, in bytes. Temporary tables and sorts fill the cache before they
 /// spill to files.
@@ -126,7 +126,7 @@ fn may_run_pragma(name: &[u8], argument: Option<&[u8]>) -> bool {
         return true;
     };
     if name.eq_ignore_ascii_case(b"writable_schema") {
-        return is_in(&SCHEMA_STAYS, argument);
+        return is_in(&WRITABLE_SCHEMA_OFF, argument);
     }
     !is_in(&REFUSED_WITH_ARGUMENT, name)
 }
@@ -136,14 +136,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_function_that_takes_addresses_is_refused() {
+    fn fts3_tokenizer_is_denied() {
         assert!(!may_call(Some(b"FTS3_tokenizer")));
         assert!(may_call(Some(b"abs")));
         assert!(may_call(None));
     }
 
     #[test]
-    fn refused_pragmas_are_refused_in_any_case_and_form() {
+    fn denied_pragmas_match_in_any_case() {
         for name in [
             b"wal_checkpoint".as_slice(),
             b"LOCKING_MODE",
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_of_the_node_may_be_read_but_not_set() {
+    fn node_settings_are_read_only() {
         for name in [b"journal_mode".as_slice(), b"PAGE_SIZE", b"synchronous"] {
             assert!(may_run_pragma(name, None));
             assert!(!may_run_pragma(name, Some(b"1")));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_take_much_memory_are_ignored() {
+    fn memory_settings_are_ignored() {
         for (pragma, argument, ignored) in [
             ("Temp_Store", "memory", true),
             ("threads", "4", true),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn writing_to_the_schema_can_be_switched_off_only() {
+    fn writable_schema_can_only_be_turned_off() {
         for argument in [b"ON".as_slice(), b"1", b"yes", b"true", b"2", b""] {
             assert!(!may_run_pragma(b"Writable_Schema", Some(argument)));
         }

@@ -7,13 +7,13 @@
 use super::stmt::BindRef;
 
 /// Number of parameters that are tracked. SQLite tracks plan dependencies individually for about as many.
-const KNOWN_MAX: usize = 32;
+const TRACKED_MAX: usize = 32;
 
 /// The values currently bound to the first parameters.
 #[derive(Debug, Default)]
 pub(super) struct Bound {
     values: Vec<Value>,
-    has_former: bool,
+    has_stale: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ enum Value {
     Null,
     Integer(i64),
     /// An integer left over from the last run. It must become NULL before the next run unless it is bound again.
-    Former(i64),
+    Stale(i64),
     Other,
 }
 
@@ -44,7 +44,7 @@ impl Bound {
         match (*known, Value::of(value)) {
             (Value::Null, Value::Null) => true,
             (Value::Integer(known), Value::Integer(value)) => known == value,
-            (Value::Former(former), Value::Integer(value)) if former == value => {
+            (Value::Stale(stale), Value::Integer(value)) if stale == value => {
                 *known = Value::Integer(value);
                 true
             }
@@ -54,7 +54,7 @@ impl Bound {
 
     /// Records that a value has been bound.
     pub(super) fn note(&mut self, index: usize, value: &BindRef<'_>) {
-        if (1..=KNOWN_MAX).contains(&index) {
+        if (1..=TRACKED_MAX).contains(&index) {
             if self.values.len() < index {
                 // Earlier parameters are NULL until they are bound.
                 self.values.resize(index, Value::Null);
@@ -66,15 +66,15 @@ impl Bound {
     /// Clears a parameter after a run, lazily if it is an integer. Returns whether it must be set to NULL now.
     pub(super) fn clear(&mut self, index: usize) -> bool {
         match index.checked_sub(1).and_then(|at| self.values.get_mut(at)) {
-            Some(Value::Null | Value::Former(_)) => false,
+            Some(Value::Null | Value::Stale(_)) => false,
             Some(value @ Value::Other) => {
                 *value = Value::Null;
                 true
             }
             Some(value @ Value::Integer(_)) => {
                 if let Value::Integer(integer) = *value {
-                    *value = Value::Former(integer);
-                    self.has_former = true;
+                    *value = Value::Stale(integer);
+                    self.has_stale = true;
                 }
                 false
             }
@@ -83,17 +83,17 @@ impl Bound {
     }
 
     /// Called before a run. Returns the parameters that still hold a stale integer and must be set to NULL.
-    pub(super) fn take_former(&mut self) -> Vec<usize> {
-        if !std::mem::take(&mut self.has_former) {
+    pub(super) fn take_stale(&mut self) -> Vec<usize> {
+        if !std::mem::take(&mut self.has_stale) {
             return Vec::new();
         }
-        let mut former = Vec::new();
+        let mut stale = Vec::new();
         for (value, index) in self.values.iter_mut().zip(1..) {
-            if let Value::Former(_) = value {
+            if let Value::Stale(_) = value {
                 *value = Value::Null;
-                former.push(index);
+                stale.push(index);
             }
         }
-        former
+        stale
     }
 }

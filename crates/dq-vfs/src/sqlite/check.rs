@@ -41,9 +41,9 @@ impl Version {
         match stmt.step()? {
             Step::Row => match stmt.column(0) {
                 ColumnRef::Text(b"ok") => Ok(()),
-                ColumnRef::Text(complaint) => Err(Error {
+                ColumnRef::Text(problem) => Err(Error {
                     code: sqlite::SQLITE_CORRUPT,
-                    message: complaint.to_vec(),
+                    message: problem.to_vec(),
                 }),
                 _ => Err(Error::from_code(sqlite::SQLITE_CORRUPT)),
             },

@@ -246,7 +246,7 @@ impl Db {
             return Err(Error::from_code(sqlite::SQLITE_TOOBIG));
         };
         let entered = self.handle.enter();
-        entered.renew_schema()?;
+        entered.refresh_schema()?;
         entered.switch_syncs_off()?;
         entered.shared().traces.actions.take();
         let mut stmt = std::ptr::null_mut();
@@ -393,7 +393,7 @@ impl Db {
         let entered = self.handle.enter();
         let shared = entered.shared();
         if shared.budget.is_over() {
-            entered.connection().distrust_schema();
+            entered.connection().invalidate_schema();
         }
         let period = shared.budget.set(steps, notice);
         let context = std::ptr::from_ref(shared).cast_mut().cast::<c_void>();

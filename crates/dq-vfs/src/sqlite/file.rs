@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_and_cannot_be_written() {
+    fn file_opens_read_only() {
         let dir = std::env::temp_dir().join(format!("dq-vfs-file-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();
         let path = file(&dir);

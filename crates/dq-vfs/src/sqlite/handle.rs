@@ -33,7 +33,7 @@ pub(crate) struct Handle {
     /// Whether the `Db` has been dropped. Its remaining statements can then only be dropped.
     closed: AtomicBool,
     /// Whether a large transaction is being rolled back in the background. Statements are then finalized there too.
-    is_left_behind: AtomicBool,
+    is_close_deferred: AtomicBool,
 }
 
 // SAFETY: connection and shared state are only touched with the lock held, and SQLite connections
@@ -52,7 +52,7 @@ impl Handle {
             interrupt,
             locked: AtomicBool::new(false),
             closed: AtomicBool::new(false),
-            is_left_behind: AtomicBool::new(false),
+            is_close_deferred: AtomicBool::new(false),
         }
     }
 
@@ -91,8 +91,8 @@ impl Handle {
         let may_wait = process::serial().is_none();
         let is_large = self.enter().connection().wal().is_large();
         if is_large && may_wait {
-            self.is_left_behind.store(true, Ordering::Relaxed);
-            reclaim::free(Closing(Arc::clone(self)));
+            self.is_close_deferred.store(true, Ordering::Relaxed);
+            reclaim::free(DeferredRollback(Arc::clone(self)));
         } else {
             self.roll_back();
         }
@@ -109,8 +109,8 @@ impl Handle {
     /// # Safety
     /// The statement is not used any more.
     pub(super) unsafe fn finalize(self: &Arc<Handle>, stmt: *mut sqlite::sqlite3_stmt) {
-        if self.is_left_behind.load(Ordering::Relaxed) {
-            return reclaim::free(Ended(Arc::clone(self), stmt));
+        if self.is_close_deferred.load(Ordering::Relaxed) {
+            return reclaim::free(DeferredFinalize(Arc::clone(self), stmt));
         }
         let _entered = self.enter();
         // SAFETY: the statement is open, nothing else uses it, and this thread has entered its connection. The result
@@ -132,7 +132,7 @@ impl Drop for Handle {
         let rc = unsafe { sqlite::sqlite3_close(self.db) };
         if rc != sqlite::SQLITE_OK {
             // SQLite may still use the state that its files point to: leak it.
-            error!("SQLite refused to close a connection: {rc}");
+            error!("SQLite refused to close a connection: result code {rc}");
             let unused = Box::new(Shared::new(false, self.shared.temp.clone()));
             Box::leak(std::mem::replace(&mut self.shared, unused));
         }
@@ -140,21 +140,21 @@ impl Drop for Handle {
 }
 
 /// Rolls back a connection's transaction when dropped.
-struct Closing(Arc<Handle>);
+struct DeferredRollback(Arc<Handle>);
 
-impl Drop for Closing {
+impl Drop for DeferredRollback {
     fn drop(&mut self) {
         self.0.roll_back();
     }
 }
 
 /// Finalizes a statement when dropped.
-struct Ended(Arc<Handle>, *mut sqlite::sqlite3_stmt);
+struct DeferredFinalize(Arc<Handle>, *mut sqlite::sqlite3_stmt);
 
 // SAFETY: the statement is only used with its connection's lock held, and SQLite statements may be used on any thread.
-unsafe impl Send for Ended {}
+unsafe impl Send for DeferredFinalize {}
 
-impl Drop for Ended {
+impl Drop for DeferredFinalize {
     fn drop(&mut self) {
         let _entered = self.0.enter();
         // SAFETY: as in `Handle::finalize`.
@@ -207,16 +207,16 @@ impl Entered<'_> {
 
     /// If the cached schema may be stale, makes SQLite reload it and re-prepare all statements as soon as that is safe.
     /// Call this before each statement.
-    pub(super) fn renew_schema(&self) -> Result<(), Error> {
+    pub(super) fn refresh_schema(&self) -> Result<(), Error> {
         let connection = &self.shared().connection;
         if self.shared().ended.take_unhandled() {
-            connection.borrow_mut().distrust_schema();
+            connection.borrow_mut().invalidate_schema();
         }
-        if !connection.borrow().has_other_schema() {
+        if !connection.borrow().is_schema_stale() {
             return Ok(());
         }
         if self.uses_schema() {
-            connection.borrow_mut().distrust_schema();
+            connection.borrow_mut().invalidate_schema();
             return Ok(());
         }
         let sql = c"PRAGMA writable_schema = RESET";
@@ -228,7 +228,7 @@ impl Entered<'_> {
         }))?;
         // SAFETY: the statement is new, and not used again.
         unsafe { sqlite::sqlite3_finalize(stmt) };
-        connection.borrow_mut().schema_forgotten();
+        connection.borrow_mut().schema_dropped();
         self.expire_statements();
         Ok(())
     }

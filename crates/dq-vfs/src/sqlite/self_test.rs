@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use libsqlite3_sys as sqlite;
 
-use crate::connection::unnamed_number;
+use crate::connection::internal_number;
 use crate::{Access, ColumnRef, Db, Error, Step, Version, Vfs, Write};
 
 /// A transaction that spills pages to the WAL, rewrites them, and rolls some back.
@@ -40,7 +40,7 @@ pub(crate) fn run(vfs: &Arc<Vfs>) -> Result<(), Error> {
 
 fn commit_and_read(vfs: &Arc<Vfs>) -> Result<(), Error> {
     let wrong = || Error::from_code(sqlite::SQLITE_CORRUPT);
-    let empty = Version::empty(unnamed_number());
+    let empty = Version::empty(internal_number());
     let mut writer = Db::open(vfs, b"self-test", empty.clone())?;
     writer.grant(Access {
         pin: empty.clone(),
@@ -52,7 +52,7 @@ fn commit_and_read(vfs: &Arc<Vfs>) -> Result<(), Error> {
     let [write_set] = &writer.take_captures()[..] else {
         return Err(wrong());
     };
-    let applied = empty.apply(unnamed_number(), &write_set.pages);
+    let applied = empty.apply(internal_number(), &write_set.pages);
     let applied = applied.map_err(|_| wrong())?;
     applied.quick_check(vfs)?;
     let mut reader = applied.open_to_read(vfs, b"self-test")?;

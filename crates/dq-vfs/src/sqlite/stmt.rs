@@ -245,7 +245,7 @@ impl Stmt {
     /// state.
     pub fn step(&mut self) -> Result<Step, Error> {
         let entered = enter(&self.handle)?;
-        for index in self.bound.take_former() {
+        for index in self.bound.take_stale() {
             // SAFETY: as below.
             unsafe { sqlite::sqlite3_bind_null(self.stmt, index as c_int) };
         }
@@ -255,7 +255,7 @@ impl Stmt {
         if entered.shared().is_aborted.get() {
             return self.step_in_aborted_transaction(&entered);
         }
-        entered.renew_schema()?;
+        entered.refresh_schema()?;
         // SAFETY: the statement is open, and this thread has entered its connection.
         let rc = unsafe { sqlite::sqlite3_step(self.stmt) };
         // SAFETY: as above.

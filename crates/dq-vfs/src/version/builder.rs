@@ -6,7 +6,7 @@
 //!
 //! A [`Replacement`] collects the pages that a client sends to replace a whole database on commit.
 
-use super::{has_sound_begin, restored_page_one, size_after, size_field};
+use super::{has_valid_header_prefix, restored_page_one, size_after, size_field};
 use crate::{ApplyError, PAGE_SIZE, Page, PageNo, Version};
 
 /// A version that is still receiving pages.
@@ -70,7 +70,7 @@ impl PartialVersion {
 
 /// Why replacement pages were rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum ReplacementError {
     /// The call is invalid; the message says why.
     Misuse(&'static str),
     /// The transaction is too large.
@@ -92,18 +92,18 @@ impl Replacement {
     }
 
     /// Adds consecutive pages starting at `first`. Existing pages are overwritten, because a statement may be retried.
-    pub(crate) fn put(&mut self, first: i64, bytes: &[u8]) -> Result<(), Refusal> {
+    pub(crate) fn put(&mut self, first: i64, bytes: &[u8]) -> Result<(), ReplacementError> {
         let start = usize::try_from(first).ok().and_then(|n| n.checked_sub(1));
         let start = start.filter(|start| *start <= self.0.len());
         let (Some(start), true) = (start, bytes.len().is_multiple_of(PAGE_SIZE)) else {
-            return Err(Refusal::Misuse(
-                "pages of 4096 bytes are wanted, without gaps, from page 1 on",
+            return Err(ReplacementError::Misuse(
+                "dq_put_pages needs whole 4096-byte pages, starting at page 1 and without gaps",
             ));
         };
         for (offset, page) in bytes.chunks(PAGE_SIZE).enumerate() {
             let page = Page::copy_from(page);
             match self.0.get_mut(start + offset) {
-                Some(place) => *place = page,
+                Some(existing) => *existing = page,
                 None => self.0.push(page),
             }
         }
@@ -115,7 +115,7 @@ impl Replacement {
         let first = self.0.first();
         first.is_some_and(|page| {
             size_field(page) as usize == self.0.len()
-                && has_sound_begin(&restored_page_one(page, None))
+                && has_valid_header_prefix(&restored_page_one(page, None))
         })
     }
 
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_give_the_version_that_all_pages_at_once_give() {
+    fn partial_version_matches_apply() {
         let base = Version::from_pages(1, (0..40).map(page));
         let changes: [Vec<(PageNo, Page)>; 5] = [
             vec![first(60), (PageNo(3), page(9)), (PageNo(60), page(8))],
@@ -166,8 +166,8 @@ mod tests {
             let at_once = base.apply(2, &pages);
             for size in 1..=pages.len() {
                 let mut partial = PartialVersion::new(&base);
-                for piece in pages.chunks(size) {
-                    partial.add(piece).expect("no page 0");
+                for chunk in pages.chunks(size) {
+                    partial.add(chunk).expect("no page 0");
                 }
                 match (&at_once, partial.finish(2)) {
                     (Ok(one), Ok(other)) => {

@@ -23,7 +23,7 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::connection::unnamed_number;
+use crate::connection::internal_number;
 use crate::pages::mmap;
 use crate::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
 use radix::Tree;
@@ -33,7 +33,7 @@ const SIZE_OFFSET: usize = 28;
 
 /// The first bytes of page 1: file type, 4096-byte pages, WAL mode for writing and for reading, no reserved
 /// bytes, and three constants.
-const HEADER_BEGIN: &[u8; 24] = b"SQLite format 3\0\x10\0\x02\x02\0\x40\x20\x20";
+const HEADER_PREFIX: &[u8; 24] = b"SQLite format 3\0\x10\0\x02\x02\0\x40\x20\x20";
 
 /// An immutable state of a database. Clones share its pages.
 #[derive(Clone)]
@@ -163,7 +163,7 @@ impl Version {
     /// Returns this version under a number that SQLite has not seen, which invalidates its page cache but not its
     /// cached schema.
     pub(crate) fn renumbered(mut self) -> Version {
-        self.number = unnamed_number();
+        self.number = internal_number();
         self
     }
 
@@ -225,7 +225,7 @@ impl Version {
     /// one shares them. Runs in time proportional to the result.
     pub fn pages_not_in(&self, newer: &Version) -> u64 {
         let mut count = 0;
-        self.tree.only_here(&newer.tree, &mut |_| count += 1);
+        self.tree.difference(&newer.tree, &mut |_| count += 1);
         count
     }
 
@@ -237,7 +237,7 @@ impl Version {
     pub fn changes_to(&self, newer: &Version) -> Vec<PageNo> {
         let mut pages = Vec::new();
         let mut found = |position| pages.push(PageNo(position + 1));
-        self.tree.only_here(&newer.tree, &mut found);
+        self.tree.difference(&newer.tree, &mut found);
         if pages.first() == Some(&PageNo(1)) && self.has_schema_of(newer) {
             pages.remove(0);
         }
@@ -255,7 +255,7 @@ impl Version {
         same(0..24)
             && same(40..92)
             && same(100..PAGE_SIZE)
-            && self.has_sound_header() == other.has_sound_header()
+            && self.has_valid_header() == other.has_valid_header()
     }
 
     /// Returns all pages in order, from page 1.
@@ -285,9 +285,10 @@ impl Version {
 
     /// Returns whether page 1 has the header of a replicated database. With another page size or journal mode,
     /// SQLite would use its files in ways that the VFS does not support.
-    pub(crate) fn has_sound_header(&self) -> bool {
-        self.page(PageNo(1))
-            .is_some_and(|page| has_sound_begin(page) && size_field(page) <= self.page_count)
+    pub(crate) fn has_valid_header(&self) -> bool {
+        self.page(PageNo(1)).is_some_and(|page| {
+            has_valid_header_prefix(page) && size_field(page) <= self.page_count
+        })
     }
 
     /// Returns whether the database has no content because it was deleted or never written to.
@@ -342,9 +343,9 @@ pub(crate) fn size_after(before: u32, stated: Option<u32>) -> u32 {
 }
 
 /// Returns whether page 1 starts with the header of a replicated database.
-pub(crate) fn has_sound_begin(page_one: &Page) -> bool {
+pub(crate) fn has_valid_header_prefix(page_one: &Page) -> bool {
     let bytes = page_one.bytes();
-    bytes[..20] == HEADER_BEGIN[..20] && bytes[21..24] == HEADER_BEGIN[21..]
+    bytes[..20] == HEADER_PREFIX[..20] && bytes[21..24] == HEADER_PREFIX[21..]
 }
 
 pub(crate) fn size_field(page_one: &Page) -> u32 {
@@ -358,19 +359,19 @@ fn zero_page() -> &'static Page {
 
 /// Returns the page that SQLite is shown in place of a page 1 with an invalid header. It has a valid header and a
 /// corrupt schema, so statements fail but the database can still be deleted.
-pub(crate) fn damaged_page_one() -> &'static Page {
-    static DAMAGED: std::sync::LazyLock<Page> = std::sync::LazyLock::new(|| {
+pub(crate) fn corrupt_page_one() -> &'static Page {
+    static CORRUPT: std::sync::LazyLock<Page> = std::sync::LazyLock::new(|| {
         let mut bytes = empty_page_one();
         bytes[100] = 0; // not a valid type of B-tree page
         Page::copy_from(&bytes)
     });
-    &DAMAGED
+    &CORRUPT
 }
 
 /// See <https://sqlite.org/fileformat2.html#the_database_header>.
 fn empty_page_one() -> [u8; PAGE_SIZE] {
     let mut page = [0; PAGE_SIZE];
-    page[..24].copy_from_slice(HEADER_BEGIN);
+    page[..24].copy_from_slice(HEADER_PREFIX);
     page[27] = 1; // change counter
     page[31] = 1; // size
     page[95] = 1; // the size is valid for this change counter
@@ -389,7 +390,7 @@ fn empty_page_one() -> [u8; PAGE_SIZE] {
 pub(crate) fn deleted_page_one(old: &Page) -> Page {
     let mut bytes = empty_page_one();
     let (schema_format, encoding) = (old.be32(44), old.be32(56));
-    if old.bytes()[..24] == *HEADER_BEGIN && schema_format <= 4 && encoding <= 3 {
+    if old.bytes()[..24] == *HEADER_PREFIX && schema_format <= 4 && encoding <= 3 {
         bytes[..100].copy_from_slice(&old.bytes()[..100]);
     }
     let cookie = old.be32(40).wrapping_add(1);
@@ -409,7 +410,7 @@ pub(crate) fn deleted_page_one(old: &Page) -> Page {
 /// the old one, so that statements are re-prepared.
 pub(crate) fn restored_page_one(new: &Page, old: Option<&Page>) -> Page {
     let mut bytes = *new.bytes();
-    bytes[18..20].copy_from_slice(&HEADER_BEGIN[18..20]);
+    bytes[18..20].copy_from_slice(&HEADER_PREFIX[18..20]);
     let cookie = old.map_or(0, |old| old.be32(40)).wrapping_add(1);
     bytes[40..44].copy_from_slice(&cookie.to_be_bytes());
     bytes.copy_within(24..28, 92);

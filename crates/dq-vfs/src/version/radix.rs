@@ -27,7 +27,7 @@ const BITS: u32 = 4;
 const WIDTH: usize = 1 << BITS;
 
 /// Maximum number of leaves that a drop frees inline (4 MiB of pages).
-const FREED_AT_ONCE: usize = 64;
+const INLINE_FREE_MAX: usize = 64;
 
 #[derive(Clone, Default)]
 pub(crate) struct Tree {
@@ -92,7 +92,7 @@ impl Tree {
 
     /// Calls `found`, in order, with the position of each page that `other` does not share. Shared subtrees are
     /// skipped, so the cost is proportional to the difference.
-    pub(crate) fn only_here(&self, other: &Tree, found: &mut dyn FnMut(u32)) {
+    pub(crate) fn difference(&self, other: &Tree, found: &mut dyn FnMut(u32)) {
         let mut height = self.height;
         let (mut here, mut there) = (self.root.as_ref(), other.root.as_ref());
         let mut rest = Vec::new();
@@ -110,10 +110,10 @@ impl Tree {
             };
             there = nodes[0].as_ref();
         }
-        only_below(here, there, height, 0, found);
+        difference_below(here, there, height, 0, found);
         for (height, nodes) in rest.into_iter().rev() {
             for (i, node) in (0..).zip(nodes).skip(1) {
-                only_below(node.as_ref(), None, height - 1, i << (BITS * height), found);
+                difference_below(node.as_ref(), None, height - 1, i << (BITS * height), found);
             }
         }
     }
@@ -131,7 +131,7 @@ impl Tree {
 impl Drop for Tree {
     fn drop(&mut self) {
         let Some(root) = self.root.take() else { return };
-        let (mut leaves, mut rest) = (FREED_AT_ONCE, Vec::new());
+        let (mut leaves, mut rest) = (INLINE_FREE_MAX, Vec::new());
         free_below(root, &mut leaves, &mut rest);
         if !rest.is_empty() {
             reclaim::free(rest);
@@ -169,7 +169,7 @@ fn digit(position: u32, level: u32) -> usize {
 
 /// Calls `found` for the pages below `here` that `there`, the corresponding node of the other tree, does not share.
 /// `start` is the first position that both cover.
-fn only_below(
+fn difference_below(
     here: Option<&Arc<Node>>,
     there: Option<&Arc<Node>>,
     level: u32,
@@ -190,7 +190,7 @@ fn only_below(
             for (i, node) in nodes.iter().enumerate() {
                 let other = others.and_then(|others| others[i].as_ref());
                 let start = start + ((i as u32) << (BITS * level));
-                only_below(node.as_ref(), other, level - 1, start, found);
+                difference_below(node.as_ref(), other, level - 1, start, found);
             }
         }
         Children::Leaf(pages) => {
@@ -221,11 +221,11 @@ fn set_below(
 ) -> (u64, bool) {
     let node = slot.get_or_insert_with(|| Arc::new(Node::empty(level)));
     let node = Arc::make_mut(node);
-    let (grown, replaced) = match &mut node.children {
+    let (delta, replaced) = match &mut node.children {
         Children::Leaf(pages) => {
-            let place = &mut pages[digit(position, 0)];
-            let old = place.as_ref().map_or(0, |(_, hash)| *hash);
-            let replaced = place.replace((page, hash)).is_some();
+            let entry = &mut pages[digit(position, 0)];
+            let old = entry.as_ref().map_or(0, |(_, hash)| *hash);
+            let replaced = entry.replace((page, hash)).is_some();
             (hash.wrapping_sub(old), replaced)
         }
         Children::Inner(nodes) => set_below(
@@ -236,8 +236,8 @@ fn set_below(
             hash,
         ),
     };
-    node.sum = node.sum.wrapping_add(grown);
-    (grown, replaced)
+    node.sum = node.sum.wrapping_add(delta);
+    (delta, replaced)
 }
 
 /// Removes all pages from position `end` on; `start` is the first position below `slot`.

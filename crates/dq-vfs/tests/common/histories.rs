@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::common::{Node, Random, Rows, all_rows, execute, next_number, reading};
-use super::stock::{Folder, Stock};
+use super::stock::{Stock, TempDir};
 use dq_vfs::{Access, Db, Error, PartialVersion, Stmt, Version};
 
 /// A connection with prepared statements. These are dropped before it.
@@ -49,24 +49,24 @@ struct Histories {
     readers: Vec<Client>,
     stock: Stock,
     /// The directory of its file.
-    _folder: Folder,
+    _dir: TempDir,
     random: Random,
-    trail: Vec<String>,
+    steps_taken: Vec<String>,
 }
 
 impl Histories {
     fn new(seed: u64) -> Histories {
-        let folder = Folder::new(&format!("histories-{seed}"));
+        let dir = TempDir::new(&format!("histories-{seed}"));
         let node = Node::new();
         Histories {
             clients: (0..3).map(|_| Client::open(&node)).collect(),
             follower: Version::empty(next_number()),
             readers: (0..2).map(|_| Client::open(&node)).collect(),
-            stock: Stock::open(&folder.path().join("db")),
-            _folder: folder,
+            stock: Stock::open(&dir.path().join("db")),
+            _dir: dir,
             node,
             random: Random::new(seed),
-            trail: Vec::new(),
+            steps_taken: Vec::new(),
         }
     }
 
@@ -78,7 +78,7 @@ impl Histories {
             let sql = self.sql();
             let who = self.random.below(self.clients.len() as u64) as usize;
             if self.random.one_in(4) {
-                self.give_up(who, &sql)
+                self.discard(who, &sql)
             } else {
                 self.write(who, &sql)
             }
@@ -108,8 +108,8 @@ impl Histories {
     }
 
     /// Commits a transaction on its connection but never publishes it.
-    fn give_up(&mut self, who: usize, sql: &str) {
-        self.note(&format!("{who}: {sql}, which is given up"));
+    fn discard(&mut self, who: usize, sql: &str) {
+        self.note(&format!("{who}: {sql}, which is discarded"));
         self.stock.execute("SAVEPOINT void").unwrap();
         let client = &mut self.clients[who];
         let ours = client.run(self.node.grant(), sql);
@@ -204,12 +204,13 @@ impl Histories {
 
     /// Runs a statement on stock SQLite too, and compares the results.
     fn compare(&self, ours: Result<Rows, Error>, sql: &str) {
-        let story = || self.trail[self.trail.len().saturating_sub(30)..].join("\n");
-        assert_eq!(ours, self.stock.execute(sql), "\n{}", story());
+        let recent_steps =
+            || self.steps_taken[self.steps_taken.len().saturating_sub(30)..].join("\n");
+        assert_eq!(ours, self.stock.execute(sql), "\n{}", recent_steps());
     }
 
     fn note(&mut self, text: &str) {
-        self.trail.push(text.to_owned());
+        self.steps_taken.push(text.to_owned());
     }
 }
 

@@ -128,7 +128,7 @@ impl Watch {
 pub fn run(seed: u64, steps: u64) -> Vec<Watch> {
     let mut random = Random::new(seed);
     let mut node = Node::new();
-    let (mut writer, mut watcher, mut judge) = (node.open(), node.open(), node.open());
+    let (mut writer, mut watcher, mut oracle) = (node.open(), node.open(), node.open());
     if random.one_in(2) {
         // Auto-vacuum relocates pages when others are freed.
         node.must(&mut writer, "PRAGMA auto_vacuum = FULL; VACUUM");
@@ -149,7 +149,7 @@ pub fn run(seed: u64, steps: u64) -> Vec<Watch> {
             if changed.iter().any(was_read) {
                 watch.run(&mut watcher, &node.head);
             }
-            let rows = node.read(&mut judge, watch.sql);
+            let rows = node.read(&mut oracle, watch.sql);
             let name = watch.name;
             assert_eq!(
                 watch.rows, rows,

@@ -18,14 +18,14 @@ pub struct Stock(*mut sqlite::sqlite3);
 pub struct StockStmt(*mut sqlite::sqlite3, *mut sqlite::sqlite3_stmt);
 
 /// A directory that is removed with its contents when dropped.
-pub struct Folder(PathBuf);
+pub struct TempDir(PathBuf);
 
-impl Folder {
-    pub fn new(name: &str) -> Folder {
+impl TempDir {
+    pub fn new(name: &str) -> TempDir {
         let path = std::env::temp_dir().join(format!("dq-vfs-{name}-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&path);
         std::fs::create_dir_all(&path).unwrap();
-        Folder(path)
+        TempDir(path)
     }
 
     pub fn path(&self) -> &Path {
@@ -33,7 +33,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
@@ -44,18 +44,18 @@ pub struct Both {
     node: Node,
     ours: Db,
     stock: Stock,
-    _folder: Folder,
+    _dir: TempDir,
 }
 
 impl Both {
     pub fn new(name: &str) -> Both {
-        let folder = Folder::new(name);
+        let dir = TempDir::new(name);
         let (node, ours) = Node::opened();
         Both {
             node,
             ours,
-            stock: Stock::open(&folder.path().join("stock.db")),
-            _folder: folder,
+            stock: Stock::open(&dir.path().join("stock.db")),
+            _dir: dir,
         }
     }
 

@@ -3,18 +3,18 @@
 use super::*;
 
 /// An open file, in memory of the size that SQLite would allocate.
-pub(super) struct Open {
+pub(super) struct OpenFile {
     pub(super) file: Box<File>,
     /// Declared after the file, which points to it.
     pub(super) shared: Option<Box<Shared>>,
 }
 
-impl Open {
-    pub(super) fn main(pin: Version, write: Write) -> Open {
+impl OpenFile {
+    pub(super) fn main(pin: Version, write: Write) -> OpenFile {
         let vfs = Vfs::register().unwrap();
         let shared = Box::new(Shared::new(true, Arc::new(TempStore::unbounded())));
         shared.connection.borrow_mut().grant(Access { pin, write });
-        let mut open = Open::blank();
+        let mut open = OpenFile::blank();
         let rc = opening(&shared, || {
             open.x_open(&vfs, Some(c"name"), SQLITE_OPEN_MAIN_DB)
         });
@@ -24,8 +24,8 @@ impl Open {
     }
 
     /// Returns a main file that holds a read lock.
-    pub(super) fn reading(pin: Version, write: Write) -> Open {
-        let mut open = Open::main(pin, write);
+    pub(super) fn reading(pin: Version, write: Write) -> OpenFile {
+        let mut open = OpenFile::main(pin, write);
         open.shm_map(0, false);
         assert_eq!(open.shm_lock(READ_0, SHARED_LOCK), SQLITE_OK);
         open
@@ -36,26 +36,26 @@ impl Open {
     }
 
     /// Returns the WAL of the same connection.
-    pub(super) fn wal(&self) -> Open {
-        let mut open = Open::blank();
+    pub(super) fn wal(&self) -> OpenFile {
+        let mut open = OpenFile::blank();
         open.file.base.pMethods = &wal_file::METHODS;
         open.file.state = self.file.state;
         open
     }
 
-    pub(super) fn temporary() -> Open {
+    pub(super) fn temporary() -> OpenFile {
         let vfs = Vfs::register().unwrap();
-        let mut open = Open::blank();
+        let mut open = OpenFile::blank();
         let flags = SQLITE_OPEN_TEMP_DB | SQLITE_OPEN_DELETEONCLOSE;
         assert_eq!(open.x_open(&vfs, None, flags), SQLITE_OK);
         open
     }
 
-    pub(super) fn blank() -> Open {
+    pub(super) fn blank() -> OpenFile {
         let base = sqlite3_file {
             pMethods: std::ptr::dangling(),
         };
-        Open {
+        OpenFile {
             file: Box::new(File {
                 base,
                 state: null_mut(),
@@ -158,7 +158,7 @@ impl Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenFile {
     fn drop(&mut self) {
         if !self.file.base.pMethods.is_null() {
             // SAFETY: the file is open, and this is the last call.

@@ -9,7 +9,7 @@ use common::{Node, Random, execute, next_number, seed_and_steps};
 use dq_vfs::{Db, Page, PageNo, Version};
 
 /// Returns a valid database with tables, an index, overflow pages and free pages.
-fn sound() -> Node {
+fn intact() -> Node {
     let (node, _) = Node::with(
         "PRAGMA auto_vacuum = 1; VACUUM; CREATE TABLE t (k INTEGER PRIMARY KEY, v); \
          CREATE INDEX i ON t (v); CREATE TABLE u (x PRIMARY KEY) WITHOUT ROWID; \
@@ -21,7 +21,7 @@ fn sound() -> Node {
 }
 
 /// Returns the same database with a few changed bytes.
-fn damaged(version: &Version, random: &mut Random) -> Version {
+fn corrupt(version: &Version, random: &mut Random) -> Version {
     let mut version = version.clone();
     for _ in 0..1 + random.below(3) {
         let last = u64::from(version.page_count());
@@ -48,15 +48,15 @@ fn damaged(version: &Version, random: &mut Random) -> Version {
 }
 
 #[test]
-fn damaged_databases_give_errors_and_no_transaction_of_theirs_has_an_unclear_size() {
+fn corrupt_databases_fail_cleanly() {
     let (seed, steps) = seed_and_steps(60);
     println!("DQ_VFS_SEED={seed} DQ_VFS_STEPS={steps}");
     let mut random = Random::new(seed);
-    let mut node = sound();
-    let sound = node.head.clone();
+    let mut node = intact();
+    let intact = node.head.clone();
     let mut errors = 0;
     for _ in 0..steps {
-        node.head = damaged(&sound, &mut random);
+        node.head = corrupt(&intact, &mut random);
         errors += u64::from(node.head.quick_check(&node.vfs).is_err());
         let Ok(mut db) = Db::open(&node.vfs, b"damaged", node.head.clone()) else {
             continue;
@@ -88,11 +88,11 @@ fn damaged_databases_give_errors_and_no_transaction_of_theirs_has_an_unclear_siz
         }
         assert_can_be_deleted(&mut node);
     }
-    assert!(errors > steps / 3, "{errors} of {steps} were found damaged");
+    assert!(errors > steps / 3, "{errors} of {steps} were found corrupt");
 }
 
 #[test]
-fn random_bytes_are_no_database() {
+fn random_bytes_are_not_a_database() {
     let mut random = Random::new(5);
     let mut node = Node::new();
     for _ in 0..50 {
@@ -110,8 +110,8 @@ fn random_bytes_are_no_database() {
 }
 
 #[test]
-fn a_schema_that_cannot_be_read_is_told_without_reading_the_rest() {
-    let mut node = sound();
+fn check_schema_detects_corrupt_schema() {
+    let mut node = intact();
     assert_eq!(node.head.check_schema(&node.vfs), Ok(()));
     let mut page = *node.head.page(PageNo(1)).unwrap().bytes();
     let create = b"CREATE TABLE t";

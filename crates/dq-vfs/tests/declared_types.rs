@@ -19,7 +19,7 @@ fn types(node: &mut Node, db: &mut Db, sql: &str) -> Option<String> {
 }
 
 #[test]
-fn the_types_are_those_of_the_newest_schema() {
+fn declared_types_follow_the_schema() {
     let mut node = Node::new();
     let (mut db, mut other) = (node.open(), node.open());
     node.must(
@@ -53,7 +53,7 @@ fn the_types_are_those_of_the_newest_schema() {
 }
 
 #[test]
-fn settings_are_not_changed_by_a_question() {
+fn declared_types_has_no_side_effects() {
     let (mut node, mut db) = Node::opened();
     let before = node.must(&mut db, "PRAGMA foreign_keys");
     for sql in [

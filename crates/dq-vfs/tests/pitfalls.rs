@@ -9,7 +9,7 @@ use dq_vfs::{
 };
 
 #[test]
-fn pages_spilled_twice_and_savepoints_rolled_back_are_captured_in_their_last_state() {
+fn respilled_pages_are_captured_in_final_state() {
     let (mut node, mut db) =
         Node::with("PRAGMA cache_size = 5; CREATE TABLE t (k INTEGER PRIMARY KEY, v)");
     let rows = |tag: &str| {
@@ -38,7 +38,7 @@ fn pages_spilled_twice_and_savepoints_rolled_back_are_captured_in_their_last_sta
 }
 
 #[test]
-fn an_open_cursor_reads_on_while_its_connection_commits() {
+fn open_cursor_survives_own_commits() {
     let (mut node, mut db) =
         Node::with("CREATE TABLE t (k INTEGER PRIMARY KEY, v); CREATE TABLE log (x)");
     for k in 0..200 {
@@ -64,7 +64,7 @@ fn an_open_cursor_reads_on_while_its_connection_commits() {
 }
 
 #[test]
-fn the_data_version_stays_for_own_commits_and_moves_for_others() {
+fn data_version_changes_only_for_other_commits() {
     let mut node = Node::new();
     let (mut a, mut b) = (node.open(), node.open());
     node.must(&mut a, "CREATE TABLE t (x)");
@@ -78,7 +78,7 @@ fn the_data_version_stays_for_own_commits_and_moves_for_others() {
 }
 
 #[test]
-fn more_own_commits_than_frames_are_kept_change_nothing() {
+fn wal_restart_keeps_own_commits() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     for i in 1..=200 {
         node.must(&mut db, "INSERT INTO t VALUES (1)");
@@ -87,7 +87,7 @@ fn more_own_commits_than_frames_are_kept_change_nothing() {
 }
 
 #[test]
-fn the_page_at_the_pending_byte_is_never_captured_and_reads_as_zeros() {
+fn lock_byte_page_is_never_captured() {
     let mut node = Node::new();
     // A database that ends just before that page. Missing pages read as zeros.
     let end = PENDING_BYTE_PAGE.0 - 5;
@@ -115,7 +115,7 @@ fn the_page_at_the_pending_byte_is_never_captured_and_reads_as_zeros() {
 }
 
 #[test]
-fn a_schema_that_another_connection_changed_is_seen_when_preparing() {
+fn prepare_sees_schema_changed_elsewhere() {
     let mut node = Node::new();
     let (mut a, mut b) = (node.open(), node.open());
     node.must(&mut a, "CREATE TABLE t (x)");
@@ -125,7 +125,7 @@ fn a_schema_that_another_connection_changed_is_seen_when_preparing() {
 }
 
 #[test]
-fn opening_and_reading_beside_a_writer_needs_no_recovery() {
+fn reader_needs_no_recovery_during_a_write() {
     let (node, _writer) =
         Node::with("CREATE TABLE t (x); BEGIN IMMEDIATE; INSERT INTO t VALUES (1)");
     let mut reader = node.open();
@@ -135,7 +135,7 @@ fn opening_and_reading_beside_a_writer_needs_no_recovery() {
 }
 
 #[test]
-fn an_autocommit_write_on_an_old_pin_is_busy_and_works_on_the_head() {
+fn autocommit_write_on_stale_pin_is_busy() {
     let mut node = Node::new();
     let (mut a, mut b) = (node.open(), node.open());
     node.must(&mut a, "CREATE TABLE t (x)");
@@ -146,13 +146,13 @@ fn an_autocommit_write_on_an_old_pin_is_busy_and_works_on_the_head() {
         ..node.grant()
     });
     assert_eq!(code(&mut b, "INSERT INTO t VALUES (2)"), 5);
-    assert!(!b.wanted_write(), "it had the turn");
+    assert!(!b.wanted_write(), "it had the write lock");
     node.must(&mut b, "INSERT INTO t VALUES (2)");
     assert_eq!(node.integer(&mut a, "SELECT count(*) FROM t"), 2);
 }
 
 #[test]
-fn what_would_leave_the_replicated_mode_is_not_authorized() {
+fn authorizer_protects_replication() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     for sql in [
         "PRAGMA journal_mode = DELETE",
@@ -185,7 +185,7 @@ fn what_would_leave_the_replicated_mode_is_not_authorized() {
 }
 
 #[test]
-fn no_statement_creates_a_file_on_the_server() {
+fn statements_cannot_create_files() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     let path = std::env::temp_dir().join(format!("dq-vfs-never-{}", std::process::id()));
     let path = path.to_str().unwrap();
@@ -210,7 +210,7 @@ fn no_statement_creates_a_file_on_the_server() {
 }
 
 #[test]
-fn temporary_tables_and_sorting_stay_in_memory_and_in_the_connection() {
+fn temp_tables_are_private_and_not_replicated() {
     let mut node = Node::new();
     let (mut a, mut b) = (node.open(), node.open());
     node.must(&mut a, "CREATE TABLE t (x)");
@@ -228,7 +228,7 @@ fn temporary_tables_and_sorting_stay_in_memory_and_in_the_connection() {
 }
 
 #[test]
-fn vacuum_and_auto_vacuum_shrink_every_copy() {
+fn vacuum_shrinks_every_replica() {
     let (mut node, mut db) = Node::with("PRAGMA auto_vacuum = FULL; VACUUM; CREATE TABLE t (x)");
     node.must(
         &mut db,
@@ -252,7 +252,7 @@ fn vacuum_and_auto_vacuum_shrink_every_copy() {
 }
 
 #[test]
-fn a_transaction_over_its_limit_is_full_and_rolled_back() {
+fn oversized_transaction_is_rolled_back() {
     let (mut node, mut db) =
         Node::with("PRAGMA cache_size = 10; CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     db.set_page_limit(100 * 4096);
@@ -272,7 +272,7 @@ fn a_transaction_over_its_limit_is_full_and_rolled_back() {
 }
 
 #[test]
-fn statements_that_outlive_their_connection_can_only_be_dropped() {
+fn orphaned_statements_can_only_be_dropped() {
     let (mut node, mut db) =
         Node::with("CREATE TABLE t (x); INSERT INTO t VALUES ('text'), ('more')");
     db.grant(node.grant());
@@ -291,7 +291,7 @@ fn statements_that_outlive_their_connection_can_only_be_dropped() {
 }
 
 #[test]
-fn readers_keep_versions_that_were_voided_under_them() {
+fn readers_keep_discarded_versions() {
     let (mut node, mut writer) = Node::with("CREATE TABLE t (x); INSERT INTO t VALUES (1)");
     let committed = node.head.clone();
     node.must(&mut writer, "INSERT INTO t VALUES (2), (3)");
@@ -327,7 +327,7 @@ fn readers_keep_versions_that_were_voided_under_them() {
 }
 
 #[test]
-fn reads_of_the_committed_version_do_not_see_own_commits_above_it() {
+fn committed_reads_hide_own_later_commits() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (x)");
     let committed = node.head.clone();
     node.must(&mut db, "INSERT INTO t VALUES (1)");
@@ -338,7 +338,7 @@ fn reads_of_the_committed_version_do_not_see_own_commits_above_it() {
 }
 
 #[test]
-fn a_transaction_on_top_of_voided_commits_cannot_pass_for_one_on_the_head() {
+fn transaction_on_discarded_commits_has_no_valid_base() {
     let (node, mut db) = Node::with("CREATE TABLE t (x)");
     db.grant(node.grant());
     let sql = "INSERT INTO t VALUES (1); BEGIN; INSERT INTO t VALUES (2)";
@@ -352,7 +352,7 @@ fn a_transaction_on_top_of_voided_commits_cannot_pass_for_one_on_the_head() {
 }
 
 #[test]
-fn pragma_optimize_asks_for_the_turn_to_write() {
+fn pragma_optimize_requests_the_write_lock() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (a, b); CREATE INDEX i ON t (a)");
     node.must(&mut db, "INSERT INTO t VALUES (1, 1), (1, 2), (2, 3)");
     // Before 3.46, SQLite considers only tables that the connection has queried.
@@ -367,7 +367,7 @@ fn pragma_optimize_asks_for_the_turn_to_write() {
 }
 
 #[test]
-fn returning_yields_all_rows_and_commits_at_the_end() {
+fn returning_commits_after_the_last_row() {
     let (mut node, mut db) = Node::with("CREATE TABLE t (k INTEGER PRIMARY KEY, v)");
     db.grant(node.grant());
     let sql = "INSERT INTO t (v) VALUES ('a'), ('b') RETURNING k, v";
@@ -388,7 +388,7 @@ fn returning_yields_all_rows_and_commits_at_the_end() {
 }
 
 #[test]
-fn time_in_sql_is_the_worlds() {
+fn sql_time_comes_from_the_world() {
     struct Fixed;
     impl World for Fixed {
         fn unix_millis(&self) -> i64 {
@@ -406,7 +406,7 @@ fn time_in_sql_is_the_worlds() {
 }
 
 #[test]
-fn pages_can_be_owned_by_others_and_sent_anywhere() {
+fn pages_and_handles_are_send() {
     fn owned_buffer<T: AsRef<[u8]> + Send + Sync + 'static>(owner: T) -> usize {
         owner.as_ref().len()
     }
@@ -418,14 +418,14 @@ fn pages_can_be_owned_by_others_and_sent_anywhere() {
 }
 
 #[test]
-fn a_damaged_database_fails_its_check() {
+fn quick_check_detects_corruption() {
     let (node, _db) =
         Node::with("CREATE TABLE t (x UNIQUE); INSERT INTO t VALUES (zeroblob(100000)), (2)");
     node.head.quick_check(&node.vfs).unwrap();
     let (number, size) = (next_number(), node.head.page_count());
     let zero = [(PageNo(3), Page::copy_from(&[]))];
-    let damaged = node.head.successor(number, &zero, size);
-    assert_eq!(damaged.quick_check(&node.vfs).unwrap_err().code & 0xff, 11);
+    let corrupt = node.head.successor(number, &zero, size);
+    assert_eq!(corrupt.quick_check(&node.vfs).unwrap_err().code & 0xff, 11);
     let mut page_one = *node.head.page(PageNo(1)).unwrap().bytes();
     page_one[18] = 1;
     let journal = [(PageNo(1), Page::copy_from(&page_one))];
