@@ -1,16 +1,16 @@
 /*
- * The C interface of dqlite, version 1.18.6, as libdqlite.so.0 of the dq project offers it.
+ * The C API of dqlite 1.18.6, as implemented by the dq project's libdqlite.so.0.
  *
- * Common to all functions:
+ * These rules apply to all functions:
  *
- * - Pointers to nodes and servers come from the respective create function and are not used any more
- *   once their destroy function was called. Functions may be called from any thread; each object does
- *   one thing at a time. A call from within another one on the same object and thread returns
- *   DQLITE_MISUSE, except that a connect function may use its node during a transfer of leadership.
- * - Texts are C strings in UTF-8, and copied during the call. Texts that are returned belong to the
+ * - Node and server pointers come from the matching create function and must not be used after the
+ *   matching destroy function. Functions may be called from any thread; calls on one object are
+ *   serialised. A reentrant call on the same object and thread returns DQLITE_MISUSE, except that a
+ *   connect function may use its node during a handover.
+ * - Strings are NUL-terminated UTF-8 and are copied during the call. Returned strings belong to the
  *   object.
- * - Functions that return int return DQLITE_OK or one of the other codes; dqlite_node_errmsg then says
- *   what was wrong. Nothing that a caller does wrong with a node ends the program.
+ * - Functions that return int return DQLITE_OK or an error code, in which case dqlite_node_errmsg
+ *   describes the error. Misusing a node never aborts the process.
  */
 #ifndef DQLITE_H
 #define DQLITE_H
@@ -28,7 +28,7 @@
 #endif
 #endif
 
-/* Marks what may change in any release. */
+/* Marks APIs that may change in any release. */
 #define DQLITE_EXPERIMENTAL
 
 #ifndef DQLITE_VISIBLE_TO_TESTS
@@ -45,26 +45,26 @@ extern "C" {
 #define DQLITE_VERSION_NUMBER \
 	(DQLITE_VERSION_MAJOR * 10000 + DQLITE_VERSION_MINOR * 100 + DQLITE_VERSION_RELEASE)
 
-/* Codes that clients get beside those of SQLite: certainly not executed, and perhaps executed. */
+/* Extra result codes for clients: the statement was not executed, or may have been. */
 #define SQLITE_IOERR_NOT_LEADER (SQLITE_IOERR | (40 << 8))
 #define SQLITE_IOERR_LEADERSHIP_LOST (SQLITE_IOERR | (41 << 8))
 
-/* What functions return. */
+/* Return codes. */
 enum {
 	DQLITE_OK = 0,
-	DQLITE_ERROR = 1,  /* it failed */
-	DQLITE_MISUSE = 2, /* it must not be called so, or not now */
+	DQLITE_ERROR = 1,  /* the operation failed */
+	DQLITE_MISUSE = 2, /* invalid arguments, or not allowed in this state */
 	DQLITE_NOMEM = 3   /* out of memory */
 };
 
-/* DQLITE_VERSION_NUMBER of the library that is loaded, and its full version. */
+/* The DQLITE_VERSION_NUMBER of the loaded library, and its full version string. */
 DQLITE_API int dqlite_version_number(void);
 DQLITE_API extern const char *dqlite_version_string;
 
-/* The id of a node: never 0. */
+/* A node ID. Never 0. */
 typedef unsigned long long dqlite_node_id;
 
-/* Makes up an id from the node's address and the time. */
+/* Generates an ID from the node's address and the current time. */
 DQLITE_API dqlite_node_id dqlite_generate_node_id(const char *address);
 
 /* ---------------------------------------------------------------------------------------------- */
@@ -73,12 +73,13 @@ DQLITE_API dqlite_node_id dqlite_generate_node_id(const char *address);
 typedef struct dqlite_node dqlite_node;
 
 /*
- * Makes a node that keeps its state in data_dir, which exists. Id and address are the same at every
- * start; id 1 (and one other, of go-dqlite) begins a new cluster when the directory is empty. The
- * address is what clients and other nodes are told: any text that their connect functions understand.
+ * Creates a node that keeps its state in data_dir, which must exist. The ID and address must be the
+ * same on every start. If the directory is empty, ID 1 (or go-dqlite's bootstrap ID) bootstraps a
+ * new cluster. The address is advertised to clients and other nodes, and can be any string that
+ * their connect functions understand.
  *
- * There is a node in *n, to be destroyed, even if this fails; NULL only when out of memory, which
- * dqlite_node_errmsg and dqlite_node_destroy take.
+ * *n is set even if this fails, and must be destroyed. It is NULL only when out of memory;
+ * dqlite_node_errmsg and dqlite_node_destroy accept that.
  */
 DQLITE_API int dqlite_node_create(dqlite_node_id id,
 				  const char *address,
@@ -86,49 +87,51 @@ DQLITE_API int dqlite_node_create(dqlite_node_id id,
 				  dqlite_node **n);
 
 /*
- * Stops the node if it runs, waits until no call of the connect function is under way, frees it. Once a
- * node has started, a forked process cannot use its copy: this function does nothing there, and others
- * return DQLITE_MISUSE. Such a process keeps an abstract address in use until it ends or calls exec.
+ * Stops the node if it is running, waits for all calls to the connect function to return, and frees
+ * it. Once a node has started, a forked child cannot use its copy: this function does nothing
+ * there, and the others return DQLITE_MISUSE. The child keeps an abstract address in use until it
+ * exits or calls exec.
  */
 DQLITE_API void dqlite_node_destroy(dqlite_node *n);
 
-/* What went wrong last, or an empty text. Valid until the node is destroyed. */
+/* Returns the last error message, or an empty string. Valid until the node is destroyed. */
 DQLITE_API const char *dqlite_node_errmsg(dqlite_node *n);
 
 /*
- * Binds an address at once, to listen on it from the start on. One of
+ * Binds an address immediately. The node accepts connections on it once started. The forms are:
  *
  *   1.2.3.4   1.2.3.4:9000   ::1   [::1]:9000   @name   @
  *
- * The port is 8080 if there is none, and chosen by the kernel if it is 0. With '@' it is a unix socket
- * in the abstract namespace (with a name chosen by the kernel), on which only this process is served.
- * An earlier bind is given up. Before the start.
+ * The default port is 8080, and port 0 lets the kernel choose. '@' selects a Unix socket in the
+ * abstract namespace, which serves only this process; the kernel chooses the name if none is given.
+ * Any earlier binding is released. Call before starting the node.
  */
 DQLITE_API int dqlite_node_set_bind_address(dqlite_node *n, const char *address);
 
-/* What is bound, port and name resolved; NULL if nothing is. Valid until the next bind. */
+/* Returns the bound address with its actual port or name, or NULL. Valid until the next bind. */
 DQLITE_API const char *dqlite_node_get_bind_address(dqlite_node *n);
 
 /*
- * The function that opens streams to nodes, this one included, given their addresses. It blocks until
- * there is one, stores it in *fd, which the library closes later, and returns 0; or another number if
- * it cannot. Called from any thread, several times at once, until dqlite_node_destroy returns. The
- * socket is a TCP or unix stream socket. Before the start.
+ * Sets the function that connects to a node, including this one, given its address. The function
+ * blocks until it has a TCP or Unix stream socket, stores it in *fd and returns 0, or returns
+ * non-zero on failure. The library takes ownership of the socket. The function may be called
+ * concurrently from any thread until dqlite_node_destroy returns. Call before starting the node.
  */
 DQLITE_API int dqlite_node_set_connect_func(dqlite_node *n,
 					    int (*f)(void *arg, const char *address, int *fd),
 					    void *arg);
 
 /*
- * One-way network latency, from 1 ms to an hour. The leader's heartbeats come 1.5 times, followers
- * give up on it after 15 times as much. The same on all nodes. Before the start.
+ * Sets the one-way network latency, from 1 ms to an hour. The heartbeat interval is 1.5 times the
+ * latency and the election timeout 15 times. Use the same value on all nodes. Call before starting
+ * the node.
  */
 DQLITE_API int dqlite_node_set_network_latency_ms(dqlite_node *n, unsigned milliseconds);
 
-/* The same in nanoseconds; deprecated. */
+/* Deprecated: like dqlite_node_set_network_latency_ms, in nanoseconds. */
 DQLITE_API int dqlite_node_set_network_latency(dqlite_node *n, unsigned long long nanoseconds);
 
-/* A number that nodes have in common that fail together. At any time. */
+/* Sets a number shared by nodes that are likely to fail together. May be called at any time. */
 DQLITE_API int dqlite_node_set_failure_domain(dqlite_node *n, unsigned long long code);
 
 enum {
@@ -137,70 +140,83 @@ enum {
 };
 
 /*
- * A snapshot is taken snapshot_threshold entries of the log after the last one, and
- * snapshot_trailing entries are kept behind it: at least 4, and at least the threshold. Before the
- * start. A dynamic strategy keeps as many of them as fit in the size of the snapshot, but at least
- * the threshold.
+ * Takes a snapshot every snapshot_threshold log entries and keeps snapshot_trailing entries after
+ * it, which must be at least 4 and at least the threshold. The dynamic strategy keeps as many of
+ * those as fit in the size of the snapshot, but no fewer than the threshold. Call before starting
+ * the node.
  */
 DQLITE_API int dqlite_node_set_snapshot_params_v2(dqlite_node *n,
 						  unsigned snapshot_threshold,
 						  unsigned snapshot_trailing,
 						  int trailing_strategy);
 
-/* The same with DQLITE_SNAPSHOT_TRAILING_STATIC; deprecated. */
+/* Deprecated: the same with DQLITE_SNAPSHOT_TRAILING_STATIC. */
 DQLITE_API int dqlite_node_set_snapshot_params(dqlite_node *n,
 					       unsigned snapshot_threshold,
 					       unsigned snapshot_trailing);
 
-/* Takes a power of two from 512 to 262144 bytes, and has no effect here. Before the start. */
+/*
+ * Accepts a power of two from 512 to 262144 bytes, but has no effect. Call before starting the
+ * node.
+ */
 DQLITE_API int dqlite_node_set_block_size(dqlite_node *n, size_t size);
 
 /*
- * Was to keep databases on disk, in releases 1.13 to 1.18.2; they are in memory always here. Programs
- * need the function to be there. Before the start.
+ * Kept databases on disk in dqlite 1.13 to 1.18.2. It has no effect here, and exists only so that
+ * applications still link. Call before starting the node.
  */
 DQLITE_API int dqlite_node_enable_disk_mode(dqlite_node *n);
 
-/* Voters (3) and standbys (0) that role management keeps. Before the start. */
+/*
+ * Set the number of voters (default 3) and standbys (default 0) that role management maintains.
+ * Call before starting the node.
+ */
 DQLITE_API int dqlite_node_set_target_voters(dqlite_node *n, int voters);
 DQLITE_API int dqlite_node_set_target_standbys(dqlite_node *n, int standbys);
 
-/* Lets the leader promote and demote members of the cluster. Before the start. */
+/* Lets the leader promote and demote cluster members. Call before starting the node. */
 DQLITE_API int dqlite_node_enable_role_management(dqlite_node *n);
 
-/* Threads for long statements, 64 at most; 0 leaves it to the library. Before the start. */
+/*
+ * Sets the number of threads for long statements, at most 64; 0 selects the default. Call before
+ * starting the node.
+ */
 DQLITE_API int dqlite_node_set_pool_thread_count(dqlite_node *n, unsigned thread_count);
 
 /*
- * Whether damaged files at the end of the log are set aside at start, which may lose transactions, or
- * the start fails. On at first.
+ * Sets whether corrupt files at the end of the log are set aside on startup, which may lose
+ * transactions. If not, the start fails. Enabled by default.
  */
 DQLITE_API int dqlite_node_set_auto_recovery(dqlite_node *n, bool enabled);
 
-/* Whether snapshots are compressed. On at first. */
+/* Sets whether snapshots are compressed. Enabled by default. */
 DQLITE_API int dqlite_node_set_snapshot_compression(dqlite_node *n, bool enabled);
 
-/* How long a write waits for another connection's open transaction; 5000 ms at first. At any time. */
+/*
+ * Sets how long a write waits for another connection's open transaction (default 5000 ms). May be
+ * called at any time.
+ */
 DQLITE_API int dqlite_node_set_busy_timeout(dqlite_node *n, unsigned msecs);
 
 /*
- * Starts the node on the address that was bound. When this returns 0 it takes connections, and leads
- * if it is the only voter. A node starts once: to start again, make a new one.
+ * Starts the node on the bound address. When this returns 0, the node accepts connections, and is
+ * the leader if it is the only voter. A node can be started only once; to restart, create a new
+ * one.
  */
 DQLITE_API int dqlite_node_start(dqlite_node *n);
 
 /*
- * Hands over what a running node does for its cluster: leadership to another voter, then its vote to
- * a member that has none. Returns 0 if everything was handed over. The node can be stopped either
- * way.
+ * Prepares a running node for shutdown by transferring its leadership to another voter, then its
+ * vote to a non-voter. Returns 0 if everything was handed over. The node can be stopped either way.
  */
 DQLITE_API int dqlite_node_handover(dqlite_node *n);
 
 /*
- * Stops the node: statements are interrupted, connections closed; the address is free again. It waits
- * neither for a statement nor for the connect function. If the node has a connect function and an
- * abstract name of five hexadecimal digits, as the kernel chooses them, connections to that name are
- * accepted and closed until another node binds it: go-dqlite's app ends the program if they are refused.
+ * Stops the node: interrupts statements, closes connections and releases the address. It waits for
+ * neither statements nor the connect function. If the node has a connect function and an abstract
+ * name of five hexadecimal digits, like those the kernel assigns, connections to that name are
+ * accepted and closed until another node binds it, because go-dqlite's app panics if they are
+ * refused.
  */
 DQLITE_API int dqlite_node_stop(dqlite_node *n);
 
@@ -212,7 +228,7 @@ struct dqlite_node_info
 };
 typedef struct dqlite_node_info dqlite_node_info;
 
-/* The same with a role: 0 voter, 1 standby, 2 spare. Later versions may append words that are not 0. */
+/* A member with a role: 0 voter, 1 standby, 2 spare. Later versions may append non-zero fields. */
 struct dqlite_node_info_ext
 {
 	uint64_t size;    /* of this structure */
@@ -224,62 +240,62 @@ typedef struct dqlite_node_info_ext dqlite_node_info_ext;
 #define DQLITE_NODE_INFO_EXT_SZ_ORIG 32U
 
 /*
- * For clusters that have lost the majority of their voters for good. Stop all nodes, find the one
- * whose log is most recent (dqlite_node_describe_last_entry: by term, then by index), call this on it
- * with the members that are left, copy its directory over those of the others, and start them. Nodes
- * that were not stopped, or not copied to, lead to two clusters.
+ * Recovers a cluster that has permanently lost a majority of its voters. Stop all nodes and find
+ * the one with the most recent log (dqlite_node_describe_last_entry: highest term, then highest
+ * index). Call this on it with the surviving members, copy its directory over those of the others,
+ * and start them. A node that was not stopped, or did not get the copy, causes a split brain.
  */
 DQLITE_API int dqlite_node_recover_ext(dqlite_node *n, dqlite_node_info_ext infos[], int n_info);
 
-/* The same with voters only; deprecated. */
+/* Deprecated: the same, with every member a voter. */
 DQLITE_API int dqlite_node_recover(dqlite_node *n, dqlite_node_info infos[], int n_info);
 
-/* The last entry in the directory of a node that does not run; zeros if there is none. */
+/* Returns the index and term of the last log entry, or zeros. The node must not be running. */
 DQLITE_API int dqlite_node_describe_last_entry(dqlite_node *n,
 					       uint64_t *last_entry_index,
 					       uint64_t *last_entry_term);
 
 /* ---------------------------------------------------------------------------------------------- */
-/* Servers: nodes that remember who they are, and the cluster that they belong to. Experimental.  */
+/* Servers: nodes that persist their identity and cluster membership. Experimental.               */
 
 DQLITE_EXPERIMENTAL typedef struct dqlite_server dqlite_server;
 
 /* As for dqlite_node_set_connect_func. */
 DQLITE_EXPERIMENTAL typedef int (*dqlite_connect_func)(void *arg, const char *addr, int *fd);
 
-/* All of these return 0, or another number if it failed. */
+/* Those of the following that return int return 0 on success and non-zero on failure. */
 
-/* Makes a server whose state is in the directory at path, which exists. To be destroyed. */
+/* Creates a server that keeps its state in the existing directory at path. Destroy it after use. */
 DQLITE_API DQLITE_EXPERIMENTAL int dqlite_server_create(const char *path, dqlite_server **server);
 
-/* The address that others are told. For the first start only; after that it is the stored one. */
+/* Sets the advertised address. Used on the first start only; later starts use the stored one. */
 DQLITE_API DQLITE_EXPERIMENTAL int dqlite_server_set_address(dqlite_server *server,
 							     const char *address);
 
-/* Whether this server begins the cluster, at its first start. Exactly one does. */
+/* Sets whether this server bootstraps the cluster on its first start. Exactly one must. */
 DQLITE_API DQLITE_EXPERIMENTAL int dqlite_server_set_auto_bootstrap(dqlite_server *server, bool on);
 
-/* Adds n addresses of servers through which this one joins, at its first start. */
+/* Adds n addresses of servers through which this one joins on its first start. */
 DQLITE_API DQLITE_EXPERIMENTAL int dqlite_server_set_auto_join(dqlite_server *server,
 							       const char *const *addrs,
 							       unsigned n);
 
-/* Where to listen, if not at the address. See dqlite_node_set_bind_address. */
+/* Sets the address to listen on, if not the advertised one. See dqlite_node_set_bind_address. */
 DQLITE_API DQLITE_EXPERIMENTAL int dqlite_server_set_bind_address(dqlite_server *server,
 								  const char *addr);
 
-/* How to reach servers. See dqlite_node_set_connect_func. */
+/* Sets the function that connects to other servers. See dqlite_node_set_connect_func. */
 DQLITE_API DQLITE_EXPERIMENTAL int dqlite_server_set_connect_func(dqlite_server *server,
 								  dqlite_connect_func f,
 								  void *arg);
 
 /*
- * Starts the server. At its first start it has joined the cluster when this returns 0; later it looks
- * for the others in the background.
+ * Starts the server. On the first start, it has joined the cluster when this returns 0. On later
+ * starts it finds the others in the background.
  */
 DQLITE_API DQLITE_EXPERIMENTAL int dqlite_server_start(dqlite_server *server);
 
-/* Its id, or 0 before the first start. */
+/* Returns the server's ID, or 0 before the first start. */
 DQLITE_API DQLITE_EXPERIMENTAL dqlite_node_id dqlite_server_get_id(dqlite_server *server);
 
 /* See dqlite_node_handover. */
@@ -288,10 +304,10 @@ DQLITE_API DQLITE_EXPERIMENTAL int dqlite_server_handover(dqlite_server *server)
 /* Stops the server, which can be started again. */
 DQLITE_API DQLITE_EXPERIMENTAL int dqlite_server_stop(dqlite_server *server);
 
-/* Stops the server if it runs, and frees it. */
+/* Stops the server if it is running, and frees it. */
 DQLITE_API DQLITE_EXPERIMENTAL void dqlite_server_destroy(dqlite_server *server);
 
-/* Deprecated, and used by nothing. */
+/* Deprecated and unused. */
 struct dqlite_buffer
 {
 	void *base;
@@ -299,20 +315,23 @@ struct dqlite_buffer
 };
 
 /* ---------------------------------------------------------------------------------------------- */
-/* What the original does not have                                                                */
+/* Extensions that C dqlite does not have                                                         */
 
-/* The library has these. */
+/* Defined if the library has these extensions. */
 #define DQX_VERSION 1
 
-/* The weight that the node reports until a client sets another; lighter nodes are preferred for
- * roles. Before the start. */
+/*
+ * Sets the weight that the node reports until a client changes it. Role management prefers nodes
+ * with a lower weight. Call before starting the node.
+ */
 DQLITE_API int dqx_node_set_weight(dqlite_node *n, unsigned long long weight);
 
 /*
- * An SQLite extension for all connections of the node, functions and virtual tables for instance: the
- * entry point of a loadable extension, which calls SQLite through the table that it gets (as code that
- * includes sqlite3ext.h does). NULL for none. Called from any thread, several times at once, until the
- * node is destroyed. Every node of a cluster needs it, as each may lead. Before the start.
+ * Sets an SQLite extension, such as functions or virtual tables, for all of the node's connections,
+ * or NULL for none. init is the entry point of a loadable extension, and must call SQLite through
+ * the table it is given, as code that includes sqlite3ext.h does. It may be called concurrently
+ * from any thread until the node is destroyed. Every node in the cluster needs the extension, since
+ * any of them may become leader. Call before starting the node.
  */
 struct sqlite3_api_routines;
 DQLITE_API int dqx_node_set_extension_init(dqlite_node *n,
@@ -321,10 +340,10 @@ DQLITE_API int dqx_node_set_extension_init(dqlite_node *n,
 						       const struct sqlite3_api_routines *api));
 
 /*
- * Sends what the library logs, from a level on, to a function; NULL for none. Levels are 1 for
- * everything, 2 for what happens, 3 for warnings, 4 for errors. It is called from any thread, several
- * times at once, and must not call this library. No call of the function before is under way when this
- * returns. DQLITE_MISUSE if there is no such level.
+ * Sends the library's log messages at or above a level to a callback, or removes the callback if it
+ * is NULL. The levels are 1 (debug), 2 (info), 3 (warning) and 4 (error). The callback may be
+ * called concurrently from any thread, and must not call this library. When this returns, no call
+ * to the previous callback is in flight. Returns DQLITE_MISUSE for an invalid level.
  */
 DQLITE_API int dqx_set_log_func(
     void (*f)(void *arg, int level, const char *target, const char *message), void *arg, int level);

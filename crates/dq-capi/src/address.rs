@@ -1,11 +1,11 @@
-//! The forms of an address to bind.
+//! Parsing of bind addresses.
 //!
 //! ```text
 //!   1.2.3.4   1.2.3.4:9000   ::1   [::1]:9000   @name   @
 //! ```
 //!
-//! Numeric only: a name server that does not answer must not block the program. The default port is
-//! 8080; the kernel chooses an empty port, as it does 0.
+//! Only numeric hosts are accepted, so that an unresponsive DNS server cannot block the application. The default port
+//! is 8080. If the port is empty or 0, the kernel chooses one.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -14,7 +14,7 @@ use dq_server::internals::listener::ABSTRACT_NAME_MAX;
 
 const PORT: u16 = 8080;
 
-/// Parses an address; `None` if it has none of the forms.
+/// Parses an address. Returns `None` if it has none of these forms.
 pub(crate) fn parse(text: &str) -> Option<BindAddr> {
     if let Some(name) = text.strip_prefix('@') {
         let fits = name.len() <= ABSTRACT_NAME_MAX;

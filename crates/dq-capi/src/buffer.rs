@@ -1,13 +1,13 @@
-//! The error message of a node: a C string at a fixed address.
+//! The buffer behind `dqlite_node_errmsg`: a C string at a fixed address.
 
 use std::ffi::c_char;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// Size of the buffer in bytes, the final NUL included, as in C dqlite.
+/// Size of the buffer in bytes, including the terminating NUL, as in C dqlite.
 const SIZE: usize = 300;
 
-/// A C string in place. Its address is valid as long as the buffer is, and there is always a NUL at
-/// its end, even while another thread writes.
+/// An inline C string. Its address is valid as long as the buffer is, and it is always NUL-terminated, even while
+/// another thread writes to it.
 #[derive(Debug)]
 pub(crate) struct MessageBuffer([AtomicU8; SIZE]);
 
@@ -16,8 +16,7 @@ impl MessageBuffer {
         MessageBuffer([const { AtomicU8::new(0) }; SIZE])
     }
 
-    /// Replaces the message. A longer text is truncated at a character's boundary, and one with a
-    /// NUL in it ends there.
+    /// Replaces the message. It is truncated at a character boundary if it is too long, and ends at the first NUL.
     pub(crate) fn set(&self, text: &str) {
         let mut end = text.len().min(SIZE - 1);
         while !text.is_char_boundary(end) {

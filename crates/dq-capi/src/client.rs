@@ -1,8 +1,8 @@
-//! A client of the cluster, for a node's requests to other nodes: one connection, one request at a
-//! time, each with a time limit.
+//! A minimal blocking client for a node's requests to its peers: one connection, one request at a time, each with a
+//! timeout.
 //!
-//! Its streams come from the program's connect function, which `dq-client` does not know; hence a
-//! client of its own on the protocol of `dq-client`.
+//! Connections must go through the application's connect function, which `dq-client` does not support, so this reuses
+//! only its protocol layer.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,10 +14,10 @@ use dq_client::signals::Uninterrupted;
 use dq_server::Dial;
 use dq_wire::{Request, Response, Role};
 
-/// Time limit for a connection, and for each request.
+/// Timeout for connecting and for each request.
 pub(crate) const STEP: Duration = Duration::from_secs(5);
 
-/// The reason why a request has no answer.
+/// Why a request to the cluster failed.
 pub(crate) type Error = String;
 
 /// A connection to one server.
@@ -32,7 +32,7 @@ impl Client {
     /// Connects to the server at an address.
     pub(crate) fn connect(dialer: &dyn Dial, address: &str) -> Result<Client, Error> {
         let fd = dialer.dial(address, STEP).map_err(text)?;
-        // Any stream socket is read, written and closed alike; this type's writes raise no signal.
+        // `TcpStream` works for any stream socket, and its writes do not raise SIGPIPE.
         let stream = TcpStream::from(fd);
         stream.set_nonblocking(false).map_err(text)?;
         stream.set_write_timeout(Some(STEP)).map_err(text)?;
@@ -45,7 +45,7 @@ impl Client {
         })
     }
 
-    /// Returns id and address of the leader, if this server knows one.
+    /// Returns the leader's ID and address, if this server knows them.
     pub(crate) fn leader(&mut self) -> Result<Option<(u64, String)>, Error> {
         self.call(&Request::Leader, |response| match response {
             Response::Server { id: 0, .. } => Some(None),
@@ -70,19 +70,19 @@ impl Client {
         })
     }
 
-    /// Adds a member as spare. Leader only.
+    /// Adds a member as a spare. Must be sent to the leader.
     pub(crate) fn add(&mut self, id: u64, address: &str) -> Result<(), Error> {
         let address = address.as_bytes();
         self.command(&Request::Add { id, address })
     }
 
-    /// Gives a member a role. Leader only.
+    /// Assigns a role to a member. Must be sent to the leader.
     pub(crate) fn assign(&mut self, id: u64, role: Role) -> Result<(), Error> {
         let role = role.to_wire();
         self.command(&Request::Assign { id, role })
     }
 
-    /// Makes another voter the leader. Leader only.
+    /// Transfers leadership to another voter. Must be sent to the leader.
     pub(crate) fn transfer(&mut self, id: u64) -> Result<(), Error> {
         self.command(&Request::Transfer { id })
     }
@@ -125,8 +125,7 @@ impl Client {
     }
 }
 
-/// Returns the leader according to the first of these servers that knows one, and a connection to
-/// it.
+/// Asks these servers in order until one knows the leader. Returns the leader's ID and a connection to it.
 pub(crate) fn find_leader<'a>(
     dialer: &dyn Dial,
     addresses: impl IntoIterator<Item = &'a str>,

@@ -1,4 +1,4 @@
-//! Return codes, and failures that carry one.
+//! The C API's return codes, and errors that carry one.
 
 use std::ffi::c_int;
 
@@ -9,7 +9,7 @@ pub(crate) const ERROR: c_int = 1;
 /// `DQLITE_MISUSE`
 pub(crate) const MISUSE: c_int = 2;
 
-/// A code other than OK, and the text for `dqlite_node_errmsg`.
+/// An error code, and the message for `dqlite_node_errmsg`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) code: c_int,
@@ -26,7 +26,7 @@ pub(crate) fn error(message: impl Into<String>) -> Failure {
     }
 }
 
-/// Returns a failure with the code `DQLITE_MISUSE`, for a mistake of the caller.
+/// Returns a failure with the code `DQLITE_MISUSE`, for a mistake by the caller.
 pub(crate) fn misuse(message: impl Into<String>) -> Failure {
     Failure {
         code: MISUSE,

@@ -1,30 +1,30 @@
-//! Defaults for programs that know only the settings of C dqlite, or have no settings at all.
+//! Defaults for settings that applications written for C dqlite do not know about or leave unset.
 //!
-//! A writer waits for another client's transaction, while C dqlite refuses it at once. A leader answers reads without
-//! a question to others, as in C dqlite, but only while it has leases, so that it returns no old data. The environment
-//! can change both.
+//! A writer waits for another client's transaction, where C dqlite fails it immediately. A leader serves reads without
+//! contacting its peers, as in C dqlite, but only while it holds a lease, so that it never returns stale data.
+//! Environment variables override both.
 
 use std::time::Duration;
 
 use dq_server::ReadMode;
 
-/// Time for which a writer waits for another client's open transaction, ms; 0 as in C dqlite.
+/// How long a writer waits for another client's open transaction, in ms. 0 behaves like C dqlite.
 const BUSY_TIMEOUT: &str = "DQ_BUSY_TIMEOUT_MS";
 
-/// Time that a client may leave its transaction open between requests while others wait to write, ms; 0 for no limit, as
-/// in C dqlite.
+/// How long a client may leave its transaction idle while others wait to write, in ms. 0 means no limit, as in C
+/// dqlite.
 const IDLE_TRANSACTION_TIMEOUT: &str = "DQ_IDLE_TRANSACTION_TIMEOUT_MS";
 
-/// The mode of reads: `lease`, `quorum` or `leader`.
+/// The read mode: `lease`, `quorum` or `leader`.
 const READS: &str = "DQ_READS";
 
-/// The busy timeout unless the environment or the program sets another.
+/// The default busy timeout. The environment or the application can override it.
 const BUSY_TIMEOUT_MS: u64 = 5000;
 
-/// The idle transaction timeout unless the environment sets another.
+/// The default idle transaction timeout. The environment can override it.
 const IDLE_TRANSACTION_TIMEOUT_MS: u64 = 60_000;
 
-/// Returns the value of an environment variable; the default, with a warning, if it is invalid.
+/// Parses an environment variable. Returns the default if it is unset or, with a warning, if it is invalid.
 fn value<T>(name: &str, parse: impl Fn(&str) -> Option<T>, default: T) -> T {
     let Some(text) = std::env::var_os(name) else {
         return default;

@@ -1,8 +1,8 @@
-//! The program's connect function as a way to reach other nodes.
+//! Connecting to other nodes through the application's connect function.
 //!
-//! It is called on threads of its own, possibly several at once, and may block for any time. Stopping a node does not
-//! wait for it; destroying one does, since the program may free the function's argument from then on. Once the node is
-//! stopped no new call begins.
+//! The function is called on dedicated threads, possibly several at once, and may block indefinitely. Stopping a node
+//! does not wait for it, but destroying one does, because the application may then free the function's argument. No new
+//! call starts once the node is stopped.
 
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::io;
@@ -35,8 +35,8 @@ struct Gate {
     calls: Vec<ThreadId>,
 }
 
-// SAFETY: the header says that the function is called from any thread with this argument, and so
-// makes the program responsible for both.
+// SAFETY: the header says that the function is called with this argument from any thread, so the application is
+// responsible for the thread safety of both.
 unsafe impl Send for Dialer {}
 // SAFETY: as above; everything else in it is synchronised.
 unsafe impl Sync for Dialer {}
@@ -56,7 +56,8 @@ impl Dialer {
         self.lock().closed = true;
     }
 
-    /// Waits until the last call has returned, except one on this thread, which has destroyed the node from within.
+    /// Waits for all calls in flight to return, except one on this thread: the connect function itself may be
+    /// destroying the node.
     pub(crate) fn wait(&self) {
         let me = thread::current().id();
         let mut gate = self.lock();
@@ -76,7 +77,7 @@ impl Dialer {
     }
 
     fn lock(&self) -> MutexGuard<'_, Gate> {
-        // Two plain values, each consistent at any time.
+        // Both fields are valid at every step, so a poisoned lock is harmless.
         self.gate.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -92,8 +93,8 @@ impl Dial for Dialer {
             gate.calls.push(thread::current().id());
         }
         let mut fd: c_int = -1;
-        // SAFETY: the program said that this function may be called with this argument until the
-        // node is destroyed, which waits for the call; both pointers are valid during it.
+        // SAFETY: the application allows this function to be called with this argument until the node is destroyed,
+        // which waits for the call. Both pointers are valid during it.
         let code = unsafe { (self.function)(self.arg, address.as_ptr(), &raw mut fd) };
         self.leave();
         if code != 0 {
@@ -101,7 +102,7 @@ impl Dial for Dialer {
                 "connect function returned {code}"
             )));
         }
-        // SAFETY: `fcntl` fails for numbers that are no open file's.
+        // SAFETY: `fcntl` just fails if the number is not an open descriptor.
         if fd < 0 || fcntl(unsafe { BorrowedFd::borrow_raw(fd) }, FcntlArg::F_GETFD).is_err() {
             return Err(io::Error::other("connect function gave no socket"));
         }
@@ -113,11 +114,11 @@ impl Dial for Dialer {
     }
 }
 
-/// Checks that this is a stream socket: no other kind can carry the protocol.
+/// Checks that this is a stream socket, the only kind that can carry the protocol.
 fn check(fd: BorrowedFd<'_>) -> io::Result<()> {
     let socket = SockRef::from(&fd);
     let domains = [Domain::IPV4, Domain::IPV6, Domain::UNIX];
-    // A file that is no socket has no type.
+    // `SO_TYPE` fails if the descriptor is not a socket.
     let is_stream = socket.r#type().is_ok_and(|kind| kind == Type::STREAM);
     if is_stream && socket.domain().is_ok_and(|d| domains.contains(&d)) {
         return Ok(());
@@ -127,7 +128,7 @@ fn check(fd: BorrowedFd<'_>) -> io::Result<()> {
     ))
 }
 
-/// A dialer with several owners.
+/// A reference-counted [`Dialer`].
 #[derive(Debug, Clone)]
 pub(crate) struct SharedDialer(pub(crate) std::sync::Arc<Dialer>);
 

@@ -1,18 +1,18 @@
-//! A lock that refuses a thread which already holds it, instead of a deadlock.
+//! An error-checking mutex: a reentrant call fails instead of deadlocking.
 //!
-//! The program's functions run on its own threads as well: the connect function while a server
-//! joins, a log function at any time. From there the program may call this library again.
+//! Callbacks can run on the application's own threads: the connect function while a server joins, and a log function at
+//! any time. From there the application may call back into this library.
 
 use std::ptr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// A value that one thread at a time uses.
+/// A mutex that detects reentrant locking.
 #[derive(Debug)]
 pub(crate) struct Exclusive<T> {
     value: Mutex<T>,
-    /// The [`this_thread`] that is in [`Exclusive::with`], or 0. Only that thread finds its own
-    /// number here, so no order of memory is needed.
+    /// The [`this_thread`] value of the holder, or 0. Only the holder can ever read its own value here, so relaxed
+    /// ordering is enough.
     holder: AtomicUsize,
 }
 
@@ -24,13 +24,13 @@ impl<T> Exclusive<T> {
         }
     }
 
-    /// Waits for other threads and uses the value; `None` if this thread uses it already.
+    /// Runs `f` under the lock. Returns `None` if this thread already holds it.
     pub(crate) fn with<R>(&self, use_it: impl FnOnce(&mut T) -> R) -> Option<R> {
         let me = this_thread();
         if self.holder.load(Ordering::Relaxed) == me {
             return None;
         }
-        // A thread that panicked has left a usable value: see the callers.
+        // The value stays usable after a panic; see the callers.
         let mut value = self.value.lock().unwrap_or_else(PoisonError::into_inner);
         self.holder.store(me, Ordering::Relaxed);
         let _held = Held(&self.holder);
@@ -43,7 +43,7 @@ impl<T> Exclusive<T> {
     }
 }
 
-/// Clears the holder, after a panic too.
+/// Clears the holder on drop, including during a panic.
 struct Held<'a>(&'a AtomicUsize);
 
 impl Drop for Held<'_> {
@@ -52,7 +52,7 @@ impl Drop for Held<'_> {
     }
 }
 
-/// Returns a number that no other thread has at the same time, and that is not 0.
+/// Returns a non-zero number that is unique among live threads.
 fn this_thread() -> usize {
     thread_local!(static MARK: u8 = const { 0 });
     MARK.with(|mark| ptr::from_ref(mark).addr())

@@ -1,5 +1,5 @@
-//! The functions of `dqlite.h`. Each one turns pointers into references and results into codes; the
-//! work is done in the other modules.
+//! The `dqlite_node_*` functions of `dqlite.h`. They only convert pointers to references and results to codes; other
+//! modules do the work.
 
 use std::ffi::{CStr, OsStr, c_char, c_int, c_uint, c_ulonglong, c_void};
 use std::os::unix::ffi::OsStrExt;
@@ -16,7 +16,7 @@ use crate::ident;
 use crate::members::{self, NodeInfo};
 use crate::node::{NodeObject, wall_nanos};
 
-/// A node, behind `struct dqlite_node`.
+/// The object behind `struct dqlite_node`.
 #[derive(Debug)]
 pub struct DqliteNode {
     object: Exclusive<NodeObject>,
@@ -32,7 +32,7 @@ pub struct StaticText(*const c_char);
 // SAFETY: it points to a constant.
 unsafe impl Sync for StaticText {}
 
-/// The version of dqlite whose interface this is, and that of this library.
+/// The dqlite version whose API this implements, followed by this library's own version.
 #[unsafe(no_mangle)]
 pub static dqlite_version_string: StaticText = StaticText(
     concat!("1.18.6@dq-", env!("CARGO_PKG_VERSION"), "\0")
@@ -40,13 +40,13 @@ pub static dqlite_version_string: StaticText = StaticText(
         .cast(),
 );
 
-/// Returns the version of dqlite whose interface this is: 1.18.6.
+/// Returns the dqlite version whose API this implements: 1.18.6.
 #[unsafe(no_mangle)]
 pub extern "C" fn dqlite_version_number() -> c_int {
     11806
 }
 
-/// Returns an id made from an address and the time.
+/// Returns a node ID derived from an address and the current time.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_generate_node_id(address: *const c_char) -> c_ulonglong {
     let address = if address.is_null() {
@@ -58,7 +58,7 @@ pub unsafe extern "C" fn dqlite_generate_node_id(address: *const c_char) -> c_ul
     catch_unwind(|| ident::node_id(address, wall_nanos())).unwrap_or(0)
 }
 
-/// Makes a node that has not started. There is one to destroy even if this fails.
+/// Creates a node without starting it. The caller must destroy it even if this fails.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_create(
     id: c_ulonglong,
@@ -84,14 +84,14 @@ pub unsafe extern "C" fn dqlite_node_create(
         })
     });
     let Ok(node) = made else {
-        // SAFETY: not NULL, so a place for a pointer.
+        // SAFETY: `out` is not NULL, so it is valid for a write.
         unsafe { out.write(ptr::null_mut()) };
         return ERROR;
     };
     let node = Box::into_raw(node);
-    // SAFETY: not NULL, so a place for a pointer.
+    // SAFETY: `out` is not NULL, so it is valid for a write.
     unsafe { out.write(node) };
-    // SAFETY: made right here.
+    // SAFETY: the node was just created.
     unsafe {
         call(node, |object| {
             address?;
@@ -101,22 +101,22 @@ pub unsafe extern "C" fn dqlite_node_create(
     }
 }
 
-/// Destroys a node, which is stopped if it runs. In a forked process, does nothing.
+/// Destroys a node, stopping it first if it is running. Does nothing in a forked child.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_destroy(node: *mut DqliteNode) {
     // SAFETY: NULL or a node.
     if unsafe { node.as_ref() }.is_none_or(|node| !node.home.is_here()) {
         return;
     }
-    // SAFETY: from dqlite_node_create, and not used from here on.
+    // SAFETY: it came from dqlite_node_create and is not used again.
     let node = unsafe { Box::from_raw(node) };
     let _ = catch_unwind(AssertUnwindSafe(|| {
         node.object.into_inner().end();
     }));
 }
 
-/// Defines functions that call a method of a node or a server under its lock, and return a code. They use the `call` that
-/// is in scope.
+/// Defines C functions that call a method of a node or server under its lock and return a code. They use whichever
+/// `call` is in scope.
 macro_rules! functions {
     ($handle:ty => $object:ty;
      $($(#[$doc:meta])* fn $name:ident($($arg:ident: $type:ty),*) = $method:expr;)*) => {$(
@@ -139,64 +139,64 @@ pub(crate) fn method<T, F: FnOnce(&mut T) -> Result<()>>(method: F) -> F {
 functions! {
     DqliteNode => NodeObject;
 
-    /// Binds an address at once; the node listens on it from its start on.
+    /// Binds an address immediately. The node accepts connections on it once it has started.
     fn dqlite_node_set_bind_address(address: *const c_char) = |object| {
         // SAFETY: a C string.
         object.bind(&unsafe { text(address) }?)
     };
 
-    /// Sets the function that connects to other nodes; NULL for plain sockets.
+    /// Sets the function that connects to other nodes, or NULL for plain sockets.
     fn dqlite_node_set_connect_func(function: Option<ConnectFn>, arg: *mut c_void) =
         |object| object.set_dialer(function.map(|function| Dialer::new(function, arg)));
 
-    /// Sets the one-way network latency, ns.
+    /// Sets the one-way network latency in nanoseconds.
     fn dqlite_node_set_network_latency(ns: c_ulonglong) = |object| object.set_latency_ns(ns);
 
-    /// Sets the one-way network latency, ms.
+    /// Sets the one-way network latency in milliseconds.
     fn dqlite_node_set_network_latency_ms(ms: c_uint) = |object| object.set_latency_ms(ms.into());
 
-    /// Sets the failure domain that DESCRIBE reports; also while the node runs.
+    /// Sets the failure domain that DESCRIBE reports. Can be called while the node is running.
     fn dqlite_node_set_failure_domain(code: c_ulonglong) = |object| object.set_failure_domain(code);
 
-    /// Sets the number of entries between snapshots, and of those that stay behind them.
+    /// Sets the number of entries between snapshots, and the number of trailing entries kept after one.
     fn dqlite_node_set_snapshot_params(threshold: c_uint, trailing: c_uint) =
         |object| object.set_snapshots(threshold, trailing, false);
 
-    /// As `dqlite_node_set_snapshot_params`, with a strategy: a dynamic one keeps as many of the
-    /// `trailing` entries as fit in the size of the snapshot, at least the threshold.
+    /// Like `dqlite_node_set_snapshot_params`, with a trailing strategy. The dynamic one keeps as many of the
+    /// `trailing` entries as fit in the size of the snapshot, but at least `threshold`.
     fn dqlite_node_set_snapshot_params_v2(threshold: c_uint, trailing: c_uint, strategy: c_int) =
         |object| match strategy {
             0 | 1 => object.set_snapshots(threshold, trailing, strategy == 1),
             other => Err(misuse(format!("{other} is no trailing strategy"))),
         };
 
-    /// Sets the unit in which the log is written, bytes.
+    /// Validates the block size for log writes, which otherwise has no effect.
     fn dqlite_node_set_block_size(size: usize) = |object| object.set_block_size(size);
 
     /// Does nothing; accepted for compatibility.
     fn dqlite_node_enable_disk_mode() = NodeObject::enable_disk_mode;
 
-    /// Sets the number of voters that role management aims at.
+    /// Sets the number of voters that role management maintains.
     fn dqlite_node_set_target_voters(voters: c_int) = |object| object.set_target_voters(voters);
 
-    /// Sets the number of standbys that role management aims at.
+    /// Sets the number of standbys that role management maintains.
     fn dqlite_node_set_target_standbys(standbys: c_int) =
         |object| object.set_target_standbys(standbys);
 
     /// Sets the number of threads for long statements.
     fn dqlite_node_set_pool_thread_count(count: c_uint) = |object| object.set_threads(count);
 
-    /// Sets whether damage at the log's end is set aside at a start.
+    /// Sets whether corrupt files at the end of the log are set aside on startup.
     fn dqlite_node_set_auto_recovery(on: bool) = |object| object.set_auto_recovery(on);
 
     /// Sets whether snapshots are compressed.
     fn dqlite_node_set_snapshot_compression(on: bool) = |object| object.set_compression(on);
 
-    /// Lets the leader keep the numbers of voters and standbys.
+    /// Lets the leader maintain the target numbers of voters and standbys.
     fn dqlite_node_enable_role_management() = NodeObject::enable_role_management;
 
-    /// Sets the time for which a writer waits for another one's transaction, ms; also while the node
-    /// runs.
+    /// Sets how long a writer waits for another's transaction, in milliseconds. Can be called while the node is
+    /// running.
     fn dqlite_node_set_busy_timeout(ms: c_uint) = |object| object.set_busy_timeout(ms);
 
     /// Starts a node.
@@ -207,13 +207,13 @@ functions! {
 
     /// Forces a configuration onto the node's directory; all members become voters.
     fn dqlite_node_recover(infos: *const NodeInfo, count: c_int) = |object| {
-        // SAFETY: as many members as are said to be there.
+        // SAFETY: the caller guarantees that `infos` has `count` elements.
         object.recover(&unsafe { members::read_plain(infos, count) }?)
     };
 
     /// Forces a configuration onto the node's directory.
     fn dqlite_node_recover_ext(infos: *const u64, count: c_int) = |object| {
-        // SAFETY: as many members as are said to be there.
+        // SAFETY: the caller guarantees that `infos` has `count` elements.
         object.recover(&unsafe { members::read_extended(infos, count) }?)
     };
 }
@@ -232,7 +232,7 @@ pub unsafe extern "C" fn dqlite_node_get_bind_address(node: *mut DqliteNode) -> 
     bound.unwrap_or(ptr::null())
 }
 
-/// Transfers leadership and vote to other nodes.
+/// Transfers the node's leadership and vote to other nodes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_handover(node: *mut DqliteNode) -> c_int {
     let mut handover = None;
@@ -244,13 +244,13 @@ pub unsafe extern "C" fn dqlite_node_handover(node: *mut DqliteNode) -> c_int {
     let code = unsafe { call(node, prepare) };
     // SAFETY: as above.
     match (handover, unsafe { node.as_ref() }) {
-        // The transfer calls the program's connect function, which may call this node again.
+        // Runs without the lock, because the application's connect function may call back into this node.
         (Some(handover), Some(node)) => answer(node, || handover.run()),
         _ => code,
     }
 }
 
-/// Returns index and term of the last entry in the node's directory; zeros if there is none.
+/// Returns the index and term of the last entry in the node's directory, or zeros if there is none.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_describe_last_entry(
     node: *mut DqliteNode,
@@ -262,7 +262,7 @@ pub unsafe extern "C" fn dqlite_node_describe_last_entry(
             return Err(misuse("there is no place for index and term"));
         }
         let (last_index, last_term) = object.last_entry()?;
-        // SAFETY: not NULL, so places for numbers.
+        // SAFETY: neither is NULL, so both are valid for a write.
         unsafe {
             index.write(last_index);
             term.write(last_term);
@@ -283,22 +283,20 @@ pub unsafe extern "C" fn dqlite_node_errmsg(node: *mut DqliteNode) -> *const c_c
     }
 }
 
-/// Runs a method of a node under its lock: its failure becomes a code and a message, and so does a
-/// panic.
+/// Calls a method of a node under its lock, converting an error or a panic into a code and a message.
 ///
 /// # Safety
-/// NULL or a node that is not destroyed.
+/// `node` is NULL or a node that has not been destroyed.
 pub(crate) unsafe fn call(
     node: *mut DqliteNode,
     method: impl FnOnce(&mut NodeObject) -> Result<()>,
 ) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let Some(node) = (unsafe { node.as_ref() }) else {
         return MISUSE;
     };
     answer(node, || {
-        // Each method leaves the object in its old or its new state; after a panic the node's own
-        // state decides.
+        // Each method leaves the object in either its old or its new state, so it stays usable after a panic.
         let done = node.object.with(|object| {
             node.home.bind(true);
             let done = method(object);
@@ -309,7 +307,7 @@ pub(crate) unsafe fn call(
     })
 }
 
-/// Runs something for a node: its failure becomes a code and a message, and so does a panic.
+/// Runs `run`, converting an error or a panic into a code and the node's error message.
 fn answer(node: &DqliteNode, run: impl FnOnce() -> Result<()>) -> c_int {
     let run = || node.home.check().and_then(|()| run());
     match catch_unwind(AssertUnwindSafe(run)) {
@@ -331,7 +329,7 @@ pub(crate) unsafe fn text(text: *const c_char) -> Result<String> {
     if text.is_null() {
         return Err(misuse("a text is NULL"));
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let text = unsafe { CStr::from_ptr(text) };
     match text.to_str() {
         Ok(text) => Ok(text.to_owned()),
@@ -345,7 +343,7 @@ pub(crate) unsafe fn path(path: *const c_char) -> Result<PathBuf> {
     if path.is_null() {
         return Err(misuse("a path is NULL"));
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let path = unsafe { CStr::from_ptr(path) };
     Ok(PathBuf::from(OsStr::from_bytes(path.to_bytes())))
 }

@@ -1,12 +1,10 @@
-//! Transfers a node's duties before it stops: leadership, then its vote.
+//! Graceful shutdown: a node hands over its leadership, then its vote.
 //!
-//! 1. If it leads, another voter that answers is made the leader. If there is none, a member that
-//!    answers is made a voter first.
-//! 2. If it is a voter, the new leader makes a voter of a member that is none and answers, and a
-//!    spare of this node.
+//! 1. If it is the leader, it transfers leadership to another reachable voter. If there is none, it first promotes a
+//!    reachable member.
+//! 2. If it is a voter, it asks the new leader to promote a reachable non-voter and to demote this node to a spare.
 //!
-//! As in C dqlite, it is a failure if no other member can take over; everything that can be
-//! transferred has been by then.
+//! As in C dqlite, the handover fails if no other member can take over, but only after transferring everything it can.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -18,13 +16,13 @@ use dq_wire::Role;
 use crate::client::{Client, Error, find_leader};
 use crate::code::{self, error};
 
-/// Longest time for a new leader to appear.
+/// How long to wait for a new leader.
 const ELECTION: Duration = Duration::from_secs(10);
 
-/// Pause between two attempts.
+/// Delay between attempts.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The transfer of the duties of a running node.
+/// A pending handover by a running node.
 #[derive(Debug)]
 pub(crate) struct Handover {
     /// Connects to this node and the others.
@@ -40,7 +38,7 @@ impl Handover {
     }
 }
 
-/// Transfers the duties of the node with this id and address.
+/// Hands over the leadership and vote of the node with this ID and address.
 fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
     let mut own = Client::connect(dialer, address)?;
     let leads = own.leader()?.is_some_and(|(leader, _)| leader == id);
@@ -67,7 +65,7 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
     let (found, mut leader) = retry(deadline, || {
         let others = members.iter().map(|server| server.address.as_str());
         match find_leader(dialer, others)? {
-            // The answer may be older than the transfer.
+            // The response may predate the transfer.
             (leader, _) if leader == id => Err("no other server has become leader".to_owned()),
             found => Ok(found),
         }
@@ -81,7 +79,8 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
     retry(deadline, || leader.assign(id, Role::Spare))
 }
 
-/// Repeats a step: an election takes time, and a leader accepts no change before it has committed an entry of its term.
+/// Retries a step until the deadline. An election takes time, and a new leader accepts no membership change until it
+/// has committed an entry in its term.
 fn retry<T>(deadline: Instant, mut step: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
     loop {
         match step() {
@@ -91,15 +90,14 @@ fn retry<T>(deadline: Instant, mut step: impl FnMut() -> Result<T, Error>) -> Re
     }
 }
 
-/// Returns a member that can become voter in place of this node; standbys first, since they have
-/// the data.
+/// Returns a member that can replace this node as a voter. Standbys come first, since they already have the data.
 fn candidate(dialer: &dyn Dial, members: &[Member], id: u64) -> Result<Member, Error> {
     let with = |role: Role| members.iter().filter(move |server| server.role == role);
     answering(dialer, with(Role::Standby).chain(with(Role::Spare)), id)
         .ok_or_else(|| "no other server can become a voter".to_owned())
 }
 
-/// Returns the first of these servers, other than this node, that answers.
+/// Returns the first of these servers, other than this node, that responds.
 fn answering<'a>(
     dialer: &dyn Dial,
     mut servers: impl Iterator<Item = &'a Member>,

@@ -1,14 +1,15 @@
-//! The process that an object belongs to.
+//! Fork detection: the process that owns an object.
 //!
-//! A forked process has a copy of an object, but none of its threads: waiting for them, or for a lock that one of them
-//! had, would never end. An object that has not started has no threads, so a program may become a daemon before that.
+//! A forked child has a copy of the object but none of its threads, so waiting for them, or for a lock that one of them
+//! held, would hang forever. An object that has not started has no threads, so an application may daemonise before
+//! then.
 
 use std::process;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::code::{Result, misuse};
 
-/// The process that an object is bound to, or 0.
+/// The ID of the process that an object is bound to, or 0.
 #[derive(Debug, Default)]
 pub(crate) struct Home(AtomicU32);
 
@@ -19,7 +20,7 @@ impl Home {
         id == 0 || id == process::id()
     }
 
-    /// Refuses a forked process.
+    /// Fails in a forked child.
     pub(crate) fn check(&self) -> Result<()> {
         if self.is_here() {
             return Ok(());
@@ -30,7 +31,7 @@ impl Home {
         )))
     }
 
-    /// Binds the object to this process, or to none.
+    /// Binds the object to this process, or unbinds it.
     pub(crate) fn bind(&self, is_bound: bool) {
         let id = if is_bound { process::id() } else { 0 };
         self.0.store(id, Ordering::Relaxed);

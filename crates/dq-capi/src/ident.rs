@@ -1,9 +1,9 @@
-//! Node ids made from an address and the time.
+//! Node IDs derived from an address and the time, as in C dqlite.
 
 use sha1::{Digest, Sha1};
 
-/// Returns the last 8 bytes of SHA-1 over the address and the time in nanoseconds, both
-/// little-endian. As ids, 0 means none and 1 starts a new cluster, so neither is ever returned.
+/// Returns the last 8 bytes of the SHA-1 hash of the address and the time in nanoseconds. The time and the result are
+/// little-endian. ID 0 means "none" and ID 1 bootstraps a cluster, so neither is ever returned.
 pub(crate) fn node_id(address: &[u8], nanos: u64) -> u64 {
     (0..)
         .map(|step: u64| hash(address, nanos.wrapping_add(step)))

@@ -1,40 +1,38 @@
-//! `libdqlite.so.0`: the C interface of dqlite 1.18.6 on a node written in Rust.
+//! `libdqlite.so.0`: the C API of dqlite 1.18.6, implemented in Rust.
 //!
-//! Programs that are built against C dqlite (go-dqlite and its users) run on this library without
-//! changes. The header is `include/dqlite.h`, which states the duties of callers once for all
-//! functions: pointers come from this library and are not used after their `destroy`, strings are C
-//! strings.
+//! Applications built against C dqlite, such as go-dqlite and its users, run on this library unchanged. The header,
+//! `include/dqlite.h`, states the caller's obligations once for all functions: handles come from this library and are
+//! not used after their `destroy`, and strings are NUL-terminated.
 //!
 //! ```text
-//!   C ──▶ exports   pointers become references, failures become codes and messages, panics stop
+//!   C ──▶ exports   converts pointers to references and errors to codes and messages; catches panics
 //!            │
-//!          node     one dqlite_node: settings, life, recovery      (safe)
-//!            ├── dial       the program's connect function
-//!            ├── address    texts that an address to bind can be
-//!            ├── stopped    the address of a stopped node, where go-dqlite needs it
+//!          node     one dqlite_node: settings, lifecycle, recovery      (safe)
+//!            ├── dial       the application's connect function
+//!            ├── address    parsing of bind addresses
+//!            ├── linger     keeps a stopped node's address open for go-dqlite
 //!            └── handover   ── client ──▶ the cluster, over the wire
 //!          extensions   functions that C dqlite does not have
-//!          server   dqlite_server: a node that stores its identity and the members
+//!          server   dqlite_server: a node that persists its identity and the member list
 //! ```
 //!
 //! Invariants:
 //!
-//! - No panic reaches the caller. A function that panicked returns `DQLITE_ERROR`.
-//! - Each object has a lock, which every function takes: they can be called from any thread. A
-//!   thread that holds it already is refused, instead of a deadlock; a handover does not hold it.
-//! - A forked process cannot use the objects of its parent: see `home`.
-//! - Mistakes that make C dqlite abort, or are undefined behaviour there, are answered with
-//!   `DQLITE_MISUSE` and a message. Every failure leaves a message.
-//! - No signal's disposition is relied on: sockets are written to without raising SIGPIPE. The only handler is for SIGBUS,
-//!   of mapped files that the disk cannot read; it passes other faults on to the program's.
-//! - SQLite is inside and hidden: the program's own copy, whatever its version and threading mode,
-//!   is neither used nor disturbed. Extensions that a program registers with it are not seen here;
-//!   `dqx_node_set_extension_init` is for those.
-//! - Built without the feature `bundled-sqlite`, SQLite is the system's, which the program shares,
-//!   as with C dqlite: extensions that it registers are seen, its settings are left alone, and if
-//!   it has switched mutexes off, one statement runs at a time.
+//! - No panic reaches the caller. A function that panics returns `DQLITE_ERROR`.
+//! - Every function takes its object's lock, so all can be called from any thread. A reentrant call fails instead of
+//!   deadlocking. A handover runs without the lock.
+//! - A forked child cannot use its parent's objects; see `owner`.
+//! - Mistakes that abort or cause undefined behaviour in C dqlite return `DQLITE_MISUSE` here. Every failure sets an
+//!   error message.
+//! - Nothing depends on signal dispositions: socket writes do not raise SIGPIPE. The only handler installed is for
+//!   SIGBUS, to report I/O errors on mapped files; it forwards other faults to the application's handler.
+//! - The bundled SQLite is private. The application's own copy is neither used nor disturbed, whatever its version and
+//!   threading mode. Extensions registered with that copy are not visible here; use `dqx_node_set_extension_init`.
+//! - Without the `bundled-sqlite` feature, the library shares the system's SQLite with the application, as C dqlite
+//!   does. The application's extensions are then visible and its settings are left alone. If it has disabled mutexes,
+//!   statements run one at a time.
 //!
-//! Left out: the raw VFS functions, which C dqlite has removed.
+//! The raw VFS functions, which C dqlite has removed, are not provided.
 
 #![allow(
     clippy::missing_safety_doc,

@@ -1,4 +1,4 @@
-//! The members of a cluster in C's structures, for recovery.
+//! Reads the member list that a C caller passes for recovery.
 
 use std::ffi::{CStr, c_char, c_int, c_ulonglong};
 
@@ -7,17 +7,17 @@ use dq_wire::{Configuration, Role, Server};
 
 use crate::code::{Result, error, misuse};
 
-/// `dqlite_node_info`: a member, which is a voter.
+/// `dqlite_node_info`: a cluster member, implicitly a voter.
 #[repr(C)]
 #[derive(Debug, Clone, Copy)]
 pub struct NodeInfo {
-    /// Its id.
+    /// The node ID.
     pub id: c_ulonglong,
-    /// Its address.
+    /// The node's address.
     pub address: *const c_char,
 }
 
-/// Known words of `dqlite_node_info_ext`: size, id, address, role.
+/// The number of words in `dqlite_node_info_ext` that we know: size, ID, address and role.
 const WORDS: usize = 4;
 
 /// Reads an array of `dqlite_node_info`.
@@ -26,13 +26,13 @@ const WORDS: usize = 4;
 /// `infos` points to `count` of them.
 pub(crate) unsafe fn read_plain(infos: *const NodeInfo, count: c_int) -> Result<Configuration> {
     let count = usable(infos.is_null(), count)?;
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let infos = unsafe { std::slice::from_raw_parts(infos, count) };
     let mut servers = Vec::new();
     for info in infos {
         servers.push(Server {
             id: info.id,
-            // SAFETY: a C string, says the header.
+            // SAFETY: the header requires a C string.
             address: unsafe { read_address(info.address) }?,
             role: Role::Voter,
         });
@@ -40,11 +40,11 @@ pub(crate) unsafe fn read_plain(infos: *const NodeInfo, count: c_int) -> Result<
     check(servers)
 }
 
-/// Reads an array of `dqlite_node_info_ext`. Each element states its size, and the next one begins
-/// there: a program may have been built with a larger structure.
+/// Reads an array of `dqlite_node_info_ext`. Each element starts with its own size, which gives the stride, because the
+/// application may have been built with a larger struct.
 ///
 /// # Safety
-/// `infos` points to `count` of them, one after the other.
+/// `infos` points to `count` consecutive elements.
 pub(crate) unsafe fn read_extended(infos: *const u64, count: c_int) -> Result<Configuration> {
     let count = usable(infos.is_null(), count)?;
     let mut at = infos;
@@ -55,7 +55,7 @@ pub(crate) unsafe fn read_extended(infos: *const u64, count: c_int) -> Result<Co
         if size % 8 != 0 || !(WORDS * 8..=4096).contains(&size) {
             return Err(misuse(format!("{size} is no size of dqlite_node_info_ext")));
         }
-        // SAFETY: the element has as many words as it says.
+        // SAFETY: the element is as large as its size field says.
         let words = unsafe { std::slice::from_raw_parts(at, size / 8) };
         if words[WORDS..].iter().any(|word| *word != 0) {
             return Err(misuse("dqlite_node_info_ext has unknown fields"));
@@ -65,11 +65,11 @@ pub(crate) unsafe fn read_extended(infos: *const u64, count: c_int) -> Result<Co
         let address = usize::try_from(words[2]).unwrap_or(0) as *const c_char;
         servers.push(Server {
             id: words[1],
-            // SAFETY: a C string, says the header.
+            // SAFETY: the header requires a C string.
             address: unsafe { read_address(address) }?,
             role,
         });
-        // SAFETY: the next element begins where this one ends, or the array does.
+        // SAFETY: the result points to the next element or just past the array.
         at = unsafe { at.add(size / 8) };
     }
     check(servers)
@@ -88,7 +88,7 @@ unsafe fn read_address(address: *const c_char) -> Result<String> {
     if address.is_null() {
         return Err(misuse("a member has no address"));
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let address = unsafe { CStr::from_ptr(address) };
     match address.to_str() {
         Ok(text) if !text.is_empty() => Ok(text.to_owned()),

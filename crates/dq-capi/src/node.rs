@@ -1,12 +1,12 @@
-//! One `dqlite_node`: its settings, its life, and the functions that work on its directory.
+//! A `dqlite_node`: its settings, its lifecycle, and the operations on its data directory.
 //!
 //! ```text
-//!   new ──start──▶ running ──stop──▶ stopped      destroy: from any of them
-//!    └─ recover, describe_last_entry (not while it runs) ─┘
+//!   new ──start──▶ running ──stop──▶ stopped      destroy: from any state
+//!    └─ recover, describe_last_entry (not while running) ─┘
 //! ```
 //!
-//! No pointers are handled here. Setters that matter only at start are misuse while the node runs;
-//! the others take effect at once.
+//! This module handles no raw pointers. Most setters that only apply at startup return `DQLITE_MISUSE` while the node
+//! is running. The failure domain and the busy timeout take effect immediately.
 
 use std::ffi::CString;
 use std::num::NonZeroUsize;
@@ -29,13 +29,13 @@ use crate::dial::{Dialer, SharedDialer};
 use crate::handover::Handover;
 use crate::{defaults, stopped, trace};
 
-/// Longest network latency, an hour, ms.
+/// Maximum network latency: one hour.
 const LATENCY_MS_MAX: u64 = 3_600_000;
 
-/// Fewest log entries kept behind a snapshot.
+/// Minimum number of trailing entries kept after a snapshot.
 const TRAILING_MIN: u32 = 4;
 
-/// Most threads that the program can request.
+/// Maximum number of threads that the application can request.
 const THREADS_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -72,16 +72,16 @@ enum State {
 #[derive(Debug)]
 struct Bound {
     addr: BindAddr,
-    /// Its text for the program.
+    /// The address as reported to the application.
     text: CString,
-    /// True if the address may be needed once the node has stopped.
+    /// Whether the address may have to stay open after the node stops; see [`linger`].
     outlives_node: bool,
     /// `None` once the node has started on it.
     socket: Option<BoundSocket>,
 }
 
 impl NodeObject {
-    /// Returns a node that has not started. [`NodeObject::probe`] checks the directory.
+    /// Creates a node without starting it. [`NodeObject::probe`] checks the directory.
     pub(crate) fn new(id: u64, address: String, dir: PathBuf) -> NodeObject {
         NodeObject {
             id,
@@ -108,8 +108,7 @@ impl NodeObject {
         }
     }
 
-    /// Checks that a node can use the directory. Changes nothing, and works beside a node that runs
-    /// on it.
+    /// Checks that a node can use the directory. Modifies nothing, and works even while another node is running on it.
     pub(crate) fn probe(&self) -> Result<()> {
         if cfg!(feature = "bundled-sqlite") {
             // The library hides the symbols of its own copy.
@@ -135,7 +134,7 @@ impl NodeObject {
         self.must_not_run()?;
         let wanted = address::parse(text)
             .ok_or_else(|| error(format!("'{text}' is not an address to listen on")))?;
-        // The port must be free for the same address again.
+        // Release the old socket first, in case the same address is bound again.
         self.bind = None;
         stopped::release(&wanted);
         let socket = BoundSocket::bind(&wanted)
@@ -149,21 +148,21 @@ impl NodeObject {
         self.bind = Some(Bound {
             addr,
             text,
-            // Not for `@`: a name that the kernel chooses right here is this node's only.
+            // Never for `@`: if the kernel picks the name now, nobody else depends on it.
             outlives_node: stopped::is_like_the_kernels(&wanted),
             socket: Some(socket),
         });
         Ok(())
     }
 
-    /// Returns the bound address, as a text that lives until the next bind.
+    /// Returns the bound address, as a string that lives until the next bind.
     pub(crate) fn bind_address(&self) -> Option<&CString> {
         self.bind.as_ref().map(|bound| &bound.text)
     }
 
     pub(crate) fn set_dialer(&mut self, dialer: Option<Dialer>) -> Result<()> {
         self.must_not_run()?;
-        // A stopped node dials no more, and its end waits for the calls of the function that it had.
+        // A stopped node no longer dials, and `destroy` must still wait for calls to its old function.
         if matches!(self.state, State::New) {
             self.dialer = dialer.map(Arc::new);
         }
@@ -194,7 +193,7 @@ impl NodeObject {
         Ok(())
     }
 
-    /// Sets the weight that DESCRIBE reports until a client sets another.
+    /// Sets the weight that DESCRIBE reports until a client changes it.
     pub(crate) fn set_weight(&mut self, weight: u64) -> Result<()> {
         self.must_not_run()?;
         self.weight = weight;
@@ -224,7 +223,7 @@ impl NodeObject {
         Ok(())
     }
 
-    /// Checks the size only: segments are always written in whole blocks of the file system.
+    /// Only validates the size: segments are always written in whole file system blocks.
     pub(crate) fn set_block_size(&mut self, size: usize) -> Result<()> {
         self.must_not_run()?;
         if !size.is_power_of_two() || !(512..=262_144).contains(&size) {
@@ -260,7 +259,7 @@ impl NodeObject {
         Ok(())
     }
 
-    /// Takes effect at the next start, as the following two do.
+    /// Takes effect at the next start, like the next two methods.
     pub(crate) fn set_target_voters(&mut self, voters: i32) -> Result<()> {
         self.targets.voters = usize::try_from(voters).unwrap_or(0).max(1);
         Ok(())
@@ -301,7 +300,7 @@ impl NodeObject {
                 OpenError::DoesNotExist { dir },
             )));
         }
-        // A start that failed has used the socket up.
+        // A failed start has consumed the socket.
         let socket = match bound.socket.take() {
             Some(socket) => socket,
             None => BoundSocket::bind(&bound.addr)
@@ -345,8 +344,7 @@ impl NodeObject {
         }
     }
 
-    /// Returns the transfer of this node's duties. It takes time, so it runs without the node's
-    /// lock.
+    /// Prepares a handover. It is slow, so the caller runs it after releasing the node's lock.
     pub(crate) fn handover(&self) -> Result<Handover> {
         let State::Running(_) = &self.state else {
             return Err(misuse("the node does not run"));
@@ -358,7 +356,7 @@ impl NodeObject {
         })
     }
 
-    /// Returns the connector to other nodes.
+    /// Returns the dialer for connections to other nodes.
     pub(crate) fn dialing(&self) -> Box<dyn Dial> {
         match &self.dialer {
             Some(dialer) => Box::new(SharedDialer(Arc::clone(dialer))),
@@ -388,7 +386,7 @@ impl NodeObject {
         Ok(())
     }
 
-    /// Stops the node if it runs, and waits until the program's connect function has returned.
+    /// Stops the node if it is running, and waits for calls to the application's connect function to return.
     pub(crate) fn end(mut self) {
         if let State::Running(_) = &self.state
             && let Err(failure) = self.stop()
@@ -417,7 +415,7 @@ impl NodeObject {
             })
     }
 
-    /// Returns index and term of the last entry in the directory.
+    /// Returns the index and term of the last entry in the directory.
     pub(crate) fn last_entry(&self) -> Result<(u64, u64)> {
         self.must_not_run()?;
         let disk = DataDir::look(&self.dir).map_err(|why| error(format!("io: {why}")))?;
@@ -433,7 +431,7 @@ impl NodeObject {
         }
     }
 
-    /// Returns whether there may be threads that use it.
+    /// Returns whether the node may have threads of its own.
     pub(crate) fn has_started(&self) -> bool {
         !matches!(self.state, State::New)
     }
@@ -459,7 +457,7 @@ fn check_metadata(name: &str, content: &[u8]) -> Result<()> {
             Metadata::SIZE
         )));
     }
-    // A file that a torn write has left counts as missing.
+    // A file left by a torn write counts as missing.
     let torn = content.len() < Metadata::SIZE || content.iter().all(|byte| *byte == 0);
     match content.first_chunk::<8>() {
         Some(format) if !torn && Metadata::decode(content).is_err() => {

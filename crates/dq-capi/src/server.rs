@@ -1,17 +1,17 @@
-//! One `dqlite_server`: a node that stores its identity and the list of members.
+//! A `dqlite_server`: a node that persists its identity and the member list.
 //!
 //! ```text
 //!   server-info   v1, address, id              written once, before the node joins
 //!   node-store    v1, (address, id, role) ...  the last known members, updated every 30 s
 //! ```
 //!
-//! The files are those of C dqlite. The differences:
+//! The files have the same format as in C dqlite. The behaviour differs in four ways:
 //!
-//! - Servers manage their roles: a server that joins does not stay a spare while voters are missing.
-//! - A restart does not wait for a leader, of which there is none when a whole cluster starts.
-//! - A start that was cut short is continued: the bootstrap server knows the cluster from its log,
-//!   and a server that has no list of members has yet to join.
-//! - The list is renewed after a second start of the same object too.
+//! - Role management is on, so a server that joins does not remain a spare while voters are missing.
+//! - A restart does not wait for a leader, since there is none while a whole cluster is starting.
+//! - An interrupted first start is resumed: the bootstrap server knows the cluster from its log, and a server without a
+//!   member list has yet to join.
+//! - The member list is also refreshed after the same object is started a second time.
 
 use std::ffi::c_void;
 use std::fs::{self, File};
@@ -35,13 +35,13 @@ use crate::handover::Handover;
 use crate::ident;
 use crate::node::{NodeObject, wall_nanos};
 
-/// Time between two renewals of the list of members.
+/// Interval between refreshes of the member list.
 const REFRESH: Duration = Duration::from_secs(30);
 
-/// Time between two attempts while there is no leader.
+/// Delay between attempts while there is no leader.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Time for which a new server tries to join before its start fails.
+/// How long a new server tries to join before its start fails.
 const JOIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -52,10 +52,10 @@ pub(crate) struct ServerObject {
     join: Vec<String>,
     bind: Option<String>,
     connect: Option<Connect>,
-    /// Read by other threads while a start is under way.
+    /// Shared, so that other threads can read it while a start is in progress.
     id: Arc<AtomicU64>,
     running: Option<Running>,
-    /// Stopped nodes: calls of the connect function for them may still be under way.
+    /// Stopped nodes, which may still have calls to the connect function in flight.
     stopped: Vec<NodeObject>,
 }
 
@@ -126,7 +126,7 @@ impl ServerObject {
         Ok(())
     }
 
-    /// Returns the place of its id, which is 0 before the first start.
+    /// Returns a shared handle to the server's ID, which is 0 before the first start.
     pub(crate) fn id(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.id)
     }
@@ -171,7 +171,7 @@ impl ServerObject {
                 .map_err(|why| error(format!("cannot write node-store: {why}")))
         })();
         if let Err(failure) = made {
-            // The reason why it did not start matters more than the result of the stop.
+            // Report why the start failed, even if stopping fails too.
             let _ = node.stop();
             self.stopped.push(node);
             return Err(failure);
@@ -198,7 +198,7 @@ impl ServerObject {
         result
     }
 
-    /// Stops the server if it runs, and waits until the program's connect function has returned.
+    /// Stops the server if it is running, and waits for calls to the application's connect function to return.
     pub(crate) fn end(mut self) {
         if self.running.is_some()
             && let Err(failure) = self.stop()
@@ -224,7 +224,7 @@ impl ServerObject {
         Ok(Info { address, id })
     }
 
-    /// Returns whether there may be threads that use it.
+    /// Returns whether the server may have threads of its own.
     pub(crate) fn has_started(&self) -> bool {
         self.running.is_some() || !self.stopped.is_empty()
     }
@@ -237,7 +237,7 @@ impl ServerObject {
     }
 }
 
-/// Adds a new server to the cluster of one of these addresses. Returns the members.
+/// Joins the cluster through one of these addresses. Returns its members.
 fn join(dialer: &dyn Dial, info: &Info, contacts: &[String]) -> Result<Vec<Member>> {
     let deadline = Instant::now() + JOIN;
     loop {
@@ -251,7 +251,7 @@ fn join(dialer: &dyn Dial, info: &Info, contacts: &[String]) -> Result<Vec<Membe
     }
 }
 
-/// Asks the leader for the members and, with `add`, to add this server if it is missing.
+/// Fetches the member list from the leader. With `add`, first adds this server if it is missing.
 fn fetch(
     dialer: &dyn Dial,
     info: &Info,
@@ -267,12 +267,12 @@ fn fetch(
     Ok(members)
 }
 
-/// Renews the list of members, on a thread of its own.
+/// A background thread that refreshes the member list.
 #[derive(Debug)]
 struct Refresher {
     stop: Sender<()>,
-    /// False once the server is stopped. The thread may still wait for a connection then, but it
-    /// does not write the file, which the next start may be writing to.
+    /// False once the server has stopped. The thread may still be blocked on a connection, but must not write the file,
+    /// because the next start may be writing it.
     may_write: Arc<Mutex<bool>>,
 }
 
@@ -283,7 +283,7 @@ impl Refresher {
         let allowed = Arc::clone(&may_write);
         let run = move || {
             let mut pause = Duration::ZERO;
-            // If this server is missing later, it was removed on purpose.
+            // Only the first refresh may add this server. If it goes missing later, it was removed on purpose.
             let mut add = true;
             while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(pause) {
                 pause = match refresh(&*dialer, &store, &info, add, &allowed) {

@@ -1,5 +1,5 @@
-//! The `dqlite_server_*` functions. They return 0, or the failure's code. This part of the
-//! interface has no messages, so failures are logged.
+//! The `dqlite_server_*` functions. They return 0 or an error code. This part of the API has no `errmsg`, so failures
+//! are logged.
 
 use std::ffi::{c_char, c_int, c_uint, c_ulonglong, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,7 +14,7 @@ use crate::exports::{functions, path, text};
 use crate::home::Home;
 use crate::server::ServerObject;
 
-/// A server, behind `struct dqlite_server`.
+/// The object behind `struct dqlite_server`.
 #[derive(Debug)]
 pub struct DqliteServer {
     object: Exclusive<ServerObject>,
@@ -22,7 +22,7 @@ pub struct DqliteServer {
     home: Home,
 }
 
-/// Makes a server that has not started.
+/// Creates a server without starting it.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_create(
     dir: *const c_char,
@@ -45,19 +45,19 @@ pub unsafe extern "C" fn dqlite_server_create(
         }
         Err(failure) => (ptr::null_mut(), failure.code),
     };
-    // SAFETY: not NULL, so a place for a pointer.
+    // SAFETY: `out` is not NULL, so it is valid for a write.
     unsafe { out.write(server) };
     code
 }
 
-/// Destroys a server, which is stopped if it runs. In a forked process, does nothing.
+/// Destroys a server, stopping it first if it is running. Does nothing in a forked child.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_destroy(server: *mut DqliteServer) {
     // SAFETY: NULL or a server.
     if unsafe { server.as_ref() }.is_none_or(|server| !server.home.is_here()) {
         return;
     }
-    // SAFETY: from dqlite_server_create, and not used from here on.
+    // SAFETY: it came from dqlite_server_create and is not used again.
     let server = unsafe { Box::from_raw(server) };
     let _ = catch_unwind(AssertUnwindSafe(|| {
         server.object.into_inner().end();
@@ -67,13 +67,13 @@ pub unsafe extern "C" fn dqlite_server_destroy(server: *mut DqliteServer) {
 functions! {
     DqliteServer => ServerObject;
 
-    /// Sets the address that other nodes use.
+    /// Sets the address that is advertised to other nodes.
     fn dqlite_server_set_address(address: *const c_char) = |object| {
         // SAFETY: a C string.
         object.set_address(unsafe { text(address) }?)
     };
 
-    /// Sets whether this server begins the cluster.
+    /// Sets whether this server bootstraps the cluster.
     fn dqlite_server_set_auto_bootstrap(on: bool) = |object| object.set_bootstrap(on);
 
     /// Sets the address to listen on.
@@ -110,7 +110,7 @@ pub unsafe extern "C" fn dqlite_server_set_auto_join(
             return Err(misuse("the addresses are NULL"));
         }
         let count = usize::try_from(count).map_err(|_| misuse("too many addresses"))?;
-        // SAFETY: as many C strings as are said to be there.
+        // SAFETY: the caller guarantees an array of `count` C strings.
         let addresses = unsafe { std::slice::from_raw_parts(addresses, count) };
         // SAFETY: as above.
         addresses
@@ -122,7 +122,7 @@ pub unsafe extern "C" fn dqlite_server_set_auto_join(
     unsafe { call(server, |object| object.add_to_join(read()?)) }
 }
 
-/// Returns its id, or 0 before the first start.
+/// Returns the server's ID, or 0 before the first start.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_get_id(server: *mut DqliteServer) -> c_ulonglong {
     // SAFETY: NULL or a server.
@@ -132,7 +132,7 @@ pub unsafe extern "C" fn dqlite_server_get_id(server: *mut DqliteServer) -> c_ul
     }
 }
 
-/// Transfers leadership and vote to other servers.
+/// Transfers the server's leadership and vote to other servers.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_handover(server: *mut DqliteServer) -> c_int {
     let mut handover = None;
@@ -143,21 +143,21 @@ pub unsafe extern "C" fn dqlite_server_handover(server: *mut DqliteServer) -> c_
     // SAFETY: a server.
     let code = unsafe { call(server, prepare) };
     match handover {
-        // The transfer calls the program's connect function, which may call this server again.
+        // Runs without the lock, because the application's connect function may call back into this server.
         Some(handover) => answer(|| handover.run()),
         None => code,
     }
 }
 
-/// Runs a method of a server under its lock: its failure becomes a code, and so does a panic.
+/// Calls a method of a server under its lock, converting an error or a panic into a code.
 ///
 /// # Safety
-/// NULL or a server that is not destroyed.
+/// `server` is NULL or a server that has not been destroyed.
 unsafe fn call(
     server: *mut DqliteServer,
     method: impl FnOnce(&mut ServerObject) -> Result<()>,
 ) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let Some(server) = (unsafe { server.as_ref() }) else {
         return MISUSE;
     };
@@ -173,7 +173,7 @@ unsafe fn call(
     })
 }
 
-/// Runs something for a server: its failure becomes a code, and so does a panic.
+/// Runs `run`, converting an error or a panic into a code.
 fn answer(run: impl FnOnce() -> Result<()>) -> c_int {
     match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(())) => OK,

@@ -1,12 +1,13 @@
-//! Keeps the address of a stopped node open for go-dqlite.
+//! Keeps a stopped node's address open, as a workaround for go-dqlite.
 //!
-//! With connections of its own (`app.WithExternalConn`, as in microcluster), go-dqlite's `app` passes each one that
-//! arrives on to the node's address, also after the node has stopped, and ends the program with a panic if nothing
-//! listens there. The other members continue to dial, so such a connection is only a matter of time. Here it is
-//! accepted and closed, which these members take for a node that is down.
+//! When the application supplies the connections (`app.WithExternalConn`, as microcluster does), go-dqlite's `app`
+//! proxies each incoming one to the node's address even after the node has stopped, and panics if nothing listens
+//! there. The other members keep dialling, so this is only a matter of time. We accept and immediately close such
+//! connections, which the other members treat as a node that is down.
 //!
-//! go-dqlite binds to a name that the kernel has chosen for an earlier socket, and always sets a connect function.
-//! A program may choose the same form of a name for a node of its own, `@19001`: the next node gets it.
+//! go-dqlite binds to a name that the kernel autobound for an earlier socket, and always sets a connect function. An
+//! application may pick a name of the same form itself, such as `@19001`, so a new node can always take over a
+//! lingering address.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,28 +21,28 @@ use dq_server::BindAddr;
 use dq_server::internals::threads::named_thread;
 use socket2::SockRef;
 
-/// Most stopped nodes of a process whose addresses stay open. Each takes a thread that waits.
+/// Maximum number of lingering addresses per process. Each needs an idle thread.
 const ADDRESSES_MAX: usize = 64;
 
-/// Pause after a failed accept, which is most likely due to a lack of file descriptors.
+/// Delay after a failed accept, which most likely means that file descriptors have run out.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The addresses that are open, by name.
+/// The lingering addresses, by abstract name.
 static OPEN: Mutex<BTreeMap<Vec<u8>, Open>> = Mutex::new(BTreeMap::new());
 
-/// An address of a stopped node.
+/// The listener of a stopped node and the thread that drains it.
 struct Open {
     listener: UnixListener,
     thread: JoinHandle<()>,
 }
 
-/// Returns whether the address is an abstract name as the kernel chooses them: five hexadecimal digits.
+/// Returns whether the address looks like an autobound abstract name: five hexadecimal digits.
 pub(crate) fn is_like_the_kernels(address: &BindAddr) -> bool {
     let is_digit = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     matches!(address, BindAddr::Abstract(name) if name.len() == 5 && name.iter().all(is_digit))
 }
 
-/// Accepts and closes connections to this address until another node binds it, or the process ends.
+/// Accepts and closes connections to this address until another node binds it or the process exits.
 pub(crate) fn turn_away(address: &BindAddr, listener: UnixListener) {
     let BindAddr::Abstract(name) = address else {
         return;
@@ -76,13 +77,13 @@ fn start(listener: UnixListener) -> io::Result<Open> {
     Ok(Open { listener, thread })
 }
 
-/// Closes an address that is open for a stopped node, so that another one can have it.
+/// Closes a lingering address so that another node can bind it.
 pub(crate) fn release(address: &BindAddr) {
     let BindAddr::Abstract(name) = address else {
         return;
     };
     let found = open().remove(name);
-    // Accepting fails with EINVAL from then on.
+    // The shutdown makes `accept` fail with EINVAL, which stops the thread.
     if let Some(Open { listener, thread }) = found
         && SockRef::from(&listener).shutdown(Shutdown::Both).is_ok()
     {
@@ -91,7 +92,7 @@ pub(crate) fn release(address: &BindAddr) {
 }
 
 fn open() -> MutexGuard<'static, BTreeMap<Vec<u8>, Open>> {
-    // Each change is one call.
+    // Each change is a single step, so a poisoned lock is harmless.
     OPEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

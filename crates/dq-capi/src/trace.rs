@@ -1,7 +1,7 @@
-//! Logging: to stderr if the environment asks for it, and to a function of the program.
+//! Logging to stderr, if the environment enables it, and to the application's callback.
 //!
-//! `LIBDQLITE_TRACE` is 1 for everything, 2 for information, 3 for warnings, 4 or 5 for errors, 0
-//! for nothing; `LIBRAFT_TRACE` is the same for raft's messages. Lines look like those of C dqlite.
+//! `LIBDQLITE_TRACE` selects the level: 1 for everything, 2 for info, 3 for warnings, 4 or 5 for errors, and 0 for
+//! nothing. `LIBRAFT_TRACE` does the same for Raft's messages. Lines are formatted as in C dqlite.
 
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::io::Write;
@@ -15,8 +15,8 @@ const VARIABLE: &str = "LIBDQLITE_TRACE";
 
 const RAFT_VARIABLE: &str = "LIBRAFT_TRACE";
 
-/// The log function of a C program. Its arguments are the level (1 debug, 2 info, 3 warning, 4
-/// error), the source and the text.
+/// A C log callback. Its arguments are the user data, the level (1 debug, 2 info, 3 warning, 4 error), the log target
+/// and the message.
 pub(crate) type LogFn = unsafe extern "C" fn(
     arg: *mut c_void,
     level: c_int,
@@ -24,15 +24,15 @@ pub(crate) type LogFn = unsafe extern "C" fn(
     message: *const c_char,
 );
 
-/// Receives all records, and passes them on to stderr and to the program's function.
+/// The logger, which forwards records to stderr and to the application's callback.
 struct Sink {
-    /// The lowest levels for stderr, of raft's records and of all others; a [`LevelFilter`].
+    /// The [`LevelFilter`]s for stderr: one for Raft's records and one for all others.
     raft: AtomicUsize,
     rest: AtomicUsize,
     function: RwLock<Option<Function>>,
 }
 
-/// The program's function.
+/// The application's log callback.
 #[derive(Clone, Copy)]
 struct Function {
     call: LogFn,
@@ -51,8 +51,8 @@ static SINK: Sink = Sink {
     function: RwLock::new(None),
 };
 
-/// Begins to log on stderr if the environment asks for it. Called whenever a node starts or is
-/// recovered, as in C dqlite; the first call that finds a variable counts.
+/// Starts logging to stderr if the environment enables it. As in C dqlite, this is called whenever a node is started or
+/// recovered. The first call that finds a variable set wins.
 pub(crate) fn begin() {
     static ONCE: OnceLock<()> = OnceLock::new();
     let level = |name: &str| std::env::var_os(name).map(|value| level_of(value.to_str()));
@@ -69,8 +69,8 @@ pub(crate) fn begin() {
     });
 }
 
-/// Sends records from a level on to a function, or to none; returns false if there is no such
-/// level. When this returns, no call of the former function is under way.
+/// Sends records at or above `level` to a callback, or removes the callback. Returns false if the level is invalid. On
+/// return, no call to the previous callback is in flight.
 pub(crate) fn set_function(call: Option<LogFn>, arg: *mut c_void, level: c_int) -> bool {
     let level = match (call, level) {
         (None, _) => LevelFilter::Off,
@@ -91,8 +91,8 @@ pub(crate) fn set_function(call: Option<LogFn>, arg: *mut c_void, level: c_int) 
 
 /// Installs the sink as the process's logger, with the most detailed level that any output needs.
 fn install() {
-    // It fails if the sink is installed already. The library has its own copy of the facade, so
-    // there can be no other logger.
+    // This fails if the sink is already installed. The library has its own copy of the `log` crate, so there can be no
+    // other logger.
     let _ = log::set_logger(&SINK);
     let function = SINK.function().map_or(LevelFilter::Off, |f| f.level);
     let wanted = [&SINK.raft, &SINK.rest].map(|level| level.load(Ordering::Relaxed));
@@ -113,11 +113,11 @@ fn level_of(value: Option<&str>) -> LevelFilter {
 
 impl Sink {
     fn function(&self) -> RwLockReadGuard<'_, Option<Function>> {
-        // A plain value, consistent at any time.
+        // The value is replaced in a single step, so a poisoned lock is harmless.
         self.function.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether stderr gets this record.
+    /// Returns whether this record goes to stderr.
     fn is_printed(&self, metadata: &Metadata<'_>) -> bool {
         let target = metadata.target();
         let level = if target.starts_with("dq_raft") || target.starts_with("raft") {
@@ -131,7 +131,7 @@ impl Sink {
 
 impl Log for Sink {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        // mio reports every turn of the loop.
+        // mio logs every iteration of the event loop.
         !metadata.target().starts_with("mio")
     }
 
@@ -153,7 +153,7 @@ impl Log for Sink {
     fn flush(&self) {}
 }
 
-/// Calls the program's function.
+/// Passes a record to the application's callback.
 fn hand_over(function: Function, record: &Record<'_>) {
     let level = match record.level() {
         Level::Error => 4,
@@ -162,13 +162,13 @@ fn hand_over(function: Function, record: &Record<'_>) {
         Level::Debug | Level::Trace => 1,
     };
     let text = |text: String| {
-        // A NUL would end it for C.
+        // A NUL would truncate the C string.
         CString::new(text.replace('\0', "\u{fffd}")).unwrap_or_default()
     };
     let target = text(record.target().to_owned());
     let message = text(record.args().to_string());
-    // SAFETY: the program said that the function may be called with this argument until it is
-    // replaced, which waits for the lock that is held here; the texts live during the call.
+    // SAFETY: the application allows the callback to be called with this argument until it is replaced, and replacing
+    // it waits for the lock held here. The strings outlive the call.
     unsafe { (function.call)(function.arg, level, target.as_ptr(), message.as_ptr()) };
 }
 
@@ -192,11 +192,11 @@ fn print(record: &Record<'_>) {
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
-/// Returns seconds since 1970 as a date and time.
+/// Formats seconds since the Unix epoch as a UTC date and time.
 fn utc(seconds: u64) -> String {
     let (days, time) = (seconds / 86_400, seconds % 86_400);
-    // Years that begin in March have their leap day at the end; 719468 days lie between year 0 of
-    // that kind and 1970, 146097 in 400 years.
+    // The civil-from-days algorithm. Years are taken to start in March, so that the leap day comes last. There are
+    // 719468 days from year 0 of that calendar to 1970, and 146097 in 400 years.
     let shifted = days + 719_468;
     let (era, day) = (shifted / 146_097, shifted % 146_097);
     let year_of_era = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;

@@ -1,4 +1,4 @@
-//! Certificates, keys and authorities from PEM files.
+//! Loading and hot reloading of certificates, keys and CAs from PEM files.
 
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
@@ -17,14 +17,14 @@ use crate::expiry::{Expiry, Watch};
 use crate::explain::explain;
 use crate::trust::Trust;
 
-/// Shortest time between two checks of the files.
+/// Minimum interval between checks for changed files.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// A certificate, its key, and the trusted authorities.
+/// A certificate, its private key and the trusted CAs.
 ///
-/// They come from files, which are checked when a connection begins (once a second at most): changed files are read
-/// again, and are used for connections from then on. If the new ones are invalid, for example because only one of them
-/// has been replaced yet, the old ones stay in use, and the log gives the reason.
+/// The files are checked when a connection starts, at most once a second. Changed files are reloaded and apply to new
+/// connections. If they are invalid, for example because only one of them has been replaced so far, the old ones stay
+/// in use and the reason is logged.
 #[derive(Clone)]
 pub struct TlsConfig(Arc<Shared>);
 
@@ -35,10 +35,10 @@ struct Shared {
 
 struct State {
     loaded: Arc<Loaded>,
-    /// State of the files when they were read for `loaded`.
+    /// The state of the files when `loaded` was read.
     stamp: Stamp,
-    /// State of the files about which the log has a warning. They are read again all the same: a certificate may be valid
-    /// from a later time on.
+    /// The state of the files that a warning was last logged for. They are still retried, because a certificate may
+    /// become valid later.
     refused: Option<Stamp>,
     looked: Instant,
     expiry: Watch,
@@ -49,36 +49,35 @@ struct Files {
     certificate: PathBuf,
     key: PathBuf,
     authorities: PathBuf,
-    /// The name that the certificates of all nodes have to contain.
+    /// The DNS name that every node's certificate must contain.
     node_name: Option<ServerName<'static>>,
 }
 
-/// The inode of each file and the time of its last change; `None` for one that is not there. Size and date of the content
-/// do not tell a file from its successor if a package or an image sets them.
+/// The inode and ctime of each file, or `None` if it is missing. Size and mtime are not enough, because packages and
+/// container images can give a new file the same ones as the old.
 type Stamp = [Option<(u64, i64, i64)>; 3];
 
-/// The content of the files.
+/// The parsed files.
 struct Loaded {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
     trust: Arc<Trust>,
-    /// The expiry of the certificate, and of the authorities if they are in another file.
+    /// When the certificate expires, and the CAs too if they are in a separate file.
     expiries: Vec<Expiry>,
-    /// The reason why this node's authorities do not accept its own certificate.
+    /// Why our own CAs reject this certificate as a node certificate, if they do.
     unvouched: Option<String>,
 }
 
-/// The reason why certificates cannot be used.
+/// Why the certificates cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsError(String);
 
 impl TlsConfig {
-    /// Reads the files: the certificate, followed by those between it and the authority if there are any;
-    /// its key; and the certificates of the authorities. A certificate that has signed itself is its own
-    /// authority: the same file may be given for both.
+    /// Loads three PEM files: the certificate followed by any intermediates, its private key, and the CA certificates.
+    /// A self-signed certificate is its own CA, so the same file may be given for both.
     ///
     /// # Errors
-    /// A file cannot be read, or has no valid content; or the key belongs to another certificate.
+    /// A file cannot be read or has no valid content, or the key does not match the certificate.
     pub fn from_pem(
         certificate: impl Into<PathBuf>,
         key: impl Into<PathBuf>,
@@ -92,8 +91,8 @@ impl TlsConfig {
         })
     }
 
-    /// Requires a DNS name in the certificates of nodes, which [`TlsConfig::check_peer_node`] and
-    /// [`TlsConfig::check_node`] then look for. For authorities that allow every certificate to be a server's.
+    /// Requires node certificates to contain this DNS name, as checked by [`TlsConfig::check_peer_node`] and
+    /// [`TlsConfig::check_node`]. Use it with CAs that allow every certificate to act as a server.
     ///
     /// # Errors
     /// `name` is not a DNS name, or the files have changed and cannot be used.
@@ -107,7 +106,7 @@ impl TlsConfig {
     }
 
     fn load(files: Files) -> Result<TlsConfig, TlsError> {
-        // Before they are read: a change while they are is seen the next time.
+        // Take the fingerprint first, so that a change during loading is noticed at the next check.
         let stamp = files.stamp();
         let loaded = Arc::new(files.load()?);
         let state = State {
@@ -123,11 +122,11 @@ impl TlsConfig {
         })))
     }
 
-    /// Checks that other nodes, with the same authorities, would accept this certificate as that of a node, which both
-    /// accepts and connects. Once this has succeeded, changed files for which it fails are not used either.
+    /// Checks that other nodes with the same CAs would accept this as a node certificate, which must be valid for both
+    /// servers and clients. Once this has succeeded, reloaded files must pass the same check.
     ///
     /// # Errors
-    /// They would not: it is of another authority, expired, or not for this purpose.
+    /// The certificate is from another CA, has expired, or lacks the required usage.
     pub fn check_node(&self) -> Result<(), TlsError> {
         match &self.loaded().unvouched {
             None => Ok(()),
@@ -135,11 +134,11 @@ impl TlsConfig {
         }
     }
 
-    /// Checks that the other side of a connection, whose certificate the handshake has accepted, is a node: its
-    /// certificate may be used by servers, and contains the [name of nodes](TlsConfig::node_name) if there is one.
+    /// Checks that the peer of an established connection is a node: its certificate allows server authentication and
+    /// contains the [node name](TlsConfig::node_name), if one is set.
     ///
     /// # Errors
-    /// The certificate is for clients only, or without the name.
+    /// The certificate is for clients only, or lacks the name.
     pub fn check_peer_node(&self, connection: &CommonState) -> Result<(), TlsError> {
         let chain = connection.peer_certificates().unwrap_or_default();
         self.trust()
@@ -157,8 +156,8 @@ impl TlsConfig {
         Arc::clone(&self.loaded().client)
     }
 
-    /// Reads the files now, whether or not they have changed. The log says whether they are in use from here on, or why
-    /// the old ones stay.
+    /// Reloads the files now, whether or not they have changed. Logs that they are in use, or why the old ones were
+    /// kept.
     pub fn reload(&self) {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         let stamp = self.0.files.stamp();
@@ -173,17 +172,18 @@ impl TlsConfig {
 
     /// Returns when the certificates in each file expire.
     ///
-    /// The log has a warning 30 days, 7 days and one day before that, if this is called or connections are made.
+    /// Warnings are logged 30 days, 7 days and one day in advance, provided that this is called or connections are
+    /// made.
     pub fn expiries(&self) -> Vec<Expiry> {
         self.state().expiry.expiries()
     }
 
-    /// Returns the present content of the files, or the last valid one.
+    /// Returns the most recent valid content of the files.
     fn loaded(&self) -> Arc<Loaded> {
         Arc::clone(&self.state().loaded)
     }
 
-    /// Returns the state, after a look at the files if the last one was a while ago.
+    /// Locks the state, first checking the files if a check is due.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.looked.elapsed() >= LOOK {
@@ -360,7 +360,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Replaces the certificate and the key by others of the same size, which are valid from a time on.
+    /// Replaces the certificate and key with new ones of the same size, valid from `valid_from`, with mtime `changed`.
     pub(crate) fn renew(dir: &Path, valid_from: SystemTime, changed: SystemTime) {
         let mut params = CertificateParams::new(vec!["a.example".to_owned()]).expect("a name");
         let since_1970 = valid_from.duration_since(SystemTime::UNIX_EPOCH);
@@ -397,7 +397,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_file_with_the_size_and_date_of_the_old_one_is_read() {
-        // As images and packages have them whose builds can be repeated.
+        // Reproducible builds of images and packages give every file the same date.
         let dir = tempfile::tempdir().expect("a directory");
         let date = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
         renew(dir.path(), date, date);
@@ -409,7 +409,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_certificate_that_comes_too_early_is_used_once_it_is_valid() {
-        // The authority's clock may be ahead of this one.
+        // The CA's clock may be ahead of ours.
         let dir = tempfile::tempdir().expect("a directory");
         let now = SystemTime::now();
         renew(dir.path(), now - Duration::from_secs(60), now);

@@ -1,11 +1,11 @@
-//! The expiry of certificates, and warnings before it.
+//! Certificate expiry times and advance warnings.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 
-/// Warnings are logged when fewer than these numbers of days are left.
+/// A warning is logged when the number of days left drops below each of these.
 const WARNINGS: [u64; 3] = [30, 7, 1];
 
 const DAY: u64 = 24 * 60 * 60;
@@ -13,22 +13,22 @@ const DAY: u64 = 24 * 60 * 60;
 /// The end of the year 9999, after which no certificate is valid.
 const END: Duration = Duration::from_secs(253_402_300_800);
 
-/// The time when the first certificate in a file expires.
+/// The earliest expiry of the certificates in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Expiry {
-    /// The file.
+    /// The PEM file.
     pub file: PathBuf,
-    /// The time.
+    /// When its first certificate expires.
     pub at: SystemTime,
 }
 
-/// The expiry of some files, and the last warning about each.
+/// Tracks the expiry of each file and the last threshold that was warned about.
 #[derive(Debug)]
 pub(crate) struct Watch(Vec<(Expiry, Option<u64>)>);
 
 impl Expiry {
-    /// Returns the first expiry of these certificates, which are in `file`.
+    /// Returns the earliest expiry of these certificates, which were read from `file`.
     pub(crate) fn of(file: &Path, certificates: &[CertificateDer<'_>]) -> Option<Expiry> {
         let at = certificates.iter().filter_map(not_after).min()?;
         let file = file.to_owned();
@@ -44,7 +44,7 @@ impl Expiry {
 /// Returns the last moment at which a certificate is valid.
 fn not_after(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
     let parsed = webpki::EndEntityCert::try_from(certificate).ok()?;
-    // The dates are checked before anything else, and the error has them.
+    // webpki has no accessor for the dates, but it checks them first and reports them in its error.
     let never = UnixTime::since_unix_epoch(END);
     let usage = webpki::KeyUsage::client_auth();
     match parsed.verify_for_usage(&[], &[], &[], never, usage, None, None) {
@@ -56,7 +56,7 @@ fn not_after(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
 }
 
 impl Watch {
-    /// Returns a watch of these files, of which none was warned about.
+    /// Starts tracking these files, with no warnings given yet.
     pub(crate) fn new(expiries: Vec<Expiry>) -> Watch {
         Watch(expiries.into_iter().map(|expiry| (expiry, None)).collect())
     }
@@ -65,12 +65,12 @@ impl Watch {
         self.0.iter().map(|(expiry, _)| expiry.clone()).collect()
     }
 
-    /// Returns the warnings that are due, each once.
+    /// Returns the warnings that are due. Each is returned only once.
     pub(crate) fn warnings(&mut self, now: SystemTime) -> Vec<String> {
         let mut due = Vec::new();
         for (expiry, warned) in &mut self.0 {
             let left = expiry.days_left(now);
-            // Expired certificates are at the limit 0.
+            // Threshold 0 stands for an expired certificate.
             let limit = match left {
                 None => Some(0),
                 Some(left) => WARNINGS.into_iter().rev().find(|limit| left < *limit),

@@ -1,10 +1,10 @@
-//! Explains errors to the operator who has to correct them.
+//! Turns TLS errors into messages that an operator can act on.
 
 use std::io;
 
 use rustls::{AlertDescription, CertificateError, Error, InconsistentKeys};
 
-/// Returns an explanation of an error in a handshake or a connection. "The other side" is the peer of the connection.
+/// Explains a handshake or connection error. "The other side" is the peer of the connection.
 pub fn explain(error: &Error) -> String {
     match error {
         Error::InvalidMessage(_) => {
@@ -25,7 +25,7 @@ fn certificate(why: &CertificateError, error: &Error) -> String {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             format!("its certificate is from none of the known authorities ({error})")
         }
-        // Without the seconds in rustls' text, so that a log can leave out what it has said.
+        // Leave out rustls's message: it includes timestamps, which would defeat log deduplication.
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "its certificate is not valid now: it has expired".to_owned()
         }
@@ -64,13 +64,13 @@ fn received(alert: AlertDescription, error: &Error) -> String {
     }
 }
 
-/// Returns the error as one of input and output, with its explanation.
+/// Converts a TLS error into an I/O error that carries its explanation.
 pub(crate) fn io_error(error: &Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, explain(error))
 }
 
-/// Returns whether these are the first bytes of a TLS connection, or of the answer to a connection without TLS. The
-/// dqlite protocol never begins so.
+/// Returns whether these bytes start a TLS handshake, or the alert that a TLS server sends to a plaintext client. The
+/// dqlite protocol never starts this way.
 pub fn is_tls(first: &[u8]) -> bool {
     const HANDSHAKE: u8 = 22;
     const ALERT: u8 = 21;

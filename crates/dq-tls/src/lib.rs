@@ -1,25 +1,25 @@
-//! TLS between the nodes of a cluster and for their clients.
+//! Mutual TLS between the nodes of a cluster and for their clients.
 //!
 //! ```no_run
 //! let tls = dq_tls::TlsConfig::from_pem("node1.crt", "node1.key", "ca.crt")?;
-//! tls.check_node()?; // a client's certificate is of no use to a node
+//! tls.check_node()?; // a node cannot use a client-only certificate
 //! # Ok::<(), dq_tls::TlsError>(())
 //! ```
 //!
-//! It is mutual: both sides present a certificate, and each has to be signed by an authority that the other trusts. One
-//! certificate and one set of authorities serve both directions, as with go-dqlite's `app`, whose nodes and clients are
-//! compatible. Versions 1.2 and 1.3, by rustls; no session is resumed, so that each new connection is checked with the
-//! present files.
+//! Both sides present a certificate, and each must be signed by a certificate authority (CA) that the other trusts. One
+//! certificate and one set of CAs serve both incoming and outgoing connections, as in go-dqlite's `app`, whose nodes
+//! and clients are compatible. TLS 1.2 and 1.3 are provided by rustls. Session resumption is disabled, so that every
+//! new connection is verified against the current files.
 //!
 //! ```text
-//!   TlsConfig ── files (config.rs), read again when they change
+//!   TlsConfig ── PEM files (config.rs), reloaded when they change
 //!      ├── server()   for the accepting side
 //!      ├── client()   for the connecting side
-//!      └── connect()  the handshake of a blocking socket: Session (session.rs)
-//!   validation of certificates: trust.rs     texts of errors: explain.rs     warnings: expiry.rs
+//!      └── connect()  handshake on a blocking socket: Session (session.rs)
+//!   certificate verification: verify.rs     error messages: explain.rs     expiry warnings: expiry.rs
 //! ```
 //!
-//! Left out: revocation lists. To exclude a client, let its certificate expire, or replace the authority.
+//! Revocation lists are not supported. To lock out a client, let its certificate expire or replace the CA.
 
 #![forbid(unsafe_code)]
 

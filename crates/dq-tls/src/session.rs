@@ -1,4 +1,4 @@
-//! TLS on a blocking socket, from the connecting side.
+//! The client side of TLS on a blocking socket.
 
 use std::io::{self, Read, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,31 +10,31 @@ use rustls::pki_types::ServerName;
 use crate::config::TlsConfig;
 use crate::explain::io_error;
 
-/// Largest plaintext of a record, bytes.
+/// Maximum plaintext size of a TLS record, in bytes.
 const RECORD: usize = 16 * 1024;
 
 /// Bytes of ciphertext that are read at a time.
 const READ: usize = 16 * 1024;
 
-/// A connection whose handshake is over. One thread may read while another writes.
+/// An established TLS connection. One thread may read while another writes.
 #[derive(Debug)]
 pub struct Session(Mutex<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     connection: ClientConnection,
-    /// Bytes of the stream that are not decrypted yet: rustls accepts no more while it has plaintext to return.
+    /// Received bytes that have not been decrypted yet. rustls accepts no more input while it has unread plaintext.
     cipher: Vec<u8>,
 }
 
 impl TlsConfig {
-    /// Does the handshake on a connected, blocking socket. `address` is the dialled one: the certificate has to be for
-    /// its host, or for the first name in this side's own certificate. `limit` sets how long a read or write of the
-    /// socket may block.
+    /// Performs the handshake on a connected, blocking socket. `address` is the address that was dialled: the server's
+    /// certificate must be valid for its host, or for the first name in our own certificate. `limit` is called to set
+    /// the socket's read and write timeout.
     ///
     /// # Errors
-    /// The handshake fails, or takes longer than `timeout`. In TLS 1.3 the other side may still refuse this certificate
-    /// afterwards: then the first read fails.
+    /// The handshake fails or takes longer than `timeout`. In TLS 1.3 the server may still reject our certificate
+    /// afterwards, which makes the first read fail.
     pub fn connect(
         &self,
         address: &str,
@@ -90,7 +90,7 @@ fn write_out(connection: &mut ClientConnection, stream: &mut dyn Write) -> io::R
     Ok(())
 }
 
-/// Decrypts received bytes. If they are invalid, the other side is told.
+/// Decrypts received bytes. If they are invalid, sends the peer an alert.
 fn digest(connection: &mut ClientConnection, stream: &mut dyn Write) -> io::Result<()> {
     match connection.process_new_packets() {
         Ok(_) => Ok(()),
@@ -102,17 +102,17 @@ fn digest(connection: &mut ClientConnection, stream: &mut dyn Write) -> io::Resu
 }
 
 impl Session {
-    /// Returns the connection alone, for use without blocking. Nothing may have been read yet.
+    /// Returns the underlying connection, for non-blocking use. Must be called before the first read.
     pub fn into_inner(self) -> ClientConnection {
         let inner = self.0.into_inner().unwrap_or_else(PoisonError::into_inner);
         debug_assert!(inner.cipher.is_empty(), "a session that was read from");
         inner.connection
     }
 
-    /// Checks that the other side is a node, as [`TlsConfig::check_peer_node`].
+    /// Checks that the peer is a node; see [`TlsConfig::check_peer_node`].
     ///
     /// # Errors
-    /// Its certificate is not a node's.
+    /// The peer's certificate is not a node certificate.
     pub fn check_peer_node(&self, tls: &TlsConfig) -> io::Result<()> {
         tls.check_peer_node(&self.lock().connection)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
@@ -123,11 +123,11 @@ impl Session {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads received data, or waits for some; returns 0 at the end. A connection that ends without notice counts as
-    /// ended too: its messages state their own length.
+    /// Reads plaintext, blocking until some is available. Returns 0 at end of stream, even without a `close_notify`
+    /// alert: messages carry their own length, so truncation is detected anyway.
     ///
     /// # Errors
-    /// Those of the stream, and those of TLS.
+    /// An I/O or TLS error.
     pub fn read(&self, mut stream: impl Read + Write, into: &mut [u8]) -> io::Result<usize> {
         loop {
             let mut inner = self.lock();
@@ -144,23 +144,23 @@ impl Session {
                 write_out(connection, &mut stream)?;
                 continue;
             }
-            // Not while the lock is held: other threads may want to write meanwhile.
+            // Block without the lock, so that other threads can write meanwhile.
             drop(inner);
             let mut bytes = [0; READ];
             let count = stream.read(&mut bytes)?;
             let mut inner = self.lock();
             if count == 0 {
-                // With an empty read rustls knows whether the end was announced.
+                // An empty read tells rustls about EOF, so that it can check for `close_notify`.
                 inner.connection.read_tls(&mut io::empty())?;
             }
             inner.cipher.extend_from_slice(&bytes[..count]);
         }
     }
 
-    /// Encrypts and sends as much as one record can hold. After an error no part of it will arrive.
+    /// Encrypts and sends up to one record of `bytes`. After an error, none of them will be delivered.
     ///
     /// # Errors
-    /// Those of the socket.
+    /// An I/O error on the socket.
     pub fn write(&self, mut stream: impl Write, bytes: &[u8]) -> io::Result<usize> {
         let connection = &mut self.lock().connection;
         write_out(connection, &mut stream)?;
@@ -171,10 +171,10 @@ impl Session {
         Ok(count)
     }
 
-    /// Announces the end of the data, unless a write has failed: the rest of its record would complete it.
+    /// Sends `close_notify`, unless a write has failed: flushing the rest of that record would deliver it after all.
     ///
     /// # Errors
-    /// Those of the socket.
+    /// An I/O error on the socket.
     pub fn close(&self, mut stream: impl Write) -> io::Result<()> {
         let connection = &mut self.lock().connection;
         if connection.wants_write() {
@@ -184,7 +184,7 @@ impl Session {
         write_out(connection, &mut stream)
     }
 
-    /// Returns whether there is unread data, or an unread end.
+    /// Returns whether there is unread data or an unread end of stream.
     pub fn has_unread(&self) -> bool {
         let mut inner = self.lock();
         let nothing = inner.cipher.is_empty()
@@ -243,7 +243,7 @@ mod tests {
         let accepted = ServerConnection::new(tls.server()).expect("a connection");
         let server = thread::spawn(move || {
             let mut received = Vec::new();
-            // The end may come without notice.
+            // The stream may end without `close_notify`.
             let _ = StreamOwned::new(accepted, far).read_to_end(&mut received);
             received
         });

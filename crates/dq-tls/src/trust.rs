@@ -1,15 +1,15 @@
-//! Validation of certificates.
+//! Certificate verification.
 //!
-//! The rules are those of rustls, with two additions that clusters of go-dqlite's `app` need:
+//! This follows rustls, with two relaxations that clusters built with go-dqlite's `app` need:
 //!
-//! - A certificate that is itself in the file of authorities is accepted although it is an authority's: `openssl req
-//!   -x509` makes such certificates, and these clusters share one.
-//! - A server's certificate is accepted if it is for the dialled host, or for the first name in this side's own
-//!   certificate: nodes that share one certificate have addresses that it need not name.
+//! - A CA certificate is accepted as an end-entity certificate if it is itself in the CA file. `openssl req -x509`
+//!   creates such certificates, and these clusters share one.
+//! - A server certificate is accepted if it is valid for the dialled host or for the first name in our own certificate.
+//!   Nodes that share one certificate need not have their addresses in it.
 //!
-//! A node's certificate is told from a client's by its permitted use: nodes are servers, so a certificate that is
-//! limited to clients (`extendedKeyUsage = clientAuth`) is not a node's. Where an authority limits none, a name that
-//! only nodes have can be required as well. An authority's own certificate is not limited: it can sign others.
+//! Node and client certificates are told apart by their extended key usage. Nodes are servers, so a certificate limited
+//! to `clientAuth` is not a node certificate. If a CA sets no usages, a DNS name that only nodes have can be required
+//! as well. A CA's own certificate is not restricted, since it can sign others anyway.
 
 use std::sync::Arc;
 
@@ -26,23 +26,23 @@ use rustls::{
     SignatureScheme,
 };
 
-/// Validates the certificates of clients and servers.
+/// Verifies client and server certificates.
 #[derive(Debug)]
 pub(crate) struct Trust {
     servers: Arc<WebPkiServerVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
-    /// The authorities' certificates, any of which a peer may present as its own.
+    /// The CA certificates, any of which a peer may present as its own.
     trusted: Vec<CertificateDer<'static>>,
     own_name: Option<ServerName<'static>>,
-    /// The name that the certificates of nodes have to contain.
+    /// The DNS name that node certificates must contain.
     node_name: Option<ServerName<'static>>,
     provider: Arc<CryptoProvider>,
 }
 
 impl Trust {
-    /// Returns the validation for a side that presents `chain` and trusts the authorities `trusted`, of which `roots`
-    /// is made.
+    /// Creates a verifier for an endpoint that presents `chain` and trusts the CAs in `trusted`, from which `roots` was
+    /// built.
     pub(crate) fn new(
         roots: RootCertStore,
         trusted: Vec<CertificateDer<'static>>,
@@ -75,13 +75,12 @@ impl Trust {
         })
     }
 
-    /// Returns the first name in this side's own certificate.
+    /// Returns the first DNS name in our own certificate.
     pub(crate) fn own_name(&self) -> Option<&ServerName<'static>> {
         self.own_name.as_ref()
     }
 
-    /// Checks that peers with the same authorities would accept this certificate, of a server and of a client, whatever
-    /// the name.
+    /// Checks that peers with the same CAs would accept this certificate from both a client and a node, at any address.
     pub(crate) fn vouches_for(
         &self,
         chain: &[CertificateDer<'_>],
@@ -92,7 +91,7 @@ impl Trust {
         self.check_node(chain, now)
     }
 
-    /// Checks that a node can have this certificate: valid for a server, with the name of nodes.
+    /// Checks that this is a node certificate: valid for a server, and with the node name if one is required.
     pub(crate) fn check_node(
         &self,
         chain: &[CertificateDer<'_>],
@@ -109,8 +108,8 @@ impl Trust {
         }
     }
 
-    /// Ignores the error that a client or server uses an authority's certificate, if that certificate is itself in the
-    /// file of authorities. The error comes after the check of the dates.
+    /// Suppresses the error that a CA certificate was used as an end entity, if that certificate is itself in the CA
+    /// file. webpki raises this error only after the dates have been checked.
     fn unless_trusted(&self, cert: &CertificateDer<'_>, error: Error) -> Result<(), Error> {
         let is_authority = match &error {
             Error::InvalidCertificate(CertificateError::Other(other)) => matches!(
@@ -151,7 +150,7 @@ fn is_other_name(error: &Error) -> bool {
     )
 }
 
-/// Defines the methods for signatures, which are the same in both traits, with one of the verifiers.
+/// Implements the signature methods, which both traits share, by delegating to one of the verifiers.
 macro_rules! signatures_by {
     ($verifier:ident) => {
         fn verify_tls12_signature(
@@ -190,7 +189,7 @@ impl ServerCertVerifier for Trust {
         match (self.verify_for(cert, between, name, now), &self.own_name) {
             (Ok(()), _) => {}
             (Err(error), Some(own)) if is_other_name(&error) => {
-                // If that fails too, the error should be about the dialled name.
+                // If that fails too, report the error for the dialled name.
                 self.verify_for(cert, between, own, now)
                     .map_err(|_| error)?;
             }
@@ -262,7 +261,7 @@ mod tests {
             certificate.der().clone()
         }
 
-        /// Returns the validation of a node that has the certificate `own`.
+        /// Returns the verifier of a node whose certificate is `own`.
         fn trust(&self, own: &CertificateDer<'static>, node_name: Option<&str>) -> Trust {
             let mut roots = RootCertStore::empty();
             roots.add(self.certificate.clone()).expect("an authority");
@@ -290,7 +289,7 @@ mod tests {
             let node = trust.check_node(&[certificate], UnixTime::now());
             assert_eq!(node.is_ok(), is_node, "{usages:?}: {node:?}");
         }
-        // One certificate for all nodes, which has signed itself.
+        // A single self-signed certificate shared by all nodes.
         let shared = authority.trust(&authority.certificate, None);
         shared
             .vouches_for(slice::from_ref(&authority.certificate), UnixTime::now())

@@ -1,6 +1,6 @@
-//! Words, texts and blobs: the encodings that all formats here consist of.
+//! Words, strings and blobs: the primitives from which all formats are built.
 //!
-//! Everything is little-endian and everything is a whole number of 8-byte words:
+//! Everything is little-endian and padded to a whole number of 8-byte words:
 //!
 //! ```text
 //! text  "dqlite"    64 71 6c 69 74 65 00 00              bytes, one NUL, zeros up to a word
@@ -8,12 +8,12 @@
 //! blob  01 02 03    03 00 00 00 00 00 00 00 | 01 02 03 00 00 00 00 00
 //! ```
 //!
-//! Texts are bytes. No implementation of dqlite checks that they are UTF-8, so neither does this
-//! one; restrictions on a text apply where it is used.
+//! Strings (`text`) are plain bytes. No dqlite implementation checks that they are UTF-8, so neither does this one; any
+//! restrictions apply where a string is used.
 //!
-//! Decoders tell two failures apart. [`DecodeError::Incomplete`]: the bytes may be the beginning of
-//! something valid, more of them are needed. [`DecodeError::Malformed`]: no continuation can make
-//! them valid. A decoder that is given a complete message treats both as the peer's fault.
+//! Decoders distinguish two failures. [`DecodeError::Incomplete`] means that the input may be a prefix of something
+//! valid and more bytes are needed. [`DecodeError::Malformed`] means that no further input can make it valid. For a
+//! complete message, both are the peer's fault.
 
 use std::ffi::CStr;
 use std::fmt;
@@ -21,7 +21,7 @@ use std::fmt;
 /// Size in bytes of the unit that all formats are aligned to.
 pub const WORD: usize = 8;
 
-/// The reason why bytes could not be decoded.
+/// Why the input could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DecodeError {
     /// The input ends too early: at least `more` further bytes are needed (never 0).
@@ -47,8 +47,8 @@ impl DecodeError {
         }
     }
 
-    /// Converts an error in a part that begins at `start` and is known to be complete: in the whole
-    /// the part is malformed, since no further bytes will become a part of it.
+    /// Converts an error in a nested field that starts at `start` and is known to be complete. More input cannot extend
+    /// such a field, so `Incomplete` becomes `Malformed`.
     pub(crate) fn inside(self, field: &'static str, start: usize) -> DecodeError {
         match self {
             DecodeError::Incomplete { .. } => malformed_at(field, start),
@@ -75,7 +75,7 @@ impl fmt::Display for DecodeError {
 
 impl std::error::Error for DecodeError {}
 
-/// A cursor over bytes that are being decoded. After an error it stands at the field that failed.
+/// A cursor over the input. After an error it points at the field that failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reader<'a> {
     bytes: &'a [u8],
@@ -96,12 +96,12 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns the count of bytes consumed so far.
+    /// Returns the number of bytes consumed so far.
     pub fn offset(&self) -> usize {
         self.offset
     }
 
-    /// Returns the count of remaining bytes.
+    /// Returns the number of bytes that remain.
     pub fn remaining(&self) -> usize {
         self.bytes.len() - self.offset
     }
@@ -144,8 +144,8 @@ impl<'a> Reader<'a> {
         self.clone().bytes(n).map(drop)
     }
 
-    /// Reads a count of items that take `size_min` bytes each at least. One that the remaining bytes have no room for is
-    /// refused, before memory is allocated for it.
+    /// Reads a count of items that take at least `size_min` bytes each. Rejects a count that cannot fit in the
+    /// remaining input, before the caller allocates for it.
     pub(crate) fn count(&mut self, size_min: usize) -> Result<usize, DecodeError> {
         let count = self.u64()?;
         let room = (self.remaining() / size_min) as u64;
@@ -211,13 +211,13 @@ impl<'a> Reader<'a> {
         Ok(f64::from_le_bytes(self.array()?))
     }
 
-    /// Reads a padded text and returns it without its NUL. The padding may have any content.
+    /// Reads a padded string and returns it without its NUL. The padding is not checked.
     ///
     /// # Errors
-    /// `Incomplete` if no NUL remains, or the padding after it is cut short.
+    /// `Incomplete` if there is no NUL, or the padding is truncated.
     pub fn text(&mut self) -> Result<&'a [u8], DecodeError> {
         let rest = self.rest();
-        // The distance to the NUL is unknown; at least the present word has to be complete.
+        // The distance to the NUL is unknown, but at least the current word must be completed.
         let text = CStr::from_bytes_until_nul(rest)
             .map_err(|_| DecodeError::Incomplete {
                 more: padding(rest.len()).max(1),
@@ -227,11 +227,10 @@ impl<'a> Reader<'a> {
         Ok(text)
     }
 
-    /// Reads a blob: its length as a word, its bytes, padding. The padding may have any content.
+    /// Reads a blob: a length word, the bytes, and padding. The padding is not checked.
     ///
     /// # Errors
-    /// `Malformed` if no buffer could ever hold that length, `Incomplete` if length, bytes or
-    /// padding are cut short.
+    /// `Malformed` if no buffer could hold that length, `Incomplete` if the input is truncated.
     pub fn blob(&mut self) -> Result<&'a [u8], DecodeError> {
         let mut ahead = self.clone();
         let len = ahead.u64()?;
@@ -242,15 +241,15 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns a length from the wire as a length in memory; `None` if no slice can be that long with
-/// padding. So lengths within a few bytes of 2^64 are refused, instead of wrapping to a small sum.
+/// Converts a length from the wire to a `usize`, or `None` if no slice could be that long once padded. This rejects
+/// lengths close to 2^64, which would wrap around when rounded up.
 fn length(len: u64) -> Option<usize> {
     usize::try_from(len)
         .ok()
         .filter(|&n| n <= isize::MAX as usize - WORD)
 }
 
-/// Returns the number of bytes that make `len` a multiple of a word.
+/// Returns the padding that rounds `len` up to a whole number of words.
 fn padding(len: usize) -> usize {
     len.next_multiple_of(WORD) - len
 }
@@ -285,8 +284,8 @@ pub fn put_f64(out: &mut Vec<u8>, value: f64) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
-/// Appends a padded text. A text on the wire ends at its first NUL, so bytes after one in `text`
-/// are left out, as in C dqlite.
+/// Appends a padded string. On the wire a string ends at its first NUL, so anything after a NUL in `text` is dropped,
+/// as in C dqlite.
 pub fn put_text(out: &mut Vec<u8>, text: &[u8]) {
     let text = CStr::from_bytes_until_nul(text).map_or(text, CStr::to_bytes);
     out.extend_from_slice(text);

@@ -1,4 +1,4 @@
-//! The payload of COMMAND entries of the log.
+//! The payload of COMMAND entries in the Raft log.
 //!
 //! ```text
 //! u8 1 (version), u8 type, u8[6] zero
@@ -9,19 +9,19 @@
 //!               u32 number of pages   u16 page size   u16 zero
 //!               u64 page number, per page
 //!               page, per page
-//! UNDO 3        u64 tx_id                     ends a transaction that has pieces and no last one
+//! UNDO 3        u64 tx_id                     aborts a chunked transaction before its last chunk
 //! CHECKPOINT 4  text name                     no effect
-//! PIECE 5       as FRAMES, where              some of the pages of one transaction
-//!               truncate is its number, from 0, and is_commit is 1 in the last one only
+//! PIECE 5       like FRAMES                   one chunk of a large transaction
+//!               truncate is the chunk's index, from 0; is_commit is 1 only in the last chunk
 //! ```
 //!
-//! OPEN, UNDO and CHECKPOINT were written by old versions and are decoded so that their logs can be
-//! read. A FRAMES that is not a commit, which only very old leaders wrote, is refused, as in C dqlite
-//! since 1.18.2: before, it gathered such pages for the next commit of any database. PIECE is of dq.
-//! Every release of C dqlite stops at it.
+//! Old versions wrote OPEN, UNDO and CHECKPOINT, which are decoded so that their logs stay readable. Only very old
+//! leaders wrote a FRAMES command that is not a commit. It is rejected, as in C dqlite since 1.18.2; earlier releases
+//! buffered such pages until the next commit of any database. PIECE is a dq extension, and every release of C dqlite
+//! stops at it.
 //!
-//! Pages are never copied here: the encoder writes the bytes in front of them, the decoder points
-//! into the entry (with [`bytes::Bytes::slice_ref`] a page becomes a shared buffer of its own).
+//! Pages are never copied here. The encoder writes only the header that precedes them, and the decoder returns slices
+//! of the entry, which [`bytes::Bytes::slice_ref`] can turn into shared buffers.
 
 use crate::codec::{
     DecodeError, Reader, WORD, malformed_at, put_text, put_u8, put_u16, put_u32, put_u64, put_zeros,
@@ -33,7 +33,7 @@ pub const PAGE_SIZE: usize = 4096;
 /// The highest page number in an entry.
 pub const PAGE_NUMBER_MAX: u32 = (1 << 31) - 1;
 
-/// The bytes of a BARRIER entry: a zero-length entry would take untried paths in C dqlite.
+/// The payload of a BARRIER entry. An empty entry would exercise untested paths in C dqlite.
 pub const BARRIER_PAYLOAD: [u8; 8] = [0; 8];
 
 const VERSION: u8 = 1;
@@ -53,9 +53,9 @@ pub enum Command<'a> {
     },
     /// Pages of a database have new contents.
     Frames(Frames<'a>),
-    /// Pages of a transaction that takes several entries.
+    /// One chunk of a transaction that spans several entries.
     Piece(Piece<'a>),
-    /// A transaction was given up: the pieces of it that are in the log have no effect.
+    /// A transaction was aborted, so its chunks in the log have no effect.
     Undo {
         /// Its id.
         tx_id: u64,
@@ -67,30 +67,30 @@ pub enum Command<'a> {
     },
 }
 
-/// Some of the pages that a transaction changes. None of them counts before the last piece.
+/// One chunk of a large transaction's pages. None of them takes effect until the last chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece<'a> {
-    /// Number of pieces before this one.
+    /// Index of this chunk, from 0.
     pub number: u32,
-    /// The transaction has no more pieces.
+    /// Whether this is the transaction's last chunk.
     pub last: bool,
     /// The pages.
     pub frames: Frames<'a>,
 }
 
-/// The pages that an entry changes. The database's size in pages after the change is in the header
-/// of page 1, which is among them whenever it changes.
+/// The pages that an entry changes. The new size of the database is in the header of page 1, which is included whenever
+/// the size changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frames<'a> {
     /// Name of the database.
     pub name: &'a [u8],
-    /// Zero from C dqlite, and ignored by it.
+    /// C dqlite writes zero and ignores it.
     pub tx_id: u64,
-    /// Zero from C dqlite, and ignored by it.
+    /// C dqlite writes zero and ignores it.
     pub truncate: u32,
     /// Encoded page numbers, a word each.
     numbers: &'a [u8],
-    /// The pages, one after the other.
+    /// The pages, concatenated.
     pages: &'a [u8],
 }
 
@@ -105,28 +105,28 @@ impl<'a> Frames<'a> {
         self.numbers.is_empty()
     }
 
-    /// Returns the pages with their numbers, which are between 1 and [`PAGE_NUMBER_MAX`], in the
-    /// order of the entry. If a number occurs twice, the later page counts.
+    /// Returns the pages and their numbers, in entry order. Numbers range from 1 to [`PAGE_NUMBER_MAX`]. If a number
+    /// occurs twice, the later page wins.
     pub fn pages(&self) -> impl ExactSizeIterator<Item = (u32, &'a [u8])> + use<'a> {
         let numbers = self.numbers.chunks_exact(WORD).map(|word| {
-            // The decoder has checked that the other half is zero.
+            // The decoder has checked that the upper half is zero.
             u32::from_le_bytes([word[0], word[1], word[2], word[3]])
         });
         numbers.zip(self.pages.chunks_exact(PAGE_SIZE))
     }
 
-    /// Returns all pages, one after the other.
+    /// Returns all pages, concatenated.
     pub fn page_bytes(&self) -> &'a [u8] {
         self.pages
     }
 }
 
 impl<'a> Command<'a> {
-    /// Reads a command. Bytes after it are ignored.
+    /// Decodes a command, ignoring trailing bytes.
     ///
     /// # Errors
-    /// It is cut short or has another version, an unknown type, a page size other than
-    /// [`PAGE_SIZE`], a page number out of range, or is not a commit.
+    /// The command is truncated, is a FRAMES that is not a commit, or has an unknown version or type, a page size other
+    /// than [`PAGE_SIZE`], or a page number out of range.
     pub fn decode(bytes: &'a [u8]) -> Result<Command<'a>, DecodeError> {
         let mut r = Reader::new(bytes);
         if r.u8()? != VERSION {
@@ -152,7 +152,7 @@ impl<'a> Command<'a> {
     }
 }
 
-/// Returns the pages, and whether they are a commit. Those of a `piece` need not be.
+/// Returns the pages and whether they are a commit. Only a PIECE may be a non-commit.
 fn decode_frames<'a>(r: &mut Reader<'a>, piece: bool) -> Result<(Frames<'a>, bool), DecodeError> {
     let name = r.text()?;
     let tx_id = r.u64()?;
@@ -191,8 +191,8 @@ fn decode_frames<'a>(r: &mut Reader<'a>, piece: bool) -> Result<(Frames<'a>, boo
     Ok((frames, is_commit))
 }
 
-/// Returns the bytes in front of the pages of a FRAMES command. The pages follow in the order of
-/// their numbers, [`PAGE_SIZE`] bytes each.
+/// Returns the header of a FRAMES command. The pages must follow it in the order of `page_numbers`, [`PAGE_SIZE`] bytes
+/// each.
 ///
 /// # Panics
 /// If there are 2^32 pages or more.
@@ -204,8 +204,7 @@ pub fn encode_frames_header(
     encode_head(FRAMES, name, tx_id, (0, true), page_numbers)
 }
 
-/// Returns the bytes in front of the pages of a PIECE command, as [`encode_frames_header`] does. `number` counts the
-/// pieces before it.
+/// Like [`encode_frames_header`], for a PIECE command. `number` is the index of the chunk, from 0.
 ///
 /// # Panics
 /// If there are 2^32 pages or more.

@@ -1,7 +1,7 @@
 //! The cluster configuration: the members, their addresses and their roles.
 //!
-//! It is the content of a CHANGE entry (always the whole configuration, never a difference), a part
-//! of InstallSnapshot and of a snapshot's `.meta` file:
+//! It is the payload of a CHANGE entry (always the whole configuration, never a delta), and part of InstallSnapshot and
+//! of a snapshot's `.meta` file:
 //!
 //! ```text
 //! u8  1            version
@@ -10,27 +10,26 @@
 //! zeros up to a word
 //! ```
 //!
-//! **Roles have two numberings.** Raft's, used here: standby 0, voter 1, spare 2. The client
-//! protocol's: voter 0, standby 1, spare 2. Mixing them up takes the vote from every voter, so
-//! [`Role`] has two pairs of conversions and no others.
+//! **Roles have two numberings.** Raft's, used here, is standby 0, voter 1, spare 2. The client protocol's is voter 0,
+//! standby 1, spare 2. Mixing them up would demote every voter, so [`Role`] has two explicit pairs of conversions and
+//! no others.
 //!
-//! C dqlite leaves garbage in the last padding; it is ignored when reading and zero when writing,
-//! and encoded configurations must never be compared as bytes.
+//! C dqlite leaves garbage in the final padding. We ignore it when reading and write zeros, so encoded configurations
+//! must never be compared byte for byte.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::codec::{DecodeError, Reader, WORD, put_u8, put_u64, put_zeros};
 
-/// The role of a member. The client protocol and raft number the roles differently; the two
-/// conversions are explicit.
+/// The role of a member. The client protocol and Raft number the roles differently, so each has explicit conversions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// Votes, counts for the majority, gets entries.
+    /// Replicates the log, votes and counts towards the quorum.
     Voter,
-    /// Gets entries, does not count.
+    /// Replicates the log, but does not count towards the quorum.
     Standby,
-    /// Gets nothing.
+    /// Neither replicates the log nor votes.
     Spare,
 }
 
@@ -64,7 +63,7 @@ impl Role {
         }
     }
 
-    /// Returns the role for a code in raft's numbering.
+    /// Returns the role for a code in Raft's numbering.
     pub fn from_raft(code: u8) -> Option<Role> {
         match code {
             0 => Some(Role::Standby),
@@ -74,7 +73,7 @@ impl Role {
         }
     }
 
-    /// Returns the role's code in raft's numbering.
+    /// Returns the role's code in Raft's numbering.
     pub fn to_raft(self) -> u8 {
         match self {
             Role::Standby => 0,
@@ -89,7 +88,7 @@ impl Role {
 pub struct Server {
     /// Its id, never 0.
     pub id: u64,
-    /// Address as it was configured, byte for byte; opaque to the protocol. No NUL in it.
+    /// The address exactly as configured. It is opaque to the protocol and contains no NUL.
     pub address: String,
     /// Its role.
     pub role: Role,
@@ -104,14 +103,14 @@ pub struct Configuration {
 
 impl Configuration {
     const VERSION: u8 = 1;
-    /// Id, the NUL of an empty address, role.
+    /// An ID, the NUL of an empty address, and a role.
     const SERVER_SIZE_MIN: usize = 8 + 1 + 1;
 
-    /// Reads a configuration. Bytes after the last server are ignored.
+    /// Decodes a configuration, ignoring any bytes after the last server.
     ///
     /// # Errors
-    /// It is cut short, has another version, an id of 0, an address that is not UTF-8, an unknown
-    /// role, or two servers with the same id or address.
+    /// It is truncated, or has an unknown version or role, an ID of 0, an address that is not UTF-8, or two servers
+    /// with the same ID or address.
     pub fn decode(bytes: &[u8]) -> Result<Configuration, DecodeError> {
         let mut r = Reader::new(bytes);
         if r.u8()? != Configuration::VERSION {
@@ -121,7 +120,7 @@ impl Configuration {
         let room = (r.remaining() / Configuration::SERVER_SIZE_MIN) as u64;
         if count > room {
             let more = (count - room).saturating_mul(Configuration::SERVER_SIZE_MIN as u64);
-            // A part of a server may be there already.
+            // Part of the next server may already be present.
             let more = usize::try_from(more).unwrap_or(usize::MAX);
             let begun = r.remaining() % Configuration::SERVER_SIZE_MIN;
             return Err(DecodeError::Incomplete { more: more - begun });
@@ -171,7 +170,7 @@ impl Configuration {
         self.servers.iter().find(|server| server.id == id)
     }
 
-    /// Returns the name of a node in messages: its id, with its address if it is a member.
+    /// Describes a node for use in messages: its ID, and its address if it is a member.
     pub fn name(&self, id: u64) -> String {
         match self.server(id) {
             Some(server) => format!("node {id} at {}", server.address),
@@ -180,7 +179,7 @@ impl Configuration {
     }
 }
 
-/// Reads a text with a NUL but without padding.
+/// Reads a NUL-terminated string that has no padding.
 fn unaligned_text<'a>(r: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
     let end = r.rest().iter().position(|&b| b == 0);
     let len = end.ok_or(DecodeError::Incomplete { more: 1 })?;

@@ -1,17 +1,16 @@
-//! The header of a batch of log entries, in front of their bytes: the same on the wire
-//! (AppendEntries) and on disk (segments).
+//! The header that precedes a batch of log entries, both on the wire (AppendEntries) and on disk (segments).
 //!
 //! ```text
 //! u64 count
 //! per entry: u64 term, u8 kind, u8[3] unused, u32 size of its data in bytes
 //! ```
 //!
-//! The data follow back to back, without padding, so every size is a multiple of 8. C dqlite rounds
-//! each size up while it steps through the data: another size would make it read past the end.
+//! The entries' data follows back to back without padding, so every size must be a multiple of 8. C dqlite rounds each
+//! size up as it steps through the data, and any other size would make it read past the end.
 
 use crate::codec::{DecodeError, Reader, WORD, put_u8, put_u32, put_u64, put_zeros};
 
-/// The kind of a log entry; the numbers are those of the wire and the disk.
+/// The kind of a log entry. The discriminants are the codes used on the wire and on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum EntryKind {
@@ -80,11 +79,11 @@ pub fn encode_batch_header(out: &mut Vec<u8>, entries: &[EntryHeader]) {
     }
 }
 
-/// Reads the header of a batch of at most `max` entries.
+/// Decodes the header of a batch of at most `max` entries.
 ///
 /// # Errors
-/// `Incomplete` if it is cut short. `Malformed` if there are too many entries, or one has term 0,
-/// an unknown kind, or a size that is not a multiple of 8.
+/// `Incomplete` if it is truncated. `Malformed` if there are too many entries, or one has term 0, an unknown kind, or a
+/// size that is not a multiple of 8.
 pub fn decode_batch_header(
     reader: &mut Reader<'_>,
     max: usize,

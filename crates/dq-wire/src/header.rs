@@ -1,23 +1,22 @@
-//! The header of all messages of the client protocol, in both directions.
+//! Message framing for the client protocol, in both directions.
 //!
-//! A client begins with one word that names the protocol, [`PROTOCOL_V1`] or [`PROTOCOL_LEGACY`];
-//! the server does not answer it. From then on both sides send messages, a [`Header`] of 8 bytes
-//! and a body of whole words:
+//! A client opens with one word that names the protocol, [`PROTOCOL_V1`] or [`PROTOCOL_LEGACY`], to which the server
+//! does not respond. After that both sides send messages, each an 8-byte [`Header`] and a body of whole words:
 //!
 //! ```text
 //! 0        4      5        6       8
 //! | words  | type | schema | extra | body: 8 × words bytes
 //! ```
 //!
-//! No server reads `extra` in a request, so a value in it is no error.
+//! No server reads `extra` in a request, so a non-zero value is not an error.
 
 use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_zeros};
 
 /// First word of a client that speaks the current protocol.
 pub const PROTOCOL_V1: u64 = 1;
 
-/// First word of a client from before version 1. The only difference is the answer to LEADER:
-/// an address without an id.
+/// First word of a client that predates version 1. The only difference is the response to LEADER, which has an address
+/// but no ID.
 pub const PROTOCOL_LEGACY: u64 = 0x8610_4dd7_6043_3fe5;
 
 /// Largest request body that a server may be configured to accept: C dqlite's buffers overflow above it.
@@ -26,26 +25,27 @@ pub const BODY_SIZE_HARD_MAX: u64 = 1 << 31;
 /// Largest request body that a server accepts by default.
 pub const BODY_SIZE_DEFAULT_MAX: u64 = 64 << 20;
 
-/// Schema of a [`Batch`](crate::batch::Batch),
+/// The schema that marks dq's protocol extensions: [`Batch`](crate::batch::Batch),
 /// [`Request::Move`](crate::Request::Move), [`Request::Databases`](crate::Request::Databases),
 /// [`Request::Status`](crate::Request::Status), [`Request::Statements`](crate::Request::Statements),
 /// [`Request::EndStatement`](crate::Request::EndStatement), [`Request::Identity`](crate::Request::Identity) and
-/// [`Request::ReadIndex`](crate::Request::ReadIndex), which only nodes of dq know. C dqlite 1.18.6 refuses them. Releases
-/// that look at no schema (1.11.1) take them for ADD, which they refuse for an id that is in use, for CLUSTER, which they
-/// answer with the members, for INTERRUPT, for DESCRIBE, and for LEADER.
+/// [`Request::ReadIndex`](crate::Request::ReadIndex).
+///
+/// C dqlite 1.18.6 rejects them. Releases that ignore the schema (1.11.1) mistake them for ADD, which they reject
+/// because the ID is in use, for CLUSTER, which returns the members, or for INTERRUPT, DESCRIBE or LEADER.
 pub const SCHEMA_DQ: u8 = 113;
 
-/// The VFS name in [`Request::Open`](crate::Request::Open) of clients that want NULL as NULL, whatever the declared type of
-/// a column, and a text that contains a NUL as a blob instead of its beginning. C dqlite ignores VFS names.
+/// The VFS name that a client passes in [`Request::Open`](crate::Request::Open) to get NULL as NULL whatever the
+/// column's declared type, and text that contains a NUL as a blob instead of truncated. C dqlite ignores VFS names.
 pub const VFS_PLAIN_NULL: &[u8] = b"plain null";
 
-/// Returns whether the first word of an answer to [`Request::Identity`](crate::Request::Identity) is that of an
-/// identity, and not a failure domain: its two highest bytes are `dq`.
+/// Returns whether the first word of a response to [`Request::Identity`](crate::Request::Identity) is a cluster
+/// identity rather than a failure domain. An identity's two highest bytes are `dq`.
 pub const fn is_identity(word: u64) -> bool {
     word >> 48 == 0x6471
 }
 
-/// Request types. 2 was a heartbeat, which no server answers any more.
+/// Request types. Type 2 was a heartbeat, which no server supports any more.
 pub mod request_type {
     #[cfg(doc)]
     use crate::Request;
@@ -117,7 +117,7 @@ pub mod response_type {
     pub const FILES: u8 = 9;
     /// [`Response::Metadata`].
     pub const METADATA: u8 = 10;
-    /// [`Results`](crate::batch::Results), which only nodes of dq send.
+    /// [`Results`](crate::batch::Results), which only dq nodes send.
     pub const RESULTS: u8 = 113;
 }
 
@@ -172,16 +172,16 @@ impl Header {
         bytes
     }
 
-    /// Returns the size of the body in bytes, up to 32 GiB: check it before allocating a body.
+    /// Returns the size of the body in bytes. It can be up to 32 GiB, so check it before allocating.
     pub fn body_size(&self) -> u64 {
         u64::from(self.words) * WORD as u64
     }
 
-    /// Returns the size of the body in bytes if it is valid: not empty, since every request and response has a body of
-    /// at least a word and C dqlite hangs on an empty one, and at most `max` bytes.
+    /// Returns the size of the body in bytes, checking that it is at most `max` and not zero. Every request and
+    /// response has a body of at least one word, and C dqlite hangs on an empty one.
     ///
     /// # Errors
-    /// `Malformed`: the connection cannot be used any more.
+    /// `Malformed`, after which the connection is unusable.
     pub fn checked_body_size(&self, max: u64) -> Result<usize, DecodeError> {
         let size = self.body_size();
         usize::try_from(size)

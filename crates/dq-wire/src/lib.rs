@@ -25,8 +25,8 @@
 //! # Ok::<(), dq_wire::DecodeError>(())
 //! ```
 //!
-//! All bytes that a dqlite node exchanges with other programs have one of these formats, and all
-//! input of a node passes through one of these decoders:
+//! Everything that a dqlite node exchanges with other software has one of these formats, and all of a node's input
+//! passes through one of these decoders:
 //!
 //! ```text
 //!  clients                       peers                        disk
@@ -37,27 +37,24 @@
 //!                          codec: words, texts, blobs
 //! ```
 //!
-//! The formats are described in `proto-spec/`, in a file per column, with examples that the tests
-//! decode and encode.
+//! `proto-spec/` describes the formats, one file per column, with examples that the tests decode and encode.
 //!
 //! # Invariants
 //!
-//! - **Decoders are total.** For any bytes they return a value or a [`DecodeError`]. They do not
-//!   panic, and allocate no more than a small multiple of their input.
-//! - **Decoded values borrow.** Texts, blobs and pages are slices of the input. Values that are
-//!   kept longer have an owned form ([`ParamsBuf`], [`Value`]), or are cut out of a shared buffer
-//!   by the caller.
-//! - **Encoders append** to the caller's buffer and cannot fail for values that a decoder accepts.
-//!   If the content is large (pages, files, snapshots) they write only its head, and the caller
-//!   sends the content. They panic only on values that must never be written, as documented.
-//! - **Everything that C dqlite accepts is accepted**, unless it crashes C dqlite: unused fields
-//!   are not checked, and bytes after the last field are ignored. Encoders write the same bytes as
-//!   C dqlite, with zeros where it leaves garbage.
+//! - **Decoders are total.** For any input they return a value or a [`DecodeError`]. They never panic, and allocate no
+//!   more than a small multiple of the input size.
+//! - **Decoding is zero-copy.** Strings, blobs and pages are slices of the input. Values that must live longer have an
+//!   owned form ([`ParamsBuf`], [`Value`]), or the caller slices them from a shared buffer.
+//! - **Encoders append** to the caller's buffer and cannot fail for values that a decoder accepts. For large content
+//!   (pages, files, snapshots) they write only the header, and the caller sends the content. They panic only on values
+//!   that must never be written, as documented.
+//! - **Everything that C dqlite accepts is accepted**, unless it crashes C dqlite: unused fields are not checked, and
+//!   trailing bytes are ignored. Encoders write the same bytes as C dqlite, with zeros where it leaves garbage.
 //!
-//! # Left out
+//! # Out of scope
 //!
-//! Sockets, files, and the state of a connection. Whether a database is open, a statement exists or
-//! an index follows another is for the caller to check.
+//! Sockets, files and connection state. The caller checks whether a database is open, a statement exists or log indexes
+//! are consecutive.
 
 #![forbid(unsafe_code)]
 

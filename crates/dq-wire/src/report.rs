@@ -1,23 +1,23 @@
-//! What a node reports about itself: a protobuf message, in which releases can add fields.
+//! A node's status report: a protobuf message, so that releases can add fields.
 //!
-//! A field keeps its number and its meaning for good, and the number of a removed one is never used again. Decoding skips
-//! unknown fields, and absent ones have their defaults. So any two releases understand each other.
+//! A field never changes its number or meaning, and the number of a removed field is never reused. Decoding skips
+//! unknown fields and gives absent ones their defaults, so any two releases understand each other.
 
 use prost::Message;
 
 use crate::codec::{DecodeError, malformed_at};
 
-/// Largest report that is read, bytes: that of some ten thousand members.
+/// Maximum size of a report that is decoded, in bytes. Enough for tens of thousands of members.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The report of a node.
+/// A node's status report.
 #[derive(Clone, PartialEq, Eq, Message)]
 #[non_exhaustive]
 pub struct NodeReport {
-    /// The machine and the process around the node; absent right after the start.
+    /// The node's machine and process. Absent immediately after startup.
     #[prost(message, optional, tag = "1")]
     pub host: Option<HostReport>,
-    /// The reason why the node has no leader, once known.
+    /// Why the node has no leader, once that is known.
     #[prost(string, optional, tag = "2")]
     pub no_leader_because: Option<String>,
     /// The other members, as a leader sees them.
@@ -26,10 +26,10 @@ pub struct NodeReport {
     /// The number of voters that a leader maintains; absent if clients assign the roles.
     #[prost(uint64, optional, tag = "4")]
     pub voters_wanted: Option<u64>,
-    /// Requests of clients since the node's start.
+    /// Client requests since the node started.
     #[prost(message, optional, tag = "5")]
     pub requests: Option<RequestReport>,
-    /// The number of first nodes that have not joined yet the cluster which this node has begun.
+    /// How many of the initial nodes have yet to join the cluster that this node bootstrapped.
     #[prost(uint64, tag = "6")]
     pub members_awaited: u64,
     /// The node's own id; absent from earlier releases, like the next two.
@@ -46,8 +46,8 @@ pub struct NodeReport {
     pub last_term: Option<u64>,
 }
 
-/// Numbers of requests by duration: those up to 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000 and 5000 ms, and
-/// longer ones.
+/// Latency histograms of client requests. The buckets end at 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000
+/// and 5000 ms, followed by one for anything slower.
 #[derive(Clone, PartialEq, Eq, Message)]
 #[non_exhaustive]
 pub struct RequestReport {
@@ -59,11 +59,11 @@ pub struct RequestReport {
     pub reads: Vec<u64>,
 }
 
-/// The machine and the process of a node.
+/// A node's machine and process.
 #[derive(Clone, PartialEq, Eq, Message)]
 #[non_exhaustive]
 pub struct HostReport {
-    /// The commit that the program was built from; empty if unknown.
+    /// The commit that the binary was built from; empty if unknown.
     #[prost(string, tag = "1")]
     pub commit: String,
     /// Bytes free in the file system of the data directory.
@@ -78,10 +78,10 @@ pub struct HostReport {
     /// Its expiry, in seconds since 1970.
     #[prost(uint64, optional, tag = "5")]
     pub certificate_expires: Option<u64>,
-    /// The last good backup of the cluster that the node knows, in seconds since 1970.
+    /// The time of the cluster's last successful backup known to this node, in seconds since 1970.
     #[prost(uint64, optional, tag = "6")]
     pub last_backup: Option<u64>,
-    /// The error of the last backup that the node has tried; absent if it succeeded.
+    /// The error from this node's last backup attempt; absent if it succeeded.
     #[prost(string, optional, tag = "7")]
     pub backup_failure: Option<String>,
 }
@@ -99,16 +99,16 @@ pub struct MemberReport {
     /// Milliseconds since its last message; absent if it is not silent.
     #[prost(uint64, optional, tag = "3")]
     pub silent_ms: Option<u64>,
-    /// It takes seconds to acknowledge committed entries, or does not.
+    /// Whether the member takes seconds to acknowledge committed entries, or does not acknowledge them at all.
     #[prost(bool, tag = "4")]
     pub is_behind: bool,
 }
 
 impl NodeReport {
-    /// Reads a report.
+    /// Decodes a report.
     ///
     /// # Errors
-    /// It is no protobuf message, a field has another type, or it is larger than any node's.
+    /// The bytes are not a protobuf message, a field has the wrong type, or the report is implausibly large.
     pub fn read(bytes: &[u8]) -> Result<NodeReport, DecodeError> {
         let malformed = malformed_at("report", 0);
         match bytes.len() {
@@ -117,7 +117,7 @@ impl NodeReport {
         }
     }
 
-    /// Returns the bytes of the report.
+    /// Encodes the report.
     pub fn write(&self) -> Vec<u8> {
         self.encode_to_vec()
     }
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn other_bytes_are_refused() {
-        // A text that ends too early, one that is no UTF-8, a number in the place of a text, and nothing but size.
+        // A truncated string, invalid UTF-8, a number in place of a string, and finally an oversized report.
         for bytes in [&[0x12, 9, b'a'][..], &[0x12, 1, 0xff], &[0x10, 1]] {
             assert!(NodeReport::read(bytes).is_err(), "{bytes:?}");
         }

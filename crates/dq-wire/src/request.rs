@@ -1,9 +1,8 @@
-//! The requests of clients.
+//! Client requests.
 //!
-//! [`Request::decode`] checks a request in the same order as C dqlite, since the order decides on
-//! the answer: the type, the schema, the fixed fields, the head of the parameters. The first two
-//! have an answer ([`RequestError::failure`]), the others close the connection. Bytes after the
-//! fields that a request needs are ignored.
+//! [`Request::decode`] validates a request in the same order as C dqlite, because the order determines the response:
+//! the type, the schema, the fixed fields, then the parameter header. Errors in the first two get a response
+//! ([`RequestError::failure`]); the others close the connection. Trailing bytes are ignored.
 
 use std::fmt;
 
@@ -16,9 +15,9 @@ use crate::tuple::Params;
 pub enum Request<'a> {
     /// Ask for the leader.
     Leader,
-    /// Introduce the client.
+    /// Register the client.
     Client {
-        /// Chosen by the client, without consequences.
+        /// Chosen by the client; has no effect.
         id: u64,
     },
     /// Open a database for this connection.
@@ -32,14 +31,14 @@ pub enum Request<'a> {
     },
     /// Prepare a statement.
     Prepare {
-        /// 0, or 1 to have the text after the first statement reported instead of refused.
+        /// 0 to reject SQL after the first statement, or 1 to report where it starts.
         schema: u8,
         /// Id of the database: 0.
         db: u64,
-        /// The SQL text.
+        /// The SQL string.
         sql: &'a [u8],
     },
-    /// Run a prepared statement without rows.
+    /// Execute a prepared statement that returns no rows.
     Exec {
         /// Id of the database: 0.
         db: u32,
@@ -48,7 +47,7 @@ pub enum Request<'a> {
         /// Its parameters; their schema is the request's.
         params: Params<'a>,
     },
-    /// Run a prepared statement for its rows.
+    /// Execute a prepared statement and return its rows.
     Query {
         /// Id of the database: 0.
         db: u32,
@@ -57,27 +56,27 @@ pub enum Request<'a> {
         /// Its parameters; their schema is the request's.
         params: Params<'a>,
     },
-    /// Forget a prepared statement.
+    /// Finalize a prepared statement.
     Finalize {
         /// Id of the database: 0.
         db: u32,
         /// Id of the statement.
         stmt: u32,
     },
-    /// Run all statements of a text.
+    /// Execute every statement in an SQL string.
     ExecSql {
         /// Id of the database: 0.
         db: u64,
-        /// The SQL text.
+        /// The SQL string.
         sql: &'a [u8],
         /// Parameters for all statements, from left to right; their schema is the request's.
         params: Params<'a>,
     },
-    /// Run one statement for its rows.
+    /// Execute one statement and return its rows.
     QuerySql {
         /// Id of the database: 0.
         db: u64,
-        /// The SQL text.
+        /// The SQL string.
         sql: &'a [u8],
         /// Its parameters; their schema is the request's.
         params: Params<'a>,
@@ -87,7 +86,7 @@ pub enum Request<'a> {
         /// Id of the database: 0.
         db: u64,
     },
-    /// From now on this connection carries raft messages (see [`crate::raft_rpc`]).
+    /// Switch this connection to the Raft protocol; see [`crate::raft_rpc`].
     Connect {
         /// Node id of the sender.
         id: u64,
@@ -98,10 +97,10 @@ pub enum Request<'a> {
     Add {
         /// Its node id.
         id: u64,
-        /// Its address; any text.
+        /// Its address, an opaque string.
         address: &'a [u8],
     },
-    /// Give a server another address: ADD with [`SCHEMA_DQ`].
+    /// Change a server's address: ADD with [`SCHEMA_DQ`].
     Move {
         /// Its node id.
         id: u64,
@@ -112,8 +111,8 @@ pub enum Request<'a> {
     Assign {
         /// Its node id.
         id: u64,
-        /// The role's code in the client protocol. Unknown codes have consequences as well, so the
-        /// number is kept unchanged (see [`crate::Role::from_wire`]).
+        /// The role's code in the client protocol. It is kept as a raw number because unknown codes have an effect too;
+        /// see [`crate::Role::from_wire`].
         role: u64,
     },
     /// Make a server a voter: the older form of [`Request::Assign`], with the same type.
@@ -136,16 +135,17 @@ pub enum Request<'a> {
         /// 0 without roles, 1 with them.
         format: u64,
     },
-    /// List the databases: CLUSTER with [`SCHEMA_DQ`] and a format of its own. The answer is ROWS of name and size in
-    /// bytes.
+    /// List the databases: CLUSTER with [`SCHEMA_DQ`] and a dedicated format. The response is ROWS with each database's
+    /// name and size in bytes.
     Databases,
-    /// Return the node's status, in the same way. The answer is ROWS with one row and named columns.
+    /// Get the node's status, encoded like [`Request::Databases`]. The response is ROWS with one row and named columns.
     Status,
-    /// List the statements of clients that run or wait, in the same way. The answer is ROWS with named columns.
+    /// List running and waiting client statements, encoded like [`Request::Databases`]. The response is ROWS with named
+    /// columns.
     Statements,
-    /// End the statement of another connection: INTERRUPT with [`SCHEMA_DQ`].
+    /// Cancel another connection's statement: INTERRUPT with [`SCHEMA_DQ`].
     EndStatement {
-        /// Its id in the answer to [`Request::Statements`].
+        /// Its ID in the response to [`Request::Statements`].
         id: u64,
     },
     /// Transfer leadership.
@@ -153,15 +153,15 @@ pub enum Request<'a> {
         /// Node id of the new leader, or 0 for any.
         id: u64,
     },
-    /// Ask for failure domain and weight.
+    /// Get the node's failure domain and weight.
     Describe {
         /// 0.
         format: u64,
     },
-    /// Ask for the cluster's identity, which comes in the same fields: DESCRIBE with [`SCHEMA_DQ`].
+    /// Get the cluster's identity, which is returned in the same two fields: DESCRIBE with [`SCHEMA_DQ`].
     Identity,
-    /// Ask the leader what it has applied, confirmed as for a read: LEADER with [`SCHEMA_DQ`]. The index comes in the
-    /// first field of METADATA, the term in the second.
+    /// Get a read index, the leader's applied index after it has confirmed its leadership as for a read: LEADER with
+    /// [`SCHEMA_DQ`]. The first field of the METADATA response is the index and the second is the term.
     ReadIndex,
     /// Set the node's weight.
     Weight {
@@ -170,24 +170,22 @@ pub enum Request<'a> {
     },
 }
 
-/// The reason why a request was not decoded.
+/// Why a request could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestError {
     /// No request has this type.
     UnknownType,
     /// The request has no such schema.
     UnknownSchema {
-        /// True for the five requests that prepare or run statements, which answer with a code of
-        /// their own.
+        /// True for the five requests that prepare or execute statements, which fail with a different code.
         statement: bool,
     },
-    /// The body is invalid: the connection is closed without an answer.
+    /// The body is invalid. The connection is closed without a response.
     Malformed(DecodeError),
 }
 
 impl RequestError {
-    /// Returns code and message of the FAILURE to send, or `None` if the connection has to be
-    /// closed.
+    /// Returns the code and message of the FAILURE response, or `None` if the connection must be closed instead.
     pub fn failure(&self) -> Option<(u64, &'static str)> {
         match self {
             RequestError::UnknownType => Some((1005, "unrecognized request type")),
@@ -292,7 +290,7 @@ impl<'a> Request<'a> {
             }
             request_type::ASSIGN => {
                 let id = r.u64()?;
-                // A single word: from versions without other roles than voter.
+                // A one-word body comes from versions in which voter was the only role.
                 if r.is_empty() {
                     Request::Promote { id }
                 } else {
@@ -446,7 +444,7 @@ const FORMAT_STATUS: u64 = 114;
 /// The format word of [`Request::Statements`].
 const FORMAT_STATEMENTS: u64 = 115;
 
-/// Checks the schema of a type. CONNECT leaves the client protocol, and its schema is ignored.
+/// Checks that the request type supports the schema. CONNECT leaves the client protocol, so its schema is ignored.
 fn check_schema(header: &Header) -> Result<(), RequestError> {
     let (known, statement) = match header.kind {
         request_type::PREPARE

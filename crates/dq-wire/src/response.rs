@@ -1,8 +1,8 @@
-//! The responses of servers.
+//! Server responses.
 //!
-//! The layout of two responses depends on the connection: SERVER has no id when the client began
-//! with the legacy protocol word, and SERVERS has roles only when the request asked for format 1.
-//! [`Response::decode`] expects the layouts for present clients; [`Dialect`] selects others.
+//! The layout of two responses depends on context: SERVER has no ID if the client opened with the legacy protocol word,
+//! and SERVERS has roles only if the request asked for format 1. [`Response::decode`] expects the layouts that current
+//! clients get; [`Dialect`] selects the others.
 
 use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_text, put_u32, put_u64};
 use crate::configuration::{Configuration, Role};
@@ -34,7 +34,7 @@ pub struct ServerAddress<'a> {
 pub struct File<'a> {
     /// Its name.
     pub name: &'a [u8],
-    /// Its bytes. They are not padded, since their number is a multiple of 8.
+    /// Its content. The length is a multiple of 8, so there is no padding.
     pub data: &'a [u8],
 }
 
@@ -43,9 +43,9 @@ pub struct File<'a> {
 pub enum Response<'a> {
     /// The request failed.
     Failure {
-        /// An extended result code of SQLite, or one of dqlite's own.
+        /// An SQLite extended result code, or one of dqlite's own.
         code: u64,
-        /// The message, for humans.
+        /// A human-readable message.
         message: &'a [u8],
     },
     /// The leader, or id 0 and no address if there is none.
@@ -57,12 +57,12 @@ pub enum Response<'a> {
     },
     /// The leader, for clients of the legacy protocol.
     ServerLegacy {
-        /// Its address, or an empty text.
+        /// Its address, or an empty string.
         address: &'a [u8],
     },
-    /// The client has introduced itself.
+    /// The client has been registered.
     Welcome {
-        /// Interval of heartbeats that clients were once meant to send, in milliseconds.
+        /// The interval at which clients were once meant to send heartbeats, in milliseconds.
         heartbeat_ms: u64,
     },
     /// The members of the cluster, format 1.
@@ -88,7 +88,8 @@ pub enum Response<'a> {
         id: u32,
         /// The highest parameter index.
         params: u64,
-        /// End of the statement in the text, in bytes; only in the answer to a PREPARE of schema 1.
+        /// Byte offset of the end of the statement in the SQL string. Only present in response to a PREPARE with schema
+        /// 1.
         tail: Option<u64>,
     },
     /// Statements have run.
@@ -116,10 +117,10 @@ pub enum Response<'a> {
     },
 }
 
-/// The layout that a response does not state itself: see the module.
+/// The context that determines a response's layout but is not part of the message; see the module documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dialect {
-    /// The client began with the legacy protocol word.
+    /// Whether the client opened with the legacy protocol word.
     pub legacy: bool,
     /// The format in the CLUSTER request, 0 or 1.
     pub cluster_format: u64,
@@ -135,7 +136,7 @@ impl Default for Dialect {
 }
 
 impl<'a> Response<'a> {
-    /// Returns the answer to a CLUSTER request, or `None` if there is no such format.
+    /// Returns the response to a CLUSTER request, or `None` if the format is unknown.
     pub fn servers(configuration: &'a Configuration, format: u64) -> Option<Response<'a>> {
         let servers = configuration.servers.iter();
         match format {
@@ -160,10 +161,10 @@ impl<'a> Response<'a> {
         }
     }
 
-    /// Reads a response from its header and its whole body, in the default [`Dialect`].
+    /// Decodes a response from its header and its whole body, in the default [`Dialect`].
     ///
     /// # Errors
-    /// The body is cut short, or the type, the schema of a STMT or a role is unknown.
+    /// The body is truncated, or the type, the schema of a STMT or a role is unknown.
     pub fn decode(header: &Header, body: &'a [u8]) -> Result<Response<'a>, DecodeError> {
         Response::decode_dialect(header, body, Dialect::default())
     }
@@ -327,7 +328,7 @@ impl<'a> Response<'a> {
     }
 }
 
-/// Reads a count and that many items, each of which takes two words at least.
+/// Reads a count and that many items, each at least two words long.
 fn decode_list<'a, T>(
     reader: &mut Reader<'a>,
     item: impl Fn(&mut Reader<'a>) -> Result<T, DecodeError>,
@@ -374,9 +375,8 @@ fn put_file(out: &mut Vec<u8>, file: &File<'_>) {
     out.extend_from_slice(file.data);
 }
 
-/// Encodes a FILES response without the files' own bytes. Send for each file in turn its piece from
-/// here and then its bytes. `None` if the body would be larger than `max` bytes, or if a size is
-/// not a multiple of 8.
+/// Encodes a FILES response without the file contents. Returns one chunk per file: send each chunk followed by that
+/// file's bytes. Returns `None` if the body would exceed `max` bytes or a size is not a multiple of 8.
 pub fn encode_files(files: &[FileHead<'_>], max: u64) -> Option<Vec<Vec<u8>>> {
     let mut pieces = vec![Vec::new(); files.len().max(1)];
     put_u64(&mut pieces[0], files.len() as u64);

@@ -1,31 +1,30 @@
-//! Rows: the answer to a query.
+//! The result rows of a query.
 //!
 //! The body of a ROWS message is one batch of rows:
 //!
 //! ```text
-//! u64 number of columns, one text per column: its name
-//! row*    codes:  4 bits per column, low half of a byte first, zeros up to a word
-//!         values: in order
-//! end     ee × 8: another ROWS message follows unasked    [`RowsEnd::Part`]
-//!         ff × 8: that was all                            [`RowsEnd::Done`]
+//! u64 number of columns, then each column's name as text
+//! row*    type codes: 4 bits per column, low nibble first, zero-padded to a word
+//!         values:     in order
+//! end     ee × 8: another ROWS message follows without a request    [`RowsEnd::Part`]
+//!         ff × 8: the result is complete                            [`RowsEnd::Done`]
 //! ```
 //!
-//! No type has the code 14 or 15, so the first byte of a row is never that of an end. Each batch
-//! repeats the columns.
+//! No type has code 14 or 15, so the first byte of a row cannot be mistaken for an end marker. Each batch repeats the
+//! column names.
 //!
-//! [`RowsEncoder`] copies the values from SQLite directly into the buffer for the socket, without a list of them
-//! in between.
+//! [`RowsEncoder`] copies values straight from SQLite into the socket buffer, with no intermediate list.
 
 use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_text, put_u64, put_zeros};
 use crate::header::{begin_message, finish_message, response_type};
 use crate::value::{ValueRef, ValueType};
 
-/// The end of a batch of rows.
+/// The marker that ends a batch of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowsEnd {
     /// More rows follow in another message.
     Part,
-    /// These were the last ones.
+    /// The result is complete.
     Done,
 }
 
@@ -49,7 +48,7 @@ impl RowsEnd {
     }
 }
 
-/// Returns the size in bytes of the codes in front of a row's values.
+/// Returns the size in bytes of the type codes that precede a row's values.
 fn codes_size(columns: usize) -> usize {
     columns.div_ceil(2).next_multiple_of(WORD)
 }
@@ -71,7 +70,7 @@ pub struct RowsEncoder {
     start: usize,
     columns: usize,
     rows: usize,
-    /// Values that the current row still lacks.
+    /// Number of values still to be written for the current row.
     missing: usize,
 }
 
@@ -97,12 +96,11 @@ impl RowsEncoder {
         }
     }
 
-    /// Begins a row: writes the types of its values, to be followed by one
-    /// [`put_value`](RowsEncoder::put_value) per type.
+    /// Starts a row by writing its type codes. Follow it with one [`put_value`](RowsEncoder::put_value) per column.
     ///
     /// # Panics
-    /// If there is not one type per column, if there are no columns at all (an empty row looks like
-    /// no row), or if the last row lacks values.
+    /// If there is not exactly one type per column, if there are no columns (an empty row would be indistinguishable
+    /// from no row), or if the previous row is incomplete.
     pub fn begin_row(&mut self, types: impl IntoIterator<Item = ValueType>) {
         self.write_row(types, |value_type, _| value_type);
         self.missing = self.columns;
@@ -129,10 +127,10 @@ impl RowsEncoder {
         self.rows += 1;
     }
 
-    /// Writes the next value of the current row, whose type must be the one announced.
+    /// Writes the next value of the current row. It must have the type that was given to `begin_row`.
     ///
     /// # Panics
-    /// If the row has all its values.
+    /// If the row is already complete.
     pub fn put_value(&mut self, value: ValueRef<'_>) {
         assert_ne!(self.missing, 0, "the row has room for a value");
         self.missing -= 1;
@@ -147,7 +145,7 @@ impl RowsEncoder {
         self.push_values(row.iter().copied());
     }
 
-    /// Writes a row, and asks for each of its values once.
+    /// Writes a row in a single pass over its values.
     ///
     /// # Panics
     /// As [`begin_row`](RowsEncoder::begin_row).
@@ -173,16 +171,15 @@ impl RowsEncoder {
         self.rows == 0
     }
 
-    /// Returns the number of rows begun.
+    /// Returns the number of rows started so far.
     pub fn rows(&self) -> usize {
         self.rows
     }
 
-    /// Ends the batch and returns the buffer, with the message at its end.
+    /// Finishes the batch and returns the buffer, with the message at its end.
     ///
     /// # Panics
-    /// If the last row lacks values, or the message is larger than 32 GiB: a server stops far
-    /// earlier.
+    /// If the last row is incomplete, or the message is larger than 32 GiB. Servers end a batch long before that.
     pub fn finish(mut self, end: RowsEnd) -> Vec<u8> {
         assert_eq!(self.missing, 0, "the last row is complete");
         put_u64(&mut self.out, end.marker());
@@ -190,8 +187,8 @@ impl RowsEncoder {
         self.out
     }
 
-    /// Drops the batch, and returns the buffer in its former state: for a statement that fails
-    /// halfway, whose failure must be a message of its own.
+    /// Discards the batch and returns the buffer as it was before. Use this when a statement fails midway, since the
+    /// failure must be a separate message.
     pub fn discard(mut self) -> Vec<u8> {
         self.out.truncate(self.start);
         self.out
@@ -209,13 +206,13 @@ pub struct Rows<'a> {
 }
 
 impl<'a> Rows<'a> {
-    /// Reads the columns of a batch.
+    /// Decodes the column names of a batch.
     ///
     /// # Errors
-    /// The columns are cut short.
+    /// They are truncated.
     pub fn decode(body: &'a [u8]) -> Result<Rows<'a>, DecodeError> {
         let mut reader = Reader::new(body);
-        // A name takes a word at least.
+        // Each name takes at least one word.
         let count = reader.count(WORD)?;
         let mut columns = Vec::with_capacity(count);
         for _ in 0..count {
@@ -229,7 +226,7 @@ impl<'a> Rows<'a> {
         })
     }
 
-    /// Returns the names of the columns. They may be empty, and need not differ.
+    /// Returns the column names, which may be empty or duplicated.
     pub fn columns(&self) -> &[&'a [u8]] {
         &self.columns
     }
@@ -239,11 +236,11 @@ impl<'a> Rows<'a> {
         self.body
     }
 
-    /// Reads the next row into `row`, replacing its content. Returns false after the last row; from
-    /// then on [`end`](Rows::end) returns the end of the batch.
+    /// Reads the next row into `row`, replacing its content. Returns false after the last row, at which point
+    /// [`end`](Rows::end) returns the end marker.
     ///
     /// # Errors
-    /// The row has an unknown code, or it or the end of the batch is cut short.
+    /// The row has an unknown type code, or the batch is truncated.
     pub fn next_row(&mut self, row: &mut Vec<ValueRef<'a>>) -> Result<bool, DecodeError> {
         row.clear();
         if self.end.is_some() {

@@ -1,17 +1,18 @@
-//! The lexical rules of SQL texts, as in SQLite's tokenizer: what is space, a comment, quoted, or a word.
+//! A minimal SQL lexer that follows SQLite's tokenizer: whitespace, comments, quotes and words.
 //!
-//! Client, node and shell look for the ends of statements and for keywords with these, so that they agree.
+//! The client, the node and the shell all use it to find statement boundaries and keywords, so that they agree.
 
-/// The kind of a part of an SQL text.
+/// The kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lexeme {
     /// White space, or a byte order mark, which some editors on Windows write.
     Space,
-    /// A comment, which this text ends.
+    /// A comment, with the delimiter that closes it.
     Comment(&'static str),
-    /// A literal or a name in quotes, which this text ends. One with a doubled quote looks like two, with the same end.
+    /// A quoted literal or identifier, with the delimiter that closes it. An escaped (doubled) quote splits it into two
+    /// tokens that end in the same place.
     Quote(&'static str),
-    /// A keyword, a name or a number.
+    /// A keyword, an identifier or a number.
     Word,
     /// Any other byte.
     Other(u8),
@@ -24,13 +25,13 @@ impl Lexeme {
     }
 }
 
-/// Returns whether a byte can be part of a name.
+/// Returns whether a byte can be part of an identifier.
 pub fn is_name(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$') || byte >= 0x80
 }
 
-/// Returns the first lexeme and its length; of a comment or quote, that of the opening alone. `None` at the end of the
-/// text, and at a zero byte, behind which SQLite does not read.
+/// Returns the first token and its length. For a comment or quote, the length covers only the opening delimiter.
+/// Returns `None` at the end of the input and at a NUL, where SQLite stops reading.
 pub fn opening(text: &[u8]) -> Option<(Lexeme, usize)> {
     Some(match text {
         [] | [0, ..] => return None,
@@ -50,7 +51,7 @@ pub fn opening(text: &[u8]) -> Option<(Lexeme, usize)> {
     })
 }
 
-/// As [`opening`], with all of a comment or quote. One that is not closed ends with the text.
+/// Like [`opening`], but includes the whole comment or quote. An unterminated one extends to the end of the input.
 pub fn first(text: &[u8]) -> Option<(Lexeme, usize)> {
     let (lexeme, mut length) = opening(text)?;
     if let Lexeme::Comment(end) | Lexeme::Quote(end) = lexeme {
@@ -64,8 +65,8 @@ pub fn first(text: &[u8]) -> Option<(Lexeme, usize)> {
     Some((lexeme, length))
 }
 
-/// Returns the lexemes of a text with their places. Each ends after an ASCII character or a whole word, so none splits
-/// a character of UTF-8.
+/// Returns the tokens of `text` with their byte ranges. Each ends after an ASCII character or a whole word, so none
+/// splits a UTF-8 character.
 pub fn lexemes(text: &[u8]) -> impl Iterator<Item = (Lexeme, std::ops::Range<usize>)> {
     let mut end = 0;
     std::iter::from_fn(move || {

@@ -5,20 +5,20 @@
 //! schema 1   u32 count, one code per value, zeros up to a word, the values
 //! ```
 //!
-//! A tuple is the tail of a request's body; when the body ends before it there are no parameters.
-//! Two kinds of errors have different consequences, so they are found at different times: a head
-//! (count and codes) that is larger than the body makes the whole request malformed and is reported
-//! by [`Params::decode`]; an invalid value is the statement's failure and is reported when the
-//! value is read. The statements of one request share a tuple: each takes as many values as it has
-//! parameters, so [`Params`] is a cursor that is consumed from left to right.
+//! A tuple is the tail of a request's body. If the body ends before it, there are no parameters. Two kinds of error
+//! have different consequences and are detected at different times. A header (count and codes) that overruns the body
+//! makes the whole request malformed, and [`Params::decode`] reports it. An invalid value only fails the statement, and
+//! is reported when that value is read.
+//!
+//! The statements of one request share a tuple, each taking as many values as it has parameters, so [`Params`] is a
+//! cursor that is consumed from left to right.
 
 use bytes::Bytes;
 
 use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_u8, put_u32, put_zeros};
 use crate::value::{ValueRef, ValueType};
 
-/// A position in a tuple. The tuple's bytes are stored beside it, borrowed or owned, and are the
-/// same in every call.
+/// A position in a tuple. The bytes are stored separately, borrowed or owned, and must be the same in every call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Cursor {
     /// Offset of the codes.
@@ -64,7 +64,7 @@ impl Cursor {
             return None;
         }
         let at = self.codes + self.taken;
-        // Dates travel as Iso8601; UnixTime is for rows only.
+        // Date parameters are sent as Iso8601; UnixTime only occurs in rows.
         let value_type =
             ValueType::from_code(bytes[at]).filter(|&code| code != ValueType::UnixTime);
         let Some(value_type) = value_type else {
@@ -80,8 +80,7 @@ impl Cursor {
     }
 }
 
-/// The parameters of a request, borrowed from its body, and the number of those already read. The
-/// default value is an empty tuple.
+/// A cursor over a request's parameters, borrowed from its body. The default is an empty tuple.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Params<'a> {
     bytes: &'a [u8],
@@ -90,12 +89,12 @@ pub struct Params<'a> {
 }
 
 impl<'a> Params<'a> {
-    /// Reads the head of a tuple. `rest` is the part after the fixed fields of the request's body;
-    /// if it is empty there are no parameters. Bytes after the last value are ignored.
+    /// Decodes the header of a tuple. `rest` is what follows the fixed fields of the request's body; if it is empty,
+    /// there are no parameters. Bytes after the last value are ignored.
     ///
     /// # Errors
-    /// `Incomplete` if the head does not fit in `rest`, which closes the connection; `Malformed`
-    /// for a schema other than 0 and 1.
+    /// `Incomplete` if the header does not fit in `rest`, which closes the connection. `Malformed` for a schema other
+    /// than 0 or 1.
     pub fn decode(rest: &'a [u8], schema: u8) -> Result<Params<'a>, DecodeError> {
         Ok(Params {
             bytes: rest,
@@ -127,15 +126,15 @@ impl<'a> Params<'a> {
     /// Reads the next value, or returns `None` after the last one.
     ///
     /// # Errors
-    /// The value's type is not allowed for parameters, or its bytes are invalid or cut short. The
-    /// position stays, so every later call returns the same error.
+    /// The value's type is not allowed for parameters, or its bytes are invalid or truncated. The cursor does not
+    /// advance, so every later call returns the same error.
     pub fn next_value(&mut self) -> Option<Result<ValueRef<'a>, DecodeError>> {
         self.cursor.next_value(self.bytes)
     }
 }
 
-/// The parameters of a request together with their bytes, for a statement that waits or runs on
-/// another thread. Making one from [`Bytes`] copies nothing.
+/// An owned [`Params`], for a statement that waits or runs on another thread. Creating one from [`Bytes`] copies
+/// nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ParamsBuf {
     bytes: Bytes,
@@ -144,10 +143,10 @@ pub struct ParamsBuf {
 }
 
 impl ParamsBuf {
-    /// The same as [`Params::decode`].
+    /// Like [`Params::decode`].
     ///
     /// # Errors
-    /// As there.
+    /// As for [`Params::decode`].
     pub fn decode(rest: Bytes, schema: u8) -> Result<ParamsBuf, DecodeError> {
         let cursor = Cursor::decode(&rest, schema)?;
         Ok(ParamsBuf {
@@ -157,7 +156,7 @@ impl ParamsBuf {
         })
     }
 
-    /// Returns a tuple of the given values, in the smallest schema that has room for them.
+    /// Returns a tuple of the given values, in the smallest schema that can hold them.
     ///
     /// # Panics
     /// As [`encode_params`] with schema 1.
@@ -192,10 +191,10 @@ impl ParamsBuf {
         self.cursor.count - self.cursor.taken
     }
 
-    /// The same as [`Params::next_value`].
+    /// Like [`Params::next_value`].
     ///
     /// # Errors
-    /// As there.
+    /// As for [`Params::next_value`].
     pub fn next_value(&mut self) -> Option<Result<ValueRef<'_>, DecodeError>> {
         self.cursor.next_value(&self.bytes)
     }
@@ -216,11 +215,11 @@ pub fn params_schema(count: usize) -> u8 {
     if count > usize::from(u8::MAX) { 1 } else { 0 }
 }
 
-/// Appends a tuple. Without values it appends nothing, which means the same and is what clients do.
+/// Appends a tuple. If there are no values it appends nothing, which is equivalent to an empty tuple and is what
+/// clients do.
 ///
 /// # Panics
-/// If the number of values does not fit: 255 in schema 0 ([`params_schema`] chooses), 2^32 - 1 in
-/// schema 1.
+/// If there are too many values: more than 255 in schema 0 (see [`params_schema`]) or 2^32 - 1 in schema 1.
 pub fn encode_params(out: &mut Vec<u8>, values: &[ValueRef<'_>], schema: u8) {
     if values.is_empty() {
         return;

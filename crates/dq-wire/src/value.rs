@@ -1,7 +1,7 @@
-//! The values of a statement's parameters and of a row's columns.
+//! The values of statement parameters and result columns.
 //!
-//! A value is encoded in whole words, and its type is in the head of its tuple (see
-//! [`crate::tuple`]): numbers and NULL take one word, texts and blobs are as in [`crate::codec`].
+//! A value is encoded in whole words, and its type is in the header of its tuple (see [`crate::tuple`]). Numbers and
+//! NULL take one word; text and blobs are encoded as in [`crate::codec`].
 
 use crate::codec::{DecodeError, Reader, put_blob, put_f64, put_i64, put_text, put_u64};
 
@@ -21,7 +21,7 @@ pub enum ValueType {
     Null = 5,
     /// Integer in a column declared as a date; never a parameter.
     UnixTime = 9,
-    /// Text in a column declared as a date; as a parameter, a text.
+    /// Text in a column declared as a date. As a parameter, it is bound as text.
     Iso8601 = 10,
     /// Integer in a column declared BOOLEAN; as a parameter, 0 or 1.
     Boolean = 11,
@@ -43,13 +43,13 @@ impl ValueType {
         })
     }
 
-    /// Returns the code, at most 11: it fits in the four bits that a row has for it.
+    /// Returns the code. It is at most 11, so it fits in a row's four bits per column.
     pub fn code(self) -> u8 {
         self as u8
     }
 }
 
-/// A value whose bytes belong to a message, or to SQLite.
+/// A value that borrows its bytes from a message or from SQLite.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum ValueRef<'a> {
     /// See [`ValueType::Integer`].
@@ -64,7 +64,7 @@ pub enum ValueRef<'a> {
     Null,
     /// See [`ValueType::UnixTime`]: seconds by convention, but any stored integer.
     UnixTime(i64),
-    /// See [`ValueType::Iso8601`]; any text, empty for NULL in answers of some servers.
+    /// See [`ValueType::Iso8601`]. May be any text; some servers send an empty string for NULL.
     Iso8601(&'a [u8]),
     /// See [`ValueType::Boolean`]. In a row this is the stored integer, bit for bit, and need not
     /// be 0 or 1.
@@ -98,10 +98,10 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// Reads a value of the given type. The word of a NULL may have any content.
+    /// Reads a value of the given type. The content of a NULL's word is ignored.
     ///
     /// # Errors
-    /// `Incomplete` if the value is cut short, `Malformed` for an impossible blob length.
+    /// `Incomplete` if the value is truncated, `Malformed` for an impossible blob length.
     pub fn decode(
         value_type: ValueType,
         reader: &mut Reader<'a>,

@@ -24,7 +24,7 @@ use crate::version::builder::ReplacementError;
 pub(crate) unsafe fn register_put_pages(db: *mut sqlite::sqlite3, shared: *mut c_void) -> c_int {
     // Triggers and views cannot call it.
     let function = (c"dq_put_pages", 2, sqlite::SQLITE_DIRECTONLY);
-    // SAFETY: as required of the caller.
+    // SAFETY: guaranteed by the caller.
     unsafe { super::add(db, function, put_pages, shared) }
 }
 
@@ -77,7 +77,7 @@ const PREPARABLE_KEYWORDS: [&[u8]; 7] = [
 pub(crate) unsafe fn register_declared_types(db: *mut sqlite::sqlite3) -> c_int {
     // Triggers and views cannot call it.
     let function = (c"dq_declared_types", 1, sqlite::SQLITE_DIRECTONLY);
-    // SAFETY: as required of the caller.
+    // SAFETY: guaranteed by the caller.
     unsafe { super::add(db, function, declared_types, std::ptr::null_mut()) }
 }
 

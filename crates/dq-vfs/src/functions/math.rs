@@ -104,7 +104,7 @@ pub(crate) unsafe fn complete(db: *mut sqlite::sqlite3, registered: &Registered)
     if unsafe { sqlite::sqlite3_compileoption_used(c"ENABLE_MATH_FUNCTIONS".as_ptr()) } != 0 {
         return sqlite::SQLITE_OK;
     }
-    // SAFETY: as required of the caller.
+    // SAFETY: guaranteed by the caller.
     unsafe { add(db, registered) }
 }
 
@@ -122,7 +122,7 @@ unsafe fn add(db: *mut sqlite::sqlite3, registered: &Registered) -> c_int {
             continue;
         }
         let data = std::ptr::from_ref(function).cast_mut().cast::<c_void>();
-        // SAFETY: as required of the caller; the data live as long as the process.
+        // SAFETY: guaranteed by the caller; the data live as long as the process.
         let rc = unsafe { super::add(db, (name, arguments, flags), call, data) };
         if rc != sqlite::SQLITE_OK {
             return rc;

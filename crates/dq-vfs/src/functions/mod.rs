@@ -29,7 +29,7 @@ impl Registered {
         const ARGUMENTS: c_int = 4;
         let (sql, mut stmt) = (c"PRAGMA function_list", null_mut());
         let mut found = Vec::new();
-        // SAFETY: as required of the caller. Names are copied before the next step.
+        // SAFETY: guaranteed by the caller. Names are copied before the next step.
         let rc = unsafe {
             match sqlite::sqlite3_prepare_v2(db, sql.as_ptr(), -1, &mut stmt, null_mut()) {
                 sqlite::SQLITE_OK => {}

@@ -38,7 +38,7 @@ pub(crate) unsafe fn add(db: *mut sqlite::sqlite3, registered: &Registered) -> c
             continue;
         }
         let function = (name, arguments, sqlite::SQLITE_INNOCUOUS);
-        // SAFETY: as required of the caller; the functions have no data.
+        // SAFETY: guaranteed by the caller; the functions have no data.
         match unsafe { super::add(db, function, call, std::ptr::null_mut()) } {
             sqlite::SQLITE_OK => {}
             rc => return rc,

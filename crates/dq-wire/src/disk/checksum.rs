@@ -1,14 +1,14 @@
-//! The checksum of all files on disk.
+//! The checksum used in files on disk.
 //!
-//! It is a CRC-32 with the usual polynomial, `0x04C11DB7`, but with the most significant bit
-//! first, 0 to begin with and nothing done to the result: neither zlib's nor any other with a
-//! common name. It is that of POSIX `cksum` before the final complement.
+//! It is a CRC-32 with the usual polynomial, `0x04C11DB7`, but unreflected, with an initial value of 0 and no final
+//! XOR. That matches neither zlib nor any other named variant; it is the POSIX `cksum` CRC without the final
+//! complement.
 //!
-//! The checksum of zeros is 0, so it says nothing about a region that was never written.
+//! The checksum of zeros is 0, so it cannot detect a region that was never written.
 
 use crc_fast::{CrcAlgorithm, Digest};
 
-/// A checksum over bytes that come in pieces.
+/// An incrementally computed checksum.
 ///
 /// ```
 /// let mut checksum = dq_wire::disk::checksum::Checksum::new();
@@ -47,7 +47,7 @@ impl Default for Checksum {
     }
 }
 
-/// Returns the checksum of one piece.
+/// Returns the checksum of `bytes`.
 pub fn checksum(bytes: &[u8]) -> u32 {
     let mut checksum = Checksum::new();
     checksum.update(bytes);

@@ -5,24 +5,23 @@
 //! per database: text name, u64 size of the database, u64 size of its WAL, database, WAL
 //! ```
 //!
-//! On the wire (InstallSnapshot) it is as above; on disk it is wrapped in an LZ4 frame as a rule.
-//! Snapshots may be large, so the heads are encoded and decoded one at a time, from any part of the
-//! stream that begins with one ([`DecodeError::Incomplete`] asks for more), and [`decode_snapshot`]
-//! is for those in memory.
+//! InstallSnapshot carries it in this form; on disk it is usually wrapped in an LZ4 frame. Snapshots can be large, so
+//! they support streaming: each header is encoded and decoded on its own, from any buffer that starts with one, and
+//! [`DecodeError::Incomplete`] asks for more input. [`decode_snapshot`] is for snapshots that are already in memory.
 //!
-//! The WAL is empty in everything written since 1.17. Older versions put changes there that were
-//! not yet checkpointed, in SQLite's format: [`WalFrames`].
+//! The WAL is empty in everything written since 1.17. Older versions stored changes there that had not been
+//! checkpointed yet, in SQLite's format; see [`WalFrames`].
 
 use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_text, put_u64};
 use crate::command::{PAGE_NUMBER_MAX, PAGE_SIZE};
 
 const FORMAT: u64 = 1;
 
-/// Longest name of a database that is read, in bytes. Databases with names longer than 504 cannot
-/// be opened; without a limit a stream without a NUL would be read for ever.
+/// Maximum length of a database name that is decoded, in bytes. Names longer than 504 bytes cannot be opened anyway,
+/// and without a limit a stream with no NUL would be buffered forever.
 pub const NAME_SIZE_MAX: usize = 1024;
 
-/// The head of a database in a snapshot.
+/// The header of a database in a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatabaseHead<'a> {
     /// Its name.
@@ -33,7 +32,7 @@ pub struct DatabaseHead<'a> {
     pub wal_size: u64,
 }
 
-/// A database in a snapshot that is in memory.
+/// A database in an in-memory snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatabaseImage<'a> {
     /// Its name.
@@ -44,17 +43,16 @@ pub struct DatabaseImage<'a> {
     pub wal: &'a [u8],
 }
 
-/// Appends the head of a snapshot.
+/// Appends the header of a snapshot.
 pub fn encode_snapshot_head(out: &mut Vec<u8>, databases: u64) {
     put_u64(out, FORMAT);
     put_u64(out, databases);
 }
 
-/// Reads the head of a snapshot. Returns the number of databases, and the size of the head in
-/// bytes.
+/// Decodes the header of a snapshot. Returns the number of databases and the size of the header in bytes.
 ///
 /// # Errors
-/// `Incomplete`, or `Malformed` for another format.
+/// `Incomplete`, or `Malformed` for an unknown format.
 pub fn decode_snapshot_head(stream: &[u8]) -> Result<(u64, usize), DecodeError> {
     let mut r = Reader::new(stream);
     if r.u64()? != FORMAT {
@@ -63,18 +61,17 @@ pub fn decode_snapshot_head(stream: &[u8]) -> Result<(u64, usize), DecodeError> 
     Ok((r.u64()?, r.offset()))
 }
 
-/// Appends the head of a database.
+/// Appends the header of a database.
 pub fn encode_database_head(out: &mut Vec<u8>, head: &DatabaseHead<'_>) {
     put_text(out, head.name);
     put_u64(out, head.main_size);
     put_u64(out, head.wal_size);
 }
 
-/// Reads the head of a database, and returns it with its size in bytes.
+/// Decodes the header of a database, and returns it with its encoded size in bytes.
 ///
 /// # Errors
-/// `Incomplete`, or `Malformed` if the name is too long or the database does not consist of whole
-/// pages.
+/// `Incomplete`, or `Malformed` if the name is too long or the database does not consist of whole pages.
 pub fn decode_database_head(stream: &[u8]) -> Result<(DatabaseHead<'_>, usize), DecodeError> {
     let mut r = Reader::new(stream);
     let name = match r.text() {
@@ -94,10 +91,10 @@ pub fn decode_database_head(stream: &[u8]) -> Result<(DatabaseHead<'_>, usize), 
     Ok((head, r.offset()))
 }
 
-/// Reads a whole snapshot. Bytes after the last database are ignored.
+/// Decodes a whole snapshot, ignoring any bytes after the last database.
 ///
 /// # Errors
-/// It is cut short or malformed.
+/// It is truncated or malformed.
 pub fn decode_snapshot(snapshot: &[u8]) -> Result<Vec<DatabaseImage<'_>>, DecodeError> {
     let (count, mut offset) = decode_snapshot_head(snapshot)?;
     let mut databases = Vec::new();
@@ -162,8 +159,7 @@ impl<'a> WalFrames<'a> {
         })
     }
 
-    /// Returns the pages with their numbers, in the order in which they were written: later ones
-    /// count.
+    /// Returns the pages and their numbers in the order they were written. Later frames override earlier ones.
     pub fn pages(&self) -> impl ExactSizeIterator<Item = (u32, &'a [u8])> + use<'a> {
         self.frames
             .chunks_exact(FRAME_SIZE)
@@ -176,7 +172,7 @@ impl<'a> WalFrames<'a> {
     }
 }
 
-/// Reads a number of SQLite's own formats, which are big-endian.
+/// Reads a big-endian number, as used in SQLite's own formats.
 fn big_endian(bytes: &[u8], at: usize) -> u32 {
     u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }

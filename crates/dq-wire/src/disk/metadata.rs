@@ -1,12 +1,12 @@
-//! The two files with term and vote.
+//! The two files that persist Raft's current term and vote.
 //!
 //! ```text
 //! u64 1 (format), u64 version, u64 term, u64 voted for (0: none)
 //! ```
 //!
-//! Each write has the next version. Odd versions go to `metadata1`, even ones to `metadata2`, so the
-//! file that is overwritten is always the older one, and a torn write leaves the other intact. There
-//! is no checksum: the format relies on 32 bytes being written as a whole or not at all.
+//! Each write increments the version. Odd versions go to `metadata1` and even ones to `metadata2`, so a write always
+//! overwrites the older file, and a torn write leaves the other intact. There is no checksum: the format relies on a
+//! 32-byte write being atomic.
 
 use std::fmt;
 
@@ -16,16 +16,16 @@ use crate::disk::names::FileName;
 /// The content of one of the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Metadata {
-    /// Number of the write, from 1.
+    /// Sequence number of the write, from 1.
     pub version: u64,
     /// Current term.
     pub term: u64,
-    /// Node voted for in it, or 0.
+    /// The node voted for in that term, or 0.
     pub voted_for: u64,
 }
 
-/// Both files have the same version, which no sequence of writes produces. It is unknown which one
-/// counts, and guessing could lead to a second vote in a term.
+/// Both files have the same version, which no sequence of writes produces. There is no way to tell which is current,
+/// and guessing could lead to voting twice in a term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SameVersion;
 
@@ -42,12 +42,11 @@ impl Metadata {
     pub const SIZE: usize = 32;
     const FORMAT: u64 = 1;
 
-    /// Reads a whole file.
+    /// Decodes a whole file.
     ///
     /// # Errors
-    /// `Incomplete` if it is shorter than [`Metadata::SIZE`]: its write was torn, and the file
-    /// counts as absent. `Malformed` if it is longer, or has another format or version 0: the
-    /// directory must not be used.
+    /// `Incomplete` if it is shorter than [`Metadata::SIZE`], which means a torn write: treat the file as missing.
+    /// `Malformed` if it is longer, or has an unknown format or version 0: the directory must not be used.
     pub fn decode(file: &[u8]) -> Result<Metadata, DecodeError> {
         let mut r = Reader::new(file);
         r.require(Metadata::SIZE)?;
@@ -87,7 +86,7 @@ impl Metadata {
         }
     }
 
-    /// Returns the file that counts, if any: that with the higher version.
+    /// Returns the one with the higher version, if there is any.
     ///
     /// # Errors
     /// [`SameVersion`].

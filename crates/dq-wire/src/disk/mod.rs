@@ -1,4 +1,4 @@
-//! The files of a data directory.
+//! The files in a data directory.
 //!
 //! ```text
 //! metadata1, metadata2       term and vote                           metadata
@@ -9,9 +9,9 @@
 //! tmp-*                      unfinished, to be deleted
 //! ```
 //!
-//! Names are in [`names`], the common checksum in [`checksum`]. The layouts are those of C dqlite,
-//! so that either implementation can open the other's directory. This module only knows bytes and
-//! names; `dq-raft` decides when a file is read, written, renamed or deleted.
+//! [`names`] has the file names and [`checksum`] the checksum they share. The layouts match C dqlite's, so either
+//! implementation can open the other's directory. This module only deals in bytes and names; `dq-raft` decides when a
+//! file is read, written, renamed or deleted.
 
 pub mod checksum;
 pub mod fsm_snapshot;

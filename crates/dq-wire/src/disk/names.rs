@@ -1,7 +1,7 @@
 //! The names of the files in a data directory.
 //!
-//! Only names in exactly the written form are recognised, so that the parsed name leads back to the
-//! file. All other files belong to other programs and are left alone.
+//! Only canonical names are recognised, so that formatting a parsed name gives back the original. Any other file
+//! belongs to other software and is left alone.
 
 use std::fmt;
 
@@ -16,7 +16,7 @@ const OPEN_PREFIX: &str = "open-";
 const SNAPSHOT_PREFIX: &str = "snapshot-";
 const META_SUFFIX: &str = ".meta";
 
-/// Identifies a snapshot. The order is that of their age: the last one is the newest.
+/// Identifies a snapshot. Snapshots sort from oldest to newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotName {
     /// Term of the last entry that it contains.
@@ -27,14 +27,14 @@ pub struct SnapshotName {
     pub timestamp: u64,
 }
 
-/// The meaning of a file name.
+/// A parsed file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileName {
     /// Term and vote, odd versions.
     Metadata1,
     /// Term and vote, even versions.
     Metadata2,
-    /// The segment that is being written, or one prepared for it.
+    /// The segment that is being written, or a preallocated one.
     OpenSegment {
         /// Counts from 1 in each process.
         counter: u64,
@@ -53,14 +53,12 @@ pub enum FileName {
 }
 
 impl FileName {
-    /// Returns the meaning of a name; `None` for files to be left alone, and for temporary ones
-    /// ([`is_temporary`]).
+    /// Parses a file name. Returns `None` for foreign files and for [temporary](is_temporary) ones.
     pub fn parse(name: &str) -> Option<FileName> {
         if name.len() >= SIZE_END {
             return None;
         }
-        // A number can be written in many ways, of which only the one that dqlite writes is
-        // recognised.
+        // Numbers are only recognised in the exact form that dqlite writes.
         Some(match name {
             "metadata1" => FileName::Metadata1,
             "metadata2" => FileName::Metadata2,
@@ -87,7 +85,7 @@ impl FileName {
     }
 }
 
-/// Parses a number of at least so many digits, without further zeros in front.
+/// Parses a number that is zero-padded to `width` digits and no further.
 fn number(text: &str, width: usize) -> Option<u64> {
     let is_ours = text.bytes().all(|digit| digit.is_ascii_digit())
         && (text.len() == width || text.len() > width && !text.starts_with('0'));
@@ -122,7 +120,7 @@ impl fmt::Display for FileName {
     }
 }
 
-/// Returns true for the name of an unfinished file, which is deleted at a start.
+/// Returns whether this names an unfinished file, which is deleted on startup.
 pub fn is_temporary(name: &str) -> bool {
     name.len() < SIZE_END && name.starts_with(TEMPORARY_PREFIX)
 }
@@ -132,8 +130,7 @@ pub fn temporary(name: &impl fmt::Display) -> String {
     format!("{TEMPORARY_PREFIX}{name}")
 }
 
-/// Returns the name for a file that is set aside because it cannot be read, at the given time
-/// (nanoseconds, any clock).
+/// Returns the name under which an unreadable file is quarantined. `nanoseconds` is the current time on any clock.
 pub fn set_aside(name: &FileName, nanoseconds: u64) -> String {
     format!("corrupt-{nanoseconds}-{name}")
 }

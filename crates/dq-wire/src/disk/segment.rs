@@ -1,4 +1,4 @@
-//! Segments: the files that hold the log.
+//! Segments: the files that hold the Raft log.
 //!
 //! ```text
 //! u64 1 (format)
@@ -7,13 +7,12 @@
 //!           data                         of the entries, back to back
 //! ```
 //!
-//! A closed segment is batches to its last byte. An open one is allocated ahead: behind its last
-//! batch come zeros, or the rest of a torn write. Entries do not contain their indexes: the first
-//! index is in the name of a closed segment, and that of an open one follows from the files before
-//! it. So the caller has to count.
+//! A closed segment ends with its last batch. An open one is preallocated, so its last batch is followed by zeros or by
+//! the remains of a torn write. Entries do not store their indexes, so the caller has to count: a closed segment's
+//! first index is in its name, and an open segment's follows from the files before it.
 //!
-//! [`Batches`] reads either kind; the bytes are the caller's, and entries are ranges in them, so that
-//! pages can be shared with the file's buffer instead of copied.
+//! [`Batches`] reads either kind. It borrows the caller's buffer and returns entries as ranges within it, so that pages
+//! can share that buffer instead of being copied.
 
 use std::ops::Range;
 
@@ -27,7 +26,7 @@ pub const SEGMENT_HEAD: [u8; WORD] = [1, 0, 0, 0, 0, 0, 0, 0];
 /// Initial size of open segments, in bytes. A larger batch gets a segment of its own.
 pub const SEGMENT_SIZE: usize = 8 << 20;
 
-/// Most entries of a batch: readers refuse more.
+/// Maximum number of entries in a batch. Readers reject more.
 pub const BATCH_ENTRIES_MAX: usize = 262_144;
 
 /// Size of the two checksums.
@@ -39,13 +38,12 @@ pub fn batch_size(entries: &[EntryHeader]) -> u64 {
     (CHECKSUMS_SIZE + batch_header_size(entries.len())) as u64 + data
 }
 
-/// Appends the bytes in front of the data of a batch. The data are given in any number of pieces,
-/// to be written behind it in the same order.
+/// Appends the checksums and header of a batch. `data` may be split into any number of chunks, which the caller must
+/// write afterwards in the same order.
 ///
 /// # Panics
-/// If there are no entries, or more than [`BATCH_ENTRIES_MAX`]; if the size of one is not a multiple
-/// of 8; or if the data have another size than the entries. Each would make a file that cannot be
-/// read back.
+/// If there are no entries or more than [`BATCH_ENTRIES_MAX`], if an entry's size is not a multiple of 8, or if the
+/// size of `data` does not match the entries. Any of these would produce an unreadable file.
 pub fn encode_batch_head<'d>(
     out: &mut Vec<u8>,
     entries: &[EntryHeader],
@@ -98,8 +96,8 @@ pub struct Batch {
     pub entries: Vec<SegmentEntry>,
 }
 
-/// The batches of a segment, in order. Ends at the end of the bytes, or after the first error:
-/// bytes behind an invalid batch have no known place in the log.
+/// An iterator over the batches of a segment. It stops after the first error, because the log position of anything
+/// after an invalid batch is unknown.
 #[derive(Debug, Clone)]
 pub struct Batches<'a> {
     segment: &'a [u8],
@@ -109,10 +107,10 @@ pub struct Batches<'a> {
 }
 
 impl<'a> Batches<'a> {
-    /// Begins to read a segment.
+    /// Starts reading a segment.
     ///
     /// # Errors
-    /// `Incomplete` if there is not even a first word, `Malformed` if it names another format.
+    /// `Incomplete` if the format word is truncated, `Malformed` if the format is unknown.
     pub fn new(segment: &'a [u8]) -> Result<Batches<'a>, DecodeError> {
         let mut reader = Reader::new(segment);
         if reader.bytes(WORD)? != SEGMENT_HEAD {
@@ -125,7 +123,7 @@ impl<'a> Batches<'a> {
         })
     }
 
-    /// Begins to read at the start of a batch, whatever stands before it.
+    /// Starts reading at the batch that begins at `offset`, ignoring everything before it.
     pub fn at(segment: &'a [u8], offset: usize) -> Batches<'a> {
         Batches {
             segment,
@@ -134,8 +132,7 @@ impl<'a> Batches<'a> {
         }
     }
 
-    /// Returns the end of the batches read so far; after an error, that of the valid part of the
-    /// segment.
+    /// Returns the end of the batches read so far. After an error, this is the end of the segment's valid prefix.
     pub fn offset(&self) -> usize {
         self.offset
     }
@@ -151,8 +148,8 @@ impl Iterator for Batches<'_> {
 
     /// Returns the next batch.
     ///
-    /// Fails with `Incomplete` if it is cut short, and with `Malformed` if it has no entries (as
-    /// where nothing was written), too many, an invalid one, or a wrong checksum.
+    /// Fails with `Incomplete` if it is truncated, and with `Malformed` if it has no entries (as in unwritten space),
+    /// too many, an invalid one, or a wrong checksum.
     fn next(&mut self) -> Option<Result<Batch, DecodeError>> {
         if self.failed || self.offset == self.segment.len() {
             return None;
@@ -205,7 +202,7 @@ mod tests {
     use crate::entry::tests::any_entries;
     use proptest::prelude::*;
 
-    /// Appends a batch whose data consist of the number of the entry, from `first` on.
+    /// Appends a batch in which each entry is filled with its own number, counting from `first`.
     fn put_batch(out: &mut Vec<u8>, entries: &[EntryHeader], first: u8) {
         let data: Vec<Vec<u8>> = entries
             .iter()

@@ -1,15 +1,15 @@
-//! The `.meta` file of a snapshot: the configuration as of the snapshot.
+//! A snapshot's `.meta` file, which holds the configuration as of the snapshot.
 //!
 //! ```text
 //! u64 1 (format)
 //! u64 checksum of the rest, in the low 32 bits
-//! u64 index of the entry that brought the configuration
+//! u64 index of the entry that introduced the configuration
 //! u64 size of the configuration
 //! configuration
 //! ```
 //!
-//! Term and index of the snapshot are in the file's name ([`crate::disk::names`]). The checksum does
-//! not cover the snapshot's data.
+//! The snapshot's term and index are in the file name; see [`crate::disk::names`]. The checksum does not cover the
+//! snapshot's data.
 
 use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_u64};
 use crate::configuration::Configuration;
@@ -18,7 +18,7 @@ use crate::disk::checksum::checksum;
 /// Largest configuration that readers accept, in bytes.
 pub const CONFIGURATION_SIZE_MAX: usize = 1 << 20;
 
-/// Returns whether a snapshot can have this configuration.
+/// Returns whether this configuration is small enough to be stored with a snapshot.
 pub fn fits(configuration: &Configuration) -> bool {
     let mut bytes = Vec::new();
     configuration.encode(&mut bytes);
@@ -26,7 +26,7 @@ pub fn fits(configuration: &Configuration) -> bool {
 }
 
 const FORMAT: u64 = 1;
-/// Start of the part under the checksum.
+/// Offset at which the checksummed part starts.
 const COVERED: usize = 2 * WORD;
 
 /// The content of the file.
@@ -39,11 +39,11 @@ pub struct SnapshotMetaFile {
 }
 
 impl SnapshotMetaFile {
-    /// Reads a whole file.
+    /// Decodes a whole file.
     ///
     /// # Errors
-    /// It is cut short, has another format or a wrong checksum, or the configuration is empty,
-    /// larger than [`CONFIGURATION_SIZE_MAX`] or malformed.
+    /// It is truncated or has an unknown format or a wrong checksum, or the configuration is empty, larger than
+    /// [`CONFIGURATION_SIZE_MAX`] or malformed.
     pub fn decode(file: &[u8]) -> Result<SnapshotMetaFile, DecodeError> {
         let mut r = Reader::new(file);
         if r.u64()? != FORMAT {

@@ -1,4 +1,4 @@
-//! Tests of the codec of requests.
+//! Tests of the request codec.
 
 use super::*;
 use crate::tuple::ParamsBuf;

@@ -1,4 +1,4 @@
-//! Tests of the codec of responses.
+//! Tests of the response codec.
 
 use super::*;
 use crate::codec::tests::is_incomplete;

@@ -22,7 +22,7 @@ pub(super) fn check_request(examples: &mut Examples) {
     assert_eq!(out, bytes);
     let header = Header::decode(&bytes).unwrap();
     assert_eq!(Batch::from_message(&header, &body), Some(Ok(request)));
-    // A server that is built on `Request` has to answer that it knows no batches.
+    // A server that only uses `Request` must respond that batches are unsupported.
     let refusal = Request::decode(&header, &body).unwrap_err().failure();
     assert_eq!(refusal.map(|(code, _)| code), Some(UNSUPPORTED));
 }

@@ -73,8 +73,8 @@ impl Examples {
         let mut out = Vec::new();
         want.encode(&mut out);
         assert_eq!(out, bytes, "{name}");
-        // A missing part is noticed, at the latest when the values are read, except that parameters
-        // and the role in ASSIGN may be absent altogether.
+        // Truncation must be detected, at the latest when the values are read. Only the parameters and the role in
+        // ASSIGN may be absent altogether.
         for len in 0..body.len() {
             match Request::decode(&header, &body[..len]) {
                 Err(_) | Ok(Request::Promote { .. }) => {}
@@ -166,7 +166,7 @@ impl Examples {
         payload.to_vec()
     }
 
-    /// Checks a message in a form that is only read.
+    /// Checks a message in a form that we decode but never send.
     #[track_caller]
     fn old_message(&mut self, name: &str, want: &Message) {
         let bytes = self.take(name);
@@ -175,7 +175,7 @@ impl Examples {
         assert!(payload.is_empty(), "{name}");
     }
 
-    /// Checks a value with a decoder and an encoder for the whole of it.
+    /// Checks that a value decodes from the example and encodes back to it.
     #[track_caller]
     fn both_ways<T: Debug + PartialEq>(
         &mut self,
@@ -327,7 +327,7 @@ fn every_response_of_the_client_protocol_is_as_documented() {
     let data: Vec<u8> = (0..16).collect();
     let file = |name, data| File { name, data };
     let list = vec![file(b"t", &data[..]), file(b"t-wal", &[])];
-    // The same bytes in pieces, around data that were not copied.
+    // The zero-copy encoder must produce the same bytes.
     let heads = list.iter().map(|file| FileHead {
         name: file.name,
         size: file.data.len() as u64,
