@@ -7,14 +7,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::ptr;
 
-use crate::buffer::MessageBuffer;
 use crate::code::{ERROR, MISUSE, OK, Result, error, misuse};
 use crate::dial::{ConnectFn, Dialer};
-use crate::exclusive::Exclusive;
-use crate::home::Home;
-use crate::ident;
+use crate::errmsg::MessageBuffer;
+use crate::lock::Exclusive;
 use crate::members::{self, NodeInfo};
 use crate::node::{NodeObject, wall_nanos};
+use crate::node_id;
+use crate::owner::Home;
 
 /// The object behind `struct dqlite_node`.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ pub unsafe extern "C" fn dqlite_generate_node_id(address: *const c_char) -> c_ul
         // SAFETY: a C string.
         unsafe { CStr::from_ptr(address) }.to_bytes()
     };
-    catch_unwind(|| ident::node_id(address, wall_nanos())).unwrap_or(0)
+    catch_unwind(|| node_id::node_id(address, wall_nanos())).unwrap_or(0)
 }
 
 /// Creates a node without starting it. The caller must destroy it even if this fails.

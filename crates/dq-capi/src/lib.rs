@@ -40,20 +40,20 @@
 )]
 
 mod address;
-mod buffer;
 mod client;
 mod code;
 mod defaults;
 mod dial;
-mod exclusive;
+mod errmsg;
 pub mod exports;
 pub mod extensions;
 mod handover;
-mod home;
-mod ident;
+mod linger;
+mod lock;
 mod members;
 mod node;
+mod node_id;
+mod owner;
 mod server;
 pub mod server_exports;
-mod stopped;
 mod trace;

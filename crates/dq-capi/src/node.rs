@@ -27,7 +27,7 @@ use crate::address;
 use crate::code::{Result, error, misuse};
 use crate::dial::{Dialer, SharedDialer};
 use crate::handover::Handover;
-use crate::{defaults, stopped, trace};
+use crate::{defaults, linger, trace};
 
 /// Maximum network latency: one hour.
 const LATENCY_MS_MAX: u64 = 3_600_000;
@@ -136,7 +136,7 @@ impl NodeObject {
             .ok_or_else(|| error(format!("'{text}' is not an address to listen on")))?;
         // Release the old socket first, in case the same address is bound again.
         self.bind = None;
-        stopped::release(&wanted);
+        linger::release(&wanted);
         let socket = BoundSocket::bind(&wanted)
             .map_err(|why| error(format!("cannot bind {text}: {why}")))?;
         let addr = socket.local_addr().clone();
@@ -149,7 +149,7 @@ impl NodeObject {
             addr,
             text,
             // Never for `@`: if the kernel picks the name now, nobody else depends on it.
-            outlives_node: stopped::is_like_the_kernels(&wanted),
+            outlives_node: linger::is_like_the_kernels(&wanted),
             socket: Some(socket),
         });
         Ok(())
@@ -381,7 +381,7 @@ impl NodeObject {
             && bound.outlives_node
             && self.dialer.is_some()
         {
-            stopped::turn_away(&bound.addr, socket);
+            linger::turn_away(&bound.addr, socket);
         }
         Ok(())
     }

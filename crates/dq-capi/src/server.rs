@@ -32,8 +32,8 @@ use crate::client::{self, find_leader};
 use crate::code::{Result, error, misuse};
 use crate::dial::{ConnectFn, Dialer};
 use crate::handover::Handover;
-use crate::ident;
 use crate::node::{NodeObject, wall_nanos};
+use crate::node_id;
 
 /// Interval between refreshes of the member list.
 const REFRESH: Duration = Duration::from_secs(30);
@@ -219,7 +219,7 @@ impl ServerObject {
         let id = if self.bootstrap {
             BOOTSTRAP_ID
         } else {
-            ident::node_id(address.as_bytes(), wall_nanos())
+            node_id::node_id(address.as_bytes(), wall_nanos())
         };
         Ok(Info { address, id })
     }

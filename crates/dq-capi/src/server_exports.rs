@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::code::{ERROR, MISUSE, OK, Result, misuse};
 use crate::dial::ConnectFn;
-use crate::exclusive::Exclusive;
 use crate::exports::{functions, path, text};
-use crate::home::Home;
+use crate::lock::Exclusive;
+use crate::owner::Home;
 use crate::server::ServerObject;
 
 /// The object behind `struct dqlite_server`.

@@ -15,7 +15,7 @@ use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
 
 use crate::expiry::{Expiry, Watch};
 use crate::explain::explain;
-use crate::trust::Trust;
+use crate::verify::Trust;
 
 /// Minimum interval between checks for changed files.
 const LOOK: Duration = Duration::from_secs(1);

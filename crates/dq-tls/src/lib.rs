@@ -27,7 +27,7 @@ mod config;
 mod expiry;
 mod explain;
 mod session;
-mod trust;
+mod verify;
 
 pub use config::{TlsConfig, TlsError};
 pub use expiry::Expiry;
