@@ -78,13 +78,13 @@ static void a_directory_that_cannot_be_used_is_refused(void)
 	dqlite_node_destroy(n);
 
 	CHECK_CODE(dqlite_node_create(1, NULL, root, &n), DQLITE_MISUSE);
-	CHECK_TEXT(dqlite_node_errmsg(n), "a text is NULL");
+	CHECK_TEXT(dqlite_node_errmsg(n), "a string argument is NULL");
 	dqlite_node_destroy(n);
 	CHECK_CODE(dqlite_node_create(1, "1", NULL, &n), DQLITE_MISUSE);
 	CHECK_TEXT(dqlite_node_errmsg(n), "a path is NULL");
 	dqlite_node_destroy(n);
 	CHECK_CODE(dqlite_node_create(1, "\xff", root, &n), DQLITE_ERROR);
-	CHECK_TEXT(dqlite_node_errmsg(n), "a text is not UTF-8");
+	CHECK_TEXT(dqlite_node_errmsg(n), "a string argument is not UTF-8");
 	dqlite_node_destroy(n);
 }
 
@@ -272,7 +272,7 @@ static void a_configuration_can_be_forced(void)
 	CHECK_CODE(dqlite_node_describe_last_entry(n, &index, &term), DQLITE_OK);
 	CHECK(index == 0 && term == 0);
 	CHECK_CODE(dqlite_node_describe_last_entry(n, NULL, &term), DQLITE_MISUSE);
-	CHECK_TEXT(dqlite_node_errmsg(n), "there is no place for index and term");
+	CHECK_TEXT(dqlite_node_errmsg(n), "the pointer for the index or the term is NULL");
 	CHECK_CODE(dqlite_node_recover_ext(n, infos, 2), DQLITE_ERROR);
 	CHECK_TEXT(dqlite_node_errmsg(n), "raft_recover(): nothing to recover");
 	CHECK_CODE(dqlite_node_set_bind_address(n, "@"), DQLITE_OK);

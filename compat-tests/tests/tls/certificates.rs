@@ -22,7 +22,10 @@ const DISTRUSTED: &str = "does not trust our certificate";
 #[track_caller]
 fn does_not_start(files: &Files, arguments: &[&str]) {
     let started = Server::start(Kind::Ours, Options::default().tls(files).with(arguments));
-    assert_contains!(started.expect_err("it is of no use"), "do not vouch for it");
+    assert_contains!(
+        started.expect_err("it is of no use"),
+        "not accepted as a node certificate"
+    );
 }
 
 #[test]
@@ -99,7 +102,7 @@ fn clients_without_a_trusted_certificate_are_refused() {
     is_alive(&elsewhere, &misplaced);
 
     let plain = Server::start_single(Kind::Ours).expect("starts");
-    is_refused(trusting(&good), &plain, "does the other side talk TLS?");
+    is_refused(trusting(&good), &plain, "does the other side use TLS?");
 
     is_alive(&good, &server);
     assert_contains!(server.log(), "is refused: a connection without TLS");
@@ -134,12 +137,12 @@ fn a_running_node_takes_new_certificates_if_they_are_valid() {
     write(&files.key, b"");
     complains("holds no private key");
     write(&files.key, &std::fs::read(&new_client.key).expect("read"));
-    complains("the key is not that of the certificate");
+    complains("the private key does not match the certificate");
     write(&files.key, &good_key);
     let foreign = std::fs::read(&new_client.ca).expect("read");
     let good_ca = std::fs::read(&files.ca).expect("read");
     write(&files.ca, &foreign);
-    complains("do not vouch for it");
+    complains("not accepted as a node certificate");
     assert!(!server.log().contains("read again"));
     write(&files.ca, &good_ca);
 

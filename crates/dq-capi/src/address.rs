@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_parsed_as_by_c_dqlite() {
+    fn parse_matches_c_dqlite() {
         let tcp = |text: &str| Some(BindAddr::Tcp(text.parse().unwrap()));
         assert_eq!(parse("1.2.3.4:9000"), tcp("1.2.3.4:9000"));
         assert_eq!(parse("1.2.3.4"), tcp("1.2.3.4:8080"));
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_no_addresses() {
+    fn parse_rejects_other_forms() {
         let long = format!("@{}", "x".repeat(108));
         for text in [
             "",

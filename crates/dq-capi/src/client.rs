@@ -4,7 +4,8 @@
 //! Connections must go through the application's connect function, which `dq-client` does not support, so this reuses
 //! only its protocol layer.
 
-use std::io::{Read, Write};
+use std::fmt;
+use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -12,13 +13,64 @@ use dq_client::Member;
 use dq_client::protocol::Protocol;
 use dq_client::signals::Uninterrupted;
 use dq_server::Dial;
-use dq_wire::{Request, Response, Role};
+use dq_wire::{DecodeError, Request, Response, Role};
 
 /// Timeout for connecting and for each request.
-pub(crate) const STEP: Duration = Duration::from_secs(5);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a request to the cluster failed.
-pub(crate) type Error = String;
+#[derive(Debug)]
+pub(crate) enum Error {
+    Io(io::Error),
+    Decode(DecodeError),
+    /// The node store could not be read or written.
+    Store(dq_client::Error),
+    /// The server responded with FAILURE and this message.
+    Failure(String),
+    TimedOut,
+    Closed,
+    UnexpectedResponse,
+    NoServers,
+    NoLeader,
+    LeaderChanged,
+    /// This node is still reported as the leader after a transfer.
+    StillLeader,
+    NoVoterCandidate,
+    /// The error from the last of several servers that were tried.
+    At(String, Box<Error>),
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::Io(error) => write!(f, "{error}"),
+            Error::Decode(error) => write!(f, "{error}"),
+            Error::Store(error) => write!(f, "{error}"),
+            Error::Failure(message) => f.write_str(message),
+            Error::TimedOut => f.write_str("the request timed out"),
+            Error::Closed => f.write_str("the connection was closed"),
+            Error::UnexpectedResponse => f.write_str("unexpected response"),
+            Error::NoServers => f.write_str("no server is known"),
+            Error::NoLeader => f.write_str("no leader is known"),
+            Error::LeaderChanged => f.write_str("leadership has just moved"),
+            Error::StillLeader => f.write_str("no other server has become leader"),
+            Error::NoVoterCandidate => f.write_str("no other server can become a voter"),
+            Error::At(address, error) => write!(f, "{address}: {error}"),
+        }
+    }
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Error {
+        Error::Io(error)
+    }
+}
+
+impl From<DecodeError> for Error {
+    fn from(error: DecodeError) -> Error {
+        Error::Decode(error)
+    }
+}
 
 /// A connection to one server.
 #[derive(Debug)]
@@ -31,11 +83,11 @@ pub(crate) struct Client {
 impl Client {
     /// Connects to the server at an address.
     pub(crate) fn connect(dialer: &dyn Dial, address: &str) -> Result<Client, Error> {
-        let fd = dialer.dial(address, STEP).map_err(text)?;
+        let fd = dialer.dial(address, REQUEST_TIMEOUT)?;
         // `TcpStream` works for any stream socket, and its writes do not raise SIGPIPE.
         let stream = TcpStream::from(fd);
-        stream.set_nonblocking(false).map_err(text)?;
-        stream.set_write_timeout(Some(STEP)).map_err(text)?;
+        stream.set_nonblocking(false)?;
+        stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
         let mut out = Vec::new();
         let protocol = Protocol::new(&mut out);
         Ok(Client {
@@ -98,29 +150,27 @@ impl Client {
         request: &Request<'_>,
         read: impl FnOnce(&Response<'_>) -> Option<T>,
     ) -> Result<T, Error> {
-        let deadline = Instant::now() + STEP;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         self.protocol.send(request, &mut self.out);
-        Uninterrupted(&self.stream)
-            .write_all(&self.out)
-            .map_err(text)?;
+        Uninterrupted(&self.stream).write_all(&self.out)?;
         self.out.clear();
-        while !self.protocol.is_ready().map_err(text)? {
+        while !self.protocol.is_ready()? {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err("no answer in time".to_owned());
+                return Err(Error::TimedOut);
             }
-            self.stream.set_read_timeout(Some(left)).map_err(text)?;
+            self.stream.set_read_timeout(Some(left))?;
             let read = Uninterrupted(&self.stream).read(self.protocol.spare());
-            match read.map_err(text)? {
-                0 => return Err("the connection was closed".to_owned()),
+            match read? {
+                0 => return Err(Error::Closed),
                 count => self.protocol.filled(count),
             }
         }
-        let reply = self.protocol.reply().map_err(text)?;
+        let reply = self.protocol.reply()?;
         match reply.map(|reply| reply.response) {
-            Some(Response::Failure { message, .. }) => Err(lossy(message)),
-            Some(response) => read(&response).ok_or_else(|| "an unexpected answer".to_owned()),
-            None => Err("no answer".to_owned()),
+            Some(Response::Failure { message, .. }) => Err(Error::Failure(lossy(message))),
+            Some(response) => read(&response).ok_or(Error::UnexpectedResponse),
+            None => Err(Error::UnexpectedResponse),
         }
     }
 }
@@ -130,11 +180,11 @@ pub(crate) fn find_leader<'a>(
     dialer: &dyn Dial,
     addresses: impl IntoIterator<Item = &'a str>,
 ) -> Result<(u64, Client), Error> {
-    let mut last = "no server is known".to_owned();
+    let mut last = Error::NoServers;
     for address in addresses {
         match leader_through(dialer, address) {
             Ok(found) => return Ok(found),
-            Err(error) => last = format!("{address}: {error}"),
+            Err(error) => last = Error::At(address.to_owned(), Box::new(error)),
         }
     }
     Err(last)
@@ -142,13 +192,13 @@ pub(crate) fn find_leader<'a>(
 
 fn leader_through(dialer: &dyn Dial, address: &str) -> Result<(u64, Client), Error> {
     let mut client = Client::connect(dialer, address)?;
-    let (id, leader) = client.leader()?.ok_or("no leader is known")?;
+    let (id, leader) = client.leader()?.ok_or(Error::NoLeader)?;
     if leader != address {
         client = Client::connect(dialer, &leader)?;
         // It may have lost its leadership since.
         match client.leader()? {
             Some((now, _)) if now == id => {}
-            _ => return Err("leadership has just moved".to_owned()),
+            _ => return Err(Error::LeaderChanged),
         }
     }
     Ok((id, client))
@@ -156,8 +206,4 @@ fn leader_through(dialer: &dyn Dial, address: &str) -> Result<(u64, Client), Err
 
 fn lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
-}
-
-fn text(error: impl std::fmt::Display) -> Error {
-    error.to_string()
 }

@@ -30,7 +30,10 @@ fn value<T>(name: &str, parse: impl Fn(&str) -> Option<T>, default: T) -> T {
         return default;
     };
     text.to_str().and_then(parse).unwrap_or_else(|| {
-        log::warn!("{name}={}: not understood, and ignored", text.display());
+        log::warn!(
+            "{name}={}: invalid value, using the default",
+            text.display()
+        );
         default
     })
 }
@@ -65,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_that_set_nothing_get_the_defaults() {
+    fn defaults_apply_without_variables() {
         // No test of this process sets the variables.
         assert_eq!(busy_timeout(), Duration::from_secs(5));
         assert_eq!(idle_transaction_timeout(), Duration::from_secs(60));

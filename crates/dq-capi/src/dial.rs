@@ -24,15 +24,15 @@ pub(crate) type ConnectFn =
 pub(crate) struct Dialer {
     function: ConnectFn,
     arg: *mut c_void,
-    gate: Mutex<Gate>,
-    left: Condvar,
+    state: Mutex<Calls>,
+    call_returned: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Gate {
+struct Calls {
     closed: bool,
     /// The threads that are inside the function.
-    calls: Vec<ThreadId>,
+    threads: Vec<ThreadId>,
 }
 
 // SAFETY: the header says that the function is called with this argument from any thread, so the application is
@@ -46,8 +46,8 @@ impl Dialer {
         Dialer {
             function,
             arg,
-            gate: Mutex::default(),
-            left: Condvar::new(),
+            state: Mutex::default(),
+            call_returned: Condvar::new(),
         }
     }
 
@@ -60,25 +60,28 @@ impl Dialer {
     /// destroying the node.
     pub(crate) fn wait(&self) {
         let me = thread::current().id();
-        let mut gate = self.lock();
-        while gate.calls.iter().any(|caller| *caller != me) {
-            gate = self.left.wait(gate).unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.lock();
+        while state.threads.iter().any(|caller| *caller != me) {
+            state = self
+                .call_returned
+                .wait(state)
+                .unwrap_or_else(PoisonError::into_inner);
         }
     }
 
     fn leave(&self) {
         let me = thread::current().id();
-        let mut gate = self.lock();
-        if let Some(at) = gate.calls.iter().position(|caller| *caller == me) {
-            gate.calls.swap_remove(at);
+        let mut state = self.lock();
+        if let Some(at) = state.threads.iter().position(|caller| *caller == me) {
+            state.threads.swap_remove(at);
         }
-        drop(gate);
-        self.left.notify_all();
+        drop(state);
+        self.call_returned.notify_all();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Gate> {
+    fn lock(&self) -> MutexGuard<'_, Calls> {
         // Both fields are valid at every step, so a poisoned lock is harmless.
-        self.gate.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -86,11 +89,11 @@ impl Dial for Dialer {
     fn dial(&self, address: &str, _timeout: Duration) -> io::Result<OwnedFd> {
         let address = CString::new(address)?;
         {
-            let mut gate = self.lock();
-            if gate.closed {
+            let mut state = self.lock();
+            if state.closed {
                 return Err(io::Error::other("the node is stopped"));
             }
-            gate.calls.push(thread::current().id());
+            state.threads.push(thread::current().id());
         }
         let mut fd: c_int = -1;
         // SAFETY: the application allows this function to be called with this argument until the node is destroyed,
@@ -104,7 +107,7 @@ impl Dial for Dialer {
         }
         // SAFETY: `fcntl` just fails if the number is not an open descriptor.
         if fd < 0 || fcntl(unsafe { BorrowedFd::borrow_raw(fd) }, FcntlArg::F_GETFD).is_err() {
-            return Err(io::Error::other("connect function gave no socket"));
+            return Err(io::Error::other("connect function did not return a socket"));
         }
         // SAFETY: on success the function passes the ownership of the descriptor to the library.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
@@ -124,7 +127,7 @@ fn check(fd: BorrowedFd<'_>) -> io::Result<()> {
         return Ok(());
     }
     Err(io::Error::other(
-        "connect function gave something other than a stream socket",
+        "connect function returned something other than a stream socket",
     ))
 }
 

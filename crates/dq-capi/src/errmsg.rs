@@ -23,8 +23,8 @@ impl MessageBuffer {
             end -= 1;
         }
         let text = &text.as_bytes()[..end];
-        for (place, byte) in self.0.iter().zip(text.iter().chain([&0])) {
-            place.store(*byte, Ordering::Relaxed);
+        for (slot, byte) in self.0.iter().zip(text.iter().chain([&0])) {
+            slot.store(*byte, Ordering::Relaxed);
         }
     }
 
@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_replaces_the_one_before() {
+    fn set_replaces_the_message() {
         let buffer = MessageBuffer::new();
         assert_eq!(read(&buffer), "");
         buffer.set("a long one");
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_message_is_cut_between_characters() {
+    fn set_truncates_at_a_character_boundary() {
         let buffer = MessageBuffer::new();
         buffer.set(&"x".repeat(400));
         assert_eq!(read(&buffer), "x".repeat(299));

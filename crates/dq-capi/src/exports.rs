@@ -10,18 +10,18 @@ use std::ptr;
 use crate::code::{ERROR, MISUSE, OK, Result, error, misuse};
 use crate::dial::{ConnectFn, Dialer};
 use crate::errmsg::MessageBuffer;
-use crate::lock::Exclusive;
+use crate::lock::CheckedMutex;
 use crate::members::{self, NodeInfo};
 use crate::node::{NodeObject, wall_nanos};
 use crate::node_id;
-use crate::owner::Home;
+use crate::owner::Owner;
 
 /// The object behind `struct dqlite_node`.
 #[derive(Debug)]
 pub struct DqliteNode {
-    object: Exclusive<NodeObject>,
+    object: CheckedMutex<NodeObject>,
     message: MessageBuffer,
-    home: Home,
+    owner: Owner,
 }
 
 /// A C string that lives as long as the library.
@@ -78,9 +78,9 @@ pub unsafe extern "C" fn dqlite_node_create(
             dir.clone().unwrap_or_default(),
         );
         Box::new(DqliteNode {
-            object: Exclusive::new(object),
+            object: CheckedMutex::new(object),
             message: MessageBuffer::new(),
-            home: Home::default(),
+            owner: Owner::default(),
         })
     });
     let Ok(node) = made else {
@@ -105,13 +105,13 @@ pub unsafe extern "C" fn dqlite_node_create(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_destroy(node: *mut DqliteNode) {
     // SAFETY: NULL or a node.
-    if unsafe { node.as_ref() }.is_none_or(|node| !node.home.is_here()) {
+    if unsafe { node.as_ref() }.is_none_or(|node| !node.owner.is_this_process()) {
         return;
     }
     // SAFETY: it came from dqlite_node_create and is not used again.
     let node = unsafe { Box::from_raw(node) };
     let _ = catch_unwind(AssertUnwindSafe(|| {
-        node.object.into_inner().end();
+        node.object.into_inner().destroy();
     }));
 }
 
@@ -167,7 +167,7 @@ functions! {
     fn dqlite_node_set_snapshot_params_v2(threshold: c_uint, trailing: c_uint, strategy: c_int) =
         |object| match strategy {
             0 | 1 => object.set_snapshots(threshold, trailing, strategy == 1),
-            other => Err(misuse(format!("{other} is no trailing strategy"))),
+            other => Err(misuse(format!("{other} is not a valid trailing strategy"))),
         };
 
     /// Validates the block size for log writes, which otherwise has no effect.
@@ -222,7 +222,7 @@ functions! {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_get_bind_address(node: *mut DqliteNode) -> *const c_char {
     // SAFETY: NULL or a node.
-    let Some(node) = (unsafe { node.as_ref() }).filter(|node| node.home.is_here()) else {
+    let Some(node) = (unsafe { node.as_ref() }).filter(|node| node.owner.is_this_process()) else {
         return ptr::null();
     };
     let bound = node.object.with(|object| {
@@ -245,7 +245,7 @@ pub unsafe extern "C" fn dqlite_node_handover(node: *mut DqliteNode) -> c_int {
     // SAFETY: as above.
     match (handover, unsafe { node.as_ref() }) {
         // Runs without the lock, because the application's connect function may call back into this node.
-        (Some(handover), Some(node)) => answer(node, || handover.run()),
+        (Some(handover), Some(node)) => catch_errors(node, || handover.run()),
         _ => code,
     }
 }
@@ -259,7 +259,7 @@ pub unsafe extern "C" fn dqlite_node_describe_last_entry(
 ) -> c_int {
     let describe = |object: &mut NodeObject| {
         if index.is_null() || term.is_null() {
-            return Err(misuse("there is no place for index and term"));
+            return Err(misuse("the pointer for the index or the term is NULL"));
         }
         let (last_index, last_term) = object.last_entry()?;
         // SAFETY: neither is NULL, so both are valid for a write.
@@ -295,21 +295,25 @@ pub(crate) unsafe fn call(
     let Some(node) = (unsafe { node.as_ref() }) else {
         return MISUSE;
     };
-    answer(node, || {
+    catch_errors(node, || {
         // Each method leaves the object in either its old or its new state, so it stays usable after a panic.
         let done = node.object.with(|object| {
-            node.home.bind(true);
+            node.owner.bind(true);
             let done = method(object);
-            node.home.bind(object.has_started());
+            node.owner.bind(object.has_started());
             done
         });
-        done.unwrap_or_else(|| Err(misuse("the node is in a call on this thread already")))
+        done.unwrap_or_else(|| {
+            Err(misuse(
+                "reentrant call: this thread is already in a call on the node",
+            ))
+        })
     })
 }
 
 /// Runs `run`, converting an error or a panic into a code and the node's error message.
-fn answer(node: &DqliteNode, run: impl FnOnce() -> Result<()>) -> c_int {
-    let run = || node.home.check().and_then(|()| run());
+fn catch_errors(node: &DqliteNode, run: impl FnOnce() -> Result<()>) -> c_int {
+    let run = || node.owner.check().and_then(|()| run());
     match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(())) => OK,
         Ok(Err(failure)) => {
@@ -327,13 +331,13 @@ fn answer(node: &DqliteNode, run: impl FnOnce() -> Result<()>) -> c_int {
 /// NULL or a C string.
 pub(crate) unsafe fn text(text: *const c_char) -> Result<String> {
     if text.is_null() {
-        return Err(misuse("a text is NULL"));
+        return Err(misuse("a string argument is NULL"));
     }
     // SAFETY: guaranteed by the caller.
     let text = unsafe { CStr::from_ptr(text) };
     match text.to_str() {
         Ok(text) => Ok(text.to_owned()),
-        Err(_) => Err(error("a text is not UTF-8")),
+        Err(_) => Err(error("a string argument is not UTF-8")),
     }
 }
 

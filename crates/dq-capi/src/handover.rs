@@ -17,10 +17,10 @@ use crate::client::{Client, Error, find_leader};
 use crate::code::{self, error};
 
 /// How long to wait for a new leader.
-const ELECTION: Duration = Duration::from_secs(10);
+const ELECTION_WAIT: Duration = Duration::from_secs(10);
 
 /// Delay between attempts.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A pending handover by a running node.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
     let mut promoted = false;
     if leads {
         let voter = |server: &&Member| server.role == Role::Voter;
-        let next = match answering(dialer, members.iter().filter(voter), id) {
+        let next = match first_reachable(dialer, members.iter().filter(voter), id) {
             Some(next) => next,
             None => {
                 let next = candidate(dialer, &members, id)?;
@@ -61,12 +61,12 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
         };
         own.transfer(next.id)?;
     }
-    let deadline = Instant::now() + ELECTION;
+    let deadline = Instant::now() + ELECTION_WAIT;
     let (found, mut leader) = retry(deadline, || {
         let others = members.iter().map(|server| server.address.as_str());
         match find_leader(dialer, others)? {
             // The response may predate the transfer.
-            (leader, _) if leader == id => Err("no other server has become leader".to_owned()),
+            (leader, _) if leader == id => Err(Error::StillLeader),
             found => Ok(found),
         }
     })?;
@@ -84,7 +84,7 @@ fn hand_over(dialer: &dyn Dial, id: u64, address: &str) -> Result<(), Error> {
 fn retry<T>(deadline: Instant, mut step: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
     loop {
         match step() {
-            Err(_) if Instant::now() < deadline => thread::sleep(PAUSE),
+            Err(_) if Instant::now() < deadline => thread::sleep(RETRY_DELAY),
             done => return done,
         }
     }
@@ -93,12 +93,12 @@ fn retry<T>(deadline: Instant, mut step: impl FnMut() -> Result<T, Error>) -> Re
 /// Returns a member that can replace this node as a voter. Standbys come first, since they already have the data.
 fn candidate(dialer: &dyn Dial, members: &[Member], id: u64) -> Result<Member, Error> {
     let with = |role: Role| members.iter().filter(move |server| server.role == role);
-    answering(dialer, with(Role::Standby).chain(with(Role::Spare)), id)
-        .ok_or_else(|| "no other server can become a voter".to_owned())
+    first_reachable(dialer, with(Role::Standby).chain(with(Role::Spare)), id)
+        .ok_or(Error::NoVoterCandidate)
 }
 
 /// Returns the first of these servers, other than this node, that responds.
-fn answering<'a>(
+fn first_reachable<'a>(
     dialer: &dyn Dial,
     mut servers: impl Iterator<Item = &'a Member>,
     id: u64,

@@ -25,56 +25,56 @@ use socket2::SockRef;
 const ADDRESSES_MAX: usize = 64;
 
 /// Delay after a failed accept, which most likely means that file descriptors have run out.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The lingering addresses, by abstract name.
-static OPEN: Mutex<BTreeMap<Vec<u8>, Open>> = Mutex::new(BTreeMap::new());
+static LINGERING: Mutex<BTreeMap<Vec<u8>, Lingering>> = Mutex::new(BTreeMap::new());
 
 /// The listener of a stopped node and the thread that drains it.
-struct Open {
+struct Lingering {
     listener: UnixListener,
     thread: JoinHandle<()>,
 }
 
 /// Returns whether the address looks like an autobound abstract name: five hexadecimal digits.
-pub(crate) fn is_like_the_kernels(address: &BindAddr) -> bool {
+pub(crate) fn looks_autobound(address: &BindAddr) -> bool {
     let is_digit = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     matches!(address, BindAddr::Abstract(name) if name.len() == 5 && name.iter().all(is_digit))
 }
 
 /// Accepts and closes connections to this address until another node binds it or the process exits.
-pub(crate) fn turn_away(address: &BindAddr, listener: UnixListener) {
+pub(crate) fn keep_open(address: &BindAddr, listener: UnixListener) {
     let BindAddr::Abstract(name) = address else {
         return;
     };
-    let mut open = open();
-    if open.len() >= ADDRESSES_MAX {
+    let mut lingering = lingering();
+    if lingering.len() >= ADDRESSES_MAX {
         log::warn!(
-            "{ADDRESSES_MAX} nodes of this process have stopped: the last one's address is closed"
+            "closing a stopped node's address: {ADDRESSES_MAX} others are already kept open"
         );
         return;
     }
     match start(listener) {
         Ok(started) => {
-            open.insert(name.clone(), started);
+            lingering.insert(name.clone(), started);
         }
-        Err(error) => log::warn!("the address of a stopped node is closed: {error}"),
+        Err(error) => log::warn!("cannot keep a stopped node's address open: {error}"),
     }
 }
 
-fn start(listener: UnixListener) -> io::Result<Open> {
+fn start(listener: UnixListener) -> io::Result<Lingering> {
     listener.set_nonblocking(false)?;
     let accepting = listener.try_clone()?;
     let thread = named_thread("dq-stopped").spawn(move || {
         for stream in accepting.incoming() {
             match stream {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
-                Err(_) => thread::sleep(PAUSE),
+                Err(_) => thread::sleep(RETRY_DELAY),
                 Ok(_) => {}
             }
         }
     })?;
-    Ok(Open { listener, thread })
+    Ok(Lingering { listener, thread })
 }
 
 /// Closes a lingering address so that another node can bind it.
@@ -82,18 +82,18 @@ pub(crate) fn release(address: &BindAddr) {
     let BindAddr::Abstract(name) = address else {
         return;
     };
-    let found = open().remove(name);
+    let found = lingering().remove(name);
     // The shutdown makes `accept` fail with EINVAL, which stops the thread.
-    if let Some(Open { listener, thread }) = found
+    if let Some(Lingering { listener, thread }) = found
         && SockRef::from(&listener).shutdown(Shutdown::Both).is_ok()
     {
         let _ = thread.join();
     }
 }
 
-fn open() -> MutexGuard<'static, BTreeMap<Vec<u8>, Open>> {
+fn lingering() -> MutexGuard<'static, BTreeMap<Vec<u8>, Lingering>> {
     // Each change is a single step, so a poisoned lock is harmless.
-    OPEN.lock().unwrap_or_else(PoisonError::into_inner)
+    LINGERING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -101,12 +101,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_as_the_kernel_chooses_them_stay_open() {
-        let is_kept =
-            |name: &str| is_like_the_kernels(&BindAddr::Abstract(name.as_bytes().to_vec()));
+    fn only_autobound_names_linger() {
+        let is_kept = |name: &str| looks_autobound(&BindAddr::Abstract(name.as_bytes().to_vec()));
         assert!(is_kept("8b140") && is_kept("00001"));
         assert!(!is_kept("") && !is_kept("dqlite-1") && !is_kept("node1") && !is_kept("8B140"));
-        assert!(!is_like_the_kernels(&BindAddr::Tcp(
+        assert!(!looks_autobound(&BindAddr::Tcp(
             "127.0.0.1:9001".parse().unwrap()
         )));
     }

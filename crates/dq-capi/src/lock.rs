@@ -9,23 +9,23 @@ use std::sync::{Mutex, PoisonError};
 
 /// A mutex that detects reentrant locking.
 #[derive(Debug)]
-pub(crate) struct Exclusive<T> {
+pub(crate) struct CheckedMutex<T> {
     value: Mutex<T>,
     /// The [`this_thread`] value of the holder, or 0. Only the holder can ever read its own value here, so relaxed
     /// ordering is enough.
     holder: AtomicUsize,
 }
 
-impl<T> Exclusive<T> {
-    pub(crate) fn new(value: T) -> Exclusive<T> {
-        Exclusive {
+impl<T> CheckedMutex<T> {
+    pub(crate) fn new(value: T) -> CheckedMutex<T> {
+        CheckedMutex {
             value: Mutex::new(value),
             holder: AtomicUsize::new(0),
         }
     }
 
     /// Runs `f` under the lock. Returns `None` if this thread already holds it.
-    pub(crate) fn with<R>(&self, use_it: impl FnOnce(&mut T) -> R) -> Option<R> {
+    pub(crate) fn with<R>(&self, f: impl FnOnce(&mut T) -> R) -> Option<R> {
         let me = this_thread();
         if self.holder.load(Ordering::Relaxed) == me {
             return None;
@@ -33,8 +33,8 @@ impl<T> Exclusive<T> {
         // The value stays usable after a panic; see the callers.
         let mut value = self.value.lock().unwrap_or_else(PoisonError::into_inner);
         self.holder.store(me, Ordering::Relaxed);
-        let _held = Held(&self.holder);
-        Some(use_it(&mut value))
+        let _held = HolderGuard(&self.holder);
+        Some(f(&mut value))
     }
 
     pub(crate) fn into_inner(self) -> T {
@@ -44,9 +44,9 @@ impl<T> Exclusive<T> {
 }
 
 /// Clears the holder on drop, including during a panic.
-struct Held<'a>(&'a AtomicUsize);
+struct HolderGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Held<'_> {
+impl Drop for HolderGuard<'_> {
     fn drop(&mut self) {
         self.0.store(0, Ordering::Relaxed);
     }
@@ -65,8 +65,8 @@ mod tests {
     use std::thread;
 
     #[test]
-    fn the_thread_that_holds_it_is_refused_and_others_wait() {
-        let counter = Exclusive::new(0);
+    fn lock_excludes_others_and_rejects_reentry() {
+        let counter = CheckedMutex::new(0);
         thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
@@ -85,8 +85,8 @@ mod tests {
     }
 
     #[test]
-    fn it_can_be_had_again_after_a_panic() {
-        let value = Exclusive::new(1);
+    fn lock_survives_a_panic() {
+        let value = CheckedMutex::new(1);
         let panicked = catch_unwind(AssertUnwindSafe(|| value.with(|_| panic!("on purpose"))));
         assert!(panicked.is_err());
         assert_eq!(value.with(|n| *n), Some(1));

@@ -25,7 +25,7 @@ const WORDS: usize = 4;
 /// # Safety
 /// `infos` points to `count` of them.
 pub(crate) unsafe fn read_plain(infos: *const NodeInfo, count: c_int) -> Result<Configuration> {
-    let count = usable(infos.is_null(), count)?;
+    let count = checked_count(infos.is_null(), count)?;
     // SAFETY: guaranteed by the caller.
     let infos = unsafe { std::slice::from_raw_parts(infos, count) };
     let mut servers = Vec::new();
@@ -46,14 +46,16 @@ pub(crate) unsafe fn read_plain(infos: *const NodeInfo, count: c_int) -> Result<
 /// # Safety
 /// `infos` points to `count` consecutive elements.
 pub(crate) unsafe fn read_extended(infos: *const u64, count: c_int) -> Result<Configuration> {
-    let count = usable(infos.is_null(), count)?;
+    let count = checked_count(infos.is_null(), count)?;
     let mut at = infos;
     let mut servers = Vec::new();
     for _ in 0..count {
         // SAFETY: an element begins here, and its first word is its size.
         let size = usize::try_from(unsafe { at.read() }).unwrap_or(0);
         if size % 8 != 0 || !(WORDS * 8..=4096).contains(&size) {
-            return Err(misuse(format!("{size} is no size of dqlite_node_info_ext")));
+            return Err(misuse(format!(
+                "{size} is not a valid size for dqlite_node_info_ext"
+            )));
         }
         // SAFETY: the element is as large as its size field says.
         let words = unsafe { std::slice::from_raw_parts(at, size / 8) };
@@ -61,7 +63,8 @@ pub(crate) unsafe fn read_extended(infos: *const u64, count: c_int) -> Result<Co
             return Err(misuse("dqlite_node_info_ext has unknown fields"));
         }
         let role = words[3];
-        let role = Role::from_wire(role).ok_or_else(|| misuse(format!("{role} is no role")))?;
+        let role =
+            Role::from_wire(role).ok_or_else(|| misuse(format!("{role} is not a valid role")))?;
         let address = usize::try_from(words[2]).unwrap_or(0) as *const c_char;
         servers.push(Server {
             id: words[1],
@@ -75,10 +78,10 @@ pub(crate) unsafe fn read_extended(infos: *const u64, count: c_int) -> Result<Co
     check(servers)
 }
 
-fn usable(is_null: bool, count: c_int) -> Result<usize> {
+fn checked_count(is_null: bool, count: c_int) -> Result<usize> {
     match usize::try_from(count) {
         Ok(count) if count > 0 && !is_null => Ok(count),
-        _ => Err(misuse("a cluster has at least one member")),
+        _ => Err(misuse("the member list is empty or NULL")),
     }
 }
 
@@ -107,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn larger_structures_are_read_by_their_own_size() {
+    fn larger_structs_use_their_own_size() {
         let (one, two) = (c"10.0.0.1:9000", c"10.0.0.2:9000");
         let words = [
             [40, 1, one.as_ptr() as u64, 0, 0],
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_of_twins_or_without_voters_is_refused() {
+    fn duplicates_and_no_voters_are_rejected() {
         let (one, two) = (c"a".as_ptr() as u64, c"b".as_ptr() as u64);
         for words in [
             [32, 1, one, 0, 32, 1, two, 0],

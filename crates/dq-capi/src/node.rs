@@ -131,9 +131,9 @@ impl NodeObject {
     }
 
     pub(crate) fn bind(&mut self, text: &str) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         let wanted = address::parse(text)
-            .ok_or_else(|| error(format!("'{text}' is not an address to listen on")))?;
+            .ok_or_else(|| error(format!("'{text}' is not a valid bind address")))?;
         // Release the old socket first, in case the same address is bound again.
         self.bind = None;
         linger::release(&wanted);
@@ -144,12 +144,12 @@ impl NodeObject {
             (BindAddr::Tcp(wanted), _) if wanted.port() != 0 => text.to_owned(),
             _ => addr.to_string(),
         };
-        let text = CString::new(shown).map_err(|_| error("an address holds a NUL"))?;
+        let text = CString::new(shown).map_err(|_| error("the address contains a NUL"))?;
         self.bind = Some(Bound {
             addr,
             text,
             // Never for `@`: if the kernel picks the name now, nobody else depends on it.
-            outlives_node: linger::is_like_the_kernels(&wanted),
+            outlives_node: linger::looks_autobound(&wanted),
             socket: Some(socket),
         });
         Ok(())
@@ -161,7 +161,7 @@ impl NodeObject {
     }
 
     pub(crate) fn set_dialer(&mut self, dialer: Option<Dialer>) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         // A stopped node no longer dials, and `destroy` must still wait for calls to its old function.
         if matches!(self.state, State::New) {
             self.dialer = dialer.map(Arc::new);
@@ -171,15 +171,17 @@ impl NodeObject {
 
     pub(crate) fn set_latency_ns(&mut self, ns: u64) -> Result<()> {
         if ns > LATENCY_MS_MAX * 1_000_000 {
-            return Err(misuse("a network latency is an hour at most"));
+            return Err(misuse("the network latency must be at most an hour"));
         }
         self.set_latency_ms(ns / 1_000_000)
     }
 
     pub(crate) fn set_latency_ms(&mut self, ms: u64) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         if ms == 0 || ms > LATENCY_MS_MAX {
-            return Err(misuse("a network latency is from 1 ms to an hour"));
+            return Err(misuse(
+                "the network latency must be between 1 ms and an hour",
+            ));
         }
         self.latency_ms = Some(ms);
         Ok(())
@@ -195,13 +197,13 @@ impl NodeObject {
 
     /// Sets the weight that DESCRIBE reports until a client changes it.
     pub(crate) fn set_weight(&mut self, weight: u64) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.weight = weight;
         Ok(())
     }
 
     pub(crate) fn set_extension(&mut self, extension: Option<Extension>) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.extension = extension;
         Ok(())
     }
@@ -212,10 +214,10 @@ impl NodeObject {
         trailing: u32,
         dynamic: bool,
     ) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         if trailing < TRAILING_MIN || trailing < threshold {
             return Err(misuse(
-                "trailing entries are at least 4 and at least the threshold",
+                "the number of trailing entries must be at least 4 and at least the threshold",
             ));
         }
         self.snapshots = (threshold.into(), trailing.into());
@@ -225,9 +227,11 @@ impl NodeObject {
 
     /// Only validates the size: segments are always written in whole file system blocks.
     pub(crate) fn set_block_size(&mut self, size: usize) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         if !size.is_power_of_two() || !(512..=262_144).contains(&size) {
-            return Err(error("a block size is a power of two from 512 to 262144"));
+            return Err(error(
+                "the block size must be a power of two from 512 to 262144",
+            ));
         }
         Ok(())
     }
@@ -235,7 +239,7 @@ impl NodeObject {
     /// Does nothing: databases are always in memory, and the replicated and stored data are the
     /// same in either mode.
     pub(crate) fn enable_disk_mode(&mut self) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         log::warn!(
             "node {}: disk mode is not supported, databases stay in memory",
             self.id
@@ -286,7 +290,7 @@ impl NodeObject {
     pub(crate) fn start(&mut self) -> Result<()> {
         match self.state {
             State::New => {}
-            State::Running(_) => return Err(misuse("the node runs already")),
+            State::Running(_) => return Err(misuse("the node is already running")),
             State::Stopped => return Err(misuse("a stopped node cannot be started again")),
         }
         trace::begin();
@@ -347,17 +351,17 @@ impl NodeObject {
     /// Prepares a handover. It is slow, so the caller runs it after releasing the node's lock.
     pub(crate) fn handover(&self) -> Result<Handover> {
         let State::Running(_) = &self.state else {
-            return Err(misuse("the node does not run"));
+            return Err(misuse("the node is not running"));
         };
         Ok(Handover {
-            dialer: self.dialing(),
+            dialer: self.effective_dialer(),
             id: self.id,
             address: self.address.clone(),
         })
     }
 
     /// Returns the dialer for connections to other nodes.
-    pub(crate) fn dialing(&self) -> Box<dyn Dial> {
+    pub(crate) fn effective_dialer(&self) -> Box<dyn Dial> {
         match &self.dialer {
             Some(dialer) => Box::new(SharedDialer(Arc::clone(dialer))),
             None => Box::new(PlainDialer),
@@ -366,7 +370,7 @@ impl NodeObject {
 
     pub(crate) fn stop(&mut self) -> Result<()> {
         let State::Running(_) = &self.state else {
-            return Err(misuse("the node does not run"));
+            return Err(misuse("the node is not running"));
         };
         let State::Running(node) = std::mem::replace(&mut self.state, State::Stopped) else {
             return Ok(());
@@ -381,13 +385,13 @@ impl NodeObject {
             && bound.outlives_node
             && self.dialer.is_some()
         {
-            linger::turn_away(&bound.addr, socket);
+            linger::keep_open(&bound.addr, socket);
         }
         Ok(())
     }
 
     /// Stops the node if it is running, and waits for calls to the application's connect function to return.
-    pub(crate) fn end(mut self) {
+    pub(crate) fn destroy(mut self) {
         if let State::Running(_) = &self.state
             && let Err(failure) = self.stop()
         {
@@ -401,7 +405,7 @@ impl NodeObject {
 
     /// Forces a configuration onto the directory.
     pub(crate) fn recover(&mut self, configuration: &Configuration) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         trace::begin();
         let dir = DataDir::open(&self.dir).map_err(|why| match why {
             OpenError::Locked => error(why.to_string()),
@@ -417,7 +421,7 @@ impl NodeObject {
 
     /// Returns the index and term of the last entry in the directory.
     pub(crate) fn last_entry(&self) -> Result<(u64, u64)> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         let disk = DataDir::look(&self.dir).map_err(|why| error(format!("io: {why}")))?;
         dq_raft::log::data_dir::last_entry(&disk, &self.recover_options())
             .map_err(|why| error(format!("io: {why}")))
@@ -436,9 +440,9 @@ impl NodeObject {
         !matches!(self.state, State::New)
     }
 
-    fn must_not_run(&self) -> Result<()> {
+    fn ensure_not_running(&self) -> Result<()> {
         match self.state {
-            State::Running(_) => Err(misuse("the node runs")),
+            State::Running(_) => Err(misuse("not allowed while the node is running")),
             State::New | State::Stopped => Ok(()),
         }
     }

@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_the_same_as_those_of_c_dqlite() {
+    fn ids_match_c_dqlite() {
         assert_eq!(node_id(b"1", 0), 0x2dc1_7185_8c31_55be);
         assert_eq!(
             node_id(b"127.0.0.1:9001", 1_700_000_000_000_000_000),

@@ -11,18 +11,18 @@ use crate::code::{Result, misuse};
 
 /// The ID of the process that an object is bound to, or 0.
 #[derive(Debug, Default)]
-pub(crate) struct Home(AtomicU32);
+pub(crate) struct Owner(AtomicU32);
 
-impl Home {
+impl Owner {
     /// Returns whether this process may use the object.
-    pub(crate) fn is_here(&self) -> bool {
+    pub(crate) fn is_this_process(&self) -> bool {
         let id = self.0.load(Ordering::Relaxed);
         id == 0 || id == process::id()
     }
 
     /// Fails in a forked child.
     pub(crate) fn check(&self) -> Result<()> {
-        if self.is_here() {
+        if self.is_this_process() {
             return Ok(());
         }
         let id = self.0.load(Ordering::Relaxed);

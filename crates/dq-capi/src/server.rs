@@ -36,13 +36,13 @@ use crate::node::{NodeObject, wall_nanos};
 use crate::node_id;
 
 /// Interval between refreshes of the member list.
-const REFRESH: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Delay between attempts while there is no leader.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How long a new server tries to join before its start fails.
-const JOIN: Duration = Duration::from_secs(5);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct ServerObject {
@@ -97,31 +97,31 @@ impl ServerObject {
     }
 
     pub(crate) fn set_address(&mut self, address: String) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.address = Some(address);
         Ok(())
     }
 
     pub(crate) fn set_bootstrap(&mut self, on: bool) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.bootstrap = on;
         Ok(())
     }
 
     pub(crate) fn add_to_join(&mut self, addresses: Vec<String>) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.join.extend(addresses);
         Ok(())
     }
 
     pub(crate) fn set_bind(&mut self, address: String) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.bind = Some(address);
         Ok(())
     }
 
     pub(crate) fn set_connect(&mut self, function: ConnectFn, arg: *mut c_void) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.connect = Some(Connect { function, arg });
         Ok(())
     }
@@ -132,12 +132,14 @@ impl ServerObject {
     }
 
     pub(crate) fn start(&mut self) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         let store = FileStore::new(self.dir.join("node-store"));
         let mut members = store.get().map_err(|why| error(why.to_string()))?;
         let found = read_info(&self.dir)?;
         if found.is_none() && (!members.is_empty() || (self.bootstrap && !self.join.is_empty())) {
-            return Err(error("a new server has no list of members"));
+            return Err(error(
+                "a new server must not have a node-store, or both bootstrap and join",
+            ));
         }
         let info = match &found {
             Some(info) => info.clone(),
@@ -152,13 +154,13 @@ impl ServerObject {
         self.id.store(info.id, Ordering::Relaxed);
 
         let joins = info.id != BOOTSTRAP_ID && members.is_empty();
-        let made = (|| {
+        let result = (|| {
             if found.is_none() {
                 write_info(&self.dir, &info)
                     .map_err(|why| error(format!("cannot write server-info: {why}")))?;
             }
             if joins {
-                members = join(&*node.dialing(), &info, &self.join)?;
+                members = join(&*node.effective_dialer(), &info, &self.join)?;
             } else if members.is_empty() {
                 members = vec![Member {
                     id: info.id,
@@ -170,13 +172,13 @@ impl ServerObject {
                 .set(&members)
                 .map_err(|why| error(format!("cannot write node-store: {why}")))
         })();
-        if let Err(failure) = made {
+        if let Err(failure) = result {
             // Report why the start failed, even if stopping fails too.
             let _ = node.stop();
             self.stopped.push(node);
             return Err(failure);
         }
-        let refresher = Refresher::start(node.dialing(), store, info);
+        let refresher = Refresher::start(node.effective_dialer(), store, info);
         self.running = Some(Running { node, refresher });
         Ok(())
     }
@@ -184,13 +186,13 @@ impl ServerObject {
     pub(crate) fn handover(&self) -> Result<Handover> {
         match &self.running {
             Some(running) => running.node.handover(),
-            None => Err(misuse("the server does not run")),
+            None => Err(misuse("the server is not running")),
         }
     }
 
     pub(crate) fn stop(&mut self) -> Result<()> {
         let Some(mut running) = self.running.take() else {
-            return Err(misuse("the server does not run"));
+            return Err(misuse("the server is not running"));
         };
         running.refresher.stop();
         let result = running.node.stop();
@@ -199,7 +201,7 @@ impl ServerObject {
     }
 
     /// Stops the server if it is running, and waits for calls to the application's connect function to return.
-    pub(crate) fn end(mut self) {
+    pub(crate) fn destroy(mut self) {
         if self.running.is_some()
             && let Err(failure) = self.stop()
         {
@@ -207,7 +209,7 @@ impl ServerObject {
             log::error!("server {id}: {}", failure.message);
         }
         for node in self.stopped {
-            node.end();
+            node.destroy();
         }
     }
 
@@ -229,9 +231,9 @@ impl ServerObject {
         self.running.is_some() || !self.stopped.is_empty()
     }
 
-    fn must_not_run(&self) -> Result<()> {
+    fn ensure_not_running(&self) -> Result<()> {
         match self.running {
-            Some(_) => Err(misuse("the server runs")),
+            Some(_) => Err(misuse("not allowed while the server is running")),
             None => Ok(()),
         }
     }
@@ -239,14 +241,14 @@ impl ServerObject {
 
 /// Joins the cluster through one of these addresses. Returns its members.
 fn join(dialer: &dyn Dial, info: &Info, contacts: &[String]) -> Result<Vec<Member>> {
-    let deadline = Instant::now() + JOIN;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
     loop {
         match fetch(dialer, info, contacts, true) {
             Ok(members) => return Ok(members),
-            Err(why) if Instant::now() + RETRY > deadline => {
+            Err(why) if Instant::now() + RETRY_DELAY > deadline => {
                 return Err(error(format!("cannot join: {why}")));
             }
-            Err(_) => thread::sleep(RETRY),
+            Err(_) => thread::sleep(RETRY_DELAY),
         }
     }
 }
@@ -289,11 +291,11 @@ impl Refresher {
                 pause = match refresh(&*dialer, &store, &info, add, &allowed) {
                     Ok(()) => {
                         add = false;
-                        REFRESH
+                        REFRESH_INTERVAL
                     }
                     Err(why) => {
-                        log::debug!("server {}: list of members: {why}", info.id);
-                        RETRY
+                        log::debug!("server {}: cannot refresh the member list: {why}", info.id);
+                        RETRY_DELAY
                     }
                 };
             }
@@ -320,12 +322,12 @@ fn refresh(
     add: bool,
     may_write: &Mutex<bool>,
 ) -> std::result::Result<(), client::Error> {
-    let known = store.get().map_err(|why| why.to_string())?;
+    let known = store.get().map_err(client::Error::Store)?;
     let contacts: Vec<String> = known.into_iter().map(|member| member.address).collect();
     let members = fetch(dialer, info, &contacts, add)?;
     let may_write = may_write.lock().unwrap_or_else(PoisonError::into_inner);
     if *may_write {
-        store.set(&members).map_err(|why| why.to_string())?;
+        store.set(&members).map_err(client::Error::Store)?;
     }
     Ok(())
 }
@@ -339,7 +341,7 @@ fn read_info(dir: &Path) -> Result<Option<Info>> {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(why) => return Err(error(format!("cannot read {INFO}: {why}"))),
     };
-    let info = parse_info(&text).ok_or_else(|| error(format!("{INFO} is damaged")))?;
+    let info = parse_info(&text).ok_or_else(|| error(format!("{INFO} is corrupt")))?;
     Ok(Some(info))
 }
 
@@ -371,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn server_info_is_read_as_it_is_written() {
+    fn server_info_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read_info(dir.path()).unwrap(), None);
         let info = Info {
@@ -385,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_server_info_is_refused() {
+    fn corrupt_server_info_is_rejected() {
         for text in [
             "v1\n",
             "v2\na\n1\n",

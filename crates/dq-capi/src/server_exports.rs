@@ -10,16 +10,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::code::{ERROR, MISUSE, OK, Result, misuse};
 use crate::dial::ConnectFn;
 use crate::exports::{functions, path, text};
-use crate::lock::Exclusive;
-use crate::owner::Home;
+use crate::lock::CheckedMutex;
+use crate::owner::Owner;
 use crate::server::ServerObject;
 
 /// The object behind `struct dqlite_server`.
 #[derive(Debug)]
 pub struct DqliteServer {
-    object: Exclusive<ServerObject>,
+    object: CheckedMutex<ServerObject>,
     id: Arc<AtomicU64>,
-    home: Home,
+    owner: Owner,
 }
 
 /// Creates a server without starting it.
@@ -38,8 +38,8 @@ pub unsafe extern "C" fn dqlite_server_create(
             let object = ServerObject::new(dir);
             let server = Box::new(DqliteServer {
                 id: object.id(),
-                object: Exclusive::new(object),
-                home: Home::default(),
+                object: CheckedMutex::new(object),
+                owner: Owner::default(),
             });
             (Box::into_raw(server), OK)
         }
@@ -54,13 +54,13 @@ pub unsafe extern "C" fn dqlite_server_create(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_destroy(server: *mut DqliteServer) {
     // SAFETY: NULL or a server.
-    if unsafe { server.as_ref() }.is_none_or(|server| !server.home.is_here()) {
+    if unsafe { server.as_ref() }.is_none_or(|server| !server.owner.is_this_process()) {
         return;
     }
     // SAFETY: it came from dqlite_server_create and is not used again.
     let server = unsafe { Box::from_raw(server) };
     let _ = catch_unwind(AssertUnwindSafe(|| {
-        server.object.into_inner().end();
+        server.object.into_inner().destroy();
     }));
 }
 
@@ -144,7 +144,7 @@ pub unsafe extern "C" fn dqlite_server_handover(server: *mut DqliteServer) -> c_
     let code = unsafe { call(server, prepare) };
     match handover {
         // Runs without the lock, because the application's connect function may call back into this server.
-        Some(handover) => answer(|| handover.run()),
+        Some(handover) => catch_errors(|| handover.run()),
         None => code,
     }
 }
@@ -161,20 +161,24 @@ unsafe fn call(
     let Some(server) = (unsafe { server.as_ref() }) else {
         return MISUSE;
     };
-    answer(|| {
-        server.home.check()?;
+    catch_errors(|| {
+        server.owner.check()?;
         let done = server.object.with(|object| {
-            server.home.bind(true);
+            server.owner.bind(true);
             let done = method(object);
-            server.home.bind(object.has_started());
+            server.owner.bind(object.has_started());
             done
         });
-        done.unwrap_or_else(|| Err(misuse("it is in a call on this thread already")))
+        done.unwrap_or_else(|| {
+            Err(misuse(
+                "reentrant call: this thread is already in a call on the server",
+            ))
+        })
     })
 }
 
 /// Runs `run`, converting an error or a panic into a code.
-fn answer(run: impl FnOnce() -> Result<()>) -> c_int {
+fn catch_errors(run: impl FnOnce() -> Result<()>) -> c_int {
     match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(())) => OK,
         Ok(Err(failure)) => {

@@ -29,21 +29,21 @@ struct Sink {
     /// The [`LevelFilter`]s for stderr: one for Raft's records and one for all others.
     raft: AtomicUsize,
     rest: AtomicUsize,
-    function: RwLock<Option<Function>>,
+    function: RwLock<Option<Callback>>,
 }
 
 /// The application's log callback.
 #[derive(Clone, Copy)]
-struct Function {
+struct Callback {
     call: LogFn,
     arg: *mut c_void,
     level: LevelFilter,
 }
 
 // SAFETY: the header says that the function is called from any thread with this argument.
-unsafe impl Send for Function {}
+unsafe impl Send for Callback {}
 // SAFETY: as above; it is only read.
-unsafe impl Sync for Function {}
+unsafe impl Sync for Callback {}
 
 static SINK: Sink = Sink {
     raft: AtomicUsize::new(0),
@@ -80,7 +80,7 @@ pub(crate) fn set_function(call: Option<LogFn>, arg: *mut c_void, level: c_int) 
         (_, 4) => LevelFilter::Error,
         _ => return false,
     };
-    let function = call.map(|call| Function { call, arg, level });
+    let function = call.map(|call| Callback { call, arg, level });
     *SINK
         .function
         .write()
@@ -112,7 +112,7 @@ fn level_of(value: Option<&str>) -> LevelFilter {
 }
 
 impl Sink {
-    fn function(&self) -> RwLockReadGuard<'_, Option<Function>> {
+    fn function(&self) -> RwLockReadGuard<'_, Option<Callback>> {
         // The value is replaced in a single step, so a poisoned lock is harmless.
         self.function.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -146,7 +146,7 @@ impl Log for Sink {
         if let Some(function) = *function
             && record.level() <= function.level
         {
-            hand_over(function, record);
+            invoke_callback(function, record);
         }
     }
 
@@ -154,7 +154,7 @@ impl Log for Sink {
 }
 
 /// Passes a record to the application's callback.
-fn hand_over(function: Function, record: &Record<'_>) {
+fn invoke_callback(function: Callback, record: &Record<'_>) {
     let level = match record.level() {
         Level::Error => 4,
         Level::Warn => 3,
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_environments_numbers_are_levels() {
+    fn trace_variable_maps_to_levels() {
         assert_eq!(level_of(Some("0")), LevelFilter::Off);
         assert_eq!(level_of(Some("1")), LevelFilter::Trace);
         assert_eq!(level_of(Some("3")), LevelFilter::Warn);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_dates_of_the_calendar() {
+    fn utc_formats_calendar_dates() {
         assert_eq!(utc(0), "1970-01-01T00:00:00");
         assert_eq!(utc(951_782_399), "2000-02-28T23:59:59");
         assert_eq!(utc(951_782_400), "2000-02-29T00:00:00");

@@ -13,12 +13,12 @@ use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, ServerName, Unix
 use rustls::server::NoServerSessionStorage;
 use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
 
-use crate::expiry::{Expiry, Watch};
+use crate::expiry::{Expiry, ExpiryTracker};
 use crate::explain::explain;
-use crate::verify::Trust;
+use crate::verify::Verifier;
 
 /// Minimum interval between checks for changed files.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A certificate, its private key and the trusted CAs.
 ///
@@ -36,12 +36,12 @@ struct Shared {
 struct State {
     loaded: Arc<Loaded>,
     /// The state of the files when `loaded` was read.
-    stamp: Stamp,
+    fingerprint: Fingerprint,
     /// The state of the files that a warning was last logged for. They are still retried, because a certificate may
     /// become valid later.
-    refused: Option<Stamp>,
-    looked: Instant,
-    expiry: Watch,
+    refused: Option<Fingerprint>,
+    checked_at: Instant,
+    expiry: ExpiryTracker,
 }
 
 #[derive(Clone)]
@@ -55,17 +55,17 @@ struct Files {
 
 /// The inode and ctime of each file, or `None` if it is missing. Size and mtime are not enough, because packages and
 /// container images can give a new file the same ones as the old.
-type Stamp = [Option<(u64, i64, i64)>; 3];
+type Fingerprint = [Option<(u64, i64, i64)>; 3];
 
 /// The parsed files.
 struct Loaded {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
-    trust: Arc<Trust>,
+    verifier: Arc<Verifier>,
     /// When the certificate expires, and the CAs too if they are in a separate file.
     expiries: Vec<Expiry>,
     /// Why our own CAs reject this certificate as a node certificate, if they do.
-    unvouched: Option<String>,
+    rejection: Option<String>,
 }
 
 /// Why the certificates cannot be used.
@@ -98,7 +98,7 @@ impl TlsConfig {
     /// `name` is not a DNS name, or the files have changed and cannot be used.
     pub fn node_name(&self, name: &str) -> Result<TlsConfig, TlsError> {
         let dns_name = DnsName::try_from(name.to_owned())
-            .map_err(|error| TlsError(format!("name of nodes {name:?}: {error}")))?;
+            .map_err(|error| TlsError(format!("invalid node name {name:?}: {error}")))?;
         TlsConfig::load(Files {
             node_name: Some(ServerName::DnsName(dns_name)),
             ..self.0.files.clone()
@@ -107,14 +107,14 @@ impl TlsConfig {
 
     fn load(files: Files) -> Result<TlsConfig, TlsError> {
         // Take the fingerprint first, so that a change during loading is noticed at the next check.
-        let stamp = files.stamp();
+        let fingerprint = files.fingerprint();
         let loaded = Arc::new(files.load()?);
         let state = State {
-            expiry: Watch::new(loaded.expiries.clone()),
+            expiry: ExpiryTracker::new(loaded.expiries.clone()),
             loaded,
-            stamp,
+            fingerprint,
             refused: None,
-            looked: Instant::now(),
+            checked_at: Instant::now(),
         };
         Ok(TlsConfig(Arc::new(Shared {
             files,
@@ -128,9 +128,9 @@ impl TlsConfig {
     /// # Errors
     /// The certificate is from another CA, has expired, or lacks the required usage.
     pub fn check_node(&self) -> Result<(), TlsError> {
-        match &self.loaded().unvouched {
+        match &self.loaded().rejection {
             None => Ok(()),
-            Some(why) => Err(self.0.files.unvouched(why)),
+            Some(why) => Err(self.0.files.rejection_error(why)),
         }
     }
 
@@ -141,7 +141,7 @@ impl TlsConfig {
     /// The certificate is for clients only, or lacks the name.
     pub fn check_peer_node(&self, connection: &CommonState) -> Result<(), TlsError> {
         let chain = connection.peer_certificates().unwrap_or_default();
-        self.trust()
+        self.verifier()
             .check_node(chain, UnixTime::now())
             .map_err(|error| TlsError(format!("not a node: {}", explain(&error))))
     }
@@ -160,14 +160,14 @@ impl TlsConfig {
     /// kept.
     pub fn reload(&self) {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let stamp = self.0.files.stamp();
+        let fingerprint = self.0.files.fingerprint();
         state.refused = None;
-        state.read(&self.0.files, stamp);
-        state.looked = Instant::now();
+        state.read(&self.0.files, fingerprint);
+        state.checked_at = Instant::now();
     }
 
-    pub(crate) fn trust(&self) -> Arc<Trust> {
-        Arc::clone(&self.loaded().trust)
+    pub(crate) fn verifier(&self) -> Arc<Verifier> {
+        Arc::clone(&self.loaded().verifier)
     }
 
     /// Returns when the certificates in each file expire.
@@ -186,57 +186,57 @@ impl TlsConfig {
     /// Locks the state, first checking the files if a check is due.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.looked.elapsed() >= LOOK {
-            let stamp = self.0.files.stamp();
-            if stamp != state.stamp {
-                state.read(&self.0.files, stamp);
+        if state.checked_at.elapsed() >= CHECK_INTERVAL {
+            let fingerprint = self.0.files.fingerprint();
+            if fingerprint != state.fingerprint {
+                state.read(&self.0.files, fingerprint);
             }
             for warning in state.expiry.warnings(SystemTime::now()) {
                 log::warn!("{warning}");
             }
-            state.looked = Instant::now();
+            state.checked_at = Instant::now();
         }
         state
     }
 }
 
 impl State {
-    fn read(&mut self, files: &Files, stamp: Stamp) {
-        let usable = files.load().and_then(|new| match &new.unvouched {
-            Some(why) if self.loaded.unvouched.is_none() => Err(files.unvouched(why)),
+    fn read(&mut self, files: &Files, fingerprint: Fingerprint) {
+        let usable = files.load().and_then(|new| match &new.rejection {
+            Some(why) if self.loaded.rejection.is_none() => Err(files.rejection_error(why)),
             _ => Ok(new),
         });
         match usable {
             Ok(loaded) => {
                 log::info!("{}: read again", files.certificate.display());
-                self.expiry = Watch::new(loaded.expiries.clone());
+                self.expiry = ExpiryTracker::new(loaded.expiries.clone());
                 self.loaded = Arc::new(loaded);
-                self.stamp = stamp;
+                self.fingerprint = fingerprint;
                 self.refused = None;
             }
             Err(error) => {
-                if self.refused != Some(stamp) {
+                if self.refused != Some(fingerprint) {
                     log::warn!(
                         "cannot use the new certificates, the old ones stay in use: {error}"
                     );
                 }
-                self.refused = Some(stamp);
+                self.refused = Some(fingerprint);
             }
         }
     }
 }
 
 impl Files {
-    fn stamp(&self) -> Stamp {
+    fn fingerprint(&self) -> Fingerprint {
         [&self.certificate, &self.key, &self.authorities].map(|path| {
             let file = path.metadata().ok()?;
             Some((file.ino(), file.ctime(), file.ctime_nsec()))
         })
     }
 
-    fn unvouched(&self, why: &str) -> TlsError {
+    fn rejection_error(&self, why: &str) -> TlsError {
         TlsError(format!(
-            "{}: the authorities in {} do not vouch for it: {why}",
+            "{}: not accepted as a node certificate by the authorities in {}: {why}",
             self.certificate.display(),
             self.authorities.display()
         ))
@@ -253,47 +253,47 @@ impl Files {
         let expiries = expiries.into_iter();
         let expiries = expiries.filter_map(|(file, certificates)| Expiry::of(file, certificates));
         let expiries = expiries.collect();
-        let of_certificate = |error| at(&self.certificate, &explain(&error));
-        let of_authorities = |error| at(&self.authorities, &explain(&error));
+        let certificate_error = |error| at(&self.certificate, &explain(&error));
+        let authorities_error = |error| at(&self.authorities, &explain(&error));
 
         let mut roots = RootCertStore::empty();
         for authority in &trusted {
-            roots.add(authority.clone()).map_err(of_authorities)?;
+            roots.add(authority.clone()).map_err(authorities_error)?;
         }
         let provider = Arc::new(ring::default_provider());
         if let Err(error) = provider.key_provider.load_private_key(key.clone_key()) {
             return Err(at(&self.key, &explain(&error)));
         }
-        let trust = Trust::new(roots, trusted, &chain, self.node_name.clone(), &provider)
+        let verifier = Verifier::new(roots, trusted, &chain, self.node_name.clone(), &provider)
             .map_err(|error| at(&self.certificate, &error))?;
-        let trust = Arc::new(trust);
-        let unvouched = trust
-            .vouches_for(&chain, UnixTime::now())
+        let verifier = Arc::new(verifier);
+        let rejection = verifier
+            .check_own(&chain, UnixTime::now())
             .err()
             .map(|error| explain(&error));
 
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
-            .map_err(of_certificate)?
-            .with_client_cert_verifier(Arc::clone(&trust) as _)
+            .map_err(certificate_error)?
+            .with_client_cert_verifier(Arc::clone(&verifier) as _)
             .with_single_cert(chain.clone(), key.clone_key())
-            .map_err(of_certificate)?;
+            .map_err(certificate_error)?;
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         let mut client = ClientConfig::builder_with_provider(provider as Arc<CryptoProvider>)
             .with_safe_default_protocol_versions()
-            .map_err(of_certificate)?
+            .map_err(certificate_error)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::clone(&trust) as _)
+            .with_custom_certificate_verifier(Arc::clone(&verifier) as _)
             .with_client_auth_cert(chain, key)
-            .map_err(of_certificate)?;
+            .map_err(certificate_error)?;
         client.resumption = Resumption::disabled();
         Ok(Loaded {
             expiries,
             server: Arc::new(server),
             client: Arc::new(client),
-            trust,
-            unvouched,
+            verifier,
+            rejection,
         })
     }
 }
@@ -323,7 +323,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let is_encrypted = || bytes.windows(label.len()).any(|part| part == label);
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| match error {
         pem::Error::NoItemsFound if is_encrypted() => {
-            let why = "the key is encrypted: it has to be stored without a passphrase";
+            let why = "the key is encrypted: store it without a passphrase";
             at(path, &why)
         }
         pem::Error::NoItemsFound => at(path, &"holds no private key (in PEM)"),
@@ -384,7 +384,7 @@ pub(crate) mod tests {
     }
 
     #[track_caller]
-    fn is_renewed(tls: &TlsConfig, old: &Arc<ServerConfig>) {
+    fn wait_for_reload(tls: &TlsConfig, old: &Arc<ServerConfig>) {
         let deadline = Instant::now() + Duration::from_secs(60);
         while Arc::ptr_eq(old, &tls.server()) {
             assert!(
@@ -396,7 +396,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_file_with_the_size_and_date_of_the_old_one_is_read() {
+    fn reload_detects_file_with_same_size_and_mtime() {
         // Reproducible builds of images and packages give every file the same date.
         let dir = tempfile::tempdir().expect("a directory");
         let date = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
@@ -404,11 +404,11 @@ pub(crate) mod tests {
         let tls = load(dir.path());
         let old = tls.server();
         renew(dir.path(), date, date);
-        is_renewed(&tls, &old);
+        wait_for_reload(&tls, &old);
     }
 
     #[test]
-    fn a_certificate_that_comes_too_early_is_used_once_it_is_valid() {
+    fn reload_retries_certificate_that_is_not_yet_valid() {
         // The CA's clock may be ahead of ours.
         let dir = tempfile::tempdir().expect("a directory");
         let now = SystemTime::now();
@@ -418,6 +418,6 @@ pub(crate) mod tests {
         renew(dir.path(), SystemTime::now() + Duration::from_secs(3), now);
         tls.reload();
         assert!(Arc::ptr_eq(&old, &tls.server()), "it is not valid yet");
-        is_renewed(&tls, &old);
+        wait_for_reload(&tls, &old);
     }
 }

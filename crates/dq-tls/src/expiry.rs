@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
 /// A warning is logged when the number of days left drops below each of these.
-const WARNINGS: [u64; 3] = [30, 7, 1];
+const WARNING_DAYS: [u64; 3] = [30, 7, 1];
 
 const DAY: u64 = 24 * 60 * 60;
 
@@ -25,7 +25,7 @@ pub struct Expiry {
 
 /// Tracks the expiry of each file and the last threshold that was warned about.
 #[derive(Debug)]
-pub(crate) struct Watch(Vec<(Expiry, Option<u64>)>);
+pub(crate) struct ExpiryTracker(Vec<(Expiry, Option<u64>)>);
 
 impl Expiry {
     /// Returns the earliest expiry of these certificates, which were read from `file`.
@@ -55,10 +55,10 @@ fn not_after(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
     }
 }
 
-impl Watch {
+impl ExpiryTracker {
     /// Starts tracking these files, with no warnings given yet.
-    pub(crate) fn new(expiries: Vec<Expiry>) -> Watch {
-        Watch(expiries.into_iter().map(|expiry| (expiry, None)).collect())
+    pub(crate) fn new(expiries: Vec<Expiry>) -> ExpiryTracker {
+        ExpiryTracker(expiries.into_iter().map(|expiry| (expiry, None)).collect())
     }
 
     pub(crate) fn expiries(&self) -> Vec<Expiry> {
@@ -73,7 +73,7 @@ impl Watch {
             // Threshold 0 stands for an expired certificate.
             let limit = match left {
                 None => Some(0),
-                Some(left) => WARNINGS.into_iter().rev().find(|limit| left < *limit),
+                Some(left) => WARNING_DAYS.into_iter().rev().find(|limit| left < *limit),
             };
             if let Some(limit) = limit
                 && warned.is_none_or(|before| limit < before)
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_certificate_of_a_file_counts() {
+    fn expiry_is_the_earliest_in_the_file() {
         let file = Path::new("ca.crt");
         let expiry = Expiry::of(file, &[certificate(2041), certificate(2040)]);
         let expiry = expiry.expect("it has dates");
@@ -120,15 +120,15 @@ mod tests {
     }
 
     #[test]
-    fn each_warning_is_given_once() {
+    fn warnings_are_given_once() {
         let at = UNIX_EPOCH + Duration::from_secs(100 * DAY);
-        let mut watch = Watch::new(vec![Expiry {
+        let mut tracker = ExpiryTracker::new(vec![Expiry {
             file: PathBuf::from("node.crt"),
             at,
         }]);
         let mut texts = Vec::new();
         for hour in 0..101 * 24 {
-            texts.extend(watch.warnings(UNIX_EPOCH + Duration::from_secs(hour * 3600)));
+            texts.extend(tracker.warnings(UNIX_EPOCH + Duration::from_secs(hour * 3600)));
         }
         for (text, part) in [
             "expires in 29 days",

@@ -8,13 +8,13 @@ use rustls::{AlertDescription, CertificateError, Error, InconsistentKeys};
 pub fn explain(error: &Error) -> String {
     match error {
         Error::InvalidMessage(_) => {
-            format!("invalid TLS data received: the other side may talk without TLS ({error})")
+            format!("invalid TLS data received: the other side may not be using TLS ({error})")
         }
-        Error::NoCertificatesPresented => "the other side shows no certificate".to_owned(),
+        Error::NoCertificatesPresented => "the other side presented no certificate".to_owned(),
         Error::InvalidCertificate(why) => certificate(why, error),
         Error::AlertReceived(alert) => received(*alert, error),
         Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-            "the key is not that of the certificate".to_owned()
+            "the private key does not match the certificate".to_owned()
         }
         _ => error.to_string(),
     }
@@ -30,13 +30,14 @@ fn certificate(why: &CertificateError, error: &Error) -> String {
             "its certificate is not valid now: it has expired".to_owned()
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "its certificate is not valid now, but later: compare the clocks".to_owned()
+            "its certificate is not valid now: its validity starts in the future; check the clocks"
+                .to_owned()
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
             format!("its certificate is for another name ({error})")
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            format!("its certificate is not for this purpose ({error})")
+            format!("its certificate does not allow this key usage ({error})")
         }
         _ => error.to_string(),
     }
@@ -55,10 +56,10 @@ fn received(alert: AlertDescription, error: &Error) -> String {
             format!("the other side finds our certificate expired ({error})")
         }
         AlertDescription::CertificateRequired => {
-            format!("the other side wants a certificate ({error})")
+            format!("the other side requires a certificate ({error})")
         }
         AlertDescription::ProtocolVersion | AlertDescription::HandshakeFailure => {
-            format!("no version or cipher in common with the other side ({error})")
+            format!("no TLS version or cipher suite in common with the other side ({error})")
         }
         _ => error.to_string(),
     }

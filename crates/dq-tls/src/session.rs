@@ -11,10 +11,10 @@ use crate::config::TlsConfig;
 use crate::explain::io_error;
 
 /// Maximum plaintext size of a TLS record, in bytes.
-const RECORD: usize = 16 * 1024;
+const RECORD_SIZE_MAX: usize = 16 * 1024;
 
 /// Bytes of ciphertext that are read at a time.
-const READ: usize = 16 * 1024;
+const READ_SIZE: usize = 16 * 1024;
 
 /// An established TLS connection. One thread may read while another writes.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub struct Session(Mutex<Inner>);
 struct Inner {
     connection: ClientConnection,
     /// Received bytes that have not been decrypted yet. rustls accepts no more input while it has unread plaintext.
-    cipher: Vec<u8>,
+    ciphertext: Vec<u8>,
 }
 
 impl TlsConfig {
@@ -44,7 +44,7 @@ impl TlsConfig {
     ) -> io::Result<Session> {
         let deadline = Instant::now() + timeout;
         let named = ServerName::try_from(host(address).to_owned());
-        let name = match (named, self.trust().own_name()) {
+        let name = match (named, self.verifier().own_name()) {
             (Ok(name), _) => name,
             (Err(_), Some(own)) => own.clone(),
             (Err(error), None) => return Err(io::Error::other(format!("{address}: {error}"))),
@@ -58,27 +58,27 @@ impl TlsConfig {
             }
             limit(left)?;
             if connection.wants_write() {
-                write_out(&mut connection, &mut stream)?;
+                flush_tls(&mut connection, &mut stream)?;
             } else {
                 let count = connection.read_tls(&mut stream)?;
-                digest(&mut connection, &mut stream)?;
+                process_packets(&mut connection, &mut stream)?;
                 if count == 0 {
                     return Err(io::Error::new(
                         io::ErrorKind::UnexpectedEof,
-                        "closed in the middle of the TLS handshake; does the other side talk TLS?",
+                        "connection closed during the TLS handshake; does the other side use TLS?",
                     ));
                 }
             }
         }
         Ok(Session(Mutex::new(Inner {
             connection,
-            cipher: Vec::new(),
+            ciphertext: Vec::new(),
         })))
     }
 }
 
 /// Sends the pending ciphertext.
-fn write_out(connection: &mut ClientConnection, stream: &mut dyn Write) -> io::Result<()> {
+fn flush_tls(connection: &mut ClientConnection, stream: &mut dyn Write) -> io::Result<()> {
     while connection.wants_write() {
         match connection.write_tls(stream) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -91,11 +91,11 @@ fn write_out(connection: &mut ClientConnection, stream: &mut dyn Write) -> io::R
 }
 
 /// Decrypts received bytes. If they are invalid, sends the peer an alert.
-fn digest(connection: &mut ClientConnection, stream: &mut dyn Write) -> io::Result<()> {
+fn process_packets(connection: &mut ClientConnection, stream: &mut dyn Write) -> io::Result<()> {
     match connection.process_new_packets() {
         Ok(_) => Ok(()),
         Err(error) => {
-            let _ = write_out(connection, stream);
+            let _ = flush_tls(connection, stream);
             Err(io_error(&error))
         }
     }
@@ -105,7 +105,10 @@ impl Session {
     /// Returns the underlying connection, for non-blocking use. Must be called before the first read.
     pub fn into_inner(self) -> ClientConnection {
         let inner = self.0.into_inner().unwrap_or_else(PoisonError::into_inner);
-        debug_assert!(inner.cipher.is_empty(), "a session that was read from");
+        debug_assert!(
+            inner.ciphertext.is_empty(),
+            "into_inner was called after a read"
+        );
         inner.connection
     }
 
@@ -131,29 +134,32 @@ impl Session {
     pub fn read(&self, mut stream: impl Read + Write, into: &mut [u8]) -> io::Result<usize> {
         loop {
             let mut inner = self.lock();
-            let Inner { connection, cipher } = &mut *inner;
+            let Inner {
+                connection,
+                ciphertext,
+            } = &mut *inner;
             match connection.reader().read(into) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(0),
                 other => return other,
             }
-            if !cipher.is_empty() {
-                let taken = connection.read_tls(&mut &cipher[..])?;
-                cipher.drain(..taken);
-                digest(connection, &mut stream)?;
-                write_out(connection, &mut stream)?;
+            if !ciphertext.is_empty() {
+                let taken = connection.read_tls(&mut &ciphertext[..])?;
+                ciphertext.drain(..taken);
+                process_packets(connection, &mut stream)?;
+                flush_tls(connection, &mut stream)?;
                 continue;
             }
             // Block without the lock, so that other threads can write meanwhile.
             drop(inner);
-            let mut bytes = [0; READ];
+            let mut bytes = [0; READ_SIZE];
             let count = stream.read(&mut bytes)?;
             let mut inner = self.lock();
             if count == 0 {
                 // An empty read tells rustls about EOF, so that it can check for `close_notify`.
                 inner.connection.read_tls(&mut io::empty())?;
             }
-            inner.cipher.extend_from_slice(&bytes[..count]);
+            inner.ciphertext.extend_from_slice(&bytes[..count]);
         }
     }
 
@@ -163,11 +169,11 @@ impl Session {
     /// An I/O error on the socket.
     pub fn write(&self, mut stream: impl Write, bytes: &[u8]) -> io::Result<usize> {
         let connection = &mut self.lock().connection;
-        write_out(connection, &mut stream)?;
+        flush_tls(connection, &mut stream)?;
         let count = connection
             .writer()
-            .write(&bytes[..bytes.len().min(RECORD)])?;
-        write_out(connection, &mut stream)?;
+            .write(&bytes[..bytes.len().min(RECORD_SIZE_MAX)])?;
+        flush_tls(connection, &mut stream)?;
         Ok(count)
     }
 
@@ -181,13 +187,13 @@ impl Session {
             return Ok(());
         }
         connection.send_close_notify();
-        write_out(connection, &mut stream)
+        flush_tls(connection, &mut stream)
     }
 
     /// Returns whether there is unread data or an unread end of stream.
     pub fn has_unread(&self) -> bool {
         let mut inner = self.lock();
-        let nothing = inner.cipher.is_empty()
+        let nothing = inner.ciphertext.is_empty()
             && inner.connection.process_new_packets().is_ok_and(|state| {
                 state.plaintext_bytes_to_read() == 0 && !state.peer_has_closed()
             });
@@ -234,33 +240,33 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_written_does_not_arrive_with_the_end() {
+    fn close_does_not_flush_a_failed_write() {
         let dir = tempfile::tempdir().expect("a directory");
         renew(dir.path(), UNIX_EPOCH, UNIX_EPOCH);
         let tls = load(dir.path());
 
-        let (near, far) = UnixStream::pair().expect("a pair");
+        let (client_socket, server_socket) = UnixStream::pair().expect("a pair");
         let accepted = ServerConnection::new(tls.server()).expect("a connection");
         let server = thread::spawn(move || {
             let mut received = Vec::new();
             // The stream may end without `close_notify`.
-            let _ = StreamOwned::new(accepted, far).read_to_end(&mut received);
+            let _ = StreamOwned::new(accepted, server_socket).read_to_end(&mut received);
             received
         });
-        let patience = Duration::from_secs(60);
-        let session = tls.connect("a.example:1", &near, |_| Ok(()), patience);
+        let timeout = Duration::from_secs(60);
+        let session = tls.connect("a.example:1", &client_socket, |_| Ok(()), timeout);
         let session = session.expect("connected");
-        assert_eq!(session.write(&near, b"first").expect("written"), 5);
+        assert_eq!(session.write(&client_socket, b"first").expect("written"), 5);
         session
             .write(Full, b"second")
-            .expect_err("there is no room");
-        session.close(&near).expect("closed");
-        drop(near);
+            .expect_err("the socket buffer is full");
+        session.close(&client_socket).expect("closed");
+        drop(client_socket);
         assert_eq!(server.join().expect("no panic"), b"first");
     }
 
     #[test]
-    fn the_host_is_what_is_before_the_port() {
+    fn host_strips_the_port() {
         for (address, expected) in [
             ("10.0.0.1:9000", "10.0.0.1"),
             ("[::1]:9000", "::1"),

@@ -11,6 +11,7 @@
 //! to `clientAuth` is not a node certificate. If a CA sets no usages, a DNS name that only nodes have can be required
 //! as well. A CA's own certificate is not restricted, since it can sign others anyway.
 
+use std::fmt;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -20,7 +21,7 @@ use rustls::client::{
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{ParsedCertificate, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
     SignatureScheme,
@@ -28,7 +29,7 @@ use rustls::{
 
 /// Verifies client and server certificates.
 #[derive(Debug)]
-pub(crate) struct Trust {
+pub(crate) struct Verifier {
     servers: Arc<WebPkiServerVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
@@ -40,7 +41,25 @@ pub(crate) struct Trust {
     provider: Arc<CryptoProvider>,
 }
 
-impl Trust {
+/// Why a [`Verifier`] cannot be built.
+#[derive(Debug)]
+pub(crate) enum SetupError {
+    EmptyChain,
+    Certificate(webpki::Error),
+    Builder(VerifierBuilderError),
+}
+
+impl fmt::Display for SetupError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SetupError::EmptyChain => f.write_str("holds no certificate"),
+            SetupError::Certificate(error) => write!(f, "{error}"),
+            SetupError::Builder(error) => write!(f, "{error}"),
+        }
+    }
+}
+
+impl Verifier {
     /// Creates a verifier for an endpoint that presents `chain` and trusts the CAs in `trusted`, from which `roots` was
     /// built.
     pub(crate) fn new(
@@ -49,22 +68,22 @@ impl Trust {
         chain: &[CertificateDer<'static>],
         node_name: Option<ServerName<'static>>,
         provider: &Arc<CryptoProvider>,
-    ) -> Result<Trust, String> {
+    ) -> Result<Verifier, SetupError> {
         let roots = Arc::new(roots);
-        let own = chain.first().ok_or("holds no certificate")?;
-        let own = webpki::EndEntityCert::try_from(own).map_err(|error| error.to_string())?;
+        let own = chain.first().ok_or(SetupError::EmptyChain)?;
+        let own = webpki::EndEntityCert::try_from(own).map_err(SetupError::Certificate)?;
         let own_name = own
             .valid_dns_names()
             .find_map(|name| ServerName::try_from(name.to_owned()).ok());
         let servers =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider))
                 .build()
-                .map_err(|error| error.to_string())?;
+                .map_err(SetupError::Builder)?;
         let clients =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider))
                 .build()
-                .map_err(|error| error.to_string())?;
-        Ok(Trust {
+                .map_err(SetupError::Builder)?;
+        Ok(Verifier {
             servers,
             clients,
             roots,
@@ -81,13 +100,13 @@ impl Trust {
     }
 
     /// Checks that peers with the same CAs would accept this certificate from both a client and a node, at any address.
-    pub(crate) fn vouches_for(
+    pub(crate) fn check_own(
         &self,
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let (own, between) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-        self.verify_client_cert(own, between, now)?;
+        let (own, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        self.verify_client_cert(own, intermediates, now)?;
         self.check_node(chain, now)
     }
 
@@ -97,11 +116,17 @@ impl Trust {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let (own, between) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        let (own, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
         let algorithms = self.provider.signature_verification_algorithms.all;
         let parsed = ParsedCertificate::try_from(own)?;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, between, now, algorithms)
-            .or_else(|error| self.unless_trusted(own, error))?;
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &self.roots,
+            intermediates,
+            now,
+            algorithms,
+        )
+        .or_else(|error| self.allow_trusted_ca(own, error))?;
         match &self.node_name {
             Some(name) => verify_server_name(&parsed, name),
             None => Ok(()),
@@ -110,7 +135,7 @@ impl Trust {
 
     /// Suppresses the error that a CA certificate was used as an end entity, if that certificate is itself in the CA
     /// file. webpki raises this error only after the dates have been checked.
-    fn unless_trusted(&self, cert: &CertificateDer<'_>, error: Error) -> Result<(), Error> {
+    fn allow_trusted_ca(&self, cert: &CertificateDer<'_>, error: Error) -> Result<(), Error> {
         let is_authority = match &error {
             Error::InvalidCertificate(CertificateError::Other(other)) => matches!(
                 other.0.downcast_ref::<webpki::Error>(),
@@ -128,20 +153,20 @@ impl Trust {
     fn verify_for(
         &self,
         cert: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), Error> {
         let servers = &self.servers;
-        if let Err(error) = servers.verify_server_cert(cert, between, name, &[], now) {
-            self.unless_trusted(cert, error)?;
+        if let Err(error) = servers.verify_server_cert(cert, intermediates, name, &[], now) {
+            self.allow_trusted_ca(cert, error)?;
             verify_server_name(&ParsedCertificate::try_from(cert)?, name)?;
         }
         Ok(())
     }
 }
 
-fn is_other_name(error: &Error) -> bool {
+fn is_name_mismatch(error: &Error) -> bool {
     matches!(
         error,
         Error::InvalidCertificate(
@@ -151,7 +176,7 @@ fn is_other_name(error: &Error) -> bool {
 }
 
 /// Implements the signature methods, which both traits share, by delegating to one of the verifiers.
-macro_rules! signatures_by {
+macro_rules! delegate_signatures {
     ($verifier:ident) => {
         fn verify_tls12_signature(
             &self,
@@ -177,20 +202,23 @@ macro_rules! signatures_by {
     };
 }
 
-impl ServerCertVerifier for Trust {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         cert: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match (self.verify_for(cert, between, name, now), &self.own_name) {
+        match (
+            self.verify_for(cert, intermediates, name, now),
+            &self.own_name,
+        ) {
             (Ok(()), _) => {}
-            (Err(error), Some(own)) if is_other_name(&error) => {
+            (Err(error), Some(own)) if is_name_mismatch(&error) => {
                 // If that fails too, report the error for the dialled name.
-                self.verify_for(cert, between, own, now)
+                self.verify_for(cert, intermediates, own, now)
                     .map_err(|_| error)?;
             }
             (Err(error), _) => return Err(error),
@@ -198,10 +226,10 @@ impl ServerCertVerifier for Trust {
         Ok(ServerCertVerified::assertion())
     }
 
-    signatures_by!(servers);
+    delegate_signatures!(servers);
 }
 
-impl ClientCertVerifier for Trust {
+impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.clients.root_hint_subjects()
     }
@@ -209,19 +237,19 @@ impl ClientCertVerifier for Trust {
     fn verify_client_cert(
         &self,
         cert: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.clients.verify_client_cert(cert, between, now) {
+        match self.clients.verify_client_cert(cert, intermediates, now) {
             Ok(verified) => Ok(verified),
             Err(error) => {
-                self.unless_trusted(cert, error)?;
+                self.allow_trusted_ca(cert, error)?;
                 Ok(ClientCertVerified::assertion())
             }
         }
     }
 
-    signatures_by!(clients);
+    delegate_signatures!(clients);
 }
 
 #[cfg(test)]
@@ -262,49 +290,49 @@ mod tests {
         }
 
         /// Returns the verifier of a node whose certificate is `own`.
-        fn trust(&self, own: &CertificateDer<'static>, node_name: Option<&str>) -> Trust {
+        fn verifier(&self, own: &CertificateDer<'static>, node_name: Option<&str>) -> Verifier {
             let mut roots = RootCertStore::empty();
             roots.add(self.certificate.clone()).expect("an authority");
             let node_name =
                 node_name.map(|name| ServerName::try_from(name.to_owned()).expect("a name"));
             let provider = Arc::new(ring::default_provider());
             let trusted = vec![self.certificate.clone()];
-            Trust::new(roots, trusted, slice::from_ref(own), node_name, &provider).expect("good")
+            Verifier::new(roots, trusted, slice::from_ref(own), node_name, &provider).expect("good")
         }
     }
 
     #[test]
-    fn a_certificate_limited_to_clients_is_not_a_nodes() {
+    fn node_check_rejects_client_only_certificate() {
         let authority = Authority::new();
         let own = authority.issue("a.example", &[]);
-        let trust = authority.trust(&own, None);
+        let verifier = authority.verifier(&own, None);
         for (usages, is_node) in [
             (&[][..], true),
             (&[ServerAuth, ClientAuth], true),
             (&[ClientAuth], false),
         ] {
             let certificate = authority.issue("b.example", usages);
-            let client = trust.verify_client_cert(&certificate, &[], UnixTime::now());
+            let client = verifier.verify_client_cert(&certificate, &[], UnixTime::now());
             assert!(client.is_ok(), "{client:?}");
-            let node = trust.check_node(&[certificate], UnixTime::now());
+            let node = verifier.check_node(&[certificate], UnixTime::now());
             assert_eq!(node.is_ok(), is_node, "{usages:?}: {node:?}");
         }
         // A single self-signed certificate shared by all nodes.
-        let shared = authority.trust(&authority.certificate, None);
+        let shared = authority.verifier(&authority.certificate, None);
         shared
-            .vouches_for(slice::from_ref(&authority.certificate), UnixTime::now())
+            .check_own(slice::from_ref(&authority.certificate), UnixTime::now())
             .expect("a node's");
     }
 
     #[test]
-    fn a_certificate_without_the_name_of_nodes_is_not_a_nodes() {
+    fn node_check_requires_the_node_name() {
         let authority = Authority::new();
         let own = authority.issue("node.example", &[]);
-        let trust = authority.trust(&own, Some("node.example"));
+        let verifier = authority.verifier(&own, Some("node.example"));
         let now = UnixTime::now();
-        trust.vouches_for(&[own], now).expect("a node's");
+        verifier.check_own(&[own], now).expect("a node's");
         let other = authority.issue("other.example", &[]);
-        assert!(trust.verify_client_cert(&other, &[], now).is_ok());
-        assert!(trust.check_node(&[other], now).is_err());
+        assert!(verifier.verify_client_cert(&other, &[], now).is_ok());
+        assert!(verifier.check_node(&[other], now).is_err());
     }
 }

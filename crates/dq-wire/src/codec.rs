@@ -148,9 +148,9 @@ impl<'a> Reader<'a> {
     /// remaining input, before the caller allocates for it.
     pub(crate) fn count(&mut self, size_min: usize) -> Result<usize, DecodeError> {
         let count = self.u64()?;
-        let room = (self.remaining() / size_min) as u64;
-        if count > room {
-            let more = (count - room).saturating_mul(size_min as u64);
+        let capacity = (self.remaining() / size_min) as u64;
+        if count > capacity {
+            let more = (count - capacity).saturating_mul(size_min as u64);
             let more = usize::try_from(more).unwrap_or(usize::MAX);
             return Err(DecodeError::Incomplete { more });
         }
@@ -323,7 +323,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_text_that_fills_its_words_takes_one_more_for_the_nul() {
+    fn text_of_whole_words_needs_another_for_nul() {
         let mut out = Vec::new();
         put_text(&mut out, b"12345678");
         assert_eq!(out, b"12345678\0\0\0\0\0\0\0\0");
@@ -331,28 +331,28 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_empty_text_is_one_zero_word() {
+    fn empty_text_is_one_zero_word() {
         let mut out = Vec::new();
         put_text(&mut out, b"");
         assert_eq!(out, [0; 8]);
     }
 
     #[test]
-    fn a_text_is_written_up_to_its_first_nul() {
+    fn text_is_truncated_at_nul() {
         let mut out = Vec::new();
         put_text(&mut out, b"a\0b");
         assert_eq!(out, b"a\0\0\0\0\0\0\0");
     }
 
     #[test]
-    fn a_text_without_nul_is_incomplete_and_not_consumed() {
+    fn text_without_nul_is_incomplete() {
         let mut reader = Reader::new(b"abcdefgh");
         assert_eq!(reader.text(), Err(DecodeError::Incomplete { more: 1 }));
         assert_eq!(reader.offset(), 0);
     }
 
     #[test]
-    fn blob_padding_is_zero_and_an_empty_blob_is_its_length_only() {
+    fn blob_is_zero_padded() {
         let mut out = Vec::new();
         put_blob(&mut out, &[1, 2, 3]);
         put_blob(&mut out, &[]);
@@ -361,7 +361,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn blob_lengths_that_would_wrap_are_malformed() {
+    fn blob_length_overflow_is_malformed() {
         for len in [u64::MAX, u64::MAX - 6, u64::MAX - 7, 1 << 63] {
             let mut bytes = len.to_le_bytes().to_vec();
             bytes.extend_from_slice(&[0; 16]);
@@ -372,7 +372,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_blob_longer_than_the_input_says_how_much_is_missing() {
+    fn truncated_blob_reports_missing_bytes() {
         let mut bytes = 100u64.to_le_bytes().to_vec();
         bytes.extend_from_slice(&[0; 8]);
         assert_eq!(
@@ -383,7 +383,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn everything_put_is_read_back(
+        fn primitives_round_trip(
             a: u8, b: u16, c: u32, d: u64, e: i64, f: u64,
             text in proptest::collection::vec(1u8.., 0..40),
             blob: Vec<u8>,

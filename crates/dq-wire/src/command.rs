@@ -201,7 +201,7 @@ pub fn encode_frames_header(
     tx_id: u64,
     page_numbers: impl IntoIterator<Item = u32, IntoIter: ExactSizeIterator>,
 ) -> Vec<u8> {
-    encode_head(FRAMES, name, tx_id, (0, true), page_numbers)
+    encode_pages_header(FRAMES, name, tx_id, (0, true), page_numbers)
 }
 
 /// Like [`encode_frames_header`], for a PIECE command. `number` is the index of the chunk, from 0.
@@ -214,13 +214,13 @@ pub fn encode_piece_header(
     (number, last): (u32, bool),
     page_numbers: impl IntoIterator<Item = u32, IntoIter: ExactSizeIterator>,
 ) -> Vec<u8> {
-    encode_head(PIECE, name, tx_id, (number, last), page_numbers)
+    encode_pages_header(PIECE, name, tx_id, (number, last), page_numbers)
 }
 
 /// Returns an UNDO command.
 pub fn encode_undo(tx_id: u64) -> Vec<u8> {
     let mut out = Vec::with_capacity(2 * WORD);
-    put_head(&mut out, UNDO);
+    put_command_header(&mut out, UNDO);
     put_u64(&mut out, tx_id);
     out
 }
@@ -230,7 +230,7 @@ pub fn begins_piece(bytes: &[u8]) -> bool {
     bytes.starts_with(&[VERSION, PIECE])
 }
 
-fn encode_head(
+fn encode_pages_header(
     kind: u8,
     name: &[u8],
     tx_id: u64,
@@ -240,7 +240,7 @@ fn encode_head(
     let page_numbers = page_numbers.into_iter();
     let count = u32::try_from(page_numbers.len()).expect("an entry has fewer than 2^32 pages");
     let mut out = Vec::with_capacity(48 + name.len() + page_numbers.len() * WORD);
-    put_head(&mut out, kind);
+    put_command_header(&mut out, kind);
     put_text(&mut out, name);
     put_u64(&mut out, tx_id);
     put_u32(&mut out, truncate);
@@ -255,7 +255,7 @@ fn encode_head(
     out
 }
 
-fn put_head(out: &mut Vec<u8>, kind: u8) {
+fn put_command_header(out: &mut Vec<u8>, kind: u8) {
     put_u8(out, VERSION);
     put_u8(out, kind);
     put_zeros(out, 6);
@@ -277,12 +277,12 @@ mod tests {
 
     fn head(kind: u8) -> Vec<u8> {
         let mut out = Vec::new();
-        put_head(&mut out, kind);
+        put_command_header(&mut out, kind);
         out
     }
 
     #[test]
-    fn the_header_of_frames_is_laid_out_as_documented() {
+    fn frames_header_matches_the_spec() {
         let bytes = encode_frames_header(b"test.db", 0, [3]);
         let mut want = head(2);
         want.extend_from_slice(b"test.db\0");
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_of_old_logs_are_decoded() {
+    fn legacy_commands_are_decoded() {
         for (kind, rest, want) in [
             (1, b"a\0\0\0\0\0\0\0", Command::Open { name: b"a" }),
             (3, &[9, 0, 0, 0, 0, 0, 0, 0], Command::Undo { tx_id: 9 }),
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_applied_is_malformed() {
+    fn invalid_fields_are_malformed() {
         let good = frames(b"db", 0, &[(1, 7)]);
         let malformed = |at: usize, byte: u8| {
             let mut bytes = good.clone();
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_says_its_number_and_whether_it_is_the_last() {
+    fn piece_round_trips() {
         for (number, last) in [(0, false), (7, false), (u32::MAX, true)] {
             let mut bytes = encode_piece_header(b"db", 9, (number, last), [2]);
             assert!(begins_piece(&bytes));
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn without_pages_any_page_size_will_do() {
+    fn page_size_is_ignored_without_pages() {
         let mut bytes = frames(b"db", 0, &[]);
         bytes[16 + 16 + 5] = 0;
         let Ok(Command::Frames(frames)) = Command::decode(&bytes) else {
@@ -357,7 +357,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_round_trip_and_truncated_ones_are_refused(
+        fn frames_round_trip_and_reject_truncation(
             name in proptest::collection::vec(1u8.., 0..20),
             tx_id: u64,
             pages in proptest::collection::vec((1u32..=PAGE_NUMBER_MAX, any::<u8>()), 0..4),

@@ -117,9 +117,9 @@ impl Configuration {
             return Err(r.malformed("configuration version", 1));
         }
         let count = r.u64()?;
-        let room = (r.remaining() / Configuration::SERVER_SIZE_MIN) as u64;
-        if count > room {
-            let more = (count - room).saturating_mul(Configuration::SERVER_SIZE_MIN as u64);
+        let capacity = (r.remaining() / Configuration::SERVER_SIZE_MIN) as u64;
+        if count > capacity {
+            let more = (count - capacity).saturating_mul(Configuration::SERVER_SIZE_MIN as u64);
             // Part of the next server may already be present.
             let more = usize::try_from(more).unwrap_or(usize::MAX);
             let begun = r.remaining() % Configuration::SERVER_SIZE_MIN;
@@ -224,7 +224,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_two_numberings_of_roles_differ_and_both_convert_back() {
+    fn role_numberings_differ_and_round_trip() {
         let codes = |role: Role| (role.to_wire(), role.to_raft());
         assert_eq!(codes(Role::Voter), (0, 1));
         assert_eq!(codes(Role::Standby), (1, 0));
@@ -238,7 +238,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn garbage_in_the_last_padding_is_ignored() {
+    fn padding_garbage_is_ignored() {
         let mut bytes = encoded(&[(1, "1", Role::Voter)]);
         assert_eq!(bytes.len(), 24);
         let clean = Configuration::decode(&bytes);
@@ -248,7 +248,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn duplicates_and_impossible_servers_are_malformed() {
+    fn invalid_servers_are_malformed() {
         let malformed = |bytes: &[u8]| malformed_field(Configuration::decode(bytes));
         let twice = encoded(&[(1, "a", Role::Voter), (1, "b", Role::Spare)]);
         assert_eq!(malformed(&twice), "server id");
@@ -266,7 +266,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_count_that_cannot_be_there_is_refused_before_room_is_made() {
+    fn oversized_count_is_rejected_before_allocating() {
         let mut bytes = encoded(&[(1, "a", Role::Voter)]);
         bytes[1..9].fill(0xff);
         assert!(is_incomplete(Configuration::decode(&bytes)));
@@ -274,7 +274,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn a_configuration_decodes_to_what_was_encoded(configuration in any_configuration()) {
+        fn configuration_round_trips(configuration in any_configuration()) {
             let mut out = Vec::new();
             configuration.encode(&mut out);
             prop_assert_eq!(out.len() % WORD, 0);

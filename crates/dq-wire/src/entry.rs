@@ -146,7 +146,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn terms_kinds_and_sizes_that_cannot_be_are_malformed() {
+    fn invalid_entry_headers_are_malformed() {
         let decode = |bytes: &[u8]| decode_batch_header(&mut Reader::new(bytes), 10);
         let want = vec![entry(1, EntryKind::Command, 8)];
         assert_eq!(
@@ -165,7 +165,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn more_entries_than_allowed_are_malformed_before_room_is_made() {
+    fn oversized_count_is_rejected_before_allocating() {
         let bytes = u64::MAX.to_le_bytes();
         assert_eq!(
             decode_batch_header(&mut Reader::new(&bytes), 10),
@@ -179,13 +179,13 @@ pub(crate) mod tests {
 
     #[test]
     #[should_panic(expected = "entries are whole words")]
-    fn an_entry_that_would_hurt_a_peer_is_never_encoded() {
+    fn unaligned_entry_is_never_encoded() {
         encode_batch_header(&mut Vec::new(), &[entry(1, EntryKind::Command, 7)]);
     }
 
     proptest! {
         #[test]
-        fn a_batch_header_decodes_to_what_was_encoded(entries in any_entries()) {
+        fn batch_header_round_trips(entries in any_entries()) {
             let mut out = Vec::new();
             encode_batch_header(&mut out, &entries);
             prop_assert_eq!(out.len(), batch_header_size(entries.len()));

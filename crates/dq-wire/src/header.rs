@@ -220,7 +220,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_header_cut_short_asks_for_the_rest() {
+    fn truncated_header_is_incomplete() {
         assert_eq!(
             Header::decode(&[1, 0, 0, 0, 0]),
             Err(DecodeError::Incomplete { more: 3 })
@@ -228,20 +228,20 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_word_count_does_not_overflow() {
+    fn largest_word_count_does_not_overflow() {
         let header = Header::new(u32::MAX, 0, 0);
         assert_eq!(header.body_size(), 0x7_ffff_fff8);
         assert!(header.checked_body_size(BODY_SIZE_HARD_MAX).is_err());
     }
 
     #[test]
-    fn an_empty_body_is_refused() {
+    fn empty_body_is_rejected() {
         let header = Header::new(0, 0, 0);
         assert!(header.checked_body_size(BODY_SIZE_HARD_MAX).is_err());
     }
 
     #[test]
-    fn a_body_of_exactly_the_limit_is_accepted() {
+    fn body_at_the_limit_is_accepted() {
         let header = Header::new(2, 0, 0);
         assert_eq!(header.checked_body_size(16), Ok(16));
         assert!(header.checked_body_size(15).is_err());
@@ -249,7 +249,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_header_decodes_to_what_was_encoded(words: u32, kind: u8, schema: u8, extra: u16) {
+        fn header_round_trips(words: u32, kind: u8, schema: u8, extra: u16) {
             let header = Header { words, kind, schema, extra };
             prop_assert_eq!(Header::decode(&header.encode()), Ok(header));
         }

@@ -8,15 +8,15 @@
 //! let mut sent = PROTOCOL_V1.to_le_bytes().to_vec();
 //! Request::Leader.encode(&mut sent);
 //!
-//! // The server takes the first word, a header, and as many bytes as it says.
+//! // The server reads the protocol word, a header, and the body that it announces.
 //! let (header, body) = sent[8..].split_at(Header::SIZE);
 //! let header = Header::decode(header)?;
 //! assert_eq!(header.checked_body_size(1 << 20)?, body.len());
 //! assert_eq!(Request::decode(&header, body), Ok(Request::Leader));
 //!
-//! let mut answer = Vec::new();
-//! Response::Server { id: 1, address: b"10.0.0.1:9000" }.encode(&mut answer);
-//! # let (header, body) = answer.split_at(Header::SIZE);
+//! let mut response = Vec::new();
+//! Response::Server { id: 1, address: b"10.0.0.1:9000" }.encode(&mut response);
+//! # let (header, body) = response.split_at(Header::SIZE);
 //! # let header = Header::decode(header)?;
 //! # assert_eq!(
 //! #     Response::decode(&header, body)?,

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_later_releases_are_skipped() {
+    fn unknown_fields_are_skipped() {
         let report = report("no majority".to_owned());
         let mut bytes = report.write();
         // Field 1000 with the number 7, and field 1001 with three bytes.
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_refused() {
+    fn invalid_reports_are_rejected() {
         // A truncated string, invalid UTF-8, a number in place of a string, and finally an oversized report.
         for bytes in [&[0x12, 9, b'a'][..], &[0x12, 1, 0xff], &[0x10, 1]] {
             assert!(NodeReport::read(bytes).is_err(), "{bytes:?}");

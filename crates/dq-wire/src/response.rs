@@ -378,26 +378,26 @@ fn put_file(out: &mut Vec<u8>, file: &File<'_>) {
 /// Encodes a FILES response without the file contents. Returns one chunk per file: send each chunk followed by that
 /// file's bytes. Returns `None` if the body would exceed `max` bytes or a size is not a multiple of 8.
 pub fn encode_files(files: &[FileHead<'_>], max: u64) -> Option<Vec<Vec<u8>>> {
-    let mut pieces = vec![Vec::new(); files.len().max(1)];
-    put_u64(&mut pieces[0], files.len() as u64);
+    let mut chunks = vec![Vec::new(); files.len().max(1)];
+    put_u64(&mut chunks[0], files.len() as u64);
     let mut size = 0u64;
-    for (piece, file) in pieces.iter_mut().zip(files) {
+    for (chunk, file) in chunks.iter_mut().zip(files) {
         if !file.size.is_multiple_of(WORD as u64) {
             return None;
         }
-        put_text(piece, file.name);
-        put_u64(piece, file.size);
+        put_text(chunk, file.name);
+        put_u64(chunk, file.size);
         size = size.checked_add(file.size)?;
     }
-    let size = pieces
+    let size = chunks
         .iter()
         .try_fold(size, |size, p| size.checked_add(p.len() as u64))?;
     let words = u32::try_from(size / WORD as u64)
         .ok()
         .filter(|_| size <= max)?;
     let header = Header::new(words, response_type::FILES, 0);
-    pieces[0].splice(..0, header.encode());
-    Some(pieces)
+    chunks[0].splice(..0, header.encode());
+    Some(chunks)
 }
 
 #[cfg(test)]

@@ -132,7 +132,7 @@ impl RowsEncoder {
     /// # Panics
     /// If the row is already complete.
     pub fn put_value(&mut self, value: ValueRef<'_>) {
-        assert_ne!(self.missing, 0, "the row has room for a value");
+        assert_ne!(self.missing, 0, "the row is already complete");
         self.missing -= 1;
         value.encode(&mut self.out);
     }
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_result_without_columns_is_two_words() {
+    fn result_without_columns_is_two_words() {
         let message = RowsEncoder::begin(Vec::new(), []).finish(RowsEnd::Done);
         assert_eq!(Header::decode(&message).unwrap().body_size(), 16);
         assert_eq!(all_rows(&message[8..]), Ok((vec![], Some(RowsEnd::Done))));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_are_packed_low_half_first() {
+    fn codes_are_packed_low_nibble_first() {
         for (row, byte) in [
             ([ValueRef::UnixTime(5), ValueRef::Boolean(1)], 0xb9),
             (
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_have_the_sizes_that_the_original_sends() {
+    fn batch_sizes_match_c_dqlite() {
         // One integer per row in a column with a short name: 16 bytes each, 24 without rows.
         for (count, body) in [(253, 4072), (254, 4088), (255, 4104), (0, 24)] {
             let mut rows = RowsEncoder::begin(Vec::new(), names(1));
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_goes_to_the_end_of_the_buffer_and_can_be_taken_back() {
+    fn discard_restores_the_buffer() {
         let mut rows = RowsEncoder::begin(b"before".to_vec(), names(1));
         rows.push_row(&[ValueRef::Null]);
         assert_eq!(rows.len(), 8 + 16 + 16);
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_of_columns_that_cannot_be_there_is_refused() {
+    fn oversized_column_count_is_rejected() {
         for count in [2, u64::MAX / 8, u64::MAX] {
             let mut body = count.to_le_bytes().to_vec();
             body.extend_from_slice(&[0; 8]);
@@ -358,12 +358,12 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_without_columns_has_nothing_but_an_end() {
+    fn batch_without_columns_has_no_rows() {
         assert_eq!(all_rows(&[0; 16]), Err(malformed_at("end of rows", 8)));
     }
 
     #[test]
-    fn a_code_without_a_meaning_is_malformed() {
+    fn unknown_type_code_is_malformed() {
         let mut rows = RowsEncoder::begin(Vec::new(), names(1));
         rows.push_row(&[ValueRef::Integer(1)]);
         let mut message = rows.finish(RowsEnd::Done);
@@ -378,7 +378,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_round_trip_and_truncated_ones_are_refused(
+        fn rows_round_trip_and_reject_truncation(
             columns in 1usize..20,
             values in proptest::collection::vec(any_value(), 0..60),
             part: bool,

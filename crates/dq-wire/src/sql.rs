@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lexemes_end_where_sqlite_ends_them() {
+    fn lexemes_match_sqlite() {
         for (text, want) in [
             ("a$b $c;", &["a$b", " ", "$", "c", ";"][..]),
             ("\u{feff}größe", &["\u{feff}", "größe"]),
@@ -90,7 +90,7 @@ mod tests {
             ("/*", &["/", "*"]),
             ("/* a\0*/ b", &["/* a"]),
         ] {
-            let found = lexemes(text.as_bytes()).map(|(_, place)| &text[place]);
+            let found = lexemes(text.as_bytes()).map(|(_, range)| &text[range]);
             assert_eq!(found.collect::<Vec<_>>(), want, "{text}");
         }
     }

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_no_parameters() {
+    fn empty_input_has_no_parameters() {
         let mut params = Params::decode(&[], 0).unwrap();
         assert_eq!(params.count(), 0);
         assert_eq!(params.next_value(), None);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tuple_of_none_is_legal() {
+    fn empty_tuple_is_valid() {
         for schema in [0, 1] {
             let mut params = Params::decode(&[0; 8], schema).unwrap();
             assert_eq!(params.count(), 0);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_larger_than_the_body_is_an_error_at_once() {
+    fn oversized_header_fails_immediately() {
         let mut bytes = [1u8; 8];
         bytes[0] = 200;
         assert_eq!(
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_parameter_codes_are_reported_at_their_value() {
+    fn invalid_code_fails_at_its_value() {
         for code in [0, 6, 9, 12, 255] {
             let mut bytes = vec![2, 1, code, 0, 0, 0, 0, 0];
             bytes.extend_from_slice(&[0; 16]);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_value_is_reported_when_it_is_taken() {
+    fn missing_value_fails_when_read() {
         let mut params = Params::decode(&[1, 1, 0, 0, 0, 0, 0, 0], 0).unwrap();
         assert_eq!(
             params.next_value(),
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blob_length_that_would_wrap_is_malformed() {
+    fn blob_length_overflow_is_malformed() {
         let mut bytes = vec![1, 4, 0, 0, 0, 0, 0, 0];
         bytes.extend_from_slice(&[0xff; 8]);
         bytes.extend_from_slice(&[7; 8]);
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn owned_parameters_go_on_where_the_borrowed_ones_stopped() {
+    fn owned_params_keep_their_position() {
         let values = [ValueRef::Integer(1), ValueRef::Text(b"two"), ValueRef::Null];
         let buf = ParamsBuf::from_values(&values);
         let mut params = buf.as_params();
@@ -355,7 +355,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_tuple_decodes_to_what_was_encoded(
+        fn tuple_round_trips(
             values in proptest::collection::vec(any_value(), 0..20),
             schema in 0u8..2,
         ) {
@@ -372,7 +372,7 @@ mod tests {
         }
 
         #[test]
-        fn a_truncated_tuple_fails_at_its_head_or_at_a_value(
+        fn truncated_tuple_is_an_error(
             values in proptest::collection::vec(any_value(), 1..10),
             schema in 0u8..2,
         ) {

@@ -254,7 +254,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_the_eight_codes_have_a_meaning() {
+    fn type_codes_round_trip() {
         let known: Vec<u8> = (0..=255)
             .filter(|&c| ValueType::from_code(c).is_some())
             .collect();
@@ -265,7 +265,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_bits_of_a_nan_survive() {
+    fn nan_bits_are_preserved() {
         let nan = f64::from_bits(0x7ff8_0000_dead_beef);
         let mut out = Vec::new();
         ValueRef::Float(nan).encode(&mut out);
@@ -274,7 +274,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_word_of_a_null_may_hold_anything() {
+    fn null_ignores_its_word() {
         let mut reader = Reader::new(b"whatever");
         assert_eq!(
             ValueRef::decode(ValueType::Null, &mut reader),
@@ -285,7 +285,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn a_value_decodes_to_what_was_encoded(value in any_value()) {
+        fn value_round_trips(value in any_value()) {
             let mut out = Vec::new();
             value.as_value_ref().encode(&mut out);
             let mut reader = Reader::new(&out);

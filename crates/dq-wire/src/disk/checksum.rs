@@ -69,27 +69,27 @@ mod tests {
     }
 
     #[test]
-    fn the_check_value_is_right() {
+    fn check_value_matches() {
         assert_eq!(checksum(b"123456789"), 0x89A1_897F);
         assert_eq!(by_definition(b"123456789"), 0x89A1_897F);
     }
 
     #[test]
-    fn nothing_and_zeros_have_checksum_zero() {
+    fn checksum_of_zeros_is_zero() {
         assert_eq!(checksum(&[]), 0);
         assert_eq!(checksum(&[0; 4096]), 0);
     }
 
     proptest! {
         #[test]
-        fn pieces_give_what_the_definition_gives(
-            pieces in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..600), 0..6),
+        fn chunked_checksum_matches_the_definition(
+            chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..600), 0..6),
         ) {
             let mut checksum = Checksum::new();
-            for piece in &pieces {
-                checksum.update(piece);
+            for chunk in &chunks {
+                checksum.update(chunk);
             }
-            prop_assert_eq!(checksum.value(), by_definition(&pieces.concat()));
+            prop_assert_eq!(checksum.value(), by_definition(&chunks.concat()));
         }
     }
 }

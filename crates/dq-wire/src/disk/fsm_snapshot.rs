@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn the_frames_of_an_old_wal_are_found() {
+    fn legacy_wal_frames_are_decoded() {
         let wal = wal(&[(2, 0, 1), (3, 3, 2)]);
         let frames = WalFrames::decode(&wal).unwrap();
         assert_eq!(frames.database_pages(), Some(3));
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wal_of_less_than_a_frame_has_none() {
+    fn wal_without_frames_is_empty() {
         for size in [0, 32] {
             let bytes = vec![0; size];
             let frames = WalFrames::decode(&bytes).unwrap();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wal_that_cannot_be_laid_over_a_database_is_malformed() {
+    fn invalid_wal_is_malformed() {
         let field = |wal: &[u8]| malformed_field(WalFrames::decode(wal));
         assert_eq!(field(&wal(&[(0, 1, 0)])), "WAL page number");
         assert_eq!(field(&wal(&[(1 << 31, 1, 0)])), "WAL page number");
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_without_end_is_not_read_for_ever() {
+    fn unterminated_name_is_bounded() {
         assert!(is_incomplete(decode_database_head(&[b'a'; NAME_SIZE_MAX])));
         assert_eq!(
             decode_database_head(&[b'a'; NAME_SIZE_MAX + 1]),
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_that_is_not_made_of_pages_is_malformed() {
+    fn partial_page_is_malformed() {
         let mut out = snapshot(&[(b"a".to_vec(), 1, vec![])]);
         out[24] = 8;
         assert_eq!(
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_that_cannot_be_there_are_incomplete() {
+    fn oversized_counts_are_rejected() {
         let mut out = snapshot(&[(b"a".to_vec(), 1, vec![])]);
         out[8..16].fill(0xff);
         assert!(
@@ -272,7 +272,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn snapshots_round_trip_and_truncated_ones_are_refused(
+        fn snapshots_round_trip_and_reject_truncation(
             databases in proptest::collection::vec(
                 (proptest::collection::vec(1u8.., 0..20), 0usize..3, any::<bool>()),
                 0..3,

@@ -71,8 +71,8 @@ impl Metadata {
     pub fn encode(&self) -> [u8; Metadata::SIZE] {
         let mut file = [0; Metadata::SIZE];
         let words = [Metadata::FORMAT, self.version, self.term, self.voted_for];
-        for (place, word) in file.chunks_exact_mut(WORD).zip(words) {
-            place.copy_from_slice(&word.to_le_bytes());
+        for (slot, word) in file.chunks_exact_mut(WORD).zip(words) {
+            slot.copy_from_slice(&word.to_le_bytes());
         }
         file
     }
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_file_is_incomplete_and_a_longer_one_malformed() {
+    fn short_file_is_incomplete_and_long_file_malformed() {
         let file = version(1).encode();
         assert_eq!(
             Metadata::decode(&file[..20]),
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn other_formats_and_version_zero_are_malformed() {
+    fn unknown_format_and_version_zero_are_malformed() {
         let mut file = version(0).encode();
         assert_eq!(
             Metadata::decode(&file),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_higher_version_counts() {
+    fn higher_version_wins() {
         let (one, two) = (Some(version(1)), Some(version(2)));
         assert_eq!(Metadata::newer(one, two), Ok(two));
         assert_eq!(Metadata::newer(two, one), Ok(two));
@@ -162,7 +162,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn metadata_decode_to_what_was_encoded(version in 1u64.., term: u64, voted_for: u64) {
+        fn metadata_round_trips(version in 1u64.., term: u64, voted_for: u64) {
             let metadata = Metadata { version, term, voted_for };
             let file = metadata.encode();
             prop_assert_eq!(Metadata::decode(&file), Ok(metadata));

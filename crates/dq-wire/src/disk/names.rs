@@ -141,7 +141,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_names_of_each_kind() {
+    fn known_names_round_trip() {
         let snapshot = SnapshotName {
             term: 2,
             index: 1024,
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_other_programs_are_left_alone() {
+    fn foreign_names_are_ignored() {
         for name in [
             "",
             "-",
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn temporary_files_and_those_set_aside_have_prefixes() {
+    fn temporary_and_quarantined_names_have_prefixes() {
         let segment = FileName::OpenSegment { counter: 1 };
         assert_eq!(temporary(&segment), "tmp-open-1");
         assert!(is_temporary("tmp-open-1"));
@@ -214,7 +214,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_number_survives_in_a_name(a in 1u64.., b: u64, c: u64) {
+        fn numbers_round_trip(a in 1u64.., b: u64, c: u64) {
             let snapshot = SnapshotName { term: a, index: b, timestamp: c };
             for name in [
                 FileName::OpenSegment { counter: a },
@@ -227,7 +227,7 @@ mod tests {
         }
 
         #[test]
-        fn no_name_is_recognised_that_would_be_written_differently(name in "\\PC{0,40}|[0-9-]{1,40}") {
+        fn only_canonical_names_are_parsed(name in "\\PC{0,40}|[0-9-]{1,40}") {
             if let Some(meaning) = FileName::parse(&name) {
                 prop_assert_eq!(meaning.to_string(), name);
             }

@@ -59,9 +59,9 @@ pub fn encode_batch_head<'d>(
     );
     let mut size = 0u64;
     let mut data_checksum = Checksum::new();
-    for piece in data {
-        size += piece.len() as u64;
-        data_checksum.update(piece);
+    for chunk in data {
+        size += chunk.len() as u64;
+        data_checksum.update(chunk);
     }
     let start = out.len();
     out.extend_from_slice(&[0; CHECKSUMS_SIZE]);
@@ -70,7 +70,7 @@ pub fn encode_batch_head<'d>(
     assert_eq!(
         batch_size(entries),
         (out.len() - start) as u64 + size,
-        "the data have the size that the entries say"
+        "the size of the data must match the entries"
     );
     let mut checksums = Vec::with_capacity(CHECKSUMS_SIZE);
     put_u32(&mut checksums, checksum(&out[header..]));
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_segment_ends_with_its_last_batch() {
+    fn closed_segment_ends_with_its_last_batch() {
         let segment = two_batches();
         let mut batches = Batches::new(&segment).unwrap();
         let first = batches.next().unwrap().unwrap();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_after_the_last_batch_end_an_open_segment() {
+    fn open_segment_ends_at_zeros() {
         let mut segment = two_batches();
         let used = segment.len();
         segment.resize(used + 4096, 0);
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_after_the_last_batch_is_not_zero() {
+    fn trailing_garbage_is_detected() {
         let mut segment = two_batches();
         let used = segment.len();
         segment.extend_from_slice(&[0x55; 64]);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_costs_its_batch_and_the_later_ones() {
+    fn bit_flip_loses_its_batch_and_later_ones() {
         let good = two_batches();
         let whole: Vec<Batch> = Batches::new(&good).unwrap().map(Result::unwrap).collect();
         for at in WORD..good.len() {
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_needs_the_first_word_of_its_format() {
+    fn format_word_is_required() {
         assert!(matches!(
             Batches::new(&[1, 0]),
             Err(DecodeError::Incomplete { more: 6 })
@@ -296,14 +296,14 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "the data have the size that the entries say")]
-    fn a_batch_with_other_data_than_announced_is_not_written() {
+    #[should_panic(expected = "the size of the data must match the entries")]
+    fn mismatched_data_size_panics() {
         encode_batch_head(&mut Vec::new(), &[entry(8)], [&[0u8; 16][..]]);
     }
 
     proptest! {
         #[test]
-        fn segments_round_trip_and_truncated_ones_keep_whole_batches(
+        fn segments_round_trip_and_truncate_to_whole_batches(
             batches in proptest::collection::vec(any_entries(), 0..4),
         ) {
             let mut segment = SEGMENT_HEAD.to_vec();

@@ -27,7 +27,7 @@ pub fn fits(configuration: &Configuration) -> bool {
 
 const FORMAT: u64 = 1;
 /// Offset at which the checksummed part starts.
-const COVERED: usize = 2 * WORD;
+const CHECKSUMMED_FROM: usize = 2 * WORD;
 
 /// The content of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl SnapshotMetaFile {
             .ok_or(r.malformed("configuration size", WORD))?;
         let start = r.offset();
         let configuration = r.bytes(size)?;
-        if u64::from(checksum(&file[COVERED..r.offset()])) != expected {
+        if u64::from(checksum(&file[CHECKSUMMED_FROM..r.offset()])) != expected {
             return Err(malformed_at("snapshot checksum", WORD));
         }
         let configuration = Configuration::decode(configuration)
@@ -86,8 +86,8 @@ impl SnapshotMetaFile {
         put_u64(&mut file, self.configuration_index);
         put_u64(&mut file, configuration.len() as u64);
         file.extend_from_slice(&configuration);
-        let checksum = u64::from(checksum(&file[COVERED..]));
-        file[WORD..COVERED].copy_from_slice(&checksum.to_le_bytes());
+        let checksum = u64::from(checksum(&file[CHECKSUMMED_FROM..]));
+        file[WORD..CHECKSUMMED_FROM].copy_from_slice(&checksum.to_le_bytes());
         file
     }
 }
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn bit_flips_are_detected() {
         let good = example().encode();
         for at in 0..good.len() {
             for bit in 0..8 {
@@ -143,7 +143,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn meta_files_round_trip_and_truncated_ones_are_refused(
+        fn meta_files_round_trip_and_reject_truncation(
             configuration_index: u64,
             configuration in any_configuration(),
         ) {

@@ -18,7 +18,7 @@ const ALL: [u8; 19] = [
 const STATEMENT: [u8; 5] = [4, 5, 6, 8, 9];
 
 #[test]
-fn types_without_a_meaning_are_told_so_whatever_their_schema() {
+fn unknown_type_is_reported_for_any_schema() {
     for kind in (0..=255).filter(|kind| !ALL.contains(kind)) {
         for schema in [0, 1, 2] {
             let error = decode(kind, schema, &[0; 8]).unwrap_err();
@@ -29,7 +29,7 @@ fn types_without_a_meaning_are_told_so_whatever_their_schema() {
 }
 
 #[test]
-fn schemas_are_checked_first_and_answered_with_two_codes() {
+fn schema_is_checked_before_the_body() {
     for kind in ALL {
         for schema in [1, 2, 255] {
             let statement = STATEMENT.contains(&kind);
@@ -48,7 +48,7 @@ fn schemas_are_checked_first_and_answered_with_two_codes() {
 }
 
 #[test]
-fn bodies_cut_short_close_the_connection() {
+fn truncated_body_closes_the_connection() {
     let name_only = b"a\0\0\0\0\0\0\0";
     let name_and_word = b"a\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
     for (kind, body) in [
@@ -75,7 +75,7 @@ fn bodies_cut_short_close_the_connection() {
 }
 
 #[test]
-fn exec_of_a_single_word_has_no_parameters() {
+fn one_word_exec_has_no_parameters() {
     let body = [0, 0, 0, 0, 7, 0, 0, 0];
     assert_eq!(
         decode(request_type::EXEC, 0, &body),
@@ -88,7 +88,7 @@ fn exec_of_a_single_word_has_no_parameters() {
 }
 
 #[test]
-fn what_follows_the_fields_is_ignored() {
+fn trailing_bytes_are_ignored() {
     assert_eq!(
         decode(request_type::LEADER, 0, &[0; 24]),
         Ok(Request::Leader)
@@ -108,7 +108,7 @@ fn what_follows_the_fields_is_ignored() {
 
 proptest! {
     #[test]
-    fn a_request_decodes_to_what_was_encoded(
+    fn request_round_trips(
         (kind, a, b) in any::<(prop::sample::Index, u64, u64)>(),
         (c, d) in any::<(u32, u32)>(),
         one in text(),

@@ -11,7 +11,7 @@ fn decode(kind: u8, schema: u8, body: &[u8]) -> Result<Response<'_>, DecodeError
 }
 
 #[test]
-fn types_and_schemas_without_a_meaning_are_malformed() {
+fn unknown_types_and_schemas_are_malformed() {
     for kind in 11..=255 {
         let error = malformed_at("response type", 0);
         assert_eq!(decode(kind, 0, &[0; 8]), Err(error));
@@ -21,7 +21,7 @@ fn types_and_schemas_without_a_meaning_are_malformed() {
 }
 
 #[test]
-fn a_role_without_a_meaning_is_malformed() {
+fn unknown_role_is_malformed() {
     let mut body = vec![1, 0, 0, 0, 0, 0, 0, 0];
     body.extend_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0]);
     body.extend_from_slice(b"a\0\0\0\0\0\0\0");
@@ -33,7 +33,7 @@ fn a_role_without_a_meaning_is_malformed() {
 }
 
 #[test]
-fn counts_that_cannot_be_there_are_refused_before_room_is_made() {
+fn oversized_count_is_rejected_before_allocating() {
     for kind in [response_type::SERVERS, response_type::FILES] {
         let mut body = vec![0xff; 8];
         body.extend_from_slice(&[0; 64]);
@@ -42,7 +42,7 @@ fn counts_that_cannot_be_there_are_refused_before_room_is_made() {
 }
 
 #[test]
-fn an_unknown_format_of_servers_has_no_answer() {
+fn servers_rejects_unknown_format() {
     let configuration = Configuration::default();
     assert!(Response::servers(&configuration, 0).is_some());
     assert!(Response::servers(&configuration, 1).is_some());
@@ -50,7 +50,7 @@ fn an_unknown_format_of_servers_has_no_answer() {
 }
 
 #[test]
-fn files_of_invalid_sizes_are_not_announced() {
+fn encode_files_rejects_invalid_sizes() {
     let file = |size| FileHead { name: b"t", size };
     assert!(
         encode_files(&[file(4096)], 4096).is_none(),
@@ -63,16 +63,16 @@ fn files_of_invalid_sizes_are_not_announced() {
 }
 
 #[test]
-fn no_files_at_all_are_a_response_too() {
-    let pieces = encode_files(&[], 1 << 20).unwrap();
+fn encode_files_accepts_an_empty_list() {
+    let chunks = encode_files(&[], 1 << 20).unwrap();
     let mut out = Vec::new();
     Response::Files { list: vec![] }.encode(&mut out);
-    assert_eq!(pieces.concat(), out);
+    assert_eq!(chunks.concat(), out);
 }
 
 proptest! {
     #[test]
-    fn responses_round_trip_and_truncated_ones_are_refused(
+    fn responses_round_trip_and_reject_truncation(
         (kind, a, b) in any::<(prop::sample::Index, u64, u64)>(),
         (c, d) in any::<(u32, u32)>(),
         one in text(),

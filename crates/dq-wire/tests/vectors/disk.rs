@@ -10,7 +10,7 @@ use dq_wire::disk::snapshot_meta::SnapshotMetaFile;
 use super::*;
 
 #[test]
-fn every_file_and_entry_is_as_documented() {
+fn files_and_entries_match_the_spec() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/disk.md"));
     let one = configuration(&[(1, "1", Role::Voter)]);
 

@@ -219,7 +219,7 @@ fn entry_header(term: u64, kind: EntryKind, size: u32) -> EntryHeader {
 }
 
 #[test]
-fn every_request_of_the_client_protocol_is_as_documented() {
+fn requests_match_the_spec() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/client.md"));
     examples.0.retain(|name, _| name.starts_with("request-"));
     batch::check_request(&mut examples);
@@ -271,7 +271,7 @@ fn every_request_of_the_client_protocol_is_as_documented() {
 }
 
 #[test]
-fn every_response_of_the_client_protocol_is_as_documented() {
+fn responses_match_the_spec() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/client.md"));
     examples.0.retain(|name, _| name.starts_with("response-"));
     batch::check_response(&mut examples);
@@ -344,7 +344,7 @@ fn every_response_of_the_client_protocol_is_as_documented() {
 }
 
 #[test]
-fn the_first_word_parameters_and_rows_are_as_documented() {
+fn protocol_word_params_and_rows_match_the_spec() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/client.md"));
     examples
         .0
@@ -405,7 +405,7 @@ fn the_first_word_parameters_and_rows_are_as_documented() {
 }
 
 #[test]
-fn every_message_between_nodes_is_as_documented() {
+fn peer_messages_match_the_spec() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/peer.md"));
 
     let connect = examples.take("connect");
