@@ -18,15 +18,14 @@ use crate::ffi::vfs::PATHNAME_MAX;
 use crate::functions::{Registered, admin, math, random};
 use crate::{Error, InterruptHandle, PAGE_SIZE, PageNo, Version, Vfs};
 
-/// A number of steps (see [`Db::set_notice`]) in which SQLite reads the schema of some 500 tables and indexes, which takes a few
-/// milliseconds. Each object takes about as long as a thousand steps of a query.
+/// The number of steps (see [`Db::set_notice`]) in which SQLite loads a schema of about 500 tables and indexes, which
+/// takes a few milliseconds. Each object costs about as much time as a thousand steps of a query.
 pub const SCHEMA_STEPS: u64 = 4000;
 
 /// A connection to a database.
 ///
-/// Its [`Access`] says which version it reads and whether it may write; the crate's documentation has the
-/// order of calls. Dropping it rolls back an open transaction. Its statements may be dropped after it,
-/// but not used.
+/// Its [`Access`] says which version it reads and whether it may write; see the crate documentation for the order of
+/// calls. Dropping it rolls back any open transaction. Its statements may be dropped after it, but not used.
 pub struct Db {
     handle: Arc<Handle>,
 }
@@ -34,10 +33,9 @@ pub struct Db {
 /// The result of [`Db::prepare`].
 #[derive(Debug)]
 pub struct Prepared {
-    /// The first statement of the text; `None` if there is only white space and comments before
-    /// `tail`.
+    /// The first statement in the SQL, or `None` if there is only whitespace and comments before `tail`.
     pub stmt: Option<Stmt>,
-    /// Offset of the remaining text.
+    /// Offset of the remaining SQL.
     pub tail: usize,
 }
 
@@ -55,18 +53,18 @@ pub enum TxnState {
 impl Db {
     /// Opens a connection to a database in the state `initial`.
     ///
-    /// `name` is the database's key, 1 to 504 bytes. It only appears in `PRAGMA database_list`. Names with a
-    /// special meaning to SQLite (`:memory:`, or ending in `-wal` or `-journal`) and names with a zero byte
-    /// fail with SQLITE_CANTOPEN (14).
+    /// `name` is the database's key, 1 to 504 bytes long. It only appears in `PRAGMA database_list`. Names that are
+    /// special to SQLite (`:memory:`, or ending in `-wal` or `-journal`) and names containing a NUL fail with
+    /// SQLITE_CANTOPEN (14).
     ///
-    /// As in dqlite, foreign keys and extended result codes are on, and syncs are off. There is no busy
-    /// handler and no checkpoint. The statements listed in `src/vfs.c`, `vfsAuthorizer`, are refused with
-    /// SQLITE_AUTH (23). The connection needs a grant before its first statement.
+    /// As in dqlite, foreign keys and extended result codes are on, and syncs are off. There is no busy handler and
+    /// there are no checkpoints. The statements listed in `vfsAuthorizer` in dqlite's `src/vfs.c` fail with SQLITE_AUTH
+    /// (23). The connection needs a grant before its first statement.
     ///
-    /// The schema is loaded by the first statement, so opening takes the same short time for any database.
+    /// The schema is loaded lazily by the first statement, so opening is equally fast for any database.
     ///
-    /// A damaged database can be opened too. Statements that read damaged pages fail, often with
-    /// SQLITE_CORRUPT (11), and `PRAGMA delete_database` works.
+    /// A corrupt database can be opened too. Statements that read corrupt pages fail, often with SQLITE_CORRUPT (11),
+    /// but `PRAGMA delete_database` works.
     pub fn open(vfs: &Arc<Vfs>, name: &[u8], initial: Version) -> Result<Db, Error> {
         let cannot_open = || Error::from_code(sqlite::SQLITE_CANTOPEN);
         let special = name == b":memory:" || name.ends_with(b"-wal") || name.ends_with(b"-journal");
@@ -155,7 +153,7 @@ impl Db {
             // Lookaside would preallocate 48 KiB for each connection. It stays if an extension already uses it.
             let (no_buffer, zero) = (std::ptr::null_mut::<c_void>(), 0 as c_int);
             sqlite::sqlite3_db_config(db, sqlite::SQLITE_DBCONFIG_LOOKASIDE, no_buffer, zero, zero);
-            // Read pages in place.
+            // Let SQLite read pages in place through xFetch.
             check(entered.execute(c"PRAGMA mmap_size=9223372036854775807"))?;
             let registered = Registered::on(db).map_err(Error::from_code)?;
             check(math::complete(db, &registered))?;
@@ -185,10 +183,11 @@ impl Db {
         self.handle.enter().connection().grant(grant);
     }
 
-    /// Lets the next statements read this version, and notes which of its pages they read, up to `most`.
+    /// Grants read access to `pin` and starts recording the read set: the pages that the next statements read, up to
+    /// `most` of them.
     pub fn grant_noted(&mut self, pin: Version, most: usize) {
-        // Virtual tables such as FTS5 keep content in memory as long as SQLite sees the same version: under another number,
-        // they read it again.
+        // Virtual tables such as FTS5 cache content for as long as SQLite sees the same version. A new number makes
+        // them read it again.
         self.grant(Access {
             pin: pin.renumbered(),
             write: Write::None,
@@ -196,19 +195,19 @@ impl Db {
         self.handle.enter().shared().reads.begin(most);
     }
 
-    /// Returns the pages that were read since [`Db::grant_noted`], in order; `None` if there were too many.
+    /// Returns the pages read since [`Db::grant_noted`], in order, or `None` if there were too many.
     ///
-    /// A query that is run again on a later version returns the same rows if [none of them has
-    /// changed](Version::changes_to), unless it depends on time, chance, or `PRAGMA page_count` and the like.
+    /// Rerunning a query on a later version gives the same rows if [none of these pages has
+    /// changed](Version::changes_to), unless it depends on the time, random numbers, `PRAGMA page_count` or the like.
     pub fn take_noted(&mut self) -> Option<Vec<PageNo>> {
         self.handle.enter().shared().reads.end()
     }
 
-    /// Ends the grant. Outside of a transaction the connection then holds no version. Until the next grant,
-    /// statements that need a version fail with SQLITE_IOERR_SHMLOCK.
+    /// Ends the grant. Outside a transaction, the connection then holds no version. Until the next grant, statements
+    /// that need a version fail with SQLITE_IOERR_SHMLOCK.
     ///
-    /// Call this when a job has ended, so that idle connections keep no old pages in memory. After a large
-    /// transaction, it also frees SQLite's cache.
+    /// Call this after each job, so that idle connections do not keep old pages alive. After a large transaction it
+    /// also frees SQLite's page cache.
     pub fn release(&mut self) {
         let entered = self.handle.enter();
         let drops_cache = entered.connection().release();
@@ -218,7 +217,7 @@ impl Db {
         }
     }
 
-    /// Frees memory that is only kept for speed: SQLite's cache, the private WAL and most of its index. Call
+    /// Frees memory that only serves as a cache: SQLite's page cache, the private WAL and most of the WAL-index. Call
     /// this on connections that have been idle for a while. Does nothing within a transaction.
     pub fn shrink(&mut self) {
         let entered = self.handle.enter();
@@ -237,10 +236,10 @@ impl Db {
         unsafe { entered.shared().memory.bytes(entered.db()) }
     }
 
-    /// Prepares the first statement of `sql`, which ends at the first zero byte if it has one.
+    /// Prepares the first statement of `sql`, which ends at its first NUL if it has one.
     ///
-    /// If the last byte is zero, SQLite parses the text in place. Otherwise it copies all of it first, so
-    /// that running a text of many statements takes quadratic time.
+    /// If the last byte is NUL, SQLite parses the SQL in place. Otherwise it copies all of it first, so running a
+    /// script of many statements takes quadratic time.
     pub fn prepare(&mut self, sql: &[u8]) -> Result<Prepared, Error> {
         let Ok(length) = c_int::try_from(sql.len()) else {
             return Err(Error::from_code(sqlite::SQLITE_TOOBIG));
@@ -272,7 +271,7 @@ impl Db {
         let entered = self.handle.enter();
         // SAFETY: the connection is open, and this thread has entered it.
         let state = |schema| unsafe { sqlite::sqlite3_txn_state(entered.db(), schema) };
-        // To look a name up takes longer than to ask all schemas.
+        // Checking all schemas is faster than looking one up by name.
         if state(std::ptr::null()) == sqlite::SQLITE_TXN_NONE {
             return TxnState::None;
         }
@@ -314,8 +313,9 @@ impl Db {
         self.handle.enter().connection().take_wanted_write()
     }
 
-    /// Returns whether the connection can serve another user: it has no open transaction, and SQLite has prepared no
-    /// statement on it that [configures](crate::Actions::configures) it. With an extension that is never known.
+    /// Returns whether the connection can be reused for another client: it has no open transaction, and no statement
+    /// that [configures](crate::Actions::configures) it has been prepared. Always false with an extension, whose
+    /// effects are unknown.
     pub fn is_clean(&self) -> bool {
         self.handle.enter().is_clean()
     }
@@ -344,11 +344,12 @@ impl Db {
         self.handle.interrupt().clone()
     }
 
-    /// Makes the connection usable after a statement has failed with SQLITE_INTERRUPT. Returns false if that is impossible, and
-    /// the connection can only be dropped.
+    /// Makes the connection usable again after a statement has failed with SQLITE_INTERRUPT. Returns false if that is
+    /// impossible, in which case the connection can only be dropped.
     ///
-    /// SQLite clears an interrupt only when no statement is active, and an R-tree keeps one active until the transaction that
-    /// wrote to it ends, so that even ROLLBACK fails. Such a transaction is rolled back and [aborted](Db::abort_transaction).
+    /// SQLite clears an interrupt only when no statement is active, and an R-tree keeps one active until the
+    /// transaction that wrote to it ends, so even ROLLBACK fails. Such a transaction is rolled back and marked as
+    /// [aborted](Db::abort_transaction).
     pub fn clear_interrupt(&mut self) -> bool {
         let is_in_transaction = !self.autocommit();
         let run = |sql| {
@@ -358,15 +359,15 @@ impl Db {
         if !is_in_transaction || run(c"SELECT 1") != sqlite::SQLITE_INTERRUPT {
             return true;
         }
-        // An interrupted write rolls its transaction back. This one has no white space, at which the parser would notice the
-        // interrupt, and could do nothing within a transaction even if it ran.
+        // An interrupted write rolls its transaction back. This statement has no whitespace, which is where the parser
+        // would notice the interrupt, and it could do nothing within a transaction even if it ran.
         run(c"VACUUM;");
         self.abort_transaction()
     }
 
-    /// Call this when SQLite has rolled back a transaction that the client still believes to be open. Statements then fail with
-    /// SQLITE_ABORT_ROLLBACK (516) until the client sends COMMIT or ROLLBACK, rather than commit one by one. Returns false if
-    /// that is impossible.
+    /// Call this when SQLite has rolled back a transaction that the client still believes to be open. Instead of
+    /// autocommitting one by one, statements then fail with SQLITE_ABORT_ROLLBACK (516) until the client sends COMMIT
+    /// or ROLLBACK. Returns false if that could not be arranged.
     pub fn abort_transaction(&mut self) -> bool {
         let entered = self.handle.enter();
         let is_aborted = entered.internally(|| entered.execute(c"BEGIN")) == sqlite::SQLITE_OK;
@@ -374,17 +375,17 @@ impl Db {
         is_aborted
     }
 
-    /// Limits the virtual machine steps of all following statements together; `None` removes the limit. A
-    /// statement that exceeds it fails with SQLITE_INTERRUPT (9). The limit is exact within an eighth.
+    /// Sets a budget of virtual machine steps shared by all following statements; `None` removes it. A statement that
+    /// exceeds it fails with SQLITE_INTERRUPT (9). The limit is accurate to within an eighth.
     ///
-    /// With a limit, a statement also fails if it would wait for a disk: to read a page that is not in
-    /// memory, or to sort more than fits into memory. Transactions that write do wait for pages.
+    /// With a budget, a statement also fails if it would block on disk I/O, either to read a non-resident page or to
+    /// spill a sort. Write transactions do block for pages.
     pub fn set_budget(&mut self, steps: Option<u64>) {
         self.limit_steps(steps, None);
     }
 
-    /// As [`Db::set_budget`], but a statement that exceeds the limit, or is about to wait for a disk, goes on: `notice`
-    /// is called once, from within the statement.
+    /// Like [`Db::set_budget`], but a statement that exceeds the budget or is about to block on disk I/O continues.
+    /// `notice` is then called once, from within the statement.
     pub fn set_notice(&mut self, steps: u64, notice: Notice) {
         self.limit_steps(Some(steps), Some(notice));
     }
@@ -413,13 +414,13 @@ impl Db {
         self.handle.enter().shared().budget.is_over()
     }
 
-    /// Returns whether a statement has exceeded the budget only because it would have waited for a disk.
+    /// Returns whether a statement has exceeded the budget only because it would have blocked on disk I/O.
     pub fn would_wait(&self) -> bool {
         self.handle.enter().shared().budget.has_refused()
     }
 
-    /// Limits the distinct pages that a transaction may change, in bytes, to at least one page. A transaction
-    /// that exceeds the limit fails with SQLITE_FULL (13) and is rolled back.
+    /// Limits the total size of the distinct pages that a transaction may change. The limit is in bytes and at least
+    /// one page. A transaction that exceeds it fails with SQLITE_FULL (13) and is rolled back.
     pub fn set_page_limit(&mut self, bytes: usize) {
         let pages = (bytes / PAGE_SIZE).max(1);
         self.handle.enter().connection().set_page_limit(pages);
@@ -448,7 +449,7 @@ impl Db {
 
 #[cfg(all(test, feature = "bundled-sqlite"))]
 impl Db {
-    /// Returns SQLite's handle, for tests that are alone with the connection.
+    /// Returns the raw SQLite handle, for tests that have the connection to themselves.
     pub(crate) fn raw(&mut self) -> *mut sqlite::sqlite3 {
         self.handle.enter().db()
     }

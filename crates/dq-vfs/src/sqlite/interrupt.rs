@@ -1,4 +1,4 @@
-//! Interrupting statements from other threads.
+//! Cancelling statements from other threads.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -44,16 +44,16 @@ impl InterruptHandle {
         self.ended.0.unhandled.store(true, Ordering::Relaxed);
     }
 
-    /// Makes the running statement and all later ones fail with SQLITE_INTERRUPT (9), permanently. An
-    /// [interrupt](InterruptHandle::interrupt) alone may have no effect on a statement that is about to start:
-    /// SQLite clears it when the first statement of a connection begins.
+    /// Makes the running statement and all later ones fail with SQLITE_INTERRUPT (9). A plain
+    /// [interrupt](InterruptHandle::interrupt) can miss a statement that is about to start, because SQLite clears the
+    /// flag when a statement begins on an idle connection.
     pub fn end(&self) {
         self.ended.set();
         self.interrupt();
     }
 
-    /// Returns whether the connection has not been used since an interrupt, or was ended. A statement that still runs then is
-    /// in a step that cannot be interrupted.
+    /// Returns whether the current call has been interrupted, or the connection has been [ended](InterruptHandle::end).
+    /// If a statement is still running at that point, it is in a step that cannot be interrupted.
     pub fn is_pending(&self) -> bool {
         self.ended.is_interrupted()
     }
@@ -64,7 +64,7 @@ impl InterruptHandle {
     }
 }
 
-/// Whether a connection has been interrupted. Shared with its callbacks.
+/// A connection's interrupt flags, shared with its callbacks.
 #[derive(Clone, Default)]
 pub(crate) struct Ended(Arc<Interrupts>);
 
@@ -72,14 +72,14 @@ pub(crate) struct Ended(Arc<Interrupts>);
 struct Interrupts {
     target: Mutex<Target>,
     permanent: AtomicBool,
-    /// The call into SQLite that is at work was interrupted. Before 3.41, SQLite does not tell.
+    /// Whether the current call into SQLite was interrupted. SQLite cannot report this before 3.41.
     call: AtomicBool,
-    /// There was an interrupt since the last [`Ended::take_unhandled`].
+    /// Whether there has been an interrupt since the last [`InterruptState::take_unhandled`].
     unhandled: AtomicBool,
 }
 
 impl Ended {
-    /// Cannot be undone.
+    /// Interrupts the connection permanently.
     fn set(&self) {
         self.0.permanent.store(true, Ordering::Relaxed);
     }
@@ -99,7 +99,7 @@ impl Ended {
         self.0.call.store(false, Ordering::Relaxed);
     }
 
-    /// Returns whether the call at work has been interrupted, permanently or not.
+    /// Returns whether the current call has been interrupted, permanently or not.
     fn is_interrupted(&self) -> bool {
         self.0.call.load(Ordering::Relaxed) || self.is_set()
     }
