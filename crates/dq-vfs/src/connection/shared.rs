@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::connection::Connection;
 use crate::connection::temp::TempStore;
 use crate::ffi::alloc::MemoryUsage;
-use crate::sqlite::interrupt::Ended;
+use crate::sqlite::interrupt::InterruptState;
 use crate::sqlite::reuse::Traces;
 use crate::version::read_set::ReadSet;
 
@@ -20,7 +20,7 @@ pub(crate) struct Shared {
     /// Borrowed only within one callback or method, never across a call into SQLite.
     pub(crate) connection: RefCell<Connection>,
     pub(crate) budget: StepBudget,
-    pub(crate) ended: Ended,
+    pub(crate) interrupts: InterruptState,
     pub(crate) memory: MemoryUsage,
     /// Whether ATTACH with a computed name is allowed, because it can only reach this crate's VFS.
     pub(crate) allow_computed_attach: bool,
@@ -46,7 +46,7 @@ impl Shared {
         Shared {
             connection: RefCell::new(Connection::new()),
             budget: StepBudget::default(),
-            ended: Ended::default(),
+            interrupts: InterruptState::default(),
             memory: MemoryUsage::default(),
             allow_computed_attach,
             has_attached: Cell::new(false),

@@ -221,8 +221,8 @@ impl Db {
     /// this on connections that have been idle for a while. Does nothing within a transaction.
     pub fn shrink(&mut self) {
         let entered = self.handle.enter();
-        let may = entered.connection().shrink();
-        if may {
+        let drops_cache = entered.connection().shrink();
+        if drops_cache {
             // SAFETY: the connection is open, and this thread has entered it.
             unsafe { sqlite::sqlite3_db_release_memory(entered.db()) };
         }
@@ -473,7 +473,7 @@ mod tests {
     use crate::ffi::alloc;
 
     #[test]
-    fn memory_of_a_connection_is_what_sqlite_reports() {
+    fn memory_matches_what_sqlite_reports() {
         let vfs = Vfs::register().unwrap();
         let mut db = Version::empty(1).open_to_read(&vfs, b"counted").unwrap();
         db.prepare(b"SELECT 1").unwrap();

@@ -45,7 +45,7 @@ unsafe impl Sync for Handle {}
 impl Handle {
     /// Takes ownership of an open connection and its shared state.
     pub(super) fn new(db: *mut sqlite::sqlite3, shared: Box<Shared>) -> Handle {
-        let interrupt = InterruptHandle::new(db, shared.ended.clone());
+        let interrupt = InterruptHandle::new(db, shared.interrupts.clone());
         Handle {
             db,
             shared,
@@ -62,7 +62,7 @@ impl Handle {
         while self.locked.swap(true, Ordering::Acquire) {
             std::thread::yield_now();
         }
-        self.shared.ended.call_begins();
+        self.shared.interrupts.call_begins();
         Entered {
             outside: ffi::set_inside(&*self.shared),
             handle: self,
@@ -209,7 +209,7 @@ impl Entered<'_> {
     /// Call this before each statement.
     pub(super) fn refresh_schema(&self) -> Result<(), Error> {
         let connection = &self.shared().connection;
-        if self.shared().ended.take_unhandled() {
+        if self.shared().interrupts.take_unhandled() {
             connection.borrow_mut().invalidate_schema();
         }
         if !connection.borrow().is_schema_stale() {
@@ -302,7 +302,7 @@ impl Drop for Entered<'_> {
 pub(super) unsafe extern "C" fn on_progress(shared: *mut c_void) -> c_int {
     // SAFETY: guaranteed by the caller.
     let shared = unsafe { &*shared.cast::<Shared>() };
-    c_int::from(shared.budget.spend() || shared.ended.is_set())
+    c_int::from(shared.budget.spend() || shared.interrupts.is_permanent())
 }
 
 /// Returns how many free pages auto-vacuum should remove on commit: all of them, or none if the database is being

@@ -9,7 +9,7 @@ use libsqlite3_sys as sqlite;
 /// has been closed.
 #[derive(Clone)]
 pub struct InterruptHandle {
-    ended: Ended,
+    interrupts: InterruptState,
 }
 
 /// The connection, while it is open.
@@ -21,14 +21,14 @@ struct Target(Option<*mut sqlite::sqlite3>);
 unsafe impl Send for Target {}
 
 impl InterruptHandle {
-    pub(crate) fn new(db: *mut sqlite::sqlite3, ended: Ended) -> InterruptHandle {
-        let handle = InterruptHandle { ended };
+    pub(crate) fn new(db: *mut sqlite::sqlite3, interrupts: InterruptState) -> InterruptHandle {
+        let handle = InterruptHandle { interrupts };
         handle.target().0 = Some(db);
         handle
     }
 
     fn target(&self) -> MutexGuard<'_, Target> {
-        let target = self.ended.0.target.lock();
+        let target = self.interrupts.0.target.lock();
         target.unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -40,22 +40,22 @@ impl InterruptHandle {
             // SAFETY: the connection stays open while the lock is held.
             unsafe { sqlite::sqlite3_interrupt(db) };
         }
-        self.ended.0.call.store(true, Ordering::Relaxed);
-        self.ended.0.unhandled.store(true, Ordering::Relaxed);
+        self.interrupts.0.call.store(true, Ordering::Relaxed);
+        self.interrupts.0.unhandled.store(true, Ordering::Relaxed);
     }
 
     /// Makes the running statement and all later ones fail with SQLITE_INTERRUPT (9). A plain
     /// [interrupt](InterruptHandle::interrupt) can miss a statement that is about to start, because SQLite clears the
     /// flag when a statement begins on an idle connection.
     pub fn end(&self) {
-        self.ended.set();
+        self.interrupts.set_permanent();
         self.interrupt();
     }
 
     /// Returns whether the current call has been interrupted, or the connection has been [ended](InterruptHandle::end).
     /// If a statement is still running at that point, it is in a step that cannot be interrupted.
     pub fn is_pending(&self) -> bool {
-        self.ended.is_interrupted()
+        self.interrupts.is_interrupted()
     }
 
     /// Called before the connection is closed.
@@ -66,10 +66,10 @@ impl InterruptHandle {
 
 /// A connection's interrupt flags, shared with its callbacks.
 #[derive(Clone, Default)]
-pub(crate) struct Ended(Arc<Interrupts>);
+pub(crate) struct InterruptState(Arc<Inner>);
 
 #[derive(Default)]
-struct Interrupts {
+struct Inner {
     target: Mutex<Target>,
     permanent: AtomicBool,
     /// Whether the current call into SQLite was interrupted. SQLite cannot report this before 3.41.
@@ -78,13 +78,13 @@ struct Interrupts {
     unhandled: AtomicBool,
 }
 
-impl Ended {
+impl InterruptState {
     /// Interrupts the connection permanently.
-    fn set(&self) {
+    fn set_permanent(&self) {
         self.0.permanent.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_set(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         self.0.permanent.load(Ordering::Relaxed)
     }
 
@@ -101,7 +101,7 @@ impl Ended {
 
     /// Returns whether the current call has been interrupted, permanently or not.
     fn is_interrupted(&self) -> bool {
-        self.0.call.load(Ordering::Relaxed) || self.is_set()
+        self.0.call.load(Ordering::Relaxed) || self.is_permanent()
     }
 }
 

@@ -249,7 +249,7 @@ impl Stmt {
             // SAFETY: as below.
             unsafe { sqlite::sqlite3_bind_null(self.stmt, index as c_int) };
         }
-        if entered.shared().ended.is_set() {
+        if entered.shared().interrupts.is_permanent() {
             return Err(Error::from_code(sqlite::SQLITE_INTERRUPT));
         }
         if entered.shared().is_aborted.get() {
