@@ -1,10 +1,10 @@
-//! Batches: a list of statements in one request, and all their results in one response. Only nodes of dq know them.
+//! Batches: several statements in one request, and all their results in one response. This is a dq extension.
 //!
-//! The layout and the rules are in `proto-spec/client.md`. A request is built with [`Options::begin`] and
-//! [`put_script`], a response with [`ResultsEncoder`].
+//! `proto-spec/client.md` has the layout and the rules. Build a request with [`Options::begin`] and [`put_script`], and
+//! a response with [`ResultsEncoder`].
 //!
-//! They are not variants of [`Request`](crate::Request) and [`Response`](crate::Response), which programs may match
-//! exhaustively. Those decoders refuse them, as servers without batches do.
+//! Batches are not variants of [`Request`](crate::Request) and [`Response`](crate::Response), because applications may
+//! match on those exhaustively. Their decoders reject batches, just as servers without batch support do.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -16,19 +16,19 @@ use crate::header::{
 use crate::rows::{Rows, RowsEncoder, RowsEnd};
 use crate::value::{ValueRef, ValueType};
 
-/// Stands where EXEC_SQL has its SQL, so that a server that ignores the schema reports a syntax error.
+/// Takes the place of EXEC_SQL's SQL string, so that a server that ignores the schema reports a syntax error.
 const MARKER: &[u8] = b"BATCH";
 
-/// Added to the type code of a parameter that has a name.
+/// Flag in the type code of a named parameter.
 const NAMED: u64 = 0x100;
 
-/// The failure code with which servers that know no batches refuse one.
+/// The failure code with which servers that do not support batches reject one.
 pub const UNSUPPORTED: u64 = 1;
 
-/// The failure message of a node that cannot confirm that its data is recent enough, because it knows no leader.
+/// The failure message of a node that cannot confirm that its data is fresh enough, because it has no leader.
 pub const NO_LEADER: &str = "no leader is known";
 
-/// The idle transaction timeout of a connection that has asked for [`Options::short_idle_timeout`], ms.
+/// The idle transaction timeout, in milliseconds, of a connection that has set [`Options::short_idle_timeout`].
 pub const SHORT_IDLE_TIMEOUT_MS: u64 = 5000;
 
 /// Returns the error message of a statement whose rows exceed [`Options::rows_limit`].
@@ -46,36 +46,36 @@ pub fn too_large(limit: usize, took_effect: bool) -> String {
 pub struct Options {
     /// Statements that write fail with code 8.
     pub read_only: bool,
-    /// The batch sees a new SQLite connection, and leaves nothing behind on it.
+    /// The batch runs as if on a fresh SQLite connection, and leaves no state behind.
     pub isolated: bool,
     /// The batch is one transaction, which the first error rolls back. Implies `isolated`.
     pub transaction: bool,
     /// Nothing runs after the first error.
     pub stop_on_error: bool,
-    /// The batch ends before the first statement that has columns.
+    /// The batch stops before the first statement that has result columns.
     pub stop_at_rows: bool,
-    /// Results have their durations.
+    /// Results include their durations.
     pub timings: bool,
     /// The column names count against [`Options::rows_limit`] in every row, because the client will repeat them.
     pub names_in_rows: bool,
-    /// Statements are prepared, but do not run. The first that may write fails with code 8 and ends the batch.
+    /// Statements are prepared but not executed. The first one that may write fails with code 8 and stops the batch.
     pub prepare_only: bool,
     /// From now on, the connection is closed if its open transaction keeps other writers waiting for
     /// [`SHORT_IDLE_TIMEOUT_MS`] without a request.
     pub short_idle_timeout: bool,
-    /// The largest size of all rows and error messages in the response, in bytes of their content.
+    /// Maximum total size of the rows and error messages in the response, in bytes of content.
     pub rows_limit: u32,
-    /// Each statement waits at least this long for another client's transaction, whatever the node's busy timeout is.
+    /// Each statement waits at least this long for another client's transaction, regardless of the node's busy timeout.
     pub busy_timeout_ms: u32,
-    /// A read-only session may miss writes that were acknowledged less than this long ago. With `u32::MAX` it reads
-    /// whatever the node has.
+    /// Bounded staleness: a read-only session may miss writes that were acknowledged less than this long ago. With
+    /// `u32::MAX` it reads whatever the node has.
     pub max_age_ms: u32,
     /// The client on whose behalf the batch is sent.
     pub client: Option<IpAddr>,
 }
 
 impl Options {
-    /// Returns the beginning of a request's body, to which [`put_script`] appends.
+    /// Returns the start of a request body, to which [`put_script`] appends.
     pub fn begin(&self) -> Vec<u8> {
         let flags = [
             self.isolated,
@@ -148,7 +148,7 @@ pub fn put_script<'v>(
     sql: &[u8],
     parameters: impl IntoIterator<Item = Parameter<'v>>,
 ) {
-    // With a zero byte at its end, SQLite parses the text in place.
+    // With a terminating NUL, SQLite parses the SQL in place instead of copying it.
     put_u64(out, sql.len() as u64 + 1);
     out.extend_from_slice(sql);
     put_zeros(out, WORD - sql.len() % WORD);
@@ -179,10 +179,10 @@ pub struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// Reads and checks the whole body. `read_only` is not in the body: it is the type of the request.
+    /// Decodes and validates the whole body. `read_only` comes from the request type, since it is not in the body.
     ///
     /// # Errors
-    /// The body is cut short, or has an unknown flag or type.
+    /// The body is truncated, or has an unknown flag or type.
     pub fn decode(body: &'a [u8], read_only: bool) -> Result<Batch<'a>, DecodeError> {
         let mut reader = Reader::new(body);
         let options = Options::decode(&mut reader, read_only)?;
@@ -200,7 +200,7 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// As [`Batch::decode`], for a whole message. Returns `None` if it is another request.
+    /// Like [`Batch::decode`], for a whole message. Returns `None` if the message is not a batch.
     pub fn from_message(header: &Header, body: &'a [u8]) -> Option<Result<Batch<'a>, DecodeError>> {
         let read_only = header.kind == request_type::QUERY_SQL;
         let is_batch =
@@ -226,20 +226,20 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// The encoded scripts of a decoded batch that have not been read yet.
+/// An iterator over the scripts of a decoded batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Scripts<'a>(pub &'a [u8]);
 
-/// One or more statements with their parameters. It has one result.
+/// One or more statements with their parameters. A script produces one result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Script<'a> {
-    /// The SQL. A zero byte follows it in the body.
+    /// The SQL. It is followed by a NUL in the body.
     pub sql: &'a [u8],
     /// The parameters.
     pub parameters: Parameters<'a>,
 }
 
-/// The encoded parameters of a script that have not been read yet.
+/// An iterator over the parameters of a script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Parameters<'a>(pub &'a [u8]);
 
@@ -259,7 +259,7 @@ impl<'a> Iterator for Parameters<'a> {
     }
 }
 
-/// Takes an item off the front of bytes that were checked before.
+/// Decodes the next item from bytes that have already been validated.
 fn take<'a, T>(
     bytes: &mut &'a [u8],
     decode: impl Fn(&mut Reader<'a>) -> Result<T, DecodeError>,
@@ -301,11 +301,11 @@ const ROWS: u32 = 2;
 pub enum ScriptResult<'a> {
     /// A statement failed, and the rest of the script has not run.
     Failed {
-        /// An extended result code of SQLite.
+        /// An SQLite extended result code.
         code: u64,
         /// The message.
         message: &'a [u8],
-        /// The number of statements before it whose effects remain.
+        /// The number of earlier statements whose effects were kept.
         completed: u32,
     },
     /// The statement has no columns.
@@ -326,7 +326,7 @@ pub enum ScriptResult<'a> {
     },
 }
 
-/// The results in a response that have not been read yet, each with its duration in microseconds.
+/// An iterator over the results in a response, each with its duration in microseconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Results<'a>(&'a [u8]);
 
@@ -341,7 +341,7 @@ impl<'a> Results<'a> {
         Ok(Results(reader.rest()))
     }
 
-    /// Returns results that [`Results::as_bytes`] returned.
+    /// Wraps bytes that came from [`Results::as_bytes`].
     pub fn from_bytes(bytes: &'a [u8]) -> Results<'a> {
         Results(bytes)
     }
@@ -418,7 +418,7 @@ impl Default for ResultsEncoder {
 }
 
 impl ResultsEncoder {
-    /// Returns the size of the message so far, in bytes. Between two results it is a mark for
+    /// Returns the size of the message so far, in bytes. Between results, it can serve as a mark for
     /// [`ResultsEncoder::truncate`].
     pub fn size(&self) -> usize {
         match &self.rows {
@@ -433,13 +433,13 @@ impl ResultsEncoder {
         self.out.truncate(mark);
     }
 
-    /// As [`ResultsEncoder::truncate`], and returns the removed results for [`Results::from_bytes`].
+    /// Like [`ResultsEncoder::truncate`], but returns the removed results for [`Results::from_bytes`].
     pub fn split_off(&mut self, mark: usize) -> Vec<u8> {
         self.discard_rows();
         self.out.split_off(mark)
     }
 
-    /// Adds [`ScriptResult::Failed`], in place of rows that have not ended.
+    /// Adds [`ScriptResult::Failed`], discarding any unfinished rows.
     pub fn failed(&mut self, code: u64, message: &[u8], completed: u32) {
         self.begin(FAILED, completed);
         put_u64(&mut self.out, code);
@@ -468,24 +468,24 @@ impl ResultsEncoder {
         self.rows = Some(RowsEncoder::begin(out, columns.map(|(name, _)| name)));
     }
 
-    /// Adds a row to the rows that have begun.
+    /// Adds a row to the current result.
     ///
     /// # Panics
-    /// If there is not one value per column.
+    /// If there is not exactly one value per column.
     pub fn push_row<'v>(&mut self, values: impl IntoIterator<Item = ValueRef<'v>>) {
         if let Some(rows) = &mut self.rows {
             rows.push_values(values);
         }
     }
 
-    /// Ends the rows that have begun.
+    /// Finishes the rows of the current result.
     pub fn end_rows(&mut self) {
         if let Some(rows) = self.rows.take() {
             self.out = rows.finish(RowsEnd::Done);
         }
     }
 
-    /// Removes the rows that have begun, if there are any.
+    /// Discards the current result if its rows are unfinished.
     pub fn discard_rows(&mut self) {
         if let Some(rows) = self.rows.take() {
             self.out = rows.discard();
@@ -523,7 +523,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_round_trips_and_truncation_is_refused() {
+    fn request_round_trips_and_rejects_truncation() {
         let options = Options {
             read_only: true,
             isolated: true,
@@ -580,7 +580,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoders_take_any_bytes(words in proptest::collection::vec(0u64..20, 0..30)) {
+        fn decoders_accept_arbitrary_input(words in proptest::collection::vec(0u64..20, 0..30)) {
             let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
             let body = [Options::default().begin(), bytes.clone()].concat();
             if let Ok(batch) = Batch::decode(&body, false) {

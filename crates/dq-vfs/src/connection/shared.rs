@@ -7,7 +7,7 @@ use crate::connection::Connection;
 use crate::connection::temp::TempStore;
 use crate::ffi::alloc::MemoryUsage;
 use crate::sqlite::interrupt::InterruptState;
-use crate::sqlite::reuse::Traces;
+use crate::sqlite::reuse::StatementEffects;
 use crate::version::read_set::ReadSet;
 
 /// Number of VM steps between checks for a permanent interrupt when there is no step budget: a few hundred
@@ -38,7 +38,7 @@ pub(crate) struct Shared {
     pub(crate) is_extended: bool,
     pub(crate) temp: Arc<TempStore>,
     pub(crate) reads: ReadSet,
-    pub(crate) traces: Traces,
+    pub(crate) effects: StatementEffects,
 }
 
 impl Shared {
@@ -56,7 +56,7 @@ impl Shared {
             is_extended: false,
             temp,
             reads: ReadSet::default(),
-            traces: Traces::default(),
+            effects: StatementEffects::default(),
         }
     }
 }

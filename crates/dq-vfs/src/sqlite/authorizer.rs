@@ -53,7 +53,7 @@ pub(super) unsafe extern "C" fn authorize(
     if shared.is_internal.get() {
         return sqlite::SQLITE_OK;
     }
-    (shared.traces).record(action, [first, argument], database, !trigger.is_null());
+    (shared.effects).record(action, [first, argument], database, !trigger.is_null());
     if action == sqlite::SQLITE_PRAGMA && is_ignored(first.unwrap_or_default(), argument) {
         return sqlite::SQLITE_IGNORE;
     }

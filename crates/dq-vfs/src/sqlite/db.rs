@@ -247,7 +247,7 @@ impl Db {
         let entered = self.handle.enter();
         entered.refresh_schema()?;
         entered.switch_syncs_off()?;
-        entered.shared().traces.actions.take();
+        entered.shared().effects.actions.take();
         let mut stmt = std::ptr::null_mut();
         let mut tail: *const c_char = std::ptr::null();
         let start = sql.as_ptr().cast::<c_char>();

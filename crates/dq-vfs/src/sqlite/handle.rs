@@ -76,7 +76,7 @@ impl Handle {
     /// # Safety
     /// This thread has entered the connection.
     pub(super) unsafe fn actions(&self) -> crate::Actions {
-        self.shared.traces.actions.get()
+        self.shared.effects.actions.get()
     }
 
     pub(super) fn interrupt(&self) -> &InterruptHandle {

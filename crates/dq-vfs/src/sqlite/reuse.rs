@@ -1,4 +1,5 @@
-//! What SQLite reports about the statements of a connection, so that one user can follow another on it.
+//! Connection reuse: tracks what statements have done to a connection, so that it can be pooled and given to another
+//! client.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -10,10 +11,10 @@ use crate::Error;
 use crate::connection::shared::Shared;
 use crate::functions::Registered;
 
-/// What the authorizer was asked while SQLite prepared a statement.
+/// What a statement does, according to the authorizer calls made while SQLite prepared it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Actions {
-    /// The statement inserts rows, and not just in a trigger.
+    /// The statement inserts rows itself, not only through a trigger.
     pub inserts: bool,
     /// It inserts, updates or deletes rows.
     pub changes_rows: bool,
@@ -23,7 +24,7 @@ pub struct Actions {
     pub writes_temp: bool,
     /// It is DDL.
     pub changes_schema: bool,
-    /// It is DDL, ATTACH, DETACH, or a PRAGMA with an argument: all that can change the connection itself.
+    /// It is DDL, ATTACH, DETACH or a PRAGMA with an argument: anything that can change the connection's own state.
     pub configures: bool,
     /// It is BEGIN, COMMIT or ROLLBACK.
     pub controls_transaction: bool,
@@ -35,19 +36,19 @@ pub struct Actions {
     pub disables_foreign_keys: bool,
 }
 
-/// The traces that statements have left on a connection.
+/// The effects that statements have had on a connection.
 #[derive(Default)]
-pub(crate) struct Traces {
-    /// Those of the statement that is being prepared.
+pub(crate) struct StatementEffects {
+    /// The actions of the statement that is being prepared.
     pub(super) actions: Cell<Actions>,
-    /// Set once any statement [configures](Actions::configures).
+    /// Set once any statement [configures](Actions::configures) the connection.
     is_configured: Cell<bool>,
-    /// The value of `sqlite3_total_changes` when the connection got its current user.
+    /// The value of `sqlite3_total_changes` when the current client took over the connection.
     changes_before: Cell<c_int>,
 }
 
-impl Traces {
-    /// Records a call of the authorizer.
+impl StatementEffects {
+    /// Records an authorizer call.
     pub(super) fn record(
         &self,
         action: c_int,
@@ -100,7 +101,7 @@ impl Traces {
     }
 }
 
-/// Returns whether SQLite takes the argument of a PRAGMA for true.
+/// Returns whether SQLite treats this PRAGMA argument as true.
 pub fn is_true(value: &[u8]) -> bool {
     let digits = value.iter().take_while(|byte| byte.is_ascii_digit());
     let words: [&[u8]; 3] = [b"on", b"yes", b"true"];
@@ -114,7 +115,7 @@ impl Entered<'_> {
         // SAFETY: the connection is open, and this thread has entered it.
         let autocommit = unsafe { sqlite::sqlite3_get_autocommit(self.db()) != 0 };
         let shared = self.shared();
-        autocommit && !shared.traces.is_configured.get() && !shared.is_extended
+        autocommit && !shared.effects.is_configured.get() && !shared.is_extended
     }
 
     /// See [`Db::reset_counters`](crate::Db::reset_counters).
@@ -124,9 +125,9 @@ impl Entered<'_> {
             sqlite::sqlite3_set_last_insert_rowid(self.db(), 0);
             sqlite::sqlite3_total_changes(self.db())
         };
-        let changes_before = &self.shared().traces.changes_before;
+        let changes_before = &self.shared().effects.changes_before;
         if changes_before.get() == 0 && total != 0 {
-            // SQLite cannot reset these two counters, so functions that count from an offset replace its own.
+            // SQLite cannot reset these two counters, so we override its functions with ones that subtract an offset.
             let shared = std::ptr::from_ref(self.shared())
                 .cast_mut()
                 .cast::<c_void>();
@@ -136,7 +137,7 @@ impl Entered<'_> {
                 (c"changes", changes as Call),
                 (c"total_changes", total_changes),
             ] {
-                // The application's own function stays.
+                // Do not override a function that the application has registered.
                 if registered.has(name, 0) {
                     continue;
                 }
@@ -165,32 +166,32 @@ impl Entered<'_> {
 type Call =
     unsafe extern "C" fn(*mut sqlite::sqlite3_context, c_int, *mut *mut sqlite::sqlite3_value);
 
-/// Returns the number of rows that the connection's current user has changed.
+/// Returns the number of rows that the connection's current client has changed.
 ///
 /// # Safety
-/// `context` is that of a running function that [`Entered::reset_counters`] has added.
-unsafe fn changes_of_user(context: *mut sqlite::sqlite3_context) -> c_int {
+/// `context` belongs to a running function that [`Entered::reset_counters`] has registered.
+unsafe fn changes_by_client(context: *mut sqlite::sqlite3_context) -> c_int {
     // SAFETY: guaranteed by the caller: the user data is the connection's `Shared`.
     unsafe {
         let shared = &*sqlite::sqlite3_user_data(context).cast::<Shared>();
         let total = sqlite::sqlite3_total_changes(sqlite::sqlite3_context_db_handle(context));
-        total.wrapping_sub(shared.traces.changes_before.get())
+        total.wrapping_sub(shared.effects.changes_before.get())
     }
 }
 
 /// # Safety
-/// As for [`changes_of_user`].
+/// As for [`changes_by_client`].
 unsafe extern "C" fn total_changes(
     context: *mut sqlite::sqlite3_context,
     _count: c_int,
     _values: *mut *mut sqlite::sqlite3_value,
 ) {
     // SAFETY: guaranteed by the caller.
-    unsafe { sqlite::sqlite3_result_int(context, changes_of_user(context)) }
+    unsafe { sqlite::sqlite3_result_int(context, changes_by_client(context)) }
 }
 
 /// # Safety
-/// As for [`changes_of_user`].
+/// As for [`changes_by_client`].
 unsafe extern "C" fn changes(
     context: *mut sqlite::sqlite3_context,
     _count: c_int,
@@ -199,7 +200,7 @@ unsafe extern "C" fn changes(
     // SAFETY: guaranteed by the caller.
     unsafe {
         let last = sqlite::sqlite3_changes(sqlite::sqlite3_context_db_handle(context));
-        let has_changed = changes_of_user(context) != 0;
+        let has_changed = changes_by_client(context) != 0;
         sqlite::sqlite3_result_int(context, if has_changed { last } else { 0 });
     }
 }
