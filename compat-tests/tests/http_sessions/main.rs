@@ -157,7 +157,7 @@ fn oversized_result_tells_the_outcome_of_its_transaction() {
     let undone = results(&http, "request?transaction", &json!([large, "nonsense"]));
     assert_eq!(
         errors(&undone)[0],
-        "the answer has more than 16 MiB: ask for fewer rows"
+        "the result has more than 16 MiB: ask for fewer rows"
     );
     assert_eq!(pool.number("SELECT count(*) FROM t"), 0);
     let body = json!(["INSERT INTO t VALUES (1)", "SELECT zeroblob(14000000)"]);
@@ -398,7 +398,7 @@ fn response_stays_within_its_limit() {
     let undone = results(&http, "execute?transaction", &returning);
     assert_contains!(errors(&undone)[0], "ask for fewer rows");
     let done = results(&http, "execute", &returning);
-    assert_contains!(errors(&done)[0], "carried out, but");
+    assert_contains!(errors(&done)[0], "executed, but");
     assert_eq!(pool.number("SELECT count(*) FROM t"), 2);
 
     // Rows that take several jobs of the node.

@@ -35,9 +35,9 @@ pub const SHORT_IDLE_TIMEOUT_MS: u64 = 5000;
 pub fn too_large(limit: usize, took_effect: bool) -> String {
     let mib = limit.div_ceil(1 << 20);
     if took_effect {
-        format!("carried out, but its answer has more than {mib} MiB")
+        format!("the statement was executed, but its result has more than {mib} MiB")
     } else {
-        format!("the answer has more than {mib} MiB: ask for fewer rows")
+        format!("the result has more than {mib} MiB: ask for fewer rows")
     }
 }
 
