@@ -1,10 +1,10 @@
-//! Sets the shared library's soname, and keeps the library loaded: its threads may still run when a
-//! program closes it.
+//! Sets the shared library's soname and prevents it from being unloaded, because its threads may still be running when
+//! the application calls `dlclose`.
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rustc-cdylib-link-arg=-Wl,-soname,libdqlite.so.0");
     println!("cargo:rustc-cdylib-link-arg=-Wl,-z,nodelete");
-    // Built together with the program, a dependency has a C interface of its own, which is not this library's.
+    // When built together with the `dq-server` binary, a dependency exports C symbols that are not part of this API.
     println!("cargo:rustc-cdylib-link-arg=-Wl,--exclude-libs,ALL");
 }
