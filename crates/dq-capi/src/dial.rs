@@ -1,8 +1,8 @@
-//! The program's connect function as a way to reach other nodes.
+//! Connecting to other nodes through the application's connect function.
 //!
-//! It is called on threads of its own, possibly several at once, and may block for any time. Stopping a node does not
-//! wait for it; destroying one does, since the program may free the function's argument from then on. Once the node is
-//! stopped no new call begins.
+//! The function is called on dedicated threads, possibly several at once, and may block indefinitely. Stopping a node
+//! does not wait for it, but destroying one does, because the application may then free the function's argument. No new
+//! call starts once the node is stopped.
 
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::io;
@@ -24,19 +24,19 @@ pub(crate) type ConnectFn =
 pub(crate) struct Dialer {
     function: ConnectFn,
     arg: *mut c_void,
-    gate: Mutex<Gate>,
-    left: Condvar,
+    state: Mutex<Calls>,
+    call_returned: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Gate {
+struct Calls {
     closed: bool,
     /// The threads that are inside the function.
-    calls: Vec<ThreadId>,
+    threads: Vec<ThreadId>,
 }
 
-// SAFETY: the header says that the function is called from any thread with this argument, and so
-// makes the program responsible for both.
+// SAFETY: the header says that the function is called with this argument from any thread, so the application is
+// responsible for the thread safety of both.
 unsafe impl Send for Dialer {}
 // SAFETY: as above; everything else in it is synchronised.
 unsafe impl Sync for Dialer {}
@@ -46,8 +46,8 @@ impl Dialer {
         Dialer {
             function,
             arg,
-            gate: Mutex::default(),
-            left: Condvar::new(),
+            state: Mutex::default(),
+            call_returned: Condvar::new(),
         }
     }
 
@@ -56,28 +56,32 @@ impl Dialer {
         self.lock().closed = true;
     }
 
-    /// Waits until the last call has returned, except one on this thread, which has destroyed the node from within.
+    /// Waits for all calls in flight to return, except one on this thread: the connect function itself may be
+    /// destroying the node.
     pub(crate) fn wait(&self) {
         let me = thread::current().id();
-        let mut gate = self.lock();
-        while gate.calls.iter().any(|caller| *caller != me) {
-            gate = self.left.wait(gate).unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.lock();
+        while state.threads.iter().any(|caller| *caller != me) {
+            state = self
+                .call_returned
+                .wait(state)
+                .unwrap_or_else(PoisonError::into_inner);
         }
     }
 
     fn leave(&self) {
         let me = thread::current().id();
-        let mut gate = self.lock();
-        if let Some(at) = gate.calls.iter().position(|caller| *caller == me) {
-            gate.calls.swap_remove(at);
+        let mut state = self.lock();
+        if let Some(at) = state.threads.iter().position(|caller| *caller == me) {
+            state.threads.swap_remove(at);
         }
-        drop(gate);
-        self.left.notify_all();
+        drop(state);
+        self.call_returned.notify_all();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Gate> {
-        // Two plain values, each consistent at any time.
-        self.gate.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Calls> {
+        // Both fields are valid at every step, so a poisoned lock is harmless.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -85,15 +89,15 @@ impl Dial for Dialer {
     fn dial(&self, address: &str, _timeout: Duration) -> io::Result<OwnedFd> {
         let address = CString::new(address)?;
         {
-            let mut gate = self.lock();
-            if gate.closed {
+            let mut state = self.lock();
+            if state.closed {
                 return Err(io::Error::other("the node is stopped"));
             }
-            gate.calls.push(thread::current().id());
+            state.threads.push(thread::current().id());
         }
         let mut fd: c_int = -1;
-        // SAFETY: the program said that this function may be called with this argument until the
-        // node is destroyed, which waits for the call; both pointers are valid during it.
+        // SAFETY: the application allows this function to be called with this argument until the node is destroyed,
+        // which waits for the call. Both pointers are valid during it.
         let code = unsafe { (self.function)(self.arg, address.as_ptr(), &raw mut fd) };
         self.leave();
         if code != 0 {
@@ -101,9 +105,9 @@ impl Dial for Dialer {
                 "connect function returned {code}"
             )));
         }
-        // SAFETY: `fcntl` fails for numbers that are no open file's.
+        // SAFETY: `fcntl` just fails if the number is not an open descriptor.
         if fd < 0 || fcntl(unsafe { BorrowedFd::borrow_raw(fd) }, FcntlArg::F_GETFD).is_err() {
-            return Err(io::Error::other("connect function gave no socket"));
+            return Err(io::Error::other("connect function did not return a socket"));
         }
         // SAFETY: on success the function passes the ownership of the descriptor to the library.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
@@ -113,21 +117,21 @@ impl Dial for Dialer {
     }
 }
 
-/// Checks that this is a stream socket: no other kind can carry the protocol.
+/// Checks that this is a stream socket, the only kind that can carry the protocol.
 fn check(fd: BorrowedFd<'_>) -> io::Result<()> {
     let socket = SockRef::from(&fd);
     let domains = [Domain::IPV4, Domain::IPV6, Domain::UNIX];
-    // A file that is no socket has no type.
+    // `SO_TYPE` fails if the descriptor is not a socket.
     let is_stream = socket.r#type().is_ok_and(|kind| kind == Type::STREAM);
     if is_stream && socket.domain().is_ok_and(|d| domains.contains(&d)) {
         return Ok(());
     }
     Err(io::Error::other(
-        "connect function gave something other than a stream socket",
+        "connect function returned something other than a stream socket",
     ))
 }
 
-/// A dialer with several owners.
+/// A reference-counted [`Dialer`].
 #[derive(Debug, Clone)]
 pub(crate) struct SharedDialer(pub(crate) std::sync::Arc<Dialer>);
 

@@ -1,4 +1,4 @@
-//! The members of a cluster in C's structures, for recovery.
+//! Reads the member list that a C caller passes for recovery.
 
 use std::ffi::{CStr, c_char, c_int, c_ulonglong};
 
@@ -7,17 +7,17 @@ use dq_wire::{Configuration, Role, Server};
 
 use crate::code::{Result, error, misuse};
 
-/// `dqlite_node_info`: a member, which is a voter.
+/// `dqlite_node_info`: a cluster member, implicitly a voter.
 #[repr(C)]
 #[derive(Debug, Clone, Copy)]
 pub struct NodeInfo {
-    /// Its id.
+    /// The node ID.
     pub id: c_ulonglong,
-    /// Its address.
+    /// The node's address.
     pub address: *const c_char,
 }
 
-/// Known words of `dqlite_node_info_ext`: size, id, address, role.
+/// The number of words in `dqlite_node_info_ext` that we know: size, ID, address and role.
 const WORDS: usize = 4;
 
 /// Reads an array of `dqlite_node_info`.
@@ -25,14 +25,14 @@ const WORDS: usize = 4;
 /// # Safety
 /// `infos` points to `count` of them.
 pub(crate) unsafe fn read_plain(infos: *const NodeInfo, count: c_int) -> Result<Configuration> {
-    let count = usable(infos.is_null(), count)?;
-    // SAFETY: the caller's promise.
+    let count = checked_count(infos.is_null(), count)?;
+    // SAFETY: guaranteed by the caller.
     let infos = unsafe { std::slice::from_raw_parts(infos, count) };
     let mut servers = Vec::new();
     for info in infos {
         servers.push(Server {
             id: info.id,
-            // SAFETY: a C string, says the header.
+            // SAFETY: the header requires a C string.
             address: unsafe { read_address(info.address) }?,
             role: Role::Voter,
         });
@@ -40,45 +40,48 @@ pub(crate) unsafe fn read_plain(infos: *const NodeInfo, count: c_int) -> Result<
     check(servers)
 }
 
-/// Reads an array of `dqlite_node_info_ext`. Each element states its size, and the next one begins
-/// there: a program may have been built with a larger structure.
+/// Reads an array of `dqlite_node_info_ext`. Each element starts with its own size, which gives the stride, because the
+/// application may have been built with a larger struct.
 ///
 /// # Safety
-/// `infos` points to `count` of them, one after the other.
+/// `infos` points to `count` consecutive elements.
 pub(crate) unsafe fn read_extended(infos: *const u64, count: c_int) -> Result<Configuration> {
-    let count = usable(infos.is_null(), count)?;
+    let count = checked_count(infos.is_null(), count)?;
     let mut at = infos;
     let mut servers = Vec::new();
     for _ in 0..count {
         // SAFETY: an element begins here, and its first word is its size.
         let size = usize::try_from(unsafe { at.read() }).unwrap_or(0);
         if size % 8 != 0 || !(WORDS * 8..=4096).contains(&size) {
-            return Err(misuse(format!("{size} is no size of dqlite_node_info_ext")));
+            return Err(misuse(format!(
+                "{size} is not a valid size for dqlite_node_info_ext"
+            )));
         }
-        // SAFETY: the element has as many words as it says.
+        // SAFETY: the element is as large as its size field says.
         let words = unsafe { std::slice::from_raw_parts(at, size / 8) };
         if words[WORDS..].iter().any(|word| *word != 0) {
             return Err(misuse("dqlite_node_info_ext has unknown fields"));
         }
         let role = words[3];
-        let role = Role::from_wire(role).ok_or_else(|| misuse(format!("{role} is no role")))?;
+        let role =
+            Role::from_wire(role).ok_or_else(|| misuse(format!("{role} is not a valid role")))?;
         let address = usize::try_from(words[2]).unwrap_or(0) as *const c_char;
         servers.push(Server {
             id: words[1],
-            // SAFETY: a C string, says the header.
+            // SAFETY: the header requires a C string.
             address: unsafe { read_address(address) }?,
             role,
         });
-        // SAFETY: the next element begins where this one ends, or the array does.
+        // SAFETY: the result points to the next element or just past the array.
         at = unsafe { at.add(size / 8) };
     }
     check(servers)
 }
 
-fn usable(is_null: bool, count: c_int) -> Result<usize> {
+fn checked_count(is_null: bool, count: c_int) -> Result<usize> {
     match usize::try_from(count) {
         Ok(count) if count > 0 && !is_null => Ok(count),
-        _ => Err(misuse("a cluster has at least one member")),
+        _ => Err(misuse("the member list is empty or NULL")),
     }
 }
 
@@ -88,7 +91,7 @@ unsafe fn read_address(address: *const c_char) -> Result<String> {
     if address.is_null() {
         return Err(misuse("a member has no address"));
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let address = unsafe { CStr::from_ptr(address) };
     match address.to_str() {
         Ok(text) if !text.is_empty() => Ok(text.to_owned()),
@@ -107,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn larger_structures_are_read_by_their_own_size() {
+    fn larger_structs_use_their_own_size() {
         let (one, two) = (c"10.0.0.1:9000", c"10.0.0.2:9000");
         let words = [
             [40, 1, one.as_ptr() as u64, 0, 0],
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_of_twins_or_without_voters_is_refused() {
+    fn duplicates_and_no_voters_are_rejected() {
         let (one, two) = (c"a".as_ptr() as u64, c"b".as_ptr() as u64);
         for words in [
             [32, 1, one, 0, 32, 1, two, 0],

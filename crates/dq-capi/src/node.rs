@@ -1,12 +1,12 @@
-//! One `dqlite_node`: its settings, its life, and the functions that work on its directory.
+//! A `dqlite_node`: its settings, its lifecycle, and the operations on its data directory.
 //!
 //! ```text
-//!   new ──start──▶ running ──stop──▶ stopped      destroy: from any of them
-//!    └─ recover, describe_last_entry (not while it runs) ─┘
+//!   new ──start──▶ running ──stop──▶ stopped      destroy: from any state
+//!    └─ recover, describe_last_entry (not while running) ─┘
 //! ```
 //!
-//! No pointers are handled here. Setters that matter only at start are misuse while the node runs;
-//! the others take effect at once.
+//! This module handles no raw pointers. Most setters that only apply at startup return `DQLITE_MISUSE` while the node
+//! is running. The failure domain and the busy timeout take effect immediately.
 
 use std::ffi::CString;
 use std::num::NonZeroUsize;
@@ -27,15 +27,15 @@ use crate::address;
 use crate::code::{Result, error, misuse};
 use crate::dial::{Dialer, SharedDialer};
 use crate::handover::Handover;
-use crate::{defaults, stopped, trace};
+use crate::{defaults, linger, trace};
 
-/// Longest network latency, an hour, ms.
+/// Maximum network latency: one hour.
 const LATENCY_MS_MAX: u64 = 3_600_000;
 
-/// Fewest log entries kept behind a snapshot.
+/// Minimum number of trailing entries kept after a snapshot.
 const TRAILING_MIN: u32 = 4;
 
-/// Most threads that the program can request.
+/// Maximum number of threads that the application can request.
 const THREADS_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -72,16 +72,16 @@ enum State {
 #[derive(Debug)]
 struct Bound {
     addr: BindAddr,
-    /// Its text for the program.
+    /// The address as reported to the application.
     text: CString,
-    /// True if the address may be needed once the node has stopped.
+    /// Whether the address may have to stay open after the node stops; see [`linger`].
     outlives_node: bool,
     /// `None` once the node has started on it.
     socket: Option<BoundSocket>,
 }
 
 impl NodeObject {
-    /// Returns a node that has not started. [`NodeObject::probe`] checks the directory.
+    /// Creates a node without starting it. [`NodeObject::probe`] checks the directory.
     pub(crate) fn new(id: u64, address: String, dir: PathBuf) -> NodeObject {
         NodeObject {
             id,
@@ -108,8 +108,7 @@ impl NodeObject {
         }
     }
 
-    /// Checks that a node can use the directory. Changes nothing, and works beside a node that runs
-    /// on it.
+    /// Checks that a node can use the directory. Modifies nothing, and works even while another node is running on it.
     pub(crate) fn probe(&self) -> Result<()> {
         if cfg!(feature = "bundled-sqlite") {
             // The library hides the symbols of its own copy.
@@ -132,12 +131,12 @@ impl NodeObject {
     }
 
     pub(crate) fn bind(&mut self, text: &str) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         let wanted = address::parse(text)
-            .ok_or_else(|| error(format!("'{text}' is not an address to listen on")))?;
-        // The port must be free for the same address again.
+            .ok_or_else(|| error(format!("'{text}' is not a valid bind address")))?;
+        // Release the old socket first, in case the same address is bound again.
         self.bind = None;
-        stopped::release(&wanted);
+        linger::release(&wanted);
         let socket = BoundSocket::bind(&wanted)
             .map_err(|why| error(format!("cannot bind {text}: {why}")))?;
         let addr = socket.local_addr().clone();
@@ -145,25 +144,25 @@ impl NodeObject {
             (BindAddr::Tcp(wanted), _) if wanted.port() != 0 => text.to_owned(),
             _ => addr.to_string(),
         };
-        let text = CString::new(shown).map_err(|_| error("an address holds a NUL"))?;
+        let text = CString::new(shown).map_err(|_| error("the address contains a NUL"))?;
         self.bind = Some(Bound {
             addr,
             text,
-            // Not for `@`: a name that the kernel chooses right here is this node's only.
-            outlives_node: stopped::is_like_the_kernels(&wanted),
+            // Never for `@`: if the kernel picks the name now, nobody else depends on it.
+            outlives_node: linger::looks_autobound(&wanted),
             socket: Some(socket),
         });
         Ok(())
     }
 
-    /// Returns the bound address, as a text that lives until the next bind.
+    /// Returns the bound address, as a string that lives until the next bind.
     pub(crate) fn bind_address(&self) -> Option<&CString> {
         self.bind.as_ref().map(|bound| &bound.text)
     }
 
     pub(crate) fn set_dialer(&mut self, dialer: Option<Dialer>) -> Result<()> {
-        self.must_not_run()?;
-        // A stopped node dials no more, and its end waits for the calls of the function that it had.
+        self.ensure_not_running()?;
+        // A stopped node no longer dials, and `destroy` must still wait for calls to its old function.
         if matches!(self.state, State::New) {
             self.dialer = dialer.map(Arc::new);
         }
@@ -172,15 +171,17 @@ impl NodeObject {
 
     pub(crate) fn set_latency_ns(&mut self, ns: u64) -> Result<()> {
         if ns > LATENCY_MS_MAX * 1_000_000 {
-            return Err(misuse("a network latency is an hour at most"));
+            return Err(misuse("the network latency must be at most an hour"));
         }
         self.set_latency_ms(ns / 1_000_000)
     }
 
     pub(crate) fn set_latency_ms(&mut self, ms: u64) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         if ms == 0 || ms > LATENCY_MS_MAX {
-            return Err(misuse("a network latency is from 1 ms to an hour"));
+            return Err(misuse(
+                "the network latency must be between 1 ms and an hour",
+            ));
         }
         self.latency_ms = Some(ms);
         Ok(())
@@ -194,15 +195,15 @@ impl NodeObject {
         Ok(())
     }
 
-    /// Sets the weight that DESCRIBE reports until a client sets another.
+    /// Sets the weight that DESCRIBE reports until a client changes it.
     pub(crate) fn set_weight(&mut self, weight: u64) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.weight = weight;
         Ok(())
     }
 
     pub(crate) fn set_extension(&mut self, extension: Option<Extension>) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.extension = extension;
         Ok(())
     }
@@ -213,10 +214,10 @@ impl NodeObject {
         trailing: u32,
         dynamic: bool,
     ) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         if trailing < TRAILING_MIN || trailing < threshold {
             return Err(misuse(
-                "trailing entries are at least 4 and at least the threshold",
+                "the number of trailing entries must be at least 4 and at least the threshold",
             ));
         }
         self.snapshots = (threshold.into(), trailing.into());
@@ -224,11 +225,13 @@ impl NodeObject {
         Ok(())
     }
 
-    /// Checks the size only: segments are always written in whole blocks of the file system.
+    /// Only validates the size: segments are always written in whole file system blocks.
     pub(crate) fn set_block_size(&mut self, size: usize) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         if !size.is_power_of_two() || !(512..=262_144).contains(&size) {
-            return Err(error("a block size is a power of two from 512 to 262144"));
+            return Err(error(
+                "the block size must be a power of two from 512 to 262144",
+            ));
         }
         Ok(())
     }
@@ -236,7 +239,7 @@ impl NodeObject {
     /// Does nothing: databases are always in memory, and the replicated and stored data are the
     /// same in either mode.
     pub(crate) fn enable_disk_mode(&mut self) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         log::warn!(
             "node {}: disk mode is not supported, databases stay in memory",
             self.id
@@ -260,7 +263,7 @@ impl NodeObject {
         Ok(())
     }
 
-    /// Takes effect at the next start, as the following two do.
+    /// Takes effect at the next start, like the next two methods.
     pub(crate) fn set_target_voters(&mut self, voters: i32) -> Result<()> {
         self.targets.voters = usize::try_from(voters).unwrap_or(0).max(1);
         Ok(())
@@ -287,7 +290,7 @@ impl NodeObject {
     pub(crate) fn start(&mut self) -> Result<()> {
         match self.state {
             State::New => {}
-            State::Running(_) => return Err(misuse("the node runs already")),
+            State::Running(_) => return Err(misuse("the node is already running")),
             State::Stopped => return Err(misuse("a stopped node cannot be started again")),
         }
         trace::begin();
@@ -301,7 +304,7 @@ impl NodeObject {
                 OpenError::DoesNotExist { dir },
             )));
         }
-        // A start that failed has used the socket up.
+        // A failed start has consumed the socket.
         let socket = match bound.socket.take() {
             Some(socket) => socket,
             None => BoundSocket::bind(&bound.addr)
@@ -345,21 +348,20 @@ impl NodeObject {
         }
     }
 
-    /// Returns the transfer of this node's duties. It takes time, so it runs without the node's
-    /// lock.
+    /// Prepares a handover. It is slow, so the caller runs it after releasing the node's lock.
     pub(crate) fn handover(&self) -> Result<Handover> {
         let State::Running(_) = &self.state else {
-            return Err(misuse("the node does not run"));
+            return Err(misuse("the node is not running"));
         };
         Ok(Handover {
-            dialer: self.dialing(),
+            dialer: self.effective_dialer(),
             id: self.id,
             address: self.address.clone(),
         })
     }
 
-    /// Returns the connector to other nodes.
-    pub(crate) fn dialing(&self) -> Box<dyn Dial> {
+    /// Returns the dialer for connections to other nodes.
+    pub(crate) fn effective_dialer(&self) -> Box<dyn Dial> {
         match &self.dialer {
             Some(dialer) => Box::new(SharedDialer(Arc::clone(dialer))),
             None => Box::new(PlainDialer),
@@ -368,7 +370,7 @@ impl NodeObject {
 
     pub(crate) fn stop(&mut self) -> Result<()> {
         let State::Running(_) = &self.state else {
-            return Err(misuse("the node does not run"));
+            return Err(misuse("the node is not running"));
         };
         let State::Running(node) = std::mem::replace(&mut self.state, State::Stopped) else {
             return Ok(());
@@ -383,13 +385,13 @@ impl NodeObject {
             && bound.outlives_node
             && self.dialer.is_some()
         {
-            stopped::turn_away(&bound.addr, socket);
+            linger::keep_open(&bound.addr, socket);
         }
         Ok(())
     }
 
-    /// Stops the node if it runs, and waits until the program's connect function has returned.
-    pub(crate) fn end(mut self) {
+    /// Stops the node if it is running, and waits for calls to the application's connect function to return.
+    pub(crate) fn destroy(mut self) {
         if let State::Running(_) = &self.state
             && let Err(failure) = self.stop()
         {
@@ -403,7 +405,7 @@ impl NodeObject {
 
     /// Forces a configuration onto the directory.
     pub(crate) fn recover(&mut self, configuration: &Configuration) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         trace::begin();
         let dir = DataDir::open(&self.dir).map_err(|why| match why {
             OpenError::Locked => error(why.to_string()),
@@ -417,9 +419,9 @@ impl NodeObject {
             })
     }
 
-    /// Returns index and term of the last entry in the directory.
+    /// Returns the index and term of the last entry in the directory.
     pub(crate) fn last_entry(&self) -> Result<(u64, u64)> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         let disk = DataDir::look(&self.dir).map_err(|why| error(format!("io: {why}")))?;
         dq_raft::log::data_dir::last_entry(&disk, &self.recover_options())
             .map_err(|why| error(format!("io: {why}")))
@@ -433,14 +435,14 @@ impl NodeObject {
         }
     }
 
-    /// Returns whether there may be threads that use it.
+    /// Returns whether the node may have threads of its own.
     pub(crate) fn has_started(&self) -> bool {
         !matches!(self.state, State::New)
     }
 
-    fn must_not_run(&self) -> Result<()> {
+    fn ensure_not_running(&self) -> Result<()> {
         match self.state {
-            State::Running(_) => Err(misuse("the node runs")),
+            State::Running(_) => Err(misuse("not allowed while the node is running")),
             State::New | State::Stopped => Ok(()),
         }
     }
@@ -459,7 +461,7 @@ fn check_metadata(name: &str, content: &[u8]) -> Result<()> {
             Metadata::SIZE
         )));
     }
-    // A file that a torn write has left counts as missing.
+    // A file left by a torn write counts as missing.
     let torn = content.len() < Metadata::SIZE || content.iter().all(|byte| *byte == 0);
     match content.first_chunk::<8>() {
         Some(format) if !torn && Metadata::decode(content).is_err() => {

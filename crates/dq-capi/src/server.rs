@@ -1,17 +1,17 @@
-//! One `dqlite_server`: a node that stores its identity and the list of members.
+//! A `dqlite_server`: a node that persists its identity and the member list.
 //!
 //! ```text
 //!   server-info   v1, address, id              written once, before the node joins
 //!   node-store    v1, (address, id, role) ...  the last known members, updated every 30 s
 //! ```
 //!
-//! The files are those of C dqlite. The differences:
+//! The files have the same format as in C dqlite. The behaviour differs in four ways:
 //!
-//! - Servers manage their roles: a server that joins does not stay a spare while voters are missing.
-//! - A restart does not wait for a leader, of which there is none when a whole cluster starts.
-//! - A start that was cut short is continued: the bootstrap server knows the cluster from its log,
-//!   and a server that has no list of members has yet to join.
-//! - The list is renewed after a second start of the same object too.
+//! - Role management is on, so a server that joins does not remain a spare while voters are missing.
+//! - A restart does not wait for a leader, since there is none while a whole cluster is starting.
+//! - An interrupted first start is resumed: the bootstrap server knows the cluster from its log, and a server without a
+//!   member list has yet to join.
+//! - The member list is also refreshed after the same object is started a second time.
 
 use std::ffi::c_void;
 use std::fs::{self, File};
@@ -32,17 +32,17 @@ use crate::client::{self, find_leader};
 use crate::code::{Result, error, misuse};
 use crate::dial::{ConnectFn, Dialer};
 use crate::handover::Handover;
-use crate::ident;
 use crate::node::{NodeObject, wall_nanos};
+use crate::node_id;
 
-/// Time between two renewals of the list of members.
-const REFRESH: Duration = Duration::from_secs(30);
+/// Interval between refreshes of the member list.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Time between two attempts while there is no leader.
-const RETRY: Duration = Duration::from_millis(500);
+/// Delay between attempts while there is no leader.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Time for which a new server tries to join before its start fails.
-const JOIN: Duration = Duration::from_secs(5);
+/// How long a new server tries to join before its start fails.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct ServerObject {
@@ -52,10 +52,10 @@ pub(crate) struct ServerObject {
     join: Vec<String>,
     bind: Option<String>,
     connect: Option<Connect>,
-    /// Read by other threads while a start is under way.
+    /// Shared, so that other threads can read it while a start is in progress.
     id: Arc<AtomicU64>,
     running: Option<Running>,
-    /// Stopped nodes: calls of the connect function for them may still be under way.
+    /// Stopped nodes, which may still have calls to the connect function in flight.
     stopped: Vec<NodeObject>,
 }
 
@@ -97,47 +97,49 @@ impl ServerObject {
     }
 
     pub(crate) fn set_address(&mut self, address: String) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.address = Some(address);
         Ok(())
     }
 
     pub(crate) fn set_bootstrap(&mut self, on: bool) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.bootstrap = on;
         Ok(())
     }
 
     pub(crate) fn add_to_join(&mut self, addresses: Vec<String>) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.join.extend(addresses);
         Ok(())
     }
 
     pub(crate) fn set_bind(&mut self, address: String) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.bind = Some(address);
         Ok(())
     }
 
     pub(crate) fn set_connect(&mut self, function: ConnectFn, arg: *mut c_void) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         self.connect = Some(Connect { function, arg });
         Ok(())
     }
 
-    /// Returns the place of its id, which is 0 before the first start.
+    /// Returns a shared handle to the server's ID, which is 0 before the first start.
     pub(crate) fn id(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.id)
     }
 
     pub(crate) fn start(&mut self) -> Result<()> {
-        self.must_not_run()?;
+        self.ensure_not_running()?;
         let store = FileStore::new(self.dir.join("node-store"));
         let mut members = store.get().map_err(|why| error(why.to_string()))?;
         let found = read_info(&self.dir)?;
         if found.is_none() && (!members.is_empty() || (self.bootstrap && !self.join.is_empty())) {
-            return Err(error("a new server has no list of members"));
+            return Err(error(
+                "a new server must not have a node-store, or both bootstrap and join",
+            ));
         }
         let info = match &found {
             Some(info) => info.clone(),
@@ -152,13 +154,13 @@ impl ServerObject {
         self.id.store(info.id, Ordering::Relaxed);
 
         let joins = info.id != BOOTSTRAP_ID && members.is_empty();
-        let made = (|| {
+        let result = (|| {
             if found.is_none() {
                 write_info(&self.dir, &info)
                     .map_err(|why| error(format!("cannot write server-info: {why}")))?;
             }
             if joins {
-                members = join(&*node.dialing(), &info, &self.join)?;
+                members = join(&*node.effective_dialer(), &info, &self.join)?;
             } else if members.is_empty() {
                 members = vec![Member {
                     id: info.id,
@@ -170,13 +172,13 @@ impl ServerObject {
                 .set(&members)
                 .map_err(|why| error(format!("cannot write node-store: {why}")))
         })();
-        if let Err(failure) = made {
-            // The reason why it did not start matters more than the result of the stop.
+        if let Err(failure) = result {
+            // Report why the start failed, even if stopping fails too.
             let _ = node.stop();
             self.stopped.push(node);
             return Err(failure);
         }
-        let refresher = Refresher::start(node.dialing(), store, info);
+        let refresher = Refresher::start(node.effective_dialer(), store, info);
         self.running = Some(Running { node, refresher });
         Ok(())
     }
@@ -184,13 +186,13 @@ impl ServerObject {
     pub(crate) fn handover(&self) -> Result<Handover> {
         match &self.running {
             Some(running) => running.node.handover(),
-            None => Err(misuse("the server does not run")),
+            None => Err(misuse("the server is not running")),
         }
     }
 
     pub(crate) fn stop(&mut self) -> Result<()> {
         let Some(mut running) = self.running.take() else {
-            return Err(misuse("the server does not run"));
+            return Err(misuse("the server is not running"));
         };
         running.refresher.stop();
         let result = running.node.stop();
@@ -198,8 +200,8 @@ impl ServerObject {
         result
     }
 
-    /// Stops the server if it runs, and waits until the program's connect function has returned.
-    pub(crate) fn end(mut self) {
+    /// Stops the server if it is running, and waits for calls to the application's connect function to return.
+    pub(crate) fn destroy(mut self) {
         if self.running.is_some()
             && let Err(failure) = self.stop()
         {
@@ -207,7 +209,7 @@ impl ServerObject {
             log::error!("server {id}: {}", failure.message);
         }
         for node in self.stopped {
-            node.end();
+            node.destroy();
         }
     }
 
@@ -219,39 +221,39 @@ impl ServerObject {
         let id = if self.bootstrap {
             BOOTSTRAP_ID
         } else {
-            ident::node_id(address.as_bytes(), wall_nanos())
+            node_id::node_id(address.as_bytes(), wall_nanos())
         };
         Ok(Info { address, id })
     }
 
-    /// Returns whether there may be threads that use it.
+    /// Returns whether the server may have threads of its own.
     pub(crate) fn has_started(&self) -> bool {
         self.running.is_some() || !self.stopped.is_empty()
     }
 
-    fn must_not_run(&self) -> Result<()> {
+    fn ensure_not_running(&self) -> Result<()> {
         match self.running {
-            Some(_) => Err(misuse("the server runs")),
+            Some(_) => Err(misuse("not allowed while the server is running")),
             None => Ok(()),
         }
     }
 }
 
-/// Adds a new server to the cluster of one of these addresses. Returns the members.
+/// Joins the cluster through one of these addresses. Returns its members.
 fn join(dialer: &dyn Dial, info: &Info, contacts: &[String]) -> Result<Vec<Member>> {
-    let deadline = Instant::now() + JOIN;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
     loop {
         match fetch(dialer, info, contacts, true) {
             Ok(members) => return Ok(members),
-            Err(why) if Instant::now() + RETRY > deadline => {
+            Err(why) if Instant::now() + RETRY_DELAY > deadline => {
                 return Err(error(format!("cannot join: {why}")));
             }
-            Err(_) => thread::sleep(RETRY),
+            Err(_) => thread::sleep(RETRY_DELAY),
         }
     }
 }
 
-/// Asks the leader for the members and, with `add`, to add this server if it is missing.
+/// Fetches the member list from the leader. With `add`, first adds this server if it is missing.
 fn fetch(
     dialer: &dyn Dial,
     info: &Info,
@@ -267,12 +269,12 @@ fn fetch(
     Ok(members)
 }
 
-/// Renews the list of members, on a thread of its own.
+/// A background thread that refreshes the member list.
 #[derive(Debug)]
 struct Refresher {
     stop: Sender<()>,
-    /// False once the server is stopped. The thread may still wait for a connection then, but it
-    /// does not write the file, which the next start may be writing to.
+    /// False once the server has stopped. The thread may still be blocked on a connection, but must not write the file,
+    /// because the next start may be writing it.
     may_write: Arc<Mutex<bool>>,
 }
 
@@ -283,17 +285,17 @@ impl Refresher {
         let allowed = Arc::clone(&may_write);
         let run = move || {
             let mut pause = Duration::ZERO;
-            // If this server is missing later, it was removed on purpose.
+            // Only the first refresh may add this server. If it goes missing later, it was removed on purpose.
             let mut add = true;
             while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(pause) {
                 pause = match refresh(&*dialer, &store, &info, add, &allowed) {
                     Ok(()) => {
                         add = false;
-                        REFRESH
+                        REFRESH_INTERVAL
                     }
                     Err(why) => {
-                        log::debug!("server {}: list of members: {why}", info.id);
-                        RETRY
+                        log::debug!("server {}: cannot refresh the member list: {why}", info.id);
+                        RETRY_DELAY
                     }
                 };
             }
@@ -320,12 +322,12 @@ fn refresh(
     add: bool,
     may_write: &Mutex<bool>,
 ) -> std::result::Result<(), client::Error> {
-    let known = store.get().map_err(|why| why.to_string())?;
+    let known = store.get().map_err(client::Error::Store)?;
     let contacts: Vec<String> = known.into_iter().map(|member| member.address).collect();
     let members = fetch(dialer, info, &contacts, add)?;
     let may_write = may_write.lock().unwrap_or_else(PoisonError::into_inner);
     if *may_write {
-        store.set(&members).map_err(|why| why.to_string())?;
+        store.set(&members).map_err(client::Error::Store)?;
     }
     Ok(())
 }
@@ -339,7 +341,7 @@ fn read_info(dir: &Path) -> Result<Option<Info>> {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(why) => return Err(error(format!("cannot read {INFO}: {why}"))),
     };
-    let info = parse_info(&text).ok_or_else(|| error(format!("{INFO} is damaged")))?;
+    let info = parse_info(&text).ok_or_else(|| error(format!("{INFO} is corrupt")))?;
     Ok(Some(info))
 }
 
@@ -371,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn server_info_is_read_as_it_is_written() {
+    fn server_info_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read_info(dir.path()).unwrap(), None);
         let info = Info {
@@ -385,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_server_info_is_refused() {
+    fn corrupt_server_info_is_rejected() {
         for text in [
             "v1\n",
             "v2\na\n1\n",

@@ -1,4 +1,4 @@
-//! Certificates, keys and authorities from PEM files.
+//! Loading and hot reloading of certificates, keys and CAs from PEM files.
 
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
@@ -13,18 +13,18 @@ use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, ServerName, Unix
 use rustls::server::NoServerSessionStorage;
 use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
 
-use crate::expiry::{Expiry, Watch};
+use crate::expiry::{Expiry, ExpiryTracker};
 use crate::explain::explain;
-use crate::trust::Trust;
+use crate::verify::Verifier;
 
-/// Shortest time between two checks of the files.
-const LOOK: Duration = Duration::from_secs(1);
+/// Minimum interval between checks for changed files.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A certificate, its key, and the trusted authorities.
+/// A certificate, its private key and the trusted CAs.
 ///
-/// They come from files, which are checked when a connection begins (once a second at most): changed files are read
-/// again, and are used for connections from then on. If the new ones are invalid, for example because only one of them
-/// has been replaced yet, the old ones stay in use, and the log gives the reason.
+/// The files are checked when a connection starts, at most once a second. Changed files are reloaded and apply to new
+/// connections. If they are invalid, for example because only one of them has been replaced so far, the old ones stay
+/// in use and the reason is logged.
 #[derive(Clone)]
 pub struct TlsConfig(Arc<Shared>);
 
@@ -35,13 +35,13 @@ struct Shared {
 
 struct State {
     loaded: Arc<Loaded>,
-    /// State of the files when they were read for `loaded`.
-    stamp: Stamp,
-    /// State of the files about which the log has a warning. They are read again all the same: a certificate may be valid
-    /// from a later time on.
-    refused: Option<Stamp>,
-    looked: Instant,
-    expiry: Watch,
+    /// The state of the files when `loaded` was read.
+    fingerprint: Fingerprint,
+    /// The state of the files that a warning was last logged for. They are still retried, because a certificate may
+    /// become valid later.
+    refused: Option<Fingerprint>,
+    checked_at: Instant,
+    expiry: ExpiryTracker,
 }
 
 #[derive(Clone)]
@@ -49,36 +49,35 @@ struct Files {
     certificate: PathBuf,
     key: PathBuf,
     authorities: PathBuf,
-    /// The name that the certificates of all nodes have to contain.
+    /// The DNS name that every node's certificate must contain.
     node_name: Option<ServerName<'static>>,
 }
 
-/// The inode of each file and the time of its last change; `None` for one that is not there. Size and date of the content
-/// do not tell a file from its successor if a package or an image sets them.
-type Stamp = [Option<(u64, i64, i64)>; 3];
+/// The inode and ctime of each file, or `None` if it is missing. Size and mtime are not enough, because packages and
+/// container images can give a new file the same ones as the old.
+type Fingerprint = [Option<(u64, i64, i64)>; 3];
 
-/// The content of the files.
+/// The parsed files.
 struct Loaded {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
-    trust: Arc<Trust>,
-    /// The expiry of the certificate, and of the authorities if they are in another file.
+    verifier: Arc<Verifier>,
+    /// When the certificate expires, and the CAs too if they are in a separate file.
     expiries: Vec<Expiry>,
-    /// The reason why this node's authorities do not accept its own certificate.
-    unvouched: Option<String>,
+    /// Why our own CAs reject this certificate as a node certificate, if they do.
+    rejection: Option<String>,
 }
 
-/// The reason why certificates cannot be used.
+/// Why the certificates cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsError(String);
 
 impl TlsConfig {
-    /// Reads the files: the certificate, followed by those between it and the authority if there are any;
-    /// its key; and the certificates of the authorities. A certificate that has signed itself is its own
-    /// authority: the same file may be given for both.
+    /// Loads three PEM files: the certificate followed by any intermediates, its private key, and the CA certificates.
+    /// A self-signed certificate is its own CA, so the same file may be given for both.
     ///
     /// # Errors
-    /// A file cannot be read, or has no valid content; or the key belongs to another certificate.
+    /// A file cannot be read or has no valid content, or the key does not match the certificate.
     pub fn from_pem(
         certificate: impl Into<PathBuf>,
         key: impl Into<PathBuf>,
@@ -92,14 +91,14 @@ impl TlsConfig {
         })
     }
 
-    /// Requires a DNS name in the certificates of nodes, which [`TlsConfig::check_peer_node`] and
-    /// [`TlsConfig::check_node`] then look for. For authorities that allow every certificate to be a server's.
+    /// Requires node certificates to contain this DNS name, as checked by [`TlsConfig::check_peer_node`] and
+    /// [`TlsConfig::check_node`]. Use it with CAs that allow every certificate to act as a server.
     ///
     /// # Errors
     /// `name` is not a DNS name, or the files have changed and cannot be used.
     pub fn node_name(&self, name: &str) -> Result<TlsConfig, TlsError> {
         let dns_name = DnsName::try_from(name.to_owned())
-            .map_err(|error| TlsError(format!("name of nodes {name:?}: {error}")))?;
+            .map_err(|error| TlsError(format!("invalid node name {name:?}: {error}")))?;
         TlsConfig::load(Files {
             node_name: Some(ServerName::DnsName(dns_name)),
             ..self.0.files.clone()
@@ -107,15 +106,15 @@ impl TlsConfig {
     }
 
     fn load(files: Files) -> Result<TlsConfig, TlsError> {
-        // Before they are read: a change while they are is seen the next time.
-        let stamp = files.stamp();
+        // Take the fingerprint first, so that a change during loading is noticed at the next check.
+        let fingerprint = files.fingerprint();
         let loaded = Arc::new(files.load()?);
         let state = State {
-            expiry: Watch::new(loaded.expiries.clone()),
+            expiry: ExpiryTracker::new(loaded.expiries.clone()),
             loaded,
-            stamp,
+            fingerprint,
             refused: None,
-            looked: Instant::now(),
+            checked_at: Instant::now(),
         };
         Ok(TlsConfig(Arc::new(Shared {
             files,
@@ -123,26 +122,26 @@ impl TlsConfig {
         })))
     }
 
-    /// Checks that other nodes, with the same authorities, would accept this certificate as that of a node, which both
-    /// accepts and connects. Once this has succeeded, changed files for which it fails are not used either.
+    /// Checks that other nodes with the same CAs would accept this as a node certificate, which must be valid for both
+    /// servers and clients. Once this has succeeded, reloaded files must pass the same check.
     ///
     /// # Errors
-    /// They would not: it is of another authority, expired, or not for this purpose.
+    /// The certificate is from another CA, has expired, or lacks the required usage.
     pub fn check_node(&self) -> Result<(), TlsError> {
-        match &self.loaded().unvouched {
+        match &self.loaded().rejection {
             None => Ok(()),
-            Some(why) => Err(self.0.files.unvouched(why)),
+            Some(why) => Err(self.0.files.rejection_error(why)),
         }
     }
 
-    /// Checks that the other side of a connection, whose certificate the handshake has accepted, is a node: its
-    /// certificate may be used by servers, and contains the [name of nodes](TlsConfig::node_name) if there is one.
+    /// Checks that the peer of an established connection is a node: its certificate allows server authentication and
+    /// contains the [node name](TlsConfig::node_name), if one is set.
     ///
     /// # Errors
-    /// The certificate is for clients only, or without the name.
+    /// The certificate is for clients only, or lacks the name.
     pub fn check_peer_node(&self, connection: &CommonState) -> Result<(), TlsError> {
         let chain = connection.peer_certificates().unwrap_or_default();
-        self.trust()
+        self.verifier()
             .check_node(chain, UnixTime::now())
             .map_err(|error| TlsError(format!("not a node: {}", explain(&error))))
     }
@@ -157,86 +156,87 @@ impl TlsConfig {
         Arc::clone(&self.loaded().client)
     }
 
-    /// Reads the files now, whether or not they have changed. The log says whether they are in use from here on, or why
-    /// the old ones stay.
+    /// Reloads the files now, whether or not they have changed. Logs that they are in use, or why the old ones were
+    /// kept.
     pub fn reload(&self) {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let stamp = self.0.files.stamp();
+        let fingerprint = self.0.files.fingerprint();
         state.refused = None;
-        state.read(&self.0.files, stamp);
-        state.looked = Instant::now();
+        state.read(&self.0.files, fingerprint);
+        state.checked_at = Instant::now();
     }
 
-    pub(crate) fn trust(&self) -> Arc<Trust> {
-        Arc::clone(&self.loaded().trust)
+    pub(crate) fn verifier(&self) -> Arc<Verifier> {
+        Arc::clone(&self.loaded().verifier)
     }
 
     /// Returns when the certificates in each file expire.
     ///
-    /// The log has a warning 30 days, 7 days and one day before that, if this is called or connections are made.
+    /// Warnings are logged 30 days, 7 days and one day in advance, provided that this is called or connections are
+    /// made.
     pub fn expiries(&self) -> Vec<Expiry> {
         self.state().expiry.expiries()
     }
 
-    /// Returns the present content of the files, or the last valid one.
+    /// Returns the most recent valid content of the files.
     fn loaded(&self) -> Arc<Loaded> {
         Arc::clone(&self.state().loaded)
     }
 
-    /// Returns the state, after a look at the files if the last one was a while ago.
+    /// Locks the state, first checking the files if a check is due.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.looked.elapsed() >= LOOK {
-            let stamp = self.0.files.stamp();
-            if stamp != state.stamp {
-                state.read(&self.0.files, stamp);
+        if state.checked_at.elapsed() >= CHECK_INTERVAL {
+            let fingerprint = self.0.files.fingerprint();
+            if fingerprint != state.fingerprint {
+                state.read(&self.0.files, fingerprint);
             }
             for warning in state.expiry.warnings(SystemTime::now()) {
                 log::warn!("{warning}");
             }
-            state.looked = Instant::now();
+            state.checked_at = Instant::now();
         }
         state
     }
 }
 
 impl State {
-    fn read(&mut self, files: &Files, stamp: Stamp) {
-        let usable = files.load().and_then(|new| match &new.unvouched {
-            Some(why) if self.loaded.unvouched.is_none() => Err(files.unvouched(why)),
+    fn read(&mut self, files: &Files, fingerprint: Fingerprint) {
+        let usable = files.load().and_then(|new| match &new.rejection {
+            Some(why) if self.loaded.rejection.is_none() => Err(files.rejection_error(why)),
             _ => Ok(new),
         });
         match usable {
             Ok(loaded) => {
                 log::info!("{}: read again", files.certificate.display());
-                self.expiry = Watch::new(loaded.expiries.clone());
+                self.expiry = ExpiryTracker::new(loaded.expiries.clone());
                 self.loaded = Arc::new(loaded);
-                self.stamp = stamp;
+                self.fingerprint = fingerprint;
                 self.refused = None;
             }
             Err(error) => {
-                if self.refused != Some(stamp) {
+                if self.refused != Some(fingerprint) {
                     log::warn!(
                         "cannot use the new certificates, the old ones stay in use: {error}"
                     );
                 }
-                self.refused = Some(stamp);
+                self.refused = Some(fingerprint);
             }
         }
     }
 }
 
 impl Files {
-    fn stamp(&self) -> Stamp {
+    fn fingerprint(&self) -> Fingerprint {
         [&self.certificate, &self.key, &self.authorities].map(|path| {
             let file = path.metadata().ok()?;
             Some((file.ino(), file.ctime(), file.ctime_nsec()))
         })
     }
 
-    fn unvouched(&self, why: &str) -> TlsError {
+    fn rejection_error(&self, why: &str) -> TlsError {
         TlsError(format!(
-            "{}: the authorities in {} do not vouch for it: {why}",
+            "{}: not accepted as a node certificate by the authorities in {}: {why}",
             self.certificate.display(),
             self.authorities.display()
         ))
@@ -253,47 +253,47 @@ impl Files {
         let expiries = expiries.into_iter();
         let expiries = expiries.filter_map(|(file, certificates)| Expiry::of(file, certificates));
         let expiries = expiries.collect();
-        let of_certificate = |error| at(&self.certificate, &explain(&error));
-        let of_authorities = |error| at(&self.authorities, &explain(&error));
+        let certificate_error = |error| at(&self.certificate, &explain(&error));
+        let authorities_error = |error| at(&self.authorities, &explain(&error));
 
         let mut roots = RootCertStore::empty();
         for authority in &trusted {
-            roots.add(authority.clone()).map_err(of_authorities)?;
+            roots.add(authority.clone()).map_err(authorities_error)?;
         }
         let provider = Arc::new(ring::default_provider());
         if let Err(error) = provider.key_provider.load_private_key(key.clone_key()) {
             return Err(at(&self.key, &explain(&error)));
         }
-        let trust = Trust::new(roots, trusted, &chain, self.node_name.clone(), &provider)
+        let verifier = Verifier::new(roots, trusted, &chain, self.node_name.clone(), &provider)
             .map_err(|error| at(&self.certificate, &error))?;
-        let trust = Arc::new(trust);
-        let unvouched = trust
-            .vouches_for(&chain, UnixTime::now())
+        let verifier = Arc::new(verifier);
+        let rejection = verifier
+            .check_own(&chain, UnixTime::now())
             .err()
             .map(|error| explain(&error));
 
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
-            .map_err(of_certificate)?
-            .with_client_cert_verifier(Arc::clone(&trust) as _)
+            .map_err(certificate_error)?
+            .with_client_cert_verifier(Arc::clone(&verifier) as _)
             .with_single_cert(chain.clone(), key.clone_key())
-            .map_err(of_certificate)?;
+            .map_err(certificate_error)?;
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         let mut client = ClientConfig::builder_with_provider(provider as Arc<CryptoProvider>)
             .with_safe_default_protocol_versions()
-            .map_err(of_certificate)?
+            .map_err(certificate_error)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::clone(&trust) as _)
+            .with_custom_certificate_verifier(Arc::clone(&verifier) as _)
             .with_client_auth_cert(chain, key)
-            .map_err(of_certificate)?;
+            .map_err(certificate_error)?;
         client.resumption = Resumption::disabled();
         Ok(Loaded {
             expiries,
             server: Arc::new(server),
             client: Arc::new(client),
-            trust,
-            unvouched,
+            verifier,
+            rejection,
         })
     }
 }
@@ -323,7 +323,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let is_encrypted = || bytes.windows(label.len()).any(|part| part == label);
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| match error {
         pem::Error::NoItemsFound if is_encrypted() => {
-            let why = "the key is encrypted: it has to be stored without a passphrase";
+            let why = "the key is encrypted: store it without a passphrase";
             at(path, &why)
         }
         pem::Error::NoItemsFound => at(path, &"holds no private key (in PEM)"),
@@ -360,7 +360,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Replaces the certificate and the key by others of the same size, which are valid from a time on.
+    /// Replaces the certificate and key with new ones of the same size, valid from `valid_from`, with mtime `changed`.
     pub(crate) fn renew(dir: &Path, valid_from: SystemTime, changed: SystemTime) {
         let mut params = CertificateParams::new(vec!["a.example".to_owned()]).expect("a name");
         let since_1970 = valid_from.duration_since(SystemTime::UNIX_EPOCH);
@@ -384,7 +384,7 @@ pub(crate) mod tests {
     }
 
     #[track_caller]
-    fn is_renewed(tls: &TlsConfig, old: &Arc<ServerConfig>) {
+    fn wait_for_reload(tls: &TlsConfig, old: &Arc<ServerConfig>) {
         let deadline = Instant::now() + Duration::from_secs(60);
         while Arc::ptr_eq(old, &tls.server()) {
             assert!(
@@ -396,20 +396,20 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_file_with_the_size_and_date_of_the_old_one_is_read() {
-        // As images and packages have them whose builds can be repeated.
+    fn reload_detects_file_with_same_size_and_mtime() {
+        // Reproducible builds of images and packages give every file the same date.
         let dir = tempfile::tempdir().expect("a directory");
         let date = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
         renew(dir.path(), date, date);
         let tls = load(dir.path());
         let old = tls.server();
         renew(dir.path(), date, date);
-        is_renewed(&tls, &old);
+        wait_for_reload(&tls, &old);
     }
 
     #[test]
-    fn a_certificate_that_comes_too_early_is_used_once_it_is_valid() {
-        // The authority's clock may be ahead of this one.
+    fn reload_retries_certificate_that_is_not_yet_valid() {
+        // The CA's clock may be ahead of ours.
         let dir = tempfile::tempdir().expect("a directory");
         let now = SystemTime::now();
         renew(dir.path(), now - Duration::from_secs(60), now);
@@ -418,6 +418,6 @@ pub(crate) mod tests {
         renew(dir.path(), SystemTime::now() + Duration::from_secs(3), now);
         tls.reload();
         assert!(Arc::ptr_eq(&old, &tls.server()), "it is not valid yet");
-        is_renewed(&tls, &old);
+        wait_for_reload(&tls, &old);
     }
 }

@@ -1,20 +1,20 @@
-//! Explains errors to the operator who has to correct them.
+//! Turns TLS errors into messages that an operator can act on.
 
 use std::io;
 
 use rustls::{AlertDescription, CertificateError, Error, InconsistentKeys};
 
-/// Returns an explanation of an error in a handshake or a connection. "The other side" is the peer of the connection.
+/// Explains a handshake or connection error. "The other side" is the peer of the connection.
 pub fn explain(error: &Error) -> String {
     match error {
         Error::InvalidMessage(_) => {
-            format!("invalid TLS data received: the other side may talk without TLS ({error})")
+            format!("invalid TLS data received: the other side may not be using TLS ({error})")
         }
-        Error::NoCertificatesPresented => "the other side shows no certificate".to_owned(),
+        Error::NoCertificatesPresented => "the other side presented no certificate".to_owned(),
         Error::InvalidCertificate(why) => certificate(why, error),
         Error::AlertReceived(alert) => received(*alert, error),
         Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-            "the key is not that of the certificate".to_owned()
+            "the private key does not match the certificate".to_owned()
         }
         _ => error.to_string(),
     }
@@ -25,18 +25,19 @@ fn certificate(why: &CertificateError, error: &Error) -> String {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             format!("its certificate is from none of the known authorities ({error})")
         }
-        // Without the seconds in rustls' text, so that a log can leave out what it has said.
+        // Leave out rustls's message: it includes timestamps, which would defeat log deduplication.
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "its certificate is not valid now: it has expired".to_owned()
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "its certificate is not valid now, but later: compare the clocks".to_owned()
+            "its certificate is not valid now: its validity starts in the future; check the clocks"
+                .to_owned()
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
             format!("its certificate is for another name ({error})")
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            format!("its certificate is not for this purpose ({error})")
+            format!("its certificate does not allow this key usage ({error})")
         }
         _ => error.to_string(),
     }
@@ -55,22 +56,22 @@ fn received(alert: AlertDescription, error: &Error) -> String {
             format!("the other side finds our certificate expired ({error})")
         }
         AlertDescription::CertificateRequired => {
-            format!("the other side wants a certificate ({error})")
+            format!("the other side requires a certificate ({error})")
         }
         AlertDescription::ProtocolVersion | AlertDescription::HandshakeFailure => {
-            format!("no version or cipher in common with the other side ({error})")
+            format!("no TLS version or cipher suite in common with the other side ({error})")
         }
         _ => error.to_string(),
     }
 }
 
-/// Returns the error as one of input and output, with its explanation.
+/// Converts a TLS error into an I/O error that carries its explanation.
 pub(crate) fn io_error(error: &Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, explain(error))
 }
 
-/// Returns whether these are the first bytes of a TLS connection, or of the answer to a connection without TLS. The
-/// dqlite protocol never begins so.
+/// Returns whether these bytes start a TLS handshake, or the alert that a TLS server sends to a plaintext client. The
+/// dqlite protocol never starts this way.
 pub fn is_tls(first: &[u8]) -> bool {
     const HANDSHAKE: u8 = 22;
     const ALERT: u8 = 21;

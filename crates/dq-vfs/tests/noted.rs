@@ -1,4 +1,4 @@
-//! Queries whose noted pages have not changed return the same rows: random transactions on all kinds of storage.
+//! Read sets: a query returns the same rows as long as the pages it read are unchanged, whatever transactions run.
 //!
 //! `DQ_VFS_SEED` and `DQ_VFS_STEPS` set the first of two seeds and the number of transactions.
 
@@ -9,7 +9,7 @@ mod queries;
 use common::seed_and_steps;
 
 #[test]
-fn no_change_of_a_result_is_missed() {
+fn read_sets_miss_no_changes() {
     let (first, steps) = seed_and_steps(600);
     let mut changes = vec![0; queries::QUERIES.len()];
     for seed in first..first + 2 {

@@ -1,7 +1,7 @@
 //! The cluster configuration: the members, their addresses and their roles.
 //!
-//! It is the content of a CHANGE entry (always the whole configuration, never a difference), a part
-//! of InstallSnapshot and of a snapshot's `.meta` file:
+//! It is the payload of a CHANGE entry (always the whole configuration, never a delta), and part of InstallSnapshot and
+//! of a snapshot's `.meta` file:
 //!
 //! ```text
 //! u8  1            version
@@ -10,27 +10,26 @@
 //! zeros up to a word
 //! ```
 //!
-//! **Roles have two numberings.** Raft's, used here: standby 0, voter 1, spare 2. The client
-//! protocol's: voter 0, standby 1, spare 2. Mixing them up takes the vote from every voter, so
-//! [`Role`] has two pairs of conversions and no others.
+//! **Roles have two numberings.** Raft's, used here, is standby 0, voter 1, spare 2. The client protocol's is voter 0,
+//! standby 1, spare 2. Mixing them up would demote every voter, so [`Role`] has two explicit pairs of conversions and
+//! no others.
 //!
-//! C dqlite leaves garbage in the last padding; it is ignored when reading and zero when writing,
-//! and encoded configurations must never be compared as bytes.
+//! C dqlite leaves garbage in the final padding. We ignore it when reading and write zeros, so encoded configurations
+//! must never be compared byte for byte.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::codec::{DecodeError, Reader, WORD, put_u8, put_u64, put_zeros};
 
-/// The role of a member. The client protocol and raft number the roles differently; the two
-/// conversions are explicit.
+/// The role of a member. The client protocol and Raft number the roles differently, so each has explicit conversions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// Votes, counts for the majority, gets entries.
+    /// Replicates the log, votes and counts towards the quorum.
     Voter,
-    /// Gets entries, does not count.
+    /// Replicates the log, but does not count towards the quorum.
     Standby,
-    /// Gets nothing.
+    /// Neither replicates the log nor votes.
     Spare,
 }
 
@@ -64,7 +63,7 @@ impl Role {
         }
     }
 
-    /// Returns the role for a code in raft's numbering.
+    /// Returns the role for a code in Raft's numbering.
     pub fn from_raft(code: u8) -> Option<Role> {
         match code {
             0 => Some(Role::Standby),
@@ -74,7 +73,7 @@ impl Role {
         }
     }
 
-    /// Returns the role's code in raft's numbering.
+    /// Returns the role's code in Raft's numbering.
     pub fn to_raft(self) -> u8 {
         match self {
             Role::Standby => 0,
@@ -89,7 +88,7 @@ impl Role {
 pub struct Server {
     /// Its id, never 0.
     pub id: u64,
-    /// Address as it was configured, byte for byte; opaque to the protocol. No NUL in it.
+    /// The address exactly as configured. It is opaque to the protocol and contains no NUL.
     pub address: String,
     /// Its role.
     pub role: Role,
@@ -104,24 +103,24 @@ pub struct Configuration {
 
 impl Configuration {
     const VERSION: u8 = 1;
-    /// Id, the NUL of an empty address, role.
+    /// An ID, the NUL of an empty address, and a role.
     const SERVER_SIZE_MIN: usize = 8 + 1 + 1;
 
-    /// Reads a configuration. Bytes after the last server are ignored.
+    /// Decodes a configuration, ignoring any bytes after the last server.
     ///
     /// # Errors
-    /// It is cut short, has another version, an id of 0, an address that is not UTF-8, an unknown
-    /// role, or two servers with the same id or address.
+    /// It is truncated, or has an unknown version or role, an ID of 0, an address that is not UTF-8, or two servers
+    /// with the same ID or address.
     pub fn decode(bytes: &[u8]) -> Result<Configuration, DecodeError> {
         let mut r = Reader::new(bytes);
         if r.u8()? != Configuration::VERSION {
             return Err(r.malformed("configuration version", 1));
         }
         let count = r.u64()?;
-        let room = (r.remaining() / Configuration::SERVER_SIZE_MIN) as u64;
-        if count > room {
-            let more = (count - room).saturating_mul(Configuration::SERVER_SIZE_MIN as u64);
-            // A part of a server may be there already.
+        let capacity = (r.remaining() / Configuration::SERVER_SIZE_MIN) as u64;
+        if count > capacity {
+            let more = (count - capacity).saturating_mul(Configuration::SERVER_SIZE_MIN as u64);
+            // Part of the next server may already be present.
             let more = usize::try_from(more).unwrap_or(usize::MAX);
             let begun = r.remaining() % Configuration::SERVER_SIZE_MIN;
             return Err(DecodeError::Incomplete { more: more - begun });
@@ -171,7 +170,7 @@ impl Configuration {
         self.servers.iter().find(|server| server.id == id)
     }
 
-    /// Returns the name of a node in messages: its id, with its address if it is a member.
+    /// Describes a node for use in messages: its ID, and its address if it is a member.
     pub fn name(&self, id: u64) -> String {
         match self.server(id) {
             Some(server) => format!("node {id} at {}", server.address),
@@ -180,7 +179,7 @@ impl Configuration {
     }
 }
 
-/// Reads a text with a NUL but without padding.
+/// Reads a NUL-terminated string that has no padding.
 fn unaligned_text<'a>(r: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
     let end = r.rest().iter().position(|&b| b == 0);
     let len = end.ok_or(DecodeError::Incomplete { more: 1 })?;
@@ -225,7 +224,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_two_numberings_of_roles_differ_and_both_convert_back() {
+    fn role_numberings_differ_and_round_trip() {
         let codes = |role: Role| (role.to_wire(), role.to_raft());
         assert_eq!(codes(Role::Voter), (0, 1));
         assert_eq!(codes(Role::Standby), (1, 0));
@@ -239,7 +238,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn garbage_in_the_last_padding_is_ignored() {
+    fn padding_garbage_is_ignored() {
         let mut bytes = encoded(&[(1, "1", Role::Voter)]);
         assert_eq!(bytes.len(), 24);
         let clean = Configuration::decode(&bytes);
@@ -249,7 +248,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn duplicates_and_impossible_servers_are_malformed() {
+    fn invalid_servers_are_malformed() {
         let malformed = |bytes: &[u8]| malformed_field(Configuration::decode(bytes));
         let twice = encoded(&[(1, "a", Role::Voter), (1, "b", Role::Spare)]);
         assert_eq!(malformed(&twice), "server id");
@@ -267,7 +266,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_count_that_cannot_be_there_is_refused_before_room_is_made() {
+    fn oversized_count_is_rejected_before_allocating() {
         let mut bytes = encoded(&[(1, "a", Role::Voter)]);
         bytes[1..9].fill(0xff);
         assert!(is_incomplete(Configuration::decode(&bytes)));
@@ -275,7 +274,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn a_configuration_decodes_to_what_was_encoded(configuration in any_configuration()) {
+        fn configuration_round_trips(configuration in any_configuration()) {
             let mut out = Vec::new();
             configuration.encode(&mut out);
             prop_assert_eq!(out.len() % WORD, 0);

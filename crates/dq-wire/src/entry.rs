@@ -1,17 +1,16 @@
-//! The header of a batch of log entries, in front of their bytes: the same on the wire
-//! (AppendEntries) and on disk (segments).
+//! The header that precedes a batch of log entries, both on the wire (AppendEntries) and on disk (segments).
 //!
 //! ```text
 //! u64 count
 //! per entry: u64 term, u8 kind, u8[3] unused, u32 size of its data in bytes
 //! ```
 //!
-//! The data follow back to back, without padding, so every size is a multiple of 8. C dqlite rounds
-//! each size up while it steps through the data: another size would make it read past the end.
+//! The entries' data follows back to back without padding, so every size must be a multiple of 8. C dqlite rounds each
+//! size up as it steps through the data, and any other size would make it read past the end.
 
 use crate::codec::{DecodeError, Reader, WORD, put_u8, put_u32, put_u64, put_zeros};
 
-/// The kind of a log entry; the numbers are those of the wire and the disk.
+/// The kind of a log entry. The discriminants are the codes used on the wire and on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum EntryKind {
@@ -80,11 +79,11 @@ pub fn encode_batch_header(out: &mut Vec<u8>, entries: &[EntryHeader]) {
     }
 }
 
-/// Reads the header of a batch of at most `max` entries.
+/// Decodes the header of a batch of at most `max` entries.
 ///
 /// # Errors
-/// `Incomplete` if it is cut short. `Malformed` if there are too many entries, or one has term 0,
-/// an unknown kind, or a size that is not a multiple of 8.
+/// `Incomplete` if it is truncated. `Malformed` if there are too many entries, or one has term 0, an unknown kind, or a
+/// size that is not a multiple of 8.
 pub fn decode_batch_header(
     reader: &mut Reader<'_>,
     max: usize,
@@ -147,7 +146,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn terms_kinds_and_sizes_that_cannot_be_are_malformed() {
+    fn invalid_entry_headers_are_malformed() {
         let decode = |bytes: &[u8]| decode_batch_header(&mut Reader::new(bytes), 10);
         let want = vec![entry(1, EntryKind::Command, 8)];
         assert_eq!(
@@ -166,7 +165,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn more_entries_than_allowed_are_malformed_before_room_is_made() {
+    fn oversized_count_is_rejected_before_allocating() {
         let bytes = u64::MAX.to_le_bytes();
         assert_eq!(
             decode_batch_header(&mut Reader::new(&bytes), 10),
@@ -180,13 +179,13 @@ pub(crate) mod tests {
 
     #[test]
     #[should_panic(expected = "entries are whole words")]
-    fn an_entry_that_would_hurt_a_peer_is_never_encoded() {
+    fn unaligned_entry_is_never_encoded() {
         encode_batch_header(&mut Vec::new(), &[entry(1, EntryKind::Command, 7)]);
     }
 
     proptest! {
         #[test]
-        fn a_batch_header_decodes_to_what_was_encoded(entries in any_entries()) {
+        fn batch_header_round_trips(entries in any_entries()) {
             let mut out = Vec::new();
             encode_batch_header(&mut out, &entries);
             prop_assert_eq!(out.len(), batch_header_size(entries.len()));

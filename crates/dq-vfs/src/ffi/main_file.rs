@@ -1,4 +1,4 @@
-//! The database file of a connection: reads come from the pinned version, writes never happen.
+//! A connection's main database file. Reads come from the pinned version, and it is never written.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr::NonNull;
@@ -6,9 +6,9 @@ use std::ptr::NonNull;
 use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
 
-use super::{COMMON_METHODS, code, deliver, delivered, shared};
-use crate::page_file;
-use crate::region::REGION_SIZE;
+use super::{COMMON_METHODS, code, deliver, finish_read, shared};
+use crate::connection::wal_index::REGION_SIZE;
+use crate::pages::spill;
 use crate::{PAGE_SIZE, PageNo};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
@@ -60,14 +60,14 @@ unsafe extern "C" fn x_read(
             break;
         };
         shared.reads.note(page_no);
-        let piece = &page.bytes()[within..];
-        let n = piece.len().min(amount - have);
+        let chunk = &page.bytes()[within..];
+        let n = chunk.len().min(amount - have);
         // SAFETY: `have + n <= amount`, and pages do not overlap SQLite's buffers.
-        unsafe { deliver(buffer, have, &piece[..n]) };
+        unsafe { deliver(buffer, have, &chunk[..n]) };
         have += n;
     }
     // SAFETY: guaranteed by the caller.
-    unsafe { delivered(buffer, have, amount) }
+    unsafe { finish_read(buffer, have, amount) }
 }
 
 /// Only checkpoints would write to the main file, and there are none.
@@ -123,7 +123,7 @@ unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mu
         sqlite::SQLITE_FCNTL_PRAGMA => unsafe { pragma(file, arg.cast()) },
         sqlite::SQLITE_FCNTL_MMAP_SIZE => {
             let arg = arg.cast::<i64>();
-            // SAFETY: this operation's argument is a limit, and its result goes to the same place.
+            // SAFETY: this operation's argument is an in-out pointer to the limit.
             unsafe {
                 let before = shared(file)
                     .connection
@@ -143,7 +143,7 @@ unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mu
 unsafe fn pragma(file: *mut sqlite3_file, args: *mut *mut c_char) -> c_int {
     // SAFETY: guaranteed by the caller.
     let (name, argument) = unsafe { (CStr::from_ptr(*args.add(1)), *args.add(2)) };
-    let refusal = if name.to_bytes().eq_ignore_ascii_case(b"delete_database") {
+    let message = if name.to_bytes().eq_ignore_ascii_case(b"delete_database") {
         if !argument.is_null() {
             return sqlite::SQLITE_NOTFOUND;
         }
@@ -151,10 +151,10 @@ unsafe fn pragma(file: *mut sqlite3_file, args: *mut *mut c_char) -> c_int {
         match unsafe { shared(file) }
             .connection
             .borrow_mut()
-            .ask_delete_database()
+            .request_delete()
         {
             Ok(()) => return sqlite::SQLITE_OK,
-            Err(refusal) => refusal,
+            Err(message) => message,
         }
     } else if name.to_bytes().eq_ignore_ascii_case(b"locking_mode") {
         // With exclusive locking, SQLite would not take the locks that this VFS depends on.
@@ -167,8 +167,8 @@ unsafe fn pragma(file: *mut sqlite3_file, args: *mut *mut c_char) -> c_int {
     unsafe {
         *args = sqlite::sqlite3_mprintf(
             c"%.*s".as_ptr(),
-            refusal.len() as c_int,
-            refusal.as_ptr().cast::<c_char>(),
+            message.len() as c_int,
+            message.as_ptr().cast::<c_char>(),
         );
     }
     sqlite::SQLITE_ERROR
@@ -230,7 +230,7 @@ unsafe extern "C" fn x_shm_lock(
     })
 }
 
-/// The WAL-index belongs to one connection, whose lock orders the threads that use it.
+/// No barrier is needed: the WAL-index belongs to one connection, whose lock synchronises the threads that use it.
 ///
 /// # Safety
 /// Called by SQLite only.
@@ -263,11 +263,11 @@ unsafe extern "C" fn x_fetch(
         (Ok(offset), Ok(amount)) => connection.fetch(offset, amount),
         _ => None,
     };
-    // Rolling back a transaction that has written requires its pages.
+    // A write transaction is allowed to block, since rolling it back would need its pages anyway.
     let refused = page.filter(|page| {
         shared.budget.is_set()
             && (shared.budget.notifies() || !connection.is_writing())
-            && page_file::is_on_disk(*page)
+            && spill::is_on_disk(*page)
             && shared.budget.refuse_to_wait()
     });
     if refused.is_some() {
@@ -282,8 +282,7 @@ unsafe extern "C" fn x_fetch(
             .reads
             .note(PageNo((offset / PAGE_SIZE as i64) as u32 + 1));
     }
-    // SAFETY: guaranteed by the caller. Without a page SQLite reads by xRead. SQLite never writes
-    // through the pointer.
+    // SAFETY: guaranteed by the caller. On null, SQLite falls back to xRead. It never writes through the pointer.
     unsafe { result.write(page.map_or(std::ptr::null_mut(), |page| page.as_ptr().cast())) };
     sqlite::SQLITE_OK
 }

@@ -1,4 +1,4 @@
-//! The VFS interface for SQLite: tables of functions, each a thin wrapper around safe code.
+//! The callbacks that SQLite invokes: the VFS method tables, each entry a thin wrapper around safe code.
 //!
 //! | SQLite opens | with | gets |
 //! |---|---|---|
@@ -7,19 +7,14 @@
 //! | a temporary file | no name | [`temp_file`] |
 //! | anything else | | SQLITE_CANTOPEN |
 //!
-//! Each open file is a [`File`]: SQLite's part, then one pointer. For the main file and the WAL it points
-//! to the connection's [`Shared`], which outlives both. A temporary file owns its state. A panic in a
-//! callback aborts the process, so no transaction is applied in part.
+//! Each open file is a [`File`]: SQLite's base struct followed by one pointer. For the main file and the WAL, it points
+//! to the connection's [`Shared`], which outlives both. A temporary file owns its state. A panic in a callback aborts
+//! the process, so a transaction is never partially applied.
 
-pub(crate) mod function;
+pub(crate) mod alloc;
 pub(crate) mod main_file;
-pub(crate) mod math;
-pub(crate) mod memory;
 pub(crate) mod process;
-pub(crate) mod random;
-pub(crate) mod replace;
 pub(crate) mod temp_file;
-pub(crate) mod types;
 pub(crate) mod vfs;
 pub(crate) mod wal_file;
 
@@ -32,7 +27,7 @@ use std::ffi::{c_int, c_void};
 use libsqlite3_sys as sqlite;
 
 use crate::connection::Code;
-use crate::shared::Shared;
+use crate::connection::shared::Shared;
 
 /// The memory that SQLite allocates for an open file: `szOsFile` bytes, aligned to 8.
 #[repr(C)]
@@ -43,7 +38,7 @@ pub(crate) struct File {
 
 const _: () = assert!(align_of::<File>() <= 8);
 
-/// The methods that the kinds of files share. Each kind adds those for its content.
+/// The methods common to all kinds of file. Each kind adds its own for reading and writing.
 const COMMON_METHODS: sqlite::sqlite3_io_methods = sqlite::sqlite3_io_methods {
     iVersion: 1,
     xClose: Some(x_close_nothing),
@@ -156,8 +151,7 @@ unsafe extern "C" fn x_check_reserved_lock(
     sqlite::SQLITE_OK
 }
 
-/// With these flags, SQLite neither repeats the commit frame up to a sector's end nor syncs between
-/// writes.
+/// With these flags, SQLite neither pads a commit to the sector boundary nor syncs between writes.
 ///
 /// # Safety
 /// Called by SQLite only, for any file.
@@ -165,25 +159,25 @@ unsafe extern "C" fn x_device_characteristics(_file: *mut sqlite::sqlite3_file) 
     sqlite::SQLITE_IOCAP_POWERSAFE_OVERWRITE | sqlite::SQLITE_IOCAP_SEQUENTIAL
 }
 
-/// Copies a piece of a file into the buffer of an xRead.
+/// Copies a chunk of a file into the buffer of an xRead.
 ///
 /// # Safety
-/// `buffer` is valid for writes of `at + piece.len()` bytes and does not overlap `piece`.
-unsafe fn deliver(buffer: *mut c_void, at: usize, piece: &[u8]) {
+/// `buffer` is valid for writes of `at + chunk.len()` bytes and does not overlap `chunk`.
+unsafe fn deliver(buffer: *mut c_void, at: usize, chunk: &[u8]) {
     // SAFETY: guaranteed by the caller. The buffer may be uninitialised, so no slice is made of it.
     unsafe {
         buffer
             .cast::<u8>()
             .add(at)
-            .copy_from_nonoverlapping(piece.as_ptr(), piece.len());
+            .copy_from_nonoverlapping(chunk.as_ptr(), chunk.len());
     }
 }
 
-/// Ends an xRead that has delivered `have` bytes: fills the rest with zeros, and returns the result code.
+/// Finishes an xRead that has copied `have` bytes: zero-fills the rest and returns the result code.
 ///
 /// # Safety
 /// `buffer` is valid for writes of `amount` bytes.
-unsafe fn delivered(buffer: *mut c_void, have: usize, amount: usize) -> c_int {
+unsafe fn finish_read(buffer: *mut c_void, have: usize, amount: usize) -> c_int {
     if have >= amount {
         return sqlite::SQLITE_OK;
     }

@@ -1,4 +1,4 @@
-//! The VFS functions for [temporary files](crate::temp).
+//! The file methods for [temporary files](crate::connection::temp).
 
 use std::ffi::{c_int, c_void};
 use std::io;
@@ -7,8 +7,8 @@ use std::sync::Arc;
 use libsqlite3_sys as sqlite;
 use sqlite::{sqlite3_file, sqlite3_io_methods};
 
-use super::{COMMON_METHODS, File, deliver, delivered, inside};
-use crate::temp::{TempFile, TempStore};
+use super::{COMMON_METHODS, File, deliver, finish_read, inside};
+use crate::connection::temp::{TempFile, TempStore};
 
 pub(crate) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
     xClose: Some(x_close),
@@ -26,10 +26,10 @@ const SIZE_MAX: u64 = 1 << 46;
 pub(super) fn open(flags: c_int) -> *mut c_void {
     let store = inside().map(|shared| shared.temp.clone());
     let store = store.unwrap_or_else(|| Arc::new(TempStore::unbounded()));
-    // Sorters, and the internal tables of a statement. SQLite opens no journal with the exclusive flag.
+    // Sorter files and a statement's transient tables. SQLite never opens a real journal with the exclusive flag.
     const SORT: c_int = sqlite::SQLITE_OPEN_TEMP_JOURNAL | sqlite::SQLITE_OPEN_EXCLUSIVE;
-    let ends_with_statement = flags & sqlite::SQLITE_OPEN_TRANSIENT_DB != 0 || flags & SORT == SORT;
-    Box::into_raw(Box::new(TempFile::new(store, ends_with_statement))).cast()
+    let is_statement_scoped = flags & sqlite::SQLITE_OPEN_TRANSIENT_DB != 0 || flags & SORT == SORT;
+    Box::into_raw(Box::new(TempFile::new(store, is_statement_scoped))).cast()
 }
 
 fn code_of(error: &io::Error, otherwise: c_int) -> c_int {
@@ -37,7 +37,7 @@ fn code_of(error: &io::Error, otherwise: c_int) -> c_int {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => sqlite::SQLITE_FULL,
         io::ErrorKind::WouldBlock => sqlite::SQLITE_INTERRUPT,
         _ => {
-            log::warn!("cannot use a temporary file of SQLite: {error}");
+            log::warn!("I/O error on an SQLite temporary file: {error}");
             otherwise
         }
     }
@@ -81,7 +81,7 @@ unsafe extern "C" fn x_read(
         Err(error) => return code_of(&error, sqlite::SQLITE_IOERR_READ),
     };
     // SAFETY: guaranteed by the caller.
-    unsafe { delivered(buffer, have, amount) }
+    unsafe { finish_read(buffer, have, amount) }
 }
 
 /// # Safety

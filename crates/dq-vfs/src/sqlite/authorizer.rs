@@ -1,5 +1,5 @@
-//! Restrictions on statements, checked while SQLite prepares them. Refused statements fail with
-//! SQLITE_AUTH (23), as in dqlite 1.18.6 (`src/vfs.c`).
+//! The authorizer callback, which restricts statements as SQLite prepares them. Denied statements fail with SQLITE_AUTH
+//! (23), as in dqlite 1.18.6 (`src/vfs.c`).
 
 use std::ffi::{c_char, c_int, c_void};
 
@@ -7,7 +7,7 @@ use libsqlite3_sys as sqlite;
 
 use super::stmt::string;
 use crate::PAGE_SIZE;
-use crate::shared::Shared;
+use crate::connection::shared::Shared;
 
 /// PRAGMAs that are always refused.
 const REFUSED: [&[u8]; 4] = [
@@ -28,11 +28,12 @@ const REFUSED_WITH_ARGUMENT: [&[u8]; 7] = [
     b"data_store_directory",
 ];
 
-/// Allowed arguments of `PRAGMA writable_schema`: those that do not turn it on. With a writable schema, a client
-/// can make its database unreadable, or SQLite read arbitrary bytes as a table. C dqlite allows it.
-const SCHEMA_STAYS: [&[u8]; 5] = [b"off", b"0", b"false", b"no", b"reset"];
+/// The values of `PRAGMA writable_schema` that do not turn it on. With a writable schema, a client could make its
+/// database unreadable, or make SQLite interpret arbitrary bytes as a table. C dqlite allows it.
+const WRITABLE_SCHEMA_OFF: [&[u8]; 5] = [b"off", b"0", b"false", b"no", b"reset"];
 
-/// Largest cache that a client may set for its connection, bytes. Temporary tables and sorts fill it before they use files.
+/// The largest page cache that a client may configure, in bytes. Temporary tables and sorts fill the cache before they
+/// spill to files.
 const CACHE_MAX: u64 = 64 << 20;
 
 /// # Safety
@@ -52,7 +53,7 @@ pub(super) unsafe extern "C" fn authorize(
     if shared.is_internal.get() {
         return sqlite::SQLITE_OK;
     }
-    (shared.traces).record(action, [first, argument], database, !trigger.is_null());
+    (shared.effects).record(action, [first, argument], database, !trigger.is_null());
     if action == sqlite::SQLITE_PRAGMA && is_ignored(first.unwrap_or_default(), argument) {
         return sqlite::SQLITE_IGNORE;
     }
@@ -89,14 +90,15 @@ fn may_attach(shared: &Shared, name: Option<&[u8]>) -> bool {
     name.map_or(shared.allow_computed_attach, <[u8]>::is_empty)
 }
 
-/// Returns whether a setting has no effect, because it would keep more in memory than [temporary files](crate::temp) may
-/// take there, or apply to the whole process. It is not refused: programs set these for tuning, and work without them.
+/// Returns whether a PRAGMA is silently ignored, because it would bypass the memory limit for [temporary
+/// files](crate::connection::temp) or affect the whole process. These are not denied: applications set them for tuning
+/// and work without them.
 fn is_ignored(pragma: &[u8], argument: Option<&[u8]>) -> bool {
     let Some(argument) = argument else {
         return false;
     };
     let is = |name: &[u8]| pragma.eq_ignore_ascii_case(name);
-    // Threads that sort are not inside a connection, so their files would have no limit.
+    // Sorter threads run outside any connection, so their files would have no limit.
     is(b"temp_store")
         || is(b"threads")
         || is(b"soft_heap_limit")
@@ -104,13 +106,13 @@ fn is_ignored(pragma: &[u8], argument: Option<&[u8]>) -> bool {
         || (is(b"cache_size") || is(b"default_cache_size")) && cache_bytes(argument) > CACHE_MAX
 }
 
-/// Returns the size of a cache that is given in pages, or below 0 in KiB.
+/// Converts a `cache_size` argument to bytes. Positive values are pages and negative values are KiB.
 fn cache_bytes(argument: &[u8]) -> u64 {
     let number = str::from_utf8(argument).ok();
     match number.and_then(|number| number.parse::<i64>().ok()) {
         Some(pages @ 0..) => pages.unsigned_abs().saturating_mul(PAGE_SIZE as u64),
         Some(kib) => kib.unsigned_abs().saturating_mul(1024),
-        // SQLite reads other forms too, such as 0x7fffffff.
+        // SQLite also accepts other forms, such as 0x7fffffff. Assume the worst.
         None => u64::MAX,
     }
 }
@@ -124,7 +126,7 @@ fn may_run_pragma(name: &[u8], argument: Option<&[u8]>) -> bool {
         return true;
     };
     if name.eq_ignore_ascii_case(b"writable_schema") {
-        return is_in(&SCHEMA_STAYS, argument);
+        return is_in(&WRITABLE_SCHEMA_OFF, argument);
     }
     !is_in(&REFUSED_WITH_ARGUMENT, name)
 }
@@ -134,14 +136,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_function_that_takes_addresses_is_refused() {
+    fn fts3_tokenizer_is_denied() {
         assert!(!may_call(Some(b"FTS3_tokenizer")));
         assert!(may_call(Some(b"abs")));
         assert!(may_call(None));
     }
 
     #[test]
-    fn refused_pragmas_are_refused_in_any_case_and_form() {
+    fn denied_pragmas_match_in_any_case() {
         for name in [
             b"wal_checkpoint".as_slice(),
             b"LOCKING_MODE",
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_of_the_node_may_be_read_but_not_set() {
+    fn node_settings_are_read_only() {
         for name in [b"journal_mode".as_slice(), b"PAGE_SIZE", b"synchronous"] {
             assert!(may_run_pragma(name, None));
             assert!(!may_run_pragma(name, Some(b"1")));
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_take_much_memory_are_ignored() {
+    fn memory_settings_are_ignored() {
         for (pragma, argument, ignored) in [
             ("Temp_Store", "memory", true),
             ("threads", "4", true),
@@ -192,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn writing_to_the_schema_can_be_switched_off_only() {
+    fn writable_schema_can_only_be_turned_off() {
         for argument in [b"ON".as_slice(), b"1", b"yes", b"true", b"2", b""] {
             assert!(!may_run_pragma(b"Writable_Schema", Some(argument)));
         }

@@ -1,26 +1,27 @@
-//! The values that SQLite has for the parameters of a statement.
+//! A cache of the values bound to a statement's parameters.
 //!
-//! Binding a value, even the same one, makes SQLite prepare a statement again whose plan depends on it, as for `LIMIT ?`:
-//! that takes longer than running it. So integers stay bound between two runs, and are bound only if they change.
+//! If the query plan depends on a parameter, as with `LIMIT ?`, binding it makes SQLite re-prepare the statement even
+//! if the value is the same. That costs more than running it. So integers stay bound between runs and are rebound only
+//! when they change.
 
 use super::stmt::BindRef;
 
-/// Number of parameters whose values are known. SQLite tells as many apart.
-const KNOWN_MAX: usize = 32;
+/// Number of parameters that are tracked. SQLite tracks plan dependencies individually for about as many.
+const TRACKED_MAX: usize = 32;
 
-/// The values of the first parameters.
+/// The values currently bound to the first parameters.
 #[derive(Debug, Default)]
 pub(super) struct Bound {
     values: Vec<Value>,
-    has_former: bool,
+    has_stale: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Value {
     Null,
     Integer(i64),
-    /// The integer of the last run: NULL in the next one, unless it is bound again.
-    Former(i64),
+    /// An integer left over from the last run. It must become NULL before the next run unless it is bound again.
+    Stale(i64),
     Other,
 }
 
@@ -35,7 +36,7 @@ impl Value {
 }
 
 impl Bound {
-    /// Returns whether SQLite has this value for a parameter, counted from 1, so that it need not be bound.
+    /// Returns whether the parameter (1-based) already has this value, so that binding can be skipped.
     pub(super) fn has(&mut self, index: usize, value: &BindRef<'_>) -> bool {
         let Some(known) = index.checked_sub(1).and_then(|at| self.values.get_mut(at)) else {
             return false;
@@ -43,7 +44,7 @@ impl Bound {
         match (*known, Value::of(value)) {
             (Value::Null, Value::Null) => true,
             (Value::Integer(known), Value::Integer(value)) => known == value,
-            (Value::Former(former), Value::Integer(value)) if former == value => {
+            (Value::Stale(stale), Value::Integer(value)) if stale == value => {
                 *known = Value::Integer(value);
                 true
             }
@@ -51,29 +52,29 @@ impl Bound {
         }
     }
 
-    /// Notes that SQLite has got a value.
+    /// Records that a value has been bound.
     pub(super) fn note(&mut self, index: usize, value: &BindRef<'_>) {
-        if (1..=KNOWN_MAX).contains(&index) {
+        if (1..=TRACKED_MAX).contains(&index) {
             if self.values.len() < index {
-                // Until they are bound, the others before it are NULL.
+                // Earlier parameters are NULL until they are bound.
                 self.values.resize(index, Value::Null);
             }
             self.values[index - 1] = Value::of(value);
         }
     }
 
-    /// Ends a run: integers may stay. Returns whether the parameter has to be set to NULL.
+    /// Clears a parameter after a run, lazily if it is an integer. Returns whether it must be set to NULL now.
     pub(super) fn clear(&mut self, index: usize) -> bool {
         match index.checked_sub(1).and_then(|at| self.values.get_mut(at)) {
-            Some(Value::Null | Value::Former(_)) => false,
+            Some(Value::Null | Value::Stale(_)) => false,
             Some(value @ Value::Other) => {
                 *value = Value::Null;
                 true
             }
             Some(value @ Value::Integer(_)) => {
                 if let Value::Integer(integer) = *value {
-                    *value = Value::Former(integer);
-                    self.has_former = true;
+                    *value = Value::Stale(integer);
+                    self.has_stale = true;
                 }
                 false
             }
@@ -81,18 +82,18 @@ impl Bound {
         }
     }
 
-    /// Begins a run: returns the parameters that got no value for it, and have to be set to NULL.
-    pub(super) fn take_former(&mut self) -> Vec<usize> {
-        if !std::mem::take(&mut self.has_former) {
+    /// Called before a run. Returns the parameters that still hold a stale integer and must be set to NULL.
+    pub(super) fn take_stale(&mut self) -> Vec<usize> {
+        if !std::mem::take(&mut self.has_stale) {
             return Vec::new();
         }
-        let mut former = Vec::new();
+        let mut stale = Vec::new();
         for (value, index) in self.values.iter_mut().zip(1..) {
-            if let Value::Former(_) = value {
+            if let Value::Stale(_) = value {
                 *value = Value::Null;
-                former.push(index);
+                stale.push(index);
             }
         }
-        former
+        stale
     }
 }

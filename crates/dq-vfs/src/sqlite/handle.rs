@@ -16,23 +16,24 @@ use log::error;
 
 use super::authorizer::authorize;
 use super::interrupt::InterruptHandle;
+use crate::Error;
 use crate::connection::Connection;
-use crate::ffi::memory::Mark;
+use crate::connection::shared::Shared;
+use crate::ffi::alloc::Mark;
 use crate::ffi::{self, process};
-use crate::shared::Shared;
-use crate::{Error, reclaim};
+use crate::pages::reclaim;
 
 pub(crate) struct Handle {
     db: *mut sqlite::sqlite3,
     /// The state for callbacks. Boxed, since SQLite keeps pointers to it.
     shared: Box<Shared>,
     interrupt: InterruptHandle,
-    /// A thread is inside a call.
+    /// A spin lock, held while a thread is inside a call.
     locked: AtomicBool,
-    /// The `Db` has been dropped: remaining statements can only be dropped.
+    /// Whether the `Db` has been dropped. Its remaining statements can then only be dropped.
     closed: AtomicBool,
-    /// It had a large transaction, which may still be rolled back on another thread: so its statements are dropped there.
-    is_left_behind: AtomicBool,
+    /// Whether a large transaction is being rolled back in the background. Statements are then finalized there too.
+    is_close_deferred: AtomicBool,
 }
 
 // SAFETY: connection and shared state are only touched with the lock held, and SQLite connections
@@ -44,24 +45,24 @@ unsafe impl Sync for Handle {}
 impl Handle {
     /// Takes ownership of an open connection and its shared state.
     pub(super) fn new(db: *mut sqlite::sqlite3, shared: Box<Shared>) -> Handle {
-        let interrupt = InterruptHandle::new(db, shared.ended.clone());
+        let interrupt = InterruptHandle::new(db, shared.interrupts.clone());
         Handle {
             db,
             shared,
             interrupt,
             locked: AtomicBool::new(false),
             closed: AtomicBool::new(false),
-            is_left_behind: AtomicBool::new(false),
+            is_close_deferred: AtomicBool::new(false),
         }
     }
 
-    /// Enters the connection. Waits only if a statement is used on another thread than its `Db`.
+    /// Locks the connection for this thread. Waits only if a statement and its `Db` are used on different threads.
     pub(super) fn enter(&self) -> Entered<'_> {
         let serial = process::serial();
         while self.locked.swap(true, Ordering::Acquire) {
             std::thread::yield_now();
         }
-        self.shared.ended.call_begins();
+        self.shared.interrupts.call_begins();
         Entered {
             outside: ffi::set_inside(&*self.shared),
             handle: self,
@@ -70,12 +71,12 @@ impl Handle {
         }
     }
 
-    /// Returns what the authorizer was asked for the statement that was just prepared.
+    /// Returns the actions that the authorizer saw for the statement that was just prepared.
     ///
     /// # Safety
     /// This thread has entered the connection.
     pub(super) unsafe fn actions(&self) -> crate::Actions {
-        self.shared.traces.actions.get()
+        self.shared.effects.actions.get()
     }
 
     pub(super) fn interrupt(&self) -> &InterruptHandle {
@@ -85,12 +86,13 @@ impl Handle {
     /// Called when the `Db` is dropped: rolls back its transaction.
     pub(super) fn close(self: &Arc<Handle>) {
         self.closed.store(true, Ordering::Relaxed);
-        // An SQLite without mutexes belongs to the program as soon as it has dropped its last connection.
+        // If SQLite has no mutexes, the application may use it as soon as it has dropped our last connection, so
+        // nothing can be left to a background thread.
         let may_wait = process::serial().is_none();
         let is_large = self.enter().connection().wal().is_large();
         if is_large && may_wait {
-            self.is_left_behind.store(true, Ordering::Relaxed);
-            reclaim::free(Closing(Arc::clone(self)));
+            self.is_close_deferred.store(true, Ordering::Relaxed);
+            reclaim::free(DeferredRollback(Arc::clone(self)));
         } else {
             self.roll_back();
         }
@@ -107,8 +109,8 @@ impl Handle {
     /// # Safety
     /// The statement is not used any more.
     pub(super) unsafe fn finalize(self: &Arc<Handle>, stmt: *mut sqlite::sqlite3_stmt) {
-        if self.is_left_behind.load(Ordering::Relaxed) {
-            return reclaim::free(Ended(Arc::clone(self), stmt));
+        if self.is_close_deferred.load(Ordering::Relaxed) {
+            return reclaim::free(DeferredFinalize(Arc::clone(self), stmt));
         }
         let _entered = self.enter();
         // SAFETY: the statement is open, nothing else uses it, and this thread has entered its connection. The result
@@ -130,29 +132,29 @@ impl Drop for Handle {
         let rc = unsafe { sqlite::sqlite3_close(self.db) };
         if rc != sqlite::SQLITE_OK {
             // SQLite may still use the state that its files point to: leak it.
-            error!("SQLite refused to close a connection: {rc}");
+            error!("SQLite refused to close a connection: result code {rc}");
             let unused = Box::new(Shared::new(false, self.shared.temp.clone()));
             Box::leak(std::mem::replace(&mut self.shared, unused));
         }
     }
 }
 
-/// Rolls back the transaction of a connection when it is dropped.
-struct Closing(Arc<Handle>);
+/// Rolls back a connection's transaction when dropped.
+struct DeferredRollback(Arc<Handle>);
 
-impl Drop for Closing {
+impl Drop for DeferredRollback {
     fn drop(&mut self) {
         self.0.roll_back();
     }
 }
 
-/// Finalizes a statement of a connection when it is dropped.
-struct Ended(Arc<Handle>, *mut sqlite::sqlite3_stmt);
+/// Finalizes a statement when dropped.
+struct DeferredFinalize(Arc<Handle>, *mut sqlite::sqlite3_stmt);
 
 // SAFETY: the statement is only used with its connection's lock held, and SQLite statements may be used on any thread.
-unsafe impl Send for Ended {}
+unsafe impl Send for DeferredFinalize {}
 
-impl Drop for Ended {
+impl Drop for DeferredFinalize {
     fn drop(&mut self) {
         let _entered = self.0.enter();
         // SAFETY: as in `Handle::finalize`.
@@ -160,7 +162,7 @@ impl Drop for Ended {
     }
 }
 
-/// Access to the connection for the current thread, until it is dropped.
+/// A guard that gives the current thread exclusive access to the connection.
 pub(super) struct Entered<'a> {
     handle: &'a Handle,
     entered_at: Mark,
@@ -184,7 +186,7 @@ impl Entered<'_> {
         self.shared().connection.borrow_mut()
     }
 
-    /// Returns the error for the code that the last call on the connection has returned, unless it is SQLITE_OK.
+    /// Converts the result code of the last call on the connection into a `Result`.
     pub(super) fn check(&self, rc: c_int) -> Result<(), Error> {
         match rc {
             sqlite::SQLITE_OK => Ok(()),
@@ -203,36 +205,37 @@ impl Entered<'_> {
         }
     }
 
-    /// Makes SQLite reload the schema and prepare all statements again if what it has in memory may be wrong, as soon as
-    /// that is safe. Call this before each statement.
-    pub(super) fn renew_schema(&self) -> Result<(), Error> {
+    /// If the cached schema may be stale, makes SQLite reload it and re-prepare all statements as soon as that is safe.
+    /// Call this before each statement.
+    pub(super) fn refresh_schema(&self) -> Result<(), Error> {
         let connection = &self.shared().connection;
-        if self.shared().ended.take_unhandled() {
-            connection.borrow_mut().distrust_schema();
+        if self.shared().interrupts.take_unhandled() {
+            connection.borrow_mut().invalidate_schema();
         }
-        if !connection.borrow().has_other_schema() {
+        if !connection.borrow().is_schema_stale() {
             return Ok(());
         }
         if self.uses_schema() {
-            connection.borrow_mut().distrust_schema();
+            connection.borrow_mut().invalidate_schema();
             return Ok(());
         }
         let sql = c"PRAGMA writable_schema = RESET";
         let mut stmt = null_mut();
-        // SQLite forgets it while it prepares this statement.
-        // SAFETY: the connection is open, and this thread has entered it; the text ends with a zero byte.
+        // SQLite drops the cached schema while it prepares this statement.
+        // SAFETY: the connection is open, and this thread has entered it; the SQL is NUL-terminated.
         self.check(self.internally(|| unsafe {
             sqlite::sqlite3_prepare_v2(self.db(), sql.as_ptr(), -1, &mut stmt, null_mut())
         }))?;
         // SAFETY: the statement is new, and not used again.
         unsafe { sqlite::sqlite3_finalize(stmt) };
-        connection.borrow_mut().schema_forgotten();
+        connection.borrow_mut().schema_dropped();
         self.expire_statements();
         Ok(())
     }
 
-    /// Returns whether a running statement, or a transaction on any of the connection's databases, depends on the schema in
-    /// memory. Forgetting it then would free tables under the statement, and keep ROLLBACK from undoing changes to it.
+    /// Returns whether a running statement, or a transaction on any of the connection's databases, depends on the
+    /// cached schema. Dropping it would free tables that the statement is using, and keep ROLLBACK from undoing schema
+    /// changes.
     fn uses_schema(&self) -> bool {
         // SAFETY: the connection is open, and this thread has entered it; null stands for all of its databases.
         unsafe {
@@ -245,8 +248,9 @@ impl Entered<'_> {
         }
     }
 
-    /// Makes SQLite prepare each statement again before its next run. By itself, SQLite notices a schema change only in
-    /// statements that open a table of the changed database, and not, for example, in a query of a view of constants.
+    /// Makes SQLite re-prepare each statement before its next run. On its own, SQLite notices a schema change only in
+    /// statements that open a table of the changed database, and would miss, for example, a query on a view of
+    /// constants.
     pub(super) fn expire_statements(&self) {
         let shared = std::ptr::from_ref(self.shared()).cast_mut().cast();
         // Setting an authorizer expires all statements, since it might not allow them. It fails only for a closed connection.
@@ -254,13 +258,14 @@ impl Entered<'_> {
         unsafe { sqlite::sqlite3_set_authorizer(self.db(), Some(authorize), shared) };
     }
 
-    /// Switches syncs off before the first statement, as the VFS ignores them. This loads the schema.
+    /// Turns syncs off before the first statement, since the VFS ignores them. This loads the schema.
     pub(super) fn switch_syncs_off(&self) -> Result<(), Error> {
         if !self.shared().has_syncs.get() || self.connection().main().is_none() {
             return Ok(());
         }
         let rc = self.internally(|| self.execute(c"PRAGMA synchronous=OFF"));
-        // If the schema is corrupt, statements that need it fail by themselves. Others work: the database can be deleted.
+        // If the schema is corrupt, statements that need it report that themselves. Others still work, so the database
+        // can be deleted.
         if [sqlite::SQLITE_INTERRUPT, sqlite::SQLITE_NOMEM].contains(&rc) {
             return Err(Error::from_code(rc));
         }
@@ -268,7 +273,7 @@ impl Entered<'_> {
         Ok(())
     }
 
-    /// Runs a statement of this crate, which the authorizer neither restricts nor records.
+    /// Runs one of this crate's own statements, which the authorizer neither restricts nor records.
     pub(super) fn internally(&self, run: impl FnOnce() -> c_int) -> c_int {
         self.shared().is_internal.set(true);
         let rc = run();
@@ -297,11 +302,11 @@ impl Drop for Entered<'_> {
 pub(super) unsafe extern "C" fn on_progress(shared: *mut c_void) -> c_int {
     // SAFETY: guaranteed by the caller.
     let shared = unsafe { &*shared.cast::<Shared>() };
-    c_int::from(shared.budget.spend() || shared.ended.is_set())
+    c_int::from(shared.budget.spend() || shared.interrupts.is_permanent())
 }
 
-/// Returns the number of free pages that an auto-vacuum removes at a commit: all, or none if the database is
-/// being deleted, since SQLite would fail if it is damaged.
+/// Returns how many free pages auto-vacuum should remove on commit: all of them, or none if the database is being
+/// deleted, since vacuuming a corrupt database would fail.
 ///
 /// # Safety
 /// As for [`on_progress`].

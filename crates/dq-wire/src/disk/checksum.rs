@@ -1,14 +1,14 @@
-//! The checksum of all files on disk.
+//! The checksum used in files on disk.
 //!
-//! It is a CRC-32 with the usual polynomial, `0x04C11DB7`, but with the most significant bit
-//! first, 0 to begin with and nothing done to the result: neither zlib's nor any other with a
-//! common name. It is that of POSIX `cksum` before the final complement.
+//! It is a CRC-32 with the usual polynomial, `0x04C11DB7`, but unreflected, with an initial value of 0 and no final
+//! XOR. That matches neither zlib nor any other named variant; it is the POSIX `cksum` CRC without the final
+//! complement.
 //!
-//! The checksum of zeros is 0, so it says nothing about a region that was never written.
+//! The checksum of zeros is 0, so it cannot detect a region that was never written.
 
 use crc_fast::{CrcAlgorithm, Digest};
 
-/// A checksum over bytes that come in pieces.
+/// An incrementally computed checksum.
 ///
 /// ```
 /// let mut checksum = dq_wire::disk::checksum::Checksum::new();
@@ -47,7 +47,7 @@ impl Default for Checksum {
     }
 }
 
-/// Returns the checksum of one piece.
+/// Returns the checksum of `bytes`.
 pub fn checksum(bytes: &[u8]) -> u32 {
     let mut checksum = Checksum::new();
     checksum.update(bytes);
@@ -69,27 +69,27 @@ mod tests {
     }
 
     #[test]
-    fn the_check_value_is_right() {
+    fn check_value_matches() {
         assert_eq!(checksum(b"123456789"), 0x89A1_897F);
         assert_eq!(by_definition(b"123456789"), 0x89A1_897F);
     }
 
     #[test]
-    fn nothing_and_zeros_have_checksum_zero() {
+    fn checksum_of_zeros_is_zero() {
         assert_eq!(checksum(&[]), 0);
         assert_eq!(checksum(&[0; 4096]), 0);
     }
 
     proptest! {
         #[test]
-        fn pieces_give_what_the_definition_gives(
-            pieces in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..600), 0..6),
+        fn chunked_checksum_matches_the_definition(
+            chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..600), 0..6),
         ) {
             let mut checksum = Checksum::new();
-            for piece in &pieces {
-                checksum.update(piece);
+            for chunk in &chunks {
+                checksum.update(chunk);
             }
-            prop_assert_eq!(checksum.value(), by_definition(&pieces.concat()));
+            prop_assert_eq!(checksum.value(), by_definition(&chunks.concat()));
         }
     }
 }

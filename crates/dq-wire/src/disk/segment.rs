@@ -1,4 +1,4 @@
-//! Segments: the files that hold the log.
+//! Segments: the files that hold the Raft log.
 //!
 //! ```text
 //! u64 1 (format)
@@ -7,13 +7,12 @@
 //!           data                         of the entries, back to back
 //! ```
 //!
-//! A closed segment is batches to its last byte. An open one is allocated ahead: behind its last
-//! batch come zeros, or the rest of a torn write. Entries do not contain their indexes: the first
-//! index is in the name of a closed segment, and that of an open one follows from the files before
-//! it. So the caller has to count.
+//! A closed segment ends with its last batch. An open one is preallocated, so its last batch is followed by zeros or by
+//! the remains of a torn write. Entries do not store their indexes, so the caller has to count: a closed segment's
+//! first index is in its name, and an open segment's follows from the files before it.
 //!
-//! [`Batches`] reads either kind; the bytes are the caller's, and entries are ranges in them, so that
-//! pages can be shared with the file's buffer instead of copied.
+//! [`Batches`] reads either kind. It borrows the caller's buffer and returns entries as ranges within it, so that pages
+//! can share that buffer instead of being copied.
 
 use std::ops::Range;
 
@@ -27,7 +26,7 @@ pub const SEGMENT_HEAD: [u8; WORD] = [1, 0, 0, 0, 0, 0, 0, 0];
 /// Initial size of open segments, in bytes. A larger batch gets a segment of its own.
 pub const SEGMENT_SIZE: usize = 8 << 20;
 
-/// Most entries of a batch: readers refuse more.
+/// Maximum number of entries in a batch. Readers reject more.
 pub const BATCH_ENTRIES_MAX: usize = 262_144;
 
 /// Size of the two checksums.
@@ -39,13 +38,12 @@ pub fn batch_size(entries: &[EntryHeader]) -> u64 {
     (CHECKSUMS_SIZE + batch_header_size(entries.len())) as u64 + data
 }
 
-/// Appends the bytes in front of the data of a batch. The data are given in any number of pieces,
-/// to be written behind it in the same order.
+/// Appends the checksums and header of a batch. `data` may be split into any number of chunks, which the caller must
+/// write afterwards in the same order.
 ///
 /// # Panics
-/// If there are no entries, or more than [`BATCH_ENTRIES_MAX`]; if the size of one is not a multiple
-/// of 8; or if the data have another size than the entries. Each would make a file that cannot be
-/// read back.
+/// If there are no entries or more than [`BATCH_ENTRIES_MAX`], if an entry's size is not a multiple of 8, or if the
+/// size of `data` does not match the entries. Any of these would produce an unreadable file.
 pub fn encode_batch_head<'d>(
     out: &mut Vec<u8>,
     entries: &[EntryHeader],
@@ -61,9 +59,9 @@ pub fn encode_batch_head<'d>(
     );
     let mut size = 0u64;
     let mut data_checksum = Checksum::new();
-    for piece in data {
-        size += piece.len() as u64;
-        data_checksum.update(piece);
+    for chunk in data {
+        size += chunk.len() as u64;
+        data_checksum.update(chunk);
     }
     let start = out.len();
     out.extend_from_slice(&[0; CHECKSUMS_SIZE]);
@@ -72,7 +70,7 @@ pub fn encode_batch_head<'d>(
     assert_eq!(
         batch_size(entries),
         (out.len() - start) as u64 + size,
-        "the data have the size that the entries say"
+        "the size of the data must match the entries"
     );
     let mut checksums = Vec::with_capacity(CHECKSUMS_SIZE);
     put_u32(&mut checksums, checksum(&out[header..]));
@@ -98,8 +96,8 @@ pub struct Batch {
     pub entries: Vec<SegmentEntry>,
 }
 
-/// The batches of a segment, in order. Ends at the end of the bytes, or after the first error:
-/// bytes behind an invalid batch have no known place in the log.
+/// An iterator over the batches of a segment. It stops after the first error, because the log position of anything
+/// after an invalid batch is unknown.
 #[derive(Debug, Clone)]
 pub struct Batches<'a> {
     segment: &'a [u8],
@@ -109,10 +107,10 @@ pub struct Batches<'a> {
 }
 
 impl<'a> Batches<'a> {
-    /// Begins to read a segment.
+    /// Starts reading a segment.
     ///
     /// # Errors
-    /// `Incomplete` if there is not even a first word, `Malformed` if it names another format.
+    /// `Incomplete` if the format word is truncated, `Malformed` if the format is unknown.
     pub fn new(segment: &'a [u8]) -> Result<Batches<'a>, DecodeError> {
         let mut reader = Reader::new(segment);
         if reader.bytes(WORD)? != SEGMENT_HEAD {
@@ -125,7 +123,7 @@ impl<'a> Batches<'a> {
         })
     }
 
-    /// Begins to read at the start of a batch, whatever stands before it.
+    /// Starts reading at the batch that begins at `offset`, ignoring everything before it.
     pub fn at(segment: &'a [u8], offset: usize) -> Batches<'a> {
         Batches {
             segment,
@@ -134,8 +132,7 @@ impl<'a> Batches<'a> {
         }
     }
 
-    /// Returns the end of the batches read so far; after an error, that of the valid part of the
-    /// segment.
+    /// Returns the end of the batches read so far. After an error, this is the end of the segment's valid prefix.
     pub fn offset(&self) -> usize {
         self.offset
     }
@@ -151,8 +148,8 @@ impl Iterator for Batches<'_> {
 
     /// Returns the next batch.
     ///
-    /// Fails with `Incomplete` if it is cut short, and with `Malformed` if it has no entries (as
-    /// where nothing was written), too many, an invalid one, or a wrong checksum.
+    /// Fails with `Incomplete` if it is truncated, and with `Malformed` if it has no entries (as in unwritten space),
+    /// too many, an invalid one, or a wrong checksum.
     fn next(&mut self) -> Option<Result<Batch, DecodeError>> {
         if self.failed || self.offset == self.segment.len() {
             return None;
@@ -205,7 +202,7 @@ mod tests {
     use crate::entry::tests::any_entries;
     use proptest::prelude::*;
 
-    /// Appends a batch whose data consist of the number of the entry, from `first` on.
+    /// Appends a batch in which each entry is filled with its own number, counting from `first`.
     fn put_batch(out: &mut Vec<u8>, entries: &[EntryHeader], first: u8) {
         let data: Vec<Vec<u8>> = entries
             .iter()
@@ -228,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_segment_ends_with_its_last_batch() {
+    fn closed_segment_ends_with_its_last_batch() {
         let segment = two_batches();
         let mut batches = Batches::new(&segment).unwrap();
         let first = batches.next().unwrap().unwrap();
@@ -242,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_after_the_last_batch_end_an_open_segment() {
+    fn open_segment_ends_at_zeros() {
         let mut segment = two_batches();
         let used = segment.len();
         segment.resize(used + 4096, 0);
@@ -256,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_after_the_last_batch_is_not_zero() {
+    fn trailing_garbage_is_detected() {
         let mut segment = two_batches();
         let used = segment.len();
         segment.extend_from_slice(&[0x55; 64]);
@@ -267,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_costs_its_batch_and_the_later_ones() {
+    fn bit_flip_loses_its_batch_and_later_ones() {
         let good = two_batches();
         let whole: Vec<Batch> = Batches::new(&good).unwrap().map(Result::unwrap).collect();
         for at in WORD..good.len() {
@@ -285,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_needs_the_first_word_of_its_format() {
+    fn format_word_is_required() {
         assert!(matches!(
             Batches::new(&[1, 0]),
             Err(DecodeError::Incomplete { more: 6 })
@@ -299,14 +296,14 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "the data have the size that the entries say")]
-    fn a_batch_with_other_data_than_announced_is_not_written() {
+    #[should_panic(expected = "the size of the data must match the entries")]
+    fn mismatched_data_size_panics() {
         encode_batch_head(&mut Vec::new(), &[entry(8)], [&[0u8; 16][..]]);
     }
 
     proptest! {
         #[test]
-        fn segments_round_trip_and_truncated_ones_keep_whole_batches(
+        fn segments_round_trip_and_truncate_to_whole_batches(
             batches in proptest::collection::vec(any_entries(), 0..4),
         ) {
             let mut segment = SEGMENT_HEAD.to_vec();

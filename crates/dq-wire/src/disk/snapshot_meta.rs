@@ -1,15 +1,15 @@
-//! The `.meta` file of a snapshot: the configuration as of the snapshot.
+//! A snapshot's `.meta` file, which holds the configuration as of the snapshot.
 //!
 //! ```text
 //! u64 1 (format)
 //! u64 checksum of the rest, in the low 32 bits
-//! u64 index of the entry that brought the configuration
+//! u64 index of the entry that introduced the configuration
 //! u64 size of the configuration
 //! configuration
 //! ```
 //!
-//! Term and index of the snapshot are in the file's name ([`crate::disk::names`]). The checksum does
-//! not cover the snapshot's data.
+//! The snapshot's term and index are in the file name; see [`crate::disk::names`]. The checksum does not cover the
+//! snapshot's data.
 
 use crate::codec::{DecodeError, Reader, WORD, malformed_at, put_u64};
 use crate::configuration::Configuration;
@@ -18,7 +18,7 @@ use crate::disk::checksum::checksum;
 /// Largest configuration that readers accept, in bytes.
 pub const CONFIGURATION_SIZE_MAX: usize = 1 << 20;
 
-/// Returns whether a snapshot can have this configuration.
+/// Returns whether this configuration is small enough to be stored with a snapshot.
 pub fn fits(configuration: &Configuration) -> bool {
     let mut bytes = Vec::new();
     configuration.encode(&mut bytes);
@@ -26,8 +26,8 @@ pub fn fits(configuration: &Configuration) -> bool {
 }
 
 const FORMAT: u64 = 1;
-/// Start of the part under the checksum.
-const COVERED: usize = 2 * WORD;
+/// Offset at which the checksummed part starts.
+const CHECKSUMMED_FROM: usize = 2 * WORD;
 
 /// The content of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,11 +39,11 @@ pub struct SnapshotMetaFile {
 }
 
 impl SnapshotMetaFile {
-    /// Reads a whole file.
+    /// Decodes a whole file.
     ///
     /// # Errors
-    /// It is cut short, has another format or a wrong checksum, or the configuration is empty,
-    /// larger than [`CONFIGURATION_SIZE_MAX`] or malformed.
+    /// It is truncated or has an unknown format or a wrong checksum, or the configuration is empty, larger than
+    /// [`CONFIGURATION_SIZE_MAX`] or malformed.
     pub fn decode(file: &[u8]) -> Result<SnapshotMetaFile, DecodeError> {
         let mut r = Reader::new(file);
         if r.u64()? != FORMAT {
@@ -58,7 +58,7 @@ impl SnapshotMetaFile {
             .ok_or(r.malformed("configuration size", WORD))?;
         let start = r.offset();
         let configuration = r.bytes(size)?;
-        if u64::from(checksum(&file[COVERED..r.offset()])) != expected {
+        if u64::from(checksum(&file[CHECKSUMMED_FROM..r.offset()])) != expected {
             return Err(malformed_at("snapshot checksum", WORD));
         }
         let configuration = Configuration::decode(configuration)
@@ -86,8 +86,8 @@ impl SnapshotMetaFile {
         put_u64(&mut file, self.configuration_index);
         put_u64(&mut file, configuration.len() as u64);
         file.extend_from_slice(&configuration);
-        let checksum = u64::from(checksum(&file[COVERED..]));
-        file[WORD..COVERED].copy_from_slice(&checksum.to_le_bytes());
+        let checksum = u64::from(checksum(&file[CHECKSUMMED_FROM..]));
+        file[WORD..CHECKSUMMED_FROM].copy_from_slice(&checksum.to_le_bytes());
         file
     }
 }
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn bit_flips_are_detected() {
         let good = example().encode();
         for at in 0..good.len() {
             for bit in 0..8 {
@@ -143,7 +143,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn meta_files_round_trip_and_truncated_ones_are_refused(
+        fn meta_files_round_trip_and_reject_truncation(
             configuration_index: u64,
             configuration in any_configuration(),
         ) {

@@ -73,8 +73,8 @@ impl Examples {
         let mut out = Vec::new();
         want.encode(&mut out);
         assert_eq!(out, bytes, "{name}");
-        // A missing part is noticed, at the latest when the values are read, except that parameters
-        // and the role in ASSIGN may be absent altogether.
+        // Truncation must be detected, at the latest when the values are read. Only the parameters and the role in
+        // ASSIGN may be absent altogether.
         for len in 0..body.len() {
             match Request::decode(&header, &body[..len]) {
                 Err(_) | Ok(Request::Promote { .. }) => {}
@@ -166,7 +166,7 @@ impl Examples {
         payload.to_vec()
     }
 
-    /// Checks a message in a form that is only read.
+    /// Checks a message in a form that we decode but never send.
     #[track_caller]
     fn old_message(&mut self, name: &str, want: &Message) {
         let bytes = self.take(name);
@@ -175,7 +175,7 @@ impl Examples {
         assert!(payload.is_empty(), "{name}");
     }
 
-    /// Checks a value with a decoder and an encoder for the whole of it.
+    /// Checks that a value decodes from the example and encodes back to it.
     #[track_caller]
     fn both_ways<T: Debug + PartialEq>(
         &mut self,
@@ -219,7 +219,7 @@ fn entry_header(term: u64, kind: EntryKind, size: u32) -> EntryHeader {
 }
 
 #[test]
-fn every_request_of_the_client_protocol_is_as_documented() {
+fn requests_match_the_spec() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/client.md"));
     examples.0.retain(|name, _| name.starts_with("request-"));
     batch::check_request(&mut examples);
@@ -271,7 +271,7 @@ fn every_request_of_the_client_protocol_is_as_documented() {
 }
 
 #[test]
-fn every_response_of_the_client_protocol_is_as_documented() {
+fn responses_match_the_spec() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/client.md"));
     examples.0.retain(|name, _| name.starts_with("response-"));
     batch::check_response(&mut examples);
@@ -327,7 +327,7 @@ fn every_response_of_the_client_protocol_is_as_documented() {
     let data: Vec<u8> = (0..16).collect();
     let file = |name, data| File { name, data };
     let list = vec![file(b"t", &data[..]), file(b"t-wal", &[])];
-    // The same bytes in pieces, around data that were not copied.
+    // The zero-copy encoder must produce the same bytes.
     let heads = list.iter().map(|file| FileHead {
         name: file.name,
         size: file.data.len() as u64,
@@ -344,7 +344,7 @@ fn every_response_of_the_client_protocol_is_as_documented() {
 }
 
 #[test]
-fn the_first_word_parameters_and_rows_are_as_documented() {
+fn protocol_word_params_and_rows_match_the_spec() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/client.md"));
     examples
         .0
@@ -405,7 +405,7 @@ fn the_first_word_parameters_and_rows_are_as_documented() {
 }
 
 #[test]
-fn every_message_between_nodes_is_as_documented() {
+fn peer_messages_match_the_spec() {
     let mut examples = Examples::load(include_str!("../../../../proto-spec/peer.md"));
 
     let connect = examples.take("connect");

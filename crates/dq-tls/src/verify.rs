@@ -1,0 +1,338 @@
+//! Certificate verification.
+//!
+//! This follows rustls, with two relaxations that clusters built with go-dqlite's `app` need:
+//!
+//! - A CA certificate is accepted as an end-entity certificate if it is itself in the CA file. `openssl req -x509`
+//!   creates such certificates, and these clusters share one.
+//! - A server certificate is accepted if it is valid for the dialled host or for the first name in our own certificate.
+//!   Nodes that share one certificate need not have their addresses in it.
+//!
+//! Node and client certificates are told apart by their extended key usage. Nodes are servers, so a certificate limited
+//! to `clientAuth` is not a node certificate. If a CA sets no usages, a DNS name that only nodes have can be required
+//! as well. A CA's own certificate is not restricted, since it can sign others anyway.
+
+use std::fmt;
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{
+    WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, VerifierBuilderError, WebPkiClientVerifier};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
+};
+
+/// Verifies client and server certificates.
+#[derive(Debug)]
+pub(crate) struct Verifier {
+    servers: Arc<WebPkiServerVerifier>,
+    clients: Arc<dyn ClientCertVerifier>,
+    roots: Arc<RootCertStore>,
+    /// The CA certificates, any of which a peer may present as its own.
+    trusted: Vec<CertificateDer<'static>>,
+    own_name: Option<ServerName<'static>>,
+    /// The DNS name that node certificates must contain.
+    node_name: Option<ServerName<'static>>,
+    provider: Arc<CryptoProvider>,
+}
+
+/// Why a [`Verifier`] cannot be built.
+#[derive(Debug)]
+pub(crate) enum SetupError {
+    EmptyChain,
+    Certificate(webpki::Error),
+    Builder(VerifierBuilderError),
+}
+
+impl fmt::Display for SetupError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SetupError::EmptyChain => f.write_str("holds no certificate"),
+            SetupError::Certificate(error) => write!(f, "{error}"),
+            SetupError::Builder(error) => write!(f, "{error}"),
+        }
+    }
+}
+
+impl Verifier {
+    /// Creates a verifier for an endpoint that presents `chain` and trusts the CAs in `trusted`, from which `roots` was
+    /// built.
+    pub(crate) fn new(
+        roots: RootCertStore,
+        trusted: Vec<CertificateDer<'static>>,
+        chain: &[CertificateDer<'static>],
+        node_name: Option<ServerName<'static>>,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Verifier, SetupError> {
+        let roots = Arc::new(roots);
+        let own = chain.first().ok_or(SetupError::EmptyChain)?;
+        let own = webpki::EndEntityCert::try_from(own).map_err(SetupError::Certificate)?;
+        let own_name = own
+            .valid_dns_names()
+            .find_map(|name| ServerName::try_from(name.to_owned()).ok());
+        let servers =
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider))
+                .build()
+                .map_err(SetupError::Builder)?;
+        let clients =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider))
+                .build()
+                .map_err(SetupError::Builder)?;
+        Ok(Verifier {
+            servers,
+            clients,
+            roots,
+            trusted,
+            own_name,
+            node_name,
+            provider: Arc::clone(provider),
+        })
+    }
+
+    /// Returns the first DNS name in our own certificate.
+    pub(crate) fn own_name(&self) -> Option<&ServerName<'static>> {
+        self.own_name.as_ref()
+    }
+
+    /// Checks that peers with the same CAs would accept this certificate from both a client and a node, at any address.
+    pub(crate) fn check_own(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let (own, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        self.verify_client_cert(own, intermediates, now)?;
+        self.check_node(chain, now)
+    }
+
+    /// Checks that this is a node certificate: valid for a server, and with the node name if one is required.
+    pub(crate) fn check_node(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let (own, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        let parsed = ParsedCertificate::try_from(own)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &self.roots,
+            intermediates,
+            now,
+            algorithms,
+        )
+        .or_else(|error| self.allow_trusted_ca(own, error))?;
+        match &self.node_name {
+            Some(name) => verify_server_name(&parsed, name),
+            None => Ok(()),
+        }
+    }
+
+    /// Suppresses the error that a CA certificate was used as an end entity, if that certificate is itself in the CA
+    /// file. webpki raises this error only after the dates have been checked.
+    fn allow_trusted_ca(&self, cert: &CertificateDer<'_>, error: Error) -> Result<(), Error> {
+        let is_authority = match &error {
+            Error::InvalidCertificate(CertificateError::Other(other)) => matches!(
+                other.0.downcast_ref::<webpki::Error>(),
+                Some(webpki::Error::CaUsedAsEndEntity)
+            ),
+            _ => false,
+        };
+        if is_authority && self.trusted.iter().any(|trusted| trusted == cert) {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    }
+
+    fn verify_for(
+        &self,
+        cert: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let servers = &self.servers;
+        if let Err(error) = servers.verify_server_cert(cert, intermediates, name, &[], now) {
+            self.allow_trusted_ca(cert, error)?;
+            verify_server_name(&ParsedCertificate::try_from(cert)?, name)?;
+        }
+        Ok(())
+    }
+}
+
+fn is_name_mismatch(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::InvalidCertificate(
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
+        )
+    )
+}
+
+/// Implements the signature methods, which both traits share, by delegating to one of the verifiers.
+macro_rules! delegate_signatures {
+    ($verifier:ident) => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            dss: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            self.$verifier.verify_tls12_signature(message, cert, dss)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            dss: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            self.$verifier.verify_tls13_signature(message, cert, dss)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.$verifier.supported_verify_schemes()
+        }
+    };
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        cert: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        match (
+            self.verify_for(cert, intermediates, name, now),
+            &self.own_name,
+        ) {
+            (Ok(()), _) => {}
+            (Err(error), Some(own)) if is_name_mismatch(&error) => {
+                // If that fails too, report the error for the dialled name.
+                self.verify_for(cert, intermediates, own, now)
+                    .map_err(|_| error)?;
+            }
+            (Err(error), _) => return Err(error),
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    delegate_signatures!(servers);
+}
+
+impl ClientCertVerifier for Verifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.clients.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        cert: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        match self.clients.verify_client_cert(cert, intermediates, now) {
+            Ok(verified) => Ok(verified),
+            Err(error) => {
+                self.allow_trusted_ca(cert, error)?;
+                Ok(ClientCertVerified::assertion())
+            }
+        }
+    }
+
+    delegate_signatures!(clients);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::slice;
+
+    use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+    use rcgen::{
+        BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    };
+    use rustls::crypto::ring;
+
+    use super::*;
+
+    struct Authority {
+        issuer: Issuer<'static, KeyPair>,
+        certificate: CertificateDer<'static>,
+    }
+
+    impl Authority {
+        fn new() -> Authority {
+            let mut params = CertificateParams::new(Vec::new()).expect("no names are good names");
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            let key = KeyPair::generate().expect("a key can be made");
+            let certificate = params.self_signed(&key).expect("it signs").der().clone();
+            Authority {
+                issuer: Issuer::new(params, key),
+                certificate,
+            }
+        }
+
+        fn issue(&self, name: &str, usages: &[ExtendedKeyUsagePurpose]) -> CertificateDer<'static> {
+            let mut params = CertificateParams::new(vec![name.to_owned()]).expect("a name");
+            params.extended_key_usages = usages.to_vec();
+            let key = KeyPair::generate().expect("a key can be made");
+            let certificate = params.signed_by(&key, &self.issuer).expect("it signs");
+            certificate.der().clone()
+        }
+
+        /// Returns the verifier of a node whose certificate is `own`.
+        fn verifier(&self, own: &CertificateDer<'static>, node_name: Option<&str>) -> Verifier {
+            let mut roots = RootCertStore::empty();
+            roots.add(self.certificate.clone()).expect("an authority");
+            let node_name =
+                node_name.map(|name| ServerName::try_from(name.to_owned()).expect("a name"));
+            let provider = Arc::new(ring::default_provider());
+            let trusted = vec![self.certificate.clone()];
+            Verifier::new(roots, trusted, slice::from_ref(own), node_name, &provider).expect("good")
+        }
+    }
+
+    #[test]
+    fn node_check_rejects_client_only_certificate() {
+        let authority = Authority::new();
+        let own = authority.issue("a.example", &[]);
+        let verifier = authority.verifier(&own, None);
+        for (usages, is_node) in [
+            (&[][..], true),
+            (&[ServerAuth, ClientAuth], true),
+            (&[ClientAuth], false),
+        ] {
+            let certificate = authority.issue("b.example", usages);
+            let client = verifier.verify_client_cert(&certificate, &[], UnixTime::now());
+            assert!(client.is_ok(), "{client:?}");
+            let node = verifier.check_node(&[certificate], UnixTime::now());
+            assert_eq!(node.is_ok(), is_node, "{usages:?}: {node:?}");
+        }
+        // A single self-signed certificate shared by all nodes.
+        let shared = authority.verifier(&authority.certificate, None);
+        shared
+            .check_own(slice::from_ref(&authority.certificate), UnixTime::now())
+            .expect("a node's");
+    }
+
+    #[test]
+    fn node_check_requires_the_node_name() {
+        let authority = Authority::new();
+        let own = authority.issue("node.example", &[]);
+        let verifier = authority.verifier(&own, Some("node.example"));
+        let now = UnixTime::now();
+        verifier.check_own(&[own], now).expect("a node's");
+        let other = authority.issue("other.example", &[]);
+        assert!(verifier.verify_client_cert(&other, &[], now).is_ok());
+        assert!(verifier.check_node(&[other], now).is_err());
+    }
+}

@@ -1,0 +1,232 @@
+//! Memory-mapped files, and the kernel behaviour that comes with them.
+//!
+//! - **I/O errors arrive as SIGBUS.** If the kernel cannot read a mapped page from disk, it signals the thread that
+//!   touched it. The process cannot continue without the page, so our handler prints a message and exits.
+//! - **Kernel pages may be larger than database pages:** 16 KiB on a Raspberry Pi 5, 64 KiB on some servers. `madvise`
+//!   and `mincore` reject unaligned addresses and round lengths up, so a call for one database page also affects its
+//!   neighbours.
+//! - **Scans pollute the page cache.** [`scan`] prefetches non-resident pages in batches, so that the disk can read
+//!   several at once, and afterwards marks them for early eviction, so that they do not displace the working set.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::sync::{LazyLock, Mutex, OnceLock, PoisonError, TryLockError};
+
+use super::{PAGE_SIZE, Page, PageNo, spill};
+use crate::Version;
+
+/// The size of each live view, keyed by its address.
+static VIEWS: Mutex<BTreeMap<usize, usize>> = Mutex::new(BTreeMap::new());
+
+/// A read-only memory mapping of the start of a file.
+///
+/// The mapped bytes must not be modified or truncated while the view exists; see [`FileView::new`].
+#[derive(Debug)]
+pub struct FileView {
+    base: usize,
+    size: usize,
+}
+
+impl FileView {
+    /// Maps the first `size` bytes of `file`. `size` must be at least 1 and at most the length of the file.
+    ///
+    /// Use this only for files that no other process writes to, such as those in a locked directory, and that this
+    /// process has finished writing. The file may be truncated as long as the removed part is not read again. If a page
+    /// cannot be read from disk, the process prints a message and exits with status 1.
+    ///
+    /// # Errors
+    /// The file system does not support mapping, or the address space is exhausted.
+    pub fn new(file: &File, size: usize) -> io::Result<FileView> {
+        install_sigbus_handler()?;
+        // SAFETY: a new read-only mapping at an address of the kernel's choice.
+        let address = unsafe {
+            libc::mmap(
+                std::ptr::null_mut(),
+                size,
+                libc::PROT_READ,
+                libc::MAP_SHARED,
+                file.as_raw_fd(),
+                0,
+            )
+        };
+        if address == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        // SAFETY: the mapping was just created. Without this advice the kernel does little readahead.
+        unsafe { libc::madvise(address, size, libc::MADV_SEQUENTIAL) };
+        let base = address as usize;
+        let mut views = VIEWS.lock().unwrap_or_else(PoisonError::into_inner);
+        views.insert(base, size);
+        Ok(FileView { base, size })
+    }
+}
+
+impl AsRef<[u8]> for FileView {
+    fn as_ref(&self) -> &[u8] {
+        // SAFETY: mapped until the view is dropped, and not written to, as `new` requires.
+        unsafe { std::slice::from_raw_parts(self.base as *const u8, self.size) }
+    }
+}
+
+impl Drop for FileView {
+    fn drop(&mut self) {
+        let mut views = VIEWS.lock().unwrap_or_else(PoisonError::into_inner);
+        views.remove(&self.base);
+        // SAFETY: this view owns the mapping, and nothing refers to it any more.
+        unsafe { libc::munmap(self.base as *mut libc::c_void, self.size) };
+    }
+}
+
+/// Returns whether the address lies in a [`FileView`]. Safe in a signal handler: it neither sleeps nor allocates.
+fn is_in_view(address: usize) -> bool {
+    let views = loop {
+        match VIEWS.try_lock() {
+            Ok(views) => break views,
+            Err(TryLockError::Poisoned(views)) => break views.into_inner(),
+            // Views are never read under the lock, so the holder is another thread and will release it within
+            // microseconds.
+            Err(TryLockError::WouldBlock) => std::hint::spin_loop(),
+        }
+    };
+    let before = views.range(..=address).next_back();
+    before.is_some_and(|(base, size)| address - base < *size)
+}
+
+/// Installs a SIGBUS handler that prints a message and exits with status 1 if a page of the [page file](spill) or of a
+/// [`FileView`] cannot be read. Any other SIGBUS goes to the previous handler.
+pub(crate) fn install_sigbus_handler() -> io::Result<()> {
+    if PREVIOUS_ACTION.get().is_some() {
+        return Ok(());
+    }
+    // SAFETY: all fields are integers or optional function pointers, for which zero is valid.
+    let (mut before, mut ours) = unsafe {
+        (
+            std::mem::zeroed::<libc::sigaction>(),
+            std::mem::zeroed::<libc::sigaction>(),
+        )
+    };
+    // SAFETY: `before` is valid for a write.
+    if unsafe { libc::sigaction(libc::SIGBUS, std::ptr::null(), &mut before) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    if PREVIOUS_ACTION.set(before).is_err() {
+        // Another thread is installing the handler.
+        return Ok(());
+    }
+    ours.sa_sigaction = on_sigbus as *const () as usize;
+    ours.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
+    // SAFETY: the handler only calls async-signal-safe functions.
+    match unsafe { libc::sigaction(libc::SIGBUS, &ours, std::ptr::null_mut()) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Writes `message` to standard error and exits with status 1. Async-signal-safe.
+pub(crate) fn exit_with_message(message: &[u8]) -> ! {
+    // SAFETY: the message is valid for reads of its length.
+    unsafe {
+        libc::write(libc::STDERR_FILENO, message.as_ptr().cast(), message.len());
+        libc::_exit(1);
+    }
+}
+
+/// The previous action for SIGBUS.
+static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
+
+extern "C" fn on_sigbus(signal: i32, info: *mut libc::siginfo_t, _context: *mut libc::c_void) {
+    const MESSAGE: &[u8] =
+        b"a mapped file cannot be read back: the disk failed or the file was truncated. Exiting; check the disk\n";
+
+    // SAFETY: the kernel passes a valid `info`. `write`, `_exit`, `sigaction` and `raise` are async-signal-safe, and
+    // `PREVIOUS_ACTION` was set before this handler was installed.
+    unsafe {
+        let is_fault = (*info).si_code > 0;
+        let address = (*info).si_addr() as usize;
+        if is_fault && (spill::contains(address) || is_in_view(address)) {
+            exit_with_message(MESSAGE);
+        }
+        // On return, the faulting instruction runs again and triggers the previous handler.
+        if let Some(before) = PREVIOUS_ACTION.get() {
+            libc::sigaction(signal, before, std::ptr::null_mut());
+        }
+        if !is_fault {
+            libc::raise(signal);
+        }
+    }
+}
+
+/// Returns the size of a kernel page in bytes: a power of two, and at least [`PAGE_SIZE`].
+pub(crate) fn kernel_page_size() -> usize {
+    static SIZE: LazyLock<usize> = LazyLock::new(|| {
+        // SAFETY: it has no preconditions.
+        let size = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+        let size = usize::try_from(size).expect("POSIX requires _SC_PAGESIZE");
+        size.max(PAGE_SIZE)
+    });
+    *SIZE
+}
+
+/// Returns the start of the kernel page that contains this address.
+pub(crate) fn kernel_page_start(address: usize) -> usize {
+    address & !(kernel_page_size() - 1)
+}
+
+/// Number of pages that are prefetched together (256 KiB).
+const PREFETCH_PAGES: u32 = 64;
+
+/// Returns all pages of a version in order.
+pub(crate) fn scan(version: &Version) -> impl Iterator<Item = &Page> {
+    let first_pages = (1..=version.page_count()).step_by(PREFETCH_PAGES as usize);
+    first_pages.flat_map(|first| {
+        let last = version
+            .page_count()
+            .min(first.saturating_add(PREFETCH_PAGES - 1));
+        PrefetchBatch::new((first..=last).filter_map(|page_no| version.page(PageNo(page_no))))
+    })
+}
+
+struct PrefetchBatch<'a> {
+    pages: std::vec::IntoIter<&'a Page>,
+    /// The pages that were not resident and had to be prefetched.
+    prefetched: Vec<&'a Page>,
+}
+
+impl<'a> PrefetchBatch<'a> {
+    fn new(pages: impl Iterator<Item = &'a Page>) -> PrefetchBatch<'a> {
+        let pages: Vec<&Page> = pages.collect();
+        let on_disk = |page: &&Page| spill::is_on_disk(page.address());
+        let prefetched: Vec<&Page> = pages.iter().copied().filter(on_disk).collect();
+        for page in &prefetched {
+            spill::advise(page.address(), libc::MADV_WILLNEED);
+        }
+        PrefetchBatch {
+            pages: pages.into_iter(),
+            prefetched,
+        }
+    }
+}
+
+/// Advises the kernel to evict a page early. Only Linux has such advice that preserves the content.
+#[cfg(target_os = "linux")]
+const COLD: libc::c_int = libc::MADV_COLD;
+#[cfg(not(target_os = "linux"))]
+const COLD: libc::c_int = libc::MADV_NORMAL;
+
+impl<'a> Iterator for PrefetchBatch<'a> {
+    type Item = &'a Page;
+
+    fn next(&mut self) -> Option<&'a Page> {
+        self.pages.next()
+    }
+}
+
+impl Drop for PrefetchBatch<'_> {
+    fn drop(&mut self) {
+        for page in &self.prefetched {
+            spill::advise(page.address(), COLD);
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Immutable, reference-counted database pages, and the memory behind them.
+//!
+//! Pages come from a [slab allocator](slab) and [spill] to a memory-mapped file beyond the memory limit. Large
+//! structures are [freed in the background](reclaim).
+
+pub(crate) mod mmap;
+pub(crate) mod reclaim;
+pub(crate) mod slab;
+pub(crate) mod spill;
+
+use std::fmt;
+use std::ptr::NonNull;
+use std::sync::atomic::{Ordering, fence};
+
+/// Size of a page in bytes. dqlite supports no other size.
+pub const PAGE_SIZE: usize = 4096;
+
+/// The lock-byte page, at byte 2^30 of a database file. SQLite reserves it for file locks and never stores data in it.
+/// See <https://sqlite.org/fileformat2.html#the_lock_byte_page>.
+pub const PENDING_BYTE_PAGE: PageNo = PageNo(0x4000_0000 / PAGE_SIZE as u32 + 1);
+
+/// A page number. The first page of a database is 1.
+///
+/// 0 is representable, but no version has a page 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PageNo(pub u32);
+
+impl fmt::Display for PageNo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// A page of [`PAGE_SIZE`] bytes, immutable and reference-counted.
+///
+/// Cloning costs one atomic increment. A page is always followed by at least 256 bytes of mapped memory, because SQLite
+/// may read slightly past the end of a page in a corrupt database.
+pub struct Page(NonNull<u8>);
+
+// SAFETY: the bytes never change once the page is made, and the count is atomic.
+unsafe impl Send for Page {}
+// SAFETY: as above.
+unsafe impl Sync for Page {}
+
+impl Page {
+    /// Copies `bytes` into a new page, padding with zeros or truncating to [`PAGE_SIZE`].
+    pub fn copy_from(bytes: &[u8]) -> Page {
+        let page = slab::allocate();
+        let n = bytes.len().min(PAGE_SIZE);
+        // SAFETY: this function has exclusive access to the page until it returns. The page is PAGE_SIZE bytes long and
+        // newly allocated, so `bytes` cannot overlap it.
+        unsafe {
+            page.as_ptr().copy_from_nonoverlapping(bytes.as_ptr(), n);
+            page.as_ptr().add(n).write_bytes(0, PAGE_SIZE - n);
+        }
+        Page(page)
+    }
+
+    /// Copies [`PAGE_SIZE`] bytes, which may be uninitialised.
+    ///
+    /// # Safety
+    /// `bytes` is valid for reads of [`PAGE_SIZE`] bytes.
+    pub(crate) unsafe fn copy_from_raw(bytes: *const u8) -> Page {
+        let page = slab::allocate();
+        // SAFETY: guaranteed by the caller; the page is new, and only this function has it.
+        unsafe { page.as_ptr().copy_from_nonoverlapping(bytes, PAGE_SIZE) };
+        Page(page)
+    }
+
+    /// Returns the content.
+    pub fn bytes(&self) -> &[u8; PAGE_SIZE] {
+        // SAFETY: the page lives as long as `self`, and is never written to once it is shared.
+        unsafe { self.0.cast::<[u8; PAGE_SIZE]>().as_ref() }
+    }
+
+    /// Returns the address of the content.
+    pub(crate) fn address(&self) -> NonNull<u8> {
+        self.0
+    }
+
+    /// Returns whether both refer to the same allocation, which is stronger than having equal content.
+    pub fn is_same(&self, other: &Page) -> bool {
+        self.0 == other.0
+    }
+
+    /// Returns the big-endian number at `offset`.
+    pub(crate) fn be32(&self, offset: usize) -> u32 {
+        let mut word = [0; 4];
+        word.copy_from_slice(&self.bytes()[offset..offset + 4]);
+        u32::from_be_bytes(word)
+    }
+}
+
+impl Clone for Page {
+    fn clone(&self) -> Page {
+        // SAFETY: `self` keeps the page alive.
+        let before = unsafe { slab::count(self.0) }.fetch_add(1, Ordering::Relaxed);
+        // As in `Arc`: this many references must be a leak, and an overflow would free a page that is in use.
+        assert!(before < u32::MAX / 2);
+        Page(self.0)
+    }
+}
+
+impl Drop for Page {
+    fn drop(&mut self) {
+        // SAFETY: `self` keeps the page alive until the count is decremented. Only the last reference brings it to zero
+        // and frees the page.
+        unsafe {
+            if slab::count(self.0).fetch_sub(1, Ordering::Release) == 1 {
+                fence(Ordering::Acquire);
+                slab::free(self.0);
+            }
+        }
+    }
+}
+
+impl AsRef<[u8]> for Page {
+    fn as_ref(&self) -> &[u8] {
+        self.bytes()
+    }
+}
+
+impl PartialEq for Page {
+    fn eq(&self, other: &Page) -> bool {
+        self.is_same(other) || self.bytes() == other.bytes()
+    }
+}
+
+impl Eq for Page {}
+
+impl fmt::Debug for Page {
+    /// Does not print the content, which is user data.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Page(..)")
+    }
+}

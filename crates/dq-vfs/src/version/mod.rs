@@ -1,0 +1,418 @@
+//! Immutable, copy-on-write versions of a database (MVCC).
+//!
+//! A database is a sequence of versions. Cloning a version is O(1). A new version copies only the paths of the page
+//! table that lead to changed pages, and shares everything else. A reader pins a version by holding a clone. Dropping
+//! the last reference frees the pages that no other version shares.
+//!
+//! Invariants:
+//! - The page table has no page beyond the page count.
+//! - `fingerprint` depends only on the content, not on the transactions that produced it.
+//! - Each new version has a number that no database in the process has used before. SQLite keeps its page cache as long
+//!   as the number stays the same.
+//! - Versions with the same `history` descend from one another, so the schema cookie identifies a schema among them.
+//!   SQLite keeps its cached schema as long as the cookie stays the same.
+//!
+//! Only the node knows which version is committed and which is the head.
+
+pub(crate) mod builder;
+mod radix;
+pub(crate) mod read_set;
+
+use std::fmt;
+use std::ops::Range;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::connection::internal_number;
+use crate::pages::mmap;
+use crate::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
+use radix::Tree;
+
+/// Offset in page 1 of the size of the database in pages.
+const SIZE_OFFSET: usize = 28;
+
+/// The first bytes of page 1: file type, 4096-byte pages, WAL mode for writing and for reading, no reserved
+/// bytes, and three constants.
+const HEADER_PREFIX: &[u8; 24] = b"SQLite format 3\0\x10\0\x02\x02\0\x40\x20\x20";
+
+/// An immutable state of a database. Clones share its pages.
+#[derive(Clone)]
+pub struct Version {
+    number: u64,
+    page_count: u32,
+    /// Number of the version that started this history.
+    history: u64,
+    /// Number of pages that this version and its predecessors have replaced or removed.
+    replaced: u64,
+    tree: Tree,
+}
+
+/// The reason why pages cannot be applied to a version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ApplyError {
+    /// A page has the number 0.
+    PageZero,
+    /// The database grows to `page_count` pages, but its last page is missing.
+    LastPageMissing {
+        /// Number of pages according to the new page 1.
+        page_count: u32,
+    },
+}
+
+impl Version {
+    /// Creates an empty database: the page that SQLite writes when a new file with 4096-byte pages is switched to WAL
+    /// mode.
+    ///
+    /// The header's SQLite version field is a constant, so that nodes with different builds of SQLite start from the
+    /// same bytes.
+    pub fn empty(number: u64) -> Version {
+        Version::from_pages(number, [Page::copy_from(&empty_page_one())])
+    }
+
+    /// Creates a version with these pages, numbered from 1 in order.
+    pub fn from_pages(number: u64, pages: impl IntoIterator<Item = Page>) -> Version {
+        let mut tree = Tree::default();
+        let mut page_count = 0;
+        for page in pages {
+            page_count += 1;
+            put(&mut tree, PageNo(page_count), &page);
+        }
+        Version {
+            number,
+            page_count,
+            history: number,
+            replaced: 0,
+            tree,
+        }
+    }
+
+    /// Creates the next version by writing `pages` and setting the size to `page_count`. Ignores pages
+    /// numbered 0 or beyond the new size.
+    pub fn successor(&self, number: u64, pages: &[(PageNo, Page)], page_count: u32) -> Version {
+        let mut tree = self.tree.clone();
+        let mut replaced = self.replaced;
+        if page_count < self.page_count {
+            tree.truncate(page_count);
+            replaced += u64::from(self.page_count - page_count);
+        }
+        for (page_no, page) in pages {
+            if page_no.0 >= 1 && page_no.0 <= page_count {
+                replaced += u64::from(put(&mut tree, *page_no, page));
+            }
+        }
+        Version {
+            number,
+            page_count,
+            // A single-page database may be followed by an unrelated one: each node creates and deletes databases
+            // locally, so their schema cookies can differ.
+            history: if self.page_count > 1 {
+                self.history
+            } else {
+                number
+            },
+            replaced,
+            tree,
+        }
+    }
+
+    /// Creates the next version by applying a FRAMES log entry written by dq or C dqlite.
+    ///
+    /// As in dqlite since 1.18.2, the new size comes from page 1 of the entry. A size of 0, which
+    /// `PRAGMA delete_database` writes, means 1. If the entry has no page 1, the size does not change.
+    pub fn apply(&self, number: u64, pages: &[(PageNo, Page)]) -> Result<Version, ApplyError> {
+        let page_count = self.size_after(pages)?;
+        Ok(self.successor(number, pages, page_count))
+    }
+
+    /// Returns the size after applying `pages`.
+    fn size_after(&self, pages: &[(PageNo, Page)]) -> Result<u32, ApplyError> {
+        if pages.iter().any(|(page_no, _)| page_no.0 == 0) {
+            return Err(ApplyError::PageZero);
+        }
+        let page_one = pages.iter().rfind(|(page_no, _)| page_no.0 == 1);
+        let page_count = size_after(self.page_count, page_one.map(|(_, page)| size_field(page)));
+        if page_count > self.page_count && !pages.iter().any(|(page_no, _)| page_no.0 == page_count)
+        {
+            return Err(ApplyError::LastPageMissing { page_count });
+        }
+        Ok(page_count)
+    }
+
+    /// Returns whether every node that applies `pages` to this version ends up with `page_count` pages.
+    ///
+    /// Page 1 must state that size (0 counts as 1), and may be missing only if the size does not change. If the
+    /// database grows, its last page must be included. SQLite's transactions always meet these conditions; any that do
+    /// not must not be replicated.
+    pub fn check_size(&self, pages: &[(PageNo, Page)], page_count: u32) -> bool {
+        // Avoids creating the version, which would hash every page.
+        self.size_after(pages) == Ok(page_count)
+    }
+
+    /// Returns the number of this version.
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Returns the same content under another number, which must not have been used before.
+    pub fn with_number(mut self, number: u64) -> Version {
+        self.number = number;
+        self.history = number;
+        self
+    }
+
+    /// Returns this version under a number that SQLite has not seen, which invalidates its page cache but not its
+    /// cached schema.
+    pub(crate) fn renumbered(mut self) -> Version {
+        self.number = internal_number();
+        self
+    }
+
+    /// Returns this version as the start of a history distinct from that of `void`, a successor whose transactions have
+    /// been discarded. Connections that have read `void` then reload the schema.
+    #[must_use]
+    pub fn instead_of(&self, void: &Version) -> Version {
+        let mut version = self.clone();
+        if void.number != self.number {
+            version.history = void.number;
+        }
+        version
+    }
+
+    /// Returns a value that two versions of a database share only if they have the same schema.
+    pub fn schema_id(&self) -> (u64, u32) {
+        (self.history, self.schema_cookie())
+    }
+
+    /// Returns a number that two versions share only if one descends from the other through valid transactions.
+    ///
+    /// SQLite identifies a schema by its cookie, a change counter. Different schemas in different histories can have
+    /// the same cookie.
+    pub(crate) fn history(&self) -> u64 {
+        self.history
+    }
+
+    /// Returns the counter that SQLite increments on every schema change.
+    pub(crate) fn schema_cookie(&self) -> u32 {
+        self.page(PageNo(1)).map_or(0, |page| page.be32(40))
+    }
+
+    /// Returns the size of the database in pages.
+    pub fn page_count(&self) -> u32 {
+        self.page_count
+    }
+
+    /// Returns the page with this number, or `None` for 0 and beyond the end.
+    ///
+    /// The lock-byte page, which SQLite never writes, is all zeros.
+    pub fn page(&self, page_no: PageNo) -> Option<&Page> {
+        if page_no.0 < 1 || page_no.0 > self.page_count {
+            return None;
+        }
+        Some(self.tree.get(page_no.0 - 1).unwrap_or_else(|| zero_page()))
+    }
+
+    /// Returns how many pages the versions after `older`, up to and including this one, have replaced or removed. This
+    /// is an O(1) upper bound for [`Version::pages_not_in`].
+    pub fn replaced_since(&self, older: &Version) -> u64 {
+        match self.replaced.checked_sub(older.replaced) {
+            Some(replaced) => replaced,
+            // `older` is not a predecessor.
+            None => u64::from(older.page_count),
+        }
+    }
+
+    /// Returns how many pages of this version `newer` does not share. They are freed with this version unless a third
+    /// one shares them. Runs in time proportional to the result.
+    pub fn pages_not_in(&self, newer: &Version) -> u64 {
+        let mut count = 0;
+        self.tree.difference(&newer.tree, &mut |_| count += 1);
+        count
+    }
+
+    /// Returns the pages of this version that `newer` has replaced or removed, in order. Runs in time proportional to
+    /// the result.
+    ///
+    /// Any transaction may update the counters on page 1, so that page is included only if a query could observe the
+    /// change.
+    pub fn changes_to(&self, newer: &Version) -> Vec<PageNo> {
+        let mut pages = Vec::new();
+        let mut found = |position| pages.push(PageNo(position + 1));
+        self.tree.difference(&newer.tree, &mut found);
+        if pages.first() == Some(&PageNo(1)) && self.has_schema_of(newer) {
+            pages.remove(0);
+        }
+        pages
+    }
+
+    /// Returns whether page 1 is the same, ignoring the fields that any transaction may update: the change counter, the
+    /// size, the freelist and the SQLite version.
+    fn has_schema_of(&self, other: &Version) -> bool {
+        let (Some(here), Some(there)) = (self.page(PageNo(1)), other.page(PageNo(1))) else {
+            return false;
+        };
+        let (here, there) = (here.bytes(), there.bytes());
+        let same = |range: Range<usize>| here[range.clone()] == there[range];
+        same(0..24)
+            && same(40..92)
+            && same(100..PAGE_SIZE)
+            && self.has_valid_header() == other.has_valid_header()
+    }
+
+    /// Returns all pages in order, from page 1.
+    pub fn pages(&self) -> impl Iterator<Item = &Page> {
+        (1..=self.page_count).filter_map(|page_no| self.page(PageNo(page_no)))
+    }
+
+    /// Like [`Version::pages`], but for a single pass: pages read from the page file do not evict the working set.
+    pub fn scan(&self) -> impl Iterator<Item = &Page> {
+        mmap::scan(self)
+    }
+
+    /// Returns a 56-bit fingerprint of the content: the sum, modulo 2^56, of each page's XXH3-64 hash seeded with its
+    /// page number. All-zero pages count as 0.
+    pub fn fingerprint(&self) -> u64 {
+        self.tree.sum() & ((1 << 56) - 1)
+    }
+
+    /// Returns whether the database is as `PRAGMA delete_database` leaves it: one page whose header states
+    /// the size 0. SQLite itself never writes that, and the next write to the database changes it.
+    pub fn is_empty_database(&self) -> bool {
+        self.page_count <= 1
+            && self
+                .page(PageNo(1))
+                .is_none_or(|page| size_field(page) == 0)
+    }
+
+    /// Returns whether page 1 has the header of a replicated database. With another page size or journal mode,
+    /// SQLite would use its files in ways that the VFS does not support.
+    pub(crate) fn has_valid_header(&self) -> bool {
+        self.page(PageNo(1)).is_some_and(|page| {
+            has_valid_header_prefix(page) && size_field(page) <= self.page_count
+        })
+    }
+
+    /// Returns whether the database has no content because it was deleted or never written to.
+    pub fn holds_nothing(&self) -> bool {
+        let as_opened = |page: &Page| *page.bytes() == empty_page_one();
+        self.is_empty_database()
+            || self.page_count == 1 && self.page(PageNo(1)).is_some_and(as_opened)
+    }
+}
+
+impl fmt::Debug for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Version")
+            .field("number", &self.number)
+            .field("page_count", &self.page_count)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Display for ApplyError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ApplyError::PageZero => f.write_str("a page has the number 0"),
+            ApplyError::LastPageMissing { page_count } => {
+                write!(f, "grows to {page_count} pages without page {page_count}")
+            }
+        }
+    }
+}
+
+impl std::error::Error for ApplyError {}
+
+/// Inserts a page and its hash into the page table. Returns whether it replaced another page.
+fn put(tree: &mut Tree, page_no: PageNo, page: &Page) -> bool {
+    let bytes = page.bytes();
+    // SQLite never writes the lock-byte page, so it always counts as zeros. An entry that includes it must produce the
+    // same version as one that does not.
+    if page_no == PENDING_BYTE_PAGE {
+        return false;
+    }
+    let hash = if *bytes == [0; PAGE_SIZE] {
+        0
+    } else {
+        xxh3_64_with_seed(bytes, u64::from(page_no.0))
+    };
+    tree.set(page_no.0 - 1, page.clone(), hash)
+}
+
+/// Returns the size of a database after a transaction. `stated` is the size field of the new page 1, if there is one.
+pub(crate) fn size_after(before: u32, stated: Option<u32>) -> u32 {
+    stated.map_or(before, |size| size.max(1))
+}
+
+/// Returns whether page 1 starts with the header of a replicated database.
+pub(crate) fn has_valid_header_prefix(page_one: &Page) -> bool {
+    let bytes = page_one.bytes();
+    bytes[..20] == HEADER_PREFIX[..20] && bytes[21..24] == HEADER_PREFIX[21..]
+}
+
+pub(crate) fn size_field(page_one: &Page) -> u32 {
+    page_one.be32(SIZE_OFFSET)
+}
+
+fn zero_page() -> &'static Page {
+    static ZERO: std::sync::LazyLock<Page> = std::sync::LazyLock::new(|| Page::copy_from(&[]));
+    &ZERO
+}
+
+/// Returns the page that SQLite is shown in place of a page 1 with an invalid header. It has a valid header and a
+/// corrupt schema, so statements fail but the database can still be deleted.
+pub(crate) fn corrupt_page_one() -> &'static Page {
+    static CORRUPT: std::sync::LazyLock<Page> = std::sync::LazyLock::new(|| {
+        let mut bytes = empty_page_one();
+        bytes[100] = 0; // not a valid type of B-tree page
+        Page::copy_from(&bytes)
+    });
+    &CORRUPT
+}
+
+/// See <https://sqlite.org/fileformat2.html#the_database_header>.
+fn empty_page_one() -> [u8; PAGE_SIZE] {
+    let mut page = [0; PAGE_SIZE];
+    page[..24].copy_from_slice(HEADER_PREFIX);
+    page[27] = 1; // change counter
+    page[31] = 1; // size
+    page[95] = 1; // the size is valid for this change counter
+    page[96..100].copy_from_slice(&3_046_001u32.to_be_bytes());
+    page[100] = 0x0d; // an empty leaf of a table
+    page[105..107].copy_from_slice(&4096u16.to_be_bytes());
+    page
+}
+
+/// Returns page 1 after `PRAGMA delete_database`, the only page that is replicated.
+///
+/// As in dqlite since 1.18.3 (`src/vfs.c`), it keeps the old 100-byte header with the fields reset to those of a new
+/// database, a size of 0 to mark the deletion, and an empty schema. The schema cookie is incremented so that statements
+/// are re-prepared. The version-valid-for number is a constant, so that SQLite ignores the size field. A corrupt header
+/// is replaced entirely.
+pub(crate) fn deleted_page_one(old: &Page) -> Page {
+    let mut bytes = empty_page_one();
+    let (schema_format, encoding) = (old.be32(44), old.be32(56));
+    if old.bytes()[..24] == *HEADER_PREFIX && schema_format <= 4 && encoding <= 3 {
+        bytes[..100].copy_from_slice(&old.bytes()[..100]);
+    }
+    let cookie = old.be32(40).wrapping_add(1);
+    bytes[40..44].copy_from_slice(&cookie.to_be_bytes());
+    // Size; first free page, number of free pages; default cache size, largest root page
+    // (auto-vacuum); user version, incremental vacuum, application id.
+    for field in [SIZE_OFFSET, 32, 36, 48, 52, 60, 64, 68] {
+        bytes[field..field + 4].fill(0);
+    }
+    bytes[92..96].copy_from_slice(&[1, 0, 0, 0]);
+    Page::copy_from(&bytes)
+}
+
+/// Adapts page 1 of a restored file so that it can replace a database whose page 1 was `old`.
+///
+/// The result is in WAL mode, like every replica, and its size field is marked valid. Its schema cookie is one above
+/// the old one, so that statements are re-prepared.
+pub(crate) fn restored_page_one(new: &Page, old: Option<&Page>) -> Page {
+    let mut bytes = *new.bytes();
+    bytes[18..20].copy_from_slice(&HEADER_PREFIX[18..20]);
+    let cookie = old.map_or(0, |old| old.be32(40)).wrapping_add(1);
+    bytes[40..44].copy_from_slice(&cookie.to_be_bytes());
+    bytes.copy_within(24..28, 92);
+    Page::copy_from(&bytes)
+}
