@@ -1,6 +1,6 @@
-//! Addresses of servers, and connecting to them.
+//! Parsing server addresses and connecting to them.
 //!
-//! To the cluster, an address is opaque text. The client accepts these forms:
+//! The cluster treats an address as an opaque string. The client accepts these forms:
 //!
 //! ```text
 //! 10.0.0.1:9000  [::1]:9000  db1.example:9000     TCP; names are resolved for each connection
@@ -8,13 +8,13 @@
 //! @name                                           abstract Unix socket (Linux)
 //! ```
 //!
-//! A name with several addresses, such as a headless service of Kubernetes, stands for all nodes behind it: see
-//! [`endpoints`].
+//! A name that resolves to several addresses, such as a Kubernetes headless service, stands for all the nodes behind
+//! it; see [`endpoints`].
 //!
-//! With TLS, TCP connections are encrypted. Abstract sockets do not leave the machine, and are not.
+//! TLS applies only to TCP connections, since abstract sockets never leave the machine.
 //!
-//! If a server disappears without closing its connections, a blocking client could wait for many
-//! minutes. Therefore TCP connections have keep-alive probes and a limit on unacknowledged data.
+//! If a server disappears without closing its connections, a blocking client could wait for many minutes. TCP keepalive
+//! and `TCP_USER_TIMEOUT` bound that wait.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -36,13 +36,13 @@ const DEFAULT_PORT: u16 = 8080;
 
 /// Idle time before the first keep-alive probe, and between probes.
 const KEEPALIVE: Duration = Duration::from_secs(3);
-/// Number of unanswered probes after which a connection ends.
+/// Number of unanswered probes after which the connection is dropped.
 const KEEPALIVE_RETRIES: u32 = 3;
-/// Time for which sent data may stay unacknowledged.
+/// How long sent data may remain unacknowledged.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A connected socket, with TLS if that is in use.
+/// A connected socket, optionally wrapped in TLS.
 #[derive(Debug)]
 pub(crate) struct Network {
     socket: Socket,
@@ -105,7 +105,7 @@ impl Network {
         Ok(stream)
     }
 
-    /// Reads what has arrived. Does not block.
+    /// Reads the available data without blocking.
     #[cfg(feature = "tokio")]
     pub(crate) fn read_now(&self, buf: &mut [u8]) -> io::Result<usize> {
         let mut socket = Arrived(&self.socket);
@@ -115,13 +115,13 @@ impl Network {
         }
     }
 
-    /// Returns the socket, to wait until something has arrived.
+    /// Returns the socket, so that the caller can poll it for readability.
     #[cfg(feature = "tokio")]
     pub(crate) fn socket(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
-    /// Limits the time that each read and write may block. `None`: no limit.
+    /// Sets the timeout of each read and write. `None` disables it.
     pub(crate) fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         // Zero would mean "no limit" to the system, whose resolution is one microsecond.
         let timeout = timeout.map(|timeout| timeout.max(Duration::from_micros(1)));
@@ -129,7 +129,7 @@ impl Network {
         self.socket.set_write_timeout(timeout)
     }
 
-    /// Returns whether an idle connection has ended or has received unexpected data. Does not block.
+    /// Returns whether an idle connection has been closed or has received unexpected data. Does not block.
     pub(crate) fn is_stale(&self) -> bool {
         if self.tls.as_ref().is_some_and(|tls| tls.has_unread()) {
             return true;
@@ -138,23 +138,23 @@ impl Network {
         recv(self.socket.as_raw_fd(), &mut [0], flags) != Err(Errno::EWOULDBLOCK)
     }
 
-    /// Closes the connection in both directions. A thread that is blocked on it returns.
+    /// Shuts down both directions, which wakes any thread blocked on the socket.
     pub(crate) fn shut_down(&self) {
-        // Fails if the connection has ended already.
+        // Fails if the connection is already closed.
         let _ = self.socket.shutdown(std::net::Shutdown::Both);
     }
 
-    /// Sends the TLS close message, if that does not block.
+    /// Sends the TLS `close_notify` alert, unless that would block.
     pub(crate) fn close(&self) {
         if let Some(tls) = &self.tls
             && self.socket.set_nonblocking(true).is_ok()
         {
-            // Without the message, the server still sees the connection end.
+            // Even without the alert, the server sees the connection close.
             let _ = tls.close(&self.socket);
         }
     }
 
-    /// Waits for data, and reads it.
+    /// Reads, blocking until data is available.
     pub(crate) fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
         match &self.tls {
             None => Uninterrupted(&self.socket).read(buf),
@@ -162,7 +162,7 @@ impl Network {
         }
     }
 
-    /// Sends as much as the socket takes.
+    /// Writes as much as the socket accepts.
     pub(crate) fn write(&self, buf: &[u8]) -> io::Result<usize> {
         match &self.tls {
             None => Uninterrupted(&self.socket).write(buf),
@@ -171,7 +171,7 @@ impl Network {
     }
 }
 
-/// A blocking socket of which only data that have arrived are read.
+/// Adapts a blocking socket so that reads do not block.
 #[cfg(feature = "tokio")]
 struct Arrived<'a>(&'a Socket);
 
@@ -209,10 +209,10 @@ fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
-/// Returns one address for each node that `address` may stand for.
+/// Expands `address` to one address per node behind it.
 ///
-/// Usually that is `address` itself. If it is a name with several IP addresses of one family, the results have the form
-/// `db:9000 (10.0.0.1:9000)`. Clients connect to the IP address, and still check certificates against the name.
+/// Usually the result is `address` itself. If it is a name with several IP addresses of the same family, each result
+/// has the form `db:9000 (10.0.0.1:9000)`. Clients connect to the IP address, but verify certificates against the name.
 pub fn endpoints(address: &str) -> Vec<String> {
     let is_name = !address.starts_with('@') && pinned(address).is_none();
     let resolved = is_name.then(|| resolve(address).ok()).flatten();
@@ -223,7 +223,7 @@ fn pin_each(name: &str, mut resolved: Vec<SocketAddr>) -> Vec<String> {
     resolved.sort_unstable();
     resolved.dedup();
     let v4 = resolved.iter().filter(|address| address.is_ipv4()).count();
-    // One address of each family is one machine.
+    // At most one address per family means a single, possibly dual-stack, host.
     if v4 <= 1 && resolved.len() - v4 <= 1 {
         return vec![name.to_owned()];
     }
@@ -239,17 +239,17 @@ fn pinned(address: &str) -> Option<(&str, SocketAddr)> {
     Some((name, endpoint.parse().ok()?))
 }
 
-/// Connects a TCP socket to an address as `Network::connect` does.
+/// Opens a TCP connection, resolving the address as `Network::connect` does.
 ///
 /// # Errors
-/// The address cannot be resolved, or none that it stands for can be reached in time.
+/// Fails if the address cannot be resolved, or none of its IP addresses is reachable in time.
 pub fn connect_tcp(address: &str, timeout: Duration) -> io::Result<Socket> {
     let resolved = resolve(address)?;
     connect_any(&resolved, deadline(timeout))
 }
 
-/// Connects to the first of these addresses that answers. Each gets an equal part of the time that is left: behind a firewall,
-/// or with IPv6 that leads nowhere, the first one may not even refuse.
+/// Connects to the first address that accepts. Each attempt gets an equal share of the remaining time, because a
+/// firewall or a broken IPv6 route can drop packets silently instead of refusing the connection.
 fn connect_any(addresses: &[SocketAddr], deadline: Instant) -> io::Result<Socket> {
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "name has no address");
     for (address, untried) in addresses.iter().zip((1..=addresses.len() as u32).rev()) {
@@ -271,7 +271,7 @@ fn connect_any(addresses: &[SocketAddr], deadline: Instant) -> io::Result<Socket
 }
 
 fn set_options(socket: &Socket, address: &str) -> io::Result<()> {
-    // Requests and responses are small and wait for each other: disable Nagle's algorithm.
+    // Disable Nagle's algorithm, which would delay small request/response exchanges.
     socket.set_tcp_nodelay(true)?;
     // The following options are useful, but not required: some systems do not support them.
     let keepalive = TcpKeepalive::new()
@@ -361,7 +361,7 @@ mod tests {
         let silent_address = silent.local_addr().expect("bound").as_socket();
         let silent_address = silent_address.expect("TCP");
         let soon = || Instant::now() + Duration::from_millis(300);
-        // The kernel answers no more once a few wait to be accepted.
+        // The kernel drops new connection attempts once the accept backlog is full.
         let waiting: Vec<Socket> = (0..100)
             .map_while(|_| connect_any(&[silent_address], soon()).ok())
             .collect();

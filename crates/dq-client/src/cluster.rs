@@ -1,4 +1,4 @@
-//! The members of a cluster, and requests that change them.
+//! Cluster administration: membership, leadership transfer, status and dumps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +14,9 @@ use crate::reports::{ActiveStatement, Database, DatabaseFile, Metadata, NodeStat
 use crate::store::{Member, NodeStore};
 use crate::value::without_nul;
 
-/// A cluster, reached through the addresses in a node store. Each call finds the leader, or connects to
-/// the given node, on a connection of its own.
+/// A client for inspecting and administering a cluster, reached through the addresses in a [`NodeStore`].
+///
+/// Each call opens its own connection, either to the leader or to the node at the given address.
 pub struct Cluster<'c> {
     connector: Source<'c>,
     timeout: Option<Duration>,
@@ -46,39 +47,40 @@ impl<'c> Cluster<'c> {
         }
     }
 
-    /// Limits the time that a request may wait without a byte sent or received. `None`: no limit. The
-    /// response to a promotion to voter arrives only when the node has caught up with the log.
+    /// Sets how long a request may go without sending or receiving any data. `None` disables the timeout.
+    ///
+    /// Promoting a node to voter can take a long time, because the leader responds only once the node has caught up
+    /// with the log.
     #[must_use]
     pub fn timeout(self, timeout: Option<Duration>) -> Cluster<'c> {
         Cluster { timeout, ..self }
     }
 
-    /// Returns the leader.
+    /// Returns the current leader.
     ///
     /// # Errors
-    /// [`ErrorKind::NoLeader`]: no leader was found in time.
+    /// Returns [`ErrorKind::NoLeader`] if no leader is found in time.
     pub fn leader(&self) -> Result<Leader> {
         let mut conn = self.connect()?;
         leader::leader(&mut conn)?
             .ok_or_else(|| Error::new(ErrorKind::NoLeader, "leadership has just moved"))
     }
 
-    /// Returns the members, in the order in which they were added, and saves them in the node store.
+    /// Returns the members in the order they were added, and saves them in the node store.
     ///
     /// # Errors
-    /// No leader was found, or the store cannot be written.
+    /// Fails if no leader is found or the store cannot be written.
     pub fn members(&self) -> Result<Vec<Member>> {
         let members = members(&mut self.connect()?)?;
         self.connector().store.set(&members)?;
         Ok(members)
     }
 
-    /// Adds a node and assigns its role. The node joins as a spare first, and stays a spare if the
-    /// assignment fails.
+    /// Adds a node with the given role. The node joins as a spare, and remains one if the promotion fails.
     ///
     /// # Errors
-    /// The id or address is in use, another configuration change is in progress (BUSY), or the node cannot
-    /// catch up with the log.
+    /// Fails if the ID or address is in use, another configuration change is in progress ([`ErrorKind::Busy`]), or the
+    /// node cannot catch up with the log.
     pub fn add(&self, id: u64, address: &str, role: Role) -> Result<()> {
         let mut conn = self.connect()?;
         let address = without_nul(address)?;
@@ -90,21 +92,21 @@ impl<'c> Cluster<'c> {
         Ok(())
     }
 
-    /// Changes the address of a member.
+    /// Changes a member's address.
     ///
     /// # Errors
-    /// There is no such member, the address is in use, another configuration change is in progress (BUSY), or
-    /// the leader is a node of C dqlite, which does not support this.
+    /// Fails if there is no such member, the address is in use, or another configuration change is in progress
+    /// ([`ErrorKind::Busy`]). A C dqlite leader does not support this request.
     pub fn change_address(&self, id: u64, address: &str) -> Result<()> {
         let address = without_nul(address)?;
         empty(&mut self.connect()?, &Request::Move { id, address })
     }
 
-    /// Assigns a role to a member.
+    /// Changes a member's role.
     ///
     /// # Errors
-    /// There is no such member, it has this role already, another configuration change is in progress (BUSY),
-    /// or the node cannot catch up with the log.
+    /// Fails if there is no such member, it already has this role, another configuration change is in progress
+    /// ([`ErrorKind::Busy`]), or the node cannot catch up with the log.
     pub fn assign(&self, id: u64, role: Role) -> Result<()> {
         let role = role.to_wire();
         empty(&mut self.connect()?, &Request::Assign { id, role })
@@ -113,17 +115,17 @@ impl<'c> Cluster<'c> {
     /// Removes a member.
     ///
     /// # Errors
-    /// There is no such member, or another configuration change is in progress (BUSY).
+    /// Fails if there is no such member, or another configuration change is in progress ([`ErrorKind::Busy`]).
     pub fn remove(&self, id: u64) -> Result<()> {
         empty(&mut self.connect()?, &Request::Remove { id })
     }
 
-    /// Transfers leadership to the voter with this id, or with `None` to any other voter.
+    /// Transfers leadership to the voter with this ID. With `None`, the leader picks another voter.
     ///
     /// # Errors
-    /// There is no such voter, it leads already, or it did not take over in time.
+    /// Fails if there is no such voter, it is already the leader, or it does not take over in time.
     pub fn transfer(&self, id: Option<u64>) -> Result<()> {
-        // 0 is no valid node id: the leader chooses the voter.
+        // 0 is not a valid node ID, and tells the leader to choose.
         let id = id.unwrap_or(0);
         let mut conn = self.connect()?;
         let result = empty(&mut conn, &Request::Transfer { id });
@@ -131,10 +133,10 @@ impl<'c> Cluster<'c> {
         result
     }
 
-    /// Returns the settings that the node at `address` reports.
+    /// Returns the failure domain and weight of the node at `address`.
     ///
     /// # Errors
-    /// The node cannot be reached.
+    /// Fails if the node is unreachable.
     pub fn describe(&self, address: &str) -> Result<Metadata> {
         let mut conn = self.connect_to(address)?;
         match conn.call(&Request::Describe { format: 0 })?.response {
@@ -149,27 +151,28 @@ impl<'c> Cluster<'c> {
         }
     }
 
-    /// Returns the leader as known to the node at `address`. Only voters report one.
+    /// Returns the leader according to the node at `address`. Only voters report one.
     ///
     /// # Errors
-    /// The node cannot be reached.
+    /// Fails if the node is unreachable.
     pub fn leader_at(&self, address: &str) -> Result<Option<Leader>> {
         leader::leader(&mut self.connect_to(address)?)
     }
 
-    /// Returns the members as known to the node at `address`; empty if it is not in a cluster yet.
+    /// Returns the members according to the node at `address`. The list is empty if the node has not joined a cluster
+    /// yet.
     ///
     /// # Errors
-    /// The node cannot be reached.
+    /// Fails if the node is unreachable.
     pub fn members_at(&self, address: &str) -> Result<Vec<Member>> {
         members(&mut self.connect_to(address)?)
     }
 
-    /// Returns the identity of the cluster that the node at `address` belongs to, in two halves. `None` if the
-    /// cluster has none, because C dqlite created it.
+    /// Returns the identity of the cluster that the node at `address` belongs to, as its high and low 64 bits. Returns
+    /// `None` for a cluster created by C dqlite, which has no identity.
     ///
     /// # Errors
-    /// The node cannot be reached.
+    /// Fails if the node is unreachable.
     pub fn identity_at(&self, address: &str) -> Result<Option<[u64; 2]>> {
         let mut conn = self.connect_to(address)?;
         match conn.call(&Request::Identity) {
@@ -186,18 +189,18 @@ impl<'c> Cluster<'c> {
         }
     }
 
-    /// Sets the weight of the node at `address`, until it restarts.
+    /// Sets the [weight](Metadata::weight) of the node at `address`. The setting lasts until the node restarts.
     ///
     /// # Errors
-    /// The node cannot be reached.
+    /// Fails if the node is unreachable.
     pub fn set_weight(&self, address: &str, weight: u64) -> Result<()> {
         empty(&mut self.connect_to(address)?, &Request::Weight { weight })
     }
 
-    /// Returns the databases that are not empty, as known to the leader, sorted by name.
+    /// Returns the leader's non-empty databases, sorted by name.
     ///
     /// # Errors
-    /// [`ErrorKind::Protocol`]: the leader is a node of C dqlite, which cannot list them.
+    /// Returns [`ErrorKind::Protocol`] if the leader runs C dqlite, which cannot list databases.
     pub fn databases(&self) -> Result<Vec<Database>> {
         self.list_databases(|name, bytes| Database {
             name: lossy(name),
@@ -205,10 +208,10 @@ impl<'c> Cluster<'c> {
         })
     }
 
-    /// Returns the names of the databases that are not empty, which need not be UTF-8.
+    /// Returns the names of the non-empty databases as bytes, since they are not necessarily UTF-8.
     ///
     /// # Errors
-    /// As [`Cluster::databases`].
+    /// See [`Cluster::databases`].
     pub fn database_names(&self) -> Result<Vec<Vec<u8>>> {
         self.list_databases(|name, _| name.to_vec())
     }
@@ -233,10 +236,10 @@ impl<'c> Cluster<'c> {
         Ok(databases)
     }
 
-    /// Returns the status of the node at `address`. `None` if it is a node of C dqlite, which reports none.
+    /// Returns the status of the node at `address`, or `None` if it runs C dqlite, which does not report one.
     ///
     /// # Errors
-    /// The node cannot be reached.
+    /// Fails if the node is unreachable.
     pub fn status_at(&self, address: &str) -> Result<Option<NodeStatus>> {
         let mut status = NodeStatus::default();
         let mut conn = self.connect_to(address)?;
@@ -255,7 +258,7 @@ impl<'c> Cluster<'c> {
                     }
                     (b"votes", ValueRef::Integer(n)) => status.has_no_vote = *n == 0,
                     (b"report", ValueRef::Blob(bytes)) => {
-                        // What else the node says is of use without it.
+                        // The rest of the status is still useful if the report cannot be decoded.
                         status.report = NodeReport::read(bytes).unwrap_or_default();
                     }
                     _ => {}
@@ -266,11 +269,11 @@ impl<'c> Cluster<'c> {
         if_supported(answered.map(|()| status))
     }
 
-    /// Returns the statements and open transactions of the clients of the node at `address`, the longest first. `None` if it
-    /// is a node of C dqlite or an earlier release, which do not list them.
+    /// Returns the active statements and open transactions on the node at `address`, oldest first. Returns `None` if
+    /// the node runs C dqlite or a release of dq that cannot list them.
     ///
     /// # Errors
-    /// The node cannot be reached.
+    /// Fails if the node is unreachable.
     pub fn statements_at(&self, address: &str) -> Result<Option<Vec<ActiveStatement>>> {
         let mut statements = Vec::new();
         let mut conn = self.connect_to(address)?;
@@ -295,36 +298,38 @@ impl<'c> Cluster<'c> {
         if_supported(answered.map(|()| statements))
     }
 
-    /// Ends the statement of a connection to the node at `address`: its client gets an error with code 9, or is disconnected
-    /// if it does not read its rows or has only a transaction open.
+    /// Cancels the statement with this [ID](ActiveStatement::id) on the node at `address`.
+    ///
+    /// Its client gets `SQLITE_INTERRUPT` (code 9). A client that is not reading its rows, or is idle in a transaction,
+    /// is disconnected instead.
     ///
     /// # Errors
-    /// The connection has no statement any more, or the statement is being committed.
+    /// Fails if the statement has already finished or is being committed.
     pub fn end_statement_at(&self, address: &str, id: u64) -> Result<()> {
         let mut conn = self.connect_to(address)?;
         empty(&mut conn, &Request::EndStatement { id })
     }
 
-    /// Returns the committed state of a database on the leader.
+    /// Dumps the committed state of a database from the leader.
     ///
     /// # Errors
-    /// There is no such database. C dqlite up to 1.18.2 returns two empty files instead.
+    /// Fails if the database does not exist. C dqlite up to 1.18.2 returns two empty files instead.
     pub fn dump(&self, database: &str) -> Result<Vec<DatabaseFile>> {
         self.dump_named(database.as_bytes())
     }
 
-    /// As [`Cluster::dump`], for a name that need not be UTF-8.
+    /// Like [`Cluster::dump`], for a database name that may not be UTF-8.
     ///
     /// # Errors
-    /// As [`Cluster::dump`].
+    /// See [`Cluster::dump`].
     pub fn dump_named(&self, database: &[u8]) -> Result<Vec<DatabaseFile>> {
         dump(&mut self.connect()?, database)
     }
 
-    /// Returns the committed state of a database on the node at `address`.
+    /// Dumps the committed state of a database from the node at `address`.
     ///
     /// # Errors
-    /// The node cannot be reached; otherwise as [`Cluster::dump`].
+    /// See [`Cluster::dump`]. Also fails if the node is unreachable.
     pub fn dump_from(&self, address: &str, database: &str) -> Result<Vec<DatabaseFile>> {
         dump(&mut self.connect_to(address)?, database.as_bytes())
     }
@@ -383,7 +388,7 @@ fn rows(
     Ok(())
 }
 
-/// Returns `None` if the node does not know the request.
+/// Maps the error for an unsupported request to `None`.
 fn if_supported<T>(answer: Result<T>) -> Result<Option<T>> {
     match answer {
         Err(error) if error.kind() == ErrorKind::Protocol => Ok(None),

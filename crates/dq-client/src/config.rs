@@ -1,4 +1,4 @@
-//! Settings of a client.
+//! Client configuration.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::pool::Pool;
 use crate::retry::RetryPolicy;
 use crate::store::NodeStore;
 
-/// Settings of a [`Pool`](crate::Pool) or [`Cluster`](crate::Cluster).
+/// A builder for the settings of a [`Pool`](crate::Pool) or [`Cluster`](crate::Cluster).
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct Config {
@@ -59,15 +59,16 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Returns the default settings, which the setters below list.
+    /// Returns the default settings. Each setter documents its default.
     pub fn new() -> Config {
         Config::default()
     }
 
-    /// Opens databases to read only, on the node that answers first, whether it leads or not. So reads need not go to the
-    /// leader, and still see everything that was acknowledged before they began. Statements that write fail with code 8.
+    /// Opens databases read-only, on whichever node responds first, leader or not. This takes read load off the leader.
+    /// Reads remain linearizable: they see every write that was acknowledged before they began. Writes fail with
+    /// `SQLITE_READONLY` (code 8).
     ///
-    /// Works with nodes of dq; C dqlite has no reads on followers.
+    /// Requires dq nodes, because C dqlite does not support follower reads.
     ///
     /// ```no_run
     /// use dq_client::{Config, MemStore};
@@ -84,47 +85,49 @@ impl Config {
         self
     }
 
-    /// Limits the time to connect to one address. Default: 5 s.
+    /// Sets the timeout for connecting to a single address. Default: 5 s.
     pub fn dial_timeout(mut self, timeout: Duration) -> Config {
         self.dial_timeout = timeout;
         self
     }
 
-    /// Limits the time that a search for the leader waits for one member. Default: 15 s; the dial timeout limits it too.
+    /// Sets how long leader discovery waits for a single member. Default: 15 s. The [dial
+    /// timeout](Config::dial_timeout) applies instead if it is shorter.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Config {
         self.attempt_timeout = timeout;
         self
     }
 
-    /// Limits the time that a request may wait without a byte sent or received. Default: 60 s. `None`:
-    /// no limit.
+    /// Sets how long a request may go without sending or receiving any data. `None` disables the timeout. Default: 60
+    /// s.
     pub fn request_timeout(mut self, timeout: Option<Duration>) -> Config {
         self.request_timeout = timeout;
         self
     }
 
-    /// Limits the time to get a connection, including the wait for a free one and repeated searches for
-    /// the leader. Default: 30 s.
+    /// Sets the overall timeout for getting a connection, including waiting for a free one and finding the leader.
+    /// Default: 30 s.
     pub fn acquire_timeout(mut self, timeout: Duration) -> Config {
         self.acquire_timeout = timeout;
         self
     }
 
-    /// Sets the bounds of the pause between searches for the leader, which is 1/32 of the time that the cluster has
-    /// been without one. Default: 10 ms to 1 s.
+    /// Sets the minimum and maximum delay between rounds of leader discovery. Within these bounds, the delay is 1/32 of
+    /// the time spent without a leader so far. Default: 10 ms to 1 s.
     pub fn backoff(mut self, first: Duration, last: Duration) -> Config {
         self.backoff_min = first;
         self.backoff_max = last.max(first);
         self
     }
 
-    /// Sets the number of members that a search asks at the same time, at least 1. Default: 10.
+    /// Sets how many members leader discovery probes concurrently (at least 1). Default: 10.
     pub fn probes(mut self, probes: usize) -> Config {
         self.probes = probes.max(1);
         self
     }
 
-    /// Sets the maximum number of connections of a pool, at least 1. Default: 8; 64 for the pools of an embedded node.
+    /// Sets the maximum number of connections in a pool (at least 1). Default: 8, or 64 for the pools of an embedded
+    /// node.
     pub fn pool_size(mut self, size: usize) -> Config {
         (self.pool_size, self.is_pool_size_set) = (size.max(1), true);
         self
@@ -140,32 +143,32 @@ impl Config {
         }
     }
 
-    /// Sets the time after which an idle connection is not used again. Default: 60 s.
+    /// Sets how long a connection may stay idle before the pool discards it instead of reusing it. Default: 60 s.
     pub fn idle_timeout(mut self, timeout: Duration) -> Config {
         self.idle_timeout = timeout;
         self
     }
 
-    /// Sets the interval at which the node store is updated from the leader. Default: 30 s.
+    /// Sets how often the node store is refreshed from the leader. Default: 30 s.
     pub fn refresh_interval(mut self, interval: Duration) -> Config {
         self.refresh_interval = interval;
         self
     }
 
-    /// Sets the retry policy of [`Pool::execute`] and the pool's queries. Default: ten attempts.
+    /// Sets the retry policy for [`Pool::execute`], the pool's queries and async transactions. Default: ten attempts.
     pub fn retry(mut self, policy: RetryPolicy) -> Config {
         self.retry = policy;
         self
     }
 
-    /// Enables TLS on TCP connections, with the client's certificate and the CAs that must have signed the
-    /// servers' certificates. Off by default. Connections over abstract Unix sockets are not encrypted.
+    /// Enables TLS for TCP connections. `tls` holds the client's certificate and the CAs used to verify servers. Off by
+    /// default. Connections over abstract Unix sockets are never encrypted.
     pub fn tls(mut self, tls: TlsConfig) -> Config {
         self.tls = Some(tls);
         self
     }
 
-    /// Sets SQL that runs on each new connection of a pool, such as `PRAGMA foreign_keys = ON`. Off by default.
+    /// Sets SQL to execute on each new pooled connection, such as `PRAGMA foreign_keys = ON`. Default: none.
     pub fn setup(mut self, sql: &str) -> Config {
         self.setup = Some(sql.into());
         self
@@ -193,20 +196,21 @@ impl Config {
     /// Creates a pool with these settings; see [`Pool::connect`].
     ///
     /// # Errors
-    /// As [`Pool::connect`].
+    /// See [`Pool::connect`].
     pub fn connect(self, store: impl NodeStore + 'static, database: &str) -> Result<Pool> {
         self.connect_named(store, database.as_bytes())
     }
 
-    /// As [`Config::connect`], but connects only when the pool is used, so that there need not be a leader yet.
+    /// Like [`Config::connect`], but defers connecting until the pool is first used, so the cluster does not need a
+    /// leader yet.
     pub fn connect_lazy(self, store: impl NodeStore + 'static, database: &str) -> Pool {
         Pool::new(self, store, database.as_bytes())
     }
 
-    /// As [`Config::connect`], for a database whose name need not be UTF-8.
+    /// Like [`Config::connect`], for a database name that may not be UTF-8.
     ///
     /// # Errors
-    /// As [`Pool::connect`].
+    /// See [`Pool::connect`].
     pub fn connect_named(self, store: impl NodeStore + 'static, name: &[u8]) -> Result<Pool> {
         let pool = Pool::new(self, store, name);
         pool.get()?;

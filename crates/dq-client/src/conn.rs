@@ -1,16 +1,14 @@
-//! A blocking connection to one server: the protocol on a stream.
+//! A blocking connection to one server.
 //!
-//! [`Conn`] sends requests of any kind; leader search, sessions and cluster calls are built on it. To
-//! [`Protocol`] it adds blocking I/O, time limits, and the outcome of failures: a request of which no
-//! byte was sent is certainly not carried out; for one that was sent and not answered, the outcome is
-//! unknown.
+//! Leader discovery, sessions and cluster administration are all built on [`Conn`]. It adds blocking I/O and timeouts
+//! to [`Protocol`], and assigns outcomes to failures: a request cannot have taken effect if none of it was sent,
+//! whereas the outcome of a request that was sent but got no response is unknown.
 //!
-//! After an I/O or protocol error a connection is *broken*: every further call fails at once, since the
-//! next bytes could belong to the response of another request.
+//! An I/O or protocol error leaves the connection *broken*. All further calls fail immediately, because the next bytes
+//! could belong to an earlier response.
 //!
-//! The time limit applies to progress, and starts again whenever bytes are sent or received. So a large
-//! response over a slow network may take as long as it needs, but a server that has stopped responding
-//! is noticed.
+//! The timeout is an inactivity timeout, which restarts whenever bytes are sent or received. A large response on a slow
+//! network can therefore take as long as it needs, while an unresponsive server is still detected.
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -32,12 +30,12 @@ pub(crate) struct Conn {
     address: String,
     stream: Arc<Stream>,
     protocol: Protocol,
-    /// Bytes to send; kept to save allocations.
+    /// The send buffer, reused to avoid allocations.
     out: Vec<u8>,
     /// Statements whose FINALIZE is sent with the next request.
     to_finalize: Vec<u32>,
     broken: bool,
-    /// An error of the stream that the next call returns.
+    /// A deferred stream error, which the next call returns.
     lost: Option<io::Error>,
     interrupt: Arc<Interrupt>,
     /// Set for a connection to the leader.
@@ -50,14 +48,13 @@ pub(crate) struct Conn {
 pub(crate) enum Arrived {
     /// Less than a message.
     Part,
-    /// All, and it is a success: nothing that follows has to wait.
+    /// A complete, successful response, which can be received without blocking.
     Whole,
-    /// A failure, or the first of several messages: what follows may have to wait for the server.
+    /// A failure, or the first of several messages. Handling it may block on the server.
     First,
 }
 
-/// The state that a connection shares with its interrupt handles: the right to write to the socket, and
-/// whether an INTERRUPT has been sent.
+/// State shared between a connection and its interrupt handles. The lock also serializes writes to the socket.
 #[derive(Debug)]
 pub(crate) struct Interrupt(Mutex<InterruptState>);
 
@@ -68,7 +65,8 @@ struct InterruptState {
     busy: bool,
     /// An INTERRUPT was sent for this request: an EMPTY follows its response.
     sent: bool,
-    /// Number of the connection's user, whose handles are the only ones that have an effect.
+    /// Generation counter, incremented when the connection returns to the pool. Handles from earlier generations do
+    /// nothing.
     user: u64,
 }
 
@@ -77,12 +75,12 @@ impl Interrupt {
         crate::lock(&self.0)
     }
 
-    /// Returns the number of the connection's present user.
+    /// Returns the current generation.
     pub(crate) fn user(&self) -> u64 {
         self.lock().user
     }
 
-    /// Sends INTERRUPT if a request of this user is in progress and has not been interrupted yet.
+    /// Sends INTERRUPT if a request of this generation is in flight and has not been interrupted yet.
     pub(crate) fn interrupt(&self, user: u64) -> io::Result<()> {
         let mut state = self.lock();
         if state.user == user {
@@ -92,7 +90,7 @@ impl Interrupt {
         }
     }
 
-    /// Closes the connection if an interrupted request of this user is still in progress.
+    /// Closes the connection if an interrupted request of this generation is still in flight.
     pub(crate) fn give_up(&self, user: u64) {
         let state = self.lock();
         if state.user == user && state.busy && state.sent {
@@ -100,7 +98,7 @@ impl Interrupt {
         }
     }
 
-    /// Closes the connection if it is still this user's.
+    /// Closes the connection if it is still in this generation.
     pub(crate) fn close(&self, user: u64) {
         let state = self.lock();
         if state.user == user {
@@ -161,7 +159,7 @@ impl Conn {
         Arc::clone(&self.stream)
     }
 
-    /// Reports the requests to a watchdog from now on.
+    /// Reports all further requests to a watchdog.
     pub(crate) fn set_watched(&mut self, watched: Arc<Watched>) {
         self.watched = Some(watched);
     }
@@ -173,7 +171,7 @@ impl Conn {
         Some(Error::new(kind, message))
     }
 
-    /// Ends the request in flight after an error of the stream, and returns the error for the caller.
+    /// Aborts the in-flight request after a stream error, and returns the error to report.
     fn fail(&mut self, error: Error) -> Error {
         self.broken = true;
         self.watched.iter().for_each(|watched| watched.end());
@@ -185,7 +183,7 @@ impl Conn {
         &self.address
     }
 
-    /// Limits the time without a byte sent or received.
+    /// Sets the inactivity timeout.
     pub(crate) fn set_timeout(&mut self, timeout: Option<Duration>) -> Result<()> {
         self.stream
             .set_timeout(timeout)
@@ -212,7 +210,7 @@ impl Conn {
         Arc::clone(&self.interrupt)
     }
 
-    /// Makes the handles of the connection's users so far ineffective.
+    /// Starts a new generation, which invalidates all existing interrupt handles.
     pub(crate) fn change_user(&mut self) {
         self.interrupt.lock().user += 1;
     }
@@ -228,13 +226,13 @@ impl Conn {
         self.send_with(|protocol, out| protocol.send(request, out))
     }
 
-    /// As [`Conn::send`], for a batch. [`Conn::receive_results`] returns its response.
+    /// Like [`Conn::send`], for a batch. [`Conn::receive_results`] returns its response.
     pub(crate) fn send_batch(&mut self, batch: &Batch<'_>) -> Result<()> {
         self.send_with(|protocol, out| protocol.send_batch(batch, out))
     }
 
     fn send_with(&mut self, encode: impl FnOnce(&mut Protocol, &mut Vec<u8>)) -> Result<()> {
-        // The rest of an abandoned response would be taken for the response to this request.
+        // The rest of an abandoned response would be mistaken for the response to this request.
         self.broken |= self.protocol.owes_reply();
         if self.broken {
             return Err(Error::new(ErrorKind::Closed, "the connection is broken"));
@@ -286,7 +284,7 @@ impl Conn {
         self.receive_with(RawReply::decode)
     }
 
-    /// As [`Conn::receive`], for the response to a batch.
+    /// Like [`Conn::receive`], for the response to a batch.
     pub(crate) fn receive_results(&mut self) -> Result<Results<'_>> {
         self.receive_with(|reply| Results::decode(reply.body))
     }
@@ -370,7 +368,7 @@ impl Conn {
         }
     }
 
-    /// Takes what has arrived of the next response. Does not block.
+    /// Buffers the available data without blocking, and returns how much of the next response has arrived.
     #[cfg(feature = "tokio")]
     pub(crate) fn arrived(&mut self) -> Arrived {
         loop {
@@ -391,7 +389,7 @@ impl Conn {
         }
     }
 
-    /// Makes the next call return this error of the stream.
+    /// Stores a stream error for the next call to return.
     #[cfg(feature = "tokio")]
     pub(crate) fn lose(&mut self, error: io::Error) {
         self.lost = Some(error);
@@ -403,7 +401,7 @@ impl Conn {
         &self.stream
     }
 
-    /// Returns whether the connection works and expects nothing, so that it can go to another user.
+    /// Returns whether the connection is healthy and has nothing outstanding, so that it can be reused.
     pub(crate) fn is_idle(&self) -> bool {
         !self.broken && self.protocol.is_idle() && self.protocol.unread().is_empty()
     }
@@ -452,13 +450,13 @@ impl Drop for Conn {
     }
 }
 
-/// Returns whether these bytes begin a TLS alert, with which a TLS server answers plain text. No response begins so:
-/// it would be a WELCOME of more than 500 KB.
+/// Returns whether these bytes begin a TLS alert, which is how a TLS server responds to plaintext. No real response
+/// starts this way: it would be a WELCOME of more than 500 KB.
 fn is_tls_alert(bytes: &[u8]) -> bool {
     matches!(bytes, [21, 3, 1..=4, 0, 2, ..])
 }
 
-/// Gives the protocol the data of one read. The end of the stream is an error.
+/// Performs one read into the protocol's buffer. EOF is an error.
 fn fill_once(
     mut read: impl FnMut(&mut [u8]) -> io::Result<usize>,
     protocol: &mut Protocol,

@@ -43,10 +43,11 @@ macro_rules! from_row {
 }
 
 impl<'r> Row<'r> {
-    /// Converts the row to a struct by the names of its columns, or to a tuple by their order.
+    /// Deserializes the row into a struct by column name, or into a tuple by column position.
     ///
     /// # Errors
-    /// [`ErrorKind::Type`](crate::ErrorKind::Type): a field has no column, or its value cannot be converted.
+    /// Returns [`ErrorKind::Type`](crate::ErrorKind::Type) if a field has no matching column, or a value cannot be
+    /// converted.
     pub fn deserialize<T: Deserialize<'r>>(&self) -> Result<T> {
         T::deserialize(Columns {
             row: *self,
@@ -55,8 +56,8 @@ impl<'r> Row<'r> {
     }
 }
 
-/// Converts a field of a struct with [`FromValue`] instead of `serde`. Needed for types whose `serde`
-/// format differs from the stored one: dates and times, UUIDs, JSON.
+/// Deserializes a struct field with [`FromValue`] instead of `serde`. Use it for types whose `serde` format differs
+/// from the stored one, such as dates, times, UUIDs and JSON.
 ///
 /// ```
 /// use std::time::SystemTime;
@@ -70,7 +71,7 @@ impl<'r> Row<'r> {
 /// ```
 ///
 /// # Errors
-/// The value cannot be converted.
+/// Fails if the value cannot be converted.
 pub fn column<'de, T: FromValue, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     // As an option, since C dqlite's empty text for a NULL date would otherwise be ordinary text.
     deserializer.deserialize_option(ByValue(PhantomData))
@@ -225,7 +226,7 @@ macro_rules! integers {
     )*};
 }
 
-/// `serde` would round integers, and make large numbers infinite.
+/// Floats go through `FromValue`, because `serde` would silently round integers and overflow to infinity.
 macro_rules! floats {
     ($($deserialize:ident $visit:ident $t:ty;)*) => {$(
         fn $deserialize<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {

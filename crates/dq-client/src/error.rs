@@ -1,10 +1,9 @@
-//! The error type of this crate.
+//! The crate's error type.
 //!
-//! [`Error::kind`] gives the cause, [`Error::outcome`] says whether the statement was carried out.
-//! Retries depend on the outcome: a statement may be run again only if it was certainly not carried
-//! out. The outcome follows from the server's error code (10250 "not leader": refused before it was
-//! run; 10506 "leadership lost": it may still take effect), or, if the connection broke, from the
-//! bytes already sent.
+//! [`Error::kind`] gives the cause, and [`Error::outcome`] says whether the statement took effect. A statement is safe
+//! to retry only if it is known to have had no effect. The outcome is derived from the server's error code (10250 "not
+//! leader" means rejected before execution; 10506 "leadership lost" means it may still commit) or, if the connection
+//! broke, from whether any bytes had been sent.
 
 use std::fmt;
 use std::io;
@@ -14,14 +13,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// The server does not lead (any more) and has done nothing: `SQLITE_IOERR | 40 << 8`.
+/// The server is not the leader and did nothing: `SQLITE_IOERR | 40 << 8`.
 pub(crate) const NOT_LEADER: u64 = 10250;
-/// The server lost its leadership while it replicated the statement: `SQLITE_IOERR | 41 << 8`.
+/// The server lost leadership while replicating the statement: `SQLITE_IOERR | 41 << 8`.
 pub(crate) const LEADERSHIP_LOST: u64 = 10506;
-/// The codes of servers before 1.0 for the same errors.
+/// The same errors as reported by C dqlite before 1.0.
 const LEGACY_NOT_LEADER: u64 = 8202;
 const LEGACY_LEADERSHIP_LOST: u64 = 8458;
-/// A code of dqlite: the server cannot parse the request.
+/// dqlite's code for a request that the server cannot parse.
 const PARSE: u64 = 1005;
 
 /// The kind of an [`Error`].
@@ -30,48 +29,52 @@ const PARSE: u64 = 1005;
 pub enum ErrorKind {
     /// No member of the cluster reported a leader in time.
     NoLeader,
-    /// The server does not lead. Nothing was done.
+    /// The server is not the leader. The statement was not executed.
     NotLeader,
-    /// The server lost its leadership while it ran the statement.
+    /// The server lost leadership while executing the statement, which may still commit.
     LeadershipLost,
-    /// Another transaction holds a lock (SQLITE_BUSY and its extended codes).
+    /// Another transaction holds a lock (`SQLITE_BUSY` and its extended codes).
     Busy,
-    /// A constraint is violated (SQLITE_CONSTRAINT and its extended codes).
+    /// A constraint was violated (`SQLITE_CONSTRAINT` and its extended codes).
     Constraint,
-    /// Any other failure that the server reports.
+    /// Any other error reported by the server, or SQL that the client refused to send.
     Sql,
     /// A value cannot be converted to the requested type, a parameter cannot be sent, or the number of
     /// parameters is wrong.
     Type,
-    /// A query for one row returned none, or more than one.
+    /// A single-row query returned no rows or more than one.
     RowCount,
     /// A network or file error.
     Io,
-    /// The server did not respond, or no connection became free, within the time limit.
+    /// Timed out waiting for the server or for a free connection.
     Timeout,
     /// The server's response does not match the request.
     Protocol,
     /// The connection or its database handle has been closed. Get another connection.
     Closed,
-    /// SQLite has rolled back the transaction because of an earlier error. Nothing of it was done; begin it again.
+    /// An earlier error made SQLite roll back the transaction. None of it took effect, so start it again.
     RolledBack,
-    /// The leader is a node of C dqlite, which does not support the request.
+    /// The leader runs C dqlite, which does not support the request.
     Unsupported,
 }
 
-/// Whether a failed statement was carried out.
+/// Whether a failed statement took effect, and therefore whether it is safe to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// It was not carried out and never will be. (`INSERT OR FAIL` and `RAISE (FAIL)` keep the rows before the one that
-    /// failed, as in SQLite.)
+    /// The statement did not take effect and never will, so it is safe to retry.
+    ///
+    /// As in SQLite, `INSERT OR FAIL` and `RAISE (FAIL)` are exceptions: they keep the rows written before the failing
+    /// one.
     NotDone,
-    /// It may have been carried out, or may still be.
+    /// The statement may have taken effect, or may still do so. Retry it only if it is idempotent.
     Unknown,
-    /// It was carried out, but its result cannot be used.
+    /// The statement took effect, but its result is unusable, for example because a row could not be converted.
     Done,
 }
 
-/// An error of this crate.
+/// An error from a database or cluster operation.
+///
+/// [`Error::kind`] tells you what went wrong, and [`Error::outcome`] whether the statement took effect.
 #[derive(Debug)]
 pub struct Error {
     kind: ErrorKind,
@@ -89,15 +92,14 @@ impl Error {
         self.kind
     }
 
-    /// Returns the extended result code that the server sent, one of SQLite or of dqlite. `None` if the
-    /// error does not come from the server.
+    /// Returns the extended SQLite or dqlite result code, or `None` if the error did not come from the server.
     pub fn sqlite_code(&self) -> Option<i32> {
         self.code
     }
 
-    /// Returns whether the statement was carried out, by any attempt of the call.
+    /// Returns whether the statement took effect, taking all of the call's attempts into account.
     ///
-    /// For a statement of an asynchronous transaction, this becomes [`Outcome::NotDone`] when the transaction is rolled
+    /// For a statement in an async transaction, this changes to [`Outcome::NotDone`] once the transaction is rolled
     /// back.
     pub fn outcome(&self) -> Outcome {
         match &self.rolled_back {
@@ -106,7 +108,7 @@ impl Error {
         }
     }
 
-    /// Returns the message without the code. For errors of the server, it is the server's message.
+    /// Returns the message without the result code. For a server error, this is the server's message.
     pub fn message(&self) -> &str {
         &self.message
     }
@@ -151,7 +153,7 @@ impl Error {
         }
     }
 
-    /// Says what to do about a statement that returns rows, and was to return none.
+    /// Replaces the server's error for executing a query with one that suggests the right method.
     pub(crate) fn or_use_query(mut self) -> Error {
         if self.message == "rows yielded when none expected for EXEC request" {
             self.message = "the statement returns rows: use `query`, not `execute`".to_owned();
@@ -172,16 +174,16 @@ impl Error {
         self
     }
 
-    /// Adds the place in an SQL text that the error is about.
+    /// Prefixes the message with a line number in the SQL.
     pub(crate) fn at_line(mut self, line: usize) -> Error {
         self.message = format!("line {line}: {}", self.message);
         self
     }
 
-    /// Returns the error of a program that has refused a row, now that the row's statement has been carried out.
-    /// `writes`: the statement may have changed the database.
+    /// Corrects the outcome of an error that the application returned for a row, given that the row's statement has
+    /// completed. `writes` says whether that statement may have changed the database.
     pub(crate) fn of_row(self, writes: bool) -> Error {
-        // An error of another kind may come from a statement that the program has run for this row.
+        // Other kinds of error may come from a separate statement that the application ran for this row.
         let is_about_row = matches!(self.kind, ErrorKind::Type | ErrorKind::RowCount);
         match self.outcome {
             Outcome::NotDone if writes || is_about_row => self.with_outcome(Outcome::Done),
@@ -238,7 +240,7 @@ fn classify(code: u64, message: &str) -> (ErrorKind, Outcome) {
         _ => match code & 0xff {
             BUSY => (ErrorKind::Busy, Outcome::NotDone),
             CONSTRAINT => (ErrorKind::Constraint, Outcome::NotDone),
-            // "leader exec failed" and similar: raft has refused the entry without a reason.
+            // "leader exec failed" and similar: Raft rejected the entry without giving a reason.
             IOERR => (ErrorKind::Sql, Outcome::Unknown),
             _ => (ErrorKind::Sql, Outcome::NotDone),
         },

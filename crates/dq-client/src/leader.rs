@@ -1,25 +1,25 @@
-//! The search for the leader.
+//! Leader discovery.
 //!
 //! ```text
-//!   last known leader ── "I lead" ───────────────────────────────────> connection
+//!   last known leader ── "I am the leader" ───────────────────────────> connection
 //!        │ anything else, or no response yet
 //!        v
-//!   a round: all members of the store, voters first, at most 10 at once
-//!        ├── "I lead" ──────────────────────────────────────────────> connection
-//!        ├── "B leads" ── B joins the round
-//!        └── anything else: becomes part of the error
+//!   a round: all members in the store, voters first, at most 10 at once
+//!        ├── "I am the leader" ───────────────────────────────────────> connection
+//!        ├── "B is the leader" ── B is added to the round
+//!        └── anything else: recorded for the error message
 //!        v
 //!   the next round, until the caller's deadline
 //! ```
 //!
-//! As in go-dqlite, a server leads if it reports the address that the client dialled, compared as text. If the leader
-//! reports another address (the store has a host name, the configuration an IP address), the client dials that one and
-//! asks again. With [`Config::read_only`], the first member that knows a leader is taken, whichever it is.
+//! As in go-dqlite, a server counts as the leader if the leader address it reports equals the string that the client
+//! dialled. If it reports a different one (say the store has a host name and the configuration an IP address), the
+//! client dials that address and asks again. With [`Config::read_only`], the first member that knows a leader is used.
 //!
-//! Each probe runs on a thread of its own, and rounds follow the clock, so a silent member delays nobody: it is left
-//! out of the rounds until its probe has timed out. All callers share the rounds, and all wake up when one succeeds.
+//! Each probe runs on its own thread and rounds start on a timer, so an unresponsive member delays nobody: rounds skip
+//! it until its probe times out. Concurrent callers share the rounds, and all wake up when one succeeds.
 //!
-//! [`watchdog`] covers requests that are already in flight to a leader that goes silent.
+//! [`watchdog`] handles requests that are already in flight when the leader stops responding.
 
 pub(crate) mod watchdog;
 
@@ -45,23 +45,23 @@ const SUSPECT_AFTER: Duration = Duration::from_millis(100);
 /// The round trips of a probe: TCP, TLS, LEADER and CLIENT.
 const PROBE_ROUND_TRIPS: u32 = 4;
 
-/// The pause between rounds is this fraction of the time without a leader. So polling lengthens an outage by 3% at
-/// most, and a long outage is polled rarely.
+/// The delay between rounds is the time without a leader divided by this. Polling therefore lengthens an outage by
+/// about 3% at most, and backs off during a long one.
 const BACKOFF_DIVISOR: u32 = 32;
 
-/// A search ends when no caller has continued it for at least this long.
+/// A search is discarded if no caller has continued it for at least this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 
 /// The leader, as reported by a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leader {
-    /// Node id.
+    /// The leader's node ID.
     pub id: u64,
-    /// Address in the cluster's configuration.
+    /// The leader's address in the cluster configuration.
     pub address: String,
 }
 
-/// Connects to the leader, again after each change of leadership.
+/// Finds and connects to the leader, following leadership changes.
 pub(crate) struct Connector {
     pub(crate) config: Config,
     pub(crate) store: Box<dyn NodeStore>,
@@ -76,14 +76,14 @@ pub(crate) struct Connector {
 #[derive(Default)]
 struct State {
     leader: Option<String>,
-    /// The time of one request to the last known leader.
+    /// Round-trip time to the last known leader.
     round_trip: Duration,
     /// Number of callers that wait for a leader.
     waiters: usize,
-    /// The connection by which a round has found the leader, until a caller takes it.
+    /// The connection on which a probe found the leader, kept until a caller takes it.
     found: Option<Conn>,
     search: Option<Search>,
-    /// Number of searches so far. The late result of an earlier search may be outdated, and is ignored.
+    /// Sequence number of the current search. Late results from earlier searches may be stale, and are ignored.
     searches: u64,
 }
 
@@ -120,15 +120,16 @@ impl Connector {
         })
     }
 
-    /// Returns a connection to the leader, ready for requests. They fail as soon as another node has replaced it.
+    /// Returns a connection to the leader. Its requests fail as soon as the watchdog finds that the leader was
+    /// replaced.
     ///
     /// # Errors
-    /// [`ErrorKind::NoLeader`]: no leader was found before `deadline`; the message has the last error of
-    /// each address. Other errors: the store cannot be read.
+    /// Returns [`ErrorKind::NoLeader`], with the last error from each address, if no leader is found before `deadline`.
+    /// Also fails if the store cannot be read.
     pub(crate) fn connect(self: &Arc<Self>, deadline: Instant) -> Result<Conn> {
         let mut conn = self.find(deadline)?;
         conn.set_timeout(self.config.request_timeout)?;
-        // A read-only session depends on no leader.
+        // A read-only session is not tied to the leader.
         if !self.config.read_only {
             watchdog::watch(self, &mut conn);
         }
@@ -159,12 +160,12 @@ impl Connector {
         found
     }
 
-    /// `is_urgent`: nobody has been searching, so the first round does not wait out a long backoff.
+    /// `is_urgent` is set for the first waiter, whose first round should not sit out a long backoff.
     fn wait_for_leader(self: &Arc<Self>, deadline: Instant, mut is_urgent: bool) -> Result<Conn> {
         let mut dial: Option<(String, Receiver<Conn>)> = None;
         let mut rounds_from = Instant::now();
         let mut state = lock(&self.state);
-        // A known leader gets its chance even if the caller has no time left.
+        // Always try a known leader, even if the caller's deadline has passed.
         let deadline = match state.leader {
             Some(_) => deadline.max(rounds_from + state.suspect_after()),
             None => deadline,
@@ -244,7 +245,7 @@ impl Connector {
         match members {
             Ok(members) => self.enqueue(&mut state, members),
             Err(error) => {
-                // The other callers are to get this error at once, too.
+                // Wake the other callers so that they get this error immediately too.
                 state.search = None;
                 self.changed.notify_all();
                 return Err(error);
@@ -256,8 +257,8 @@ impl Connector {
     /// Returns the addresses to ask: voters, standbys, spares.
     fn members(&self) -> Result<Vec<String>> {
         let mut members = self.store.get()?;
-        // The first members are always asked too: all members in the store may have left the cluster
-        // since its last update.
+        // Always probe the seed addresses too, since every member in the store may have left the cluster since its last
+        // update.
         let mut seeds = lock(&self.seeds);
         if seeds.is_empty() {
             seeds.clone_from(&members);
@@ -292,7 +293,7 @@ impl Connector {
         }
     }
 
-    /// Probes one address for the search with this number. A name with several IP addresses adds them to the round.
+    /// Probes one address for search `number`. If it is a name with several IP addresses, they are added to the round.
     fn ask(self: &Arc<Self>, number: u64, address: &str) {
         let current = || Some(lock(&self.state)).filter(|state| state.searches == number);
         let expand = || {
@@ -301,7 +302,7 @@ impl Connector {
                 self.enqueue(&mut state, all);
             }
         };
-        // The node in this process must be reachable without a name server.
+        // An in-process node must be reachable even if DNS is down.
         let has_node = self.config.entrance.is_some();
         if !has_node {
             expand();
@@ -351,7 +352,7 @@ impl State {
     }
 
     fn begin_round(&mut self, config: &Config, now: Instant) {
-        // What a search has learned is outdated when nobody has continued it.
+        // An abandoned search's results are stale, so start over.
         let abandoned_after = config.backoff_max.saturating_mul(2).max(ABANDONED_AFTER);
         match &mut self.search {
             Some(search) if now - search.last_round < abandoned_after => {
@@ -399,7 +400,8 @@ fn spawn(probe: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread.spawn(probe).map(drop)
 }
 
-/// Asks a server for the leader. Registers with it if it leads, or if any node that knows a leader will do.
+/// Asks a server who the leader is, and registers with it if it is the leader. In read-only mode, knowing a leader is
+/// enough.
 fn probe(config: &Config, address: &str) -> Result<Probed> {
     let timeout = config.probe_timeout();
     let mut conn = Conn::connect(config, address, timeout, Some(timeout))?;
@@ -412,12 +414,12 @@ fn probe(config: &Config, address: &str) -> Result<Probed> {
     register(&mut conn)?;
     Ok(Probed::Leads {
         conn: Box::new(conn),
-        // The server may have stalled during one of the two.
+        // Take the faster of the two requests, in case the server stalled during one.
         round_trip: asked.elapsed().min(asked - began),
     })
 }
 
-/// Sends CLIENT, which every server answers at once, and any number of times.
+/// Sends CLIENT, which any server answers immediately and accepts repeatedly.
 fn register(conn: &mut Conn) -> Result<()> {
     conn.call(&Request::Client { id: 0 }).map(drop)
 }

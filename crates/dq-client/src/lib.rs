@@ -1,8 +1,10 @@
-//! A client for clusters of dq and of C dqlite.
+//! A client for dq and C dqlite clusters.
 //!
-//! dqlite is replicated SQLite: one node, the leader, runs the statements, and the others replicate
-//! its transactions. This crate finds the leader, pools connections to it and follows leader changes.
-//! Each error says whether the failed statement was carried out.
+//! dq is replicated SQLite: the leader executes statements, and Raft replicates its transactions to the other nodes.
+//! This crate discovers the leader, pools connections to it, and fails over when leadership changes. Every error tells
+//! you whether the failed statement took effect, so you know when it is safe to retry.
+//!
+//! Start with [`Pool`] to run SQL, [`Config`] for timeouts and TLS, and [`Cluster`] to manage membership.
 //!
 //! ```no_run
 //! use dq_client::{MemStore, Pool, RetryPolicy, params};
@@ -28,11 +30,13 @@
 //!
 //! # Parameters and rows
 //!
-//! Parameters are given in order, by tuples, slices and [`params!`], or by name, by [`named!`]. A
-//! wrong number of parameters is an error, and nothing is run. A row converts to a value, a tuple or
-//! a struct ([`FromRow`]). A value that the type cannot hold is an error: an integer that a float would
-//! round, or a text that contains a NUL, which can only be read as bytes. There are two exceptions with C
-//! dqlite: it sends false for NULL in BOOLEAN columns, and only the part of a text before a NUL.
+//! Pass positional parameters as a tuple, a slice or [`params!`], and named parameters with [`named!`]. If the number
+//! of parameters is wrong, the call fails without executing anything.
+//!
+//! A row converts to a single value, a tuple or a struct (see [`FromRow`]). A value that does not fit the requested
+//! type is an error: for example, an integer that a float would round, or text containing a NUL, which can only be read
+//! as bytes. C dqlite loses information before the client can check it in two cases: it sends false for NULL in BOOLEAN
+//! columns, and it truncates text at the first NUL.
 //!
 //! ```no_run
 //! use dq_client::{FromRow, Pool, named};
@@ -49,9 +53,9 @@
 //!
 //! # Migrations
 //!
-//! SQL files are embedded by [`migrations!`] or read by [`Migration::read_dir`]. Each is applied
-//! once per database, in order, even if several programs start at the same time. A file may rebuild a
-//! table as SQLite's documentation advises, from `PRAGMA foreign_keys = OFF` on.
+//! Embed SQL files with [`migrations!`], or load them at run time with [`Migration::read_dir`]. Migrations are applied
+//! in order and exactly once per database, even if several processes start at the same time. A migration can rebuild a
+//! table with the procedure from SQLite's documentation, including its initial `PRAGMA foreign_keys = OFF`.
 //!
 //! ```no_run
 //! use dq_client::migrations;
@@ -66,9 +70,9 @@
 #![cfg_attr(
     feature = "tokio",
     doc = r#"
-# Asynchronous programs
+# Async
 
-[`AsyncPool`] is a pool for tasks on tokio. Dropping a future interrupts its statement.
+[`AsyncPool`] is the equivalent of [`Pool`] for tokio. Dropping a future interrupts its statement.
 
 ```no_run
 use dq_client::{AsyncPool, Error, MemStore};
@@ -91,37 +95,38 @@ println!("{} notes", count.await?);
 //!
 //! All features are off by default.
 //!
-//! | feature | |
+//! | Feature | Adds |
 //! |---|---|
-//! | `tokio` | `AsyncPool`, for asynchronous programs |
-//! | `serde` | `from_row!`: rows as structs that implement `Deserialize` |
-//! | `chrono`, `time` | dates and times of these crates, stored as text that SQLite's functions read |
-//! | `uuid` | `Uuid`, stored as 16 bytes |
+//! | `tokio` | `AsyncPool`, the async API |
+//! | `serde` | `from_row!`, which converts rows to structs that implement `Deserialize` |
+//! | `chrono`, `time` | these crates' date and time types, stored as text that SQLite's date functions understand |
+//! | `uuid` | `Uuid`, stored as a 16-byte blob |
 //! | `serde_json` | `serde_json::Value`, stored as text |
 //!
 //! # Layers
 //!
 //! ```text
-//!   AsyncPool          the pool for asynchronous tasks; asynchronous/
-//!   Pool, Cluster      retry; pool.rs, cluster.rs
+//!   AsyncPool          async interface to the pool; asynchronous/
+//!   Pool, Cluster      pooling, retries, membership; pool.rs, cluster.rs
 //!   Session            one database on one connection: Transaction, Statement, Rows
-//!   leader search      leader.rs, over a NodeStore; leader/watchdog.rs notices a failover
-//!   connection         blocking stream, time limits; conn.rs, address.rs
-//!   protocol           bytes in, responses out, no I/O; protocol.rs, on dq-wire
+//!   leader discovery   leader.rs, over a NodeStore; leader/watchdog.rs detects a failover
+//!   connection         blocking stream with timeouts; conn.rs, address.rs
+//!   protocol           sans-I/O state machine; protocol.rs, on dq-wire
 //! ```
 //!
 //! # Guarantees
 //!
-//! - `Ok` means that a write is committed, or part of the open transaction. Of an error,
-//!   [`Error::outcome`] says what became of the write: [`Outcome::NotDone`] if it has no effect and never
-//!   will have, [`Outcome::Done`] if only its result cannot be used, otherwise [`Outcome::Unknown`].
-//! - A statement whose outcome is unknown is not run again unless the caller allows it. go-dqlite retries
-//!   it through `database/sql`, and may apply a write twice.
-//! - A transaction ends with its guard, and a connection with an open transaction never goes back to
-//!   the pool. If SQLite rolls a transaction back because of an error, no later statement of it is run.
-//! - Every wait has a time limit by default. A request to a leader that has gone silent ends before that limit, as soon
-//!   as another node has taken over; a request that is merely slow does not.
-//! - Data from a server never causes a panic, and memory use is bounded by the data received.
+//! - `Ok` means that a write is committed, or is part of the open transaction. After an error, [`Error::outcome`] tells
+//!   you what happened to the write: [`Outcome::NotDone`] if it did not and never will take effect, [`Outcome::Done`]
+//!   if it took effect but its result is unusable, and [`Outcome::Unknown`] otherwise.
+//! - A write with an unknown outcome is never retried unless you declare it idempotent. (go-dqlite retries it through
+//!   `database/sql`, and can apply it twice.)
+//! - Dropping a transaction rolls it back, and a connection with an open transaction is never returned to the pool. If
+//!   an error makes SQLite roll back a transaction, its remaining statements are rejected instead of running in
+//!   autocommit mode.
+//! - Every wait has a timeout by default. A request to an unresponsive leader fails earlier, as soon as another node
+//!   has taken over. A request that is merely slow is left to run.
+//! - Data from a server never causes a panic, and memory use is bounded by the amount of data received.
 
 #![forbid(unsafe_code)]
 
@@ -189,12 +194,13 @@ pub use transaction::{Transaction, TxMode};
 pub use value::FromValueError;
 pub use value::{ConversionError, FromValue, Parameter, ToValue, Value, ValueRef};
 
-/// Locks a mutex of this crate. Each change under one is a single step, so a panic leaves the data consistent.
+/// Locks a mutex, ignoring poisoning. Every update in this crate is a single step, so a panic leaves the data
+/// consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The program in the crate's README.
+/// Compiles the README's example as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -1,9 +1,8 @@
-//! Migrations: named SQL texts that are applied once per database, in order.
+//! Schema migrations: named SQL scripts that are applied in order, once per database.
 //!
-//! The table `dq_migration` has the names and checksums of the applied migrations. Each migration and
-//! its row in this table are written in one transaction, which takes the write lock first. So programs
-//! that start at the same time apply each migration once, and one with an unknown outcome can be
-//! retried: if its row exists, it has been applied.
+//! The `dq_migration` table records the name and checksum of each applied migration. A migration and its row are
+//! written in one transaction, which takes the write lock first. Processes that start concurrently therefore apply each
+//! migration exactly once, and a migration with an unknown outcome is safe to retry: if its row exists, it was applied.
 
 mod foreign_keys;
 mod plan;
@@ -22,40 +21,42 @@ use crate::session::Session;
 use crate::sql::words;
 use plan::Plan;
 
-/// Number of attempts to get the write lock while other programs apply migrations, about one per
-/// second.
+/// Attempts to take the write lock while another process is migrating, at about one per second.
 const ATTEMPTS: u32 = 300;
 
-/// Longest wait for the write lock: another program's migration may take far longer than other transactions.
+/// The longest wait for the write lock. Another process's migration can take far longer than a normal transaction.
 const LOCKED_MAX: Duration = Duration::from_secs(300);
 
-/// A named SQL text that changes a database once.
+/// A named SQL script that is applied to a database exactly once; see [`Pool::migrate`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Migration {
-    /// Name, unique among the migrations of a database.
+    /// The name, which must be unique among the database's migrations.
     pub name: Cow<'static, str>,
-    /// Any number of statements. They run in one transaction, which BEGIN and COMMIT may enclose.
+    /// The statements, which run in a single transaction. An enclosing BEGIN and COMMIT are allowed but not needed.
     ///
-    /// `PRAGMA foreign_keys = OFF` or `ON` before the other statements holds for the whole migration. When they are switched
-    /// off, no `ON DELETE` or `ON UPDATE` action runs, and the foreign keys are checked before the commit.
+    /// A leading `PRAGMA foreign_keys = OFF` or `ON` applies to the whole migration. If it turns foreign keys off,
+    /// `ON DELETE` and `ON UPDATE` actions do not run, and the constraints are checked before the commit.
     ///
-    /// Without that line, foreign keys stay on, unless the migration rebuilds a table that others refer to: drops it,
-    /// and gives its name to a copy of its rows. If the migration may also rely on an action, or it is unclear whether a
-    /// `DROP TABLE` is meant to cascade, it is refused before it runs, with the line to add. Adding that as the first line does
-    /// not count as a change of an applied migration.
+    /// Without that PRAGMA, foreign keys stay on unless the migration rebuilds a referenced table, that is, drops it
+    /// and gives its name to a copy of its rows. If such a migration might also rely on a foreign key action, or it is
+    /// unclear whether a `DROP TABLE` is meant to cascade, the migration is rejected before it runs and the error tells
+    /// you which line to add. Adding it as the first line does not count as modifying an applied migration.
     ///
-    /// Statements that have no effect within a transaction are refused, and so is the "down" section of another tool's file.
+    /// A migration is also rejected if it contains a statement that has no effect inside a transaction, or the "down"
+    /// section of another tool's file format.
     pub sql: Cow<'static, str>,
 }
 
 impl Migration {
-    /// Reads the files in `folder` whose names end in `.sql`. The migrations' names are without that ending.
-    /// They are sorted by the number that a name begins with, then by name.
+    /// Reads the `.sql` files in the directory `folder`. Each migration is named after its file, without the extension.
+    /// They are sorted by numeric prefix, then by name.
     ///
-    /// Files that undo migrations are left out: `NAME.down.sql` of sqlx and golang-migrate, and those of similar tools.
+    /// Down migrations are skipped: `NAME.down.sql` as used by sqlx and golang-migrate, and the equivalents of similar
+    /// tools.
     ///
     /// # Errors
-    /// The folder or a file cannot be read, or it keeps its migrations in subdirectories, as Diesel and Prisma do.
+    /// Fails if the directory or a file cannot be read, or if the migrations are in subdirectories, as with Diesel and
+    /// Prisma.
     pub fn read_dir(folder: impl AsRef<Path>) -> Result<Vec<Migration>> {
         let folder = folder.as_ref();
         let failed = |path: &Path, error| Error::io(&path.display().to_string(), error);
@@ -94,8 +95,9 @@ impl Migration {
         checksum(&self.sql)
     }
 
-    /// Returns whether this is the migration that was applied with this checksum. It may have got a first line about
-    /// foreign keys since, without which other databases refuse it.
+    /// Returns whether this migration matches the checksum recorded when it was applied. A leading
+    /// `PRAGMA foreign_keys` line may have been added since, because other databases would reject the migration without
+    /// it.
     fn has_checksum(&self, applied: &str) -> bool {
         let rest = self.sql.split_once('\n').filter(|(first, _)| {
             let words: Vec<String> = words(first).collect();
@@ -113,7 +115,7 @@ fn checksum(sql: &str) -> String {
     bytes.map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Returns whether the file with this name undoes a migration, by the conventions of other tools.
+/// Returns whether this name denotes a down migration under another tool's conventions.
 fn undoes(name: &str, others: &[Migration]) -> bool {
     let name = name.to_ascii_lowercase();
     let exists = |other: String| {
@@ -140,8 +142,9 @@ fn order(name: &str) -> (u128, &str) {
     (name[..digits].parse().unwrap_or(0), name)
 }
 
-/// Embeds SQL files in the program, as an array of [`Migration`](crate::Migration)s in the given order.
-/// The folder's path is relative to the crate's `Cargo.toml`; the files' names are given without `.sql`.
+/// Embeds SQL files in the binary as an array of [`Migration`](crate::Migration)s, in the order given.
+///
+/// The directory is relative to the crate's `Cargo.toml`. Give the file names without `.sql`.
 ///
 /// ```no_run
 /// use dq_client::{Pool, migrations};
@@ -163,20 +166,20 @@ macro_rules! migrations {
     };
 }
 
-/// The error of [`Pool::migrate`]. Migrations applied before it stay applied.
+/// An error from [`Pool::migrate`]. Migrations applied before the error remain applied.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum MigrateError {
-    /// The text of an applied migration has changed.
+    /// A migration's SQL has changed since it was applied.
     Changed {
         /// Name of the migration.
         name: String,
     },
-    /// The database has another migration in this place.
+    /// The database has a different migration at this position in the sequence.
     OutOfOrder {
-        /// Name of the program's migration.
+        /// Name of the migration that the application expected.
         name: String,
-        /// Name of the migration that was applied in its place.
+        /// Name of the migration that was applied instead.
         applied: String,
     },
     /// A migration failed, and was rolled back.
@@ -219,14 +222,14 @@ impl std::error::Error for MigrateError {
 }
 
 impl Pool {
-    /// Applies the migrations that the database does not have yet, in order, and returns their number.
-    /// Several programs may do this at the same time.
+    /// Applies the pending migrations in order, and returns how many it applied. It is safe for several processes to
+    /// call this concurrently.
     ///
-    /// Each migration is a transaction of its own. If the database has more migrations than the program,
-    /// applied by a later release, it is left unchanged.
+    /// Each migration runs in its own transaction. If the database has further migrations from a newer version of the
+    /// application, it is left unchanged.
     ///
     /// # Errors
-    /// A migration failed, or the applied migrations differ from the program's.
+    /// Fails if a migration fails, or the applied migrations do not match `migrations`.
     pub fn migrate(&self, migrations: &[Migration]) -> Result<usize, MigrateError> {
         let mut connection = self.get().map_err(MigrateError::Unreadable)?;
         let applied = applied(&mut connection).map_err(MigrateError::Unreadable)?;
@@ -240,7 +243,7 @@ impl Pool {
         Ok(count)
     }
 
-    /// Applies a migration, unless another program has applied it in the meantime. Returns whether it did.
+    /// Applies a migration unless another process got there first. Returns whether this call applied it.
     fn apply(&self, all: &[Migration], migration: &Migration) -> Result<bool, MigrateError> {
         let done = Plan::of(&migration.sql).and_then(|plan| self.carry_out(&plan, all, migration));
         done.unwrap_or_else(|error| {
@@ -257,12 +260,12 @@ impl Pool {
     ) -> Result<Result<bool, MigrateError>> {
         let checks = Cell::new(false);
         let prepare = |session: &mut Session| {
-            // The migration's settings end with the connection, however the migration ends.
+            // Never reuse the connection, so that the migration's PRAGMAs cannot leak to other users.
             session.make_private();
             let is_this = |(name, _): &(String, String)| *name == migration.name;
             match switches_off(session, plan, &migration.sql) {
                 Ok(is_off) => checks.set(is_off),
-                // Another program has just applied it, and changed the schema by which it was judged.
+                // Another process has just applied it, changing the schema that we checked it against.
                 Err(_) if !session.is_closed() && applied(session)?.iter().any(is_this) => {}
                 Err(error) => return Err(error),
             }
@@ -301,7 +304,8 @@ impl Pool {
     }
 }
 
-/// Runs the settings of a migration. Returns whether they have switched off foreign keys.
+/// Executes the migration's leading PRAGMAs, and turns foreign keys off for a rebuild. Returns whether they were turned
+/// off.
 fn switches_off(session: &mut Session, plan: &Plan, sql: &str) -> Result<bool> {
     let before: bool = session.query_one("PRAGMA foreign_keys", ())?;
     if !plan.before.is_empty() {
@@ -342,7 +346,7 @@ fn pending<'m>(
     migrations: &'m [Migration],
     applied: &[(String, String)],
 ) -> Result<&'m [Migration], MigrateError> {
-    // Earlier releases read the files that undo migrations, too, and recorded them.
+    // Earlier releases also applied and recorded down migrations.
     let is_listed = |name: &str| migrations.iter().any(|migration| migration.name == name);
     let applied: Vec<_> = (applied.iter())
         .filter(|(name, _)| !undoes(name, migrations) || is_listed(name))

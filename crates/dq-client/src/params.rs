@@ -4,19 +4,19 @@
 use crate::error::{Error, ErrorKind, Result};
 use crate::value::{ConversionError, Parameter, ToValue, ValueRef};
 
-/// Values for a statement's parameters, in order or by name.
+/// Values for a statement's parameters, either positional or named.
 ///
-/// Implemented for `()`, tuples of up to twelve values, slices, arrays and vectors of values, and the
-/// results of [`params!`](crate::params) and [`named!`](crate::named).
+/// Implemented for `()`, tuples of up to twelve values, slices, arrays and vectors, and the results of
+/// [`params!`](crate::params) and [`named!`](crate::named).
 ///
-/// Ordered values are bound to `?1`, `?2` and so on; named parameters have numbers too. If there are
-/// several statements, the first ones get the first values. The number of values must be that of the
-/// parameters; otherwise the call fails, and nothing is run.
+/// Positional values are bound to `?1`, `?2` and so on. As in SQLite, named parameters are numbered too. If the SQL has
+/// several statements, they consume the values from left to right. The number of values must equal the number of
+/// parameters, or the call fails without executing anything.
 pub trait Params {
     /// Returns the values to bind.
     ///
     /// # Errors
-    /// [`ErrorKind::Type`]: a value cannot be sent.
+    /// Returns [`ErrorKind::Type`] if a value cannot be sent.
     fn bindings(&self) -> Result<Bindings<'_>>;
 }
 
@@ -25,7 +25,7 @@ pub trait Params {
 pub enum Bindings<'a> {
     /// The values of `?1`, `?2` and so on.
     Ordered(Vec<Parameter<'a>>),
-    /// Values by name. The `:`, `@` or `$` of the statement is optional.
+    /// Values by name. The `:`, `@` or `$` prefix is optional.
     Named(Vec<(&'a str, Parameter<'a>)>),
 }
 
@@ -60,10 +60,10 @@ pub(crate) fn unfit(name: &str, error: &ConversionError) -> Error {
     Error::new(ErrorKind::Type, format!("parameter {name}: {error}"))
 }
 
-/// Returns owned values for the parameters of a text, in order. They may go to another thread.
+/// Returns owned copies of the parameter values in binding order, so that they can be sent to another thread.
 ///
 /// # Errors
-/// The number of values is wrong, or a name is missing.
+/// Fails if the number of values is wrong or a name is missing.
 pub fn owned(sql: &str, params: &impl Params) -> Result<Vec<crate::Value>> {
     let bindings = params.bindings()?;
     let values = crate::sql::Script::new(sql).bind(&bindings)?;
@@ -124,7 +124,8 @@ tuples!(A B C D E F G H I J; 0 1 2 3 4 5 6 7 8 9);
 tuples!(A B C D E F G H I J K; 0 1 2 3 4 5 6 7 8 9 10);
 tuples!(A B C D E F G H I J K L; 0 1 2 3 4 5 6 7 8 9 10 11);
 
-/// Values by name. Created by [`named!`](crate::named), or from names known only at run time.
+/// Named parameter values. Use [`named!`](crate::named), or construct this directly if the names are only known at run
+/// time.
 ///
 /// ```
 /// use dq_client::{Named, ToValue};
@@ -146,7 +147,7 @@ impl Params for Named<'_> {
     }
 }
 
-/// Creates parameters from any number of values of different types.
+/// Builds positional parameters from any number of values, which may have different types.
 ///
 /// ```no_run
 /// use dq_client::{Pool, params};
@@ -163,10 +164,10 @@ macro_rules! params {
     ($($value:expr),+ $(,)?) => { [$(&$value as &(dyn $crate::ToValue + Sync)),+] };
 }
 
-/// Creates parameters by name, written like the fields of a struct: `id` is short for `id: id`.
+/// Builds named parameters with struct literal syntax, where `id` is short for `id: id`.
 ///
-/// A value is bound to each `:id`, `@id` or `$id` in the statement. A name that the statement does not
-/// have is an error, and so is a parameter without a value.
+/// The value is bound to every `:id`, `@id` or `$id` in the statement. It is an error to pass a name that the statement
+/// does not use, or to leave a parameter without a value.
 ///
 /// ```no_run
 /// use dq_client::{Pool, named};

@@ -1,7 +1,7 @@
-//! Connections in memory, between a program and the node in its process.
+//! In-memory connections between an application and its embedded node.
 //!
-//! They carry the bytes of the protocol as a socket does, so sessions, limits and outcomes are the same. They save the system
-//! calls of each request, and TLS. The client's end blocks, or wakes a task; the node's end never blocks.
+//! They carry the same protocol bytes as a socket, so sessions, limits and outcomes behave identically, but without
+//! system calls or TLS. The client's end can block or wake a task. The node's end never blocks.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,15 +10,15 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// Bytes that each direction holds.
+/// Buffer size of each direction, in bytes.
 const CAPACITY: usize = 256 * 1024;
 
-/// Memory that an empty direction keeps, bytes.
+/// An empty buffer shrinks to this many bytes.
 const KEPT: usize = 8 * 1024;
 
-/// A node in this process.
+/// A way to connect to a node in this process.
 pub trait Entrance: fmt::Debug + Send + Sync {
-    /// Connects, if the node has this address and runs.
+    /// Connects if the node is running and has this address.
     fn enter(&self, address: &str) -> Option<ClientEnd>;
 }
 
@@ -48,14 +48,14 @@ struct State {
     requests: VecDeque<u8>,
     answers: VecDeque<u8>,
     is_closed: bool,
-    /// Longest wait of the client.
+    /// The client's read and write timeout.
     timeout: Option<Duration>,
-    /// Number of the client's threads that wait.
+    /// Number of blocked client threads.
     sleepers: usize,
     /// The client's task, while it waits.
     task: Option<Waker>,
     node: Option<Waker>,
-    /// The node has more answers than there was room for.
+    /// The node is waiting for free space in the response buffer.
     node_needs_room: bool,
 }
 
@@ -107,7 +107,7 @@ fn wake_node(state: Locked<'_>) {
     node.into_iter().for_each(Waker::wake);
 }
 
-/// Moves bytes out of a direction: all of them, or until `into` is full.
+/// Moves bytes from a buffer until it is empty or `into` is full.
 fn take(bytes: &mut VecDeque<u8>, into: &mut [u8]) -> io::Result<usize> {
     let count = bytes.len().min(into.len());
     bytes.read_exact(&mut into[..count])?;
@@ -126,7 +126,7 @@ impl ClientEnd {
         self.0.lock().timeout = timeout;
     }
 
-    /// Waits for answers, and takes them. Returns 0 at the end of the connection.
+    /// Reads response bytes, blocking until there are some. Returns 0 at EOF.
     pub(crate) fn read(&self, into: &mut [u8]) -> io::Result<usize> {
         let mut state = self.0.wait(|state| !state.answers.is_empty())?;
         let count = take(&mut state.answers, into)?;
@@ -137,7 +137,7 @@ impl ClientEnd {
         Ok(count)
     }
 
-    /// Waits for room, and sends as much as fits.
+    /// Waits for free space, and writes as much as fits.
     pub(crate) fn write(&self, bytes: &[u8]) -> io::Result<usize> {
         let mut state = self.0.wait(|state| state.requests.len() < CAPACITY)?;
         if state.is_closed {
@@ -146,7 +146,7 @@ impl ClientEnd {
         let before = state.requests.len();
         let count = bytes.len().min(CAPACITY - before);
         state.requests.extend(&bytes[..count]);
-        // Otherwise the node has been woken, and reads until there is no more.
+        // If the buffer was not empty, the node has already been woken and will drain it.
         if before == 0 {
             wake_node(state);
         }
@@ -159,7 +159,7 @@ impl ClientEnd {
         state.is_closed || !state.answers.is_empty()
     }
 
-    /// Lets a task wait until a read would not block.
+    /// Polls until a read would not block.
     pub fn poll_readable(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
         if state.is_closed || !state.answers.is_empty() {
@@ -174,12 +174,13 @@ impl ClientEnd {
     }
 }
 
-/// The node's end. Dropping it closes the connection; the client still gets the answers that were sent.
+/// The node's end. Dropping it closes the connection, but the client can still read the responses already sent.
 #[derive(Debug)]
 pub struct NodeEnd(Arc<Pipe>);
 
 impl NodeEnd {
-    /// Sets the waker that is told of new requests, of room for answers, and of the end. It is not told of earlier ones.
+    /// Sets the waker to notify of new requests, free space for responses, and closure. Earlier events are not
+    /// reported.
     pub fn watch(&self, waker: Waker) {
         self.0.lock().node = Some(waker);
     }
@@ -189,10 +190,10 @@ impl NodeEnd {
         self.0.lock().is_closed
     }
 
-    /// Takes requests: all of them, or until `into` is full.
+    /// Reads request bytes until there are no more or `into` is full.
     ///
     /// # Errors
-    /// There are none now, or the client has closed the connection.
+    /// Returns `WouldBlock` if there are none, and `ConnectionReset` if the client has closed the connection.
     pub fn read(&self, into: &mut [u8]) -> io::Result<usize> {
         let mut state = self.0.lock();
         let count = match (state.is_closed, state.requests.len()) {
@@ -207,18 +208,18 @@ impl NodeEnd {
         taken
     }
 
-    /// Sends as many answers as fit.
+    /// Writes as many response bytes as fit.
     ///
     /// # Errors
-    /// There is no room now, or the client has closed the connection.
+    /// Returns `WouldBlock` if the buffer is full, and `BrokenPipe` if the client has closed the connection.
     pub fn write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.write_within(CAPACITY, slices)
     }
 
-    /// Sends answers that precede the end of the connection, without waiting for room.
+    /// Writes the final responses before closing, ignoring the capacity limit.
     ///
     /// # Errors
-    /// The client has closed the connection.
+    /// Fails if the client has closed the connection.
     pub fn write_last(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.write_within(usize::MAX, slices)
     }

@@ -1,4 +1,4 @@
-//! A pool of sessions with the leader.
+//! The connection pool.
 //!
 //! ```text
 //!   get() ── idle session, still usable ──────────────┐
@@ -7,12 +7,12 @@
 //!     └── else wait for one to come back
 //! ```
 //!
-//! A session is usable if the server has not closed its connection, which the socket's state shows.
-//! After a second without use, the server must also confirm that it still leads. A session goes back
-//! to the pool only if it expects no response, has no open transaction, and no error has ended it.
+//! On checkout, the pool checks the socket to see that the server has not closed it. A session that has been idle for
+//! over a second also gets a health check, in which the server must confirm that it is still the leader. A session
+//! returns to the pool only if it has no outstanding response, no open transaction and no fatal error.
 //!
-//! [`Pool::execute`], [`Pool::query`] and [`Pool::transaction`] retry statements that were certainly
-//! not carried out (see [`RetryPolicy`]). If the outcome of a write is unknown, the caller decides.
+//! [`Pool::execute`], [`Pool::query`] and [`Pool::transaction`] retry statements that are known to have had no effect
+//! (see [`RetryPolicy`]). If the outcome of a write is unknown, the caller decides.
 
 mod connection;
 
@@ -36,10 +36,12 @@ use crate::store::NodeStore;
 use crate::transaction::inside::{self, Inside};
 use crate::transaction::{Transaction, TxMode};
 
-/// Idle time after which a server has to confirm that it leads.
+/// After this much idle time, the server must confirm that it is still the leader.
 const CONFIRM_AFTER: Duration = Duration::from_secs(1);
 
-/// A pool of sessions with the leader, which threads may share. Clones use the same sessions.
+/// A thread-safe pool of connections to one database, which follows the leader and retries transient failures.
+///
+/// Cloning is cheap, and clones share the same connections.
 #[derive(Clone)]
 pub struct Pool {
     inner: Arc<Inner>,
@@ -72,12 +74,13 @@ struct Idle {
 }
 
 impl Pool {
-    /// Creates a pool for a database of the cluster whose members are in `store`, with default settings;
-    /// [`Config::connect`] takes others. Finds the leader and opens the database, so that configuration
-    /// errors show at once.
+    /// Creates a pool with the default settings for a database in the cluster whose members are in `store`. Use
+    /// [`Config::connect`] for other settings.
+    ///
+    /// This finds the leader and opens the database, so configuration errors surface immediately.
     ///
     /// # Errors
-    /// No leader was found in time, or the database cannot be opened.
+    /// Fails if no leader is found in time or the database cannot be opened.
     pub fn connect(store: impl NodeStore + 'static, database: &str) -> Result<Pool> {
         Config::new().connect(store, database)
     }
@@ -96,8 +99,8 @@ impl Pool {
         }
     }
 
-    /// Returns this pool for calls that may be carried out twice: those whose outcome is unknown are repeated as well. It
-    /// shares the connections.
+    /// Returns a handle to this pool for calls that are safe to execute twice. It shares the pool's connections, but
+    /// also retries calls whose outcome is unknown.
     ///
     /// ```no_run
     /// # fn example(pool: &dq_client::Pool) -> dq_client::Result<()> {
@@ -113,13 +116,13 @@ impl Pool {
         }
     }
 
-    /// Returns a session with the leader. It goes back to the pool when it is dropped.
+    /// Checks out a connection to the leader. Dropping it returns it to the pool.
     ///
     /// # Errors
-    /// [`ErrorKind::Timeout`]: all connections stayed in use. [`ErrorKind::NoLeader`]: no leader was found
-    /// in time. Other errors: the database cannot be opened.
+    /// Returns [`ErrorKind::Timeout`] if no connection becomes free in time, and [`ErrorKind::NoLeader`] if no leader
+    /// is found in time. Also fails if the database cannot be opened.
     pub fn get(&self) -> Result<Connection> {
-        // Nothing that the caller wants has been sent yet.
+        // None of the caller's statements has been sent yet.
         self.find()
             .map_err(|error| error.with_outcome(Outcome::NotDone))
     }
@@ -150,11 +153,13 @@ impl Pool {
         }
     }
 
-    /// Runs one or more statements that return no rows; see [`Session::execute`].
+    /// Executes one or more statements that return no rows; see [`Session::execute`].
+    ///
+    /// Statements that had no effect are retried according to [`Config::retry`].
     ///
     /// # Errors
-    /// As [`Session::execute`]. Statements that were not carried out are retried as [`Config::retry`] says. A text that
-    /// begins a transaction has to end it, too: the next call may get another connection.
+    /// See [`Session::execute`]. SQL that begins a transaction without ending it is rejected, because the next call may
+    /// get a different connection.
     pub fn execute(&self, sql: &str, params: impl Params) -> Result<Done> {
         self.retry(self.admit(sql)?, || {
             let mut connection = self.get().map_err(Failed::ForGood)?;
@@ -162,7 +167,10 @@ impl Pool {
         })
     }
 
-    /// Runs one statement and converts each of its rows with `f`, which may be [`FromRow::from_row`].
+    /// Executes a query and maps each row with `f`. Pass [`FromRow::from_row`] to get values, tuples or structs.
+    ///
+    /// Statements that had no effect are retried according to [`Config::retry`], as is a SELECT whose connection was
+    /// lost. Nothing is retried once the first row has been passed to `f`.
     ///
     /// ```no_run
     /// use dq_client::{FromRow, Pool};
@@ -177,8 +185,7 @@ impl Pool {
     /// ```
     ///
     /// # Errors
-    /// The statement or `f` fails. Statements that were not carried out are retried as [`Config::retry`]
-    /// says, and so is a SELECT whose connection was lost, until the first row has been passed to `f`.
+    /// Returns the error of the statement or of `f`.
     pub fn query<T>(
         &self,
         sql: &str,
@@ -203,18 +210,18 @@ impl Pool {
         })
     }
 
-    /// Runs one statement that returns exactly one row.
+    /// Executes a query that must return exactly one row. Retried like [`Pool::query`].
     ///
     /// # Errors
-    /// As [`Session::query_one`]. Retried like [`Pool::query`].
+    /// See [`Session::query_one`].
     pub fn query_one<T: FromRow>(&self, sql: &str, params: impl Params) -> Result<T> {
         self.query_optional(sql, params)?.ok_or_else(no_row)
     }
 
-    /// Runs one statement that returns at most one row.
+    /// Executes a query that must return at most one row. Retried like [`Pool::query`].
     ///
     /// # Errors
-    /// As [`Session::query_optional`]. Retried like [`Pool::query`].
+    /// See [`Session::query_optional`].
     pub fn query_optional<T: FromRow>(&self, sql: &str, params: impl Params) -> Result<Option<T>> {
         self.retry(self.admit(sql)?, || {
             let mut connection = self.get().map_err(Failed::ForGood)?;
@@ -222,16 +229,16 @@ impl Pool {
         })
     }
 
-    /// Runs a write transaction: `BEGIN IMMEDIATE`, the statements of `f`, `COMMIT`. An error of `f`
-    /// rolls it back.
+    /// Runs `f` in a write transaction, between `BEGIN IMMEDIATE` and `COMMIT`. If `f` returns an error, the
+    /// transaction is rolled back.
     ///
-    /// Nothing takes effect before COMMIT, so an attempt that fails earlier is retried as a whole: `f`
-    /// may run more than once. If COMMIT fails with an unknown outcome, only an
+    /// **`f` may run more than once.** Nothing takes effect before COMMIT, so after an earlier transient failure the
+    /// whole transaction is retried according to `policy`. If COMMIT fails with an unknown outcome, only an
     /// [idempotent](RetryPolicy::idempotent) policy retries.
     ///
     /// # Errors
-    /// The error of the last attempt. Errors returned by `f` have the outcome [`Outcome::NotDone`], since
-    /// the transaction is rolled back, unless an earlier attempt may have committed.
+    /// Returns the error of the last attempt. Because of the rollback, errors from `f` report [`Outcome::NotDone`],
+    /// unless an earlier attempt may have committed.
     pub fn transaction<T>(
         &self,
         policy: RetryPolicy,
@@ -240,7 +247,7 @@ impl Pool {
         self.transaction_after(policy, |_| Ok(()), f)
     }
 
-    /// As [`Pool::transaction`], but each attempt begins with `prepare`, which changes nothing but the session.
+    /// Like [`Pool::transaction`], but each attempt first calls `prepare`, which may only change session state.
     pub(crate) fn transaction_after<T>(
         &self,
         policy: RetryPolicy,
@@ -284,14 +291,15 @@ impl Pool {
         self.retry
     }
 
-    /// Returns a number that only pools with the same connections share.
+    /// Returns an ID shared by all handles to this pool.
     pub(crate) fn identity(&self) -> usize {
         Arc::as_ptr(&self.inner).addr()
     }
 
-    /// Refuses a statement that would wait for the transaction in whose function it is called, and a text whose
-    /// transaction would be rolled back when its connection returns. Returns the text's retry policy: reads may be
-    /// repeated even if their outcome is unknown.
+    /// Validates the SQL and returns its retry policy. Reads can be retried even if their outcome is unknown.
+    ///
+    /// Rejects a write that would deadlock with the enclosing transaction, and a script that leaves a transaction open,
+    /// since that would be rolled back when the connection is released.
     pub(crate) fn admit(&self, sql: &str) -> Result<RetryPolicy> {
         let script = Script::new(sql);
         if script.leaves_transaction_open() {
@@ -323,7 +331,7 @@ impl Pool {
         crate::lock(&self.inner.state)
     }
 
-    /// Returns a connection that can be used at once, if there is one.
+    /// Returns a connection if one is available without blocking.
     #[cfg(feature = "tokio")]
     pub(crate) fn get_now(&self) -> Option<Connection> {
         let mut state = self.lock();
@@ -376,7 +384,7 @@ impl Pool {
             true
         } else {
             let conn = connection.conn();
-            // If the server hangs, there has to be time left to find another one.
+            // Use a short timeout, leaving time to find another server if this one hangs.
             let asked = conn
                 .set_timeout(Some(config.probe_timeout()))
                 .and_then(|()| leader::leader(conn));
@@ -390,7 +398,7 @@ impl Pool {
         Some(connection)
     }
 
-    /// Opens a session that [`Pool::take`] has counted. The outer error means that the search for the leader has ended.
+    /// Opens a session in the slot that [`Pool::take`] reserved. The outer error means that leader discovery failed.
     fn open(&self, deadline: Instant) -> Result<Result<Connection>> {
         let mut connection = Connection {
             pool: self.clone(),

@@ -1,4 +1,4 @@
-//! The client's side of the protocol, without I/O: encodes requests and decodes responses.
+//! The client side of the wire protocol as a sans-I/O state machine, which encodes requests and decodes responses.
 //!
 //! ```text
 //!             send(request, out)                     spare() / filled(n)
@@ -7,16 +7,15 @@
 //!                    └── queue of outstanding requests <────┘  is_ready(), reply()
 //! ```
 //!
-//! The server answers requests in order, so the expected responses are a queue, with one element per
-//! request that has not been answered completely. If a response does not match the front of the queue,
-//! the connection cannot be used any more.
+//! Requests can be pipelined. The server responds in order, so the protocol keeps a queue with one entry per
+//! outstanding request. A response that does not match the front of the queue makes the connection unusable.
 //!
-//! Every request has an element, also an INTERRUPT and those whose responses nobody wants, and only its
-//! own response removes it. A query is answered with ROWS messages, of which the last is marked. An
-//! INTERRUPT is answered with EMPTY: after the rest of the response before it, or in place of remaining rows.
+//! Every request has an entry, including INTERRUPT and requests whose responses are ignored, and only its own response
+//! removes it. The response to a query is a series of ROWS messages, the last of which is marked. The response to
+//! INTERRUPT is EMPTY, which either follows the previous response or replaces its remaining rows.
 //!
-//! The receive buffer grows with the data received, not by the size in a header. A message above the
-//! size limit is refused as soon as its header has been received.
+//! The receive buffer grows with the data actually received, not with the size claimed in a header. An oversized
+//! message is rejected as soon as its header arrives.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -62,7 +61,7 @@ struct Message {
     completes: usize,
 }
 
-/// A response, and whether more of them follow.
+/// One message of a response.
 #[derive(Debug, PartialEq)]
 pub struct Reply<'a> {
     /// The message.
@@ -105,26 +104,26 @@ impl Protocol {
         Protocol::default()
     }
 
-    /// Appends a request to `out`, and expects its response.
+    /// Encodes a request into `out`, and records that its response is expected.
     ///
     /// # Panics
-    /// For INTERRUPT, which the caller sends itself ([`Protocol::interrupted`]), and for CONNECT, which ends the
-    /// protocol.
+    /// Panics for INTERRUPT, which the caller must send itself (see [`Protocol::interrupted`]), and for CONNECT, which
+    /// switches to a different protocol.
     pub fn send(&mut self, request: &Request<'_>, out: &mut Vec<u8>) {
         self.expect(expected(request), true);
         request.encode(out);
     }
 
-    /// As [`Protocol::send`], for a batch.
+    /// Like [`Protocol::send`], for a batch.
     pub(crate) fn send_batch(&mut self, batch: &Batch<'_>, out: &mut Vec<u8>) {
         self.expect(Expected::One(response_type::RESULTS), true);
         batch.encode(out);
     }
 
-    /// Appends a request to `out`, and skips its response.
+    /// Encodes a request into `out`. Its response will be discarded.
     ///
     /// # Panics
-    /// As [`Protocol::send`].
+    /// See [`Protocol::send`].
     pub fn send_ignored(&mut self, request: &Request<'_>, out: &mut Vec<u8>) {
         self.expect(expected(request), false);
         request.encode(out);
@@ -138,8 +137,8 @@ impl Protocol {
         }
     }
 
-    /// As [`Protocol::interrupted`], and skips the responses to all outstanding requests. After the last one,
-    /// [`Protocol::is_idle`] returns true.
+    /// Like [`Protocol::interrupted`], but also discards the responses to all outstanding requests. Once the last one
+    /// has been discarded, [`Protocol::is_idle`] returns true.
     pub fn drain(&mut self) {
         self.interrupted();
         for request in &mut self.outstanding {
@@ -181,7 +180,7 @@ impl Protocol {
                 (self.start, self.end) = (0, self.end - self.start);
             }
             if self.buffer.len() - self.end < READ_SIZE {
-                // Unlike `resize`, this is fast in a program that is not optimised.
+                // Unlike `resize`, this is also fast in debug builds.
                 let mut larger = vec![0; (self.buffer.len() * 2).max(2 * READ_SIZE)];
                 larger[..self.end].copy_from_slice(&self.buffer[..self.end]);
                 self.buffer = larger;
@@ -193,7 +192,7 @@ impl Protocol {
     /// Records that `n` bytes were read into [`Protocol::spare`].
     ///
     /// # Panics
-    /// If `n` exceeds the free space.
+    /// Panics if `n` exceeds the free space.
     pub fn filled(&mut self, n: usize) {
         assert!(
             n <= self.buffer.len() - self.end,
@@ -207,16 +206,16 @@ impl Protocol {
         &self.buffer[self.start..self.end]
     }
 
-    /// Returns whether a complete response has been received. Skips the ones to be ignored.
+    /// Returns whether a complete message is available, after discarding ignored responses.
     ///
     /// # Errors
-    /// The server sent an unexpected message, or one above the size limit.
+    /// Fails if the server sent an unexpected or oversized message.
     pub fn is_ready(&mut self) -> Result<bool, DecodeError> {
         Ok(self.next()?.is_some())
     }
 
-    /// Returns whether the next response is a success of which all has been received; `None` if not even its first
-    /// message has.
+    /// Returns whether the next response is both complete and successful, or `None` if its first message has not
+    /// arrived yet.
     #[cfg(feature = "tokio")]
     pub(crate) fn is_whole(&mut self) -> Result<Option<bool>, DecodeError> {
         let is_whole =
@@ -224,15 +223,15 @@ impl Protocol {
         Ok(self.next()?.map(is_whole))
     }
 
-    /// Returns the next response, or `None` if it is not complete yet.
+    /// Returns the next message, or `None` if it has not fully arrived.
     ///
     /// # Errors
-    /// As [`Protocol::is_ready`]. Also if the response does not match the request, or cannot be decoded.
+    /// See [`Protocol::is_ready`]. Also fails if the message cannot be decoded.
     pub fn reply(&mut self) -> Result<Option<Reply<'_>>, DecodeError> {
         self.raw_reply()?.map(RawReply::decode).transpose()
     }
 
-    /// As [`Protocol::reply`], without decoding the body.
+    /// Like [`Protocol::reply`], without decoding the body.
     pub(crate) fn raw_reply(&mut self) -> Result<Option<RawReply<'_>>, DecodeError> {
         let Some(message) = self.next()? else {
             return Ok(None);
@@ -245,7 +244,7 @@ impl Protocol {
         }))
     }
 
-    /// Skips the messages that nobody wants, and returns the next one; `None` if it is not complete.
+    /// Discards ignored messages and returns the next one, or `None` if it is incomplete.
     fn next(&mut self) -> Result<Option<Message>, DecodeError> {
         loop {
             match self.message()? {

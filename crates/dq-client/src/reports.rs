@@ -1,4 +1,4 @@
-//! The answers of nodes to the questions of a [`Cluster`].
+//! The types returned by [`Cluster`] queries.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use dq_wire::NodeReport;
 #[cfg(doc)]
 use crate::Cluster;
 
-/// The settings that a node reports.
+/// A node's settings for automatic role assignment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Metadata {
     /// Nodes with the same failure domain are likely to fail together.
@@ -38,41 +38,41 @@ pub struct Database {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct NodeStatus {
-    /// Release of the server.
+    /// The server's version.
     pub version: String,
-    /// Index of the last entry in the raft log.
+    /// Index of the last entry in the Raft log.
     pub last_index: u64,
     /// Size of all databases in bytes.
     pub database_bytes: u64,
-    /// URL where the server's program serves HTTP, if it does.
+    /// The URL of the node's HTTP server, if it has one.
     pub http_url: Option<String>,
-    /// Trouble with the disk of its log: "full", or "does not answer". `None` if there is none, or the server does not
-    /// say.
+    /// A problem with the disk that holds the log: "full" or "does not answer". `None` if the disk is healthy or the
+    /// server does not report this.
     pub disk: Option<String>,
-    /// A random number that each start of the server draws.
+    /// A random number chosen at startup, which changes when the server restarts.
     pub process: Option<u64>,
-    /// Ids of the members that this node, as the leader, does not hear from.
+    /// If this node is the leader, the IDs of the members that are not responding to it.
     pub silent: Vec<u64>,
-    /// The node has lost its log, and gives no vote before a leader has sent it again.
+    /// The node has lost its log, and will not vote until it has caught up from a leader.
     pub has_no_vote: bool,
-    /// The node's report about itself; empty from an earlier release.
+    /// The node's detailed report. Empty if the node runs a release that does not send one.
     pub report: NodeReport,
 }
 
-/// A client's connection to a node with a statement that runs or waits, or with an open transaction.
+/// A client connection that has a running or waiting statement, or an open transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct ActiveStatement {
-    /// Id of the connection, for [`Cluster::end_statement_at`].
+    /// The connection's ID, for use with [`Cluster::end_statement_at`].
     pub id: u64,
     /// Address of the client.
     pub client: String,
     /// Name of the database.
     pub database: String,
-    /// State in words, such as "runs".
+    /// A human-readable state, such as "runs".
     pub state: String,
     /// Time since the client's last request.
     pub age: Duration,
-    /// The first 1,000 bytes of the statement's text. `None` if only a transaction is open.
+    /// The first 1,000 bytes of the SQL, or `None` if the connection is idle in a transaction.
     pub sql: Option<String>,
 }

@@ -1,17 +1,16 @@
-//! Retries, and the outcome of a call that took several attempts. The blocking and the asynchronous pool share both.
+//! Retry logic shared by the blocking and async pools, including the combined outcome of several attempts.
 
 use std::time::{Duration, Instant};
 
 use crate::error::{Error, ErrorKind, Outcome, Result};
 
-/// The default of [`RetryPolicy::locked_max`]. A server that lets writers wait has let the call wait as long as it is set to.
+/// The default for [`RetryPolicy::locked_max`]. A server with a busy timeout has already made the call wait that long.
 const LOCKED_MAX: Duration = Duration::from_secs(5);
 
-/// The conditions for retrying a failed call.
+/// Controls when and how often a failed call is retried.
 ///
-/// A call is retried only if a later attempt or another server may succeed: no leader, not leader,
-/// busy, a lost connection. It must also have certainly not been carried out, unless
-/// [`RetryPolicy::idempotent`] allows repeating it.
+/// Only transient failures are retried, such as a missing or changed leader, a busy database or a lost connection. The
+/// call must also be known to have had no effect, unless the policy is [idempotent](RetryPolicy::idempotent).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub struct RetryPolicy {
@@ -19,12 +18,12 @@ pub struct RetryPolicy {
     pub(crate) idempotent: bool,
     pub(crate) pause_min: Duration,
     pub(crate) pause_max: Duration,
-    /// Time after which a call that finds the database locked is not repeated.
+    /// A call that finds the database locked is no longer retried after this long.
     pub(crate) locked_max: Duration,
 }
 
 impl Default for RetryPolicy {
-    /// Ten attempts, with pauses from 10 ms doubling up to 1 s.
+    /// Ten attempts, with exponential backoff from 10 ms to 1 s.
     fn default() -> RetryPolicy {
         RetryPolicy {
             attempts: 10,
@@ -37,12 +36,12 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// Returns a policy of one attempt.
+    /// Returns a policy that never retries.
     pub fn never() -> RetryPolicy {
         RetryPolicy::attempts(1)
     }
 
-    /// Returns a policy of up to `attempts` attempts, at least 1, with the default pauses.
+    /// Returns a policy that makes up to `attempts` attempts (at least 1), with the default backoff.
     pub fn attempts(attempts: u32) -> RetryPolicy {
         RetryPolicy {
             attempts: attempts.max(1),
@@ -50,7 +49,8 @@ impl RetryPolicy {
         }
     }
 
-    /// Also retries calls whose outcome is unknown. If the retries fail too, the outcome stays unknown.
+    /// Also retries calls whose outcome is unknown. Use this only for calls that are safe to execute twice. If the
+    /// retries fail too, the outcome remains unknown.
     pub fn idempotent(mut self) -> RetryPolicy {
         self.idempotent = true;
         self
@@ -63,12 +63,12 @@ impl RetryPolicy {
     }
 }
 
-/// What the error of an attempt says about the next one.
+/// The properties of an error that decide whether to retry.
 #[derive(Debug, Clone, Copy)]
 struct Verdict {
     /// A retry can succeed, on another connection or later.
     is_transient: bool,
-    /// Another transaction has held a lock.
+    /// Another transaction held a lock.
     is_locked: bool,
     outcome: Outcome,
 }
@@ -97,7 +97,7 @@ impl From<Error> for Failed {
     }
 }
 
-/// The attempts at one call.
+/// The retry state of one call.
 pub(crate) struct Attempts {
     policy: RetryPolicy,
     failed: u32,
@@ -116,10 +116,10 @@ impl Attempts {
         }
     }
 
-    /// Notes a failed attempt, and returns the pause before the next one.
+    /// Records a failed attempt, and returns the delay before the next one.
     ///
     /// # Errors
-    /// The call is not retried. The error has the outcome of all its attempts together.
+    /// Returns the final error, with the combined outcome of all attempts, if the call should not be retried.
     pub(crate) fn failed(&mut self, failed: Failed) -> Result<Duration> {
         let (pause, error) = match failed {
             Failed::PerhapsForNow(error) => (self.pause_after(Verdict::from(&error)), error),
@@ -139,11 +139,11 @@ impl Attempts {
         Ok(pause)
     }
 
-    /// As [`Attempts::failed`], for an attempt without effect whose error has a type of the application.
+    /// Like [`Attempts::failed`], for a rolled-back attempt that failed with the application's error type.
     ///
     /// # Errors
-    /// The call is not retried. If an earlier attempt may have taken effect, this is its error, since the
-    /// application's cannot say so.
+    /// Returns the final error if the call should not be retried. If an earlier attempt may have taken effect, its
+    /// error is returned, since the application's error cannot convey that.
     #[cfg(feature = "tokio")]
     pub(crate) fn rolled_back<E: From<Error>>(
         &mut self,

@@ -23,10 +23,10 @@ impl<'r> Row<'r> {
         &self.batch.columns
     }
 
-    /// Returns the value of a column, given by its index from 0 or by its name (the first with that name).
+    /// Returns a column's value, by zero-based index or by name. If several columns have that name, the first is used.
     ///
     /// # Errors
-    /// [`ErrorKind::Type`]: there is no such column, or its value cannot be converted to `T`.
+    /// Returns [`ErrorKind::Type`] if there is no such column, or the value cannot be converted to `T`.
     pub fn get<T: FromValue>(&self, column: impl ColumnIndex) -> Result<T> {
         let index = column.index(self.columns())?;
         T::from_value(self.batch.value(self.index, index)).map_err(|error| {
@@ -35,22 +35,22 @@ impl<'r> Row<'r> {
         })
     }
 
-    /// Returns the value of a column as the server sent it.
+    /// Borrows a column's value as the server sent it, without conversion.
     ///
     /// # Errors
-    /// [`ErrorKind::Type`]: there is no such column.
+    /// Returns [`ErrorKind::Type`] if there is no such column.
     pub fn get_ref(&self, column: impl ColumnIndex) -> Result<ValueRef<'r>> {
         let index = column.index(self.columns())?;
         Ok(self.batch.value(self.index, index))
     }
 }
 
-/// A reference to a column: its index from 0, or its name.
+/// A type that identifies a column: a zero-based index or a name.
 pub trait ColumnIndex {
-    /// Returns the index of the column.
+    /// Returns the column's index.
     ///
     /// # Errors
-    /// [`ErrorKind::Type`]: there is no such column.
+    /// Returns [`ErrorKind::Type`] if there is no such column.
     fn index(&self, columns: &[Column]) -> Result<usize>;
 }
 
@@ -73,11 +73,10 @@ impl ColumnIndex for &str {
     }
 }
 
-/// A type that a row can be converted to.
+/// A type that can be built from a row.
 ///
-/// Implemented for the types of [`FromValue`], for rows of one column, and for tuples of up to twelve
-/// of them, for rows of as many columns. Structs get it by `from_row!` (feature `serde`) or by an
-/// implementation of their own.
+/// Every [`FromValue`] type implements this for single-column rows, and tuples of up to twelve such types implement it
+/// for rows with that many columns. For a struct, use `from_row!` (feature `serde`) or implement it by hand:
 ///
 /// ```
 /// use dq_client::{FromRow, Result, Row};
@@ -97,7 +96,7 @@ pub trait FromRow: Sized {
     /// Converts the row to this type.
     ///
     /// # Errors
-    /// A column is missing, or its value cannot be converted.
+    /// Fails if a column is missing or its value cannot be converted.
     fn from_row(row: &Row<'_>) -> Result<Self>;
 }
 
@@ -142,7 +141,7 @@ fn has_columns(row: &Row<'_>, wanted: usize) -> Result<()> {
     )))
 }
 
-/// Creates a conversion error. The statement itself has been carried out.
+/// Creates a conversion error. The statement itself has already been executed.
 pub(crate) fn type_error(message: String) -> Error {
     Error::new(ErrorKind::Type, message).with_outcome(Outcome::Done)
 }

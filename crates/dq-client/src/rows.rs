@@ -1,17 +1,16 @@
-//! The rows of a query, received in batches.
+//! Streaming query results.
 //!
-//! The server sends rows in batches of about a page. [`Rows`] holds one batch, decoded into cells
-//! that point into the batch's bytes, and receives the next one when all its rows have been read. So
-//! the memory used does not depend on the size of the result, and the server runs the query only as
-//! fast as the batches are received.
+//! The server sends rows in batches of about a page. [`Rows`] holds one batch, decoded into cells that point into the
+//! batch's bytes, and receives the next one when this one is exhausted. Memory use is therefore independent of the
+//! result's size, and a slow reader applies backpressure to the server.
 //!
-//! **A query that writes** (`INSERT … RETURNING`) is committed only at its end: rows read before
-//! [`Rows::next`] has returned `None` may still be rolled back. So all methods that return a result read
-//! such a query to its end first, and so does dropping [`Rows`].
+//! **A query that writes** (`INSERT … RETURNING`) commits only when it finishes, so rows read before [`Rows::next`]
+//! returns `None` may still be rolled back. For that reason, every method that returns a result first reads such a
+//! query to the end, as does dropping [`Rows`].
 //!
-//! If the [`Rows`] of a query that only reads are dropped early, INTERRUPT is sent and the remaining rows
-//! are skipped, so that the connection can be used again. C dqlite does not stop an interrupted query; if
-//! more than 48 MiB remain, the connection is closed instead.
+//! Dropping the [`Rows`] of a read-only query early sends INTERRUPT and skips the remaining rows, so that the
+//! connection can be reused. C dqlite does not stop an interrupted query; if more than 48 MiB remain, the connection is
+//! closed instead.
 
 use std::sync::Arc;
 
@@ -23,8 +22,8 @@ use crate::session::Session;
 
 pub mod local;
 
-/// Number of bytes of an abandoned result that are skipped before the connection is closed. More than the buffers of
-/// both sockets hold, which a server has filled before it gets the INTERRUPT: up to 32 and 4 MiB by Linux's defaults.
+/// How many bytes of an abandoned result to skip before closing the connection instead. This exceeds both socket
+/// buffers (up to 32 and 4 MiB with Linux's defaults), which the server may fill before it sees the INTERRUPT.
 pub(crate) const SKIP_MAX: usize = 48 << 20;
 
 /// A column of a result.
@@ -34,17 +33,18 @@ pub struct Column {
 }
 
 impl Column {
-    /// Returns the name as SQLite gives it. It may be empty, and need not be unique. Invalid UTF-8 in it
-    /// is replaced.
+    /// Returns the column name as reported by SQLite. It may be empty or a duplicate. Invalid UTF-8 is replaced with
+    /// U+FFFD.
     pub fn name(&self) -> &str {
         &self.name
     }
 }
 
-/// The rows of a query, received in batches as they are read.
+/// The rows of a query, streamed from the server in batches as you read them.
 ///
-/// A query that writes is committed only when [`Rows::next`] has returned `None`. If it is dropped before, it is carried
-/// out as well; an error is then returned by the next call in the same transaction, and otherwise only logged.
+/// A query that writes, such as `INSERT … RETURNING`, is not known to have succeeded until [`Rows::next`] returns
+/// `None`. If you drop its rows early, it still runs to completion. An error is then returned by the next call in the
+/// same transaction, or only logged if there is no transaction.
 #[derive(Debug)]
 pub struct Rows<'s> {
     session: &'s mut Session,
@@ -71,7 +71,7 @@ impl<'s> Rows<'s> {
     /// Returns the next row, or `None` after the last one.
     ///
     /// # Errors
-    /// The query failed. It returns no more rows.
+    /// Fails if the query fails, after which there are no more rows.
     #[allow(
         clippy::should_implement_trait,
         reason = "a row borrows from the batch"
@@ -94,7 +94,7 @@ impl<'s> Rows<'s> {
         Ok(())
     }
 
-    /// Skips all remaining rows, so that the statement is carried out.
+    /// Skips the remaining rows, so that the statement runs to completion.
     fn finish(&mut self) -> Result<()> {
         while self.streaming {
             self.next_batch()?;
@@ -102,10 +102,10 @@ impl<'s> Rows<'s> {
         Ok(())
     }
 
-    /// Returns what the program has made of the rows, after the statement has been carried out.
+    /// Runs a writing statement to completion, then returns the application's result for its rows.
     ///
     /// # Errors
-    /// The statement has failed, or else the program's error, with the statement's outcome.
+    /// Returns the statement's error, or else the application's error with the statement's outcome.
     pub(crate) fn conclude<T>(mut self, made: Result<T>) -> Result<T> {
         let writes = self.session.writes();
         if writes {
@@ -114,7 +114,7 @@ impl<'s> Rows<'s> {
         made.map_err(|error| error.of_row(writes))
     }
 
-    /// Converts all remaining rows.
+    /// Converts all remaining rows and collects them into a vector.
     ///
     /// ```no_run
     /// # fn example(session: &mut dq_client::Session) -> dq_client::Result<()> {
@@ -124,7 +124,7 @@ impl<'s> Rows<'s> {
     /// ```
     ///
     /// # Errors
-    /// The query failed, or a row cannot be converted to `T`.
+    /// Fails if the query fails or a row cannot be converted to `T`.
     pub fn collect<T: FromRow>(self) -> Result<Vec<T>> {
         let mut all = Vec::new();
         self.each(|row| {
@@ -134,7 +134,7 @@ impl<'s> Rows<'s> {
         Ok(all)
     }
 
-    /// Passes each remaining row to `f`, up to its first error.
+    /// Passes each remaining row to `f`, stopping at the first error.
     pub(crate) fn each(mut self, mut f: impl FnMut(&Row<'_>) -> Result<()>) -> Result<()> {
         while let Some(row) = self.next()? {
             if let Err(error) = f(&row) {

@@ -1,9 +1,9 @@
-//! A database opened on one connection, and its statements.
+//! A database opened on one connection, and the statements executed on it.
 //!
-//! A [`Session`] is bound to the server that led when it was opened. When leadership moves, the
-//! server drops the session's transaction, statements and database handle. The next call fails, with
-//! an outcome that says whether its statement was carried out, and the session cannot be used any
-//! more. [`Pool`](crate::Pool) provides a new one.
+//! A [`Session`] is tied to the server that was the leader when it was opened. When leadership changes, the server
+//! discards the session's transaction, prepared statements and database handle. The next call fails with an outcome
+//! that says whether its statement took effect, and the session is then unusable. [`Pool`](crate::Pool) provides a new
+//! one.
 //!
 //! ```text
 //!   Session ── begin() ──> Transaction ── commit() / rollback() / drop: ROLLBACK
@@ -14,9 +14,9 @@
 //!
 //! Each of these borrows the session, since the protocol allows one request at a time.
 //!
-//! A statement of a transaction must never run outside of it. Some errors make SQLite roll back on its
-//! own. After those that always do (disk full, out of memory, I/O, interrupt), the connection is closed;
-//! after others the session asks the server before the next statement (see `transaction/state.rs`).
+//! A statement that belongs to a transaction must never run outside it, but some errors make SQLite roll back
+//! automatically. After errors that always do (disk full, out of memory, I/O, interrupt), the connection is closed.
+//! After other errors, the session checks with the server before the next statement (see `transaction/state.rs`).
 
 mod batch;
 mod transactions;
@@ -40,21 +40,24 @@ use transactions::rolled_back;
 /// The result of a statement that returns no rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Done {
-    /// Row id of the last INSERT on this session. Other statements do not reset it.
+    /// The rowid of the most recent INSERT on this session. Other statements do not reset it.
     pub last_insert_id: i64,
     /// Number of rows changed by the last INSERT, UPDATE or DELETE on this session. Other statements do
     /// not reset it.
     pub rows_affected: u64,
 }
 
-/// A database opened on one connection.
+/// A database opened on one connection to one server. Get one from [`Pool::get`](crate::Pool::get).
+///
+/// A session does not retry or fail over. Once it [is closed](Session::is_closed), for example by a leader change, get
+/// a new one from the pool.
 #[derive(Debug)]
 pub struct Session {
     conn: Conn,
     transaction: State,
-    /// The error of a statement in the transaction, of which the program has not read all rows.
+    /// A deferred error from a statement in this transaction whose rows were dropped early.
     unseen: Option<Error>,
-    /// Its settings are not for other users.
+    /// The session's settings have changed, so it must not return to the pool.
     is_private: bool,
     pub(crate) cached: CachedStatements,
     /// Buffer for encoded parameters, kept to save allocations.
@@ -71,33 +74,33 @@ pub struct InterruptHandle {
 }
 
 impl InterruptHandle {
-    /// Asks the server to interrupt the running statement. Does nothing while the session is idle.
+    /// Asks the server to interrupt the running statement. Does nothing if the session is idle.
     ///
-    /// A query that returns rows fails. Other statements run to their end, and on C dqlite all
-    /// statements do, since it reads the request only afterwards.
+    /// A query that returns rows fails, whereas other statements run to completion. On C dqlite all statements run to
+    /// completion, because it only reads the request afterwards.
     ///
     /// # Errors
-    /// The request cannot be sent.
+    /// Fails if the request cannot be sent.
     pub fn interrupt(&self) -> Result<()> {
         self.interrupt
             .interrupt(self.user)
             .map_err(|error| Error::io("interrupt", error))
     }
 
-    /// Closes the session's connection if the interrupted statement is still running. The call that waits for
-    /// it fails with [`Outcome::Unknown`]: the server stops a read, but may still carry out a write.
+    /// Closes the session's connection if the interrupted statement is still running. The waiting call fails with
+    /// [`Outcome::Unknown`]: the server aborts a read, but may still commit a write.
     pub fn give_up(&self) {
         self.interrupt.give_up(self.user);
     }
 
-    /// Closes the session's connection, whether a statement is running or not: the next one fails, too.
+    /// Closes the session's connection, whether or not a statement is running. Later statements fail too.
     pub fn close(&self) {
         self.interrupt.close(self.user);
     }
 }
 
 impl Session {
-    /// Opens a database on a connection to the leader, or to any node if it is only read.
+    /// Opens a database on a connection to the leader, or to any node if `read_only` is set.
     pub(crate) fn open(mut conn: Conn, database: &[u8], read_only: bool) -> Result<Session> {
         let request = Request::Open {
             name: without_nul(database)?,
@@ -120,52 +123,51 @@ impl Session {
         self.conn.address()
     }
 
-    /// Returns whether the session has ended: its connection is broken, or the server has closed its
-    /// database.
+    /// Returns whether the session is unusable, because its connection broke or the server closed its database.
     pub fn is_closed(&self) -> bool {
         self.conn.is_broken()
     }
 
-    /// Runs one or more statements, none of which may return rows.
+    /// Executes one or more statements, none of which may return rows.
     ///
-    /// Parameters are assigned to the statements from left to right. Unless `sql` begins a transaction,
-    /// each statement is a transaction of its own: if one fails, the ones before it stay committed.
+    /// The statements consume the parameters from left to right. Outside an explicit transaction, each statement
+    /// commits on its own, so if one fails, the earlier ones stay committed.
     ///
     /// # Errors
-    /// [`ErrorKind::Type`]: the values do not match the parameters, and nothing is run.
-    /// [`ErrorKind::RolledBack`]: an earlier error has ended the transaction, and nothing is run.
+    /// Returns [`ErrorKind::Type`] if the values do not match the parameters, and [`ErrorKind::RolledBack`] if an
+    /// earlier error has rolled back the transaction. In both cases, nothing is executed.
     ///
-    /// Otherwise the error of the first statement that fails. If there are several statements, the ones before it may
-    /// have been carried out, so the outcome is [`Outcome::Unknown`].
+    /// Otherwise returns the error of the first statement that fails. With several statements, the earlier ones may
+    /// have taken effect, so the outcome is [`Outcome::Unknown`].
     pub fn execute(&mut self, sql: &str, params: impl Params) -> Result<Done> {
         self.send_text(sql, params, Call::ExecSql)?;
         self.finish_execute()
     }
 
-    /// Waits for the end of [`Session::execute`].
+    /// Receives the response for [`Session::execute`].
     pub(crate) fn finish_execute(&mut self) -> Result<Done> {
         self.receive_done().map_err(Error::or_use_query)
     }
 
-    /// Runs one or more statements without parameters.
+    /// Executes one or more statements without parameters.
     ///
     /// # Errors
-    /// As [`Session::execute`].
+    /// See [`Session::execute`].
     pub fn execute_batch(&mut self, sql: &str) -> Result<()> {
         self.execute(sql, ()).map(|_| ())
     }
 
-    /// Runs one statement and returns its rows, which are received as they are read.
+    /// Executes a query and streams its rows.
     ///
     /// # Errors
-    /// The statement fails before its first row; see [`Rows::next`] for later failures.
-    /// [`ErrorKind::Type`]: the values do not match the parameters.
+    /// Returns [`ErrorKind::Type`] if the values do not match the parameters, or the statement's error if it fails
+    /// before its first row. [`Rows::next`] reports later failures.
     pub fn query(&mut self, sql: &str, params: impl Params) -> Result<Rows<'_>> {
         self.send_text(sql, params, Call::QuerySql)?;
         Rows::begin(self)
     }
 
-    /// Sends one or more statements of the program as text.
+    /// Sends the application's SQL without preparing it.
     pub(crate) fn send_text<'a>(
         &mut self,
         sql: &'a str,
@@ -179,11 +181,10 @@ impl Session {
         self.start(&script, call(text), &values)
     }
 
-    /// Runs one statement and converts its first row. Further rows are ignored.
+    /// Executes a query and maps its first row with `f`, ignoring any others. Returns `None` if there are no rows.
     ///
     /// # Errors
-    /// The statement or `f` fails. A result without rows is `None`, not an error. If `f` fails, the statement has been
-    /// carried out.
+    /// Returns the error of the statement or of `f`. If `f` fails, the statement has still been executed.
     pub fn query_row<T>(
         &mut self,
         sql: &str,
@@ -195,7 +196,7 @@ impl Session {
         rows.conclude(first)
     }
 
-    /// Runs one statement that returns exactly one row.
+    /// Executes a query that must return exactly one row.
     ///
     /// ```no_run
     /// # fn example(session: &mut dq_client::Session) -> dq_client::Result<()> {
@@ -207,15 +208,15 @@ impl Session {
     /// ```
     ///
     /// # Errors
-    /// As [`Session::query`]. [`ErrorKind::RowCount`]: there is no row, or more than one.
+    /// See [`Session::query`]. Returns [`ErrorKind::RowCount`] if there is no row or more than one.
     pub fn query_one<T: FromRow>(&mut self, sql: &str, params: impl Params) -> Result<T> {
         self.query_optional(sql, params)?.ok_or_else(no_row)
     }
 
-    /// Runs one statement that returns at most one row.
+    /// Executes a query that must return at most one row.
     ///
     /// # Errors
-    /// As [`Session::query`]. [`ErrorKind::RowCount`]: there is more than one row.
+    /// See [`Session::query`]. Returns [`ErrorKind::RowCount`] if there is more than one row.
     pub fn query_optional<T: FromRow>(
         &mut self,
         sql: &str,
@@ -224,18 +225,18 @@ impl Session {
         self.query(sql, params)?.only()
     }
 
-    /// Prepares a statement.
+    /// Prepares a statement for repeated execution.
     ///
     /// # Errors
-    /// The text has no statement or more than one, or the statement is invalid.
+    /// Fails unless `sql` is exactly one valid statement.
     pub fn prepare(&mut self, sql: &str) -> Result<Statement<'_>> {
         Statement::prepare(self, sql, false)
     }
 
-    /// Prepares a statement, or reuses it from this session's cache of recently used statements.
+    /// Prepares a statement, or reuses it from the session's LRU statement cache.
     ///
     /// # Errors
-    /// As [`Session::prepare`].
+    /// See [`Session::prepare`].
     pub fn prepare_cached(&mut self, sql: &str) -> Result<Statement<'_>> {
         Statement::prepare(self, sql, true)
     }
@@ -243,7 +244,7 @@ impl Session {
     /// Begins a transaction.
     ///
     /// # Errors
-    /// A transaction is open already, or the server reports an error.
+    /// Fails if a transaction is already open, or the server reports an error.
     pub fn begin(&mut self, mode: TxMode) -> Result<Transaction<'_>> {
         self.send_begin(mode)?;
         self.finish_begin()?;
@@ -278,7 +279,7 @@ impl Session {
         self.conn.is_stale()
     }
 
-    /// Sends a statement of the program, if its transaction is still open.
+    /// Sends an application statement, unless the transaction it belongs to has ended.
     pub(crate) fn start(
         &mut self,
         script: &Script<'_>,
@@ -332,7 +333,7 @@ impl Session {
         })
     }
 
-    /// Waits for the end of a statement of the program that returns no rows.
+    /// Receives the response to an application statement that returns no rows.
     pub(crate) fn receive_done(&mut self) -> Result<Done> {
         let done = self.receive_result().map_err(|error| self.fail(error))?;
         self.succeed();
@@ -357,23 +358,23 @@ impl Session {
         Err(Error::new(ErrorKind::Protocol, "no RESULT").with_outcome(Outcome::Unknown))
     }
 
-    /// Notes that the running text of the program has succeeded.
+    /// Records that the running script succeeded.
     pub(crate) fn succeed(&mut self) {
         self.transaction.succeeded();
     }
 
-    /// Returns whether the running text may change the database.
+    /// Returns whether the running script may change the database.
     pub(crate) fn writes(&self) -> bool {
         self.transaction.running().writes
     }
 
-    /// Executes a statement of the client itself.
+    /// Executes one of the client's internal statements.
     fn exchange(&mut self, sql: &str) -> Result<Done> {
         self.send_own(sql)?;
         self.receive_result()
     }
 
-    /// Sends a statement of the client itself.
+    /// Sends one of the client's internal statements.
     fn send_own(&mut self, sql: &str) -> Result<()> {
         self.send(Call::ExecSql(sql.as_bytes()), &[])
     }
@@ -384,7 +385,7 @@ pub fn no_row() -> Error {
     Error::new(ErrorKind::RowCount, "the query returned no row").with_outcome(Outcome::Done)
 }
 
-/// A statement in a request: its text or its id.
+/// What a request executes: SQL, a batch or a prepared statement's ID.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Call<'a> {
     ExecSql(&'a [u8]),

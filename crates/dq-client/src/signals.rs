@@ -1,7 +1,7 @@
-//! Blocking calls that signals interrupt.
+//! Retrying blocking calls after `EINTR`.
 //!
-//! After a signal's handler, calls on a socket with a time limit fail even if the handler was installed with
-//! `SA_RESTART`, see signal(7).
+//! A signal makes a call on a socket with a timeout fail even if its handler was installed with `SA_RESTART`; see
+//! signal(7).
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use socket2::SockRef;
 
-/// A blocking socket whose reads and writes go on after a signal, up to the socket's time limits.
+/// A blocking socket whose reads and writes resume after a signal, until the socket's timeout expires.
 #[derive(Debug)]
 pub struct Uninterrupted<'a, S>(pub &'a S);
 
@@ -40,11 +40,11 @@ where
     }
 }
 
-/// Repeats a call that a signal interrupts. Frequent signals do not extend its time without end: `limit` returns the
-/// time that one call may block, and is asked only after an interruption.
+/// Retries a call after `EINTR`, with a deadline so that frequent signals cannot prolong it forever. `limit` returns
+/// the call's timeout, and is only consulted after an interruption.
 ///
 /// # Errors
-/// Those of the call, and [`io::ErrorKind::TimedOut`].
+/// Returns the call's error, or [`io::ErrorKind::TimedOut`].
 pub fn repeat_interrupted<T>(
     limit: impl Fn() -> io::Result<Option<Duration>>,
     mut call: impl FnMut() -> io::Result<T>,

@@ -76,24 +76,24 @@ impl<'s> Statement<'s> {
         })
     }
 
-    /// Returns the number of parameters, which is the highest parameter number.
+    /// Returns the number of parameters, which is the highest parameter number as in `sqlite3_bind_parameter_count`.
     pub fn param_count(&self) -> u64 {
         self.inner.params
     }
 
-    /// Runs the statement, which must not return rows.
+    /// Executes the statement, which must not return rows.
     ///
     /// # Errors
-    /// The statement fails, or the values do not match its parameters.
+    /// Fails if the values do not match the parameters, or the statement fails.
     pub fn execute(&mut self, params: impl Params) -> Result<Done> {
         self.start(Call::Exec(self.inner.id), &params)?;
         self.session.receive_done()
     }
 
-    /// Runs the statement and returns its rows, which are received as they are read.
+    /// Executes the statement and streams its rows.
     ///
     /// # Errors
-    /// As [`Session::query`](crate::Session::query).
+    /// See [`Session::query`](crate::Session::query).
     pub fn query(&mut self, params: impl Params) -> Result<Rows<'_>> {
         self.start(Call::Query(self.inner.id), &params)?;
         Rows::begin(self.session)

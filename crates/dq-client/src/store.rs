@@ -1,8 +1,7 @@
-//! Stores for the members of a cluster.
+//! Node stores, which remember the members of a cluster.
 //!
-//! There are three: in memory, the `cluster.yaml` of Go applications, and the `node-store` of programs
-//! that use C dqlite's server layer. Both files keep the formats of those programs, which can go on
-//! reading them. Updates write a new file, sync it, and rename it over the old one.
+//! There are three: in memory, go-dqlite's `cluster.yaml`, and the `node-store` file of C dqlite's server layer. Both
+//! file formats stay readable by those libraries. Updates are atomic: write a temporary file, fsync it, and rename it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -18,30 +17,30 @@ use crate::lock;
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Node id; 0 if it is not known.
+    /// The node ID, or 0 if unknown.
     pub id: u64,
-    /// Address in the cluster's configuration.
+    /// The address in the cluster configuration.
     pub address: String,
-    /// Role at the last update.
+    /// The role as of the last update.
     pub role: Role,
 }
 
-/// A store for the list of members.
+/// Storage for the list of cluster members, which the client uses to find the leader and refreshes periodically.
 pub trait NodeStore: Send + Sync {
     /// Returns the members as of the last update.
     ///
     /// # Errors
-    /// The store cannot be read.
+    /// Fails if the store cannot be read.
     fn get(&self) -> Result<Vec<Member>>;
 
-    /// Replaces the members.
+    /// Replaces the list of members.
     ///
     /// # Errors
-    /// The store cannot be written, and keeps the old members.
+    /// Fails if the store cannot be written, in which case it keeps the old list.
     fn set(&self, members: &[Member]) -> Result<()>;
 }
 
-/// A store in memory.
+/// An in-memory [`NodeStore`].
 #[derive(Debug, Default)]
 pub struct MemStore {
     members: Mutex<Vec<Member>>,
@@ -75,7 +74,7 @@ impl NodeStore for MemStore {
     }
 }
 
-/// The `cluster.yaml` of a Go application:
+/// A [`NodeStore`] in go-dqlite's `cluster.yaml` format:
 ///
 /// ```text
 /// - Address: 127.0.0.1:9901
@@ -83,15 +82,15 @@ impl NodeStore for MemStore {
 ///   Role: 0
 /// ```
 ///
-/// It may have its keys in any order, quoted strings and comments; other YAML is an error. A file that
-/// does not exist is an empty list.
+/// Keys may appear in any order, and quoted strings and comments are allowed. Other YAML syntax is an error. A missing
+/// file is treated as an empty list.
 #[derive(Debug, Clone)]
 pub struct YamlStore {
     path: PathBuf,
 }
 
 impl YamlStore {
-    /// Creates a store in the file at `path`.
+    /// Creates a store backed by the file at `path`.
     pub fn new(path: impl Into<PathBuf>) -> YamlStore {
         YamlStore { path: path.into() }
     }
@@ -119,7 +118,7 @@ impl NodeStore for YamlStore {
     }
 }
 
-/// The `node-store` of C dqlite's server layer:
+/// A [`NodeStore`] in the `node-store` format of C dqlite's server layer:
 ///
 /// ```text
 /// v1
@@ -128,14 +127,14 @@ impl NodeStore for YamlStore {
 /// voter
 /// ```
 ///
-/// Each member has three lines. A file that does not exist, or is empty, is an empty list.
+/// Each member takes three lines. A missing or empty file is treated as an empty list.
 #[derive(Debug, Clone)]
 pub struct FileStore {
     path: PathBuf,
 }
 
 impl FileStore {
-    /// Creates a store in the file at `path`.
+    /// Creates a store backed by the file at `path`.
     pub fn new(path: impl Into<PathBuf>) -> FileStore {
         FileStore { path: path.into() }
     }
@@ -279,8 +278,8 @@ fn read(
     parse(&text).map_err(|what| Error::new(ErrorKind::Io, format!("{}: {what}", path.display())))
 }
 
-/// Replaces a file atomically: after a crash it has either the old or the new contents. Several pools and programs may
-/// do so at the same time.
+/// Replaces a file atomically, so that after a crash it has either the old or the new contents. Safe to call from
+/// several pools and processes concurrently.
 fn replace(path: &Path, text: &str) -> Result<()> {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _alone = lock(&ONE_AT_A_TIME);

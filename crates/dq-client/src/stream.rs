@@ -38,7 +38,7 @@ impl Stream {
         }
     }
 
-    /// Limits the time of each read and write.
+    /// Sets the timeout of each read and write.
     pub(crate) fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         match self {
             Stream::Network(network) => network.set_timeout(timeout)?,
@@ -55,7 +55,7 @@ impl Stream {
         }
     }
 
-    /// Ends the stream, also for a thread that waits on it.
+    /// Shuts down the stream, waking any thread that is blocked on it.
     pub(crate) fn shut_down(&self) {
         match self {
             Stream::Network(network) => network.shut_down(),
@@ -63,7 +63,7 @@ impl Stream {
         }
     }
 
-    /// Tells the server that the client leaves.
+    /// Closes the stream gracefully.
     pub(crate) fn close(&self) {
         match self {
             Stream::Network(network) => network.close(),

@@ -12,12 +12,11 @@ pub(crate) use state::{Admission, State};
 /// The point at which a transaction takes the database's write lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TxMode {
-    /// At its first write. Until then the transaction reads a snapshot. If another client has committed since,
-    /// that write fails with BUSY (code 517).
+    /// At the first write. Until then, the transaction reads from a snapshot. If another client has committed in the
+    /// meantime, that write fails with `SQLITE_BUSY_SNAPSHOT` (code 517).
     #[default]
     Deferred,
-    /// When it begins, so that none of its writes fails because of other clients. The right choice for
-    /// transactions that write.
+    /// At the start, so that other clients cannot make its writes fail. Use this for transactions that write.
     Immediate,
 }
 
@@ -30,13 +29,14 @@ impl TxMode {
     }
 }
 
-/// An open transaction. It dereferences to its session, which runs its statements.
+/// An open transaction. It dereferences to its [`Session`] for executing statements.
 ///
-/// Rolls back when dropped without [`Transaction::commit`]. Do not run COMMIT or ROLLBACK statements in it.
+/// Dropping it without calling [`Transaction::commit`] rolls it back. Do not execute COMMIT or ROLLBACK statements in
+/// it.
 ///
-/// Some errors make SQLite roll back the transaction: those of `INSERT OR ROLLBACK` and `RAISE (ROLLBACK)`, a full disk.
-/// All further statements, and the commit, then fail with [`ErrorKind::RolledBack`](crate::ErrorKind::RolledBack) or
-/// [`ErrorKind::Closed`](crate::ErrorKind::Closed), and nothing is done.
+/// Some errors make SQLite roll back the transaction automatically, such as those from `INSERT OR ROLLBACK`,
+/// `RAISE (ROLLBACK)` or a full disk. All further statements and the commit then fail, without effect, with
+/// [`ErrorKind::RolledBack`](crate::ErrorKind::RolledBack) or [`ErrorKind::Closed`](crate::ErrorKind::Closed).
 #[derive(Debug)]
 pub struct Transaction<'s> {
     session: &'s mut Session,
@@ -51,11 +51,11 @@ impl<'s> Transaction<'s> {
         }
     }
 
-    /// Commits the transaction: its changes become durable on a majority of the voters.
+    /// Commits the transaction. On success, its changes are durable on a majority of the voters.
     ///
     /// # Errors
-    /// The transaction has ended in any case. The error's [outcome](crate::Error::outcome) says whether it was
-    /// committed.
+    /// The transaction is over even if this fails. The error's [outcome](crate::Error::outcome) tells you whether it
+    /// was committed.
     pub fn commit(mut self) -> Result<()> {
         self.ended = true;
         self.session.commit()
@@ -67,7 +67,7 @@ impl<'s> Transaction<'s> {
         self.session.roll_back()
     }
 
-    /// Rolls the transaction back, as dropping it does.
+    /// Rolls back the transaction. Equivalent to dropping it.
     pub fn rollback(self) {
         drop(self);
     }

@@ -1,6 +1,6 @@
-//! Batch requests from asynchronous tasks, for the HTTP API of `dq-server`. Not part of the public API.
+//! Async batch requests, used by the HTTP API of `dq-server`. Not part of the public API.
 //!
-//! Dropping a future closes its connection, which stops the batch on the server.
+//! Dropping a future closes its connection, which cancels the batch on the server.
 
 use std::ops::DerefMut;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::pool::{Connection, Pool};
 use crate::session::Session;
 
-/// The largest request or response after which a session is reused: its buffers keep their size.
+/// A session is not reused after a larger request or response, because its buffers would stay that large.
 const REUSED_BYTES_MAX: usize = 1 << 20;
 
 /// An encoded batch.
@@ -22,7 +22,7 @@ const REUSED_BYTES_MAX: usize = 1 << 20;
 pub struct Encoded {
     /// The body of the request.
     pub body: Vec<u8>,
-    /// Whether it may only read.
+    /// Whether the batch is restricted to reads.
     pub read_only: bool,
 }
 
@@ -33,10 +33,10 @@ impl Encoded {
     }
 }
 
-/// Opens a read-only session on one node, whether or not it knows a leader.
+/// Opens a read-only session on a specific node, even if that node knows no leader.
 ///
 /// # Errors
-/// The node cannot be reached, or the name of the database is invalid.
+/// Fails if the node is unreachable or the database name is invalid.
 pub async fn open_read_only(config: &Config, address: &str, database: &str) -> Result<Session> {
     let (config, address, database) = (config.clone(), address.to_owned(), database.to_owned());
     blocking(move || {
@@ -63,11 +63,11 @@ pub fn is_reusable(session: &Session) -> bool {
     session.is_reusable() && !session.is_stale()
 }
 
-/// Runs an isolated batch. Returns the session with the encoded results, or with `None` if the server knows no
-/// batches and has run nothing.
+/// Executes an isolated batch, and returns the session with the encoded results. The results are `None` if the server
+/// does not support batches, in which case nothing was executed.
 ///
 /// # Errors
-/// The request has failed as a whole.
+/// Fails if the request as a whole fails.
 pub async fn run<S>(mut session: S, batch: &Arc<Encoded>) -> Result<(S, Option<Vec<u8>>)>
 where
     S: DerefMut<Target = Session> + Send + 'static,

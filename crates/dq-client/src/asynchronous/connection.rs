@@ -13,12 +13,12 @@ use crate::rows::Rows;
 use crate::session::{Done, InterruptHandle, Session, no_row};
 use crate::sql::Script;
 
-/// A connection of an [`AsyncPool`](crate::AsyncPool), or the transaction that
-/// [`AsyncPool::transaction`](crate::AsyncPool::transaction) runs on one.
+/// A connection from an [`AsyncPool`](crate::AsyncPool), or the handle to the transaction in
+/// [`AsyncPool::transaction`](crate::AsyncPool::transaction).
 ///
-/// Clones share the connection, and their statements run one after the other. It goes back to the pool
-/// when the last clone is dropped. After the future of a statement has been dropped, or the transaction
-/// has ended, further calls fail with [`ErrorKind::Closed`].
+/// Clones share the connection, and their statements run one at a time. The connection returns to the pool when the
+/// last clone is dropped. Once a statement has been cancelled by dropping its future, or the transaction has ended,
+/// further calls fail with [`ErrorKind::Closed`].
 #[derive(Debug, Clone)]
 pub struct AsyncConnection {
     shared: Arc<Shared>,
@@ -30,7 +30,7 @@ struct Shared {
     turn: tokio::sync::Mutex<()>,
     state: Mutex<State>,
     handle: InterruptHandle,
-    /// For the errors of a transaction's statements; see [`Error::in_transaction`].
+    /// Shared with the errors of the transaction's statements; see [`Error::in_transaction`].
     rolled_back: Arc<AtomicBool>,
 }
 
@@ -41,14 +41,15 @@ struct State {
     has_ended: bool,
     /// The outcome of the transaction if it ends now.
     outcome: Outcome,
-    /// Set while the function of a `call` has the transaction. It goes on when its future is dropped, and may commit.
+    /// Set while a `call` closure owns the transaction. The closure keeps running if its future is dropped, and may
+    /// commit.
     outcome_of_call: Option<Arc<OnceLock<Outcome>>>,
     /// A statement has failed for a transient reason.
     has_transient_failure: bool,
 }
 
 impl State {
-    /// Returns the outcome of the transaction, which ends now.
+    /// Fixes and returns the outcome of the transaction, which is ending.
     fn settle(&mut self) -> Outcome {
         if let Some(of_call) = self.outcome_of_call.take()
             && self.outcome == Outcome::NotDone
@@ -78,10 +79,10 @@ impl AsyncConnection {
         }
     }
 
-    /// Runs one or more statements that return no rows; see [`Session::execute`].
+    /// Executes one or more statements that return no rows; see [`Session::execute`].
     ///
     /// # Errors
-    /// As [`Session::execute`].
+    /// See [`Session::execute`].
     pub fn execute(
         &self,
         sql: &str,
@@ -90,10 +91,10 @@ impl AsyncConnection {
         self.text(Text::statements(sql, params))
     }
 
-    /// Runs one statement and returns all its rows.
+    /// Executes a query and returns all its rows.
     ///
     /// # Errors
-    /// As [`Session::query`], or a row cannot be converted to `T`.
+    /// See [`Session::query`]. Also fails if a row cannot be converted to `T`.
     pub fn query<T: FromRow + Send + 'static>(
         &self,
         sql: &str,
@@ -104,10 +105,10 @@ impl AsyncConnection {
         }))
     }
 
-    /// Runs one statement that returns exactly one row.
+    /// Executes a query that must return exactly one row.
     ///
     /// # Errors
-    /// As [`Session::query_one`].
+    /// See [`Session::query_one`].
     pub fn query_one<T: FromRow + Send + 'static>(
         &self,
         sql: &str,
@@ -118,10 +119,10 @@ impl AsyncConnection {
         }))
     }
 
-    /// Runs one statement that returns at most one row.
+    /// Executes a query that must return at most one row.
     ///
     /// # Errors
-    /// As [`Session::query_optional`].
+    /// See [`Session::query_optional`].
     pub fn query_optional<T: FromRow + Send + 'static>(
         &self,
         sql: &str,
@@ -132,10 +133,10 @@ impl AsyncConnection {
         }))
     }
 
-    /// Runs a function on a thread that may block; see [`AsyncPool::call`](crate::AsyncPool::call).
+    /// Runs a closure on tokio's blocking thread pool; see [`AsyncPool::call`](crate::AsyncPool::call).
     ///
     /// # Errors
-    /// The connection has ended, or `f` failed.
+    /// Returns the error of `f`, or [`ErrorKind::Closed`] if the connection is no longer usable.
     pub async fn call<T: Send + 'static>(
         &self,
         f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
@@ -153,7 +154,7 @@ impl AsyncConnection {
         self.keep(commits, |held| exchange(held, text)).await
     }
 
-    /// Passes the connection to `f`, which returns it. `commits`: it may commit changes.
+    /// Lends the connection to `f`, which must hand it back. `commits` says whether `f` may commit changes.
     async fn keep<T, F>(&self, commits: bool, f: impl FnOnce(Held) -> F) -> Result<T>
     where
         F: Future<Output = Result<(Held, Result<T>)>>,
@@ -170,7 +171,7 @@ impl AsyncConnection {
         result.map_err(|error| error.in_transaction(&self.shared.rolled_back))
     }
 
-    /// Takes the connection for a request; the caller has the turn.
+    /// Takes the connection for a request. The caller must hold the statement lock.
     fn take(&self, commits: bool) -> Result<Held> {
         let mut state = lock(&self.shared.state);
         let held = state.held.take().ok_or_else(gone)?;
@@ -204,7 +205,7 @@ impl AsyncConnection {
         lock(&self.shared.state).settle()
     }
 
-    /// Takes the connection away from all clones, without waiting. An open transaction is rolled back.
+    /// Revokes the connection from all clones without waiting. An open transaction is rolled back.
     pub(super) fn end(&self) {
         let mut state = lock(&self.shared.state);
         state.has_ended = true;
@@ -212,7 +213,7 @@ impl AsyncConnection {
             self.shared.rolled_back.store(true, Ordering::Relaxed);
         }
         if state.held.take().is_none() && self.shared.turn.try_lock().is_err() {
-            // The statement of a clone has the connection, and its future may never be polled again.
+            // A clone's statement owns the connection, and its future may never be polled again.
             self.shared.handle.close();
         }
     }

@@ -1,10 +1,10 @@
-//! Requests for whose answers a task waits without a thread.
+//! Request/response exchanges that a task awaits without occupying a thread.
 //!
 //! ```text
-//!   send ── the task waits for the socket ── finish, on the task's thread
-//!     │                │ dropped               └── on one that may block, if more than one message follows, or an error
-//!     │                └── a thread interrupts the request, and returns the connection (`Held`)
-//!     └── on a thread that may block, if sending may have to wait
+//!   send ── the task awaits the socket ── finish, on the task's thread
+//!     │                │ dropped             └── on a blocking thread, for an error or a multi-message response
+//!     │                └── a thread interrupts the request and returns the connection (`Checkout`)
+//!     └── on a blocking thread, if sending might block
 //! ```
 
 use std::os::fd::{AsRawFd, RawFd};
@@ -27,31 +27,30 @@ use crate::stream::Stream;
 use crate::transaction::TxMode;
 use crate::value::Value;
 
-/// Bytes of a request up to which a socket without data to send takes it at once.
+/// A request up to this size fits in an empty socket buffer, so sending it does not block.
 pub(super) const SENT_AT_ONCE: usize = 16 * 1024;
 
-/// A request and what follows its answer.
+/// A request, together with the handling of its response.
 pub(super) trait Exchange: Send + 'static {
-    /// The result.
     type Output: Send + 'static;
 
-    /// Returns whether [`Exchange::send`] neither waits for the server nor for the socket.
+    /// Returns whether [`Exchange::send`] can complete without waiting for the server or the socket.
     fn is_short(&self, session: &Session) -> bool;
 
     /// Sends the request.
     fn send(&self, session: &mut Session) -> Result<()>;
 
-    /// Takes the answer.
+    /// Receives the response.
     fn finish(&self, session: &mut Session) -> Result<Self::Output>;
 
-    /// Does all of it, and may block.
+    /// Performs the whole exchange. May block.
     fn run(&self, session: &mut Session) -> Result<Self::Output> {
         self.send(session)?;
         self.finish(session)
     }
 }
 
-/// Statements of the program with their values. Clones share them.
+/// The application's SQL and its parameter values. Cheap to clone.
 #[derive(Debug)]
 pub(super) struct Text<T> {
     text: Arc<(String, Vec<Value>)>,
@@ -72,7 +71,7 @@ impl Text<Done> {
 }
 
 impl<T> Text<T> {
-    /// A statement of which `finish` receives the rows.
+    /// A query whose rows `finish` receives.
     pub(super) fn query(
         sql: &str,
         params: impl Params,
@@ -123,7 +122,7 @@ impl<T: Send + 'static> Exchange for Text<T> {
     }
 }
 
-/// The begin of a write transaction.
+/// Begins a write transaction.
 pub(super) struct Begin;
 
 impl Exchange for Begin {
@@ -142,7 +141,7 @@ impl Exchange for Begin {
     }
 }
 
-/// The end of a transaction.
+/// Commits the transaction.
 pub(super) struct Commit;
 
 impl Exchange for Commit {
@@ -165,7 +164,7 @@ impl Exchange for Commit {
     }
 }
 
-/// The end of a transaction without effect.
+/// Rolls back the transaction.
 pub(super) struct RollBack;
 
 impl Exchange for RollBack {
@@ -185,10 +184,10 @@ impl Exchange for RollBack {
     }
 }
 
-/// Carries out a request. Dropping the future cancels it.
+/// Performs an exchange. Dropping the future cancels it.
 ///
 /// # Errors
-/// The runtime is shutting down.
+/// Fails if the runtime is shutting down.
 pub(super) async fn exchange<X: Exchange>(
     mut held: Held,
     request: X,
@@ -208,7 +207,7 @@ pub(super) async fn exchange<X: Exchange>(
     Ok((held, result))
 }
 
-/// Waits for the first message of the response. Returns whether taking the response cannot block.
+/// Waits for the first message of the response. Returns true if the response can then be received without blocking.
 async fn wait_for_response(held: &mut Held) -> bool {
     let limit = held.session().request_timeout();
     let conn = held.session().conn();
@@ -250,7 +249,7 @@ impl Source {
         }
     }
 
-    /// Waits for new data. The caller reads all that there is before it waits again.
+    /// Waits for new data. Edge-triggered: the caller must drain the stream before waiting again.
     pub(super) async fn readable(&self) -> io::Result<()> {
         match self {
             Source::Socket(socket) => socket.readable().await?.clear_ready(),
@@ -260,7 +259,7 @@ impl Source {
     }
 }
 
-/// A socket that its connection closes.
+/// A borrowed file descriptor. The connection owns and closes it.
 pub(super) struct Socket(RawFd);
 
 impl AsRawFd for Socket {
@@ -269,7 +268,7 @@ impl AsRawFd for Socket {
     }
 }
 
-/// Registers a socket with the runtime. Returns `None` if the runtime has no I/O.
+/// Registers a socket with the runtime. Returns `None` if the runtime has no I/O driver.
 fn watch(socket: RawFd) -> Option<AsyncFd<Socket>> {
     static HAS_FAILED: AtomicBool = AtomicBool::new(false);
     if HAS_FAILED.load(Ordering::Relaxed) {
@@ -280,7 +279,7 @@ fn watch(socket: RawFd) -> Option<AsyncFd<Socket>> {
         reason = "later versions have an unsafe function instead; the socket stays open"
     )]
     let watch = || AsyncFd::with_interest(Socket(socket), Interest::READABLE);
-    // That is the only way to find out.
+    // tokio reports a missing I/O driver only by panicking.
     match panic::catch_unwind(watch) {
         Ok(Ok(watched)) => Some(watched),
         Ok(Err(error)) => {

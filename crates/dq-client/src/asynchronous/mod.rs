@@ -1,7 +1,7 @@
-//! The pool for asynchronous programs on tokio.
+//! The async connection pool, built on tokio.
 //!
-//! Tasks wait for connections and for answers without occupying a thread (see `exchange.rs`), and can be cancelled at any
-//! time. Connecting, long requests and functions of the program run on threads that may block (see `work.rs`).
+//! Tasks wait for connections and responses without occupying a thread (see `exchange.rs`), and can be cancelled at any
+//! point. Connecting, large requests and application closures run on the blocking thread pool (see `work.rs`).
 
 pub mod batch;
 mod connection;
@@ -29,7 +29,7 @@ use exchange::{Exchange, Text, exchange};
 pub use transaction::{AsyncTransaction, of_read};
 use work::{Held, blocking};
 
-/// A [`Pool`] for tasks on tokio. Clones share its connections.
+/// An async [`Pool`] for tokio. Clones share the same connections.
 ///
 /// ```no_run
 /// use dq_client::{AsyncPool, Error, MemStore, named};
@@ -66,25 +66,25 @@ use work::{Held, blocking};
 ///
 /// # Cancellation
 ///
-/// Dropping a future interrupts its statement, which may still be carried out. Dropping the future of
-/// [`AsyncPool::transaction`] rolls the transaction back. The connection goes back to the pool, or is
-/// closed if the server does not respond within a second.
+/// Dropping a future interrupts its statement, but the statement may still take effect. Dropping the future of
+/// [`AsyncPool::transaction`] rolls the transaction back. The connection returns to the pool, or is closed if the
+/// server does not respond within a second.
 ///
 /// # Panics
 ///
-/// Futures of this type panic outside of a tokio runtime, and in a runtime without timers.
+/// The futures panic if they are polled outside a tokio runtime, or in a runtime without timers.
 #[derive(Debug, Clone)]
 pub struct AsyncPool {
     pool: Pool,
-    /// One permit per connection of the pool. Tasks wait here, so that no thread waits in the pool.
+    /// One permit per pooled connection. Tasks queue here so that no thread has to block in the pool.
     permits: Arc<Semaphore>,
 }
 
 impl Config {
-    /// Creates a pool for asynchronous programs with these settings; see [`AsyncPool::connect`].
+    /// Creates an async pool with these settings; see [`AsyncPool::connect`].
     ///
     /// # Errors
-    /// As [`Pool::connect`].
+    /// See [`Pool::connect`].
     pub async fn connect_async(
         self,
         store: impl NodeStore + 'static,
@@ -107,19 +107,19 @@ impl From<Pool> for AsyncPool {
 }
 
 impl AsyncPool {
-    /// Creates a pool with default settings; [`Config::connect_async`] takes others. Finds the leader and
-    /// opens the database.
+    /// Creates a pool with the default settings, finds the leader and opens the database. Use [`Config::connect_async`]
+    /// for other settings.
     ///
     /// # Errors
-    /// As [`Pool::connect`].
+    /// See [`Pool::connect`].
     pub async fn connect(store: impl NodeStore + 'static, database: &str) -> Result<AsyncPool> {
         Config::new().connect_async(store, database).await
     }
 
-    /// Runs one or more statements that return no rows; see [`Pool::execute`].
+    /// Executes one or more statements that return no rows; see [`Pool::execute`].
     ///
     /// # Errors
-    /// As [`Pool::execute`].
+    /// See [`Pool::execute`].
     pub fn execute(
         &self,
         sql: &str,
@@ -128,11 +128,11 @@ impl AsyncPool {
         self.text(Text::statements(sql, params))
     }
 
-    /// Runs one statement and returns all its rows. For results that do not fit into memory, see
+    /// Executes a query and returns all its rows. To stream a result that does not fit in memory, use
     /// [`AsyncPool::call`].
     ///
     /// # Errors
-    /// As [`Pool::query`].
+    /// See [`Pool::query`].
     pub fn query<T: FromRow + Send + 'static>(
         &self,
         sql: &str,
@@ -143,10 +143,10 @@ impl AsyncPool {
         }))
     }
 
-    /// Runs one statement that returns exactly one row.
+    /// Executes a query that must return exactly one row.
     ///
     /// # Errors
-    /// As [`Pool::query_one`].
+    /// See [`Pool::query_one`].
     pub fn query_one<T: FromRow + Send + 'static>(
         &self,
         sql: &str,
@@ -157,10 +157,10 @@ impl AsyncPool {
         }))
     }
 
-    /// Runs one statement that returns at most one row.
+    /// Executes a query that must return at most one row.
     ///
     /// # Errors
-    /// As [`Pool::query_optional`].
+    /// See [`Pool::query_optional`].
     pub fn query_optional<T: FromRow + Send + 'static>(
         &self,
         sql: &str,
@@ -171,7 +171,7 @@ impl AsyncPool {
         }))
     }
 
-    /// Returns this pool for calls that may be carried out twice; see [`Pool::idempotent`].
+    /// Returns a handle to this pool for calls that are safe to execute twice; see [`Pool::idempotent`].
     #[must_use = "this pool stays as it is"]
     pub fn idempotent(&self) -> AsyncPool {
         AsyncPool {
@@ -180,10 +180,10 @@ impl AsyncPool {
         }
     }
 
-    /// Applies migrations; see [`Pool::migrate`]. Dropping the future does not stop it.
+    /// Applies pending migrations; see [`Pool::migrate`]. Dropping the future does not cancel them.
     ///
     /// # Errors
-    /// As [`Pool::migrate`].
+    /// See [`Pool::migrate`].
     pub async fn migrate(&self, migrations: &[Migration]) -> Result<usize, MigrateError> {
         let (pool, migrations) = (self.pool.clone(), migrations.to_vec());
         let permit = self.permit().await.map_err(MigrateError::Unreadable)?;
@@ -195,16 +195,16 @@ impl AsyncPool {
         migrated.await.map_err(MigrateError::Unreadable)?
     }
 
-    /// Returns a connection for several calls.
+    /// Checks out a connection, for several calls that must share a session.
     ///
     /// # Errors
-    /// As [`Pool::get`].
+    /// See [`Pool::get`].
     pub async fn get(&self) -> Result<AsyncConnection> {
         Ok(AsyncConnection::new(self.held().await?))
     }
 
-    /// Runs a function with a connection, on a thread that may block. Gives access to features that only the
-    /// blocking client has: prepared statements, rows in batches, other transaction modes.
+    /// Runs a closure with a blocking [`Session`] on tokio's blocking thread pool. Use this for features that only the
+    /// blocking API has: prepared statements, streaming rows and other transaction modes.
     ///
     /// ```no_run
     /// # async fn example(db: dq_client::AsyncPool) -> dq_client::Result<()> {
@@ -223,7 +223,7 @@ impl AsyncPool {
     /// ```
     ///
     /// # Errors
-    /// No connection is available, or `f` failed.
+    /// Returns the error of `f`, or fails if no connection is available.
     pub async fn call<T: Send + 'static>(
         &self,
         f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
@@ -234,7 +234,7 @@ impl AsyncPool {
         result
     }
 
-    /// Returns the blocking pool that this one uses, for threads that may block.
+    /// Returns the underlying blocking pool, for use on threads that are allowed to block.
     pub fn blocking(&self) -> &Pool {
         &self.pool
     }
@@ -249,7 +249,7 @@ impl AsyncPool {
         }
     }
 
-    /// Returns a connection of the pool.
+    /// Checks out a connection.
     async fn held(&self) -> Result<Held> {
         let permit = self.permit().await?;
         if let Some(connection) = self.pool.get_now() {
@@ -261,7 +261,7 @@ impl AsyncPool {
         Ok(held)
     }
 
-    /// Runs a function with `sql` and its values, and retries it as the blocking pool does.
+    /// Executes the SQL, with the same retries as the blocking pool.
     async fn text<T: Send + 'static>(&self, text: Result<Text<T>>) -> Result<T> {
         let text = text?;
         let mut attempts = Attempts::new(self.pool.admit(text.sql())?);
@@ -278,9 +278,9 @@ impl AsyncPool {
         }
     }
 
-    /// Runs a request once, on a connection of the pool.
+    /// Makes a single attempt on a pooled connection.
     async fn attempt<X: Exchange>(&self, request: X) -> Result<(Held, X::Output), Failed> {
-        // The pool has already tried to connect until its time limit.
+        // Not retried: the pool has already kept trying to connect until its timeout.
         let held = self.held().await.map_err(Failed::ForGood)?;
         let (held, result) = exchange(held, request).await.map_err(Failed::ForGood)?;
         Ok((held, result?))

@@ -1,4 +1,4 @@
-//! Transactions of asynchronous programs: as a function that is repeated, or as a value.
+//! Async transactions, either as a closure that is retried or as a guard value.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -13,24 +13,25 @@ use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::retry::{Attempts, Failed};
 use crate::transaction::inside::{self, Inside};
 
-/// An open transaction of an [`AsyncPool`]. It dereferences to its connection, which runs its statements.
+/// An open transaction from [`AsyncPool::begin`]. It dereferences to an [`AsyncConnection`] for executing statements.
 ///
-/// Dropping it without [`AsyncTransaction::commit`] rolls it back, whether or not the runtime runs again.
+/// Dropping it without calling [`AsyncTransaction::commit`] rolls it back, even if the runtime is never driven again.
 #[derive(Debug)]
 pub struct AsyncTransaction {
     connection: AsyncConnection,
 }
 
 impl AsyncTransaction {
-    /// Commits the transaction: its changes become durable on a majority of the voters.
+    /// Commits the transaction. On success, its changes are durable on a majority of the voters.
     ///
     /// # Errors
-    /// The transaction has ended in any case. The error's [outcome](Error::outcome) says whether it was committed.
+    /// The transaction is over even if this fails. The error's [outcome](Error::outcome) tells you whether it was
+    /// committed.
     pub async fn commit(self) -> Result<()> {
         self.connection.commit().await
     }
 
-    /// Rolls the transaction back, and returns when that is done.
+    /// Rolls back the transaction and waits for the rollback to finish.
     pub async fn rollback(self) {
         self.connection.roll_back().await;
     }
@@ -51,10 +52,10 @@ impl Drop for AsyncTransaction {
 }
 
 impl AsyncPool {
-    /// Begins a write transaction (`BEGIN IMMEDIATE`), for code that a function does not suit.
+    /// Begins a write transaction (`BEGIN IMMEDIATE`), for code that does not fit in a closure.
     ///
-    /// While it is open, other writes to the database wait for it, also those of this program through the pool. Its
-    /// statements are not retried; [`AsyncPool::transaction`] repeats the whole.
+    /// While the transaction is open, all other writes to the database wait for it, including your own writes through
+    /// the pool. Its statements are not retried; use [`AsyncPool::transaction`] to retry the transaction as a whole.
     ///
     /// ```no_run
     /// # async fn example(db: dq_client::AsyncPool) -> dq_client::Result<()> {
@@ -67,7 +68,7 @@ impl AsyncPool {
     /// ```
     ///
     /// # Errors
-    /// No connection is available, or another transaction does not end in time.
+    /// Fails if no connection is available, or another transaction holds the write lock for too long.
     pub async fn begin(&self) -> Result<AsyncTransaction> {
         inside::check(self.pool.identity(), || true)?;
         let mut attempts = Attempts::new(self.pool.transaction_policy());
@@ -79,19 +80,19 @@ impl AsyncPool {
         }
     }
 
-    /// Runs a write transaction: `BEGIN IMMEDIATE`, the statements of `f`, `COMMIT`. An error of `f` rolls
-    /// it back; its type may be any that implements `From<Error>`.
+    /// Runs `f` in a write transaction, between `BEGIN IMMEDIATE` and `COMMIT`. If `f` returns an error, the
+    /// transaction is rolled back. The error can be of any type that implements `From<Error>`.
     ///
-    /// A failed attempt is retried as [`Config::retry`](crate::Config::retry) says, if it was certainly not carried
-    /// out and one of its statements failed for a transient reason. So `f` may run more than once.
+    /// **`f` may run more than once.** An attempt is retried according to [`Config::retry`](crate::Config::retry) if
+    /// one of its statements failed for a transient reason and the attempt is known to have had no effect.
     ///
     /// # Errors
-    /// The error of `f`, or that of the last attempt. If an [idempotent](AsyncPool::idempotent) pool has retried after
-    /// a commit with an unknown outcome and `f` then fails, it is the error of that commit.
+    /// Returns the error of `f` or of the last attempt. If an [idempotent](AsyncPool::idempotent) pool retries after a
+    /// commit with an unknown outcome and `f` then fails, the error of that commit is returned instead.
     ///
-    /// After a rollback, the errors of the transaction's statements, and of asynchronous queries that `f` has awaited, have
-    /// the outcome [`Outcome::NotDone`]. Other errors that `f` passes on, such as that of a write to another database,
-    /// keep the outcome of their own call.
+    /// After a rollback, errors from the transaction's statements, and from async queries that `f` awaited, report
+    /// [`Outcome::NotDone`]. Other errors that `f` propagates, such as that of a write to another database, keep their
+    /// own outcome.
     pub async fn transaction<T, E, F>(
         &self,
         mut f: impl FnMut(AsyncConnection) -> F,
@@ -155,11 +156,11 @@ impl AsyncPool {
 }
 
 thread_local! {
-    /// The rollback flag of the innermost transaction whose function this thread is polling.
+    /// The rollback flag of the innermost transaction whose closure this thread is polling.
     static POLLED: RefCell<Option<Arc<AtomicBool>>> = const { RefCell::new(None) };
 }
 
-/// One poll of a transaction's function. It has the flag of the surrounding transaction, to restore it.
+/// Scope guard for one poll of a transaction's closure. Restores the enclosing transaction's flag on drop.
 struct Polled(Option<Arc<AtomicBool>>);
 
 impl Polled {
@@ -174,8 +175,8 @@ impl Drop for Polled {
     }
 }
 
-/// Ties the error of a read to the transaction whose function awaits it, if any. The function may return it, and a
-/// transaction that is rolled back is not `Done`.
+/// Ties a read's error to the transaction whose closure awaits it, if any. The closure may propagate the error, and a
+/// transaction that was rolled back must not report `Done`.
 pub fn of_read(error: Error) -> Error {
     POLLED.with_borrow(|polled| match polled {
         Some(rolled_back) => error.in_transaction(rolled_back),
@@ -183,8 +184,8 @@ pub fn of_read(error: Error) -> Error {
     })
 }
 
-/// Returns the error of a function that has failed after a COMMIT statement of its own. The function's error cannot say
-/// that its first part is there.
+/// Returns the error for a closure that failed after executing its own COMMIT. The closure's error cannot convey that
+/// part of its work was committed.
 fn committed_inside(outcome: Outcome) -> Error {
     let message = "the transaction's function has failed after a COMMIT statement: leave that out, the pool commits";
     Error::new(ErrorKind::Sql, message).with_outcome(outcome)
@@ -193,7 +194,7 @@ fn committed_inside(outcome: Outcome) -> Error {
 /// The error of a failed attempt at a transaction.
 enum Failure<E> {
     Client(Failed),
-    /// The application's function has failed, and the transaction is rolled back.
+    /// The application's closure failed, and the transaction was rolled back.
     Function {
         error: E,
         is_transient: bool,

@@ -1,4 +1,4 @@
-//! Blocking work on behalf of a task, and its cancellation.
+//! Running blocking work for a task, and cancelling it.
 //!
 //! ```text
 //!   run().await ── thread: connection, function ── result, and the connection
@@ -6,8 +6,8 @@
 //!        └── INTERRUPT; after a second, the connection is closed
 //! ```
 //!
-//! The connection belongs to the thread until the function has returned, whether or not the future still
-//! exists. Wherever it is dropped, [`Held`] cleans up before the next user gets it.
+//! The thread owns the connection until the closure returns, even if the future is gone. Wherever it is dropped,
+//! [`Held`] resets the connection before the next user gets it.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
@@ -21,17 +21,18 @@ use crate::lock;
 use crate::pool::Connection;
 use crate::session::{InterruptHandle, Session};
 
-/// Time that interrupted work may take before its connection is closed. Some statements cannot be
-/// interrupted, but the server stops a read when its connection is closed.
+/// How long interrupted work may continue before its connection is closed. Some statements cannot be interrupted, but
+/// the server aborts a read when its connection closes.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Interval between INTERRUPTs. One that arrives before the request has no effect.
+/// INTERRUPT is retried at this interval, because it has no effect before the request has been sent.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// A connection and its permit.
+/// A checked-out connection and its permit.
 ///
-/// Dropping it is the one way in which a connection leaves a task, finished or cancelled. If a response is outstanding
-/// or a transaction is open, a new thread cleans up, so that this does not depend on the runtime being driven.
+/// Dropping it is the only way a task releases a connection, whether it finished or was cancelled. If a response is
+/// outstanding or a transaction is open, cleanup happens on a new thread, so it does not depend on the runtime being
+/// driven.
 #[derive(Debug)]
 pub(super) struct Held(Option<Lease>);
 
@@ -59,7 +60,7 @@ impl Held {
 impl Drop for Held {
     fn drop(&mut self) {
         if let Some(lease) = self.0.take_if(|lease| lease.connection.needs_reset()) {
-            // Without a thread the connection is dropped as it is, and the pool closes it.
+            // If the thread cannot be spawned, the connection is dropped as is and the pool closes it.
             spawn_cancel(move || lease.reset());
         }
     }
@@ -74,7 +75,7 @@ impl Lease {
             self.connection.reset(GRACE, limit);
         }
         if self.connection.is_closed() {
-            // It was ended on purpose, so the pool's other sessions stay.
+            // We closed it deliberately, so the pool should keep its other sessions.
             self.connection.close();
         }
     }
@@ -107,15 +108,15 @@ pub(super) async fn run<T: Send + 'static>(
     result?
 }
 
-/// Runs a function on a thread that may block. A panic goes on in the task.
+/// Runs a closure on the blocking thread pool. A panic propagates to the task.
 ///
 /// # Errors
-/// The runtime is shutting down.
+/// Fails if the runtime is shutting down.
 pub async fn blocking<T: Send + 'static>(f: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     tokio::task::spawn_blocking(f).await.map_err(shutting_down)
 }
 
-/// Returns the error for work that the runtime did not run. Continues a panic of the work.
+/// Returns the error for work that the runtime never ran, or resumes the work's panic.
 fn shutting_down(error: JoinError) -> Error {
     match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
@@ -123,7 +124,7 @@ fn shutting_down(error: JoinError) -> Error {
     }
 }
 
-/// The progress of the work.
+/// State shared between the work and whoever cancels it.
 #[derive(Debug, Default)]
 struct Progress {
     state: Mutex<State>,
@@ -148,7 +149,7 @@ impl Progress {
         Some(Running(self))
     }
 
-    /// Interrupts the work until it has ended, and closes its connection if that takes too long.
+    /// Keeps interrupting the work until it ends, and closes its connection after the grace period.
     fn interrupt(&self) {
         let deadline = Instant::now() + GRACE;
         let mut state = lock(&self.state);
@@ -166,7 +167,7 @@ impl Progress {
     }
 }
 
-/// Marks work as running until it is dropped, also by a panic.
+/// Marks work as running until dropped, including during a panic.
 struct Running<'p>(&'p Progress);
 
 impl Drop for Running<'_> {
@@ -194,7 +195,8 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Cancels on a new thread: sending may block, and all threads of the runtime may be busy with such work.
+/// Cancels on a dedicated thread, because sending may block and the blocking pool may be full of the very work to
+/// cancel.
 fn spawn_cancel(cancel: impl FnOnce() + Send + 'static) {
     let thread = thread::Builder::new().name("dq-client-cancel".to_owned());
     if let Err(error) = thread.spawn(cancel) {

@@ -1,4 +1,4 @@
-//! Ends the connections to a silent leader once another node has replaced it.
+//! Failover detection: closes connections to an unresponsive leader once another node has replaced it.
 //!
 //! ```text
 //!   a request is overdue ── heartbeat on another connection ── answered: the statement is just slow
@@ -10,12 +10,12 @@
 //!                           all connections to the old leader are shut down
 //! ```
 //!
-//! No timeout ends a request here, only the proof that its server has been deposed. Shutting the stream down wakes
-//! threads and tasks alike, whether they send or receive, so every kind of client is covered. A request in flight fails
-//! with an unknown outcome: the new leader may have committed it. A leader that still responds is left to report the
-//! outcome itself.
+//! A request is aborted only on proof that its server was deposed, never on a timeout. Shutting down the stream wakes
+//! both threads and tasks, whether they are sending or receiving, so this covers every kind of client. An in-flight
+//! request fails with an unknown outcome, because the new leader may have committed it. A leader that still responds is
+//! left to report the outcome itself.
 //!
-//! A request costs two atomic stores. The thread exists only while there are requests.
+//! The overhead is two atomic stores per request. The thread runs only while there are requests.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU8};
@@ -31,10 +31,10 @@ use crate::error::{ErrorKind, Result};
 use crate::lock;
 use crate::stream::Stream;
 
-/// Interval of the checks. A request is overdue when two checks have seen it.
+/// The check interval. A request is overdue once two checks have seen it.
 const TICK: Duration = Duration::from_millis(25);
 
-/// Checks without a request in flight after which the thread ends.
+/// The thread exits after this many checks with no request in flight.
 const IDLE_TICKS: u32 = 8;
 
 /// The states of [`Watched::request`].
@@ -173,7 +173,7 @@ fn run(connector: &Weak<Connector>) {
 /// Checks on a server with an overdue request, and returns whether it responds. `heartbeats` is the connection of the
 /// last check.
 fn check(connector: &Arc<Connector>, address: &str, heartbeats: &mut Option<Conn>) -> Result<bool> {
-    // With a single member there is nobody to fail over to.
+    // A single-member cluster has no node to fail over to.
     if connector.members()?.iter().all(|member| member == address) {
         return Ok(true);
     }
@@ -207,10 +207,10 @@ fn heartbeat(connector: &Connector, address: &str, open: Option<Conn>) -> Result
     Ok(conn)
 }
 
-/// Has a majority confirm a node that says it leads: it may be an earlier leader that has not heard of the present one.
+/// Confirms a node's claim to leadership with a read index request, since it could itself be a stale leader.
 fn confirm(leader: &mut Conn) -> Result<()> {
     match leader.call(&Request::ReadIndex) {
-        // C dqlite does not know the request, so its word has to do.
+        // C dqlite does not support the request, so we have to trust its claim.
         Err(error) if matches!(error.kind(), ErrorKind::Protocol | ErrorKind::Sql) => Ok(()),
         confirmed => confirmed.map(drop),
     }

@@ -11,12 +11,11 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::session::Session;
 use crate::sql::{Script, words};
 
-/// What matters about the schema. Names are in lower case.
+/// The parts of the schema that affect the decision. Names are in lower case.
 #[derive(Debug, Default)]
 struct Schema {
     keys: Vec<ForeignKey>,
-    /// Tables and views whose writes may have other effects than the statement shows: by a trigger, or by
-    /// `ON CONFLICT REPLACE`.
+    /// Tables and views where a write may have hidden effects, through a trigger or `ON CONFLICT REPLACE`.
     indirect: BTreeSet<String>,
     views: Vec<String>,
 }
@@ -46,10 +45,10 @@ enum Step<'w> {
     Other,
 }
 
-/// Returns whether the migration rebuilds a table that others refer to, and has to run with foreign keys off.
+/// Returns whether the migration rebuilds a referenced table, and so must run with foreign keys off.
 ///
 /// # Errors
-/// The schema cannot be read, or the migration has to say what it means.
+/// Fails if the schema cannot be read, or the migration is ambiguous and must set the PRAGMA itself.
 pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
     let script = Script::new(sql);
     let statements = script.statements();
@@ -286,7 +285,8 @@ impl Schema {
         self.keys.iter().any(|key| key.parent == table && acts(key))
     }
 
-    /// Follows a statement. In doubt, it assumes more foreign keys and actions than there are.
+    /// Updates the schema model for a statement. Conservative: it may assume foreign keys and actions that do not
+    /// exist.
     fn apply(&mut self, step: Step<'_>, words: &[&str]) {
         let after = |keyword: &'static str| {
             let pairs = words.windows(2).filter(move |pair| pair[0] == keyword);

@@ -1,8 +1,8 @@
-//! The statements of a migration, and where each of them runs.
+//! Splits a migration into the statements that run before its transaction and those that run inside it.
 //!
-//! All of a migration runs in one transaction. SQLite ignores some statements there, above all
-//! `PRAGMA foreign_keys = OFF`, with which its documentation begins the rebuilding of a table: dropping the old table would
-//! then delete the rows that refer to it.
+//! A migration runs in one transaction, where SQLite ignores some statements. The important one is
+//! `PRAGMA foreign_keys = OFF`, the first step of SQLite's procedure for rebuilding a table. If it were ignored,
+//! dropping the old table would delete the rows that reference it.
 //!
 //! ```text
 //!   PRAGMA foreign_keys = OFF;     before the transaction
@@ -12,10 +12,10 @@
 //!   PRAGMA foreign_keys = ON;      left out: the connection is closed after the migration
 //! ```
 //!
-//! Foreign keys are off by default in SQLite's shell, and on in a node, so many scripts that rebuild a table lack that first
-//! line. `foreign_keys.rs` decides about those.
+//! Foreign keys are off by default in SQLite's shell but on in a node, so many scripts that rebuild a table lack that
+//! first line. `foreign_keys.rs` handles those.
 //!
-//! A statement that has no effect in a transaction, or fails there, is refused in any other place.
+//! Anywhere else, a statement that would fail or have no effect in a transaction is rejected.
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::sql::{Kind, Script, Statement, pragma, words};
@@ -23,8 +23,8 @@ use crate::sql::{Kind, Script, Statement, pragma, words};
 /// Settings that have no effect in a transaction.
 const SETTINGS: [&str; 2] = ["foreign_keys", "auto_vacuum"];
 
-/// Comments, without spaces and in lower case, with which other tools begin the part of a file that undoes the rest:
-/// goose, sql-migrate, dbmate, tern, Play and MyBatis.
+/// The comments that start a down section in goose, sql-migrate, dbmate, tern, Play and MyBatis, in lower case and
+/// without spaces.
 const DOWN_MARKERS: [&str; 6] = [
     "--+goosedown",
     "--+migratedown",
@@ -34,22 +34,22 @@ const DOWN_MARKERS: [&str; 6] = [
     "--//@undo",
 ];
 
-/// The statements of a migration, as SQL texts.
+/// A migration's statements, grouped by when they run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Plan {
     /// Settings for the connection, before the transaction begins.
     pub(super) before: String,
-    /// All that the transaction contains.
+    /// The body of the transaction.
     pub(super) within: String,
-    /// The migration says whether foreign keys are on.
+    /// The migration sets `PRAGMA foreign_keys` itself.
     pub(super) sets_foreign_keys: bool,
 }
 
 impl Plan {
-    /// Sorts the statements of a migration.
+    /// Groups the statements of a migration.
     ///
     /// # Errors
-    /// A statement cannot take effect in a migration. The message has its line.
+    /// Fails, giving the line number, if a statement cannot take effect in a migration.
     pub(super) fn of(sql: &str) -> Result<Plan> {
         let script = Script::new(sql);
         let all = script.statements();
@@ -121,7 +121,7 @@ fn down_marker(sql: &str) -> Option<usize> {
     sql.lines().position(is_marker).map(|index| index + 1)
 }
 
-/// Returns the reason for which a statement cannot be in the transaction.
+/// Returns why a statement is not allowed in the transaction, if it is not.
 fn why_not(statement: &Statement<'_>) -> Option<&'static str> {
     let mut words = statement.text.split(|c: char| !c.is_ascii_alphabetic());
     let word = words.next().unwrap_or_default().to_ascii_uppercase();

@@ -1,4 +1,4 @@
-//! A session that is lent by a pool.
+//! A session checked out from a pool.
 
 use std::ops::{Deref, DerefMut};
 use std::time::Instant;
@@ -6,7 +6,7 @@ use std::time::Instant;
 use super::{Idle, Pool};
 use crate::session::Session;
 
-/// A [`Session`] that goes back to its pool when dropped.
+/// A [`Session`] checked out from a [`Pool`]. Dropping it returns it to the pool.
 #[derive(Debug)]
 pub struct Connection {
     pub(super) pool: Pool,
@@ -15,14 +15,14 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Returns the time without progress after which a request fails.
+    /// Returns the inactivity timeout for requests.
     #[cfg(feature = "tokio")]
     pub(crate) fn request_timeout(&self) -> Option<std::time::Duration> {
         self.pool.config().request_timeout
     }
 
-    /// Closes the connection, which does not go back to the pool: for a session whose settings or temporary tables the
-    /// next user must not see.
+    /// Closes the connection instead of returning it to the pool. Use this if the next user must not see the session's
+    /// settings or temporary tables.
     pub fn close(mut self) {
         self.session = None;
     }
@@ -41,7 +41,7 @@ impl Drop for Connection {
             }
             session => {
                 state.open -= 1;
-                // The error that ended this session has most likely ended the others with its server too.
+                // Whatever broke this session has probably broken the other sessions with that server too.
                 if let Some(ended) = session.filter(Session::is_closed) {
                     let before = state.idle.len();
                     (state.idle).retain(|idle| idle.session.address() != ended.address());

@@ -1,5 +1,4 @@
-//! Parameters, rows and errors of queries that run without a server: `dq-server` uses them for reads in the
-//! application's process.
+//! Parameters, rows and errors for in-process reads, which `dq-server` executes without going through the protocol.
 
 use std::sync::Arc;
 
@@ -16,11 +15,11 @@ pub use crate::asynchronous::{of_read, work::blocking};
 pub use crate::params::owned;
 pub use crate::session::no_row;
 
-/// Returns the values for the parameters of a statement, in the order of their numbers. `count` is the highest of
-/// these. The text is only looked at for names, and for errors.
+/// Returns a statement's parameter values in binding order. `count` is the highest parameter number. The SQL is only
+/// parsed to resolve names or report an error.
 ///
 /// # Errors
-/// The number of values is wrong, or a name is missing.
+/// Fails if the number of values is wrong or a name is missing.
 pub fn bind<'v>(sql: &str, count: usize, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
     match given {
         Bindings::Ordered(values) if values.len() == count => params::to_wire(values),

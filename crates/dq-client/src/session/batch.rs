@@ -7,14 +7,14 @@ use crate::error::{Error, Result};
 use crate::sql::Script;
 
 impl Session {
-    /// Runs INSERT, UPDATE and DELETE statements in the open transaction, exactly as one [`Session::execute`] after
-    /// the other would, up to the first that fails or that has columns.
+    /// Executes INSERT, UPDATE and DELETE statements in the open transaction, exactly as consecutive calls to
+    /// [`Session::execute`] would. Stops at the first statement that fails or has result columns.
     ///
-    /// Returns the number of statements that succeeded, and the error of the next one if it has run. `None` if the
-    /// server knows no batches and has run nothing.
+    /// Returns the number of statements that succeeded, and the error of the next one if it failed. Returns `None`,
+    /// with nothing executed, if the server does not support batches.
     ///
     /// # Errors
-    /// The transaction or the session has ended.
+    /// Fails if the transaction or the session has ended.
     #[doc(hidden)]
     pub fn execute_each(&mut self, statements: &[&str]) -> Result<Option<(usize, Option<Error>)>> {
         let options = Options {

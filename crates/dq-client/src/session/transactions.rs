@@ -1,4 +1,4 @@
-//! The transactions of a session: begun and ended by the client itself, or by statements of the program.
+//! Transaction control for a session, whether through the client's API or the application's own SQL.
 
 #[cfg(feature = "tokio")]
 use std::sync::{Arc, OnceLock};
@@ -10,7 +10,7 @@ use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::rows::SKIP_MAX;
 use crate::transaction::TxMode;
 
-/// The code of errors without a more exact one.
+/// SQLite's generic error code.
 const SQLITE_ERROR: i32 = 1;
 
 /// Returns whether SQLite always rolls back the transaction of a statement that fails with this error.
@@ -33,7 +33,7 @@ pub(super) fn rolled_back() -> Error {
 }
 
 impl Session {
-    /// Finds out whether a transaction is open: only then does SQLite refuse to begin one.
+    /// Finds out whether a transaction is open by trying BEGIN, which SQLite rejects only inside one.
     pub(super) fn ask(&mut self) -> Result<()> {
         let is_open = match self.exchange("BEGIN") {
             Ok(_) => self.exchange("ROLLBACK").map(|_| false),
@@ -48,8 +48,7 @@ impl Session {
         Ok(())
     }
 
-    /// Notes that the running text of the program has failed. Returns the error with the outcome that it has in the
-    /// transaction.
+    /// Records that the running script failed, and corrects the error's outcome for the transaction state.
     pub(crate) fn fail(&mut self, error: Error) -> Error {
         let running = self.transaction.running();
         if self.transaction.is_inside() && rolls_back(&error, running.writes) {
@@ -67,7 +66,7 @@ impl Session {
         }
     }
 
-    /// Notes the error of a statement whose rows the program did not want to read to their end.
+    /// Defers the error of a statement whose rows were dropped early, or logs it outside a transaction.
     pub(crate) fn miss(&mut self, error: Error) {
         if self.transaction.is_none() {
             log::warn!("a statement whose rows were not all read has failed: {error}")
@@ -88,7 +87,7 @@ impl Session {
         Ok(())
     }
 
-    /// Waits for the answer to [`Session::send_begin`].
+    /// Receives the response for [`Session::send_begin`].
     pub(crate) fn finish_begin(&mut self) -> Result<()> {
         self.unseen = None;
         self.receive_result().map(drop).map_err(|error| {
@@ -100,7 +99,7 @@ impl Session {
         })
     }
 
-    /// Returns whether it has to be found out first if a transaction is open.
+    /// Returns whether the server must be asked if a transaction is open before the next statement.
     #[cfg(feature = "tokio")]
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.transaction.is_doubtful()
@@ -121,8 +120,8 @@ impl Session {
         !self.is_closed() && (!self.conn.is_idle() || self.transaction.is_guarded())
     }
 
-    /// Cleans up after a user who is gone: abandons its requests and rolls its transaction back. The time without
-    /// progress is limited to `grace` meanwhile, and to `limit` afterwards.
+    /// Cleans up after a cancelled user: abandons its requests and rolls back its transaction. The inactivity timeout
+    /// is `grace` during the cleanup, and `limit` afterwards.
     #[cfg(feature = "tokio")]
     pub(crate) fn reset(&mut self, grace: Duration, limit: Option<Duration>) {
         if self.conn.set_timeout(Some(grace)).is_err() {
@@ -165,7 +164,8 @@ impl Session {
         self.finish_commit(sent)
     }
 
-    /// Returns whether COMMIT is all that a commit takes, and alone decides its outcome, as far as is known.
+    /// Returns whether, as far as we know, sending COMMIT is all that remains and its response alone decides the
+    /// outcome.
     #[cfg(feature = "tokio")]
     pub(crate) fn can_commit(&self) -> bool {
         self.transaction.ended().is_none()
@@ -178,7 +178,7 @@ impl Session {
         self.send_own("COMMIT")
     }
 
-    /// Waits for the end of [`Session::commit`].
+    /// Receives the response for [`Session::commit`].
     pub(crate) fn finish_commit(&mut self, sent: Result<()>) -> Result<()> {
         let Err(error) = sent.and_then(|()| self.receive_result()) else {
             self.transaction.end();
@@ -193,13 +193,13 @@ impl Session {
         match self.roll_back() {
             Outcome::NotDone if is_gone => Err(rolled_back()),
             Outcome::NotDone => Err(error),
-            // The program has tried to commit it before, by a statement.
+            // The application has already tried to commit with its own COMMIT statement.
             outcome => Err(error.with_outcome(outcome)),
         }
     }
 
-    /// Rolls back the open transaction, and closes the connection if that fails. Returns the transaction's outcome, which
-    /// is another one than [`Outcome::NotDone`] only if the program has run a COMMIT statement in it.
+    /// Rolls back the open transaction, and closes the connection if that fails. Returns the transaction's outcome,
+    /// which is [`Outcome::NotDone`] unless the application executed its own COMMIT or ROLLBACK in it.
     pub(crate) fn roll_back(&mut self) -> Outcome {
         self.unseen = None;
         let outcome = self.transaction.outcome();

@@ -1,8 +1,7 @@
-//! Analysis of SQL texts before they are sent: the number of statements, their effect on transactions,
-//! and their parameters.
+//! Lightweight analysis of SQL before it is sent: its statements, their effect on transactions, and their parameters.
 //!
-//! This is no SQL parser: a statement's kind is its first keyword, and statements are separated by the
-//! semicolons that SQLite's tokenizer would see. For invalid SQL the result is arbitrary.
+//! This is not a SQL parser. Statements are classified by their first keyword, and split at the semicolons that
+//! SQLite's tokenizer would see. The result for invalid SQL is unspecified.
 
 mod parameters;
 mod tokens;
@@ -28,7 +27,7 @@ const READING_PRAGMAS: [&str; 10] = [
     "table_xinfo",
 ];
 
-/// An SQL text of any number of statements.
+/// A SQL string with any number of statements.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Script<'a> {
     sql: &'a str,
@@ -36,7 +35,7 @@ pub(crate) struct Script<'a> {
     parameters: Parameters<'a>,
 }
 
-/// One statement of a text.
+/// One statement of a script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Statement<'a> {
     /// From its first token to its end, without the semicolon.
@@ -63,7 +62,7 @@ pub(crate) enum Kind {
     Other,
 }
 
-/// The effect of a whole text on the database and on the session's transaction.
+/// The effect of a whole script on the database and on the session's transaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Effect {
     /// It may change the database.
@@ -82,12 +81,12 @@ pub(crate) struct Effect {
     pub(crate) escapes: bool,
     /// A statement releases a savepoint.
     pub(crate) releases: bool,
-    /// Whether a transaction is open after the text has succeeded; `None` if it does not change that.
+    /// Whether a transaction is open after the script succeeds, or `None` if the script does not change that.
     pub(crate) leaves_open: Option<bool>,
 }
 
 impl Effect {
-    /// Returns whether the text may leave changes that a rollback of the surrounding transaction does not undo.
+    /// Returns whether the script may leave changes that rolling back the surrounding transaction does not undo.
     pub(crate) fn may_persist(self) -> bool {
         self.commits || self.escapes
     }
@@ -111,7 +110,7 @@ impl<'a> Script<'a> {
         &self.statements
     }
 
-    /// Returns the number of the line, from 1, in which a statement of this text begins.
+    /// Returns the 1-based line number on which a statement of this script begins.
     pub(crate) fn line_of(&self, statement: &Statement<'_>) -> usize {
         let before = statement.text.as_ptr().addr() - self.sql.as_ptr().addr();
         1 + self.sql[..before].matches('\n').count()
@@ -130,7 +129,7 @@ impl<'a> Script<'a> {
         matches!(self.statements[..], [statement] if statement.kind == Kind::Select)
     }
 
-    /// Returns whether the text begins a transaction that it does not end.
+    /// Returns whether the script begins a transaction that it does not end.
     pub(crate) fn leaves_transaction_open(&self) -> bool {
         // The open savepoints by name, the innermost last; `None` for a BEGIN.
         let mut open: Vec<Option<String>> = Vec::new();
@@ -171,7 +170,7 @@ impl<'a> Script<'a> {
         })
     }
 
-    /// Returns the effect of the whole text.
+    /// Returns the effect of the whole script.
     pub(crate) fn effect(&self) -> Effect {
         let kinds = || self.statements.iter().map(|statement| statement.kind);
         let begins = |kind| matches!(kind, Kind::Begin | Kind::Savepoint);
@@ -192,13 +191,13 @@ impl<'a> Script<'a> {
     }
 }
 
-/// Returns the name of a PRAGMA in lower case, without that of a database before it; `None` for other statements.
+/// Returns a PRAGMA's name in lower case and without its schema prefix, or `None` for other statements.
 pub(crate) fn pragma(statement: &str) -> Option<String> {
     let mut words = words(statement);
     (words.next()? == "pragma").then(|| words.next().unwrap_or_default())
 }
 
-/// Returns the tokens of a statement in lower case, and names without their quotes and without the name before a dot.
+/// Returns a statement's tokens in lower case, with names unquoted and unqualified.
 pub(crate) fn words(statement: &str) -> impl Iterator<Item = String> {
     let mut tokens = Tokens::new(statement);
     std::iter::from_fn(move || {

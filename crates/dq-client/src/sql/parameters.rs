@@ -1,7 +1,7 @@
-//! The parameters of a text with SQLite's numbering, and the values bound to them.
+//! Numbering a script's parameters as SQLite does, and binding values to them.
 //!
-//! `?`, and a name at its first use in a statement, get the next number; `?NNN` has an explicit one. The
-//! number of parameters of a statement is its highest one. The next statement's parameters follow.
+//! `?` and the first use of a name in a statement get the next number, whereas `?NNN` has an explicit one. A
+//! statement's parameter count is its highest number. The next statement's parameters follow.
 
 use dq_wire::ValueRef;
 
@@ -12,7 +12,7 @@ use crate::params::{Bindings, to_wire, unfit};
 /// enforces its own limit.
 const NUMBER_MAX: usize = 250_000;
 
-/// The parameters of all statements of a text.
+/// The parameters of all statements in a script.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Parameters<'a> {
     /// The first spelling of each parameter; empty for unused numbers.

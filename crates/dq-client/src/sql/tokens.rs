@@ -1,11 +1,11 @@
-//! The tokens of an SQL text that matter to a client.
+//! A SQL tokenizer that distinguishes only what the client needs.
 //!
-//! Comments and white space are skipped. Literals, quoted names and operators are all [`Token::Other`],
-//! since they contain no keywords, parameters, parentheses or semicolons.
+//! Comments and whitespace are skipped. Literals, quoted names and operators are all [`Token::Other`], since they
+//! contain no keywords, parameters, parentheses or semicolons.
 
 use dq_wire::sql::{self, Lexeme, is_name};
 
-/// A token of an SQL text.
+/// A SQL token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Token<'a> {
     /// A keyword, or an unquoted name.
@@ -22,7 +22,7 @@ pub(super) enum Token<'a> {
     Other,
 }
 
-/// The tokens of a text, from left to right.
+/// An iterator over the tokens of a SQL string.
 #[derive(Debug, Clone)]
 pub(super) struct Tokens<'a> {
     /// The text from the last token on.
@@ -38,7 +38,7 @@ impl<'a> Tokens<'a> {
         }
     }
 
-    /// Returns the text from the last token on; none is left after the end.
+    /// Returns the input from the start of the last token, which is empty once the iterator is exhausted.
     pub(super) fn since_last(&self) -> &'a str {
         self.last
     }
@@ -63,7 +63,7 @@ impl<'a> Iterator for Tokens<'a> {
     fn next(&mut self) -> Option<Token<'a>> {
         let (lexeme, len) = loop {
             self.last = self.rest;
-            // A text with a zero byte is refused when it is sent.
+            // SQL that contains a NUL is rejected later, when it is sent.
             let zero = (!self.rest.is_empty()).then_some((Lexeme::Other(0), 1));
             match sql::first(self.rest.as_bytes()).or(zero)? {
                 (lexeme, len) if lexeme.is_blank() => self.take(len),

@@ -1,20 +1,20 @@
-//! The transactions in whose functions this thread is. A write through their pool, on another connection, would wait
-//! for the transaction, which waits for the function: it fails at once instead.
+//! Self-deadlock detection. Inside a transaction's closure, a write through the same pool would use another connection
+//! and wait for the transaction, which in turn waits for the closure. Such a write fails immediately instead.
 
 use std::cell::RefCell;
 
 use crate::error::{Error, ErrorKind, Result};
 
 thread_local! {
-    /// The pools of these transactions, the innermost last.
+    /// The pools whose transaction closures this thread is executing, innermost last.
     static POOLS: RefCell<Vec<usize>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The part of a thread's work that belongs to the function of a transaction.
+/// A scope guard that marks the thread as executing a transaction's closure.
 pub(crate) struct Inside(());
 
 impl Inside {
-    /// Begins this part, for a transaction of the pool with this identity.
+    /// Enters the scope for the pool with this ID.
     pub(crate) fn enter(pool: usize) -> Inside {
         POOLS.with_borrow_mut(|pools| pools.push(pool));
         Inside(())
@@ -27,7 +27,7 @@ impl Drop for Inside {
     }
 }
 
-/// Returns an error inside of a transaction of this pool, if the call `writes`.
+/// Fails if the call writes and is made inside a transaction of this pool.
 pub(crate) fn check(pool: usize, writes: impl FnOnce() -> bool) -> Result<()> {
     let is_inside = POOLS.with_borrow(|pools| pools.contains(&pool));
     if is_inside && writes() {

@@ -1,14 +1,15 @@
-//! The transaction of a session, as far as the client knows.
+//! The client's view of a session's transaction state.
 //!
-//! SQLite rolls back some transactions by itself, such as after `INSERT OR ROLLBACK` or `RAISE (ROLLBACK)`. The next
-//! statement would then be a transaction of its own, and stay although the program's transaction fails. So after an error
-//! within a transaction, the session finds out whether it is still open before anything else runs in it.
+//! SQLite sometimes rolls back a transaction automatically, for example after `INSERT OR ROLLBACK` or
+//! `RAISE (ROLLBACK)`. The next statement would then run in autocommit mode, and persist even though the application's
+//! transaction fails. So after an error in a transaction, the session checks whether it is still open before executing
+//! anything else.
 //!
 //! ```text
 //!             BEGIN          an error              still open
 //!   None ──────────▶ Open ─────────────▶ Doubtful ────────────▶ Open
 //!    ▲                │ COMMIT               │ rolled back
-//!    └────────────────┴──────────────────────┴──────▶ Ended: statements are refused until the program ends it, too
+//!    └────────────────┴──────────────────────┴──────▶ Ended: statements are rejected until the application ends it too
 //! ```
 
 use std::sync::{Arc, OnceLock};
@@ -16,13 +17,13 @@ use std::sync::{Arc, OnceLock};
 use crate::error::Outcome;
 use crate::sql::{Effect, Kind};
 
-/// The state of a session's transaction, and the effect that the running text has on it.
+/// The state of a session's transaction, and the running script's effect on it.
 #[derive(Debug, Default)]
 pub(crate) struct State {
     stage: Stage,
-    /// The transaction is a [`Transaction`](super::Transaction), which ends by its methods.
+    /// The transaction is owned by a [`Transaction`](super::Transaction) guard, whose methods end it.
     is_guarded: bool,
-    /// A text in the guarded transaction has tried to end it, and to go on in another one.
+    /// A script in the guarded transaction has tried to end it and continue outside it.
     is_split: bool,
     /// See [`State::share_outcome`].
     shared_outcome: Option<Arc<OnceLock<Outcome>>>,
@@ -37,30 +38,30 @@ enum Stage {
     Open,
     /// A transaction may be open.
     Doubtful {
-        /// The program takes it for open.
+        /// The application believes that it is open.
         expected: bool,
         /// The outcome of its statements if it has ended.
         outcome: Outcome,
     },
-    /// The transaction has ended with this outcome, and the program takes it for open.
+    /// The transaction has ended with this outcome, but the application believes that it is open.
     Ended(Outcome),
 }
 
-/// Whether a text may be sent.
+/// Whether a script may be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// It may.
+    /// It may be sent.
     Granted,
-    /// First, [`State::found`] has to be told whether a transaction is open.
+    /// First check whether a transaction is open, and pass the result to [`State::found`].
     Ask,
     /// Its transaction has ended, with this outcome.
     Refused(Outcome),
 }
 
 impl State {
-    /// Notes that a text with this effect is about to be sent, if it may.
+    /// Decides whether a script with this effect may be sent, and if so records it as running.
     pub(crate) fn admit(&mut self, effect: Effect) -> Admission {
-        // A program that begins or ends a transaction learns from the server's answer whether one was open.
+        // No check is needed before BEGIN, COMMIT or ROLLBACK: the response tells the application whether one was open.
         let asks_itself =
             !self.is_guarded && matches!(effect.first, Kind::Begin | Kind::Commit | Kind::Rollback);
         match self.stage {
@@ -80,15 +81,16 @@ impl State {
         Admission::Granted
     }
 
-    /// Returns a cell for the outcome of the guarded transaction, for an owner that may lose the session to a thread.
-    /// The first to set it decides: a COMMIT statement makes it `Unknown`, and is refused after the owner's `NotDone`.
+    /// Returns a cell for the guarded transaction's outcome, for a task that may be cancelled while a thread has the
+    /// session. The first writer wins: a COMMIT statement sets it to `Unknown`, but is rejected once the task has set
+    /// `NotDone`.
     #[cfg(feature = "tokio")]
     pub(crate) fn share_outcome(&mut self) -> Option<Arc<OnceLock<Outcome>>> {
         self.shared_outcome = self.is_guarded.then(Arc::default);
         self.shared_outcome.clone()
     }
 
-    /// Notes whether a transaction is open.
+    /// Records whether the server has a transaction open.
     pub(crate) fn found(&mut self, is_open: bool) {
         self.stage = match self.stage {
             _ if is_open => Stage::Open,
@@ -99,7 +101,7 @@ impl State {
         };
     }
 
-    /// Notes that the running text has succeeded.
+    /// Records that the running script succeeded.
     pub(crate) fn succeeded(&mut self) {
         match self.running.leaves_open {
             Some(true) => self.stage = Stage::Open,
@@ -111,7 +113,7 @@ impl State {
             None => {}
         }
         if self.running.releases && self.stage == Stage::Open && !self.is_guarded {
-            // It has ended if the savepoint had begun it.
+            // RELEASE ends the transaction if its savepoint began it.
             self.stage = Stage::Doubtful {
                 expected: false,
                 outcome: Outcome::Done,
@@ -119,12 +121,12 @@ impl State {
         }
     }
 
-    /// Notes that the running text has failed.
+    /// Records that the running script failed.
     pub(crate) fn failed(&mut self) {
         if !self.is_inside() {
             return;
         }
-        // After a text that should have begun or ended the transaction, the program expects nothing.
+        // After a failed script that begins or ends a transaction, the application cannot assume that one is open.
         let expected = match self.stage {
             Stage::Doubtful { expected, .. } => expected,
             stage => stage == Stage::Open,
@@ -139,13 +141,13 @@ impl State {
         };
     }
 
-    /// Notes that the program has begun a transaction that [`State::end`] ends.
+    /// Records the start of a guarded transaction, which lasts until [`State::end`].
     pub(crate) fn begin(&mut self) {
         (self.stage, self.is_guarded) = (Stage::Open, true);
         self.running = Effect::default();
     }
 
-    /// Returns the outcome of the program's transaction if it is known to have ended.
+    /// Returns the outcome of the application's transaction if it is known to have ended.
     pub(crate) fn ended(&self) -> Option<Outcome> {
         match self.stage {
             Stage::Ended(Outcome::NotDone) if self.is_split => Some(Outcome::Unknown),
@@ -154,7 +156,7 @@ impl State {
         }
     }
 
-    /// Returns the outcome of the program's transaction if it is not open any more.
+    /// Returns the outcome that the application's transaction has if it ends without a further commit.
     pub(crate) fn outcome(&self) -> Outcome {
         match self.stage {
             _ if self.is_split => Outcome::Unknown,
@@ -163,13 +165,13 @@ impl State {
         }
     }
 
-    /// Notes that no transaction is open, and that the program knows.
+    /// Records that no transaction is open, and that the application knows it.
     pub(crate) fn end(&mut self) {
         (self.stage, self.is_guarded, self.is_split) = (Stage::None, false, false);
         self.shared_outcome = None;
     }
 
-    /// Returns whether the program has a transaction that [`State::end`] ends.
+    /// Returns whether a guard owns the transaction.
     pub(crate) fn is_guarded(&self) -> bool {
         self.is_guarded
     }
@@ -184,25 +186,25 @@ impl State {
         self.stage == Stage::None && !self.is_guarded
     }
 
-    /// Returns the effect of the running text.
+    /// Returns the effect of the running script.
     pub(crate) fn running(&self) -> Effect {
         self.running
     }
 
-    /// Returns whether a part of the running text runs in an explicit transaction.
+    /// Returns whether any part of the running script is in an explicit transaction.
     pub(crate) fn is_inside(&self) -> bool {
         self.stage != Stage::None || self.running.begins
     }
 
-    /// Returns whether nothing of the running text can take effect if the connection ends before its answer: all of it
-    /// belongs to a transaction that it does not commit.
+    /// Returns whether losing the connection undoes the whole running script, because all of it belongs to a
+    /// transaction that it does not commit.
     pub(crate) fn is_undone_with_connection(&self) -> bool {
         let begins = matches!(self.running.first, Kind::Begin | Kind::Savepoint);
         let inside = self.stage != Stage::None || begins;
         inside && !self.running.ends && !self.may_commit()
     }
 
-    /// Returns whether the running text may commit the surrounding transaction.
+    /// Returns whether the running script may commit the surrounding transaction.
     fn may_commit(&self) -> bool {
         self.running.commits || self.running.releases && !self.is_guarded
     }

@@ -66,7 +66,7 @@ mod of_chrono {
         NaiveDateTime:
             |time| written(datetime::format(nanos(&time.and_utc()))),
             |value| utc(datetime::from_value(value)?).map(|time| time.naive_utc());
-        /// Stored as `2026-12-18`. From a value with a time of day, the date is taken.
+        /// Stored as `2026-12-18`. When reading, any time of day is ignored.
         NaiveDate:
             |date| written(datetime::format_date(nanos(&date.and_time(NaiveTime::MIN).and_utc()))),
             |value| utc(datetime::from_value(value)?).map(|time| time.date_naive());
@@ -107,7 +107,7 @@ mod of_time {
             |time| written(datetime::format(time.assume_utc().unix_timestamp_nanos())),
             |value| utc(datetime::from_value(value)?)
                 .map(|time| PrimitiveDateTime::new(time.date(), time.time()));
-        /// Stored as `2026-12-18`. From a value with a time of day, the date is taken.
+        /// Stored as `2026-12-18`. When reading, any time of day is ignored.
         Date:
             |date| {
                 let time = date.midnight().assume_utc().unix_timestamp_nanos();

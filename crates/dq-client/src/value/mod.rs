@@ -42,7 +42,7 @@ pub enum Value {
     /// A number in a column declared as DATETIME, DATE or TIMESTAMP, by convention in seconds since 1970.
     /// Sent as an integer.
     UnixTime(i64),
-    /// Text in such a column. Servers up to 1.18 send empty text for NULL.
+    /// Text in a column declared as DATETIME, DATE or TIMESTAMP. C dqlite up to 1.18 sends NULL as empty text.
     Iso8601(String),
 }
 
@@ -67,25 +67,25 @@ pub trait ToValue {
     /// Returns the value to send, borrowed from `self` if possible.
     ///
     /// # Errors
-    /// `self` cannot be represented as an SQL value.
+    /// Fails if `self` cannot be represented as a SQL value.
     fn to_value(&self) -> Result<Parameter<'_>, ConversionError>;
 }
 
-/// A type that the value of a column can be converted to.
+/// A type that can be built from a column's value.
 pub trait FromValue: Sized {
     /// Converts the value to this type.
     ///
     /// # Errors
-    /// The value has another type, or is out of range.
+    /// Fails if the value has the wrong type or is out of range.
     fn from_value(value: ValueRef<'_>) -> Result<Self, ConversionError>;
 }
 
 /// A value for a parameter. Implements `From` for numbers, text, bytes, [`Value`] and [`ValueRef`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Parameter<'a> {
-    /// A value borrowed from the program.
+    /// A borrowed value.
     Borrowed(ValueRef<'a>),
-    /// A value created by the conversion.
+    /// An owned value produced by the conversion.
     Owned(Value),
 }
 
@@ -119,11 +119,11 @@ impl From<Value> for Parameter<'_> {
     }
 }
 
-/// The earlier name of [`ConversionError`].
+/// The former name of [`ConversionError`].
 #[deprecated(note = "renamed to ConversionError")]
 pub type FromValueError = ConversionError;
 
-/// The error of a conversion between an SQL value and a Rust type.
+/// An error converting between a SQL value and a Rust type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConversionError {
     message: String,

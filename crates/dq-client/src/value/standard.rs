@@ -80,7 +80,7 @@ impl FromValue for f64 {
     }
 }
 
-/// Converts an integer that a float can hold: beyond 2^53, most are between two floats.
+/// Converts an integer if a float represents it exactly, which above 2^53 is rarely the case.
 fn float(n: i64) -> Result<f64> {
     let x = n as f64;
     // `x as i64` is i64::MAX for 2^63 too.
@@ -99,7 +99,7 @@ impl ToValue for f32 {
     }
 }
 
-/// The nearest 32-bit number; an integer has to be that number, and a finite number has to stay finite.
+/// Rounds a REAL to the nearest `f32`. Fails if an integer would be rounded, or a finite number would overflow.
 impl FromValue for f32 {
     fn from_value(value: ValueRef<'_>) -> Result<f32> {
         let x = f64::from_value(value)?;
@@ -216,9 +216,9 @@ impl<T: ToValue> ToValue for Option<T> {
     }
 }
 
-/// `None` for NULL, and for the empty text that servers up to 1.18 send for NULL in date columns.
+/// `None` for NULL, and for the empty text that C dqlite up to 1.18 sends for NULL in date columns.
 ///
-/// For NULL in a BOOLEAN column, C dqlite sends false, which cannot be told from a stored false.
+/// C dqlite sends false for NULL in a BOOLEAN column, which is indistinguishable from a stored false.
 impl<T: FromValue> FromValue for Option<T> {
     fn from_value(value: ValueRef<'_>) -> Result<Option<T>> {
         match value {
