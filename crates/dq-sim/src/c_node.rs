@@ -1,9 +1,7 @@
-//! A C dqlite node of the simulation: the model of `dq-raft`, a disk of its own, databases, and its
-//! end of the links.
+//! A simulated C dqlite node: the Raft model from `dq-raft`, plus its disk, databases and connections.
 //!
-//! The disk is a list of entries and outstanding work in order. When the process dies, the work is
-//! done up to some point, or not at all. Term and vote are on disk at once, since C dqlite waits
-//! for them.
+//! The disk is a list of entries and a queue of pending writes. A crash applies an arbitrary prefix of the queue. The
+//! term and vote are durable immediately, since C dqlite writes them synchronously.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,7 +23,7 @@ use crate::plan::Plan;
 /// Databases by name.
 pub(crate) type Databases = BTreeMap<Bytes, Version>;
 
-/// Most messages that wait for a stream to a peer.
+/// Maximum number of messages queued for a disconnected peer.
 pub(crate) const KEPT: usize = 3;
 
 /// The disk of a node, which outlives its processes.
@@ -34,24 +32,24 @@ pub(crate) struct CDisk {
     pub(crate) durable: Recovered,
     /// The databases of the snapshot.
     pub(crate) databases: Databases,
-    /// Outstanding work, in order.
+    /// Pending writes, in order.
     pub(crate) queue: VecDeque<Persist>,
-    /// How many pieces of it are being done at once: appends that waited for the last write are written together.
+    /// How many queued writes are in flight. Appends that queued up behind the previous write are group-committed.
     pub(crate) under_way: usize,
     /// The databases of a snapshot that is to be installed.
     pub(crate) arrived: Databases,
-    /// There is no room for entries.
+    /// The disk has no free space for entries.
     pub(crate) full: bool,
     /// The next write of entries fails.
     pub(crate) fails: bool,
-    /// Power is lost after so many more pieces of work.
+    /// Power is lost after this many more writes.
     pub(crate) cut_in: Option<u64>,
-    /// A write has failed, and the node has not been told yet: nothing is written until then.
+    /// A write has failed. Nothing more is written until the node has been told.
     pub(crate) failed: bool,
 }
 
 impl CDisk {
-    /// Returns the disk of the first node, which has begun a cluster.
+    /// Returns the disk of a node that has bootstrapped a cluster.
     pub(crate) fn of_sole_voter() -> CDisk {
         CDisk {
             durable: kit::bootstrapped(&kit::voters(1)),
@@ -63,7 +61,7 @@ impl CDisk {
         kit::last_index(&self.durable)
     }
 
-    /// Returns whether there is work that needs room.
+    /// Returns whether the next write needs free space.
     pub(crate) fn writes(&self) -> bool {
         let needs = |op: &DiskOp| !matches!(op, DiskOp::Truncate { .. } | DiskOp::Prune { .. });
         self.queue.front().is_some_and(|p| p.ops.iter().any(needs))
@@ -76,7 +74,7 @@ impl CDisk {
         kit::perform(&mut self.durable, op);
     }
 
-    /// Begins with the next work. Returns false if there is none.
+    /// Starts the next batch of writes. Returns false if there is none.
     pub(crate) fn begin(&mut self) -> bool {
         let appends = |p: &&Persist| p.ops.iter().all(|op| matches!(op, DiskOp::Append { .. }));
         let together = self.queue.iter().take_while(appends).count();
@@ -84,7 +82,7 @@ impl CDisk {
         self.under_way > 0
     }
 
-    /// Does the work under way, and returns the id of its last piece.
+    /// Completes the in-flight writes, and returns the ID of the last one.
     pub(crate) fn complete(&mut self) -> Option<u64> {
         let count = self.under_way.min(self.queue.len());
         let done: Vec<Persist> = self.queue.drain(..count).collect();
@@ -95,8 +93,8 @@ impl CDisk {
         last
     }
 
-    /// Lets the first piece of work fail, and every write behind it. Returns its id, and whether
-    /// one of them was to install a snapshot.
+    /// Fails the first queued write and all writes behind it. Returns its ID, and whether any of them installed a
+    /// snapshot.
     pub(crate) fn fail(&mut self) -> Option<(u64, bool)> {
         let first = self.queue.front()?.id;
         let mut installs = false;
@@ -113,7 +111,7 @@ impl CDisk {
         Some((first, installs))
     }
 
-    /// Ends the life of a process: some of the work is done, the last piece of it in part.
+    /// Simulates a crash: a random prefix of the queue is applied, and its last append may be torn.
     pub(crate) fn crash(&mut self, rng: &mut Rng) {
         let mut ops: VecDeque<DiskOp> = self.queue.drain(..).flat_map(|p| p.ops).collect();
         if self.failed {
@@ -137,15 +135,15 @@ impl CDisk {
     }
 }
 
-/// Inputs of a process, in order.
+/// A queued input for a process.
 #[derive(Debug)]
 pub(crate) enum CMail {
     Bytes(u64, Bytes),
     Closed(u64),
     Durable(u64),
-    /// Disk work has failed; true if it was to install a snapshot.
+    /// A write failed. The flag is set if it was installing a snapshot.
     Failed(u64, bool),
-    /// A snapshot is on disk, or its writing has failed.
+    /// A snapshot write finished. The flag says whether it succeeded.
     SnapshotWritten(Box<SnapshotMeta>, bool),
 }
 
@@ -154,11 +152,11 @@ pub(crate) struct Conn {
     pub(crate) link: LinkId,
     /// Bytes of an incomplete message.
     pub(crate) buffer: BytesMut,
-    /// The first word has come.
+    /// The protocol version has been received.
     pub(crate) greeted: bool,
-    /// The node at the other end, if it is one.
+    /// The peer at the other end, or `None` for a client.
     pub(crate) peer: Option<PeerId>,
-    /// A snapshot under way: its leader's term, its description, its bytes.
+    /// The snapshot being received: the leader's term, its metadata and its size.
     pub(crate) arriving: Option<(u64, SnapshotMeta, u64)>,
 }
 
@@ -166,19 +164,19 @@ pub(crate) struct Conn {
 pub(crate) enum Stream {
     Idle,
     Dialling(u64),
-    /// The last dial failed; the next one is due then.
+    /// The last dial failed. Retry at this time.
     Waiting(u64),
     Connected(LinkId),
-    /// It broke. The node notices when it sends something.
+    /// The connection broke, which the node only notices when it next sends.
     Broken,
 }
 
-/// A peer, as its sender sees it.
+/// The outbound connection state for a peer.
 #[derive(Debug)]
 pub(crate) struct CPeer {
     pub(crate) address: String,
     pub(crate) stream: Stream,
-    /// Messages that wait for a stream, each with its bytes.
+    /// Messages waiting for the connection, with their encodings.
     pub(crate) waiting: VecDeque<(Message, Vec<Bytes>)>,
 }
 
@@ -188,16 +186,16 @@ pub(crate) struct CProcess {
     /// The applied databases.
     pub(crate) databases: Databases,
     reads_pieces: bool,
-    /// A transaction of which some pieces are applied.
+    /// A chunked transaction that is partly applied.
     unfinished: Unfinished,
-    /// Inputs that are still to be handled.
+    /// The input queue.
     pub(crate) mail: VecDeque<CMail>,
     pub(crate) conns: BTreeMap<u64, Conn>,
     pub(crate) next_conn: u64,
     pub(crate) peers: BTreeMap<u64, CPeer>,
     pub(crate) attempts: u64,
     pub(crate) disk_busy: bool,
-    /// Time on its clock at which it gives up its leadership.
+    /// The local time at which it transfers leadership away.
     pub(crate) leads_until: Option<u64>,
     /// The databases of the snapshot that is being received.
     pub(crate) arriving: Option<Databases>,
@@ -238,7 +236,7 @@ impl CProcess {
         }
     }
 
-    /// Applies an entry's pages to its database, whose size is then the one in its first page.
+    /// Applies an entry's pages to its database, taking the new size from the header on page 1.
     pub(crate) fn apply(&mut self, entry: &LogEntry) -> Result<(), String> {
         self.unfinished.see_term(entry.term);
         if entry.kind != EntryKind::Command {
@@ -288,14 +286,14 @@ impl CProcess {
         Ok(())
     }
 
-    /// Returns whether the databases are as of one entry: no transaction is applied in part.
+    /// Returns whether no chunked transaction is partly applied.
     pub(crate) fn is_whole(&self) -> bool {
         self.unfinished.is_none()
     }
 }
 
-/// Returns the bytes of a snapshot, with some pages in a WAL part, as releases before 1.17 write
-/// them. Their old versions before it must not be used.
+/// Encodes a snapshot with some pages in a WAL, as C dqlite before 1.17 does. Their stale copies in the main file are
+/// filled with garbage, to catch readers that use them.
 pub(crate) fn encode_snapshot(databases: &Databases, rng: &mut Rng) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode_snapshot_head(&mut bytes, databases.len() as u64);

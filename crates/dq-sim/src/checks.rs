@@ -1,11 +1,11 @@
-//! Invariants that hold at every moment, with any leader and any fault.
+//! Safety invariants that must hold at all times, under any faults.
 //!
-//! - In a term there is at most one leader.
-//! - Nodes that know an entry to be committed know the same entry.
+//! - Election safety: there is at most one leader per term.
+//! - State machine safety: all nodes agree on each committed entry.
 //! - Nodes that have applied the same entries hold the same databases.
-//! - The applied index never goes back in the life of a process.
-//! - A snapshot holds the databases of its index, and so does a disk at each start, with its log.
-//! - A node's memory is within its bounds.
+//! - The applied index never decreases while a process runs.
+//! - A snapshot holds the databases as of its index, and so does a node's snapshot plus log after each restart.
+//! - A node's memory use stays within its limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,54 +21,54 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::c_node::CProcess;
 
-/// Most repetitions of an empty append to the same follower within [`CHATTER`]: heartbeats are rarer, and little else
-/// is repeated.
+/// How often a leader may resend the same empty append to a follower within [`CHATTER`]. Heartbeats are far rarer than
+/// this, so exceeding it indicates a busy loop.
 const REPEATS_MAX: u64 = 40;
-/// Microseconds.
+/// The window for counting duplicate appends, in microseconds.
 const CHATTER: u64 = 50_000;
 
-/// The observations so far.
+/// The invariant checker and everything that it has observed so far.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     leaders: BTreeMap<u64, usize>,
     /// Term and hash of every entry that any node knew to be committed.
     committed: BTreeMap<u64, (u64, u64)>,
-    /// All databases by the index applied.
+    /// A summary of all databases at each applied index.
     applied: BTreeMap<u64, Summary>,
-    /// Terms with a candidate, or found on a disk.
+    /// Terms that had a candidate or were found on a disk.
     stood: BTreeSet<u64>,
-    /// Per node: its term, and index and term of its last entry, when its configuration was checked.
+    /// Per node: its term and its last entry's index and term when its configuration was last checked.
     terms: BTreeMap<usize, [u64; 3]>,
-    /// The last empty appends of leaders to followers.
+    /// The latest empty append from each leader to each follower.
     chatter: BTreeMap<(usize, u64), Chatter>,
     /// Per node: the committed entries checked, and the last index applied.
     looked: BTreeMap<usize, (u64, u64)>,
-    /// The largest share of its bound that each use of memory has reached, in thousandths.
+    /// Peak use of each memory limit, in thousandths.
     pub(crate) reached: Vec<(&'static str, u64)>,
-    /// Comparisons of databases between nodes.
+    /// Number of database comparisons between nodes.
     pub(crate) compared: u64,
-    /// Committed transactions in several entries: begun, and ended.
+    /// Number of chunked transactions whose first chunk, and whose last chunk, was committed.
     pub(crate) in_pieces: [u64; 2],
 }
 
-/// The same empty append, from a leader to a follower.
+/// A run of identical empty appends from a leader to a follower.
 #[derive(Debug, Default)]
 struct Chatter {
     since: u64,
     last: u64,
-    /// The number of moments at which it was sent. Messages that waited for a disk leave all at once.
+    /// Number of distinct times at which it was sent. Messages that waited for the disk are all sent at once.
     moments: u64,
     said: [u64; 4],
 }
 
 impl Checks {
-    /// Begins a new life of a node, whose state is checked afresh.
+    /// Records a restart, after which the node's state is checked from scratch.
     pub(crate) fn started(&mut self, node: usize, term: u64) {
         self.looked.remove(&node);
         self.stood.insert(term);
     }
 
-    /// Takes note of a message: a candidate stands for its term.
+    /// Records the term of a vote request.
     pub(crate) fn sent(&mut self, message: &Message) {
         if let Message::RequestVote(vote) = message
             && !vote.pre_vote
@@ -77,12 +77,12 @@ impl Checks {
         }
     }
 
-    /// Takes note that a process outside the cluster claims this term: nodes without a leader may adopt it.
+    /// Records a term claimed by a process outside the cluster, which nodes without a leader may adopt.
     pub(crate) fn is_in_term(&mut self, term: u64) {
         self.stood.insert(term);
     }
 
-    /// Returns whether a leader repeats the same message to a follower without need.
+    /// Checks that a leader is not resending the same message to a follower in a busy loop.
     pub(crate) fn repeats(
         &mut self,
         node: usize,
@@ -115,7 +115,7 @@ impl Checks {
         }
     }
 
-    /// Checks that the term had a candidate, and that the configuration in effect is the last one of the log.
+    /// Checks that the term had a candidate, and that the active configuration is the latest one in the log.
     fn look_at_term(&mut self, node: usize, driver: &Driver) -> Result<(), String> {
         let term = driver.term();
         if matches!(driver.role(), RaftRole::Candidate | RaftRole::Leader) {
@@ -160,7 +160,7 @@ impl Checks {
             }
             let permille = |held: u64| (held * 1000).checked_div(bound).unwrap_or(0);
             match self.reached.get_mut(at) {
-                // Most amounts are nearly always zero or small, and dividing takes long.
+                // Skip the division in the common case, where this is not a new peak.
                 Some((_, most)) if held * 1000 <= bound.saturating_mul(*most) => {}
                 Some((_, most)) => *most = permille(held).max(*most),
                 None => self.reached.push((what, permille(held))),
@@ -190,7 +190,7 @@ impl Checks {
     pub(crate) fn c_look(&mut self, node: usize, process: &CProcess) -> Result<(), String> {
         let c = &process.node;
         if c.role == RaftRole::Leader {
-            // A sole voter asks no other node.
+            // A sole voter elects itself without sending vote requests.
             self.stood.insert(c.term);
             self.leads(node, c.term)?;
         }
@@ -221,7 +221,7 @@ impl Checks {
         }
     }
 
-    /// Checks that this node and the others know the same committed entries.
+    /// Checks that this node's committed entries match those of the other nodes.
     fn look_at_entries(
         &mut self,
         node: usize,
@@ -286,8 +286,8 @@ impl Checks {
             .map_err(|why| format!("has a wrong snapshot: {why}"))
     }
 
-    /// Checks that a start finds on its disk, in the snapshot and the log behind it, the databases that the node had
-    /// when it had applied `applied`. The node need not lead, or hear from a leader, for that.
+    /// Checks that after a restart, replaying the snapshot and log reproduces the databases that the node had at index
+    /// `applied`. This does not depend on there being a leader.
     pub(crate) fn look_at_disk(&self, machine: &Node, applied: u64) -> Result<(), String> {
         let driver = machine.driver();
         let begin = driver.applied_index();
@@ -358,7 +358,7 @@ fn content(entry: &LogEntry) -> u64 {
     hash.digest()
 }
 
-/// Checks that an entry has no page beyond the end of the database that it leads to: C dqlite followers would keep it.
+/// Checks that an entry has no page beyond the resulting end of the database, since C dqlite followers would keep it.
 fn ends_with_database(index: u64, bytes: &[u8]) -> Result<(), String> {
     let Ok(Command::Frames(frames)) = Command::decode(bytes) else {
         return Ok(());
@@ -374,7 +374,7 @@ fn ends_with_database(index: u64, bytes: &[u8]) -> Result<(), String> {
     }
 }
 
-/// Returns the databases that hold anything: empty ones come and go by being opened.
+/// Returns the non-empty databases. Empty ones are ignored, since merely opening a database creates one.
 fn filled<'a>(
     databases: impl Iterator<Item = (&'a Bytes, &'a Version)>,
 ) -> impl Iterator<Item = (&'a Bytes, &'a Version)> {

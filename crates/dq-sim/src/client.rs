@@ -1,7 +1,7 @@
-//! A simulated client: the wire protocol on one link, with waiting code as futures.
+//! A simulated client, which speaks the wire protocol on one link.
 //!
-//! Workloads are `async` functions, polled by the world whenever something happens to their client. Only the world
-//! wakes them, so there is no executor, and the waker does nothing.
+//! Workloads are `async` functions that the world polls whenever something happens to their client. Nothing else wakes
+//! them, so there is no executor and the waker is a no-op.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ pub(crate) enum Command {
 pub(crate) enum Incoming {
     Connected,
     Bytes(Bytes),
-    /// It broke, or could not be opened.
+    /// The link broke or could not be opened.
     Broken,
 }
 
@@ -69,26 +69,26 @@ pub(crate) struct Shared {
     pub(crate) ids: Vec<u64>,
     /// Nodes that have to be added before they start.
     pub(crate) outside: BTreeSet<u64>,
-    /// Members that a recovery has left out, and that are not back.
+    /// Members excluded by a recovery that have not returned yet.
     pub(crate) left_out: BTreeSet<u64>,
-    /// A member is to be removed and another one added.
+    /// A member must be removed and another one added.
     pub(crate) disordered: bool,
-    /// The clients' operations and answers, by database.
+    /// The clients' operation histories, by database.
     pub(crate) histories: BTreeMap<&'static str, History>,
     pub(crate) formed: bool,
     /// All nodes are voters again.
     pub(crate) restored: bool,
-    /// Everything has been read for the last checks.
+    /// The final reads are complete.
     pub(crate) verified: bool,
-    /// Operations answered since the faults ended, by client.
+    /// Operations completed since the faults ended, by client.
     pub(crate) answered: Vec<u64>,
     /// Clients that have finished.
     pub(crate) ended: usize,
-    /// Databases that clients know to be deleted.
+    /// Number of acknowledged database deletions.
     pub(crate) deleted: u64,
     /// See [`Plan::bursts`](crate::Plan::bursts).
     pub(crate) bursts: (u64, u64),
-    /// Requests and answers are printed.
+    /// Print requests and responses.
     pub(crate) verbose: bool,
 }
 
@@ -102,11 +102,11 @@ enum State {
 /// The client's side of its link.
 #[derive(Debug)]
 pub(crate) struct Port {
-    /// Microseconds.
+    /// The virtual time in microseconds.
     pub(crate) now: u64,
     /// Actions for the world.
     pub(crate) commands: Vec<Command>,
-    /// The end of the present wait: an earlier wake belongs to a wait that is over.
+    /// The deadline of the current wait. An earlier wakeup belongs to a previous wait.
     pub(crate) until: u64,
     rng: Rng,
     state: State,
@@ -146,9 +146,9 @@ impl Port {
 /// The result of a request that an INTERRUPT followed.
 #[derive(Debug, Default)]
 pub(crate) struct Exchange {
-    /// The rows that came.
+    /// The rows received.
     pub(crate) rows: Vec<Vec<Value>>,
-    /// The end of the request, unless its rows were cut short.
+    /// The request's final response, or `None` if its rows were cut short.
     pub(crate) end: Option<Result<Answer, Failure>>,
 }
 
@@ -160,9 +160,9 @@ pub(crate) struct Client {
     pub(crate) database: &'static str,
     pub(crate) port: Rc<RefCell<Port>>,
     pub(crate) shared: Rc<RefCell<Shared>>,
-    /// Longest time to wait for an answer.
+    /// The request timeout.
     pub(crate) patience: u64,
-    /// It keeps its link when the node closes its database.
+    /// Keep the link open when the node closes the database.
     pub(crate) loyal: bool,
 }
 
@@ -176,7 +176,7 @@ impl Client {
         self.phase() < Phase::Stopping
     }
 
-    /// Returns the time, microseconds.
+    /// Returns the virtual time in microseconds.
     pub(crate) fn now(&self) -> u64 {
         self.port.borrow().now
     }
@@ -192,17 +192,17 @@ impl Client {
         act(histories.entry(self.database).or_default())
     }
 
-    /// Returns a new moment of the history.
+    /// Advances the history's logical clock and returns its value.
     pub(crate) fn tick(&self) -> u64 {
         self.history(History::tick)
     }
 
-    /// Reports a contradiction.
+    /// Reports a consistency violation.
     pub(crate) fn wrong(&self, what: impl Into<String>) {
         self.history(|h| h.wrong(what.into()));
     }
 
-    /// Returns a new token, whose INSERT begins now.
+    /// Allocates a token and records the start of its INSERT.
     pub(crate) fn begin_token(&self) -> i64 {
         let token = self.history(History::unique);
         self.history(|h| h.token_began(token));
@@ -222,7 +222,7 @@ impl Client {
         }
     }
 
-    /// Counts an answered operation.
+    /// Counts a completed operation, for the liveness check.
     pub(crate) fn progress(&self) {
         self.shared.borrow_mut().answered[self.index] += 1;
     }
@@ -232,7 +232,7 @@ impl Client {
         self.wait(until, |_| None::<()>).await;
     }
 
-    /// Waits for a time around `mean`, and for the next burst if this one is over by then.
+    /// Sleeps for a random think time averaging `mean`, and then until the next burst if this one is over.
     pub(crate) async fn think(&self, mean: u64) {
         let micros = self.below(2 * mean) + 1;
         self.sleep(micros).await;
@@ -244,8 +244,8 @@ impl Client {
         }
     }
 
-    /// Waits after a conflict with other clients. In a burst of transactions most attempts conflict, so once the faults
-    /// are over the next attempt comes after the burst.
+    /// Backs off after a conflict. Most transactions conflict during a burst, so once the faults have ended, the
+    /// backoff is long enough to outlast it.
     pub(crate) async fn wait_for_turn(&self, mean: u64) {
         if self.phase() <= Phase::Chaos {
             return self.think(mean).await;
@@ -254,7 +254,7 @@ impl Client {
         self.sleep(micros).await;
     }
 
-    /// Waits until `look` returns a value, or the time has come.
+    /// Waits until the closure returns a value or the deadline passes.
     async fn wait<T>(&self, until: u64, mut look: impl FnMut(&mut Port) -> Option<T>) -> Option<T> {
         {
             let port = &mut *self.port.borrow_mut();
@@ -296,7 +296,7 @@ impl Client {
         self.send(PROTOCOL_V1.to_le_bytes().to_vec()).is_ok()
     }
 
-    /// Sends a request and waits for its answer. The link is closed if none comes.
+    /// Sends a request and waits for its response. Closes the link on a timeout.
     pub(crate) async fn call(&self, request: &Request<'_>) -> Result<Answer, Failure> {
         self.trace(|| {
             let text = match request {
@@ -312,7 +312,7 @@ impl Client {
         answer
     }
 
-    /// Writes a line of the trace, if it is printed.
+    /// Prints a trace line in verbose mode.
     pub(crate) fn trace(&self, line: impl FnOnce() -> String) {
         if self.shared.borrow().verbose {
             let now = self.now() as f64 / 1e6;
@@ -332,7 +332,7 @@ impl Client {
         answer
     }
 
-    /// Sends whole requests, without waiting for the answers to earlier ones.
+    /// Sends encoded requests without waiting for earlier responses.
     pub(crate) fn send(&self, bytes: Vec<u8>) -> Result<(), Failure> {
         let port = &mut *self.port.borrow_mut();
         if port.state != State::Up {
@@ -342,8 +342,7 @@ impl Client {
         Ok(())
     }
 
-    /// Waits for the next answer on the link: answers come in the order of the requests. If none comes, the link is
-    /// closed.
+    /// Waits for the next response, in request order. Closes the link on a timeout.
     pub(crate) async fn next_answer(&self) -> Result<Answer, Failure> {
         let until = self.now() + self.patience;
         let mut rows = Vec::new();
@@ -360,8 +359,7 @@ impl Client {
         }
     }
 
-    /// Sends a request, and an INTERRUPT at once or after so many messages of rows, and waits for the EMPTY that ends
-    /// the exchange.
+    /// Sends a request, then an INTERRUPT once `after` ROWS messages have arrived, and waits for the final EMPTY.
     pub(crate) async fn interrupted(
         &self,
         request: &Request<'_>,
@@ -374,7 +372,7 @@ impl Client {
         let ended = loop {
             if !interrupted && (messages >= after || exchange.end.is_some()) {
                 interrupted = true;
-                // On a broken link, the wait ends with the bytes that have come.
+                // If the link is broken, the wait below ends with whatever has been received.
                 let _ = self.send(encoded(&Request::Interrupt { db: 0 }));
             }
             let piece = self.wait(until, |port| match take_piece(&mut port.buffer) {

@@ -1,9 +1,8 @@
-//! A node's directory holds the files that the node needs, and no others.
+//! Checks that a node's data directory contains exactly the files that it needs.
 //!
-//! Checked when a node has started, and whenever its disk is idle and all work is reported: closed
-//! segments are contiguous and begin with the oldest entry that a follower can ask for; there are
-//! as many open ones as the writer keeps ready, the last two snapshots, and the temporary files of
-//! snapshots that are being received or written.
+//! This runs after each start, and whenever the disk is idle with all results reported. Closed segments must be
+//! contiguous and start at the oldest entry that a follower can request. Apart from them, the directory may hold only
+//! the writer's open segments, the last two snapshots, and temporary files of snapshots being received or written.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +14,11 @@ use dq_wire::disk::names::{FileName, SnapshotName, is_temporary};
 /// Snapshots that are kept.
 const SNAPSHOTS: usize = 2;
 
-/// Open segments: the one in use and the prepared ones. A segment that was opened and not used goes
-/// back to them.
+/// The open segment in use plus the preallocated ones. A segment that was opened but not used returns to that pool.
 const OPEN_SEGMENTS: usize = 3;
 
-/// Compares a directory with the node's needs: entries of its log, and the temporary files of these
-/// snapshots. One segment may be needed only for the term of its last entry.
+/// Checks a directory against the node's log and the expected `temporary` snapshots. One segment may be needed only for
+/// the term of its last entry.
 pub(crate) fn check(
     disk: &SimDisk,
     driver: &Driver,

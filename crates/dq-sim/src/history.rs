@@ -1,7 +1,7 @@
-//! The clients' operations and answers, and the check that one database could have given them.
+//! Records the clients' operations, and checks that a single database could have produced their results.
 //!
-//! Every event has a moment of its own, so "before" is never in doubt. An operation without an
-//! answer may have happened at any moment after it began, or not at all.
+//! Every event gets a unique logical timestamp, so events are totally ordered. An operation without a response may have
+//! taken effect at any time after it began, or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +11,15 @@ use crate::registers::{self, RegisterOp};
 /// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// Unknown, or still under way.
+    /// Unknown, or still in flight.
     Unknown,
     Done,
-    /// Certainly not done.
+    /// Definitely had no effect.
     Never,
 }
 
 impl Fate {
-    /// Returns the outcome of a write with this answer.
+    /// Returns the outcome of a write with this response.
     pub(crate) fn of<T>(answer: &Result<T, Failure>) -> Fate {
         match answer {
             Ok(_) => Fate::Done,
@@ -44,7 +44,7 @@ struct ListRead {
     values: Vec<i64>,
 }
 
-/// All operations of clients, with their answers.
+/// The history of all client operations on one database.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     moment: u64,
@@ -59,19 +59,19 @@ pub(crate) struct History {
     appends: BTreeMap<i64, BTreeMap<i64, Token>>,
     reads: BTreeMap<i64, Vec<ListRead>>,
     registers: BTreeMap<i64, Vec<RegisterOp>>,
-    /// Contradictions that were found at once.
+    /// Violations detected while recording.
     wrong: Vec<String>,
     next: i64,
 }
 
 impl History {
-    /// Returns a moment later than all others.
+    /// Advances the logical clock and returns its value.
     pub(crate) fn tick(&mut self) -> u64 {
         self.moment += 1;
         self.moment
     }
 
-    /// Returns the count of moments.
+    /// Returns the number of recorded events.
     pub(crate) fn moments(&self) -> u64 {
         self.moment
     }
@@ -82,7 +82,7 @@ impl History {
         self.next
     }
 
-    /// Reports a contradiction.
+    /// Reports a consistency violation.
     pub(crate) fn wrong(&mut self, what: String) {
         self.wrong.push(what);
     }
@@ -93,20 +93,20 @@ impl History {
         Token { began, ended, fate }
     }
 
-    /// Takes note of the beginning of a token's INSERT.
+    /// Records the start of a token's INSERT.
     pub(crate) fn token_began(&mut self, token: i64) {
         let write = self.begin_write();
         self.tokens.insert(token, write);
     }
 
-    /// Takes note of its outcome.
+    /// Records the outcome of a token's INSERT.
     pub(crate) fn token_ended(&mut self, token: i64, fate: Fate) {
         let ended = self.tick();
         let write = self.tokens.get_mut(&token).expect("it has begun");
         (write.fate, write.ended) = (fate, ended);
     }
 
-    /// Takes note of a read of all tokens that began at `began` and ends now.
+    /// Checks a read of all tokens that started at `began` and ends now.
     pub(crate) fn tokens_read(&mut self, began: u64, found: &[i64]) {
         let mut set = BTreeSet::new();
         let wrong = &mut self.wrong;
@@ -134,8 +134,7 @@ impl History {
         }
     }
 
-    /// Takes note of the answer to an INSERT into a table of unique keys: the key was there, or it
-    /// is now.
+    /// Records the result of inserting a unique key: either it already existed, or it exists now.
     pub(crate) fn key_answered(&mut self, key: i64, was_there: bool) {
         if was_there {
             self.keys_told.insert(key);
@@ -144,19 +143,19 @@ impl History {
         }
     }
 
-    /// Takes note of the keys at the end.
+    /// Records the keys found by the final read.
     pub(crate) fn keys_read(&mut self, found: BTreeSet<i64>) {
         self.keys_found = Some(found);
     }
 
-    /// Takes note of the beginning of an append to a list. Returns its token.
+    /// Records the start of an append to a list, and returns its token.
     pub(crate) fn append_began(&mut self, list: i64) -> i64 {
         let (token, write) = (self.unique(), self.begin_write());
         self.appends.entry(list).or_default().insert(token, write);
         token
     }
 
-    /// Takes note of its outcome.
+    /// Records the outcome of an append.
     pub(crate) fn append_ended(&mut self, list: i64, token: i64, fate: Fate) {
         let ended = self.tick();
         let appends = self.appends.entry(list).or_default();
@@ -164,7 +163,7 @@ impl History {
         (write.fate, write.ended) = (fate, ended);
     }
 
-    /// Takes note of a read of a list that began at `began` and ends now.
+    /// Records a read of a list that started at `began` and ends now.
     pub(crate) fn list_read(&mut self, list: i64, began: u64, values: Vec<i64>) {
         let ended = self.tick();
         self.reads.entry(list).or_default().push(ListRead {
@@ -174,20 +173,19 @@ impl History {
         });
     }
 
-    /// Takes note of the beginning of a register operation. Returns its position among those of the
-    /// register.
+    /// Records the start of a register operation, and returns its index in the register's history.
     pub(crate) fn register_began(&mut self, key: i64, op: RegisterOp) -> usize {
         let ops = self.registers.entry(key).or_default();
         ops.push(op);
         ops.len() - 1
     }
 
-    /// Takes note of its end, or that its outcome will stay unknown.
+    /// Records the result of a register operation, which may be unknown.
     pub(crate) fn register_ended(&mut self, key: i64, place: usize, op: RegisterOp) {
         self.registers.entry(key).or_default()[place] = op;
     }
 
-    /// Returns all contradictions.
+    /// Returns all consistency violations.
     pub(crate) fn check(&self) -> Vec<String> {
         let mut wrong = self.wrong.clone();
         if let Some(found) = &self.keys_found {
@@ -211,8 +209,8 @@ impl History {
         wrong
     }
 
-    /// Checks the reads of an append-only list. Each shows the list's whole history, so they have
-    /// to be prefixes of each other, in the order of time.
+    /// Checks the reads of an append-only list. Each read shows the list's whole history, so earlier reads must be
+    /// prefixes of later ones.
     fn check_list(&self, list: i64, reads: &[ListRead]) -> Result<(), String> {
         let mut by_length: Vec<&ListRead> = reads.iter().collect();
         by_length.sort_by_key(|read| read.values.len());
@@ -254,8 +252,8 @@ impl History {
                     return Err(format!("{token} was refused and is there"));
                 }
             }
-            // Every token that is read was begun before the read, and tokens stand in the order of
-            // non-overlapping appends.
+            // Each token's append must have started before the read ended, and non-overlapping appends must appear in
+            // real-time order.
             let mut latest_begin = 0;
             for token in &read.values {
                 let Some(append) = appends.get(token) else {

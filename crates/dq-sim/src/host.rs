@@ -1,8 +1,8 @@
-//! A node's directory without threads, for the simulator and the fuzzers. The work is that of the event loop's threads:
-//! [`storage`] and [`receiver`].
+//! A single-threaded storage layer for a node, used by the simulator and the fuzzers. It runs the same code as the
+//! server's I/O threads: [`storage`] and [`receiver`].
 //!
-//! [`Host::carry_out`] takes each output of a node, and returns what is left to its caller: the connections, and the
-//! time at which work is done and reported.
+//! [`Host::carry_out`] handles the storage side of each node output. The caller remains responsible for connections,
+//! and decides when writes happen and are reported.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub use dq_server::internals::storage::DiskWork;
 use dq_server::internals::storage::{self, Log};
 use dq_vfs::{Version, Vfs};
 
-/// Returns the options of a start with segments of this size.
+/// Returns recovery options with this segment size.
 pub fn recover_options(segment_size: u64) -> RecoverOptions {
     RecoverOptions {
         writer: WriterOptions {
@@ -31,14 +31,14 @@ pub fn recover_options(segment_size: u64) -> RecoverOptions {
     }
 }
 
-/// What is left of an output.
+/// What the caller still has to do for an output.
 pub enum Left {
     /// Work for [`Host::write`], in order.
     Write(DiskWork),
-    /// Inputs for the node, in order: the results of work that is done.
+    /// Results of completed work, to feed to the node in order.
     Report(Vec<Input<'static>>),
-    /// The output itself: it is for a connection, a worker or the program. [`Output::Snapshot`] is for
-    /// [`Host::write_snapshot`], [`Output::StoreLease`] for [`storage::store_lease`].
+    /// An output for a connection, a worker or the application. Pass [`Output::Snapshot`] to [`Host::write_snapshot`],
+    /// and [`Output::StoreLease`] to [`storage::store_lease`].
     Output(Output),
 }
 
@@ -51,7 +51,7 @@ struct Arriving {
     chunks: Vec<Bytes>,
 }
 
-/// The directory of a running node.
+/// The storage of a running node.
 pub struct Host {
     pub log: Log<SimDisk>,
     reader: LogReader<SimDisk>,
@@ -59,7 +59,7 @@ pub struct Host {
     dir: DataDir<SimDisk>,
     vfs: Arc<Vfs>,
     compression: Compression,
-    /// By connection.
+    /// Snapshots being received, by connection.
     arriving: BTreeMap<u64, Arriving>,
 }
 
@@ -119,14 +119,15 @@ impl Host {
         self.arriving.remove(&conn);
     }
 
-    /// Does disk work, all of it in one go. Returns its reports.
+    /// Performs a batch of disk work, and returns the inputs that report its completion.
     pub fn write(&mut self, work: Vec<DiskWork>) -> Result<Vec<Input<'static>>, DiskError> {
         let mut inputs = Vec::new();
         self.log.write(work, |input| inputs.push(input))?;
         Ok(inputs)
     }
 
-    /// Writes a snapshot under temporary names. Returns the work that publishes it, or the report of its failure.
+    /// Writes a snapshot under temporary names. Returns the work that publishes it, or the input that reports the
+    /// failure.
     pub fn write_snapshot(
         &self,
         meta: Box<SnapshotMeta>,

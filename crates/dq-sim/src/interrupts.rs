@@ -1,8 +1,8 @@
-//! A client that interrupts its own requests, during their execution or before it.
+//! A workload that interrupts its own requests, before or during their execution.
 //!
-//! Whether an INTERRUPT cuts a request short or not, one EMPTY ends the exchange and comes last,
-//! and a request that writes has its own answer before that. Later reads on the connection are not
-//! older than rows that were cut short, and show all writes of a text or a transaction.
+//! Whether or not INTERRUPT cuts a request short, the exchange must end with exactly one EMPTY, and a write must get
+//! its own response before that. Later reads on the connection must be at least as recent as the interrupted rows, and
+//! must see all writes of a script or transaction.
 
 use dq_wire::Request;
 
@@ -14,7 +14,7 @@ use crate::workload::{INSERT_TOKEN, integers, judge, query_list, read_list};
 const LONG: &str = "WITH RECURSIVE times(n) AS (VALUES(1) UNION ALL SELECT n + 1 FROM times \
      WHERE n < 120) SELECT v, zeroblob(1500) FROM times, lists WHERE k = ? ORDER BY n";
 
-/// A write with too many rows to be kept until it is committed.
+/// A write that returns too much data to buffer until it commits.
 const RETURNING: &str =
     "INSERT INTO tokens(t) VALUES(?), (?), (?), (?) RETURNING t, zeroblob(300000)";
 
@@ -57,7 +57,7 @@ async fn ask(
     client.interrupted(&request, after as usize).await
 }
 
-/// Returns the end of a request that writes, which has to have an answer of its own.
+/// Returns the response to a write, which an INTERRUPT must not replace.
 fn end_of(client: &Client, exchange: &Exchange) -> Result<Answer, Failure> {
     exchange.end.clone().unwrap_or_else(|| {
         client.wrong("an INTERRUPT took the place of a write's answer");
@@ -65,7 +65,7 @@ fn end_of(client: &Client, exchange: &Exchange) -> Result<Answer, Failure> {
     })
 }
 
-/// Runs a text of several statements.
+/// Interrupts a script of several statements.
 async fn text(client: &Client) -> Result<(), Failure> {
     let tokens = [(); 2].map(|()| client.begin_token());
     let sql = "INSERT INTO tokens(t) VALUES(?); INSERT INTO tokens(t) VALUES(?); \
@@ -76,7 +76,7 @@ async fn text(client: &Client) -> Result<(), Failure> {
     if let Err(Failure::Refused(1, _)) = &end {
         client.wrong("an interrupted text does not see its own writes");
     }
-    // The first of several statements may have been done when a later one is refused as busy.
+    // An earlier statement may have committed before a later one fails with BUSY.
     let fate = match &end {
         Ok(_) => Fate::Done,
         Err(Failure::Refused(10250 | 12, _)) => Fate::Never,
@@ -100,7 +100,7 @@ async fn sees(client: &Client, tokens: &[i64]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reads rows, then fewer of the same.
+/// Interrupts a long read of a list, then reads the list again.
 async fn rows(client: &Client) -> Result<(), Failure> {
     let list = client.below(3) as i64;
     long_read(client, list).await?;
@@ -144,7 +144,7 @@ async fn returning(client: &Client) -> Result<(), Failure> {
     sees(client, &tokens).await
 }
 
-/// Cuts rows short in a transaction, whose writes stay, as does the transaction.
+/// Interrupts a query inside a transaction, which must stay open and keep its writes.
 async fn in_transaction(client: &Client) -> Result<(), Failure> {
     let token = client.begin_token();
     if let Err(failure) = within(client, token).await {
@@ -167,8 +167,8 @@ async fn within(client: &Client, token: i64) -> Result<(), Failure> {
     sees(client, &[token]).await
 }
 
-/// Reads uncommitted data in a transaction. No answer may show it before it is committed, and later
-/// reads have to see it.
+/// Interrupts a read in an explicit transaction. No response may reveal data before it is committed, and later reads
+/// must see whatever this one saw.
 async fn in_reading(client: &Client) -> Result<(), Failure> {
     let list = client.below(3) as i64;
     client.exec("BEGIN", &[]).await?;

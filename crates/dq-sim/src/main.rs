@@ -1,4 +1,5 @@
-//! Runs seeds, prints the failed ones and a summary, and exits with 1 if any failed.
+//! The simulator's command line. Runs seeds, prints the failures and a summary, and exits with status 1 if any seed
+//! failed.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -13,7 +14,7 @@ use total::Total;
 
 mod total;
 
-/// Simulates clusters, one per seed.
+/// Deterministic cluster simulator. Runs one simulation per seed.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// Number of seeds to run.
@@ -22,35 +23,36 @@ struct Arguments {
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// Print everything that happens.
+    /// Print a trace of every event.
     #[arg(long)]
     verbose: bool,
-    /// Begin with a new seed: the time.
+    /// Derive the first seed from the current time.
     #[arg(long)]
     fresh: bool,
-    /// Number of processes that share the seeds.
+    /// Number of processes to run in parallel.
     #[arg(long, default_value_t = 1)]
     jobs: u64,
-    /// Begin no seed after so many seconds; with `--people`, for each mistake.
+    /// Stop starting new seeds after this many seconds. With `--people`, the limit is per scenario.
     #[arg(long)]
     seconds: Option<u64>,
-    /// Run only one of so many seeds.
+    /// Run only every Nth seed.
     #[arg(long, default_value_t = 1, hide = true)]
     stride: usize,
-    /// Print counts for the process that started this one.
+    /// Print raw counters for the parent process.
     #[arg(long, hide = true)]
     part: bool,
-    /// Write the hash of each seed's run to this file: two builds with the same behaviour write the same.
+    /// Write each seed's trace hash to this file. Two builds that behave identically write the same hashes.
     #[arg(long)]
     hashes: Option<PathBuf>,
-    /// Run every seed twice and compare the runs.
+    /// Run every seed twice to check determinism.
     #[arg(long)]
     twice: bool,
-    /// Let operators repeat this mistake, or each in turn ("all"): LostDirectory, OldDirectory, ExchangedDirectories,
-    /// SameIdTwice, OtherCluster, OtherOptions, LongAbsence, SameAddress, FirstAlone, LeftOut.
+    /// Inject this operator error repeatedly, or "all" for each in turn. Names include LostDirectory, OldDirectory,
+    /// ExchangedDirectories, SameIdTwice, OtherCluster, OtherOptions, LongAbsence, SameAddress, FirstAlone and LeftOut.
     #[arg(long, conflicts_with_all = ["hashes", "jobs", "twice", "proofs"])]
     people: Option<String>,
-    /// Confirmation of leaders only: drivers without databases, thousands of short runs a second.
+    /// Test only read confirmation (read index and leases), on Raft drivers without databases. Runs thousands of seeds
+    /// per second.
     #[arg(long)]
     proofs: bool,
 }
@@ -110,7 +112,7 @@ fn passes() -> bool {
     total.get("failures") == 0 && total.get("seeds") > 0
 }
 
-/// Runs seeds that test only the confirmation of leaders.
+/// Runs seeds that test only read confirmation.
 fn prove(arguments: &Arguments, began: Instant) -> bool {
     for seed in arguments.seeds().take_while(|_| arguments.verbose) {
         let outcome = proofs::run(seed, |rng| {
@@ -133,7 +135,7 @@ fn prove(arguments: &Arguments, began: Instant) -> bool {
     failed.is_empty() && reached.get("reads") > 0
 }
 
-/// Runs the seeds with an operator's mistake, and names those that fail.
+/// Runs the seeds with an operator error, and lists those that fail.
 fn make_mistakes(name: &str, arguments: &Arguments) -> bool {
     let (mut failed, mut made) = (0, 0);
     for mistake in dq_sim::PEOPLE {
@@ -185,7 +187,7 @@ fn run_seeds(arguments: &Arguments, began: Instant) -> Total {
     total
 }
 
-/// Runs the seeds in several processes: SQLite has one generator of random numbers in each.
+/// Runs the seeds in several processes. Threads would not work, because SQLite's PRNG is process-wide.
 fn run_jobs(arguments: &Arguments) -> Total {
     let mut children = Vec::new();
     for job in 0..arguments.jobs {
@@ -217,7 +219,7 @@ fn run_jobs(arguments: &Arguments) -> Total {
     total
 }
 
-/// Prints why a seed has failed, and the command that repeats it.
+/// Prints why a seed failed, and the command that reproduces it.
 fn print_failure(options: &str, seed: u64, failures: &[String]) {
     println!("seed {seed} failed at commit {}:", commit());
     for why in failures {
@@ -226,7 +228,7 @@ fn print_failure(options: &str, seed: u64, failures: &[String]) {
     println!("  repeat it: dq-sim {options}--first {seed} --seeds 1 --verbose");
 }
 
-/// Returns the running commit, for reports: from the environment, or from git.
+/// Returns the current commit for failure reports, from the environment or from git.
 fn commit() -> String {
     if let Ok(commit) = std::env::var("DQ_SIM_COMMIT") {
         return commit;
@@ -242,7 +244,7 @@ fn commit() -> String {
     }
 }
 
-/// Returns the processor time of this thread, microseconds: other programs do not count.
+/// Returns this thread's CPU time in microseconds, which is unaffected by other load on the machine.
 fn processor_micros() -> u64 {
     let time = nix::time::clock_gettime(nix::time::ClockId::CLOCK_THREAD_CPUTIME_ID);
     let micros = time.map_or(0, |time| time.tv_sec() * 1_000_000 + time.tv_nsec() / 1000);

@@ -1,4 +1,4 @@
-//! The client that forms the cluster, changes its membership, and reads everything at the end.
+//! The admin client, which forms the cluster, changes its membership, and performs the final reads.
 
 use dq_wire::{Request, Role};
 
@@ -6,16 +6,16 @@ use crate::client::{Answer, Client, Phase};
 use crate::plan::MS;
 use crate::workload::{SCHEMA, SECOND, read_all};
 
-/// The changes of the membership while faults happen.
+/// How the membership changes during the fault phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shape {
     /// All nodes vote.
     Voters,
     /// Only the first node votes, the others are standbys.
     OneVoter,
-    /// Roles change all the time, by valid and invalid requests.
+    /// Roles change constantly, through both valid and invalid requests.
     Churning,
-    /// It shrinks to one voter and grows again.
+    /// The cluster shrinks to one voter and grows again.
     Alone,
     /// The leader assigns the roles.
     Managed,
@@ -54,7 +54,7 @@ pub(crate) async fn admin(client: Client, shape: Shape, think: u64) {
     client.shared.borrow_mut().verified = true;
 }
 
-/// Writes more log than a leader sends in one message, and leaves a small database.
+/// Writes more log than fits in one append message, while keeping the database small.
 pub(crate) async fn write_early_log(client: &Client) {
     const WRITE: &str = "CREATE TABLE IF NOT EXISTS ballast (id INTEGER PRIMARY KEY, data); \
                          REPLACE INTO ballast VALUES (1, randomblob(200000))";
@@ -69,8 +69,8 @@ pub(crate) async fn write_early_log(client: &Client) {
     ballast.close();
 }
 
-/// Creates the tables: with one text, or, if its statements together take longer than a client
-/// waits, one after the other, so that each attempt leaves less for the next.
+/// Creates the tables with one script. If that fails, for example by timing out, it falls back to one statement at a
+/// time so that each attempt makes progress.
 async fn make_tables(client: &Client) {
     let mut left: Vec<&str> = vec![SCHEMA];
     while let Some(sql) = left.first()
@@ -108,7 +108,7 @@ async fn disturb(client: &Client) {
     }
 }
 
-/// Takes the vote from all nodes but one, the leader's own included, and gives it back.
+/// Demotes all voters but one, possibly including the leader, and then promotes them again.
 async fn shrink(client: &Client) {
     let count = client.shared.borrow().addresses.len() as u64;
     let kept = client.below(count) + 1;
@@ -164,8 +164,8 @@ async fn restore(client: &Client, shape: Shape) {
         let role = |id: u64| members.iter().find(|m| m.0 == id).map(|m| m.1);
         let voters = members.iter().filter(|member| member.1 == Role::Voter);
         let voters = voters.count();
-        // Only a member that was added explicitly may start with an empty directory: then its
-        // predecessor is certainly removed.
+        // A member may start with an empty directory only after it was added explicitly, which guarantees that its
+        // predecessor was removed.
         let former = members.iter().map(|member| member.0);
         let mut former = former.filter(|id| !ids.contains(id) || is_outside(id));
         let mut places = ids.iter().enumerate();

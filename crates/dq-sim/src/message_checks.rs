@@ -1,10 +1,10 @@
-//! Checks messages between nodes against their disks and their knowledge.
+//! Checks each outgoing Raft message against the sender's durable state.
 //!
-//! A message may leave only if its content survives a power cut right after it: its term, a vote, entries that it
-//! acknowledges. An append commits no further than it reaches. One to a node of C dqlite, which acknowledges entries that
-//! the leader has not verified, reaches the first entry of the leader's term.
+//! A message may be sent only if what it claims would survive an immediate power cut: its term, a vote, or acknowledged
+//! entries. An append's commit index must not exceed its last entry. An append to C dqlite, which acknowledges entries
+//! that the leader has not verified, must reach the first entry of the leader's term.
 //!
-//! Claims are remembered across the lives of a node: each start compares the disk with them.
+//! Claims are remembered across restarts, and checked against the disk at each start.
 
 use dq_raft::{AppendEntriesResult, Driver, Message};
 
@@ -12,13 +12,13 @@ use dq_raft::{AppendEntriesResult, Driver, Message};
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct OnDisk {
     pub(crate) term: u64,
-    /// The vote in it; 0 for none.
+    /// The vote in that term, or 0 for none.
     pub(crate) vote: u64,
-    /// The last entry, or the snapshot's, that no outstanding work removes or replaces.
+    /// The last entry or snapshot index that no pending write removes or replaces.
     pub(crate) certain: u64,
 }
 
-/// The claims of a node in all its lives.
+/// Everything that a node has claimed, across restarts.
 #[derive(Debug, Default)]
 pub(crate) struct Said {
     term: u64,
@@ -26,7 +26,8 @@ pub(crate) struct Said {
     vote: Option<(u64, u64)>,
     /// The last entry that it acknowledged, and that entry's term.
     stored: Option<(u64, u64)>,
-    /// The last entry that it has applied: a leader acknowledges its own entries to no other node.
+    /// The last entry that it applied. Tracked separately because a leader sends no acknowledgements for its own
+    /// entries.
     applied: u64,
 }
 
@@ -44,7 +45,7 @@ fn claimed_term(message: &Message) -> u64 {
 }
 
 impl Said {
-    /// Checks a message that leaves, to this node, which may run C dqlite.
+    /// Checks an outgoing message to node `to`, which may run C dqlite.
     pub(crate) fn sends(
         &mut self,
         (to, runs_c): (u64, bool),
@@ -85,14 +86,13 @@ impl Said {
                 let stored = if term == driver.term() {
                     disk.certain
                 } else {
-                    // Its leader has been deposed, and the entry may have been replaced meanwhile: the answer was only
-                    // on its way for long.
+                    // A delayed response to a deposed leader. The entry may have been replaced since.
                     stored_in(term)
                 };
                 if *last_index > stored {
                     return Err(format!("acknowledges {last_index}, its disk has {stored}"));
                 }
-                // An answer to an earlier leader may leave when the next one has already replaced the entry.
+                // A response to an earlier leader may be sent after the next leader has replaced the entry.
                 if let Some(term) = driver.term_at(*last_index)
                     && term <= *answered
                     && self.stored.is_none_or(|(index, _)| index <= *last_index)
@@ -114,7 +114,7 @@ impl Said {
         Ok(())
     }
 
-    /// Updates the claims after a step: entries that a leader has cut off need not be there any more.
+    /// Updates the claims after a step. Entries truncated by a leader no longer need to be on disk.
     pub(crate) fn stepped(&mut self, driver: &Driver) {
         if self.lacks(driver).is_some() {
             self.stored = None;
@@ -138,7 +138,7 @@ impl Said {
         self.stored.map_or(0, |(index, _)| index).max(self.applied)
     }
 
-    /// Allows the entries from this one on to be lost: every other node has them.
+    /// Permits losing the entries from this index on, because every other node has them.
     pub(crate) fn excuse(&mut self, from: u64) {
         self.stored = self.stored.filter(|(index, _)| *index < from);
         self.applied = self.applied.min(from - 1);

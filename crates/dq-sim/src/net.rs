@@ -1,8 +1,7 @@
-//! The network: links between nodes and from clients, each a pair of byte streams.
+//! The simulated network: links between nodes and from clients, each a pair of byte streams.
 //!
-//! A link delivers bytes in order and later, or breaks, as TCP does. Bytes that are sent into a cut
-//! wait until the cut ends or the link breaks. Links do not wait for each other, so messages on
-//! different links overtake each other.
+//! Like TCP, a link delivers bytes in order after a delay, or breaks. Bytes sent across a partition wait until it heals
+//! or the link breaks. Links are independent, so messages on different links can be reordered.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,15 +17,15 @@ pub(crate) enum End {
     /// A connection that a node has accepted, or is about to.
     Accepted {
         node: usize,
-        /// The life of the node.
+        /// The node's incarnation.
         life: u64,
-        /// The connection's id there; 0 before it has arrived.
+        /// The node's ID for the connection, or 0 before it has been accepted.
         conn: u64,
     },
-    /// A stream that a node has opened to send raft messages to a peer.
+    /// A stream that a node has opened to send Raft messages to a peer.
     Outbound {
         node: usize,
-        /// The life of the node.
+        /// The node's incarnation.
         life: u64,
         peer: u64,
     },
@@ -34,10 +33,10 @@ pub(crate) enum End {
     Gone,
 }
 
-/// A place in the network: nodes first, then clients.
+/// The index of a host in the network: nodes first, then clients.
 pub(crate) type Site = usize;
 
-/// An element on a link.
+/// Something in flight on a link.
 #[derive(Debug, Clone)]
 pub(crate) enum Item {
     /// The link is being opened.
@@ -49,7 +48,7 @@ pub(crate) enum Item {
 
 #[derive(Debug, Default)]
 pub(crate) struct Lane {
-    /// Elements under way, with their earliest arrival.
+    /// Items in flight, with their earliest arrival times.
     pub(crate) items: VecDeque<(u64, Item)>,
     /// The receiver does not read.
     pub(crate) paused: bool,
@@ -62,7 +61,7 @@ pub(crate) struct Lane {
 pub(crate) struct Link {
     /// The end that opened the link, and the one that accepted it.
     pub(crate) ends: [End; 2],
-    /// Their places.
+    /// The hosts of the two ends.
     pub(crate) sites: [Site; 2],
     pub(crate) lanes: [Lane; 2],
 }
@@ -71,7 +70,7 @@ pub(crate) struct Link {
 #[derive(Debug, Default)]
 pub(crate) struct Links {
     all: Vec<Option<Box<Link>>>,
-    /// Closed links, whose memory is used again.
+    /// Closed links, kept to reuse their allocations.
     #[expect(clippy::vec_box, reason = "they move between the two")]
     spare: Vec<Box<Link>>,
 }
@@ -116,7 +115,7 @@ impl Links {
     }
 }
 
-/// All links, and the cuts between sites.
+/// All links and network partitions.
 #[derive(Debug, Default)]
 pub(crate) struct Net {
     pub(crate) links: Links,
@@ -130,7 +129,7 @@ impl Net {
         !self.cuts.values().any(|cut| cut.contains(&(from, to)))
     }
 
-    /// Cuts these ways; returns the id of the cut.
+    /// Blocks these directed routes, and returns an ID for healing the partition.
     pub(crate) fn cut(&mut self, ways: BTreeSet<(Site, Site)>) -> u64 {
         self.next_cut += 1;
         self.cuts.insert(self.next_cut, ways);

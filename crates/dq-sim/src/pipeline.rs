@@ -1,11 +1,11 @@
-//! A client that sends requests of every kind behind each other, without waiting for answers.
+//! A workload that pipelines all kinds of requests without waiting for responses.
 //!
-//! The node reads the next request on a connection while it still handles the consequences of the last one: a
-//! membership request may arrive while entries are being applied. So each batch mixes writes and reads, whose answers
-//! go into the history, with requests that change nothing: membership requests for nodes that do not exist, questions
-//! about the cluster, prepared statements.
+//! A node reads a connection's next request while still processing the effects of the previous one, so a membership
+//! request may arrive while entries are being applied. Each batch therefore mixes reads and writes, which are recorded
+//! in the history, with no-op requests such as membership changes for nonexistent nodes, cluster queries and statement
+//! management.
 //!
-//! Answers are matched with requests by their order. A read sees the writes before it in its batch.
+//! Responses are matched to requests by order. A read must see the earlier writes of its batch.
 
 use dq_wire::Request;
 
@@ -14,7 +14,7 @@ use crate::history::Fate;
 use crate::registers::{Ask, RegisterOp};
 use crate::workload::{self, INSERT_TOKEN, integers, judge, list_tokens, read_list};
 
-/// Most requests of a batch, not counting those that belong together.
+/// Maximum number of operations in a batch. An operation may take several requests.
 const BATCH_MAX: u64 = 6;
 
 /// The id of a node that does not exist.
@@ -25,7 +25,7 @@ const UNKNOWN_NODE: u64 = 999;
 enum Op {
     Token(i64),
     Append(i64, i64),
-    /// Read of a list, which began at this moment.
+    /// A read of a list, with its start timestamp.
     ReadList(i64, u64),
     /// Operation on a register, and its position in the history.
     Register(i64, usize, RegisterOp),
@@ -35,25 +35,25 @@ enum Op {
     /// INSERT of a token after BEGIN.
     Within(i64),
     Commit,
-    /// A request that changes nothing, whatever its answer.
+    /// A request that has no effect, whatever its response.
     Other,
 }
 
-/// Requests that leave together.
+/// Requests that are sent together.
 struct Batch<'a> {
     client: &'a Client,
     bytes: Vec<u8>,
     ops: Vec<Op>,
-    /// The leader assigns the roles, and requests about them would keep it from that for seconds.
+    /// Automatic role management is on. Avoid role requests, which would suspend it for seconds.
     roles: bool,
 }
 
-/// The answers of a batch so far.
+/// What a batch's responses have reported so far.
 #[derive(Debug, Default)]
 struct Told {
     /// Lists, and the tokens appended to them.
     appended: Vec<(i64, i64)>,
-    /// Whether BEGIN and the INSERT behind it succeeded.
+    /// Whether BEGIN succeeded, and the result of the INSERT after it.
     began: bool,
     within: Option<(i64, Result<(), Failure>)>,
     /// The connection cannot be used any more.
@@ -76,7 +76,7 @@ pub(crate) async fn pipeline(client: Client, think: u64, roles: bool) {
             batch.transaction();
             batch.other();
         }
-        // As many requests per time as other clients send.
+        // Scale the think time to keep the same request rate as other clients.
         let requests = batch.ops.len() as u64;
         batch.run().await;
         client.think(requests * think).await;
@@ -149,8 +149,8 @@ impl Batch<'_> {
         }
     }
 
-    /// Adds a transaction, one request for each statement. Requests behind it in the batch must not write: they would
-    /// be part of a transaction that could not be committed.
+    /// Adds a transaction with one request per statement. Later requests in the batch must not write, since they would
+    /// join this transaction if its COMMIT failed.
     fn transaction(&mut self) {
         let token = self.client.begin_token();
         self.exec("BEGIN", &[], Op::Begin);
@@ -181,7 +181,7 @@ impl Batch<'_> {
         self.push(&request, Op::Other);
     }
 
-    /// Sends the batch, and records the answers.
+    /// Sends the batch and records the responses.
     async fn run(self) {
         let Batch {
             client, bytes, ops, ..
@@ -192,12 +192,12 @@ impl Batch<'_> {
         for op in ops {
             let answer = match &sent {
                 Ok(()) => client.next_answer().await,
-                // The batch has not left.
+                // The batch was never sent.
                 Err(_) => Err(Failure::Refused(10250, "no link".to_owned())),
             };
             client.trace(|| format!("is told {answer:?} for {op:?}"));
             let ends = matches!(&answer, Err(failure) if failure.ends_session());
-            // One of the others uses a statement that does not exist, which has the same code.
+            // One of the no-op requests finalizes a nonexistent statement, which fails with the same code.
             told.closes |= ends && !matches!(op, Op::Other);
             told.take(client, op, answer);
         }
@@ -274,7 +274,7 @@ impl Told {
         }
     }
 
-    /// Records the answer to a transaction's COMMIT.
+    /// Records the response to a transaction's COMMIT.
     fn committed(&mut self, client: &Client, answer: Result<Answer, Failure>) {
         self.closes |= answer.is_err();
         let Some((token, inserted)) = self.within.take() else {
@@ -282,7 +282,7 @@ impl Told {
         };
         let fate = match (&inserted, &answer) {
             (Ok(()), Ok(_)) => Fate::Done,
-            // Without a transaction the INSERT was one of its own.
+            // BEGIN failed, so the INSERT ran in autocommit mode.
             (Ok(()), Err(_)) if !self.began => Fate::Done,
             (Err(failure), _) if failure.is_harmless() => Fate::Never,
             (Ok(()), Err(failure)) if failure.is_harmless() => Fate::Never,

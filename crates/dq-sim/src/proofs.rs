@@ -1,4 +1,5 @@
-//! Seeds of clusters of drivers, which test the confirmation of leaders alone: see [`dq_raft::cluster`].
+//! Runs clusters of bare Raft drivers to test read confirmation (read index and leases) in isolation; see
+//! [`dq_raft::cluster`].
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
@@ -7,7 +8,7 @@ use dq_raft::cluster::{self, Plan};
 use dq_raft::reached::Reached;
 use dq_raft::rng::Rng;
 
-/// Runs a seed with the plan that `plan` makes of it. Returns its events, or the check that has failed.
+/// Runs a seed with the plan that `plan` generates. Returns its coverage counters, or the failed check.
 pub fn run(seed: u64, plan: impl FnOnce(&mut Rng) -> Plan) -> Result<Reached, String> {
     let mut rng = crate::seeded(seed);
     let plan = plan(&mut rng);
@@ -15,8 +16,8 @@ pub fn run(seed: u64, plan: impl FnOnce(&mut Rng) -> Plan) -> Result<Reached, St
     outcome.map_err(|panic| crate::panic_text(&*panic).to_owned())
 }
 
-/// Runs seeds with their own plans on so many threads, and begins none after `end`. Returns the events of all, and the
-/// seeds that have failed.
+/// Runs seeds on `jobs` threads, starting none after `end`. Returns the combined coverage counters and the failed
+/// seeds.
 pub fn many(
     seeds: std::ops::Range<u64>,
     jobs: usize,

@@ -1,36 +1,35 @@
-//! Linearizability of a register with compare-and-set: a search after Wing and Gong, with a memory
-//! of dead ends (Lowe).
+//! A linearizability checker for a compare-and-swap register: Wing and Gong's search with Lowe's memoization.
 //!
-//! The search repeatedly takes one of the operations that could be next (no other one ended before
-//! it began), if the register's state allows its answer. Operations without an answer may be taken
-//! at any time after their beginning, or never.
+//! The search repeatedly linearizes an operation that could come next (no remaining operation ended before it began)
+//! and whose result fits the register's state. An operation without a response may take effect at any time after it
+//! began, or never.
 
 use std::collections::BTreeSet;
 
-/// An operation on a register, with its answer.
+/// An operation on a register, with its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ask {
     Read(Option<i64>),
     Write(i64),
-    /// Set from the first value to the second; true if it was done.
+    /// Compare-and-swap from the first value to the second, and whether it succeeded.
     Swap(i64, i64, bool),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RegisterOp {
     pub(crate) began: u64,
-    /// The moment of its answer; `u64::MAX` if there was none.
+    /// The timestamp of the response, or `u64::MAX` if there was none.
     pub(crate) ended: u64,
-    /// For a swap without an answer: as if it was done.
+    /// A swap without a response is recorded as successful.
     pub(crate) ask: Ask,
 }
 
-/// Steps of the search after which a history counts as undecided, which is not wrong.
+/// The search gives up after this many steps, and the history passes.
 const STEPS_MAX: usize = 300_000;
 
-/// Returns a description if the operations on one register cannot be put in an order.
+/// Returns a description of the history if it is not linearizable.
 pub(crate) fn check(ops: &[RegisterOp]) -> Option<String> {
-    // Reads without an answer tell nothing.
+    // Reads without a response carry no information.
     let mut ops: Vec<RegisterOp> = ops
         .iter()
         .copied()
@@ -77,7 +76,7 @@ fn search(
     }
     let open = || ops.iter().zip(taken.iter()).filter(|(_, taken)| !**taken);
     let first_end = open().map(|(op, _)| op.ended).min().unwrap_or(u64::MAX);
-    // Answered ones first: those without an answer are taken when nothing else explains a value.
+    // Try completed operations first, and pending ones only when nothing else explains a value.
     for answered in [true, false] {
         for i in 0..ops.len() {
             let op = ops[i];

@@ -1,8 +1,8 @@
-//! A client that stays on its connection when leadership is lost there, and checks the connection's
-//! state: counters, a temporary table, its own writes.
+//! A workload that stays on its connection when the node loses leadership, and checks the session state: counters, a
+//! temporary table and its own writes.
 //!
-//! A transaction that was voided leaves its traces in SQLite's connection: counters, caches,
-//! temporary tables. So the connection has to end with the leadership, which this client checks.
+//! An aborted transaction leaves traces in the SQLite connection's counters, caches and temporary tables. A session
+//! must therefore end when leadership does, and this client checks that it does.
 
 use dq_wire::{Request, Value};
 
@@ -14,14 +14,13 @@ use crate::workload::{INSERT_TOKEN, judge};
 #[derive(Debug, Default)]
 struct Memory {
     total: i64,
-    /// Id of the last inserted row; `None` if an INSERT was undone since, which SQLite does not
-    /// take back.
+    /// The last inserted rowid, or `None` after a failed INSERT, since SQLite does not restore it on rollback.
     last: Option<i64>,
     /// Rows in the temporary table, if it was made.
     mine: Option<i64>,
-    /// A request may have been executed without an answer.
+    /// A request may have been executed without being acknowledged.
     unsure: bool,
-    /// The node said that its leadership has ended.
+    /// The node reported that it lost leadership.
     dead: bool,
 }
 
@@ -30,7 +29,7 @@ pub(crate) async fn loyal(mut client: Client, think: u64) {
     client.loyal = true;
     while client.goes_on() && client.ready().await {
         let mut memory = Memory::default();
-        // A node that does not lead is given the time to lead again, while faults may cause that.
+        // During the fault phase, give a deposed leader time to be re-elected.
         let mut served = client.now();
         let mut refused = false;
         while client.goes_on() && client.is_open() {
@@ -69,14 +68,14 @@ async fn one(client: &Client, memory: &mut Memory) -> Result<(), Failure> {
         }
         2 | 3 => {
             let token = client.begin_token();
-            // It returns a row, which is an error here, if it does not see the row just inserted.
+            // The SELECT returns a row, which makes the request fail, if it cannot see the INSERT.
             let text = "INSERT INTO tokens(t) VALUES(?); \
                         SELECT 1 WHERE NOT EXISTS(SELECT 1 FROM tokens WHERE t = ?)";
             let result = client.insert(text, &[token, token]).await;
             if let Err(Failure::Refused(1, _)) = &result {
                 client.wrong("a client does not see its own write");
             }
-            // The first statement may have been done when the second one is refused.
+            // The first statement may have committed before the second one failed.
             let partly = matches!(&result, Err(Failure::Refused(code, _)) if *code != 10250);
             memory.unsure |= partly;
             let fate = if partly {

@@ -1,14 +1,14 @@
-//! The results of a range of seeds, which several processes may have shared.
+//! Aggregated statistics for a range of seeds, possibly from several processes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dq_sim::Report;
 
-/// The group of the numbers about all seeds.
+/// The group of overall totals.
 const ALL: &str = "all";
 
-/// Begins the group of an awaited event: by seed, the share of its limit that it took, in thousandths.
+/// The prefix of a liveness check's group, which holds each seed's time as thousandths of the limit.
 const SHARE: &str = "share of ";
 
 /// The last line of a process that has run its seeds.
@@ -34,7 +34,7 @@ impl Total {
         self.group(group).filter_map(parsed).collect()
     }
 
-    /// Returns a number about all seeds.
+    /// Returns an overall total.
     pub(crate) fn get(&self, name: &str) -> u64 {
         self.0
             .get(ALL)
@@ -42,7 +42,7 @@ impl Total {
             .map_or(0, |count| *count)
     }
 
-    /// Adds a seed that took so many microseconds of processor time.
+    /// Adds the report of a seed, with its CPU time in microseconds.
     pub(crate) fn add_report(&mut self, report: &Report, processor: u64) {
         self.add(ALL, "seeds", 1);
         self.add(ALL, "failures", u64::from(!report.failures.is_empty()));
@@ -102,8 +102,8 @@ impl Total {
             .collect()
     }
 
-    /// Returns the share of its limit that an event stayed within in half of the seeds, in 99 of a hundred, and in all,
-    /// and the seed that came closest.
+    /// Formats the median, 99th percentile and maximum of a liveness check as percentages of its limit, with the worst
+    /// seed.
     fn quantiles(&self, group: &str) -> Option<String> {
         let what = group.strip_prefix(SHARE)?;
         let shares = self.by_seed(group).into_iter();

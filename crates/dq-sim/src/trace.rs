@@ -1,4 +1,4 @@
-//! The log lines of the nodes, with virtual time, for readable traces.
+//! A logger that stamps the nodes' log lines with virtual time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,4 +1,4 @@
-//! The workloads: each function is one client from its beginning to its end.
+//! The workloads. Each one is an async function that drives a client for the whole run.
 
 use dq_wire::Value;
 
@@ -9,7 +9,7 @@ use crate::registers::{Ask, RegisterOp};
 
 /// The database that the checked workloads use.
 pub(crate) const MAIN: &str = "main";
-/// Another one with the same tables: entries of several databases can be applied together.
+/// A second database with the same tables, so that one batch of applied entries can span databases.
 pub(crate) const SECOND: &str = "second";
 /// The database that is repeatedly created, filled, shrunk and deleted.
 pub(crate) const SCRATCH: &str = "scratch";
@@ -33,14 +33,15 @@ pub(crate) const READ_REGISTER: &str = "SELECT v FROM registers WHERE k = ?";
 /// Sum of all accounts.
 const MONEY: i64 = 400;
 
-/// Reports a failure, unless a request may be refused with it at any time.
+/// Reports a failure as a violation unless it is one that any request may legitimately get.
 pub(crate) fn judge(client: &Client, what: &str, failure: &Failure) {
     if !failure.is_harmless() && !failure.is_unknown() {
         client.wrong(format!("{what}: {failure:?}"));
     }
 }
 
-/// Inserts tokens into a table without a unique key, again if the answer says that this is safe.
+/// Inserts tokens into a table without a unique key, retrying whenever the response says that is safe. Duplicates
+/// reveal a wrong outcome.
 pub(crate) async fn tokens(client: Client, think: u64) {
     while client.goes_on() {
         let (one, other) = client.history(|h| (h.unique(), h.unique()));
@@ -65,7 +66,7 @@ pub(crate) async fn tokens(client: Client, think: u64) {
                     client.progress();
                     Fate::Done
                 }
-                // The first of two statements may have been done when the second is refused, as busy for instance.
+                // The first statement may have committed before the second one failed, for example with BUSY.
                 Err(Failure::Refused(5 | 10 | 13 | 517, _)) if kind == 1 => Fate::Unknown,
                 Err(failure) => {
                     judge(&client, "a token's insert", failure);
@@ -85,8 +86,7 @@ pub(crate) async fn tokens(client: Client, think: u64) {
     }
 }
 
-/// Inserts tokens in a transaction of their own, one request each. A failure before COMMIT means
-/// that nothing was done.
+/// Inserts tokens in an interactive transaction, one per request. A failure before COMMIT means no effect.
 async fn transaction(client: &Client, tokens: &[i64]) -> Result<u64, Failure> {
     let aborted = |failure: Failure| {
         client.close();
@@ -113,8 +113,8 @@ async fn read_tokens(client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Inserts keys that other clients insert as well: the second INSERT of a key is refused, and then
-/// the first one's row has to be there.
+/// Races other clients to insert the same unique keys. If an INSERT is rejected as a duplicate, the winner's row must
+/// survive.
 pub(crate) async fn keys(client: Client, think: u64) {
     while client.goes_on() {
         // All clients insert a key at about the same time.
@@ -147,7 +147,7 @@ pub(crate) async fn lists(client: Client, think: u64) {
     }
 }
 
-/// Reads lists on any node, in databases that are open to read only. Their transactions read one moment.
+/// Reads lists through read-only sessions on any node (follower reads).
 pub(crate) async fn nearby(client: Client, think: u64) {
     while client.goes_on() && client.ready_to_read().await {
         let list = client.below(3) as i64;
@@ -182,7 +182,7 @@ pub(crate) fn list_tokens(rows: &[Vec<Value>]) -> Vec<i64> {
     parse_tokens(text)
 }
 
-/// The tokens that a list's text names.
+/// Parses the tokens of a list.
 pub(crate) fn parse_tokens(text: &[u8]) -> Vec<i64> {
     let text = String::from_utf8_lossy(text);
     text.split(',')
@@ -284,20 +284,20 @@ pub(crate) async fn registers(client: Client, think: u64) {
     }
 }
 
-/// Returns the key of a register. Registers go out of use, so that no history becomes too long to check.
+/// Picks a register. The keys rotate over time, so that no history becomes too long to check.
 pub(crate) fn some_register(client: &Client) -> i64 {
     (client.now() / (400 * MS)) as i64 * 2 + client.below(2) as i64
 }
 
-/// Records an operation at its beginning: the run may end during it, and other clients may have seen its effect. Returns
-/// its position in the history too.
+/// Records an operation when it starts, since the run may end before its response while other clients have seen its
+/// effect. Also returns its index in the history.
 pub(crate) fn begin_register(client: &Client, key: i64, ask: Ask) -> (usize, RegisterOp) {
     let (began, ended) = (client.tick(), u64::MAX);
     let op = RegisterOp { began, ended, ask };
     (client.history(|h| h.register_began(key, op)), op)
 }
 
-/// Records the answer to an operation.
+/// Records an operation's response.
 pub(crate) fn end_register(
     client: &Client,
     key: i64,
@@ -310,7 +310,7 @@ pub(crate) fn end_register(
             client.progress();
             (op.ask, op.ended) = (ask, client.tick());
         }
-        // The same as a read without an answer.
+        // It had no effect, which is equivalent to a read without a response.
         Err(failure) if failure.is_harmless() => op.ask = Ask::Read(None),
         Err(failure) => judge(client, "a register", &failure),
     }
@@ -331,8 +331,8 @@ pub(crate) async fn bank(client: Client, think: u64) {
     }
 }
 
-/// Reads all accounts many times in one statement, whose rows take several messages: all of them
-/// show the same moment, however late they are fetched.
+/// Checks snapshot isolation: reads all accounts many times in one multi-message query. Every row must come from the
+/// same snapshot, however late it is fetched.
 pub(crate) async fn readers(client: Client, think: u64) {
     const TIMES: usize = 40;
     let sql = format!(
@@ -392,10 +392,10 @@ async fn transfer(client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The deletion has to be alone in a transaction that writes.
+/// The deletion must be the only statement in a write transaction.
 const DELETE_DATABASE: &str = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
 
-/// Creates, fills, shrinks, drops and deletes a database. Mistakes show in its pages.
+/// Creates, fills, shrinks and deletes a database. Bugs show up in the page-level comparisons.
 pub(crate) async fn scratch(client: Client, think: u64) {
     let statements = [
         "CREATE TABLE IF NOT EXISTS t(a INTEGER PRIMARY KEY, b BLOB)",

@@ -1,4 +1,4 @@
-//! The answers of nodes, as clients decode them.
+//! Decoding responses for the simulated clients.
 
 use bytes::BytesMut;
 use dq_wire::{Header, Response, Role, RowsEnd, Value, ValueRef};
@@ -6,16 +6,16 @@ use dq_wire::{Header, Response, Role, RowsEnd, Value, ValueRef};
 /// The reason why a request has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// The node's code and text.
+    /// The node's error code and message.
     Refused(u64, String),
     /// The request may have been executed.
     Unknown,
 }
 
 impl Failure {
-    /// Returns true if the request was certainly not executed, and may be sent again. 12 means that its database was
-    /// closed, with a leadership, between two requests; 7 and 10 that the request, or its result, takes too much
-    /// memory; 13 that the disk is full.
+    /// Returns whether the request definitely had no effect and can be retried. Code 12 means that a leadership change
+    /// closed the database between two requests, 7 and 10 that the request or its result needs too much memory, and 13
+    /// that the disk is full.
     pub(crate) fn is_harmless(&self) -> bool {
         matches!(
             self,
@@ -23,7 +23,7 @@ impl Failure {
         )
     }
 
-    /// Returns true if the node has closed the database, with its leadership.
+    /// Returns whether the node has lost leadership and closed the database.
     pub(crate) fn ends_session(&self) -> bool {
         matches!(self, Failure::Refused(12 | 10250 | 10506, _))
     }
@@ -34,7 +34,7 @@ impl Failure {
     }
 }
 
-/// An answer of a node.
+/// A successful response.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Answer {
     /// Rows affected, and the last row's id.
@@ -44,7 +44,7 @@ pub(crate) enum Answer {
     Leader(String),
     Statement(u32),
     Members(Vec<(u64, Role)>),
-    /// An answer without content.
+    /// A response with no content of interest.
     Fine,
 }
 
@@ -52,11 +52,11 @@ pub(crate) enum Answer {
 pub(super) enum Piece {
     /// Rows, and whether they are the last.
     Rows(Vec<Vec<Value>>, bool),
-    /// An answer that is one message.
+    /// A single-message response.
     Answer(Result<Answer, Failure>),
 }
 
-/// Takes an answer off the buffer; rows are collected until their last batch.
+/// Takes a complete response from the buffer, accumulating rows until the last batch.
 pub(super) fn take_message(
     buffer: &mut BytesMut,
     rows: &mut Vec<Vec<Value>>,

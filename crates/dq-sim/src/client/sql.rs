@@ -1,4 +1,4 @@
-//! A client's way to the leader and to its database, and its statements.
+//! Finding the leader, opening the database and executing statements.
 
 use super::*;
 
@@ -28,13 +28,13 @@ impl Client {
         }
     }
 
-    /// Opens the database on a leader, in as many attempts as it takes while the workload may continue.
+    /// Opens the database on the leader, retrying until it succeeds or the workload must stop.
     pub(crate) async fn ready(&self) -> bool {
         let attempt = async || self.find_leader().await && self.open().await.is_ok();
         self.until_open(attempt).await
     }
 
-    /// Opens the database to read only, on any node, in as many attempts as it takes while the workload may continue.
+    /// Opens the database read-only on any node, retrying until it succeeds or the workload must stop.
     pub(crate) async fn ready_to_read(&self) -> bool {
         let attempt =
             async || self.connect(&self.any_address()).await && self.open_with(1).await.is_ok();
@@ -54,7 +54,7 @@ impl Client {
         true
     }
 
-    /// Opens the database on the present link.
+    /// Opens the database on the current link.
     pub(crate) async fn open(&self) -> Result<(), Failure> {
         self.open_with(0).await
     }
@@ -104,7 +104,8 @@ impl Client {
         }
     }
 
-    /// As [`Client::exec`], for a text that ends a transaction. A failure closes the link, and so ends it too.
+    /// Like [`Client::exec`], for SQL that ends a transaction. A failure closes the link, which also ends the
+    /// transaction.
     pub(crate) async fn finish(&self, sql: &str, values: &[i64]) -> Result<u64, Failure> {
         self.exec(sql, values).await.inspect_err(|_| self.close())
     }
@@ -130,7 +131,7 @@ impl Client {
         }
     }
 
-    /// Prepares a statement. One that was not prepared has not been executed, whatever the answer to the request.
+    /// Prepares a statement. If that fails for any reason, the statement has definitely not been executed.
     async fn prepare(&self, sql: &str) -> Result<u32, Failure> {
         let (schema, db, sql) = (0, 0, sql.as_bytes());
         match self.call(&Request::Prepare { schema, db, sql }).await {

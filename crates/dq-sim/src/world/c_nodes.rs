@@ -1,4 +1,4 @@
-//! C dqlite nodes in the world: lives, turns, disk work, and messages on their connections.
+//! Driving the simulated C dqlite nodes: startup, event loop, disk writes and incoming messages.
 
 use dq_raft::{DiskOp, Effect, PeerId};
 use dq_wire::command::encode_undo;
@@ -89,7 +89,7 @@ impl World {
                 CMail::Closed(conn) => _ = process.conns.remove(&conn),
                 CMail::Durable(persist) => process.node.durable(local, persist),
                 CMail::Failed(persist, installs) => {
-                    // Requests since then are behind the failure as well.
+                    // Writes queued since the failure fail too.
                     let disk = &mut self.nodes[node].c_disk;
                     let more = disk.fail().is_some_and(|(_, installs)| installs);
                     disk.failed = false;
@@ -122,7 +122,7 @@ impl World {
         ControlFlow::Continue(())
     }
 
-    /// Lets the log of a node grow that has begun the cluster, as its clients would.
+    /// Grows the log of the node that bootstrapped the cluster, as its clients would.
     fn c_write_while_alone(&mut self, process: &mut CProcess, local: u64) {
         let forms = self.shared.borrow().phase == Phase::Setup;
         if forms && process.node.is_settled_leader() {
@@ -132,8 +132,8 @@ impl World {
         }
     }
 
-    /// Transfers leadership after a while, since this node executes no SQL, to a node that does; that one is made a
-    /// voter first if need be.
+    /// The model executes no SQL, so after a while it transfers leadership to a dq node, promoting it to voter if
+    /// needed.
     fn c_hand_over(&mut self, process: &mut CProcess, local: u64) {
         let election = self.plan.election_ms;
         if process.leads_until.is_none_or(|until| local < until)
@@ -156,7 +156,7 @@ impl World {
         }
     }
 
-    /// Carries effects out, in order.
+    /// Executes the model's effects in order.
     fn c_carry_out(&mut self, node: usize, process: &mut CProcess) -> ControlFlow<Death> {
         let durable = &mut self.nodes[node].c_disk.durable;
         (durable.term, durable.vote) = (process.node.term, process.node.vote);
@@ -268,7 +268,7 @@ impl World {
         self.c_post(node, CMail::SnapshotWritten(Box::new(meta), written));
     }
 
-    /// Handles an element that arrives at a node on a link.
+    /// Handles an item that arrives on a link.
     pub(super) fn c_arrive(&mut self, node: usize, id: LinkId, end: usize, conn: u64, item: Item) {
         let life = self.nodes[node].life;
         match item {
@@ -298,7 +298,7 @@ impl World {
         }
     }
 
-    /// Takes whole messages off a connection's bytes.
+    /// Parses and handles the complete messages in a connection's buffer.
     fn c_bytes(
         &mut self,
         node: usize,
@@ -355,8 +355,8 @@ impl World {
         }
     }
 
-    /// Handles the greeting of a peer, or a client's question for the leader. Any other request of a client ends its
-    /// connection. Returns true if there may be more to take.
+    /// Handles a peer's handshake or a client's LEADER request. Any other request closes the connection. Returns true
+    /// if the buffer may hold more.
     fn c_greeting(&mut self, process: &mut CProcess, id: u64) -> bool {
         let Some(conn) = process.conns.get_mut(&id) else {
             return false;

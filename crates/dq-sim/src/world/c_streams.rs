@@ -1,5 +1,5 @@
-//! Streams of C dqlite nodes to their peers: opened with the first message, and again as soon as a write fails; after a
-//! failed attempt again in a second, whichever message is next.
+//! Outbound connections of the simulated C dqlite nodes. A connection is opened for the first message, and reopened as
+//! soon as a write fails. A failed dial is retried after a second.
 
 use dq_raft::AppendEntriesResult;
 
@@ -19,8 +19,8 @@ impl World {
         self.trace(|| format!("n{} -> n{to} {}", node + 1, brief(&message)));
         self.checks[0].sent(&message);
         let slot = &self.nodes[node];
-        // An append of an earlier leader that begins with the first entry is refused in the form of an acknowledgement
-        // of the whole log. Only the leader of the answer's term takes it for one.
+        // C dqlite's rejection of a stale leader's append that starts at the first entry looks like an acknowledgement
+        // of the whole log. Only the leader of the response's term would treat it as one.
         if let Message::AppendEntriesResult(AppendEntriesResult {
             term,
             rejected: 0,
@@ -51,7 +51,7 @@ impl World {
         }
     }
 
-    /// Sends a snapshot that was read back, the newest by now, in the same way as other messages.
+    /// Sends the latest snapshot, which has just been read from disk, on the normal connection.
     pub(super) fn c_send_snapshot(&mut self, node: usize, to: u64, address: &str, term: u64) {
         let Some(mut process) = self.nodes[node].c.take() else {
             return;

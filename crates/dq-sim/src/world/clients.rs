@@ -1,4 +1,4 @@
-//! Clients: their requests to the world, and its events for them.
+//! Running the client tasks: spawning, polling and executing their commands.
 
 use super::*;
 use crate::members::{self, Shape};
@@ -98,7 +98,7 @@ impl World {
         self.poll(client);
     }
 
-    /// Wakes a client after a wait. The wake may belong to an earlier wait.
+    /// Handles a client's timer. The timer may belong to an earlier wait.
     pub(super) fn wake(&mut self, index: usize) {
         let Task { client, alarm, .. } = &mut self.tasks[index];
         self.events.rings(alarm);
@@ -173,7 +173,7 @@ impl World {
         self.tell(client, link, Incoming::Broken);
     }
 
-    /// Returns the place of a client, behind the nodes and the guest.
+    /// Returns a client's host index, which comes after the nodes and the guest.
     pub(crate) fn site_of_client(&self, index: usize) -> Site {
         self.plan.nodes + 1 + index
     }

@@ -1,20 +1,20 @@
-//! Damaged disks and misdirected writes, and the operator who replaces nodes that do not start.
+//! Disk corruption and misdirected writes, and the operator who replaces nodes that fail to start.
 //!
-//! One disk at a time is damaged, and no other until that node has started despite the damage or is replaced, so that a
-//! majority is always intact. The consequence depends on the damaged data:
+//! Only one disk is corrupt at a time, until its node has restarted successfully or been replaced, so a majority is
+//! always intact. What must happen depends on the data that was hit:
 //!
-//! - *A start notices, or misses nothing*: closed segments, snapshots, batches that others follow, the older metadata,
-//!   parts that were never written to. The node may continue and start again. Either every acknowledged entry is there,
-//!   or the start is refused by the name of a damaged file, with the files untouched. With automatic recovery, a damaged
-//!   end of the log may be missing; then no other disk is damaged before the node has it again.
-//! - *The last batch of an open segment*, which may pass for torn: if every other node has its entries, as above, but
-//!   those may be missing.
-//! - *Anything else*: term and vote, which have no checksum, entries that others may lack, writes that are nowhere. Its
-//!   disk has reported errors, so the operator does not let it start again: one start is tried, to look for panics, and
-//!   then the files are deleted.
+//! - *Detectable or harmless*: closed segments, snapshots, any batch but the last, the older metadata file, and space
+//!   that was never written. The node may keep running and restart. It must then either have every acknowledged entry,
+//!   or refuse to start, naming a corrupt file and leaving the files untouched. Automatic recovery may drop a corrupt
+//!   tail of the log, in which case no other disk is corrupted until the node has caught up.
+//! - *The last batch of an open segment*, which can look like a torn write. If every other node has its entries, the
+//!   same rules apply, except that those entries may be lost.
+//! - *Anything else*: the term and vote, which have no checksum, entries that other nodes may lack, and lost writes.
+//!   The operator has seen disk errors and does not let the node run again. One start is attempted, to check for
+//!   panics, and then the files are deleted.
 //!
-//! The operator follows `docs/OPERATING.md`: the member is removed, and only then a new one added, at the same address,
-//! with a new id, and started on an empty disk.
+//! The operator follows `docs/OPERATING.md`: remove the member, then add one with a new ID at the same address, and
+//! start it on an empty disk.
 
 use dq_raft::disk::Operation;
 use dq_raft::sim_disk::{Aim, Fault as DiskFault};
@@ -24,24 +24,24 @@ use dq_wire::disk::segment::Batches;
 
 use super::*;
 
-/// The damage of a disk.
+/// What is wrong with a node's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Damage {
-    /// A start notices it or misses nothing, except perhaps the entries from this index on.
+    /// Startup detects the corruption or loses nothing, except possibly the entries from this index on.
     Noticed(Option<u64>),
     /// Reads may return wrong data.
     Unnoticed,
-    /// A write will land elsewhere.
+    /// A misdirected write is armed but has not happened yet.
     Ahead,
     /// The node is being replaced.
     Replaced,
-    /// The directory is a new or an older one, until the node has applied this entry.
+    /// The directory is empty or outdated. The node counts as damaged until it has applied this entry.
     Lost(u64),
     /// The directory is that of another node.
     Exchanged(usize),
-    /// The cluster has gone on without this node, which does not know it yet.
+    /// A recovery has excluded this node, which does not know it yet.
     LeftOut,
-    /// The operator wants to recover this directory on its own, and has not got past the refusal yet.
+    /// The operator wants to recover this directory as a separate cluster, but has been refused so far.
     ToBeRecovered,
     /// The node runs as a cluster of its own until this time.
     Recovered(u64),
@@ -63,22 +63,21 @@ fn is_log(name: &str) -> bool {
 }
 
 impl Slot {
-    /// Returns whether the node's disk is damaged.
+    /// Returns whether the node's disk is corrupt.
     pub(super) fn is_damaged(&self) -> bool {
         matches!(self.damage, Some(Damage::Noticed(_) | Damage::Unnoticed))
     }
 }
 
 impl World {
-    /// Returns whether this node's disk may be damaged now. If the node is to be replaced, another node of dq has to
-    /// lead.
+    /// Returns whether this node's disk may be corrupted now. Replacing the node requires another dq node to lead.
     fn may_be_damaged(&self, node: usize) -> bool {
         let ours = self.members().iter().filter(|slot| !slot.is_c).count();
         let may_lead = ours > 1 || self.plan.nodes == 1;
         self.nodes[node].process.is_some() && may_lead && self.is_undamaged()
     }
 
-    /// Returns whether all disks are in order, and all nodes members.
+    /// Returns whether all disks are intact and all nodes are members.
     pub(super) fn is_undamaged(&self) -> bool {
         self.members().iter().all(|slot| slot.damage.is_none())
     }
@@ -108,7 +107,7 @@ impl World {
         let step = *self.rng.pick(&[content.len(), content.len(), 1, 512]);
         let count = if step == 512 { usize::MAX } else { 4 };
         let damage = self.consequence(node, name, at);
-        // The acknowledged entries of a sole node cannot be replaced.
+        // A single-node cluster cannot recover acknowledged entries from anywhere else.
         if self.plan.nodes == 1 && (damage != Damage::Noticed(None) || self.plan.c_library) {
             return false;
         }
@@ -127,14 +126,14 @@ impl World {
         true
     }
 
-    /// Returns the consequence of a damaged byte.
+    /// Classifies the corruption of one byte.
     fn consequence(&self, node: usize, name: &str, at: usize) -> Damage {
         let disk = &self.nodes[node].disk;
         match FileName::parse(name) {
             Some(FileName::Metadata1 | FileName::Metadata2) => {
                 let version = |name| Metadata::decode(&disk.durable(name)).map_or(0, |m| m.version);
                 let newest = version("metadata1").max(version("metadata2"));
-                // The other file reveals format and version of the newest.
+                // The first 16 bytes (format and version) can be inferred from the other metadata file.
                 if version(name) == newest && at >= 16 {
                     Damage::Unnoticed
                 } else {
@@ -154,7 +153,7 @@ impl World {
         }
     }
 
-    /// Returns the consequence if a node's last entries, so many, pass for torn.
+    /// Classifies corruption that makes a node's last `count` entries look like a torn write.
     fn loss_of_last(&self, node: usize, count: u64) -> Damage {
         let Some(process) = &self.nodes[node].process else {
             return Damage::Unnoticed;
@@ -194,7 +193,7 @@ impl World {
         if slot.damage != Some(Damage::Ahead) {
             return;
         }
-        // A power cut, for example, cancels it.
+        // Disarm it if it has not happened yet.
         slot.disk.clear_faults();
         let misdirected = slot.disk.misdirected();
         let is_noticed = misdirected.iter().all(|write| {
@@ -210,7 +209,7 @@ impl World {
         self.trace(|| format!("n{}: {misdirected:?}: {damage:?}", node + 1));
     }
 
-    /// Handles a refused start on a damaged disk.
+    /// Checks and handles a node's refusal to start on a corrupt disk.
     pub(super) fn refused(&mut self, node: usize, before: &BTreeMap<String, Vec<u8>>, why: &str) {
         self.trace(|| format!("n{} is refused: {why}", node + 1));
         let slot = &self.nodes[node];
@@ -233,8 +232,8 @@ impl World {
         }
     }
 
-    /// Handles a damaged disk on which a start would succeed, with the log up to `last`. Returns false if the operator does
-    /// not let the node start.
+    /// Handles a successful start on a corrupt disk, with the log ending at `last`. Returns false if the operator does
+    /// not let the node run.
     pub(super) fn starts_all_the_same(&mut self, node: usize, last: u64) -> bool {
         let slot = &mut self.nodes[node];
         let damaged = slot.disk.damaged();
@@ -263,7 +262,7 @@ impl World {
         }
     }
 
-    /// Deletes the directory, and lets another node take the place.
+    /// Deletes the directory and replaces the node with a new member.
     pub(super) fn replace(&mut self, node: usize) {
         self.count_hits();
         let slot = &mut self.nodes[node];
@@ -305,7 +304,7 @@ impl World {
         }
     }
 
-    /// Restarts a node whose disk was damaged, at the end of the run, to look for unnoticed damage.
+    /// Restarts a node with a corrupt disk when the faults end, to expose latent corruption.
     pub(crate) fn start_damaged_again(&mut self, node: usize) {
         if self.nodes[node].damage == Some(Damage::Ahead) {
             self.look_for_damage(node);

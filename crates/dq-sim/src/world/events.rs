@@ -1,7 +1,7 @@
-//! Scheduled events by time; those of the same time in the order in which they were scheduled.
+//! The event queue, ordered by time and then by scheduling order.
 //!
-//! Most requested times never come: a client has its answer long before its timeout, and every message moves a node's
-//! deadline. An [`Alarm`] remembers the requested times, and only the next ones of them are events.
+//! Most timers never fire: a client gets its response long before its timeout, and every message moves a node's
+//! deadline. As an optimisation, an [`Alarm`] records the requested times and only queues events for the earliest ones.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -12,26 +12,27 @@ use super::Event;
 #[derive(Default)]
 pub(super) struct Events {
     queue: BinaryHeap<Reverse<(u64, u64, usize)>>,
-    /// The events, at the positions that the queue names.
+    /// A slab of events, indexed by the queue's entries.
     events: Vec<Option<Event>>,
-    /// Free positions.
+    /// Free slab slots.
     free: Vec<usize>,
     scheduled: u64,
-    /// Time and number of the last event that was taken.
+    /// Time and sequence number of the last popped event.
     taken: (u64, u64),
 }
 
-/// The requested times of a wake, of which any may be the one that counts.
+/// A timer that is rescheduled often. Any of its requested times may turn out to be the one that matters.
 #[derive(Debug, Default)]
 pub(super) struct Alarm {
-    /// Requested times that have not come, and the number that each one's event would have had; in order.
+    /// The pending requested times in order, each with the sequence number that its event would have had.
     asked: VecDeque<(u64, u64)>,
     /// Times with an event, the next one last.
     queued: Vec<u64>,
 }
 
 impl Alarm {
-    /// Returns the position of the first time after `at`: most often one of the first, or behind the last.
+    /// Returns the index of the first time after `at`. Uses exponential search, since it is usually near the front or
+    /// past the end.
     fn first_after(&self, at: (u64, u64)) -> usize {
         let is_before = |place: usize| self.asked.get(place).is_some_and(|asked| *asked <= at);
         if self.asked.back().is_none_or(|last| *last <= at) {
@@ -55,7 +56,7 @@ impl Alarm {
 }
 
 impl Events {
-    /// Adds an event, which is not before the one that was taken last.
+    /// Adds an event, which must not be earlier than the last popped one.
     pub(super) fn push(&mut self, time: u64, event: Event) {
         self.scheduled += 1;
         self.push_at((time, self.scheduled), event);
@@ -82,7 +83,7 @@ impl Events {
         Some((time, self.events[place].take()?))
     }
 
-    /// Requests a wake. The event comes at that time, or before.
+    /// Requests a wakeup. The event fires at that time or earlier.
     pub(super) fn ask(&mut self, alarm: &mut Alarm, time: u64, event: Event) {
         self.scheduled += 1;
         let at = (time, self.scheduled);
@@ -91,7 +92,7 @@ impl Events {
         self.set(alarm, time, event);
     }
 
-    /// Takes note that the alarm's event was taken.
+    /// Records that the alarm's event has fired.
     pub(super) fn rings(&self, alarm: &mut Alarm) {
         alarm.queued.pop();
         while alarm
@@ -103,8 +104,8 @@ impl Events {
         }
     }
 
-    /// Schedules the event at a requested time, or before, in the place of the first event that was requested for this
-    /// time.
+    /// Ensures that an event fires at or before a requested time, using the sequence number of the first request for
+    /// that time.
     pub(super) fn set(&mut self, alarm: &mut Alarm, time: u64, event: Event) {
         if alarm.queued.last().is_some_and(|queued| *queued <= time) {
             return;
@@ -125,8 +126,8 @@ mod tests {
     use super::*;
     use dq_raft::rng::Rng;
 
-    /// Compares two runs in which wakes are requested repeatedly, and the last requested time counts: one with all
-    /// events in the queue, one with those that an alarm puts there.
+    /// Differential test with a repeatedly rescheduled timer: an alarm must wake at the same points as a queue that
+    /// holds one event per request.
     #[test]
     fn an_alarm_wakes_like_one_event_per_requested_time() {
         const ALARM: usize = usize::MAX;
@@ -152,7 +153,7 @@ mod tests {
                 events.ask(&mut alarm, time, Event::Turn(ALARM));
                 expected.insert((time, events.scheduled), ALARM);
             }
-            // The next event, without those of the alarm that wake nothing.
+            // The model's next event, skipping obsolete wakeups.
             let next = loop {
                 let next = expected.pop_first();
                 now = next.map_or(now, |((time, _), _)| time);

@@ -1,31 +1,29 @@
-//! Liveness: events that have to happen within a limited time.
+//! Liveness checks: things that must happen within a time limit.
 //!
-//! **A leader serves** within four seconds and eight election timeouts, once a majority of the voters
-//! runs and is connected. A broken stream is dialled again after a second, and a dial that began while
-//! the other side was down may take three. An election takes two timeouts at most: a follower's timeout
-//! is between one and two, and a lease of the former leader expires within one. An election fails if two
-//! nodes stand within a round trip of each other, or if a node with a shorter log stands first. Hundreds
-//! of seeds never needed more than four rounds.
+//! **A leader serves** within four seconds plus eight election timeouts of a majority of voters being up and connected.
+//! A broken stream is redialled after a second, and a dial that began while the peer was down may take three. An
+//! election takes at most two timeouts, since a follower's randomized timeout is between one and two and the old
+//! leader's lease expires within one. It fails on a split vote, or if a node with a shorter log campaigns first.
+//! Hundreds of seeds have never needed more than four rounds.
 //!
-//! **A client gets an answer** after the election and its own timeout, which is ten election timeouts, or
-//! ten seconds for a client that changes members. Then it has to find the leader, and it acts in only one
-//! burst per election timeout. The limit allows four bursts, and two seconds for conflicts between
-//! writers. So clients end within the same time, without the elections.
+//! **A client gets a response** after the election plus its own timeout, which is ten election timeouts, or ten seconds
+//! for the admin client. It then has to find the leader, and is active in only one burst per election timeout. The
+//! limit allows four bursts, plus two seconds for write conflicts. Clients finish within the same time, minus the
+//! elections.
 //!
-//! **All nodes are equal** after the elections, one answer, and a snapshot for nodes that were away: a
-//! lost snapshot is sent again after 30 s without progress.
+//! **All nodes converge** after the elections, one response, and a snapshot transfer to nodes that were down. A lost
+//! snapshot is resent after 30 s without progress.
 //!
-//! Clusters with nodes of C dqlite, and clusters in which damaged disks or nodes are replaced, only have
-//! one long limit.
+//! Clusters with C dqlite nodes, corrupt disks or replaced nodes get a single generous limit instead.
 //!
-//! While faults hit only a minority, there are answers and commits **all the time**: the longest pause is
-//! the time of the elections, and of the clients' timeouts for a dead node. The same holds while the
-//! leader manages the roles and machines come and go, as long as a majority runs.
+//! While faults affect only a minority, the cluster must make progress **continuously**. The longest allowed stall is
+//! the elections plus the clients' timeout for a dead node. The same applies under automatic role management while
+//! machines come and go, as long as a majority is up.
 
 use super::*;
 use crate::plan::{FAULTS, PEOPLE};
 
-/// Time until a stream is open again.
+/// Time to re-establish a stream.
 const RECONNECT: u64 = 4 * SECOND;
 /// Time until a lost snapshot is sent again.
 const INSTALL: u64 = 30 * SECOND;
@@ -40,17 +38,17 @@ impl World {
         RECONNECT + self.elections(8)
     }
 
-    /// Returns the limit until all clients have given up unanswered requests.
+    /// Returns the longest client timeout.
     fn patience(&self) -> u64 {
         self.elections(10).max(10 * SECOND)
     }
 
-    /// Returns the limit until the cluster is formed, in which the first changes may have had no answer.
+    /// Returns the limit for forming the cluster, allowing for the first membership changes to time out.
     pub(super) fn until_formed(&self) -> u64 {
         self.until_led() + 2 * self.patience() + 2 * SECOND
     }
 
-    /// Returns the limit until every client has had an answer, and all members have their roles.
+    /// Returns the limit until every client has had a response and all members have their roles.
     pub(super) fn until_answered(&self) -> u64 {
         self.until_led() + self.patience() + self.elections(4) + 2 * SECOND
     }
@@ -65,7 +63,7 @@ impl World {
         self.until_led() + self.patience() + INSTALL
     }
 
-    /// Records the time of an awaited event. Returns false if it is over the limit.
+    /// Records the time that a liveness check has taken so far. Returns false if it exceeds the limit.
     pub(super) fn takes(&mut self, what: &'static str, time: u64, most: u64) -> bool {
         let is_stated = |fault: &Fault| {
             FAULTS.contains(fault)
@@ -74,7 +72,7 @@ impl World {
         };
         let damage = !self.plan.faults.iter().all(is_stated);
         if damage || !self.plan.c_nodes.is_empty() {
-            // Nodes are replaced, or have timeouts of their own: their limits are not stated yet.
+            // No tight limits are defined for replaced nodes or for nodes with different timeouts.
             return time <= 60 * SECOND + self.elections(100);
         }
         let share = self.shares.entry(what).or_default();
@@ -88,7 +86,7 @@ impl World {
         processes.find(|process| process.machine.is_serving())
     }
 
-    /// Looks for a leader that serves, after the faults.
+    /// Checks that a leader starts serving in time after the faults end.
     pub(super) fn look_for_leader(&mut self) {
         if self.led {
             return;
@@ -100,7 +98,7 @@ impl World {
         }
     }
 
-    /// Checks that clients get answers and entries are committed, while faults spare a majority.
+    /// Checks that clients get responses and entries are committed while a majority is healthy.
     pub(super) fn look_for_progress(&mut self) {
         if !self.plan.spares_majority && !self.plan.roles {
             return;

@@ -1,15 +1,15 @@
-//! A process outside the cluster asks its nodes for votes, in terms up to the last number.
+//! A fault in which a non-member requests votes, with terms up to almost `u64::MAX`.
 
 use dq_raft::RequestVote;
 
 use super::streams::introduction;
 use super::*;
 
-/// Its id, which no node has.
+/// The non-member's ID, which no node has.
 const ID: u64 = 1 << 40;
 
 impl World {
-    /// Sends a node one request to vote. Returns false if no node of dq runs there.
+    /// Sends a node one vote request. Returns false if no dq process is running there.
     pub(crate) fn ask_as_non_member(&mut self, node: usize) -> bool {
         let Some(process) = &self.nodes[node].process else {
             return false;

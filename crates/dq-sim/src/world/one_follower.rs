@@ -1,28 +1,28 @@
-//! Leaders that reach a single follower, whose disk is busy with one piece of work meanwhile.
+//! A fault in which successive leaders reach only one follower, whose disk is stuck on a single write.
 //!
 //! ```text
 //!   leader      A, to F only        B, to F only         A again, to all
 //!   F's log     .. a                .. b                 .. a a'
-//!   F's disk    at a, and at nothing else, until the third leader was heard
+//!   F's disk    writing a, until F hears from the third leader
 //! ```
 //!
-//! When that work is reported done, its entry is in the log and committed, and two outstanding pieces of work remove it
-//! first. Random cuts reach this state once in many thousand seeds.
+//! When that write completes, its entry is in the log and committed, yet the pending writes behind it are about to
+//! truncate it. Random partitions reach this state only once in many thousands of seeds.
 
 use super::*;
 
-/// The present sequence of leaders.
+/// The state of the scenario in progress.
 #[derive(Debug)]
 pub(crate) struct Confiding {
     number: u64,
     follower: usize,
-    /// The term of its last leader.
+    /// The term of the latest leader.
     term: u64,
-    /// The id of the present cut.
+    /// The ID of the current partition.
     cut: u64,
-    /// Leaders that are still to be cut off.
+    /// How many more leaders to partition.
     left: u64,
-    /// The present work of the follower's disk was older and may end.
+    /// The follower's in-flight write predates the scenario, and is allowed to complete.
     passes: bool,
 }
 
@@ -68,7 +68,7 @@ impl World {
         })
     }
 
-    /// Takes note of a leader: a new one is cut off in place of the one before it, or is the last.
+    /// Handles a new leader: either moves the partition to it, or ends the scenario.
     pub(super) fn confide_next(&mut self, node: usize, term: u64) {
         let Some(confiding) = self.confiding.as_mut().filter(|c| c.term < term) else {
             return;
@@ -95,7 +95,7 @@ impl World {
         }
     }
 
-    /// Returns whether the disk has to stay busy.
+    /// Returns whether the disk is stuck and must not complete its write yet.
     pub(super) fn is_frozen(&mut self, node: usize) -> bool {
         if self.nodes[node].hangs_until > self.now {
             return true;

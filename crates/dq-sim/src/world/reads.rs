@@ -1,8 +1,8 @@
-//! Reads of programs in the process of their node, and the questions to the leader that they lead to.
+//! In-process reads by an embedding application, and the read index requests that they cause.
 //!
-//! They read lists to which clients append, from the versions that the node has handed out, as `dq_server::Reader`
-//! does; their history is checked with the clients'. Each list that was read is watched from then on: the next read finds
-//! the same tokens, unless the watch has rung.
+//! Like `dq_server::Reader`, they read from the versions that the node has published. They read the lists that clients
+//! append to, and are checked as part of the clients' history. Each list is watched after it is read, and the next read
+//! must find the same tokens unless the watch has fired.
 
 use dq_server::internals::node::reads::{NoReadIndex, PROGRAM_READS, ReadId};
 use dq_server::internals::watches::{Alarm, Bell, PAGES_MAX, Watched, Watches};
@@ -11,26 +11,26 @@ use dq_wire::{Header, Response};
 
 use super::*;
 
-/// The readers of a node.
+/// The in-process reader state of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
-    /// The databases as they see them.
+    /// The latest published version of each database.
     newest: BTreeMap<Bytes, Version>,
-    /// Their connection, which is kept as real readers keep theirs: opening one costs more than many reads.
+    /// A cached connection, as real readers have, since opening one costs more than many reads.
     db: Option<Db>,
     watches: Watches,
     /// The tokens of the lists that were read, with their watches.
     seen: BTreeMap<i64, (Vec<i64>, Arc<Alarm>)>,
-    /// Reads that wait: which list, and since which moment.
+    /// Reads waiting for confirmation: the list and the start timestamp.
     waiting: BTreeMap<ReadId, (i64, u64)>,
     next: u64,
-    /// The question to the leader that is under way.
+    /// The ID of the in-flight read index request.
     question: Option<u64>,
-    /// Questions of other nodes, by the connection on which each came.
+    /// Read index requests from other nodes, by connection.
     asked: BTreeMap<u64, Asker>,
 }
 
-/// Who asks a leader.
+/// The origin of a read index request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Asker {
     node: usize,
@@ -39,7 +39,7 @@ pub(crate) struct Asker {
 }
 
 impl Readers {
-    /// Those of a node that starts with these databases.
+    /// Creates the state for a node that starts with these databases.
     pub(super) fn new<'a>(databases: impl Iterator<Item = (&'a Bytes, &'a Version)>) -> Readers {
         Readers {
             newest: databases.map(|(n, v)| (n.clone(), v.clone())).collect(),
@@ -47,7 +47,7 @@ impl Readers {
         }
     }
 
-    /// A database has moved on.
+    /// Publishes a new version of a database.
     pub(super) fn applied(&mut self, name: Bytes, version: Version) {
         let before = self.newest.insert(name.clone(), version);
         if let Some(before) = before.filter(|_| name == workload::MAIN) {
@@ -55,7 +55,7 @@ impl Readers {
         }
     }
 
-    /// Watches a list that was read as these pages of a version.
+    /// Checks that the previous watch on a list missed no change, and starts a new one on the pages just read.
     fn watch(
         &mut self,
         list: i64,
@@ -83,7 +83,7 @@ impl Readers {
 }
 
 impl World {
-    /// A program reads, and another one later.
+    /// Performs an in-process read on a random node, and schedules the next one.
     pub(super) fn program_reads(&mut self) {
         if self.shared.borrow().phase >= Phase::Stopping {
             return;
@@ -113,7 +113,7 @@ impl World {
         self.post(node, Mail::Input(Input::Read(id)));
     }
 
-    /// A read that has waited goes on.
+    /// Resumes a read that was waiting for confirmation.
     pub(super) fn read_ready(
         &mut self,
         node: usize,
@@ -130,7 +130,7 @@ impl World {
 
     fn note_read(&mut self, node: usize, list: i64, began: u64, read: Result<Vec<i64>, String>) {
         self.trace(|| format!("n{} reads list {list} since {began}: {read:?}", node + 1));
-        // A cluster that a node has begun by mistake has other data, as for clients.
+        // A cluster bootstrapped by mistake has different data, so ignore it as clients do.
         if self.nodes[node].cluster != 0 {
             return;
         }
@@ -143,7 +143,7 @@ impl World {
         self.program_reads_done += 1;
     }
 
-    /// A node asks the leader for its read index.
+    /// Sends a read index request to the leader.
     pub(super) fn ask_read_index(&mut self, node: usize, process: &mut Process, address: &str) {
         let question = process.readers.next;
         process.readers.next += 1;
@@ -166,7 +166,7 @@ impl World {
         self.mail_after(later, there, Mail::ReadIndexAsked(asker));
     }
 
-    /// A question arrives, as a client's request.
+    /// Delivers a read index request to the leader as a client request.
     pub(super) fn read_index_asked(
         &mut self,
         node: usize,
@@ -182,7 +182,7 @@ impl World {
         self.step(node, process, Input::Bytes(conn, &bytes))
     }
 
-    /// Carries the answer back, if this connection is a question's. False if it is not.
+    /// Routes the response back if this connection belongs to a read index request. Returns false otherwise.
     pub(super) fn answers_read_index(
         &mut self,
         node: usize,
@@ -208,7 +208,7 @@ impl World {
         true
     }
 
-    /// The leader has answered, or nothing has come for long.
+    /// Handles the leader's response to a read index request, or its timeout.
     pub(super) fn read_index_answered(
         &mut self,
         node: usize,
@@ -223,8 +223,7 @@ impl World {
     }
 }
 
-/// Returns the tokens of a list in the newest version that readers of this node have, and watches them. Before there is a
-/// table, it is empty.
+/// Reads a list from the latest published version and watches it. The list is empty until its table exists.
 fn read_list(process: &mut Process, list: i64, vfs: &Arc<Vfs>) -> Result<Vec<i64>, String> {
     let name = Bytes::from_static(workload::MAIN.as_bytes());
     let Some(version) = process.readers.newest.get(&name).cloned() else {
