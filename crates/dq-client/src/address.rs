@@ -108,7 +108,7 @@ impl Network {
     /// Reads the available data without blocking.
     #[cfg(feature = "tokio")]
     pub(crate) fn read_now(&self, buf: &mut [u8]) -> io::Result<usize> {
-        let mut socket = Arrived(&self.socket);
+        let mut socket = NonBlocking(&self.socket);
         match &self.tls {
             None => socket.read(buf),
             Some(tls) => tls.read(socket, buf),
@@ -173,17 +173,17 @@ impl Network {
 
 /// Adapts a blocking socket so that reads do not block.
 #[cfg(feature = "tokio")]
-struct Arrived<'a>(&'a Socket);
+struct NonBlocking<'a>(&'a Socket);
 
 #[cfg(feature = "tokio")]
-impl Read for Arrived<'_> {
+impl Read for NonBlocking<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         Ok(recv(self.0.as_raw_fd(), buf, MsgFlags::MSG_DONTWAIT)?)
     }
 }
 
 #[cfg(feature = "tokio")]
-impl Write for Arrived<'_> {
+impl Write for NonBlocking<'_> {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         let mut socket = self.0;
         socket.write(buf)

@@ -18,11 +18,11 @@ use crate::value::without_nul;
 ///
 /// Each call opens its own connection, either to the leader or to the node at the given address.
 pub struct Cluster<'c> {
-    connector: Source<'c>,
+    connector: ConnectorRef<'c>,
     timeout: Option<Duration>,
 }
 
-enum Source<'c> {
+enum ConnectorRef<'c> {
     Owned(Arc<Connector>),
     Borrowed(&'c Arc<Connector>),
 }
@@ -33,7 +33,7 @@ impl Cluster<'static> {
         let timeout = config.request_timeout;
         let connector = Connector::new(config, Box::new(store));
         Cluster {
-            connector: Source::Owned(connector),
+            connector: ConnectorRef::Owned(connector),
             timeout,
         }
     }
@@ -42,7 +42,7 @@ impl Cluster<'static> {
 impl<'c> Cluster<'c> {
     pub(crate) fn of(connector: &'c Arc<Connector>) -> Cluster<'c> {
         Cluster {
-            connector: Source::Borrowed(connector),
+            connector: ConnectorRef::Borrowed(connector),
             timeout: connector.config.request_timeout,
         }
     }
@@ -243,7 +243,7 @@ impl<'c> Cluster<'c> {
     pub fn status_at(&self, address: &str) -> Result<Option<NodeStatus>> {
         let mut status = NodeStatus::default();
         let mut conn = self.connect_to(address)?;
-        let answered = rows(&mut conn, &Request::Status, |names, row| {
+        let result = rows(&mut conn, &Request::Status, |names, row| {
             for (name, value) in names.iter().zip(row) {
                 match (*name, value) {
                     (b"version", ValueRef::Text(text)) => status.version = lossy(text),
@@ -266,7 +266,7 @@ impl<'c> Cluster<'c> {
             }
             Ok(())
         });
-        if_supported(answered.map(|()| status))
+        if_supported(result.map(|()| status))
     }
 
     /// Returns the active statements and open transactions on the node at `address`, oldest first. Returns `None` if
@@ -277,7 +277,7 @@ impl<'c> Cluster<'c> {
     pub fn statements_at(&self, address: &str) -> Result<Option<Vec<ActiveStatement>>> {
         let mut statements = Vec::new();
         let mut conn = self.connect_to(address)?;
-        let answered = rows(&mut conn, &Request::Statements, |names, row| {
+        let result = rows(&mut conn, &Request::Statements, |names, row| {
             let mut one = ActiveStatement::default();
             for (name, value) in names.iter().zip(row) {
                 match (*name, value) {
@@ -295,7 +295,7 @@ impl<'c> Cluster<'c> {
             statements.push(one);
             Ok(())
         });
-        if_supported(answered.map(|()| statements))
+        if_supported(result.map(|()| statements))
     }
 
     /// Cancels the statement with this [ID](ActiveStatement::id) on the node at `address`.
@@ -336,8 +336,8 @@ impl<'c> Cluster<'c> {
 
     fn connector(&self) -> &Arc<Connector> {
         match &self.connector {
-            Source::Owned(connector) => connector,
-            Source::Borrowed(connector) => connector,
+            ConnectorRef::Owned(connector) => connector,
+            ConnectorRef::Borrowed(connector) => connector,
         }
     }
 
@@ -389,10 +389,10 @@ fn rows(
 }
 
 /// Maps the error for an unsupported request to `None`.
-fn if_supported<T>(answer: Result<T>) -> Result<Option<T>> {
-    match answer {
+fn if_supported<T>(response: Result<T>) -> Result<Option<T>> {
+    match response {
         Err(error) if error.kind() == ErrorKind::Protocol => Ok(None),
-        answer => answer.map(Some),
+        response => response.map(Some),
     }
 }
 

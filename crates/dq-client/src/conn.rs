@@ -45,13 +45,13 @@ pub(crate) struct Conn {
 /// How much of the next response has arrived.
 #[cfg(feature = "tokio")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Arrived {
+pub(crate) enum Received {
     /// Less than a message.
-    Part,
+    Partial,
     /// A complete, successful response, which can be received without blocking.
-    Whole,
+    Complete,
     /// A failure, or the first of several messages. Handling it may block on the server.
-    First,
+    FirstMessage,
 }
 
 /// State shared between a connection and its interrupt handles. The lock also serializes writes to the socket.
@@ -67,7 +67,7 @@ struct InterruptState {
     sent: bool,
     /// Generation counter, incremented when the connection returns to the pool. Handles from earlier generations do
     /// nothing.
-    user: u64,
+    generation: u64,
 }
 
 impl Interrupt {
@@ -76,14 +76,14 @@ impl Interrupt {
     }
 
     /// Returns the current generation.
-    pub(crate) fn user(&self) -> u64 {
-        self.lock().user
+    pub(crate) fn generation(&self) -> u64 {
+        self.lock().generation
     }
 
     /// Sends INTERRUPT if a request of this generation is in flight and has not been interrupted yet.
-    pub(crate) fn interrupt(&self, user: u64) -> io::Result<()> {
+    pub(crate) fn interrupt(&self, generation: u64) -> io::Result<()> {
         let mut state = self.lock();
-        if state.user == user {
+        if state.generation == generation {
             state.interrupt()
         } else {
             Ok(())
@@ -91,17 +91,17 @@ impl Interrupt {
     }
 
     /// Closes the connection if an interrupted request of this generation is still in flight.
-    pub(crate) fn give_up(&self, user: u64) {
+    pub(crate) fn give_up(&self, generation: u64) {
         let state = self.lock();
-        if state.user == user && state.busy && state.sent {
+        if state.generation == generation && state.busy && state.sent {
             state.stream.shut_down();
         }
     }
 
     /// Closes the connection if it is still in this generation.
-    pub(crate) fn close(&self, user: u64) {
+    pub(crate) fn close(&self, generation: u64) {
         let state = self.lock();
-        if state.user == user {
+        if state.generation == generation {
             state.stream.shut_down();
         }
     }
@@ -139,7 +139,7 @@ impl Conn {
             stream: Arc::clone(&stream),
             busy: false,
             sent: false,
-            user: 0,
+            generation: 0,
         };
         Ok(Conn {
             address: address.to_owned(),
@@ -211,8 +211,8 @@ impl Conn {
     }
 
     /// Starts a new generation, which invalidates all existing interrupt handles.
-    pub(crate) fn change_user(&mut self) {
-        self.interrupt.lock().user += 1;
+    pub(crate) fn next_generation(&mut self) {
+        self.interrupt.lock().generation += 1;
     }
 
     /// Finalizes a statement with the next request. The server may have closed it already, so the response is
@@ -370,20 +370,22 @@ impl Conn {
 
     /// Buffers the available data without blocking, and returns how much of the next response has arrived.
     #[cfg(feature = "tokio")]
-    pub(crate) fn arrived(&mut self) -> Arrived {
+    pub(crate) fn received(&mut self) -> Received {
         loop {
             self.note_interrupt();
             match self.protocol.is_whole() {
                 Ok(None) => {}
-                Ok(Some(true)) => return Arrived::Whole,
-                Ok(Some(false)) | Err(_) => return Arrived::First,
+                Ok(Some(true)) => return Received::Complete,
+                Ok(Some(false)) | Err(_) => return Received::FirstMessage,
             }
             match fill_once(|into| self.stream.read_now(into), &mut self.protocol) {
                 Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Arrived::Part,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    return Received::Partial;
+                }
                 Err(error) => {
-                    self.lose(error);
-                    return Arrived::First;
+                    self.defer_error(error);
+                    return Received::FirstMessage;
                 }
             }
         }
@@ -391,7 +393,7 @@ impl Conn {
 
     /// Stores a stream error for the next call to return.
     #[cfg(feature = "tokio")]
-    pub(crate) fn lose(&mut self, error: io::Error) {
+    pub(crate) fn defer_error(&mut self, error: io::Error) {
         self.lost = Some(error);
     }
 
@@ -415,7 +417,7 @@ impl Conn {
     /// Abandons all outstanding requests: sends INTERRUPT and skips up to `limit` bytes of their responses. If
     /// there are more, the connection is broken, since some servers do not stop an interrupted query and would
     /// send all of its rows.
-    pub(crate) fn cut_short(&mut self, limit: usize) {
+    pub(crate) fn abandon_requests(&mut self, limit: usize) {
         self.broken |= self.lost.is_some();
         if self.broken || self.protocol.is_idle() {
             return;

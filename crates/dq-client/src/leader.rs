@@ -283,7 +283,7 @@ impl Connector {
             && let Some(address) = search.queue.pop_front()
         {
             let (connector, target) = (Arc::clone(self), address.clone());
-            match spawn(move || connector.ask(number, &target)) {
+            match spawn(move || connector.probe_address(number, &target)) {
                 Ok(()) => drop(search.in_flight.insert(address)),
                 Err(error) => {
                     let error = format!("cannot start a thread: {error}");
@@ -294,7 +294,7 @@ impl Connector {
     }
 
     /// Probes one address for search `number`. If it is a name with several IP addresses, they are added to the round.
-    fn ask(self: &Arc<Self>, number: u64, address: &str) {
+    fn probe_address(self: &Arc<Self>, number: u64, address: &str) {
         let current = || Some(lock(&self.state)).filter(|state| state.searches == number);
         let expand = || {
             let all = endpoints(address);

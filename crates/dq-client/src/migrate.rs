@@ -86,7 +86,7 @@ impl Migration {
             return Err(Error::new(ErrorKind::Io, message));
         }
         let all = migrations.clone();
-        migrations.retain(|migration| !undoes(&migration.name, &all));
+        migrations.retain(|migration| !is_down_migration(&migration.name, &all));
         migrations.sort_by(|a, b| order(&a.name).cmp(&order(&b.name)));
         Ok(migrations)
     }
@@ -116,7 +116,7 @@ fn checksum(sql: &str) -> String {
 }
 
 /// Returns whether this name denotes a down migration under another tool's conventions.
-fn undoes(name: &str, others: &[Migration]) -> bool {
+fn is_down_migration(name: &str, others: &[Migration]) -> bool {
     let name = name.to_ascii_lowercase();
     let exists = |other: String| {
         others
@@ -245,14 +245,14 @@ impl Pool {
 
     /// Applies a migration unless another process got there first. Returns whether this call applied it.
     fn apply(&self, all: &[Migration], migration: &Migration) -> Result<bool, MigrateError> {
-        let done = Plan::of(&migration.sql).and_then(|plan| self.carry_out(&plan, all, migration));
+        let done = Plan::of(&migration.sql).and_then(|plan| self.apply_plan(&plan, all, migration));
         done.unwrap_or_else(|error| {
             let name = migration.name.clone().into_owned();
             Err(MigrateError::Failed { name, error })
         })
     }
 
-    fn carry_out(
+    fn apply_plan(
         &self,
         plan: &Plan,
         all: &[Migration],
@@ -261,9 +261,9 @@ impl Pool {
         let checks = Cell::new(false);
         let prepare = |session: &mut Session| {
             // Never reuse the connection, so that the migration's PRAGMAs cannot leak to other users.
-            session.make_private();
+            session.prevent_reuse();
             let is_this = |(name, _): &(String, String)| *name == migration.name;
-            match switches_off(session, plan, &migration.sql) {
+            match configure_session(session, plan, &migration.sql) {
                 Ok(is_off) => checks.set(is_off),
                 // Another process has just applied it, changing the schema that we checked it against.
                 Err(_) if !session.is_closed() && applied(session)?.iter().any(is_this) => {}
@@ -306,7 +306,7 @@ impl Pool {
 
 /// Executes the migration's leading PRAGMAs, and turns foreign keys off for a rebuild. Returns whether they were turned
 /// off.
-fn switches_off(session: &mut Session, plan: &Plan, sql: &str) -> Result<bool> {
+fn configure_session(session: &mut Session, plan: &Plan, sql: &str) -> Result<bool> {
     let before: bool = session.query_one("PRAGMA foreign_keys", ())?;
     if !plan.before.is_empty() {
         session.execute_batch(&plan.before)?;
@@ -349,7 +349,7 @@ fn pending<'m>(
     // Earlier releases also applied and recorded down migrations.
     let is_listed = |name: &str| migrations.iter().any(|migration| migration.name == name);
     let applied: Vec<_> = (applied.iter())
-        .filter(|(name, _)| !undoes(name, migrations) || is_listed(name))
+        .filter(|(name, _)| !is_down_migration(name, migrations) || is_listed(name))
         .collect();
     for (migration, (name, checksum)) in migrations.iter().zip(&applied) {
         if migration.name != *name {

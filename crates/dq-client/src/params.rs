@@ -36,7 +36,7 @@ fn ordered<'a>(
     let values = values.into_iter();
     let mut ordered = Vec::with_capacity(values.size_hint().0);
     for value in values {
-        ordered.push(value.map_err(|error| unfit_at(ordered.len(), &error))?);
+        ordered.push(value.map_err(|error| bind_error_at(ordered.len(), &error))?);
     }
     Ok(Bindings::Ordered(ordered))
 }
@@ -46,17 +46,17 @@ pub(crate) fn to_wire<'v>(values: &'v [Parameter<'_>]) -> Result<Vec<ValueRef<'v
     let mut ordered = Vec::with_capacity(values.len());
     for value in values {
         let value = value.to_wire();
-        ordered.push(value.map_err(|error| unfit_at(ordered.len(), &error))?);
+        ordered.push(value.map_err(|error| bind_error_at(ordered.len(), &error))?);
     }
     Ok(ordered)
 }
 
-fn unfit_at(index: usize, error: &ConversionError) -> Error {
-    unfit(&format!("?{}", index + 1), error)
+fn bind_error_at(index: usize, error: &ConversionError) -> Error {
+    bind_error(&format!("?{}", index + 1), error)
 }
 
 /// Creates the error for a parameter whose value cannot be sent.
-pub(crate) fn unfit(name: &str, error: &ConversionError) -> Error {
+pub(crate) fn bind_error(name: &str, error: &ConversionError) -> Error {
     Error::new(ErrorKind::Type, format!("parameter {name}: {error}"))
 }
 
@@ -140,7 +140,7 @@ impl Params for Named<'_> {
     fn bindings(&self) -> Result<Bindings<'_>> {
         let mut values = Vec::with_capacity(self.0.len());
         for &(name, value) in self.0 {
-            let value = value.to_value().map_err(|error| unfit(name, &error))?;
+            let value = value.to_value().map_err(|error| bind_error(name, &error))?;
             values.push((name, value));
         }
         Ok(Bindings::Named(values))

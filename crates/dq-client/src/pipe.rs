@@ -46,17 +46,17 @@ struct Pipe {
 #[derive(Debug, Default)]
 struct State {
     requests: VecDeque<u8>,
-    answers: VecDeque<u8>,
+    responses: VecDeque<u8>,
     is_closed: bool,
     /// The client's read and write timeout.
     timeout: Option<Duration>,
     /// Number of blocked client threads.
-    sleepers: usize,
+    waiters: usize,
     /// The client's task, while it waits.
     task: Option<Waker>,
     node: Option<Waker>,
     /// The node is waiting for free space in the response buffer.
-    node_needs_room: bool,
+    node_needs_space: bool,
 }
 
 type Locked<'a> = MutexGuard<'a, State>;
@@ -72,10 +72,10 @@ impl Pipe {
         let timeout = state.timeout.unwrap_or(Duration::MAX);
         let must_wait = |state: &mut State| !state.is_closed && !is_ready(state);
         if must_wait(&mut state) {
-            state.sleepers += 1;
+            state.waiters += 1;
             let waited = self.changed.wait_timeout_while(state, timeout, must_wait);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
-            state.sleepers -= 1;
+            state.waiters -= 1;
         }
         if must_wait(&mut state) {
             return Err(io::ErrorKind::TimedOut.into());
@@ -84,10 +84,10 @@ impl Pipe {
     }
 
     fn wake_client(&self, mut state: Locked<'_>) {
-        let (task, has_sleepers) = (state.task.take(), state.sleepers > 0);
+        let (task, has_waiters) = (state.task.take(), state.waiters > 0);
         drop(state);
         task.into_iter().for_each(Waker::wake);
-        if has_sleepers {
+        if has_waiters {
             self.changed.notify_all();
         }
     }
@@ -128,10 +128,10 @@ impl ClientEnd {
 
     /// Reads response bytes, blocking until there are some. Returns 0 at EOF.
     pub(crate) fn read(&self, into: &mut [u8]) -> io::Result<usize> {
-        let mut state = self.0.wait(|state| !state.answers.is_empty())?;
-        let count = take(&mut state.answers, into)?;
-        if state.node_needs_room && state.answers.len() <= CAPACITY / 2 {
-            state.node_needs_room = false;
+        let mut state = self.0.wait(|state| !state.responses.is_empty())?;
+        let count = take(&mut state.responses, into)?;
+        if state.node_needs_space && state.responses.len() <= CAPACITY / 2 {
+            state.node_needs_space = false;
             wake_node(state);
         }
         Ok(count)
@@ -156,13 +156,13 @@ impl ClientEnd {
     /// Returns whether [`ClientEnd::read`] would not block.
     pub(crate) fn is_readable(&self) -> bool {
         let state = self.0.lock();
-        state.is_closed || !state.answers.is_empty()
+        state.is_closed || !state.responses.is_empty()
     }
 
     /// Polls until a read would not block.
     pub fn poll_readable(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
-        if state.is_closed || !state.answers.is_empty() {
+        if state.is_closed || !state.responses.is_empty() {
             return Poll::Ready(());
         }
         state.task = Some(context.waker().clone());
@@ -226,18 +226,18 @@ impl NodeEnd {
 
     fn write_within(&self, capacity: usize, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut state = self.0.lock();
-        let before = state.answers.len();
+        let before = state.responses.len();
         if state.is_closed {
             return Err(io::ErrorKind::BrokenPipe.into());
         } else if before >= capacity {
-            state.node_needs_room = true;
+            state.node_needs_space = true;
             return Err(io::ErrorKind::WouldBlock.into());
         }
         for slice in slices {
-            let count = slice.len().min(capacity - state.answers.len());
-            state.answers.extend(&slice[..count]);
+            let count = slice.len().min(capacity - state.responses.len());
+            state.responses.extend(&slice[..count]);
         }
-        let count = state.answers.len() - before;
+        let count = state.responses.len() - before;
         self.0.wake_client(state);
         Ok(count)
     }
@@ -258,17 +258,17 @@ mod tests {
 
     use super::*;
 
-    struct Bell(Sender<()>);
+    struct ChannelWaker(Sender<()>);
 
-    impl Wake for Bell {
+    impl Wake for ChannelWaker {
         fn wake(self: Arc<Self>) {
             let _ = self.0.send(());
         }
     }
 
-    fn bell() -> (Waker, Receiver<()>) {
-        let (sender, rung) = channel();
-        (Arc::new(Bell(sender)).into(), rung)
+    fn channel_waker() -> (Waker, Receiver<()>) {
+        let (sender, woken) = channel();
+        (Arc::new(ChannelWaker(sender)).into(), woken)
     }
 
     fn kind<T: fmt::Debug>(result: io::Result<T>) -> io::ErrorKind {
@@ -277,14 +277,14 @@ mod tests {
 
     #[test]
     fn a_node_that_acts_only_when_it_is_woken_passes_more_than_the_capacity() {
-        let ((client, node), (waker, rung)) = (pair(), bell());
+        let ((client, node), (waker, woken)) = (pair(), channel_waker());
         node.watch(waker);
         let sent: Vec<u8> = (0..5 * CAPACITY + 7).map(|i| (i % 251) as u8).collect();
         let size = sent.len();
         let echo = thread::spawn(move || {
             let (mut all, mut part, mut echoed) = (Vec::new(), [0; 50_000], 0);
             while echoed < size {
-                rung.recv_timeout(Duration::from_secs(60)).expect("woken");
+                woken.recv_timeout(Duration::from_secs(60)).expect("woken");
                 while let Ok(count) = node.read(&mut part) {
                     all.extend(&part[..count]);
                 }
@@ -320,17 +320,17 @@ mod tests {
 
     #[test]
     fn each_side_is_woken_by_the_end_of_the_other() {
-        let ((client, node), (waker, rung)) = (pair(), bell());
+        let ((client, node), (waker, woken)) = (pair(), channel_waker());
         let context = Context::from_waker(&waker);
         assert!(client.poll_readable(&context).is_pending());
         drop(node);
-        assert_eq!(rung.try_iter().count(), 1);
+        assert_eq!(woken.try_iter().count(), 1);
         assert!(client.poll_readable(&context).is_ready());
 
         let (client, node) = pair();
         node.watch(waker);
         client.close();
-        assert_eq!(rung.try_iter().count(), 1);
+        assert_eq!(woken.try_iter().count(), 1);
         assert_eq!(kind(node.read(&mut [0])), io::ErrorKind::ConnectionReset);
     }
 }

@@ -28,12 +28,12 @@ use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::leader::{self, Connector};
 use crate::params::Params;
-use crate::retry::{Attempts, Failed, RetryPolicy};
+use crate::retry::{AttemptError, Attempts, RetryPolicy};
 use crate::row::{FromRow, Row};
 use crate::session::{Done, Session, no_row};
 use crate::sql::Script;
 use crate::store::NodeStore;
-use crate::transaction::inside::{self, Inside};
+use crate::transaction::scope::{self, TransactionScope};
 use crate::transaction::{Transaction, TxMode};
 
 /// After this much idle time, the server must confirm that it is still the leader.
@@ -162,7 +162,7 @@ impl Pool {
     /// get a different connection.
     pub fn execute(&self, sql: &str, params: impl Params) -> Result<Done> {
         self.retry(self.admit(sql)?, || {
-            let mut connection = self.get().map_err(Failed::ForGood)?;
+            let mut connection = self.get().map_err(AttemptError::Permanent)?;
             Ok(connection.execute(sql, &params)?)
         })
     }
@@ -193,7 +193,7 @@ impl Pool {
         mut f: impl FnMut(&Row<'_>) -> Result<T>,
     ) -> Result<Vec<T>> {
         self.retry(self.admit(sql)?, || {
-            let mut connection = self.get().map_err(Failed::ForGood)?;
+            let mut connection = self.get().map_err(AttemptError::Permanent)?;
             let rows = connection.query(sql, &params)?;
             let mut results = Vec::new();
             let mut is_seen = false;
@@ -204,8 +204,8 @@ impl Pool {
             });
             match done {
                 Ok(()) => Ok(results),
-                Err(error) if is_seen => Err(Failed::ForGood(error)),
-                Err(error) => Err(Failed::PerhapsForNow(error)),
+                Err(error) if is_seen => Err(AttemptError::Permanent(error)),
+                Err(error) => Err(AttemptError::MaybeTransient(error)),
             }
         })
     }
@@ -224,7 +224,7 @@ impl Pool {
     /// See [`Session::query_optional`].
     pub fn query_optional<T: FromRow>(&self, sql: &str, params: impl Params) -> Result<Option<T>> {
         self.retry(self.admit(sql)?, || {
-            let mut connection = self.get().map_err(Failed::ForGood)?;
+            let mut connection = self.get().map_err(AttemptError::Permanent)?;
             Ok(connection.query_optional(sql, &params)?)
         })
     }
@@ -254,14 +254,14 @@ impl Pool {
         mut prepare: impl FnMut(&mut Session) -> Result<()>,
         mut f: impl FnMut(&mut Transaction<'_>) -> Result<T>,
     ) -> Result<T> {
-        inside::check(self.identity(), || true)?;
+        scope::check(self.identity(), || true)?;
         self.retry(policy, || {
-            let mut connection = self.get().map_err(Failed::ForGood)?;
+            let mut connection = self.get().map_err(AttemptError::Permanent)?;
             prepare(&mut connection).map_err(|error| error.with_outcome(Outcome::NotDone))?;
             let mut transaction = connection.begin(TxMode::Immediate)?;
-            let inside = Inside::enter(self.identity());
+            let guard = TransactionScope::enter(self.identity());
             let result = f(&mut transaction);
-            drop(inside);
+            drop(guard);
             match result {
                 Ok(value) => {
                     transaction.commit()?;
@@ -307,7 +307,7 @@ impl Pool {
                            with COMMIT in the same call";
             return Err(Error::new(ErrorKind::Sql, message));
         }
-        inside::check(self.identity(), || script.takes_write_lock())?;
+        scope::check(self.identity(), || script.takes_write_lock())?;
         let mut policy = self.retry;
         policy.idempotent |= script.is_read_only();
         Ok(policy)
@@ -316,7 +316,7 @@ impl Pool {
     fn retry<T>(
         &self,
         policy: RetryPolicy,
-        mut attempt: impl FnMut() -> Result<T, Failed>,
+        mut attempt: impl FnMut() -> Result<T, AttemptError>,
     ) -> Result<T> {
         let mut attempts = Attempts::new(policy);
         loop {

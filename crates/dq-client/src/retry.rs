@@ -65,7 +65,7 @@ impl RetryPolicy {
 
 /// The properties of an error that decide whether to retry.
 #[derive(Debug, Clone, Copy)]
-struct Verdict {
+struct ErrorClass {
     /// A retry can succeed, on another connection or later.
     is_transient: bool,
     /// Another transaction held a lock.
@@ -73,9 +73,9 @@ struct Verdict {
     outcome: Outcome,
 }
 
-impl From<&Error> for Verdict {
-    fn from(error: &Error) -> Verdict {
-        Verdict {
+impl From<&Error> for ErrorClass {
+    fn from(error: &Error) -> ErrorClass {
+        ErrorClass {
             is_transient: error.is_transient(),
             is_locked: error.kind() == ErrorKind::Busy,
             outcome: error.outcome(),
@@ -84,16 +84,16 @@ impl From<&Error> for Verdict {
 }
 
 /// The error of a failed attempt.
-pub(crate) enum Failed {
+pub(crate) enum AttemptError {
     /// The error's kind and outcome decide whether to retry.
-    PerhapsForNow(Error),
+    MaybeTransient(Error),
     /// Not retried, whatever the error's kind.
-    ForGood(Error),
+    Permanent(Error),
 }
 
-impl From<Error> for Failed {
-    fn from(error: Error) -> Failed {
-        Failed::PerhapsForNow(error)
+impl From<Error> for AttemptError {
+    fn from(error: Error) -> AttemptError {
+        AttemptError::MaybeTransient(error)
     }
 }
 
@@ -120,10 +120,12 @@ impl Attempts {
     ///
     /// # Errors
     /// Returns the final error, with the combined outcome of all attempts, if the call should not be retried.
-    pub(crate) fn failed(&mut self, failed: Failed) -> Result<Duration> {
+    pub(crate) fn failed(&mut self, failed: AttemptError) -> Result<Duration> {
         let (pause, error) = match failed {
-            Failed::PerhapsForNow(error) => (self.pause_after(Verdict::from(&error)), error),
-            Failed::ForGood(error) => (None, error),
+            AttemptError::MaybeTransient(error) => {
+                (self.pause_after(ErrorClass::from(&error)), error)
+            }
+            AttemptError::Permanent(error) => (None, error),
         };
         let error = match self.effective.as_ref().map(Error::outcome) {
             Some(earlier) if error.outcome() != Outcome::Done => error.with_outcome(earlier),
@@ -150,21 +152,21 @@ impl Attempts {
         error: E,
         is_transient: bool,
     ) -> Result<Duration, E> {
-        let verdict = Verdict {
+        let class = ErrorClass {
             is_transient,
             is_locked: false,
             outcome: Outcome::NotDone,
         };
-        let pause = self.pause_after(verdict);
+        let pause = self.pause_after(class);
         pause.ok_or_else(|| self.effective.take().map_or(error, E::from))
     }
 
     /// Counts a failed attempt. Returns the pause before the next one, or `None` if the call is not to be retried.
-    fn pause_after(&mut self, verdict: Verdict) -> Option<Duration> {
+    fn pause_after(&mut self, class: ErrorClass) -> Option<Duration> {
         self.failed += 1;
-        let is_harmless = verdict.outcome == Outcome::NotDone || self.policy.idempotent;
-        let has_waited = verdict.is_locked && self.began.elapsed() >= self.policy.locked_max;
-        (verdict.is_transient && is_harmless && !has_waited && self.failed < self.policy.attempts)
+        let is_harmless = class.outcome == Outcome::NotDone || self.policy.idempotent;
+        let has_waited = class.is_locked && self.began.elapsed() >= self.policy.locked_max;
+        (class.is_transient && is_harmless && !has_waited && self.failed < self.policy.attempts)
             .then(|| self.policy.pause(self.failed))
     }
 }
@@ -190,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_lock_is_waited_for_once() {
-        let locked = Verdict {
+        let locked = ErrorClass {
             is_transient: true,
             is_locked: true,
             outcome: Outcome::NotDone,
@@ -199,7 +201,7 @@ mod tests {
         assert!(attempts.pause_after(locked).is_some());
         attempts.began -= LOCKED_MAX;
         assert_eq!(attempts.pause_after(locked), None);
-        let other = Verdict {
+        let other = ErrorClass {
             is_locked: false,
             ..locked
         };

@@ -169,9 +169,9 @@ impl Drop for Rows<'_> {
             return;
         }
         if !self.session.writes() {
-            self.session.cut_short();
+            self.session.abandon_requests();
         } else if let Err(error) = self.finish() {
-            self.session.miss(error);
+            self.session.defer_error(error);
         }
     }
 }

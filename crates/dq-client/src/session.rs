@@ -56,9 +56,9 @@ pub struct Session {
     conn: Conn,
     transaction: State,
     /// A deferred error from a statement in this transaction whose rows were dropped early.
-    unseen: Option<Error>,
+    deferred_error: Option<Error>,
     /// The session's settings have changed, so it must not return to the pool.
-    is_private: bool,
+    must_discard: bool,
     pub(crate) cached: CachedStatements,
     /// Buffer for encoded parameters, kept to save allocations.
     scratch: Vec<u8>,
@@ -70,7 +70,7 @@ pub struct Session {
 #[derive(Debug, Clone)]
 pub struct InterruptHandle {
     interrupt: Arc<Interrupt>,
-    user: u64,
+    generation: u64,
 }
 
 impl InterruptHandle {
@@ -83,19 +83,19 @@ impl InterruptHandle {
     /// Fails if the request cannot be sent.
     pub fn interrupt(&self) -> Result<()> {
         self.interrupt
-            .interrupt(self.user)
+            .interrupt(self.generation)
             .map_err(|error| Error::io("interrupt", error))
     }
 
     /// Closes the session's connection if the interrupted statement is still running. The waiting call fails with
     /// [`Outcome::Unknown`]: the server aborts a read, but may still commit a write.
     pub fn give_up(&self) {
-        self.interrupt.give_up(self.user);
+        self.interrupt.give_up(self.generation);
     }
 
     /// Closes the session's connection, whether or not a statement is running. Later statements fail too.
     pub fn close(&self) {
-        self.interrupt.close(self.user);
+        self.interrupt.close(self.generation);
     }
 }
 
@@ -111,8 +111,8 @@ impl Session {
         Ok(Session {
             conn,
             transaction: State::default(),
-            unseen: None,
-            is_private: false,
+            deferred_error: None,
+            must_discard: false,
             cached: CachedStatements::default(),
             scratch: Vec::new(),
         })
@@ -255,7 +255,7 @@ impl Session {
     pub fn interrupt_handle(&self) -> InterruptHandle {
         InterruptHandle {
             interrupt: self.conn.interrupt(),
-            user: self.conn.interrupt().user(),
+            generation: self.conn.interrupt().generation(),
         }
     }
 
@@ -266,12 +266,12 @@ impl Session {
     /// Returns whether the session can go back to the pool: it expects no response, no transaction is open, and its
     /// settings are the pool's.
     pub(crate) fn is_reusable(&self) -> bool {
-        self.conn.is_idle() && self.transaction.is_none() && !self.is_private
+        self.conn.is_idle() && self.transaction.is_none() && !self.must_discard
     }
 
     /// Keeps the session from going back to the pool, since its settings will differ.
-    pub(crate) fn make_private(&mut self) {
-        self.is_private = true;
+    pub(crate) fn prevent_reuse(&mut self) {
+        self.must_discard = true;
     }
 
     /// Returns whether the server has closed the idle connection, as far as the socket's state shows.
@@ -287,17 +287,17 @@ impl Session {
         values: &[ValueRef<'_>],
     ) -> Result<()> {
         let effect = script.effect();
-        if let Some(error) = self.unseen.take()
+        if let Some(error) = self.deferred_error.take()
             && effect.first != Kind::Rollback
         {
             return Err(error);
         }
         let mut admission = self.transaction.admit(effect);
-        if admission == Admission::Ask {
-            self.ask()?;
+        if admission == Admission::NeedsProbe {
+            self.probe_transaction()?;
             admission = self.transaction.admit(effect);
         }
-        if let Admission::Refused(outcome) = admission {
+        if let Admission::Rejected(outcome) = admission {
             return Err(match outcome {
                 Outcome::Done => {
                     let message = "this statement was not run: a COMMIT statement has committed the transaction before it";

@@ -1,6 +1,6 @@
 //! Transactions that roll back when dropped, unless they are committed.
 
-pub(crate) mod inside;
+pub(crate) mod scope;
 mod state;
 
 use std::ops::{Deref, DerefMut};

@@ -11,7 +11,9 @@ use dq_client::{AsyncPool, Config, Error, ErrorKind, Outcome, RetryPolicy};
 use dq_wire::Request;
 use tokio::time::timeout;
 
-use fake::{Action, FakeServer, LEADERSHIP_LOST, NOT_LEADER, config, lost_then, refuse, sort};
+use fake::{
+    Action, FakeServer, LEADERSHIP_LOST, NOT_LEADER, config, kind_and_outcome, lost_then, refuse,
+};
 
 const SOON: Duration = Duration::from_millis(50);
 
@@ -75,7 +77,10 @@ async fn a_cancelled_transaction_is_undone_whatever_it_was_doing() {
         pool.execute("INSERT", ()).await.expect("executed");
         let kept = kept.into_inner().expect("not poisoned").expect("a handle");
         let late = kept.execute("late", ()).await.expect_err("it has ended");
-        assert_eq!(sort(&late), (ErrorKind::Closed, Outcome::NotDone));
+        assert_eq!(
+            kind_and_outcome(&late),
+            (ErrorKind::Closed, Outcome::NotDone)
+        );
         let want = ["BEGIN IMMEDIATE", sql, "ROLLBACK", "INSERT"];
         assert_eq!(server.statements(), want);
         assert_eq!(server.opened(), 1);
@@ -293,7 +298,7 @@ async fn failed_retry_keeps_an_unknown_outcome() {
     let server = lost_then("INSERT", refuse(19, "UNIQUE"));
     let error = pool(&server).await.idempotent().execute("INSERT", ()).await;
     let want = (ErrorKind::Constraint, Outcome::Unknown);
-    assert_eq!(sort(&error.expect_err("fails")), want);
+    assert_eq!(kind_and_outcome(&error.expect_err("fails")), want);
 
     // The second run of the function finds the row that the first has committed.
     let mut commits = 0;
@@ -321,7 +326,10 @@ async fn failed_reconnect_keeps_an_unknown_outcome() {
     let config = config().acquire_timeout(Duration::from_secs(1));
     let pool = AsyncPool::from(server.connect(config)).idempotent();
     let error = pool.execute("INSERT", ()).await.expect_err("no leader");
-    assert_eq!(sort(&error), (ErrorKind::NoLeader, Outcome::Unknown));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::NoLeader, Outcome::Unknown)
+    );
 }
 
 #[tokio::test]
@@ -331,12 +339,15 @@ async fn row_error_has_the_outcome_of_its_transaction() {
     let sql = "INSERT RETURNING n";
     let rolled_back = pool.transaction(async |tx| tx.query_one::<String>(sql, ()).await);
     let error = rolled_back.await.expect_err("not a string");
-    assert_eq!(sort(&error), (ErrorKind::Type, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::Type, Outcome::NotDone)
+    );
 
     let committed =
         pool.transaction(async |tx| Ok::<_, Error>(tx.query_one::<String>(sql, ()).await));
     let error = committed.await.expect("committed").expect_err("ignored");
-    assert_eq!(sort(&error), (ErrorKind::Type, Outcome::Done));
+    assert_eq!(kind_and_outcome(&error), (ErrorKind::Type, Outcome::Done));
 }
 
 #[test]
@@ -379,7 +390,11 @@ async fn read_error_has_the_outcome_of_the_transaction_that_returns_it() {
     ] {
         let rolled_back = pool.transaction(async |_| other.query_one::<String>(sql, ()).await);
         let error = rolled_back.await.expect_err("not a string");
-        assert_eq!(sort(&error), (ErrorKind::Type, outcome), "{sql}");
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::Type, outcome),
+            "{sql}"
+        );
         let outside = other.query_one::<String>(sql, ()).await;
         assert_eq!(outside.expect_err(sql).outcome(), Outcome::Done);
     }

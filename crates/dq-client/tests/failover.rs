@@ -12,7 +12,7 @@ use std::time::Duration;
 use dq_client::{AsyncPool, Config, ErrorKind, Outcome, Pool};
 use dq_wire::{Request, Response};
 
-use fake::{Action, FakeServer, Fixed, NOT_LEADER, refuse, response, sort, sql};
+use fake::{Action, FakeServer, Fixed, NOT_LEADER, kind_and_outcome, refuse, response, sql};
 
 /// Two servers. The old leader goes silent at the statement `SELECT last` or `last`, and never answers `slow`.
 struct Pair {
@@ -75,10 +75,13 @@ fn a_write_to_a_replaced_leader_is_unknown_and_not_repeated() {
     let pool = pair.pool(LONG);
     let mut idle = pool.get().expect("a connection");
     let error = pool.execute("last", ()).expect_err("no response");
-    assert_eq!(sort(&error), LOST, "{error}");
+    assert_eq!(kind_and_outcome(&error), LOST, "{error}");
 
     let error = idle.execute("unsent", ()).expect_err("its server is gone");
-    assert_eq!(sort(&error), (ErrorKind::NotLeader, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::NotLeader, Outcome::NotDone)
+    );
     pool.execute("next", ()).expect("the new leader");
     assert_eq!(pair.old.statements(), ["last"]);
     assert_eq!(pair.new.statements(), ["next"]);
@@ -96,7 +99,7 @@ async fn a_task_stops_waiting_for_a_replaced_leader() {
     let pair = Pair::start(true);
     let pool = AsyncPool::from(pair.pool(LONG));
     let error = pool.execute("last", ()).await.expect_err("no response");
-    assert_eq!(sort(&error), LOST, "{error}");
+    assert_eq!(kind_and_outcome(&error), LOST, "{error}");
     pool.execute("next", ()).await.expect("the new leader");
     assert_eq!(pair.new.statements(), ["next"]);
 }
@@ -118,7 +121,10 @@ fn a_slow_statement_is_not_abandoned_for_an_unconfirmed_leader() {
         let pool = pair.pool(Duration::from_millis(700));
         pair.claims.store(true, SeqCst);
         let error = pool.execute(statement, ()).expect_err("no response");
-        assert_eq!(sort(&error), (ErrorKind::Timeout, Outcome::Unknown));
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::Timeout, Outcome::Unknown)
+        );
     }
 }
 

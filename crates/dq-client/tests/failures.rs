@@ -12,8 +12,8 @@ use dq_client::{
 use dq_wire::{Request, Response, RowsEncoder, RowsEnd, ValueRef};
 
 use fake::{
-    Action, FakeServer, Fixed, LEADERSHIP_LOST, NOT_LEADER, config, failure, refuse, response,
-    rows, sort, sql,
+    Action, FakeServer, Fixed, LEADERSHIP_LOST, NOT_LEADER, config, failure, kind_and_outcome,
+    refuse, response, rows, sql,
 };
 
 fn pool(server: &FakeServer) -> Pool {
@@ -43,7 +43,7 @@ fn a_write_that_is_lost_after_it_was_sent_is_not_sent_again() {
     ] {
         let server = once(special);
         let error = pool(&server).execute("INSERT", ()).expect_err("lost");
-        assert_eq!(sort(&error), (kind, Outcome::Unknown));
+        assert_eq!(kind_and_outcome(&error), (kind, Outcome::Unknown));
         assert_eq!(server.statements(), ["INSERT"]);
     }
 }
@@ -89,7 +89,10 @@ fn a_refused_script_is_not_tried_again() {
     let error = pool(&server)
         .execute("INSERT; INSERT", ())
         .expect_err("refused");
-    assert_eq!(sort(&error), (ErrorKind::Busy, Outcome::Unknown));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::Busy, Outcome::Unknown)
+    );
     assert_eq!(server.statements().len(), 1);
 }
 
@@ -160,7 +163,10 @@ fn without_a_leader_the_error_says_what_each_member_said() {
         .acquire_timeout(Duration::from_millis(500))
         .connect(store, "db")
         .expect_err("nobody leads");
-    assert_eq!(sort(&error), (ErrorKind::NoLeader, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::NoLeader, Outcome::NotDone)
+    );
     let said = format!("{}: knows no leader", ignorant.address);
     assert!(error.message().contains(&said), "{error}");
     assert!(error.message().contains(&dead.address), "{error}");
@@ -179,7 +185,10 @@ fn a_full_pool_is_a_timeout_and_a_returned_connection_ends_the_wait() {
     let pool = server.connect(config.pool_size(1));
     let held = pool.get().expect("the only one");
     let error = pool.get().expect_err("none is left");
-    assert_eq!(sort(&error), (ErrorKind::Timeout, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::Timeout, Outcome::NotDone)
+    );
     drop(held);
     pool.get().expect("it is back");
 }
@@ -224,7 +233,10 @@ fn a_server_that_hangs_is_a_timeout_with_an_unknown_outcome() {
     let pool = server.connect(config().request_timeout(Some(Duration::from_millis(50))));
     let start = Instant::now();
     let error = pool.execute("INSERT", ()).expect_err("no answer");
-    assert_eq!(sort(&error), (ErrorKind::Timeout, Outcome::Unknown));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::Timeout, Outcome::Unknown)
+    );
     assert!(start.elapsed() < Duration::from_secs(4));
     pool.execute("INSERT", ()).expect("another connection");
 }

@@ -8,7 +8,7 @@ use dq_client::{
 };
 use dq_wire::{Request, RowsEnd, header::response_type};
 
-use fake::{Action, FakeServer, config, failure, lost_then, refuse, rows, sort};
+use fake::{Action, FakeServer, config, failure, kind_and_outcome, lost_then, refuse, rows};
 
 const SQLITE_ERROR: u64 = 1;
 const CONSTRAINT: u64 = 19;
@@ -30,7 +30,7 @@ fn a_connection_that_is_lost_at_begin_has_done_nothing() {
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
     let error = connection.begin(TxMode::Deferred).expect_err("lost");
-    assert_eq!(sort(&error), (ErrorKind::Io, Outcome::NotDone));
+    assert_eq!(kind_and_outcome(&error), (ErrorKind::Io, Outcome::NotDone));
 }
 
 #[test]
@@ -51,7 +51,11 @@ fn a_statement_that_is_lost_in_an_open_transaction_is_not_done() {
         let mut connection = pool.get().expect("a connection");
         connection.execute(before, ()).expect(before);
         let error = connection.execute(lost, ()).expect_err(lost);
-        assert_eq!(sort(&error), (ErrorKind::Io, outcome), "{before}; {lost}");
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::Io, outcome),
+            "{before}; {lost}"
+        );
     }
 }
 
@@ -82,7 +86,11 @@ fn a_statement_whose_row_the_program_refuses_is_done() {
         errors.push(pool.query(sql, (), Refused::from_row).err());
         for error in errors {
             let error = error.expect(sql);
-            assert_eq!(sort(&error), (ErrorKind::Type, Outcome::Done), "{sql}");
+            assert_eq!(
+                kind_and_outcome(&error),
+                (ErrorKind::Type, Outcome::Done),
+                "{sql}"
+            );
         }
     }
 }
@@ -114,7 +122,10 @@ fn a_write_that_fails_after_its_first_rows_is_an_error_everywhere() {
     errors.push(pool.query(sql, (), Refused::from_row).err());
     for error in errors {
         let error = error.expect("it fails");
-        assert_eq!(sort(&error), (ErrorKind::Constraint, Outcome::NotDone));
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::Constraint, Outcome::NotDone)
+        );
     }
     assert_eq!(server.opened(), 1);
 }
@@ -129,7 +140,10 @@ fn a_transaction_is_not_committed_without_a_write_whose_error_was_not_read() {
     assert!(rows.next().expect("no error yet").is_some());
     drop(rows);
     let error = transaction.commit().expect_err("an insert has failed");
-    assert_eq!(sort(&error), (ErrorKind::Constraint, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::Constraint, Outcome::NotDone)
+    );
     assert_eq!(
         server.statements(),
         ["BEGIN IMMEDIATE", FAILS_LATE, "ROLLBACK"]
@@ -181,17 +195,26 @@ fn a_transaction_goes_on_after_an_error_only_if_it_is_still_open() {
         let done = pool.transaction(RetryPolicy::default(), |tx| {
             tx.execute("fail", ()).expect_err("it fails");
             let refused = tx.execute("more", ()).expect_err("it has ended");
-            assert_eq!(sort(&refused), (ErrorKind::RolledBack, Outcome::NotDone));
+            assert_eq!(
+                kind_and_outcome(&refused),
+                (ErrorKind::RolledBack, Outcome::NotDone)
+            );
             tx.query_one::<i64>("SELECT 1", ())
         });
         let error = done.expect_err("it has ended");
-        assert_eq!(sort(&error), (ErrorKind::RolledBack, Outcome::NotDone));
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::RolledBack, Outcome::NotDone)
+        );
     }
     let mut connection = pool.get().expect("a connection");
     let mut transaction = connection.begin(TxMode::Immediate).expect("begun");
     transaction.execute("fail", ()).expect_err("it fails");
     let error = transaction.commit().expect_err("nothing is left to commit");
-    assert_eq!(sort(&error), (ErrorKind::RolledBack, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::RolledBack, Outcome::NotDone)
+    );
     assert_eq!(server.count("more"), 0);
     assert_eq!(server.opened(), 1);
 }
@@ -206,7 +229,10 @@ fn a_transaction_of_statements_goes_on_after_an_error_only_if_it_is_still_open()
         connection.execute("fail", ()).expect_err("it fails");
         for _ in 0..2 {
             let refused = connection.execute("more", ()).expect_err("it has ended");
-            assert_eq!(sort(&refused), (ErrorKind::RolledBack, Outcome::NotDone));
+            assert_eq!(
+                kind_and_outcome(&refused),
+                (ErrorKind::RolledBack, Outcome::NotDone)
+            );
         }
         let error = connection
             .execute(end, ())
@@ -234,7 +260,10 @@ fn a_transaction_that_the_program_has_committed_by_a_statement_is_done() {
     let mut transaction = connection.begin(TxMode::Immediate).expect("begun");
     transaction.execute("COMMIT", ()).expect("committed");
     let refused = transaction.execute("more", ()).expect_err("it has ended");
-    assert_eq!(sort(&refused), (ErrorKind::Sql, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&refused),
+        (ErrorKind::Sql, Outcome::NotDone)
+    );
     transaction.commit().expect("it was committed");
     connection.execute("alone", ()).expect("executed");
 }
@@ -286,7 +315,11 @@ fn truncated_response_is_not_taken_for_tls() {
         let server = FakeServer::at("INSERT RETURNING n", Action::SendAndClose(header));
         let error = pool(&server).query_one::<i64>("INSERT RETURNING n", ());
         let error = error.expect_err("truncated");
-        assert_eq!(sort(&error), (ErrorKind::Io, Outcome::Unknown), "{words}");
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::Io, Outcome::Unknown),
+            "{words}"
+        );
     }
     let alert = Action::SendAndClose(vec![21, 3, 3, 0, 2, 2, 50]);
     let server = FakeServer::start(move |_| Some(alert.clone()));
@@ -303,7 +336,10 @@ fn forgotten_rows_are_not_read_by_the_next_statement() {
     std::mem::forget(connection.query("SELECT two", ()).expect("rows"));
     let next = connection.query_one::<i64>("SELECT 1", ());
     let error = next.expect_err("a response is outstanding");
-    assert_eq!(sort(&error), (ErrorKind::Closed, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::Closed, Outcome::NotDone)
+    );
 }
 
 #[test]

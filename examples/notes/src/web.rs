@@ -60,7 +60,7 @@ impl Filter {
 }
 
 /// Reads take place in this process, and see everything that any node has acknowledged.
-async fn list(State(db): State<Database>, Query(filter): Query<Filter>) -> Answer<Vec<Note>> {
+async fn list(State(db): State<Database>, Query(filter): Query<Filter>) -> ApiResult<Vec<Note>> {
     let (sql, values) = filter.query();
     Ok(Json(db.read().query(sql, values).await?))
 }
@@ -69,7 +69,7 @@ async fn list(State(db): State<Database>, Query(filter): Query<Filter>) -> Answe
 async fn events(
     State(db): State<Database>,
     Query(filter): Query<Filter>,
-) -> Result<Sse<impl Stream<Item = dq_client::Result<Event>>>, Failure> {
+) -> Result<Sse<impl Stream<Item = dq_client::Result<Event>>>, ApiError> {
     let (sql, values) = filter.query();
     // An error ends the connection, as when the node stops. The browser opens another.
     let results = db.watch(sql, values)?.into_stream::<Note>();
@@ -85,7 +85,7 @@ struct NewNote {
 }
 
 /// When this answers, the note is on the disks of a majority.
-async fn add(State(db): State<Database>, Json(note): Json<NewNote>) -> Answer<Note> {
+async fn add(State(db): State<Database>, Json(note): Json<NewNote>) -> ApiResult<Note> {
     let NewNote { text, tag } = note;
     let sql = "INSERT INTO note (text, tag, version) \
                VALUES (:text, :tag, (SELECT coalesce(max(version), 0) + 1 FROM note)) RETURNING *";
@@ -105,13 +105,13 @@ async fn change(
     State(db): State<Database>,
     Path(id): Path<i64>,
     Json(change): Json<Change>,
-) -> Answer<Note> {
+) -> ApiResult<Note> {
     let changed = db.transaction(async |tx| {
         let sql = "SELECT version FROM note WHERE id = ?";
         let version: Option<i64> = tx.query_optional(sql, (id,)).await?;
         match version {
-            None => return Err(Failure::NotFound),
-            Some(version) if version != change.version => return Err(Failure::Changed),
+            None => return Err(ApiError::NotFound),
+            Some(version) if version != change.version => return Err(ApiError::Changed),
             Some(_) => {}
         }
         let sql = "UPDATE note SET text = ?, version = (SELECT max(version) + 1 FROM note) \
@@ -121,31 +121,31 @@ async fn change(
     Ok(Json(changed.await?))
 }
 
-type Answer<T> = Result<Json<T>, Failure>;
+type ApiResult<T> = Result<Json<T>, ApiError>;
 
 /// The reason why a request fails.
 #[derive(Debug)]
-enum Failure {
+enum ApiError {
     NotFound,
     Changed,
     Database(dq_client::Error),
 }
 
-impl From<dq_client::Error> for Failure {
-    fn from(error: dq_client::Error) -> Failure {
-        Failure::Database(error)
+impl From<dq_client::Error> for ApiError {
+    fn from(error: dq_client::Error) -> ApiError {
+        ApiError::Database(error)
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let error = match self {
-            Failure::NotFound => return (StatusCode::NOT_FOUND, "no such note").into_response(),
-            Failure::Changed => {
+            ApiError::NotFound => return (StatusCode::NOT_FOUND, "no such note").into_response(),
+            ApiError::Changed => {
                 let text = "the note has changed in the meantime";
                 return (StatusCode::CONFLICT, text).into_response();
             }
-            Failure::Database(error) => error,
+            ApiError::Database(error) => error,
         };
         log::warn!("{error}");
         let status = match error.kind() {

@@ -14,7 +14,7 @@ use dq_client::{Cluster, Config, MemStore, Pool, Row};
 use serde_json::{Value, json};
 
 /// Longest wait for something that takes seconds.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Notes that are acknowledged before the leader is killed, and after.
 const NOTES: usize = 100;
@@ -42,7 +42,7 @@ fn free_addresses<const N: usize>() -> [String; N] {
 fn wait_until(what: &str, mut is_there: impl FnMut() -> bool) {
     let began = Instant::now();
     while !is_there() {
-        assert!(began.elapsed() < PATIENCE, "{what}");
+        assert!(began.elapsed() < TIMEOUT, "{what}");
         thread::sleep(Duration::from_millis(50));
     }
 }
@@ -63,7 +63,7 @@ fn start(dir: &Path) -> Vec<Node> {
         http: http.clone(),
     };
     let nodes: Vec<Node> = nodes.iter().zip(http).enumerate().map(start).collect();
-    let is_ready = |node: &Node| ask(&node.http, "GET /notes", "").is_some();
+    let is_ready = |node: &Node| request_json(&node.http, "GET /notes", "").is_some();
     wait_until("all are ready", || nodes.iter().all(is_ready));
     nodes
 }
@@ -71,7 +71,7 @@ fn start(dir: &Path) -> Vec<Node> {
 /// Sends a request and returns the connection, on which the answer arrives.
 fn send(http: &str, request: &str, headers: &str, body: &str) -> std::io::Result<TcpStream> {
     let mut stream = TcpStream::connect(http)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     // With HTTP/1.0 the answer is plain text until the connection ends.
     let length = body.len();
     write!(
@@ -82,12 +82,12 @@ fn send(http: &str, request: &str, headers: &str, body: &str) -> std::io::Result
 }
 
 /// Returns the answer's JSON if its status is 200.
-fn ask(http: &str, request: &str, body: &str) -> Option<Value> {
+fn request_json(http: &str, request: &str, body: &str) -> Option<Value> {
     let json = "Content-Type: application/json\r\n";
-    let mut answer = String::new();
+    let mut response = String::new();
     let mut stream = send(http, request, json, body).ok()?;
-    stream.read_to_string(&mut answer).ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+    stream.read_to_string(&mut response).ok()?;
+    let (head, body) = response.split_once("\r\n\r\n")?;
     head.contains(" 200 OK")
         .then(|| serde_json::from_str(body).expect("JSON"))
 }
@@ -132,7 +132,7 @@ fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
                     return;
                 }
                 let text = format!("note {number} of {writer}");
-                match ask(&http, "POST /notes", &json!({ "text": text }).to_string()) {
+                match request_json(&http, "POST /notes", &json!({ "text": text }).to_string()) {
                     Some(_) => drop(acknowledged.lock().expect("no panic").insert(text)),
                     None => thread::sleep(Duration::from_millis(10)),
                 }
@@ -159,17 +159,17 @@ fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
     missing.retain(|note| !all.contains(note));
     assert!(missing.is_empty(), "acknowledged and lost: {missing:?}");
     // A browser that was there all the time shows the newest notes, and so does each new one.
-    while seen.recv_timeout(PATIENCE).expect("events go on") != all[..100] {}
+    while seen.recv_timeout(TIMEOUT).expect("events go on") != all[..100] {}
     for node in &nodes {
         follow(&node.http, |notes| notes == all[..100]);
     }
 
-    let found = ask(&nodes[0].http, "GET /notes?find=note+0+of+3", "").expect("an answer");
+    let found = request_json(&nodes[0].http, "GET /notes?find=note+0+of+3", "").expect("an answer");
     assert_eq!(found[0]["text"], "note 0 of 3");
     let (id, version) = (&found[0]["id"], &found[0]["version"]);
     let change = |text: &str| {
         let body = json!({ "text": text, "version": version }).to_string();
-        ask(&nodes[1].http, &format!("PUT /notes/{id}"), &body)
+        request_json(&nodes[1].http, &format!("PUT /notes/{id}"), &body)
     };
     let changed = change("changed").expect("it is the newest");
     assert_eq!(changed["text"], "changed");
@@ -205,7 +205,7 @@ fn the_program_joins_and_sends_live_queries_of_the_notes() {
         let first = events.as_mut().and_then(|lines| lines.find(is_event));
         first.is_some_and(|rows| rows.contains("\"columns\""))
     });
-    ask(&nodes[1].http, "POST /notes", r#"{"text": "milk"}"#).expect("written");
+    request_json(&nodes[1].http, "POST /notes", r#"{"text": "milk"}"#).expect("written");
     let next = events.and_then(|mut lines| lines.find(is_event));
     let next = next.expect("events go on");
     assert!(next.contains("milk"), "{next}");

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use dq_wire::batch::{Batch, UNSUPPORTED};
 
-use super::exchange::{SENT_AT_ONCE, Source};
+use super::exchange::{NONBLOCKING_SEND_MAX, Readiness};
 use crate::config::Config;
-use crate::conn::{Arrived, Conn};
+use crate::conn::{Conn, Received};
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::pool::{Connection, Pool};
 use crate::session::Session;
@@ -72,19 +72,19 @@ pub async fn run<S>(mut session: S, batch: &Arc<Encoded>) -> Result<(S, Option<V
 where
     S: DerefMut<Target = Session> + Send + 'static,
 {
-    if batch.body.len() <= SENT_AT_ONCE {
+    if batch.body.len() <= NONBLOCKING_SEND_MAX {
         batch.send(&mut session)?;
     } else {
         let batch = batch.clone();
         session = blocking(move || batch.send(&mut session).map(|()| session)).await?;
     }
     let conn = session.conn();
-    if conn.arrived() == Arrived::Part {
+    if conn.received() == Received::Partial {
         let lost = || shutting_down().with_outcome(Outcome::Unknown);
-        let source = Source::of(conn.stream()).ok_or_else(lost)?;
+        let source = Readiness::of(conn.stream()).ok_or_else(lost)?;
         loop {
             source.readable().await.map_err(|_| lost())?;
-            if conn.arrived() != Arrived::Part {
+            if conn.received() != Received::Partial {
                 break;
             }
         }
@@ -94,13 +94,13 @@ where
         Ok(results) => Some(results.as_bytes().to_vec()),
         Err(error) if error.sqlite_code() == Some(UNSUPPORTED as i32) => None,
         Err(error) => {
-            session.make_private();
+            session.prevent_reuse();
             return Err(error);
         }
     };
     let size = batch.body.len().max(results.as_ref().map_or(0, Vec::len));
     if size > REUSED_BYTES_MAX {
-        session.make_private();
+        session.prevent_reuse();
     }
     Ok((session, results))
 }

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use super::exchange::{Commit, RollBack, Text, exchange};
-use super::work::{self, Held};
+use super::exchange::{Commit, RollBack, SqlRequest, exchange};
+use super::work::{self, Checkout};
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::lock;
 use crate::params::Params;
@@ -27,7 +27,7 @@ pub struct AsyncConnection {
 #[derive(Debug)]
 struct Shared {
     /// Held while a statement runs.
-    turn: tokio::sync::Mutex<()>,
+    statement_lock: tokio::sync::Mutex<()>,
     state: Mutex<State>,
     handle: InterruptHandle,
     /// Shared with the errors of the transaction's statements; see [`Error::in_transaction`].
@@ -37,7 +37,7 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     /// `None` while a statement runs, and after the connection has ended.
-    held: Option<Held>,
+    checkout: Option<Checkout>,
     has_ended: bool,
     /// The outcome of the transaction if it ends now.
     outcome: Outcome,
@@ -61,12 +61,12 @@ impl State {
 }
 
 impl AsyncConnection {
-    pub(super) fn new(mut held: Held) -> AsyncConnection {
+    pub(super) fn new(mut checkout: Checkout) -> AsyncConnection {
         let shared = Shared {
-            turn: tokio::sync::Mutex::default(),
-            handle: held.session().interrupt_handle(),
+            statement_lock: tokio::sync::Mutex::default(),
+            handle: checkout.session().interrupt_handle(),
             state: Mutex::new(State {
-                held: Some(held),
+                checkout: Some(checkout),
                 has_ended: false,
                 outcome: Outcome::NotDone,
                 outcome_of_call: None,
@@ -88,7 +88,7 @@ impl AsyncConnection {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Done>> + Send {
-        self.text(Text::statements(sql, params))
+        self.run_sql(SqlRequest::statements(sql, params))
     }
 
     /// Executes a query and returns all its rows.
@@ -100,7 +100,7 @@ impl AsyncConnection {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Vec<T>>> + Send {
-        self.text(Text::query(sql, params, |session| {
+        self.run_sql(SqlRequest::query(sql, params, |session| {
             Rows::begin(session)?.collect()
         }))
     }
@@ -114,7 +114,7 @@ impl AsyncConnection {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<T>> + Send {
-        self.text(Text::query(sql, params, |session| {
+        self.run_sql(SqlRequest::query(sql, params, |session| {
             Rows::begin(session)?.only()?.ok_or_else(no_row)
         }))
     }
@@ -128,7 +128,7 @@ impl AsyncConnection {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Option<T>>> + Send {
-        self.text(Text::query(sql, params, |session| {
+        self.run_sql(SqlRequest::query(sql, params, |session| {
             Rows::begin(session)?.only()
         }))
     }
@@ -141,53 +141,55 @@ impl AsyncConnection {
         &self,
         f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let run = |mut held: Held| {
-            lock(&self.shared.state).outcome_of_call = held.session().share_outcome();
-            work::run(move || Ok(held), f)
+        let run = |mut checkout: Checkout| {
+            lock(&self.shared.state).outcome_of_call = checkout.session().share_outcome();
+            work::run(move || Ok(checkout), f)
         };
-        self.keep(false, run).await
+        self.with_checkout(false, run).await
     }
 
-    async fn text<T: Send + 'static>(&self, text: Result<Text<T>>) -> Result<T> {
+    async fn run_sql<T: Send + 'static>(&self, text: Result<SqlRequest<T>>) -> Result<T> {
         let text = text?;
         let commits = Script::new(text.sql()).effect().may_persist();
-        self.keep(commits, |held| exchange(held, text)).await
+        self.with_checkout(commits, |checkout| exchange(checkout, text))
+            .await
     }
 
     /// Lends the connection to `f`, which must hand it back. `commits` says whether `f` may commit changes.
-    async fn keep<T, F>(&self, commits: bool, f: impl FnOnce(Held) -> F) -> Result<T>
+    async fn with_checkout<T, F>(&self, commits: bool, f: impl FnOnce(Checkout) -> F) -> Result<T>
     where
-        F: Future<Output = Result<(Held, Result<T>)>>,
+        F: Future<Output = Result<(Checkout, Result<T>)>>,
     {
-        let _turn = self.shared.turn.lock().await;
-        let (mut held, result) = f(self.take(commits)?).await?;
+        let _guard = self.shared.statement_lock.lock().await;
+        let (mut checkout, result) = f(self.take(commits)?).await?;
         let mut state = lock(&self.shared.state);
-        state.outcome = held.session().outcome_of_rollback();
+        state.outcome = checkout.session().outcome_of_rollback();
         state.outcome_of_call = None;
         state.has_transient_failure |= result.as_ref().is_err_and(Error::is_transient);
         if !state.has_ended {
-            state.held = Some(held);
+            state.checkout = Some(checkout);
         }
         result.map_err(|error| error.in_transaction(&self.shared.rolled_back))
     }
 
     /// Takes the connection for a request. The caller must hold the statement lock.
-    fn take(&self, commits: bool) -> Result<Held> {
+    fn take(&self, commits: bool) -> Result<Checkout> {
         let mut state = lock(&self.shared.state);
-        let held = state.held.take().ok_or_else(gone)?;
+        let checkout = state.checkout.take().ok_or_else(closed_error)?;
         if commits && state.outcome == Outcome::NotDone {
             // The future may be dropped before the response arrives.
             state.outcome = Outcome::Unknown;
         }
-        Ok(held)
+        Ok(checkout)
     }
 
     /// Commits the transaction, and releases the connection.
     pub(super) async fn commit(&self) -> Result<()> {
-        let _turn = self.shared.turn.lock().await;
-        let held = self.take(true);
-        let held = held.map_err(|error| error.with_outcome(lock(&self.shared.state).settle()))?;
-        let (_, result) = exchange(held, Commit).await?;
+        let _guard = self.shared.statement_lock.lock().await;
+        let checkout = self.take(true);
+        let checkout =
+            checkout.map_err(|error| error.with_outcome(lock(&self.shared.state).settle()))?;
+        let (_, result) = exchange(checkout, Commit).await?;
         lock(&self.shared.state).outcome = match &result {
             Ok(()) => Outcome::Done,
             Err(error) => error.outcome(),
@@ -197,10 +199,10 @@ impl AsyncConnection {
 
     /// Rolls the transaction back, and releases the connection. Returns the transaction's outcome.
     pub(super) async fn roll_back(&self) -> Outcome {
-        let _turn = self.shared.turn.lock().await;
-        if let Ok(held) = self.take(false) {
+        let _guard = self.shared.statement_lock.lock().await;
+        if let Ok(checkout) = self.take(false) {
             // If this fails, the connection is closed, which rolls back as well.
-            let _ = exchange(held, RollBack).await;
+            let _ = exchange(checkout, RollBack).await;
         }
         lock(&self.shared.state).settle()
     }
@@ -212,7 +214,7 @@ impl AsyncConnection {
         if state.settle() == Outcome::NotDone {
             self.shared.rolled_back.store(true, Ordering::Relaxed);
         }
-        if state.held.take().is_none() && self.shared.turn.try_lock().is_err() {
+        if state.checkout.take().is_none() && self.shared.statement_lock.try_lock().is_err() {
             // A clone's statement owns the connection, and its future may never be polled again.
             self.shared.handle.close();
         }
@@ -229,7 +231,7 @@ impl AsyncConnection {
     }
 }
 
-fn gone() -> Error {
+fn closed_error() -> Error {
     let message = "the connection or its transaction has ended";
     Error::new(ErrorKind::Closed, message)
 }

@@ -17,8 +17,8 @@ use std::{future, io};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::work::{self, Held};
-use crate::conn::Arrived;
+use super::work::{self, Checkout};
+use crate::conn::Received;
 use crate::error::{Outcome, Result};
 use crate::params::{self, Params};
 use crate::pipe::ClientEnd;
@@ -28,14 +28,14 @@ use crate::transaction::TxMode;
 use crate::value::Value;
 
 /// A request up to this size fits in an empty socket buffer, so sending it does not block.
-pub(super) const SENT_AT_ONCE: usize = 16 * 1024;
+pub(super) const NONBLOCKING_SEND_MAX: usize = 16 * 1024;
 
 /// A request, together with the handling of its response.
 pub(super) trait Exchange: Send + 'static {
     type Output: Send + 'static;
 
     /// Returns whether [`Exchange::send`] can complete without waiting for the server or the socket.
-    fn is_short(&self, session: &Session) -> bool;
+    fn sends_without_blocking(&self, session: &Session) -> bool;
 
     /// Sends the request.
     fn send(&self, session: &mut Session) -> Result<()>;
@@ -52,17 +52,17 @@ pub(super) trait Exchange: Send + 'static {
 
 /// The application's SQL and its parameter values. Cheap to clone.
 #[derive(Debug)]
-pub(super) struct Text<T> {
+pub(super) struct SqlRequest<T> {
     text: Arc<(String, Vec<Value>)>,
     call: for<'a> fn(&'a [u8]) -> Call<'a>,
     finish: fn(&mut Session) -> Result<T>,
 }
 
-impl Text<Done> {
+impl SqlRequest<Done> {
     /// Statements that return no rows.
-    pub(super) fn statements(sql: &str, params: impl Params) -> Result<Text<Done>> {
+    pub(super) fn statements(sql: &str, params: impl Params) -> Result<SqlRequest<Done>> {
         let text = (sql.to_owned(), params::owned(sql, &params)?);
-        Ok(Text {
+        Ok(SqlRequest {
             text: Arc::new(text),
             call: |text| Call::ExecSql(text),
             finish: Session::finish_execute,
@@ -70,15 +70,15 @@ impl Text<Done> {
     }
 }
 
-impl<T> Text<T> {
+impl<T> SqlRequest<T> {
     /// A query whose rows `finish` receives.
     pub(super) fn query(
         sql: &str,
         params: impl Params,
         finish: fn(&mut Session) -> Result<T>,
-    ) -> Result<Text<T>> {
+    ) -> Result<SqlRequest<T>> {
         let text = (sql.to_owned(), params::owned(sql, &params)?);
-        Ok(Text {
+        Ok(SqlRequest {
             text: Arc::new(text),
             call: |text| Call::QuerySql(text),
             finish,
@@ -90,19 +90,19 @@ impl<T> Text<T> {
     }
 }
 
-impl<T> Clone for Text<T> {
-    fn clone(&self) -> Text<T> {
-        Text {
+impl<T> Clone for SqlRequest<T> {
+    fn clone(&self) -> SqlRequest<T> {
+        SqlRequest {
             text: Arc::clone(&self.text),
             ..*self
         }
     }
 }
 
-impl<T: Send + 'static> Exchange for Text<T> {
+impl<T: Send + 'static> Exchange for SqlRequest<T> {
     type Output = T;
 
-    fn is_short(&self, session: &Session) -> bool {
+    fn sends_without_blocking(&self, session: &Session) -> bool {
         let (sql, values) = &*self.text;
         let size = |value: &Value| match value {
             Value::Text(text) | Value::Iso8601(text) => text.len(),
@@ -110,7 +110,7 @@ impl<T: Send + 'static> Exchange for Text<T> {
             _ => 8,
         };
         let size = sql.len() + values.iter().map(size).sum::<usize>();
-        size <= SENT_AT_ONCE && !session.is_in_doubt()
+        size <= NONBLOCKING_SEND_MAX && !session.is_in_doubt()
     }
 
     fn send(&self, session: &mut Session) -> Result<()> {
@@ -128,7 +128,7 @@ pub(super) struct Begin;
 impl Exchange for Begin {
     type Output = ();
 
-    fn is_short(&self, _: &Session) -> bool {
+    fn sends_without_blocking(&self, _: &Session) -> bool {
         true
     }
 
@@ -147,7 +147,7 @@ pub(super) struct Commit;
 impl Exchange for Commit {
     type Output = ();
 
-    fn is_short(&self, session: &Session) -> bool {
+    fn sends_without_blocking(&self, session: &Session) -> bool {
         session.can_commit()
     }
 
@@ -170,7 +170,7 @@ pub(super) struct RollBack;
 impl Exchange for RollBack {
     type Output = ();
 
-    fn is_short(&self, _: &Session) -> bool {
+    fn sends_without_blocking(&self, _: &Session) -> bool {
         false
     }
 
@@ -189,33 +189,34 @@ impl Exchange for RollBack {
 /// # Errors
 /// Fails if the runtime is shutting down.
 pub(super) async fn exchange<X: Exchange>(
-    mut held: Held,
+    mut checkout: Checkout,
     request: X,
-) -> Result<(Held, Result<X::Output>)> {
-    if !request.is_short(held.session()) {
-        return work::run(move || Ok(held), move |session| request.run(session)).await;
+) -> Result<(Checkout, Result<X::Output>)> {
+    if !request.sends_without_blocking(checkout.session()) {
+        return work::run(move || Ok(checkout), move |session| request.run(session)).await;
     }
-    if let Err(error) = request.send(held.session()) {
-        return Ok((held, Err(error)));
+    if let Err(error) = request.send(checkout.session()) {
+        return Ok((checkout, Err(error)));
     }
-    if !wait_for_response(&mut held).await {
-        let finished = work::run(move || Ok(held), move |session| request.finish(session)).await;
+    if !wait_for_response(&mut checkout).await {
+        let finished =
+            work::run(move || Ok(checkout), move |session| request.finish(session)).await;
         // The request has been sent.
         return finished.map_err(|error| error.with_outcome(Outcome::Unknown));
     }
-    let result = request.finish(held.session());
-    Ok((held, result))
+    let result = request.finish(checkout.session());
+    Ok((checkout, result))
 }
 
 /// Waits for the first message of the response. Returns true if the response can then be received without blocking.
-async fn wait_for_response(held: &mut Held) -> bool {
-    let limit = held.session().request_timeout();
-    let conn = held.session().conn();
-    match conn.arrived() {
-        Arrived::Part => {}
-        arrived => return arrived == Arrived::Whole,
+async fn wait_for_response(checkout: &mut Checkout) -> bool {
+    let limit = checkout.session().request_timeout();
+    let conn = checkout.session().conn();
+    match conn.received() {
+        Received::Partial => {}
+        received => return received == Received::Complete,
     }
-    let Some(source) = Source::of(conn.stream()) else {
+    let Some(source) = Readiness::of(conn.stream()) else {
         return false;
     };
     loop {
@@ -224,36 +225,36 @@ async fn wait_for_response(held: &mut Held) -> bool {
             // The runtime is shutting down.
             Ok(Err(_)) => return false,
             Err(_) => {
-                conn.lose(io::ErrorKind::TimedOut.into());
+                conn.defer_error(io::ErrorKind::TimedOut.into());
                 return false;
             }
         }
-        match conn.arrived() {
-            Arrived::Part => {}
-            arrived => return arrived == Arrived::Whole,
+        match conn.received() {
+            Received::Partial => {}
+            received => return received == Received::Complete,
         }
     }
 }
 
 /// A stream that a task can wait for.
-pub(super) enum Source {
+pub(super) enum Readiness {
     Socket(AsyncFd<Socket>),
     Pipe(ClientEnd),
 }
 
-impl Source {
-    pub(super) fn of(stream: &Stream) -> Option<Source> {
+impl Readiness {
+    pub(super) fn of(stream: &Stream) -> Option<Readiness> {
         match stream {
-            Stream::Network(network) => watch(network.socket().as_raw_fd()).map(Source::Socket),
-            Stream::Pipe(pipe) => Some(Source::Pipe(pipe.clone())),
+            Stream::Network(network) => watch(network.socket().as_raw_fd()).map(Readiness::Socket),
+            Stream::Pipe(pipe) => Some(Readiness::Pipe(pipe.clone())),
         }
     }
 
     /// Waits for new data. Edge-triggered: the caller must drain the stream before waiting again.
     pub(super) async fn readable(&self) -> io::Result<()> {
         match self {
-            Source::Socket(socket) => socket.readable().await?.clear_ready(),
-            Source::Pipe(pipe) => future::poll_fn(|context| pipe.poll_readable(context)).await,
+            Readiness::Socket(socket) => socket.readable().await?.clear_ready(),
+            Readiness::Pipe(pipe) => future::poll_fn(|context| pipe.poll_readable(context)).await,
         }
         Ok(())
     }

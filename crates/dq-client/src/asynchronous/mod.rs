@@ -18,16 +18,16 @@ use crate::error::Result;
 use crate::migrate::{MigrateError, Migration};
 use crate::params::Params;
 use crate::pool::{Pool, all_in_use};
-use crate::retry::{Attempts, Failed};
+use crate::retry::{AttemptError, Attempts};
 use crate::row::FromRow;
 use crate::rows::Rows;
 use crate::session::{Done, Session, no_row};
 use crate::sql::Script;
 use crate::store::NodeStore;
 pub use connection::AsyncConnection;
-use exchange::{Exchange, Text, exchange};
+use exchange::{Exchange, SqlRequest, exchange};
 pub use transaction::{AsyncTransaction, of_read};
-use work::{Held, blocking};
+use work::{Checkout, blocking};
 
 /// An async [`Pool`] for tokio. Clones share the same connections.
 ///
@@ -125,7 +125,7 @@ impl AsyncPool {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Done>> + Send {
-        self.text(Text::statements(sql, params))
+        self.run_sql(SqlRequest::statements(sql, params))
     }
 
     /// Executes a query and returns all its rows. To stream a result that does not fit in memory, use
@@ -138,7 +138,7 @@ impl AsyncPool {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Vec<T>>> + Send {
-        self.text(Text::query(sql, params, |session| {
+        self.run_sql(SqlRequest::query(sql, params, |session| {
             Rows::begin(session)?.collect()
         }))
     }
@@ -152,7 +152,7 @@ impl AsyncPool {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<T>> + Send {
-        self.text(Text::query(sql, params, |session| {
+        self.run_sql(SqlRequest::query(sql, params, |session| {
             Rows::begin(session)?.only()?.ok_or_else(no_row)
         }))
     }
@@ -166,7 +166,7 @@ impl AsyncPool {
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Option<T>>> + Send {
-        self.text(Text::query(sql, params, |session| {
+        self.run_sql(SqlRequest::query(sql, params, |session| {
             Rows::begin(session)?.only()
         }))
     }
@@ -200,7 +200,7 @@ impl AsyncPool {
     /// # Errors
     /// See [`Pool::get`].
     pub async fn get(&self) -> Result<AsyncConnection> {
-        Ok(AsyncConnection::new(self.held().await?))
+        Ok(AsyncConnection::new(self.checkout().await?))
     }
 
     /// Runs a closure with a blocking [`Session`] on tokio's blocking thread pool. Use this for features that only the
@@ -229,7 +229,7 @@ impl AsyncPool {
         f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (pool, permit) = (self.pool.clone(), self.permit().await?);
-        let get = move || Ok(Held::new(pool.get()?, permit));
+        let get = move || Ok(Checkout::new(pool.get()?, permit));
         let (_, result) = work::run(get, f).await?;
         result
     }
@@ -250,19 +250,19 @@ impl AsyncPool {
     }
 
     /// Checks out a connection.
-    async fn held(&self) -> Result<Held> {
+    async fn checkout(&self) -> Result<Checkout> {
         let permit = self.permit().await?;
         if let Some(connection) = self.pool.get_now() {
-            return Ok(Held::new(connection, permit));
+            return Ok(Checkout::new(connection, permit));
         }
         let pool = self.pool.clone();
-        let get = move || Ok(Held::new(pool.get()?, permit));
-        let (held, _) = work::run(get, |_| Ok(())).await?;
-        Ok(held)
+        let get = move || Ok(Checkout::new(pool.get()?, permit));
+        let (checkout, _) = work::run(get, |_| Ok(())).await?;
+        Ok(checkout)
     }
 
     /// Executes the SQL, with the same retries as the blocking pool.
-    async fn text<T: Send + 'static>(&self, text: Result<Text<T>>) -> Result<T> {
+    async fn run_sql<T: Send + 'static>(&self, text: Result<SqlRequest<T>>) -> Result<T> {
         let text = text?;
         let mut attempts = Attempts::new(self.pool.admit(text.sql())?);
         loop {
@@ -279,10 +279,15 @@ impl AsyncPool {
     }
 
     /// Makes a single attempt on a pooled connection.
-    async fn attempt<X: Exchange>(&self, request: X) -> Result<(Held, X::Output), Failed> {
+    async fn attempt<X: Exchange>(
+        &self,
+        request: X,
+    ) -> Result<(Checkout, X::Output), AttemptError> {
         // Not retried: the pool has already kept trying to connect until its timeout.
-        let held = self.held().await.map_err(Failed::ForGood)?;
-        let (held, result) = exchange(held, request).await.map_err(Failed::ForGood)?;
-        Ok((held, result?))
+        let checkout = self.checkout().await.map_err(AttemptError::Permanent)?;
+        let (checkout, result) = exchange(checkout, request)
+            .await
+            .map_err(AttemptError::Permanent)?;
+        Ok((checkout, result?))
     }
 }

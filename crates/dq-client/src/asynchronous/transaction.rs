@@ -10,8 +10,8 @@ use std::sync::atomic::AtomicBool;
 use super::exchange::Begin;
 use super::{AsyncConnection, AsyncPool};
 use crate::error::{Error, ErrorKind, Outcome, Result};
-use crate::retry::{Attempts, Failed};
-use crate::transaction::inside::{self, Inside};
+use crate::retry::{AttemptError, Attempts};
+use crate::transaction::scope::{self, TransactionScope};
 
 /// An open transaction from [`AsyncPool::begin`]. It dereferences to an [`AsyncConnection`] for executing statements.
 ///
@@ -70,7 +70,7 @@ impl AsyncPool {
     /// # Errors
     /// Fails if no connection is available, or another transaction holds the write lock for too long.
     pub async fn begin(&self) -> Result<AsyncTransaction> {
-        inside::check(self.pool.identity(), || true)?;
+        scope::check(self.pool.identity(), || true)?;
         let mut attempts = Attempts::new(self.pool.transaction_policy());
         loop {
             match self.open().await {
@@ -101,13 +101,13 @@ impl AsyncPool {
         E: From<Error>,
         F: Future<Output = Result<T, E>>,
     {
-        inside::check(self.pool.identity(), || true)?;
+        scope::check(self.pool.identity(), || true)?;
         let mut attempts = Attempts::new(self.pool.transaction_policy());
         loop {
             let pause = match self.attempt_transaction(&mut f).await {
                 Ok(value) => return Ok(value),
                 Err(Failure::Client(failed)) => attempts.failed(failed)?,
-                Err(Failure::Function {
+                Err(Failure::Closure {
                     error,
                     is_transient,
                 }) => attempts.rolled_back(error, is_transient)?,
@@ -117,9 +117,9 @@ impl AsyncPool {
     }
 
     /// Tries once to begin a transaction.
-    async fn open(&self) -> Result<AsyncTransaction, Failed> {
-        let (held, ()) = self.attempt(Begin).await?;
-        let connection = AsyncConnection::new(held);
+    async fn open(&self) -> Result<AsyncTransaction, AttemptError> {
+        let (checkout, ()) = self.attempt(Begin).await?;
+        let connection = AsyncConnection::new(checkout);
         Ok(AsyncTransaction { connection })
     }
 
@@ -135,8 +135,8 @@ impl AsyncPool {
         let pool = self.pool.identity();
         let mut future = pin!(f(transaction.connection.clone()));
         let result = poll_fn(|context| {
-            let _inside = Inside::enter(pool);
-            let _polled = Polled::enter(transaction.rolled_back());
+            let _guard = TransactionScope::enter(pool);
+            let _polled = PollScope::enter(transaction.rolled_back());
             future.as_mut().poll(context)
         });
         match result.await {
@@ -145,7 +145,7 @@ impl AsyncPool {
                 Err(error) => Err(Failure::Client(error.into())),
             },
             Err(error) => Err(match transaction.connection.roll_back().await {
-                Outcome::NotDone => Failure::Function {
+                Outcome::NotDone => Failure::Closure {
                     error,
                     is_transient: transaction.has_transient_failure(),
                 },
@@ -161,15 +161,15 @@ thread_local! {
 }
 
 /// Scope guard for one poll of a transaction's closure. Restores the enclosing transaction's flag on drop.
-struct Polled(Option<Arc<AtomicBool>>);
+struct PollScope(Option<Arc<AtomicBool>>);
 
-impl Polled {
-    fn enter(rolled_back: &Arc<AtomicBool>) -> Polled {
-        Polled(POLLED.replace(Some(Arc::clone(rolled_back))))
+impl PollScope {
+    fn enter(rolled_back: &Arc<AtomicBool>) -> PollScope {
+        PollScope(POLLED.replace(Some(Arc::clone(rolled_back))))
     }
 }
 
-impl Drop for Polled {
+impl Drop for PollScope {
     fn drop(&mut self) {
         POLLED.set(self.0.take());
     }
@@ -193,9 +193,9 @@ fn committed_inside(outcome: Outcome) -> Error {
 
 /// The error of a failed attempt at a transaction.
 enum Failure<E> {
-    Client(Failed),
+    Client(AttemptError),
     /// The application's closure failed, and the transaction was rolled back.
-    Function {
+    Closure {
         error: E,
         is_transient: bool,
     },

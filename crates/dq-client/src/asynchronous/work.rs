@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The thread owns the connection until the closure returns, even if the future is gone. Wherever it is dropped,
-//! [`Held`] resets the connection before the next user gets it.
+//! [`Checkout`] resets the connection before the next user gets it.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
@@ -26,7 +26,7 @@ use crate::session::{InterruptHandle, Session};
 const GRACE: Duration = Duration::from_secs(1);
 
 /// INTERRUPT is retried at this interval, because it has no effect before the request has been sent.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const INTERRUPT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A checked-out connection and its permit.
 ///
@@ -34,39 +34,39 @@ const LOOK_AGAIN: Duration = Duration::from_millis(20);
 /// outstanding or a transaction is open, cleanup happens on a new thread, so it does not depend on the runtime being
 /// driven.
 #[derive(Debug)]
-pub(super) struct Held(Option<Lease>);
+pub(super) struct Checkout(Option<CheckoutInner>);
 
 /// The connection is dropped first, so that it is back in the pool when the next task gets the permit.
 #[derive(Debug)]
-struct Lease {
+struct CheckoutInner {
     connection: Connection,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Held {
-    pub(super) fn new(connection: Connection, permit: OwnedSemaphorePermit) -> Held {
-        Held(Some(Lease {
+impl Checkout {
+    pub(super) fn new(connection: Connection, permit: OwnedSemaphorePermit) -> Checkout {
+        Checkout(Some(CheckoutInner {
             connection,
             _permit: permit,
         }))
     }
 
     pub(super) fn session(&mut self) -> &mut Connection {
-        let lease = self.0.as_mut().expect("it is there until the drop");
-        &mut lease.connection
+        let inner = self.0.as_mut().expect("it is there until the drop");
+        &mut inner.connection
     }
 }
 
-impl Drop for Held {
+impl Drop for Checkout {
     fn drop(&mut self) {
-        if let Some(lease) = self.0.take_if(|lease| lease.connection.needs_reset()) {
+        if let Some(inner) = self.0.take_if(|inner| inner.connection.needs_reset()) {
             // If the thread cannot be spawned, the connection is dropped as is and the pool closes it.
-            spawn_cancel(move || lease.reset());
+            spawn_cancel(move || inner.reset());
         }
     }
 }
 
-impl Lease {
+impl CheckoutInner {
     /// Abandons outstanding requests, rolls back, and returns the connection to its pool. It is closed instead if the
     /// server does not respond within [`GRACE`].
     fn reset(mut self) {
@@ -86,21 +86,21 @@ impl Lease {
 /// # Errors
 /// `get` failed, or the runtime is shutting down.
 pub(super) async fn run<T: Send + 'static>(
-    get: impl FnOnce() -> Result<Held> + Send + 'static,
+    get: impl FnOnce() -> Result<Checkout> + Send + 'static,
     work: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
-) -> Result<(Held, Result<T>)> {
+) -> Result<(Checkout, Result<T>)> {
     let progress = Arc::new(Progress::default());
     let mut cancel = CancelOnDrop(Some(Arc::clone(&progress)));
     let thread = blocking(move || {
-        let mut held = get()?;
-        if let Some(running) = progress.begin(held.session().interrupt_handle()) {
-            let result = work(held.session());
+        let mut checkout = get()?;
+        if let Some(running) = progress.begin(checkout.session().interrupt_handle()) {
+            let result = work(checkout.session());
             drop(running);
             if !lock(&progress.state).is_cancelled {
-                return Ok((held, result));
+                return Ok((checkout, result));
             }
         }
-        held.0.take().into_iter().for_each(Lease::reset);
+        checkout.0.take().into_iter().for_each(CheckoutInner::reset);
         Err(Error::new(ErrorKind::Closed, "the call was cancelled"))
     });
     let result = thread.await;
@@ -161,7 +161,7 @@ impl Progress {
             if Instant::now() >= deadline {
                 handle.give_up();
             }
-            let waited = self.ended.wait_timeout(state, LOOK_AGAIN);
+            let waited = self.ended.wait_timeout(state, INTERRUPT_INTERVAL);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }

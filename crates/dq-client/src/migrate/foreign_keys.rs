@@ -109,11 +109,11 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
                 if replaced.is_some_and(|(name, at)| rows_return(&steps, &words, name, at)) {
                     rebuild = rebuild.or(Some((at, table)));
                 } else if cascades && (replaced.is_some() || is_copied(table, at)) {
-                    let doubt = format!(
+                    let reason = format!(
                         "dropping table {table} deletes or changes the rows that refer to it, but it may be \
                          part of a rebuild"
                     );
-                    return Err(undecided(&doubt).at_line(line(at)));
+                    return Err(ambiguous(&reason).at_line(line(at)));
                 } else if cascades {
                     action = action.or(Some(at));
                 } else if replaced.is_some() && schema.children(table).next().is_some() {
@@ -124,10 +124,10 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
                 if schema.children(table).next().is_some() && is_created(table, at) =>
             {
                 if mentions("legacy_alter_table") && !rows_return(&steps, &words, table, at) {
-                    let doubt = format!(
+                    let reason = format!(
                         "the rows that refer to table {table} may follow it, or pass to the table that takes its name"
                     );
-                    return Err(undecided(&doubt).at_line(line(at)));
+                    return Err(ambiguous(&reason).at_line(line(at)));
                 }
                 rebuild = rebuild.or(Some((at, table)));
                 // With `legacy_alter_table`, references keep the old name, and so pass to the table that takes it.
@@ -141,8 +141,8 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
                     && (steps[..at].iter())
                         .any(|step| matches!(step, Step::Drop(_) | Step::Rename(..))) =>
             {
-                let doubt = "ROLLBACK TO may bring back a table that was dropped or renamed";
-                return Err(undecided(doubt).at_line(line(at)));
+                let reason = "ROLLBACK TO may bring back a table that was dropped or renamed";
+                return Err(ambiguous(reason).at_line(line(at)));
             }
             Step::Write(table) if schema.may_run_action(table, &words[at]) => {
                 action = action.or(Some(at));
@@ -152,12 +152,12 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
         schema.apply(*step, &words[at]);
     }
     if let (Some((at, table)), Some(action)) = (rebuild, action) {
-        let doubt = format!(
+        let reason = format!(
             "rebuilding table {table} needs foreign keys off, but line {} may rely on an ON DELETE or ON UPDATE \
              action. Make two migrations, or choose",
             line(action)
         );
-        return Err(undecided(&doubt).at_line(line(at)));
+        return Err(ambiguous(&reason).at_line(line(at)));
     }
     Ok(rebuild.is_some())
 }
@@ -213,9 +213,9 @@ fn rows_return<'w>(
         })
 }
 
-fn undecided(doubt: &str) -> Error {
+fn ambiguous(reason: &str) -> Error {
     let message = format!(
-        "{doubt}: add the first line `PRAGMA foreign_keys = OFF;` to keep the referring rows as they are, or \
+        "{reason}: add the first line `PRAGMA foreign_keys = OFF;` to keep the referring rows as they are, or \
          `PRAGMA foreign_keys = ON;` to run the actions"
     );
     Error::new(ErrorKind::Sql, message)

@@ -81,7 +81,7 @@ impl Plan {
             body => body,
         };
         for statement in body {
-            if let Some(why) = why_not(statement) {
+            if let Some(why) = rejection_reason(statement) {
                 let error = Error::new(ErrorKind::Sql, why);
                 return Err(error.at_line(script.line_of(statement)));
             }
@@ -122,7 +122,7 @@ fn down_marker(sql: &str) -> Option<usize> {
 }
 
 /// Returns why a statement is not allowed in the transaction, if it is not.
-fn why_not(statement: &Statement<'_>) -> Option<&'static str> {
+fn rejection_reason(statement: &Statement<'_>) -> Option<&'static str> {
     let mut words = statement.text.split(|c: char| !c.is_ascii_alphabetic());
     let word = words.next().unwrap_or_default().to_ascii_uppercase();
     match (statement.kind, word.as_str()) {

@@ -33,7 +33,7 @@ impl Drop for Connection {
         let mut state = self.pool.lock();
         match self.session.take() {
             Some(mut session) if session.is_reusable() => {
-                session.conn().change_user();
+                session.conn().next_generation();
                 state.idle.push(Idle {
                     session,
                     since: Instant::now(),

@@ -34,7 +34,7 @@ pub(super) fn rolled_back() -> Error {
 
 impl Session {
     /// Finds out whether a transaction is open by trying BEGIN, which SQLite rejects only inside one.
-    pub(super) fn ask(&mut self) -> Result<()> {
+    pub(super) fn probe_transaction(&mut self) -> Result<()> {
         let is_open = match self.exchange("BEGIN") {
             Ok(_) => self.exchange("ROLLBACK").map(|_| false),
             Err(error) if error.sqlite_code() == Some(SQLITE_ERROR) => Ok(true),
@@ -67,11 +67,11 @@ impl Session {
     }
 
     /// Defers the error of a statement whose rows were dropped early, or logs it outside a transaction.
-    pub(crate) fn miss(&mut self, error: Error) {
+    pub(crate) fn defer_error(&mut self, error: Error) {
         if self.transaction.is_none() {
             log::warn!("a statement whose rows were not all read has failed: {error}")
         } else {
-            self.unseen = Some(error)
+            self.deferred_error = Some(error)
         }
     }
 
@@ -89,7 +89,7 @@ impl Session {
 
     /// Receives the response for [`Session::send_begin`].
     pub(crate) fn finish_begin(&mut self) -> Result<()> {
-        self.unseen = None;
+        self.deferred_error = None;
         self.receive_result().map(drop).map_err(|error| {
             self.transaction.end();
             // "cannot start a transaction within a transaction": a statement has begun one, and it stays open.
@@ -106,9 +106,9 @@ impl Session {
     }
 
     /// Abandons the outstanding requests, and skips their responses.
-    pub(crate) fn cut_short(&mut self) {
+    pub(crate) fn abandon_requests(&mut self) {
         if !self.conn.is_idle() {
-            self.conn.cut_short(SKIP_MAX);
+            self.conn.abandon_requests(SKIP_MAX);
             // A skipped response may have been a failure that ended the transaction.
             self.transaction.failed();
         }
@@ -127,7 +127,7 @@ impl Session {
         if self.conn.set_timeout(Some(grace)).is_err() {
             self.conn.mark_broken();
         }
-        self.cut_short();
+        self.abandon_requests();
         if self.transaction.is_guarded() {
             self.roll_back();
         }
@@ -157,7 +157,7 @@ impl Session {
                 outcome => Err(rolled_back().with_outcome(outcome)),
             };
         }
-        if let Some(error) = self.unseen.take() {
+        if let Some(error) = self.deferred_error.take() {
             return Err(error.with_outcome(self.roll_back()));
         }
         let sent = self.send_commit();
@@ -170,7 +170,7 @@ impl Session {
     pub(crate) fn can_commit(&self) -> bool {
         self.transaction.ended().is_none()
             && self.transaction.outcome() == Outcome::NotDone
-            && self.unseen.is_none()
+            && self.deferred_error.is_none()
     }
 
     /// Sends the COMMIT of [`Session::commit`].
@@ -201,7 +201,7 @@ impl Session {
     /// Rolls back the open transaction, and closes the connection if that fails. Returns the transaction's outcome,
     /// which is [`Outcome::NotDone`] unless the application executed its own COMMIT or ROLLBACK in it.
     pub(crate) fn roll_back(&mut self) -> Outcome {
-        self.unseen = None;
+        self.deferred_error = None;
         let outcome = self.transaction.outcome();
         if self.transaction.ended().is_none() {
             match self.exchange("ROLLBACK") {

@@ -301,7 +301,7 @@ fn is_any(word: &str, keywords: &[&str]) -> bool {
 enum Trigger {
     /// TRIGGER may still follow.
     #[default]
-    Perhaps,
+    Maybe,
     /// Not a CREATE TRIGGER statement.
     No,
     /// In the trigger's body.
@@ -317,10 +317,10 @@ impl Trigger {
     fn ends_at(&mut self, token: Token<'_>) -> bool {
         const BEFORE: [&str; 6] = ["explain", "query", "plan", "create", "temp", "temporary"];
         *self = match (&self, token) {
-            (Trigger::Perhaps | Trigger::No | Trigger::End, Token::Semicolon) => return true,
-            (Trigger::Perhaps, Token::Word(word)) if is_any(word, &BEFORE) => Trigger::Perhaps,
-            (Trigger::Perhaps, Token::Word(word)) if is_any(word, &["trigger"]) => Trigger::Body,
-            (Trigger::Perhaps | Trigger::No, _) => Trigger::No,
+            (Trigger::Maybe | Trigger::No | Trigger::End, Token::Semicolon) => return true,
+            (Trigger::Maybe, Token::Word(word)) if is_any(word, &BEFORE) => Trigger::Maybe,
+            (Trigger::Maybe, Token::Word(word)) if is_any(word, &["trigger"]) => Trigger::Body,
+            (Trigger::Maybe | Trigger::No, _) => Trigger::No,
             (_, Token::Semicolon) => Trigger::Semicolon,
             (Trigger::Semicolon, Token::Word(word)) if is_any(word, &["end"]) => Trigger::End,
             _ => Trigger::Body,

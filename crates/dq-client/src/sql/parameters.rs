@@ -6,7 +6,7 @@
 use dq_wire::ValueRef;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::params::{Bindings, to_wire, unfit};
+use crate::params::{Bindings, bind_error, to_wire};
 
 /// The highest supported `NNN` in `?NNN`: Debian's limit, which is above SQLite's default. The server
 /// enforces its own limit.
@@ -55,7 +55,7 @@ impl<'a> Parameters<'a> {
                 let (count, given) = (self.texts.len(), values.len());
                 if count != given {
                     let s = if count == 1 { "" } else { "s" };
-                    return Err(wrong(format!(
+                    return Err(type_error(format!(
                         "{count} parameter{s} in the SQL, {given} given"
                     )));
                 }
@@ -64,7 +64,7 @@ impl<'a> Parameters<'a> {
             Bindings::Named(values) => {
                 let unknown = |name: &&str| !self.texts.iter().any(|text| is_named(text, name));
                 if let Some(name) = values.iter().map(|(name, _)| *name).find(unknown) {
-                    return Err(wrong(format!("no parameter {name} in the SQL")));
+                    return Err(type_error(format!("no parameter {name} in the SQL")));
                 }
                 let value = |text: &&str| {
                     if text.is_empty() {
@@ -74,8 +74,8 @@ impl<'a> Parameters<'a> {
                     let (name, value) = values
                         .iter()
                         .find(|(name, _)| is_named(text, name))
-                        .ok_or_else(|| wrong(format!("no value for parameter {text}")))?;
-                    value.to_wire().map_err(|error| unfit(name, &error))
+                        .ok_or_else(|| type_error(format!("no value for parameter {text}")))?;
+                    value.to_wire().map_err(|error| bind_error(name, &error))
                 };
                 self.texts.iter().map(value).collect()
             }
@@ -88,7 +88,7 @@ fn is_named(text: &str, name: &str) -> bool {
     text == name || (!text.starts_with('?') && text.get(1..) == Some(name))
 }
 
-fn wrong(message: String) -> Error {
+fn type_error(message: String) -> Error {
     Error::new(ErrorKind::Type, message)
 }
 

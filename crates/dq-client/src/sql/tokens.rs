@@ -115,7 +115,7 @@ mod tests {
     use proptest::prelude::*;
 
     /// Returns the words, parameters and semicolons of a text, and `_` for each other token.
-    fn told(sql: &str) -> String {
+    fn describe(sql: &str) -> String {
         let tokens: Vec<&str> = Tokens::new(sql)
             .map(|token| match token {
                 Token::Word(text) | Token::Parameter(text) => text,
@@ -142,7 +142,7 @@ mod tests {
             ("'open ; ?", "_"),
             ("/* open ; ?", ""),
         ] {
-            assert_eq!(told(sql), want, "{sql}");
+            assert_eq!(describe(sql), want, "{sql}");
         }
     }
 

@@ -53,20 +53,20 @@ pub(crate) enum Admission {
     /// It may be sent.
     Granted,
     /// First check whether a transaction is open, and pass the result to [`State::found`].
-    Ask,
+    NeedsProbe,
     /// Its transaction has ended, with this outcome.
-    Refused(Outcome),
+    Rejected(Outcome),
 }
 
 impl State {
     /// Decides whether a script with this effect may be sent, and if so records it as running.
     pub(crate) fn admit(&mut self, effect: Effect) -> Admission {
         // No check is needed before BEGIN, COMMIT or ROLLBACK: the response tells the application whether one was open.
-        let asks_itself =
+        let is_control_statement =
             !self.is_guarded && matches!(effect.first, Kind::Begin | Kind::Commit | Kind::Rollback);
         match self.stage {
-            Stage::Doubtful { .. } if !asks_itself => return Admission::Ask,
-            Stage::Ended(outcome) if !asks_itself => return Admission::Refused(outcome),
+            Stage::Doubtful { .. } if !is_control_statement => return Admission::NeedsProbe,
+            Stage::Ended(outcome) if !is_control_statement => return Admission::Rejected(outcome),
             Stage::Ended(_) => self.stage = Stage::None,
             Stage::None | Stage::Open | Stage::Doubtful { .. } => {}
         }
@@ -74,7 +74,7 @@ impl State {
             && effect.may_persist()
             && *shared.get_or_init(|| Outcome::Unknown) == Outcome::NotDone
         {
-            return Admission::Refused(Outcome::NotDone);
+            return Admission::Rejected(Outcome::NotDone);
         }
         self.running = effect;
         self.is_split |= self.is_guarded && (effect.commits && effect.begins || effect.escapes);

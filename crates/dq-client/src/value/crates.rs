@@ -193,7 +193,7 @@ mod tests {
 
     /// Asserts that a value is sent as `wire`, and converted back to the same value.
     #[track_caller]
-    fn there_and_back<T: ToValue + FromValue + PartialEq + Debug>(value: T, wire: ValueRef<'_>) {
+    fn assert_round_trip<T: ToValue + FromValue + PartialEq + Debug>(value: T, wire: ValueRef<'_>) {
         let parameter = value.to_value().expect("it has a value");
         assert_eq!(parameter.to_wire().expect("it can be sent"), wire);
         assert_eq!(T::from_value(wire).expect("it is read"), value);
@@ -205,14 +205,14 @@ mod tests {
         use chrono::{DateTime, FixedOffset, NaiveDate, NaiveTime, Utc};
         let date = NaiveDate::from_ymd_opt(2020, 2, 29).expect("a leap year");
         let time = NaiveTime::from_hms_milli_opt(1, 2, 3, 40).expect("a time");
-        there_and_back(date, ValueRef::Text(b"2020-02-29"));
-        there_and_back(time, ValueRef::Text(b"01:02:03.04"));
-        there_and_back(
+        assert_round_trip(date, ValueRef::Text(b"2020-02-29"));
+        assert_round_trip(time, ValueRef::Text(b"01:02:03.04"));
+        assert_round_trip(
             date.and_time(time),
             ValueRef::Text(b"2020-02-29 01:02:03.04"),
         );
         let utc = date.and_time(time).and_utc();
-        there_and_back(utc, ValueRef::Text(b"2020-02-29 01:02:03.04+00:00"));
+        assert_round_trip(utc, ValueRef::Text(b"2020-02-29 01:02:03.04+00:00"));
         let zone = FixedOffset::east_opt(7200).expect("a zone");
         let same = utc.with_timezone(&zone);
         assert_eq!(same.to_value(), utc.to_value(), "in UTC");
@@ -228,12 +228,12 @@ mod tests {
         use time::{Date, Month, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset};
         let date = Date::from_calendar_date(2020, Month::February, 29).expect("a leap year");
         let time = Time::from_hms_milli(1, 2, 3, 40).expect("a time");
-        there_and_back(date, ValueRef::Text(b"2020-02-29"));
-        there_and_back(time, ValueRef::Text(b"01:02:03.04"));
+        assert_round_trip(date, ValueRef::Text(b"2020-02-29"));
+        assert_round_trip(time, ValueRef::Text(b"01:02:03.04"));
         let both = PrimitiveDateTime::new(date, time);
-        there_and_back(both, ValueRef::Text(b"2020-02-29 01:02:03.04"));
+        assert_round_trip(both, ValueRef::Text(b"2020-02-29 01:02:03.04"));
         let utc = both.assume_utc();
-        there_and_back(utc, ValueRef::Text(b"2020-02-29 01:02:03.04+00:00"));
+        assert_round_trip(utc, ValueRef::Text(b"2020-02-29 01:02:03.04+00:00"));
         let zone = UtcOffset::from_hms(2, 0, 0).expect("a zone");
         assert_eq!(utc.to_offset(zone).to_value(), utc.to_value(), "in UTC");
         assert!(OffsetDateTime::from_value(ValueRef::Integer(i64::MAX)).is_err());
@@ -244,7 +244,7 @@ mod tests {
     fn a_uuid_is_a_blob_and_read_from_texts_as_well() {
         use uuid::Uuid;
         let uuid = Uuid::from_bytes([7; 16]);
-        there_and_back(uuid, ValueRef::Blob(&[7; 16]));
+        assert_round_trip(uuid, ValueRef::Blob(&[7; 16]));
         let text = uuid.to_string();
         assert_eq!(Uuid::from_value(ValueRef::Text(text.as_bytes())), Ok(uuid));
         assert!(Uuid::from_value(ValueRef::Blob(&[7; 15])).is_err());
@@ -255,8 +255,8 @@ mod tests {
     #[test]
     fn json_is_a_text() {
         use serde_json::{Value, json};
-        there_and_back(json!({"a": [1, null]}), ValueRef::Text(b"{\"a\":[1,null]}"));
-        there_and_back(Value::Null, ValueRef::Text(b"null"));
+        assert_round_trip(json!({"a": [1, null]}), ValueRef::Text(b"{\"a\":[1,null]}"));
+        assert_round_trip(Value::Null, ValueRef::Text(b"null"));
         assert_eq!(Value::from_value(ValueRef::Integer(5)), Ok(json!(5)));
         assert!(Value::from_value(ValueRef::Text(b"{")).is_err());
         assert!(Value::from_value(ValueRef::Null).is_err());

@@ -175,7 +175,7 @@ fn serve(
         received.interrupts += usize::from(matches!(request, Request::Interrupt { .. }));
         drop(received);
         let action = (handler.lock().expect("not poisoned"))(&request)
-            .unwrap_or_else(|| Action::Send(agree(&request, address)));
+            .unwrap_or_else(|| Action::Send(success_response(&request, address)));
         match action {
             Action::Send(bytes) => stream.write_all(&bytes).ok()?,
             Action::SendAndClose(bytes) => {
@@ -192,7 +192,7 @@ fn serve(
 }
 
 /// Returns a leader's successful response.
-fn agree(request: &Request<'_>, address: &str) -> Vec<u8> {
+fn success_response(request: &Request<'_>, address: &str) -> Vec<u8> {
     match request {
         Request::Leader => response(&Response::Server {
             id: 1,
@@ -223,7 +223,7 @@ fn agree(request: &Request<'_>, address: &str) -> Vec<u8> {
 }
 
 /// Returns what programs look at in an error.
-pub(crate) fn sort(error: &Error) -> (ErrorKind, Outcome) {
+pub(crate) fn kind_and_outcome(error: &Error) -> (ErrorKind, Outcome) {
     (error.kind(), error.outcome())
 }
 

@@ -11,17 +11,17 @@ thread_local! {
 }
 
 /// A scope guard that marks the thread as executing a transaction's closure.
-pub(crate) struct Inside(());
+pub(crate) struct TransactionScope(());
 
-impl Inside {
+impl TransactionScope {
     /// Enters the scope for the pool with this ID.
-    pub(crate) fn enter(pool: usize) -> Inside {
+    pub(crate) fn enter(pool: usize) -> TransactionScope {
         POOLS.with_borrow_mut(|pools| pools.push(pool));
-        Inside(())
+        TransactionScope(())
     }
 }
 
-impl Drop for Inside {
+impl Drop for TransactionScope {
     fn drop(&mut self) {
         POOLS.with_borrow_mut(Vec::pop);
     }
