@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn host_names_are_resolved_and_the_default_port_is_8080() {
+    fn resolve_handles_names_and_the_default_port() {
         let resolved = resolve("localhost:9000").expect("resolves");
         let is_local = |a: &SocketAddr| a.ip().is_loopback() && a.port() == 9000;
         assert!(resolved.iter().all(is_local));
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_several_addresses_has_an_endpoint_for_each() {
+    fn endpoints_expand_a_name_with_several_addresses() {
         let of = |all: &[&str]| {
             pin_each(
                 "db:1",
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn an_address_that_does_not_answer_leaves_time_for_the_next_one() {
+    fn connect_skips_an_unresponsive_address() {
         let silent = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
         let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
         silent.bind(&any.into()).expect("bound");
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn abstract_names_connect() {
+    fn connect_supports_abstract_sockets() {
         use std::os::linux::net::SocketAddrExt;
         use std::os::unix::net::{SocketAddr as UnixAddr, UnixListener};
 
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_stale_when_the_peer_has_closed_or_spoken() {
+    fn stream_is_stale_after_eof_or_unexpected_data() {
         let (mut stream, accepted) = pair();
         assert!(!stream.is_stale());
         drop(accepted);

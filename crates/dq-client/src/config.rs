@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_have_a_least_value() {
+    fn counts_are_at_least_one() {
         let config = Config::new().probes(0).pool_size(0);
         assert_eq!((config.probes, config.pool_size), (1, 1));
     }

@@ -383,7 +383,7 @@ mod tests {
     ];
 
     #[test]
-    fn columns_are_the_fields_of_a_struct() {
+    fn struct_fields_match_columns_by_name() {
         let task = Task {
             id: Id(7),
             state: State::Done,
@@ -401,14 +401,14 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_the_parts_of_a_tuple_and_texts_can_be_borrowed() {
+    fn tuple_fields_can_borrow_text() {
         let batch = batch(&TASK[..3]);
         let row = Row::new(&batch, 0).deserialize::<(&str, i64, &str)>();
         assert_eq!(row.expect("a tuple"), ("1970-01-01 00:01:00", 7, "done"));
     }
 
     #[test]
-    fn what_does_not_fit_is_an_error_that_names_the_column() {
+    fn conversion_error_names_the_column() {
         use ValueRef::{Integer, Null, Text};
         let check = |index: usize, value, message: &str| {
             let mut columns = TASK;

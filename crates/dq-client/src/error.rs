@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_of_the_server_are_sorted_by_what_to_do_next() {
+    fn server_codes_map_to_kind_and_outcome() {
         use ErrorKind::{Busy, Closed, Constraint, LeadershipLost, NotLeader, Protocol, Sql};
         use Outcome::{NotDone, Unknown};
         check(10250, "not leader", NotLeader, NotDone);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_timeout_is_a_timeout() {
+    fn would_block_maps_to_timeout() {
         let error = Error::io("read", io::Error::from(io::ErrorKind::WouldBlock));
         assert_eq!(error.kind(), ErrorKind::Timeout);
         let error = Error::io("read", io::Error::from(io::ErrorKind::ConnectionReset));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_is_not_utf8_is_kept_as_far_as_it_is() {
+    fn invalid_utf8_in_a_message_is_replaced() {
         assert_eq!(Error::failure(1, b"a\xffb").message(), "a\u{fffd}b");
     }
 }

@@ -449,7 +449,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backoff_is_short_during_an_election_and_long_during_an_outage() {
+    fn backoff_grows_with_the_outage() {
         let config = Config::new();
         let after = |ms| backoff(&config, Duration::from_millis(ms)).as_millis();
         assert_eq!([0, 100, 640, 60_000].map(after), [10, 10, 20, 1000]);

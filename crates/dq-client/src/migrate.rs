@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_applied_has_to_be_what_the_program_begins_with() {
+    fn applied_migrations_must_match_in_order() {
         let [a, b, c] = ["a", "b", "c"].map(|name| migration(name, "SELECT 1"));
         let all = [a.clone(), b.clone()];
         assert_eq!(pending(&all, &[]).expect("new"), all);
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn down_files_are_left_out() {
+    fn down_files_are_skipped() {
         let dir = tempfile::tempdir().expect("a directory");
         let up = ["1_a.up", "2_b_up", "3_mark_down", "4.do.c", "V5__d"];
         let down = ["1_a.down", "2_b_down", "4.undo.c", "U5__undo_d"];
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn line_ends_do_not_change_a_checksum() {
+    fn checksum_ignores_crlf() {
         let unix = migration("a", "SELECT\n1");
         assert_eq!(unix.checksum(), migration("a", "SELECT\r\n1").checksum());
         // The output of `printf 'SELECT\n1' | sha256sum`.
@@ -448,14 +448,14 @@ mod tests {
     }
 
     #[test]
-    fn embedded_files_are_the_same_as_those_that_are_read() {
+    fn embedded_migrations_match_read_dir() {
         let embedded = crate::migrations!("tests/migrations": "0001_note", "0002_tag");
         let read = Migration::read_dir("tests/migrations").expect("read");
         assert_eq!(read, embedded);
     }
 
     #[test]
-    fn files_are_read_in_the_order_of_their_numbers() {
+    fn read_dir_sorts_numerically() {
         let dir = tempfile::tempdir().expect("a directory");
         for name in ["10_b.sql", "2_a.sql", "2_b.sql", "README.md"] {
             fs::write(dir.path().join(name), name).expect("written");

@@ -194,7 +194,7 @@ mod tests {
     use crate::value::ValueRef;
 
     #[test]
-    fn all_kinds_of_ordered_parameters_have_the_same_bindings() {
+    fn positional_forms_bind_identically() {
         let want = [ValueRef::Integer(1), ValueRef::Text(b"two"), ValueRef::Null];
         let want = Bindings::Ordered(want.map(Parameter::Borrowed).to_vec());
         assert_eq!((1, "two", None::<i64>).bindings().unwrap(), want);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_cannot_be_sent_is_named() {
+    fn bind_error_names_the_parameter() {
         let error = (1, u64::MAX).bindings().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Type);
         let message = "parameter ?2: 18446744073709551615 is above i64::MAX";

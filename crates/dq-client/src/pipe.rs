@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_acts_only_when_it_is_woken_passes_more_than_the_capacity() {
+    fn backpressure_loses_no_wakeups() {
         let ((client, node), (waker, woken)) = (pair(), channel_waker());
         node.watch(waker);
         let sent: Vec<u8> = (0..5 * CAPACITY + 7).map(|i| (i % 251) as u8).collect();
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_waits_no_longer_than_its_timeout() {
+    fn client_reads_and_writes_time_out() {
         let (client, _node) = pair();
         client.set_timeout(Some(Duration::from_millis(1)));
         assert_eq!(kind(client.read(&mut [0])), io::ErrorKind::TimedOut);
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn each_side_is_woken_by_the_end_of_the_other() {
+    fn close_wakes_the_other_end() {
         let ((client, node), (waker, woken)) = (pair(), channel_waker());
         let context = Context::from_waker(&waker);
         assert!(client.poll_readable(&context).is_pending());

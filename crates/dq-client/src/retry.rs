@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_last() {
+    fn backoff_doubles_up_to_the_maximum() {
         let policy = RetryPolicy::default();
         assert_eq!(policy.pause(1), Duration::from_millis(10));
         assert_eq!(policy.pause(2), Duration::from_millis(20));
@@ -186,12 +186,12 @@ mod tests {
     }
 
     #[test]
-    fn there_is_at_least_one_attempt() {
+    fn attempts_are_at_least_one() {
         assert_eq!(RetryPolicy::attempts(0).attempts, 1);
     }
 
     #[test]
-    fn a_lock_is_waited_for_once() {
+    fn busy_retries_stop_after_the_lock_timeout() {
         let locked = ErrorClass {
             is_transient: true,
             is_locked: true,

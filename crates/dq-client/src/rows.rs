@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_column_and_a_wrong_type_are_type_errors() {
+    fn missing_column_and_wrong_type_are_type_errors() {
         let (batch, _) = batch(&[[ValueRef::Null; 3]], RowsEnd::Part);
         let row = Row::new(&batch, 0);
         for error in [

@@ -75,14 +75,14 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_call_is_repeated() {
+    fn interrupted_call_is_retried() {
         let mut results = vec![Ok(7), interrupted(), interrupted()];
         let got = repeat_interrupted(|| Ok(None), || results.pop().expect("one is left"));
         assert_eq!(got.expect("the third succeeds"), 7);
     }
 
     #[test]
-    fn signals_do_not_extend_a_call_without_end() {
+    fn repeated_signals_still_time_out() {
         let limit = Duration::from_millis(5);
         let error = repeat_interrupted::<()>(|| Ok(Some(limit)), interrupted);
         assert_eq!(error.expect_err("it ends").kind(), io::ErrorKind::TimedOut);

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_a_go_application_is_read() {
+    fn yaml_from_go_dqlite_is_parsed() {
         let text = "- Address: 127.0.0.1:9901\n  ID: 3297041220608546238\n  Role: 0\n\
                     - Address: '@abstract'\n  ID: 2\n  Role: 1\n";
         assert_eq!(
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn yaml_of_another_shape_is_an_error() {
+    fn yaml_rejects_malformed_input() {
         for text in [
             "Address: x",
             "- ID: 1",
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn node_store_files_of_another_shape_are_errors() {
+    fn node_store_rejects_malformed_input() {
         assert_eq!(parse_node_store("").unwrap(), []);
         assert_eq!(parse_node_store("v1\n").unwrap(), []);
         for text in [
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn stores_give_back_what_was_set() {
+    fn stores_round_trip() {
         let dir = tempfile::tempdir().unwrap();
         let stores: [Box<dyn NodeStore>; 3] = [
             Box::new(MemStore::default()),
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn pools_of_one_program_may_share_a_file() {
+    fn store_file_allows_concurrent_writers() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.yaml");
         let one = member(1, "10.0.0.1:9000", Role::Voter);
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_cannot_be_read_says_which() {
+    fn read_error_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.yaml");
         fs::write(&path, "nonsense").unwrap();

@@ -34,7 +34,7 @@ fn slow(answers_interrupts: bool) -> FakeServer {
 }
 
 #[tokio::test]
-async fn a_cancelled_query_is_interrupted_and_its_connection_used_again() {
+async fn cancelled_query_keeps_its_connection() {
     let server = slow(true);
     let pool = pool(&server).await;
     for _ in 0..3 {
@@ -47,7 +47,7 @@ async fn a_cancelled_query_is_interrupted_and_its_connection_used_again() {
 }
 
 #[tokio::test]
-async fn a_connection_that_does_not_answer_an_interrupt_is_closed() {
+async fn unanswered_interrupt_closes_the_connection() {
     let server = slow(false);
     let pool = pool(&server).await;
     timeout(SOON, pool.execute("slow", ()))
@@ -60,7 +60,7 @@ async fn a_connection_that_does_not_answer_an_interrupt_is_closed() {
 }
 
 #[tokio::test]
-async fn a_cancelled_transaction_is_undone_whatever_it_was_doing() {
+async fn cancelled_transaction_rolls_back() {
     // SQLite itself rolls back a transaction whose statement is interrupted, if that writes.
     for sql in ["slow", "fast"] {
         let server = slow(true);
@@ -100,7 +100,7 @@ impl From<Error> for AppError {
 }
 
 #[tokio::test]
-async fn a_transaction_is_tried_again_only_if_it_was_certainly_not_done() {
+async fn transaction_retries_only_if_not_done() {
     for (at, code, tries) in [
         ("BEGIN IMMEDIATE", 5, 2),
         ("INSERT", NOT_LEADER, 2),
@@ -135,7 +135,7 @@ async fn a_transaction_is_tried_again_only_if_it_was_certainly_not_done() {
 }
 
 #[tokio::test]
-async fn an_error_of_the_program_rolls_back_and_is_returned() {
+async fn application_error_rolls_back() {
     let server = FakeServer::start(|_| None);
     let pool = pool(&server).await;
     let runs = AtomicU32::new(0);
@@ -156,7 +156,7 @@ async fn an_error_of_the_program_rolls_back_and_is_returned() {
 }
 
 #[tokio::test]
-async fn a_panic_reaches_its_task_and_the_connection_serves_others() {
+async fn panic_propagates_and_releases_the_connection() {
     let server = FakeServer::start(|_| None);
     let pool = pool(&server).await;
     let clone = pool.clone();
@@ -167,7 +167,7 @@ async fn a_panic_reaches_its_task_and_the_connection_serves_others() {
 }
 
 #[test]
-fn tasks_that_wait_for_a_connection_hold_no_thread() {
+fn waiting_tasks_hold_no_thread() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .max_blocking_threads(1)
         .enable_time()
@@ -193,7 +193,7 @@ fn tasks_that_wait_for_a_connection_hold_no_thread() {
 }
 
 #[tokio::test]
-async fn a_transaction_as_a_value_is_committed_or_undone() {
+async fn transaction_guard_commits_or_rolls_back() {
     let server = FakeServer::start(|_| None);
     let pool = pool(&server).await;
     let tx = pool.begin().await.expect("begun");
@@ -223,7 +223,7 @@ async fn a_transaction_as_a_value_is_committed_or_undone() {
 }
 
 #[tokio::test]
-async fn a_call_that_would_wait_for_its_own_transaction_fails_at_once() {
+async fn self_deadlock_fails_immediately() {
     let server = FakeServer::start(|_| None);
     let pool = AsyncPool::from(server.connect(Config::new().pool_size(2)));
     let other = AsyncPool::connect(server.store(), "other").await;
@@ -277,7 +277,7 @@ async fn a_call_that_would_wait_for_its_own_transaction_fails_at_once() {
 }
 
 #[tokio::test]
-async fn a_call_that_may_be_done_twice_is_repeated() {
+async fn idempotent_call_is_retried() {
     let mut failed = 0;
     let server = FakeServer::start(move |request| match request {
         Request::ExecSql { sql: b"INSERT", .. } if failed < 2 => {

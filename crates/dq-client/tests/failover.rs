@@ -70,7 +70,7 @@ const LONG: Duration = Duration::from_secs(30);
 const LOST: (ErrorKind, Outcome) = (ErrorKind::LeadershipLost, Outcome::Unknown);
 
 #[test]
-fn a_write_to_a_replaced_leader_is_unknown_and_not_repeated() {
+fn write_to_deposed_leader_is_unknown() {
     let pair = Pair::start(true);
     let pool = pair.pool(LONG);
     let mut idle = pool.get().expect("a connection");
@@ -88,14 +88,14 @@ fn a_write_to_a_replaced_leader_is_unknown_and_not_repeated() {
 }
 
 #[test]
-fn a_read_moves_to_the_new_leader() {
+fn read_fails_over_to_the_new_leader() {
     let pair = Pair::start(true);
     let one: i64 = (pair.pool(LONG).query_one("SELECT last", ())).expect("repeated");
     assert_eq!((one, pair.new.count("SELECT last")), (1, 1));
 }
 
 #[tokio::test]
-async fn a_task_stops_waiting_for_a_replaced_leader() {
+async fn async_write_to_deposed_leader_is_aborted() {
     let pair = Pair::start(true);
     let pool = AsyncPool::from(pair.pool(LONG));
     let error = pool.execute("last", ()).await.expect_err("no response");
@@ -105,7 +105,7 @@ async fn a_task_stops_waiting_for_a_replaced_leader() {
 }
 
 #[test]
-fn a_new_connection_does_not_wait_for_the_silent_leader() {
+fn new_connection_skips_an_unresponsive_leader() {
     let pair = Pair::start(true);
     let pool = pair.pool(LONG);
     let _only_one = pool.get().expect("a connection");
@@ -114,7 +114,7 @@ fn a_new_connection_does_not_wait_for_the_silent_leader() {
 }
 
 #[test]
-fn a_slow_statement_is_not_abandoned_for_an_unconfirmed_leader() {
+fn unconfirmed_leader_does_not_abort_a_statement() {
     // The real leader either responds to heartbeats, or stalls.
     for statement in ["slow", "last"] {
         let pair = Pair::start(false);
@@ -129,7 +129,7 @@ fn a_slow_statement_is_not_abandoned_for_an_unconfirmed_leader() {
 }
 
 #[test]
-fn callers_without_a_leader_share_their_probes() {
+fn discovery_probes_are_shared_between_callers() {
     let probes = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&probes);
     let server = FakeServer::start(move |_| {

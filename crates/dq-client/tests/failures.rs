@@ -34,7 +34,7 @@ fn follower(id: u64, address: &str) -> FakeServer {
 }
 
 #[test]
-fn a_write_that_is_lost_after_it_was_sent_is_not_sent_again() {
+fn lost_write_is_not_retried() {
     let deposed = refuse(LEADERSHIP_LOST, "leadership lost");
     for (special, kind) in [
         (Action::Close, ErrorKind::Io),
@@ -49,7 +49,7 @@ fn a_write_that_is_lost_after_it_was_sent_is_not_sent_again() {
 }
 
 #[test]
-fn an_idempotent_write_is_sent_again() {
+fn idempotent_write_is_retried() {
     let server = once(Action::Close);
     let pool = server.connect(config().retry(RetryPolicy::default().idempotent()));
     pool.execute("INSERT", ()).expect("the second time");
@@ -57,7 +57,7 @@ fn an_idempotent_write_is_sent_again() {
 }
 
 #[test]
-fn a_lost_select_is_sent_again_and_a_lost_returning_is_not() {
+fn lost_query_is_retried_only_if_read_only() {
     let server = once(Action::Close);
     let got = pool(&server).query("SELECT n", (), |row| row.get::<i64>(0));
     assert_eq!(got.expect("the second time"), [1]);
@@ -68,7 +68,7 @@ fn a_lost_select_is_sent_again_and_a_lost_returning_is_not() {
 }
 
 #[test]
-fn what_was_refused_is_tried_again() {
+fn rejected_statement_is_retried() {
     for (code, message) in [
         (NOT_LEADER, "not leader"),
         (5, "locked"),
@@ -83,7 +83,7 @@ fn what_was_refused_is_tried_again() {
 }
 
 #[test]
-fn a_refused_script_is_not_tried_again() {
+fn rejected_script_is_not_retried() {
     // The first statement may have been carried out before the second one failed.
     let server = once(refuse(5, "database is locked"));
     let error = pool(&server)
@@ -97,7 +97,7 @@ fn a_refused_script_is_not_tried_again() {
 }
 
 #[test]
-fn a_transaction_is_tried_again_before_its_commit_and_not_after() {
+fn transaction_retries_only_before_commit() {
     for (at, code, tries) in [
         ("BEGIN IMMEDIATE", 5, 2),
         ("INSERT", 517, 2),
@@ -114,7 +114,7 @@ fn a_transaction_is_tried_again_before_its_commit_and_not_after() {
 }
 
 #[test]
-fn after_an_automatic_rollback_nothing_runs_outside_of_the_transaction() {
+fn automatic_rollback_blocks_later_statements() {
     const FULL: u64 = 13;
     let server = FakeServer::at("fill", refuse(FULL, "database or disk is full"));
     let pool = pool(&server);
@@ -129,7 +129,7 @@ fn after_an_automatic_rollback_nothing_runs_outside_of_the_transaction() {
 }
 
 #[test]
-fn a_leader_under_another_name_is_dialled_by_the_name_that_it_reports() {
+fn discovery_dials_the_reported_address() {
     let leader = FakeServer::start(|_| None);
     let by_name = leader.address.replace("127.0.0.1", "localhost");
     let pool = config()
@@ -139,7 +139,7 @@ fn a_leader_under_another_name_is_dialled_by_the_name_that_it_reports() {
 }
 
 #[test]
-fn the_leader_is_found_behind_dead_and_ignorant_members() {
+fn discovery_skips_dead_and_leaderless_members() {
     let leader = FakeServer::start(|_| None);
     let (ignorant, follower) = (follower(0, ""), follower(1, &leader.address));
     let dead = FakeServer::start(|_| Some(Action::Close));
@@ -155,7 +155,7 @@ fn the_leader_is_found_behind_dead_and_ignorant_members() {
 }
 
 #[test]
-fn without_a_leader_the_error_says_what_each_member_said() {
+fn discovery_error_lists_each_member() {
     let ignorant = follower(0, "");
     let dead = FakeServer::start(|_| Some(Action::Close));
     let store = Fixed(vec![ignorant.address.clone(), dead.address.clone()]);
@@ -178,7 +178,7 @@ fn without_a_leader_the_error_says_what_each_member_said() {
 }
 
 #[test]
-fn a_full_pool_is_a_timeout_and_a_returned_connection_ends_the_wait() {
+fn exhausted_pool_times_out() {
     let server = FakeServer::start(|_| None);
     // Connecting has to fit into it, too.
     let config = config().acquire_timeout(Duration::from_secs(1));
@@ -194,7 +194,7 @@ fn a_full_pool_is_a_timeout_and_a_returned_connection_ends_the_wait() {
 }
 
 #[test]
-fn a_connection_is_given_up_only_after_texts_that_leave_a_transaction_open() {
+fn connection_is_discarded_only_with_an_open_transaction() {
     for (sql, fails, connections) in [
         ("UPDATE t SET begin_at = 'savepoint' -- begin", false, 1),
         ("BEGIN; INSERT; COMMIT", false, 1),
@@ -216,7 +216,7 @@ fn a_connection_is_given_up_only_after_texts_that_leave_a_transaction_open() {
 }
 
 #[test]
-fn a_commit_that_is_refused_leaves_the_transaction_open() {
+fn rejected_commit_leaves_the_transaction_open() {
     let server = FakeServer::at("COMMIT", refuse(5, "database is locked"));
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
@@ -228,7 +228,7 @@ fn a_commit_that_is_refused_leaves_the_transaction_open() {
 }
 
 #[test]
-fn a_server_that_hangs_is_a_timeout_with_an_unknown_outcome() {
+fn hung_server_times_out_with_unknown_outcome() {
     let server = once(Action::Hang);
     let pool = server.connect(config().request_timeout(Some(Duration::from_millis(50))));
     let start = Instant::now();
@@ -242,7 +242,7 @@ fn a_server_that_hangs_is_a_timeout_with_an_unknown_outcome() {
 }
 
 #[test]
-fn nonsense_ends_the_connection_and_nothing_else() {
+fn malformed_response_only_breaks_the_connection() {
     for nonsense in [
         response(&Response::Empty),
         vec![0xff; 64],
@@ -265,7 +265,7 @@ fn nonsense_ends_the_connection_and_nothing_else() {
 }
 
 #[test]
-fn a_query_may_fail_after_its_first_rows() {
+fn query_may_fail_after_its_first_rows() {
     let bytes = [rows(&[1, 2], RowsEnd::Part), failure(1, "integer overflow")].concat();
     let server = once(Action::Send(bytes));
     let pool = pool(&server);
@@ -287,7 +287,7 @@ fn a_query_may_fail_after_its_first_rows() {
 }
 
 #[test]
-fn an_interrupted_query_ends_with_an_error_and_the_connection_goes_on() {
+fn interrupted_query_keeps_its_connection() {
     let server = FakeServer::at("endless", Action::Send(rows(&[1], RowsEnd::Part)));
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
@@ -309,7 +309,7 @@ fn an_interrupted_query_ends_with_an_error_and_the_connection_goes_on() {
 }
 
 #[test]
-fn an_abandoned_result_without_end_costs_the_connection_only() {
+fn abandoned_huge_result_closes_the_connection() {
     // C dqlite sends all rows before the response to the INTERRUPT.
     let all = rows(&[7; 4096], RowsEnd::Part).repeat(1000);
     let server = FakeServer::at("SELECT huge", Action::Send(all));
@@ -324,7 +324,7 @@ fn an_abandoned_result_without_end_costs_the_connection_only() {
 }
 
 #[test]
-fn a_connection_that_the_server_closed_while_idle_is_not_used() {
+fn idle_connection_closed_by_server_is_replaced() {
     let done = response(&Response::Result {
         last_insert_id: 1,
         rows_affected: 1,
@@ -340,7 +340,7 @@ fn a_connection_that_the_server_closed_while_idle_is_not_used() {
 }
 
 #[test]
-fn an_idle_connection_whose_server_hangs_leaves_time_for_a_new_one() {
+fn idle_connection_to_hung_server_is_replaced() {
     let hangs = Arc::new(AtomicBool::new(false));
     let hangs_once = Arc::clone(&hangs);
     let server = FakeServer::start(move |_| {
@@ -358,7 +358,7 @@ fn an_idle_connection_whose_server_hangs_leaves_time_for_a_new_one() {
 }
 
 #[test]
-fn a_time_limit_may_be_endless() {
+fn timeouts_accept_duration_max() {
     let server = FakeServer::start(|_| None);
     let config = Config::new()
         .dial_timeout(Duration::MAX)
@@ -372,7 +372,7 @@ fn a_time_limit_may_be_endless() {
 }
 
 #[test]
-fn a_status_is_read_from_earlier_and_later_releases() {
+fn status_decodes_across_releases() {
     let mut report = NodeReport::default();
     report.no_leader_because = Some("no majority".to_owned());
     for (columns, want) in [

@@ -18,7 +18,7 @@ fn pool(server: &FakeServer) -> Pool {
 }
 
 #[test]
-fn a_connection_that_is_lost_at_begin_has_done_nothing() {
+fn lost_begin_is_not_done() {
     let server = FakeServer::once_at("BEGIN IMMEDIATE", Action::Close);
     let transaction = pool(&server).transaction(RetryPolicy::default(), |tx| tx.execute("a", ()));
     transaction.expect("the second time");
@@ -34,7 +34,7 @@ fn a_connection_that_is_lost_at_begin_has_done_nothing() {
 }
 
 #[test]
-fn a_statement_that_is_lost_in_an_open_transaction_is_not_done() {
+fn lost_statement_in_a_transaction_is_not_done() {
     for (before, lost, outcome) in [
         ("BEGIN", "INSERT", Outcome::NotDone),
         ("BEGIN", "INSERT; INSERT", Outcome::NotDone),
@@ -70,7 +70,7 @@ impl FromRow for Refused {
 }
 
 #[test]
-fn a_statement_whose_row_the_program_refuses_is_done() {
+fn row_conversion_error_is_done() {
     let server = FakeServer::start(|_| None);
     let pool = pool(&server);
     for sql in ["SELECT n", "INSERT RETURNING n"] {
@@ -105,7 +105,7 @@ fn fails_late() -> FakeServer {
 }
 
 #[test]
-fn a_write_that_fails_after_its_first_rows_is_an_error_everywhere() {
+fn late_write_failure_is_always_reported() {
     let server = fails_late();
     let pool = pool(&server);
     let first = |row: &Row<'_>| row.get::<i64>(0);
@@ -131,7 +131,7 @@ fn a_write_that_fails_after_its_first_rows_is_an_error_everywhere() {
 }
 
 #[test]
-fn a_transaction_is_not_committed_without_a_write_whose_error_was_not_read() {
+fn unread_write_error_fails_the_commit() {
     let server = fails_late();
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
@@ -178,7 +178,7 @@ fn failing(rolls_back: bool) -> FakeServer {
 }
 
 #[test]
-fn a_transaction_goes_on_after_an_error_only_if_it_is_still_open() {
+fn transaction_continues_after_error_only_if_open() {
     let server = failing(false);
     let done = pool(&server).transaction(RetryPolicy::never(), |tx| {
         tx.execute("fail", ()).expect_err("it fails");
@@ -220,7 +220,7 @@ fn a_transaction_goes_on_after_an_error_only_if_it_is_still_open() {
 }
 
 #[test]
-fn a_transaction_of_statements_goes_on_after_an_error_only_if_it_is_still_open() {
+fn manual_transaction_continues_only_if_open() {
     let server = failing(true);
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
@@ -253,7 +253,7 @@ fn a_transaction_of_statements_goes_on_after_an_error_only_if_it_is_still_open()
 }
 
 #[test]
-fn a_transaction_that_the_program_has_committed_by_a_statement_is_done() {
+fn manual_commit_in_a_transaction_is_done() {
     let server = failing(false);
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
@@ -269,7 +269,7 @@ fn a_transaction_that_the_program_has_committed_by_a_statement_is_done() {
 }
 
 #[test]
-fn a_handle_does_not_interrupt_the_next_user_of_a_connection() {
+fn stale_interrupt_handle_has_no_effect() {
     let server = FakeServer::at("SELECT all", Action::Send(rows(&[1], RowsEnd::Part)));
     let pool = pool(&server);
     let old = pool.get().expect("a connection").interrupt_handle();
@@ -355,7 +355,7 @@ fn refused_begin_keeps_an_open_transaction_out_of_the_pool() {
 }
 
 #[test]
-fn transaction_that_was_committed_in_part_is_unknown() {
+fn partly_committed_transaction_is_unknown() {
     let server = FakeServer::at("fail", refuse(CONSTRAINT, "UNIQUE"));
     let done = pool(&server).transaction(RetryPolicy::default(), |tx| {
         tx.execute("INSERT; COMMIT; BEGIN", ())?;

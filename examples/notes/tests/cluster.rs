@@ -109,7 +109,7 @@ fn follow(http: &str, mut done: impl FnMut(Vec<String>) -> bool) {
 }
 
 #[test]
-fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
+fn acknowledged_notes_survive_a_leader_crash() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut nodes = start(dir.path());
     let cluster = || MemStore::new(nodes.iter().map(|node| node.address.as_str()));
@@ -177,7 +177,7 @@ fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
 }
 
 #[test]
-fn the_program_joins_and_sends_live_queries_of_the_notes() {
+fn dq_server_joins_and_serves_live_queries() {
     let program = Path::new(env!("CARGO_BIN_EXE_notes")).with_file_name("dq-server");
     if !program.is_file() {
         assert!(std::env::var_os("CI").is_none(), "dq-server is built in CI");

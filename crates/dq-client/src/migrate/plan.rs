@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn statements_without_effect_are_refused_with_their_line() {
+    fn rejected_statements_report_their_line() {
         for (sql, line) in [
             ("DROP TABLE t;\nPRAGMA foreign_keys=OFF;\nDROP TABLE u", 2),
             ("BEGIN;\nDROP TABLE t;\nCOMMIT;\nDROP TABLE u", 1),

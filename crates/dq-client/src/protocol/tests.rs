@@ -77,7 +77,7 @@ fn protocol_with(requests: &[Request<'_>]) -> Protocol {
 }
 
 #[test]
-fn a_connection_begins_with_the_protocol_word() {
+fn connection_starts_with_the_protocol_version() {
     let mut out = Vec::new();
     let mut protocol = Protocol::new(&mut out);
     assert!(protocol.is_idle());
@@ -88,7 +88,7 @@ fn a_connection_begins_with_the_protocol_word() {
 }
 
 #[test]
-fn a_response_may_arrive_byte_by_byte() {
+fn response_may_arrive_byte_by_byte() {
     let mut protocol = protocol_with(&[Request::Leader]);
     let bytes = encoded(&server(1, b"127.0.0.1:9001"));
     for byte in &bytes[..bytes.len() - 1] {
@@ -122,7 +122,7 @@ fn pipelined_requests_are_answered_in_order() {
 }
 
 #[test]
-fn rows_go_on_until_the_last_batch() {
+fn rows_continue_until_the_last_batch() {
     let mut protocol = protocol_with(&[query(), Request::Leader]);
     assert!(!is_last(&mut protocol, &rows(RowsEnd::Part)));
     assert!(is_last(&mut protocol, &rows(RowsEnd::Done)));
@@ -134,7 +134,7 @@ fn rows_go_on_until_the_last_batch() {
 }
 
 #[test]
-fn a_failure_ends_any_answer() {
+fn failure_ends_a_row_stream() {
     let mut protocol = protocol_with(&[query()]);
     assert!(!is_last(&mut protocol, &rows(RowsEnd::Part)));
     assert!(is_last(&mut protocol, &failure(1, b"overflow")));
@@ -142,7 +142,7 @@ fn a_failure_ends_any_answer() {
 }
 
 #[test]
-fn draining_skips_everything_up_to_the_empty() {
+fn drain_skips_everything_up_to_empty() {
     let mut protocol = protocol_with(&[query()]);
     protocol.drain();
     for end in [RowsEnd::Part, RowsEnd::Done] {
@@ -154,7 +154,7 @@ fn draining_skips_everything_up_to_the_empty() {
 }
 
 #[test]
-fn draining_does_not_take_an_earlier_empty_for_the_interrupts() {
+fn drain_ignores_an_earlier_empty() {
     let mut protocol = protocol_with(&[]);
     protocol.send_ignored(&Request::Finalize { db: 0, stmt: 0 }, &mut Vec::new());
     protocol.send(&query(), &mut Vec::new());
@@ -168,7 +168,7 @@ fn draining_does_not_take_an_earlier_empty_for_the_interrupts() {
 }
 
 #[test]
-fn an_interrupted_answer_ends_as_usual_and_an_empty_is_skipped() {
+fn interrupted_response_may_complete_normally() {
     let mut protocol = protocol_with(&[query()]);
     protocol.interrupted();
     assert!(!is_last(&mut protocol, &rows(RowsEnd::Part)));
@@ -179,7 +179,7 @@ fn an_interrupted_answer_ends_as_usual_and_an_empty_is_skipped() {
 }
 
 #[test]
-fn an_interrupted_answer_may_end_with_the_empty() {
+fn interrupted_response_may_end_with_empty() {
     let mut protocol = protocol_with(&[query()]);
     protocol.interrupted();
     assert!(!is_last(&mut protocol, &rows(RowsEnd::Part)));
@@ -190,7 +190,7 @@ fn an_interrupted_answer_may_end_with_the_empty() {
 }
 
 #[test]
-fn an_ignored_answer_may_be_a_failure() {
+fn ignored_response_may_be_a_failure() {
     let mut out = Vec::new();
     let mut protocol = Protocol::new(&mut out);
     protocol.send_ignored(&Request::Finalize { db: 0, stmt: 0 }, &mut out);
@@ -201,7 +201,7 @@ fn an_ignored_answer_may_be_a_failure() {
 }
 
 #[test]
-fn what_nobody_asked_for_is_an_error() {
+fn unexpected_response_is_an_error() {
     let mut protocol = protocol_with(&[]);
     receive(&mut protocol, &encoded(&Response::Empty));
     assert!(protocol.reply().is_err());
@@ -212,7 +212,7 @@ fn what_nobody_asked_for_is_an_error() {
 }
 
 #[test]
-fn sizes_beyond_the_limit_are_refused_at_the_header() {
+fn invalid_size_is_rejected_at_the_header() {
     for words in [0, u32::MAX, (RESPONSE_SIZE_MAX / 8) as u32 + 1] {
         let mut protocol = protocol_with(&[Request::Leader]);
         receive(&mut protocol, &header(words, response_type::SERVER));
@@ -221,14 +221,14 @@ fn sizes_beyond_the_limit_are_refused_at_the_header() {
 }
 
 #[test]
-fn an_announced_size_takes_no_memory_before_the_bytes_arrive() {
+fn buffer_grows_only_with_received_data() {
     let mut protocol = protocol_with(&[query()]);
     no_reply(&mut protocol, &header(1 << 27, response_type::ROWS));
     assert!(protocol.spare().len() < 1 << 20);
 }
 
 #[test]
-fn the_buffer_is_used_again() {
+fn buffer_is_reused() {
     let mut protocol = protocol_with(&[]);
     let answer = encoded(&server(1, &[b'a'; 1000]));
     for _ in 0..1000 {
@@ -242,7 +242,7 @@ fn the_buffer_is_used_again() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_a_reply_or_an_error(
+    fn arbitrary_bytes_never_panic(
         chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..40), 0..8),
         kinds in proptest::collection::vec(0u8..12, 0..8),
     ) {

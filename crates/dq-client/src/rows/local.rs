@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_is_filled_again_and_again() {
+    fn local_row_is_reusable() {
         let mut local = LocalRow::default();
         for (id, name) in [(1, "one"), (2, "")] {
             local.set_columns([&b"id"[..], b"name"].into_iter());

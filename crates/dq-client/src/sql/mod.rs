@@ -334,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statements_are_counted_as_sqlite_counts_them() {
+    fn statement_count_matches_sqlite() {
         for (sql, count) in [
             ("", 0),
             (" ; -- nothing\n;", 0),
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_single_query_is_read_only() {
+    fn read_only_requires_a_single_query() {
         for sql in [
             "-- all\n select * from t;",
             "VALUES (1)",
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_are_told_by_the_first_keyword_of_each_statement() {
+    fn transaction_effect_follows_first_keywords() {
         let quoted = "INSERT INTO \"begin\" (begin_at) VALUES ('begin')";
         let whole = "BEGIN; INSERT INTO t VALUES (1); COMMIT";
         let trigger = "CREATE TRIGGER t AFTER INSERT ON u BEGIN SELECT 1; END";
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_that_stay_open_are_found() {
+    fn open_transactions_are_detected() {
         for (sql, want) in [
             ("DELETE FROM t; DELETE FROM u", false),
             ("DELETE FROM t; BEGIN; SELECT 1", true),
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn pragmas_are_known_by_their_name() {
+    fn pragma_name_is_extracted() {
         for (sql, name) in [
             ("PRAGMA foreign_keys=OFF", Some("foreign_keys")),
             ("pragma main . \"Foreign_Keys\" (0)", Some("foreign_keys")),

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn there_must_be_as_many_values_as_parameters() {
+    fn value_count_must_match_parameters() {
         for (sql, count) in [
             ("SELECT '?', \":a\" -- ?", 0),
             ("SELECT ?, ?", 2),
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn values_go_to_all_places_of_their_name() {
+    fn named_value_binds_every_occurrence() {
         let (a, b) = (1, 2);
         let sql = "SELECT :b, @a, :b; SELECT ?3, $a";
         let want = Err("no value for parameter ?3".to_owned());

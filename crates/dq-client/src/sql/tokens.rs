@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn words_parameters_and_semicolons_are_told_from_the_rest() {
+    fn tokens_are_classified() {
         for (sql, want) in [
             ("SELECT a1, \"b;?\" FROM t;", "SELECT a1 _ _ FROM t ;"),
             ("'it''s ; ?' [a;b] `c;d`", "_ _ _ _"),
@@ -148,7 +148,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_has_an_end(sql in "[-;?:$#'\"`\\[\\]()/*a1 é\u{feff}\n]{0,40}") {
+        fn tokenizer_terminates_on_any_input(sql in "[-;?:$#'\"`\\[\\]()/*a1 é\u{feff}\n]{0,40}") {
             prop_assert!(Tokens::new(&sql).count() <= sql.len());
         }
     }

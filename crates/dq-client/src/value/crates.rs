@@ -201,7 +201,7 @@ mod tests {
 
     #[cfg(feature = "chrono")]
     #[test]
-    fn types_of_chrono() {
+    fn chrono_types_round_trip() {
         use chrono::{DateTime, FixedOffset, NaiveDate, NaiveTime, Utc};
         let date = NaiveDate::from_ymd_opt(2020, 2, 29).expect("a leap year");
         let time = NaiveTime::from_hms_milli_opt(1, 2, 3, 40).expect("a time");
@@ -224,7 +224,7 @@ mod tests {
 
     #[cfg(feature = "time")]
     #[test]
-    fn types_of_time() {
+    fn time_types_round_trip() {
         use time::{Date, Month, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset};
         let date = Date::from_calendar_date(2020, Month::February, 29).expect("a leap year");
         let time = Time::from_hms_milli(1, 2, 3, 40).expect("a time");
@@ -241,7 +241,7 @@ mod tests {
 
     #[cfg(feature = "uuid")]
     #[test]
-    fn a_uuid_is_a_blob_and_read_from_texts_as_well() {
+    fn uuid_is_stored_as_blob_and_parsed_from_text() {
         use uuid::Uuid;
         let uuid = Uuid::from_bytes([7; 16]);
         assert_round_trip(uuid, ValueRef::Blob(&[7; 16]));
@@ -253,7 +253,7 @@ mod tests {
 
     #[cfg(feature = "serde_json")]
     #[test]
-    fn json_is_a_text() {
+    fn json_is_stored_as_text() {
         use serde_json::{Value, json};
         assert_round_trip(json!({"a": [1, null]}), ValueRef::Text(b"{\"a\":[1,null]}"));
         assert_round_trip(Value::Null, ValueRef::Text(b"null"));

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_of_sqlite_are_read() {
+    fn sqlite_formats_are_parsed() {
         const NOON: i128 = 1_582_977_600 * NANOS;
         for (text, want) in [
             ("2020-02-29 12:00:00", NOON),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_date_is_an_error() {
+    fn invalid_dates_are_rejected() {
         for text in [
             "",
             "2021-02-29",
@@ -215,7 +215,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_again(seconds in -62_167_219_200i64..253_402_300_800, nanos in 0..NANOS) {
+        fn timestamps_round_trip(seconds in -62_167_219_200i64..253_402_300_800, nanos in 0..NANOS) {
             let time = i128::from(seconds) * NANOS + nanos;
             let text = format(time).expect("a year of four digits");
             prop_assert_eq!(read(&text), Some(time));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn years_of_more_digits_are_not_written() {
+    fn years_out_of_range_are_rejected() {
         assert_eq!(format(253_402_300_800 * NANOS), None);
         assert_eq!(format(-62_167_219_201 * NANOS), None);
         assert_eq!(format(i128::MAX), None);

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn values_go_out_as_their_wire_types() {
+    fn values_map_to_wire_types() {
         sent(7i32, ValueRef::Integer(7));
         sent(u64::from(u32::MAX), ValueRef::Integer(4_294_967_295));
         sent(true, ValueRef::Boolean(1));
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_sent_whole_is_refused() {
+    fn unrepresentable_values_are_rejected() {
         assert!("a\0b".to_value().expect("borrowed").to_wire().is_err());
         assert!(u64::MAX.to_value().is_err());
         let late = SystemTime::UNIX_EPOCH + Duration::from_secs(300_000_000_000);
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_turn_into_types_that_fit() {
+    fn columns_convert_to_compatible_types() {
         read(ValueRef::UnixTime(-7), -7i64);
         read(ValueRef::Boolean(u64::MAX), -1i64);
         read(ValueRef::Integer(5), true);
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read_from_texts_and_from_seconds() {
+    fn times_convert_from_text_and_seconds() {
         let hour_before = SystemTime::UNIX_EPOCH - Duration::from_secs(3600);
         for value in [
             ValueRef::UnixTime(-3600),
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_that_do_not_fit_are_errors() {
+    fn lossy_conversions_are_rejected() {
         assert!(i64::from_value(ValueRef::Null).is_err());
         assert!(u8::from_value(ValueRef::Integer(256)).is_err());
         for n in [(1 << 53) + 1, -(1 << 53) - 1, i64::MAX] {
