@@ -251,7 +251,10 @@ pub fn connect_tcp(address: &str, timeout: Duration) -> io::Result<Socket> {
 /// Connects to the first address that accepts. Each attempt gets an equal share of the remaining time, because a
 /// firewall or a broken IPv6 route can drop packets silently instead of refusing the connection.
 fn connect_any(addresses: &[SocketAddr], deadline: Instant) -> io::Result<Socket> {
-    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "name has no address");
+    let mut last_error = io::Error::new(
+        io::ErrorKind::NotFound,
+        "the host name resolves to no addresses",
+    );
     for (address, untried) in addresses.iter().zip((1..=addresses.len() as u32).rev()) {
         let part = deadline.saturating_duration_since(Instant::now()) / untried;
         if part.is_zero() {
@@ -292,7 +295,7 @@ fn connect_abstract(name: &str) -> io::Result<Network> {
     if !cfg!(any(target_os = "linux", target_os = "android")) {
         return Err(io::Error::new(
             io::ErrorKind::Unsupported,
-            "abstract sockets are Linux's",
+            "abstract sockets are only supported on Linux",
         ));
     }
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;

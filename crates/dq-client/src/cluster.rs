@@ -62,8 +62,12 @@ impl<'c> Cluster<'c> {
     /// Returns [`ErrorKind::NoLeader`] if no leader is found in time.
     pub fn leader(&self) -> Result<Leader> {
         let mut conn = self.connect()?;
-        leader::leader(&mut conn)?
-            .ok_or_else(|| Error::new(ErrorKind::NoLeader, "leadership has just moved"))
+        leader::leader(&mut conn)?.ok_or_else(|| {
+            Error::new(
+                ErrorKind::NoLeader,
+                "leadership has just changed: try again",
+            )
+        })
     }
 
     /// Returns the members in the order they were added, and saves them in the node store.
@@ -228,7 +232,7 @@ impl<'c> Cluster<'c> {
         });
         listed.map_err(|error| match error.kind() {
             ErrorKind::Protocol => {
-                let text = "the leader lists no databases: it is a node of C dqlite";
+                let text = "cannot list databases: the leader runs C dqlite";
                 Error::new(ErrorKind::Protocol, text)
             }
             _ => error,
@@ -418,5 +422,8 @@ fn empty(conn: &mut Conn, request: &Request<'_>) -> Result<()> {
 }
 
 fn protocol_error() -> Error {
-    Error::new(ErrorKind::Protocol, "the response does not fit the request")
+    Error::new(
+        ErrorKind::Protocol,
+        "the server's response does not match the request",
+    )
 }

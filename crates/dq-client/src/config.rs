@@ -181,7 +181,7 @@ impl Config {
         self
     }
 
-    /// Opens all sockets with the dialer of a node.
+    /// Opens all sockets with a node's custom dialer.
     #[doc(hidden)]
     pub fn tunnel(mut self, tunnel: Arc<dyn Tunnel>) -> Config {
         self.tunnel = Some(tunnel);

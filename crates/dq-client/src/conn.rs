@@ -297,7 +297,9 @@ impl Conn {
             let error = self.fail(error);
             if is_tls_alert(self.protocol.unread()) {
                 let address = &self.address;
-                let message = format!("{address}: the server talks TLS, and this client does not");
+                let message = format!(
+                    "{address}: the server talks TLS, and this client does not: configure a client certificate"
+                );
                 return Err(Error::new(ErrorKind::Protocol, message));
             }
             return Err(error.with_outcome(Outcome::Unknown));
@@ -312,7 +314,7 @@ impl Conn {
             Ok(Some(reply)) => reply,
             Ok(None) => {
                 self.broken = true;
-                let error = Error::new(ErrorKind::Protocol, "the response vanished");
+                let error = Error::new(ErrorKind::Protocol, "the response is incomplete");
                 return Err(error.with_outcome(Outcome::Unknown));
             }
             Err(error) => {

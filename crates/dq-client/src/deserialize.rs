@@ -424,7 +424,11 @@ mod tests {
         check(1, Integer(-1), "(id): invalid value: integer `-1`");
         check(0, Text(b"now"), "(created): \"now\" is not of the form");
         check(7, Null, "(data): invalid type");
-        check(4, Integer((1 << 24) + 1), "(weight): 16777217 is no 32-bit");
+        check(
+            4,
+            Integer((1 << 24) + 1),
+            "(weight): 16777217 cannot be converted to f32",
+        );
         let batch = batch(&TASK[..8]);
         let missing = Row::new(&batch, 0).deserialize::<std::collections::BTreeMap<String, i64>>();
         assert!(missing.is_err());

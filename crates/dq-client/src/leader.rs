@@ -432,7 +432,7 @@ pub(crate) fn leader(conn: &mut Conn) -> Result<Option<Leader>> {
         return Ok((!address.is_empty()).then_some(Leader { id, address }));
     }
     conn.mark_broken();
-    let message = "the leader's address is no text";
+    let message = "the leader's address is not valid UTF-8";
     Err(Error::new(ErrorKind::Protocol, message))
 }
 

@@ -203,8 +203,8 @@ impl fmt::Display for MigrateError {
             ),
             MigrateError::OutOfOrder { name, applied } => write!(
                 f,
-                "migration {name} comes too late: {applied} was applied in its place; give it a \
-                 name after those that were applied"
+                "migration {name} is out of order: {applied} was applied in its place; rename it \
+                 so that it comes after the applied migrations"
             ),
             MigrateError::Failed { name, error } => write!(f, "migration {name}: {error}"),
             MigrateError::Unreadable(error) => write!(f, "table dq_migration: {error}"),
@@ -286,7 +286,7 @@ impl Pool {
                 tx.execute_batch(&plan.within)?;
             }
             if applied(tx)? != before {
-                let message = "it changes the table dq_migration, which lists the applied migrations: leave that alone";
+                let message = "it changes the table dq_migration, which records the applied migrations: remove those statements";
                 return Err(Error::new(ErrorKind::Sql, message));
             }
             if checks.get() {

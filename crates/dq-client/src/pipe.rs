@@ -22,12 +22,12 @@ pub trait Entrance: fmt::Debug + Send + Sync {
     fn enter(&self, address: &str) -> Option<ClientEnd>;
 }
 
-/// The way in which a node reaches other nodes, if its program opens the connections.
+/// A custom dialer, with which the host application opens a node's connections to other nodes.
 pub trait Tunnel: fmt::Debug + Send + Sync {
     /// Returns a connected stream socket to the node at `address`.
     ///
     /// # Errors
-    /// The reason why there is no connection.
+    /// Fails if the connection cannot be established.
     fn open(&self, address: &str, timeout: Duration) -> io::Result<std::os::fd::OwnedFd>;
 }
 

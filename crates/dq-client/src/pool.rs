@@ -108,7 +108,7 @@ impl Pool {
     /// # Ok(())
     /// # }
     /// ```
-    #[must_use = "this pool stays as it is"]
+    #[must_use = "this returns a new handle and does not modify the pool"]
     pub fn idempotent(&self) -> Pool {
         Pool {
             inner: Arc::clone(&self.inner),
@@ -451,6 +451,8 @@ impl fmt::Debug for Pool {
 }
 
 pub(crate) fn all_in_use(pool_size: usize) -> Error {
-    let message = format!("all {pool_size} connections are in use");
+    let message = format!(
+        "all {pool_size} connections are in use: release one, or raise `Config::pool_size`"
+    );
     Error::new(ErrorKind::Timeout, message)
 }

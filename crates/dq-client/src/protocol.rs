@@ -196,7 +196,7 @@ impl Protocol {
     pub fn filled(&mut self, n: usize) {
         assert!(
             n <= self.buffer.len() - self.end,
-            "no more than there was room for"
+            "`n` exceeds the free space"
         );
         self.end += n;
     }

@@ -137,7 +137,7 @@ fn has_columns(row: &Row<'_>, wanted: usize) -> Result<()> {
         return Ok(());
     }
     Err(type_error(format!(
-        "{wanted} columns wanted, the result has {count}"
+        "expected {wanted} columns, but the result has {count}"
     )))
 }
 

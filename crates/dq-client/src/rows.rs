@@ -283,7 +283,8 @@ impl Batch {
         self.body.clear();
         self.body.extend_from_slice(body);
         rows.end().ok_or_else(|| {
-            Error::new(ErrorKind::Protocol, "rows without an end").with_outcome(Outcome::Unknown)
+            Error::new(ErrorKind::Protocol, "the ROWS response has no end marker")
+                .with_outcome(Outcome::Unknown)
         })
     }
 

@@ -355,7 +355,10 @@ impl Session {
             });
         }
         self.conn.mark_broken();
-        Err(Error::new(ErrorKind::Protocol, "no RESULT").with_outcome(Outcome::Unknown))
+        Err(
+            Error::new(ErrorKind::Protocol, "expected a RESULT response")
+                .with_outcome(Outcome::Unknown),
+        )
     }
 
     /// Records that the running script succeeded.

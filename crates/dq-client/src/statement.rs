@@ -49,7 +49,7 @@ impl Prepared {
         let response = response.map_err(|error| error.with_outcome(Outcome::NotDone))?;
         let Response::Stmt { id, params, .. } = response.response else {
             session.conn().mark_broken();
-            return Err(Error::new(ErrorKind::Protocol, "no STMT"));
+            return Err(Error::new(ErrorKind::Protocol, "expected a STMT response"));
         };
         let sql = sql.to_owned();
         Ok(Prepared { sql, id, params })

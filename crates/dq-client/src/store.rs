@@ -3,6 +3,7 @@
 //! There are three: in memory, go-dqlite's `cluster.yaml`, and the `node-store` file of C dqlite's server layer. Both
 //! file formats stay readable by those libraries. Updates are atomic: write a temporary file, fsync it, and rename it.
 
+use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -159,23 +160,61 @@ impl NodeStore for FileStore {
     }
 }
 
-fn parse_node_store(text: &str) -> Result<Vec<Member>, String> {
+/// Why a store's file cannot be parsed.
+#[derive(Debug)]
+enum ParseError {
+    UnknownVersion(String),
+    Truncated {
+        address: String,
+    },
+    BadId(String),
+    BadRole(String),
+    YamlLine {
+        number: usize,
+        problem: &'static str,
+        line: String,
+    },
+    MissingAddress {
+        item: usize,
+    },
+}
+
+impl fmt::Display for ParseError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ParseError::UnknownVersion(version) => write!(f, "unknown version {version:?}"),
+            ParseError::Truncated { address } => write!(f, "the entry of {address:?} is truncated"),
+            ParseError::BadId(id) => write!(f, "bad id {id:?}"),
+            ParseError::BadRole(role) => write!(f, "bad role {role:?}"),
+            ParseError::YamlLine {
+                number,
+                problem,
+                line,
+            } => write!(f, "line {number}: {problem}: {line:?}"),
+            ParseError::MissingAddress { item } => write!(f, "item {item} has no Address"),
+        }
+    }
+}
+
+fn parse_node_store(text: &str) -> Result<Vec<Member>, ParseError> {
     let mut lines = text.lines();
     match lines.next() {
         None => return Ok(Vec::new()),
         Some("v1") => {}
-        Some(version) => return Err(format!("unknown version {version:?}")),
+        Some(version) => return Err(ParseError::UnknownVersion(version.to_owned())),
     }
     let mut members = Vec::new();
     while let Some(address) = lines.next() {
         let (Some(id), Some(role)) = (lines.next(), lines.next()) else {
-            return Err(format!("the entry of {address:?} is cut short"));
+            return Err(ParseError::Truncated {
+                address: address.to_owned(),
+            });
         };
-        let id = id.parse().map_err(|_| format!("bad id {id:?}"))?;
+        let id = id.parse().map_err(|_| ParseError::BadId(id.to_owned()))?;
         let role = [Role::Voter, Role::Standby, Role::Spare]
             .into_iter()
             .find(|known| known.to_string() == role)
-            .ok_or_else(|| format!("bad role {role:?}"))?;
+            .ok_or_else(|| ParseError::BadRole(role.to_owned()))?;
         members.push(Member {
             id,
             address: address.to_owned(),
@@ -185,10 +224,14 @@ fn parse_node_store(text: &str) -> Result<Vec<Member>, String> {
     Ok(members)
 }
 
-fn parse_yaml(text: &str) -> Result<Vec<Member>, String> {
+fn parse_yaml(text: &str) -> Result<Vec<Member>, ParseError> {
     let mut members: Vec<Member> = Vec::new();
     for (index, line) in text.lines().enumerate() {
-        let error = |what: &str| format!("line {}: {what}: {line:?}", index + 1);
+        let error = |problem| ParseError::YamlLine {
+            number: index + 1,
+            problem,
+            line: line.to_owned(),
+        };
         let content = line.trim();
         if matches!(content, "" | "---" | "..." | "[]") || content.starts_with('#') {
             continue;
@@ -225,7 +268,7 @@ fn parse_yaml(text: &str) -> Result<Vec<Member>, String> {
         }
     }
     match members.iter().position(|member| member.address.is_empty()) {
-        Some(index) => Err(format!("item {} has no Address", index + 1)),
+        Some(index) => Err(ParseError::MissingAddress { item: index + 1 }),
         None => Ok(members),
     }
 }
@@ -268,7 +311,7 @@ fn yaml_scalar(text: &str) -> String {
 
 fn read(
     path: &Path,
-    parse: impl FnOnce(&str) -> Result<Vec<Member>, String>,
+    parse: impl FnOnce(&str) -> Result<Vec<Member>, ParseError>,
 ) -> Result<Vec<Member>> {
     let text = match fs::read_to_string(path) {
         Ok(text) => text,

@@ -17,13 +17,13 @@ use fake::{
 
 const SOON: Duration = Duration::from_millis(50);
 
-/// A pool of one connection, so that a test fails if the connection is lost.
+/// A single-connection pool, so that leaking the connection fails the test.
 async fn pool(server: &FakeServer) -> AsyncPool {
     let pool = config().pool_size(1).connect_async(server.store(), "db");
     pool.await.expect("connects")
 }
 
-/// A server that does not answer the statement `slow`, only the INTERRUPT after it, if at all.
+/// A server that never responds to the statement `slow`, and optionally not to INTERRUPT either.
 fn slow(answers_interrupts: bool) -> FakeServer {
     FakeServer::start(move |request| match request {
         Request::QuerySql { sql: b"slow", .. } => Some(Action::Send(Vec::new())),
@@ -111,7 +111,7 @@ async fn transaction_retries_only_if_not_done() {
     ] {
         let server = FakeServer::once_at(at, refuse(code, "failed once"));
         let pool = pool(&server).await;
-        // Spawned, since the futures in a server's tasks have to be `Send`.
+        // Spawn it to check that the future is `Send`, as a server's tasks require.
         let transaction = tokio::spawn(async move {
             let sql = String::from("INSERT");
             let done = pool.transaction(async |tx| {
@@ -258,7 +258,7 @@ async fn self_deadlock_fails_immediately() {
         other.execute("INSERT other", ()).await?;
         tx.execute("INSERT", ()).await
     });
-    // What runs beside the transaction may wait for it.
+    // A concurrent write outside the closure is allowed to wait for the transaction.
     let beside = pool.execute("INSERT beside", ());
     let (done, beside) = tokio::join!(done, beside);
     done.expect("committed");
@@ -300,7 +300,7 @@ async fn failed_retry_keeps_an_unknown_outcome() {
     let want = (ErrorKind::Constraint, Outcome::Unknown);
     assert_eq!(kind_and_outcome(&error.expect_err("fails")), want);
 
-    // The second run of the function finds the row that the first has committed.
+    // The closure's second run conflicts with the row that the first run committed.
     let mut commits = 0;
     let server = FakeServer::start(move |request| match fake::sql(request)? {
         b"COMMIT" => {
@@ -352,7 +352,7 @@ async fn row_error_has_the_outcome_of_its_transaction() {
 
 #[test]
 fn dropped_call_does_not_leave_its_failure_to_the_rollback() {
-    // The only blocking thread is busy, so the future is dropped between the failure's arrival and its reading.
+    // Occupy the only blocking thread, so the future is dropped after the failure arrives but before it is read.
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.max_blocking_threads(1).enable_all().build();
     runtime.expect("a runtime").block_on(async {

@@ -1,4 +1,4 @@
-//! Tests of the client against fake servers whose leader goes silent.
+//! Failover tests against fake servers whose leader stops responding.
 
 #[allow(dead_code, reason = "other tests use the rest")]
 mod fake;
@@ -14,12 +14,13 @@ use dq_wire::{Request, Response};
 
 use fake::{Action, FakeServer, Fixed, NOT_LEADER, kind_and_outcome, refuse, response, sql};
 
-/// Two servers. The old leader goes silent at the statement `SELECT last` or `last`, and never answers `slow`.
+/// Two servers. The old leader stops responding altogether at a statement ending in `last`, and never responds to
+/// `slow`.
 struct Pair {
     old: FakeServer,
     new: FakeServer,
     is_silent: Arc<AtomicBool>,
-    /// The other server says that it leads even while the old leader responds.
+    /// The other server claims leadership even while the old leader responds.
     claims: Arc<AtomicBool>,
 }
 
@@ -55,7 +56,7 @@ impl Pair {
         }
     }
 
-    /// Returns a pool on the old leader, in which no limit but `request_timeout` ends a wait for that server.
+    /// Returns a pool connected to the old leader, with all connection timeouts except `request_timeout` disabled.
     fn pool(&self, request_timeout: Duration) -> Pool {
         let store = Fixed(vec![self.old.address.clone(), self.new.address.clone()]);
         let config = Config::new()

@@ -84,7 +84,7 @@ fn rejected_statement_is_retried() {
 
 #[test]
 fn rejected_script_is_not_retried() {
-    // The first statement may have been carried out before the second one failed.
+    // The first statement may have committed before the second one failed.
     let server = once(refuse(5, "database is locked"));
     let error = pool(&server)
         .execute("INSERT; INSERT", ())
@@ -180,7 +180,7 @@ fn discovery_error_lists_each_member() {
 #[test]
 fn exhausted_pool_times_out() {
     let server = FakeServer::start(|_| None);
-    // Connecting has to fit into it, too.
+    // The timeout must also be long enough for the initial connection.
     let config = config().acquire_timeout(Duration::from_secs(1));
     let pool = server.connect(config.pool_size(1));
     let held = pool.get().expect("the only one");
@@ -349,7 +349,7 @@ fn idle_connection_to_hung_server_is_replaced() {
     });
     let config = config().dial_timeout(Duration::from_secs(1));
     let pool = server.connect(config.request_timeout(Some(Duration::from_secs(20))));
-    // From then on, the server has to confirm that it leads.
+    // After a second of idle time, the pool runs a health check.
     std::thread::sleep(Duration::from_millis(1100));
     hangs.store(true, Ordering::SeqCst);
     pool.execute("INSERT", ()).expect("on another connection");

@@ -59,7 +59,7 @@ fn lost_statement_in_a_transaction_is_not_done() {
     }
 }
 
-/// A row that the program does not accept.
+/// A row type whose conversion always fails.
 #[derive(Debug)]
 struct Refused;
 
@@ -240,10 +240,10 @@ fn manual_transaction_continues_only_if_open() {
         assert_eq!(error.sqlite_code(), Some(1));
         connection.execute("alone", ()).expect("executed");
     }
-    // A text that should have begun it has failed, so nothing is expected of a transaction.
+    // The script that should have begun the transaction failed, so the application cannot assume that one is open.
     connection.execute("BEGIN; fail", ()).expect_err("it fails");
     connection.execute("alone", ()).expect("executed");
-    // The program knows that it has ended, and begins another one.
+    // The application knows that the transaction ended, and begins another one.
     connection.execute("BEGIN", ()).expect("begun");
     connection.execute("fail", ()).expect_err("it fails");
     connection.execute("BEGIN", ()).expect("begun again");
@@ -309,7 +309,7 @@ fn failed_retry_keeps_an_unknown_outcome() {
 
 #[test]
 fn truncated_response_is_not_taken_for_tls() {
-    // In little-endian order, these sizes begin as TLS records do.
+    // In little-endian order, these sizes look like the start of a TLS record.
     for words in [0x0315u32, 0x0316, 0x03_0315, 0x03_0316] {
         let header = [words.to_le_bytes(), [response_type::ROWS, 0, 0, 0]].concat();
         let server = FakeServer::at("INSERT RETURNING n", Action::SendAndClose(header));

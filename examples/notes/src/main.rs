@@ -1,4 +1,4 @@
-//! A web service that keeps notes, on one machine or on three that replace each other.
+//! An example web service with an embedded dq database. It runs on one machine, or on three with automatic failover.
 
 mod web;
 
@@ -12,22 +12,22 @@ use dq_server::{Node, TlsConfig};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Keeps notes. The same command on three machines, but for the address, is one service.
+/// A note-taking service. To form a cluster, run it on three machines with the same --peers.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Directory of this node's data.
+    /// This node's data directory.
     #[arg(long)]
     dir: PathBuf,
-    /// Address of this node for the others: HOST:PORT.
+    /// The address that other nodes use to reach this one: HOST:PORT.
     #[arg(long)]
     address: String,
     /// Addresses of all nodes, separated by commas.
     #[arg(long, value_delimiter = ',')]
     peers: Vec<String>,
-    /// Address for browsers.
+    /// The address to serve HTTP on.
     #[arg(long)]
     http: SocketAddr,
-    /// Certificate of this node, its key, and the authority of all nodes: PEM files.
+    /// PEM files with this node's certificate, its private key and the cluster's CA certificate.
     #[arg(long, num_args = 3, value_names = ["CERT", "KEY", "CA"])]
     tls: Option<Vec<PathBuf>>,
 }
@@ -44,11 +44,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
         builder = builder.tls(TlsConfig::from_pem(cert, key, ca)?);
     }
     let node = builder.start_async().await?;
-    // A member of the cluster that has caught up.
+    // Wait until this node has joined the cluster and caught up.
     node.ready().await?;
 
     let db = node.database("notes")?;
-    // Each node does this when it starts; each migration is applied once.
+    // Every node calls this at startup, but each migration is applied only once.
     db.migrate(&migrations!("migrations": "0001_note", "0002_search"))
         .await?;
 
@@ -62,7 +62,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         _ = tokio::signal::ctrl_c() => {}
         stopped = service => stopped??,
     }
-    // Requests at work are answered, and another node leads before this one ends.
+    // Graceful shutdown: finish in-flight database requests and hand over leadership.
     node.stop_async().await?;
     Ok(())
 }

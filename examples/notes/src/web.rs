@@ -1,4 +1,4 @@
-//! The requests of browsers.
+//! The HTTP handlers.
 
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
@@ -39,7 +39,7 @@ struct Filter {
 }
 
 impl Filter {
-    /// Returns the query for the notes that a browser shows, and its values.
+    /// Returns the SQL and parameters that select the matching notes.
     fn query(self) -> (&'static str, Vec<String>) {
         match self {
             Filter {
@@ -47,7 +47,7 @@ impl Filter {
             } => {
                 let sql = "SELECT note.* FROM note_search JOIN note ON note.id = note_search.rowid \
                            WHERE note_search MATCH ? ORDER BY rank LIMIT 100";
-                // Quoted, so that it is words to find, and not FTS5's language.
+                // Quote the input, so that FTS5 treats it as a phrase instead of query syntax.
                 (sql, vec![format!("\"{}\"", words.replace('"', ""))])
             }
             Filter { tag: Some(tag), .. } => {
@@ -59,19 +59,19 @@ impl Filter {
     }
 }
 
-/// Reads take place in this process, and see everything that any node has acknowledged.
+/// Lists notes. The read runs in this process, yet sees every write that any node has acknowledged.
 async fn list(State(db): State<Database>, Query(filter): Query<Filter>) -> ApiResult<Vec<Note>> {
     let (sql, values) = filter.query();
     Ok(Json(db.read().query(sql, values).await?))
 }
 
-/// Sends the notes, and again whenever they have changed, on whichever node.
+/// A live query: streams the notes as server-sent events whenever they change on any node.
 async fn events(
     State(db): State<Database>,
     Query(filter): Query<Filter>,
 ) -> Result<Sse<impl Stream<Item = dq_client::Result<Event>>>, ApiError> {
     let (sql, values) = filter.query();
-    // An error ends the connection, as when the node stops. The browser opens another.
+    // An error, such as the node stopping, closes the connection. The browser then reconnects.
     let results = db.watch(sql, values)?.into_stream::<Note>();
     let event = |notes| Event::default().json_data(notes).expect("notes are JSON");
     let events = results.map_ok(event);
@@ -84,7 +84,7 @@ struct NewNote {
     tag: Option<String>,
 }
 
-/// When this answers, the note is on the disks of a majority.
+/// Adds a note. By the time this responds, the note is durable on a majority of the nodes.
 async fn add(State(db): State<Database>, Json(note): Json<NewNote>) -> ApiResult<Note> {
     let NewNote { text, tag } = note;
     let sql = "INSERT INTO note (text, tag, version) \
@@ -100,7 +100,7 @@ struct Change {
     version: i64,
 }
 
-/// Changes a note, unless another user has changed it in the meantime.
+/// Updates a note with optimistic locking: fails if another user has changed it in the meantime.
 async fn change(
     State(db): State<Database>,
     Path(id): Path<i64>,
@@ -123,7 +123,7 @@ async fn change(
 
 type ApiResult<T> = Result<Json<T>, ApiError>;
 
-/// The reason why a request fails.
+/// A failed request.
 #[derive(Debug)]
 enum ApiError {
     NotFound,
@@ -152,12 +152,14 @@ impl IntoResponse for ApiError {
             ErrorKind::Sql | ErrorKind::Type | ErrorKind::RowCount | ErrorKind::Constraint => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
-            // No leader at the moment.
+            // Probably transient, for example during a leader election.
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         let text = match error.outcome() {
-            Outcome::NotDone => "not done: try again",
-            Outcome::Unknown | Outcome::Done => "perhaps done: look before you try again",
+            Outcome::NotDone => "the request had no effect: try again",
+            Outcome::Unknown | Outcome::Done => {
+                "the request may have taken effect: check before you try again"
+            }
         };
         (status, text).into_response()
     }

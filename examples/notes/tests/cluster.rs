@@ -1,4 +1,4 @@
-//! Three of the service on one machine, as its README starts them: the leader is killed while notes are written.
+//! Runs three instances of the service on one machine, as in its README, and kills the leader under write load.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 use dq_client::{Cluster, Config, MemStore, Pool, Row};
 use serde_json::{Value, json};
 
-/// Longest wait for something that takes seconds.
+/// A generous timeout for things that normally take seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Notes that are acknowledged before the leader is killed, and after.
+/// Number of notes to write before killing the leader, and again afterwards.
 const NOTES: usize = 100;
 
 /// One node of the service, killed when it is dropped.
@@ -28,7 +28,7 @@ struct Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // It may have ended already.
+        // It may have exited already.
         let _ = self.process.kill();
         self.process.wait().expect("it has ended");
     }
@@ -68,11 +68,11 @@ fn start(dir: &Path) -> Vec<Node> {
     nodes
 }
 
-/// Sends a request and returns the connection, on which the answer arrives.
+/// Sends a request, and returns the connection to read the response from.
 fn send(http: &str, request: &str, headers: &str, body: &str) -> std::io::Result<TcpStream> {
     let mut stream = TcpStream::connect(http)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    // With HTTP/1.0 the answer is plain text until the connection ends.
+    // HTTP/1.0 avoids chunked encoding: the body simply ends when the connection closes.
     let length = body.len();
     write!(
         stream,
@@ -81,7 +81,7 @@ fn send(http: &str, request: &str, headers: &str, body: &str) -> std::io::Result
     Ok(stream)
 }
 
-/// Returns the answer's JSON if its status is 200.
+/// Sends a request, and returns the JSON response if its status is 200.
 fn request_json(http: &str, request: &str, body: &str) -> Option<Value> {
     let json = "Content-Type: application/json\r\n";
     let mut response = String::new();
@@ -92,7 +92,7 @@ fn request_json(http: &str, request: &str, body: &str) -> Option<Value> {
         .then(|| serde_json::from_str(body).expect("JSON"))
 }
 
-/// Reads the notes that a browser shows, whenever they change, until `done` says so.
+/// Follows the live query as a browser would, until `done` returns true.
 fn follow(http: &str, mut done: impl FnMut(Vec<String>) -> bool) {
     let stream = send(http, "GET /events", "", "").expect("it listens");
     for line in BufReader::new(stream).lines() {
@@ -158,7 +158,7 @@ fn acknowledged_notes_survive_a_leader_crash() {
     let mut missing = notes();
     missing.retain(|note| !all.contains(note));
     assert!(missing.is_empty(), "acknowledged and lost: {missing:?}");
-    // A browser that was there all the time shows the newest notes, and so does each new one.
+    // Both the existing subscriber and new ones must see the latest notes.
     while seen.recv_timeout(TIMEOUT).expect("events go on") != all[..100] {}
     for node in &nodes {
         follow(&node.http, |notes| notes == all[..100]);

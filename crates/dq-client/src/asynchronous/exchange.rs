@@ -289,7 +289,9 @@ fn watch(socket: RawFd) -> Option<AsyncFd<Socket>> {
         }
         Err(_) => {
             HAS_FAILED.store(true, Ordering::Relaxed);
-            log::warn!("the runtime has no I/O (`enable_io`), so each request takes a thread");
+            log::warn!(
+                "the runtime has no I/O driver, so each request blocks a thread: call `enable_io`"
+            );
             None
         }
     }

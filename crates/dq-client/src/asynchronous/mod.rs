@@ -172,7 +172,7 @@ impl AsyncPool {
     }
 
     /// Returns a handle to this pool for calls that are safe to execute twice; see [`Pool::idempotent`].
-    #[must_use = "this pool stays as it is"]
+    #[must_use = "this returns a new handle and does not modify the pool"]
     pub fn idempotent(&self) -> AsyncPool {
         AsyncPool {
             pool: self.pool.idempotent(),

@@ -187,7 +187,7 @@ pub fn of_read(error: Error) -> Error {
 /// Returns the error for a closure that failed after executing its own COMMIT. The closure's error cannot convey that
 /// part of its work was committed.
 fn committed_inside(outcome: Outcome) -> Error {
-    let message = "the transaction's function has failed after a COMMIT statement: leave that out, the pool commits";
+    let message = "the transaction's closure failed after executing its own COMMIT statement: remove it, the pool commits for you";
     Error::new(ErrorKind::Sql, message).with_outcome(outcome)
 }
 

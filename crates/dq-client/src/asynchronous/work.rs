@@ -52,7 +52,7 @@ impl Checkout {
     }
 
     pub(super) fn session(&mut self) -> &mut Connection {
-        let inner = self.0.as_mut().expect("it is there until the drop");
+        let inner = self.0.as_mut().expect("only taken on drop");
         &mut inner.connection
     }
 }
@@ -120,7 +120,7 @@ pub async fn blocking<T: Send + 'static>(f: impl FnOnce() -> T + Send + 'static)
 fn shutting_down(error: JoinError) -> Error {
     match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
-        Err(_) => Error::new(ErrorKind::Closed, "the runtime shuts down"),
+        Err(_) => Error::new(ErrorKind::Closed, "the runtime is shutting down"),
     }
 }
 
@@ -200,6 +200,6 @@ impl Drop for CancelOnDrop {
 fn spawn_cancel(cancel: impl FnOnce() + Send + 'static) {
     let thread = thread::Builder::new().name("dq-client-cancel".to_owned());
     if let Err(error) = thread.spawn(cancel) {
-        log::warn!("a cancelled statement is not interrupted: {error}");
+        log::warn!("cannot start a thread to interrupt a cancelled statement: {error}");
     }
 }

@@ -138,7 +138,10 @@ impl ConversionError {
     }
 
     fn mismatch(value: ValueRef<'_>, wanted: &str) -> ConversionError {
-        ConversionError::new(format!("{:?} is no {wanted}", value.value_type()))
+        ConversionError::new(format!(
+            "cannot convert {:?} to {wanted}",
+            value.value_type()
+        ))
     }
 }
 

@@ -88,7 +88,7 @@ fn float(n: i64) -> Result<f64> {
         Ok(x)
     } else {
         Err(ConversionError::new(format!(
-            "{n} is no floating-point number without rounding: read it as an i64"
+            "{n} cannot be converted to f64 without rounding: read it as an i64"
         )))
     }
 }
@@ -105,7 +105,7 @@ impl FromValue for f32 {
         let x = f64::from_value(value)?;
         match value {
             ValueRef::Integer(n) if f64::from(x as f32) != x => Err(ConversionError::new(format!(
-                "{n} is no 32-bit floating-point number without rounding"
+                "{n} cannot be converted to f32 without rounding"
             ))),
             _ if x.is_finite() && (x as f32).is_infinite() => Err(ConversionError::new(format!(
                 "{x:e} is out of range for f32"

@@ -1,4 +1,4 @@
-//! A fake server whose responses the tests choose.
+//! A fake server with scripted responses.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use dq_wire::{Header, Request, Response, RowsEncoder, RowsEnd, ValueRef};
 pub(crate) const NOT_LEADER: u64 = 10250;
 pub(crate) const LEADERSHIP_LOST: u64 = 10506;
 
-/// Returns settings with short pauses.
+/// Returns settings with a short backoff.
 pub(crate) fn config() -> Config {
     Config::new()
         .backoff(Duration::from_millis(1), Duration::from_millis(5))
@@ -52,7 +52,7 @@ pub(crate) enum Action {
 
 type Handler = dyn FnMut(&Request<'_>) -> Option<Action> + Send;
 
-/// A listening server. Its connection threads end with their connections, the others with the process.
+/// A listening server. Each connection's thread exits with the connection, and the accept thread with the process.
 pub(crate) struct FakeServer {
     /// The address that it listens on.
     pub(crate) address: String,
@@ -222,7 +222,6 @@ fn success_response(request: &Request<'_>, address: &str) -> Vec<u8> {
     }
 }
 
-/// Returns what programs look at in an error.
 pub(crate) fn kind_and_outcome(error: &Error) -> (ErrorKind, Outcome) {
     (error.kind(), error.outcome())
 }
