@@ -43,10 +43,11 @@ macro_rules! from_row {
 }
 
 impl<'r> Row<'r> {
-    /// Converts the row to a struct by the names of its columns, or to a tuple by their order.
+    /// Deserializes the row into a struct by column name, or into a tuple by column position.
     ///
     /// # Errors
-    /// [`ErrorKind::Type`](crate::ErrorKind::Type): a field has no column, or its value cannot be converted.
+    /// Returns [`ErrorKind::Type`](crate::ErrorKind::Type) if a field has no matching column, or a value cannot be
+    /// converted.
     pub fn deserialize<T: Deserialize<'r>>(&self) -> Result<T> {
         T::deserialize(Columns {
             row: *self,
@@ -55,8 +56,8 @@ impl<'r> Row<'r> {
     }
 }
 
-/// Converts a field of a struct with [`FromValue`] instead of `serde`. Needed for types whose `serde`
-/// format differs from the stored one: dates and times, UUIDs, JSON.
+/// Deserializes a struct field with [`FromValue`] instead of `serde`. Use it for types whose `serde` format differs
+/// from the stored one, such as dates, times, UUIDs and JSON.
 ///
 /// ```
 /// use std::time::SystemTime;
@@ -70,7 +71,7 @@ impl<'r> Row<'r> {
 /// ```
 ///
 /// # Errors
-/// The value cannot be converted.
+/// Fails if the value cannot be converted.
 pub fn column<'de, T: FromValue, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     // As an option, since C dqlite's empty text for a NULL date would otherwise be ordinary text.
     deserializer.deserialize_option(ByValue(PhantomData))
@@ -225,7 +226,7 @@ macro_rules! integers {
     )*};
 }
 
-/// `serde` would round integers, and make large numbers infinite.
+/// Floats go through `FromValue`, because `serde` would silently round integers and overflow to infinity.
 macro_rules! floats {
     ($($deserialize:ident $visit:ident $t:ty;)*) => {$(
         fn $deserialize<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -382,7 +383,7 @@ mod tests {
     ];
 
     #[test]
-    fn columns_are_the_fields_of_a_struct() {
+    fn struct_fields_match_columns_by_name() {
         let task = Task {
             id: Id(7),
             state: State::Done,
@@ -400,14 +401,14 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_the_parts_of_a_tuple_and_texts_can_be_borrowed() {
+    fn tuple_fields_can_borrow_text() {
         let batch = batch(&TASK[..3]);
         let row = Row::new(&batch, 0).deserialize::<(&str, i64, &str)>();
         assert_eq!(row.expect("a tuple"), ("1970-01-01 00:01:00", 7, "done"));
     }
 
     #[test]
-    fn what_does_not_fit_is_an_error_that_names_the_column() {
+    fn conversion_error_names_the_column() {
         use ValueRef::{Integer, Null, Text};
         let check = |index: usize, value, message: &str| {
             let mut columns = TASK;
@@ -423,7 +424,11 @@ mod tests {
         check(1, Integer(-1), "(id): invalid value: integer `-1`");
         check(0, Text(b"now"), "(created): \"now\" is not of the form");
         check(7, Null, "(data): invalid type");
-        check(4, Integer((1 << 24) + 1), "(weight): 16777217 is no 32-bit");
+        check(
+            4,
+            Integer((1 << 24) + 1),
+            "(weight): 16777217 cannot be converted to f32",
+        );
         let batch = batch(&TASK[..8]);
         let missing = Row::new(&batch, 0).deserialize::<std::collections::BTreeMap<String, i64>>();
         assert!(missing.is_err());

@@ -1,7 +1,7 @@
-//! Connections in memory, between a program and the node in its process.
+//! In-memory connections between an application and its embedded node.
 //!
-//! They carry the bytes of the protocol as a socket does, so sessions, limits and outcomes are the same. They save the system
-//! calls of each request, and TLS. The client's end blocks, or wakes a task; the node's end never blocks.
+//! They carry the same protocol bytes as a socket, so sessions, limits and outcomes behave identically, but without
+//! system calls or TLS. The client's end can block or wake a task. The node's end never blocks.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,24 +10,24 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// Bytes that each direction holds.
+/// Buffer size of each direction, in bytes.
 const CAPACITY: usize = 256 * 1024;
 
-/// Memory that an empty direction keeps, bytes.
+/// An empty buffer shrinks to this many bytes.
 const KEPT: usize = 8 * 1024;
 
-/// A node in this process.
+/// A way to connect to a node in this process.
 pub trait Entrance: fmt::Debug + Send + Sync {
-    /// Connects, if the node has this address and runs.
+    /// Connects if the node is running and has this address.
     fn enter(&self, address: &str) -> Option<ClientEnd>;
 }
 
-/// The way in which a node reaches other nodes, if its program opens the connections.
+/// A custom dialer, with which the host application opens a node's connections to other nodes.
 pub trait Tunnel: fmt::Debug + Send + Sync {
     /// Returns a connected stream socket to the node at `address`.
     ///
     /// # Errors
-    /// The reason why there is no connection.
+    /// Fails if the connection cannot be established.
     fn open(&self, address: &str, timeout: Duration) -> io::Result<std::os::fd::OwnedFd>;
 }
 
@@ -46,17 +46,17 @@ struct Pipe {
 #[derive(Debug, Default)]
 struct State {
     requests: VecDeque<u8>,
-    answers: VecDeque<u8>,
+    responses: VecDeque<u8>,
     is_closed: bool,
-    /// Longest wait of the client.
+    /// The client's read and write timeout.
     timeout: Option<Duration>,
-    /// Number of the client's threads that wait.
-    sleepers: usize,
+    /// Number of blocked client threads.
+    waiters: usize,
     /// The client's task, while it waits.
     task: Option<Waker>,
     node: Option<Waker>,
-    /// The node has more answers than there was room for.
-    node_needs_room: bool,
+    /// The node is waiting for free space in the response buffer.
+    node_needs_space: bool,
 }
 
 type Locked<'a> = MutexGuard<'a, State>;
@@ -72,10 +72,10 @@ impl Pipe {
         let timeout = state.timeout.unwrap_or(Duration::MAX);
         let must_wait = |state: &mut State| !state.is_closed && !is_ready(state);
         if must_wait(&mut state) {
-            state.sleepers += 1;
+            state.waiters += 1;
             let waited = self.changed.wait_timeout_while(state, timeout, must_wait);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
-            state.sleepers -= 1;
+            state.waiters -= 1;
         }
         if must_wait(&mut state) {
             return Err(io::ErrorKind::TimedOut.into());
@@ -84,10 +84,10 @@ impl Pipe {
     }
 
     fn wake_client(&self, mut state: Locked<'_>) {
-        let (task, has_sleepers) = (state.task.take(), state.sleepers > 0);
+        let (task, has_waiters) = (state.task.take(), state.waiters > 0);
         drop(state);
         task.into_iter().for_each(Waker::wake);
-        if has_sleepers {
+        if has_waiters {
             self.changed.notify_all();
         }
     }
@@ -107,7 +107,7 @@ fn wake_node(state: Locked<'_>) {
     node.into_iter().for_each(Waker::wake);
 }
 
-/// Moves bytes out of a direction: all of them, or until `into` is full.
+/// Moves bytes from a buffer until it is empty or `into` is full.
 fn take(bytes: &mut VecDeque<u8>, into: &mut [u8]) -> io::Result<usize> {
     let count = bytes.len().min(into.len());
     bytes.read_exact(&mut into[..count])?;
@@ -126,18 +126,18 @@ impl ClientEnd {
         self.0.lock().timeout = timeout;
     }
 
-    /// Waits for answers, and takes them. Returns 0 at the end of the connection.
+    /// Reads response bytes, blocking until there are some. Returns 0 at EOF.
     pub(crate) fn read(&self, into: &mut [u8]) -> io::Result<usize> {
-        let mut state = self.0.wait(|state| !state.answers.is_empty())?;
-        let count = take(&mut state.answers, into)?;
-        if state.node_needs_room && state.answers.len() <= CAPACITY / 2 {
-            state.node_needs_room = false;
+        let mut state = self.0.wait(|state| !state.responses.is_empty())?;
+        let count = take(&mut state.responses, into)?;
+        if state.node_needs_space && state.responses.len() <= CAPACITY / 2 {
+            state.node_needs_space = false;
             wake_node(state);
         }
         Ok(count)
     }
 
-    /// Waits for room, and sends as much as fits.
+    /// Waits for free space, and writes as much as fits.
     pub(crate) fn write(&self, bytes: &[u8]) -> io::Result<usize> {
         let mut state = self.0.wait(|state| state.requests.len() < CAPACITY)?;
         if state.is_closed {
@@ -146,7 +146,7 @@ impl ClientEnd {
         let before = state.requests.len();
         let count = bytes.len().min(CAPACITY - before);
         state.requests.extend(&bytes[..count]);
-        // Otherwise the node has been woken, and reads until there is no more.
+        // If the buffer was not empty, the node has already been woken and will drain it.
         if before == 0 {
             wake_node(state);
         }
@@ -156,13 +156,13 @@ impl ClientEnd {
     /// Returns whether [`ClientEnd::read`] would not block.
     pub(crate) fn is_readable(&self) -> bool {
         let state = self.0.lock();
-        state.is_closed || !state.answers.is_empty()
+        state.is_closed || !state.responses.is_empty()
     }
 
-    /// Lets a task wait until a read would not block.
+    /// Polls until a read would not block.
     pub fn poll_readable(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
-        if state.is_closed || !state.answers.is_empty() {
+        if state.is_closed || !state.responses.is_empty() {
             return Poll::Ready(());
         }
         state.task = Some(context.waker().clone());
@@ -174,12 +174,13 @@ impl ClientEnd {
     }
 }
 
-/// The node's end. Dropping it closes the connection; the client still gets the answers that were sent.
+/// The node's end. Dropping it closes the connection, but the client can still read the responses already sent.
 #[derive(Debug)]
 pub struct NodeEnd(Arc<Pipe>);
 
 impl NodeEnd {
-    /// Sets the waker that is told of new requests, of room for answers, and of the end. It is not told of earlier ones.
+    /// Sets the waker to notify of new requests, free space for responses, and closure. Earlier events are not
+    /// reported.
     pub fn watch(&self, waker: Waker) {
         self.0.lock().node = Some(waker);
     }
@@ -189,10 +190,10 @@ impl NodeEnd {
         self.0.lock().is_closed
     }
 
-    /// Takes requests: all of them, or until `into` is full.
+    /// Reads request bytes until there are no more or `into` is full.
     ///
     /// # Errors
-    /// There are none now, or the client has closed the connection.
+    /// Returns `WouldBlock` if there are none, and `ConnectionReset` if the client has closed the connection.
     pub fn read(&self, into: &mut [u8]) -> io::Result<usize> {
         let mut state = self.0.lock();
         let count = match (state.is_closed, state.requests.len()) {
@@ -207,36 +208,36 @@ impl NodeEnd {
         taken
     }
 
-    /// Sends as many answers as fit.
+    /// Writes as many response bytes as fit.
     ///
     /// # Errors
-    /// There is no room now, or the client has closed the connection.
+    /// Returns `WouldBlock` if the buffer is full, and `BrokenPipe` if the client has closed the connection.
     pub fn write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.write_within(CAPACITY, slices)
     }
 
-    /// Sends answers that precede the end of the connection, without waiting for room.
+    /// Writes the final responses before closing, ignoring the capacity limit.
     ///
     /// # Errors
-    /// The client has closed the connection.
+    /// Fails if the client has closed the connection.
     pub fn write_last(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.write_within(usize::MAX, slices)
     }
 
     fn write_within(&self, capacity: usize, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut state = self.0.lock();
-        let before = state.answers.len();
+        let before = state.responses.len();
         if state.is_closed {
             return Err(io::ErrorKind::BrokenPipe.into());
         } else if before >= capacity {
-            state.node_needs_room = true;
+            state.node_needs_space = true;
             return Err(io::ErrorKind::WouldBlock.into());
         }
         for slice in slices {
-            let count = slice.len().min(capacity - state.answers.len());
-            state.answers.extend(&slice[..count]);
+            let count = slice.len().min(capacity - state.responses.len());
+            state.responses.extend(&slice[..count]);
         }
-        let count = state.answers.len() - before;
+        let count = state.responses.len() - before;
         self.0.wake_client(state);
         Ok(count)
     }
@@ -257,17 +258,17 @@ mod tests {
 
     use super::*;
 
-    struct Bell(Sender<()>);
+    struct ChannelWaker(Sender<()>);
 
-    impl Wake for Bell {
+    impl Wake for ChannelWaker {
         fn wake(self: Arc<Self>) {
             let _ = self.0.send(());
         }
     }
 
-    fn bell() -> (Waker, Receiver<()>) {
-        let (sender, rung) = channel();
-        (Arc::new(Bell(sender)).into(), rung)
+    fn channel_waker() -> (Waker, Receiver<()>) {
+        let (sender, woken) = channel();
+        (Arc::new(ChannelWaker(sender)).into(), woken)
     }
 
     fn kind<T: fmt::Debug>(result: io::Result<T>) -> io::ErrorKind {
@@ -275,15 +276,15 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_acts_only_when_it_is_woken_passes_more_than_the_capacity() {
-        let ((client, node), (waker, rung)) = (pair(), bell());
+    fn backpressure_loses_no_wakeups() {
+        let ((client, node), (waker, woken)) = (pair(), channel_waker());
         node.watch(waker);
         let sent: Vec<u8> = (0..5 * CAPACITY + 7).map(|i| (i % 251) as u8).collect();
         let size = sent.len();
         let echo = thread::spawn(move || {
             let (mut all, mut part, mut echoed) = (Vec::new(), [0; 50_000], 0);
             while echoed < size {
-                rung.recv_timeout(Duration::from_secs(60)).expect("woken");
+                woken.recv_timeout(Duration::from_secs(60)).expect("woken");
                 while let Ok(count) = node.read(&mut part) {
                     all.extend(&part[..count]);
                 }
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_waits_no_longer_than_its_timeout() {
+    fn client_reads_and_writes_time_out() {
         let (client, _node) = pair();
         client.set_timeout(Some(Duration::from_millis(1)));
         assert_eq!(kind(client.read(&mut [0])), io::ErrorKind::TimedOut);
@@ -318,18 +319,18 @@ mod tests {
     }
 
     #[test]
-    fn each_side_is_woken_by_the_end_of_the_other() {
-        let ((client, node), (waker, rung)) = (pair(), bell());
+    fn close_wakes_the_other_end() {
+        let ((client, node), (waker, woken)) = (pair(), channel_waker());
         let context = Context::from_waker(&waker);
         assert!(client.poll_readable(&context).is_pending());
         drop(node);
-        assert_eq!(rung.try_iter().count(), 1);
+        assert_eq!(woken.try_iter().count(), 1);
         assert!(client.poll_readable(&context).is_ready());
 
         let (client, node) = pair();
         node.watch(waker);
         client.close();
-        assert_eq!(rung.try_iter().count(), 1);
+        assert_eq!(woken.try_iter().count(), 1);
         assert_eq!(kind(node.read(&mut [0])), io::ErrorKind::ConnectionReset);
     }
 }

@@ -1,9 +1,9 @@
-//! Stores for the members of a cluster.
+//! Node stores, which remember the members of a cluster.
 //!
-//! There are three: in memory, the `cluster.yaml` of Go applications, and the `node-store` of programs
-//! that use C dqlite's server layer. Both files keep the formats of those programs, which can go on
-//! reading them. Updates write a new file, sync it, and rename it over the old one.
+//! There are three: in memory, go-dqlite's `cluster.yaml`, and the `node-store` file of C dqlite's server layer. Both
+//! file formats stay readable by those libraries. Updates are atomic: write a temporary file, fsync it, and rename it.
 
+use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -18,30 +18,30 @@ use crate::lock;
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Node id; 0 if it is not known.
+    /// The node ID, or 0 if unknown.
     pub id: u64,
-    /// Address in the cluster's configuration.
+    /// The address in the cluster configuration.
     pub address: String,
-    /// Role at the last update.
+    /// The role as of the last update.
     pub role: Role,
 }
 
-/// A store for the list of members.
+/// Storage for the list of cluster members, which the client uses to find the leader and refreshes periodically.
 pub trait NodeStore: Send + Sync {
     /// Returns the members as of the last update.
     ///
     /// # Errors
-    /// The store cannot be read.
+    /// Fails if the store cannot be read.
     fn get(&self) -> Result<Vec<Member>>;
 
-    /// Replaces the members.
+    /// Replaces the list of members.
     ///
     /// # Errors
-    /// The store cannot be written, and keeps the old members.
+    /// Fails if the store cannot be written, in which case it keeps the old list.
     fn set(&self, members: &[Member]) -> Result<()>;
 }
 
-/// A store in memory.
+/// An in-memory [`NodeStore`].
 #[derive(Debug, Default)]
 pub struct MemStore {
     members: Mutex<Vec<Member>>,
@@ -75,7 +75,7 @@ impl NodeStore for MemStore {
     }
 }
 
-/// The `cluster.yaml` of a Go application:
+/// A [`NodeStore`] in go-dqlite's `cluster.yaml` format:
 ///
 /// ```text
 /// - Address: 127.0.0.1:9901
@@ -83,15 +83,15 @@ impl NodeStore for MemStore {
 ///   Role: 0
 /// ```
 ///
-/// It may have its keys in any order, quoted strings and comments; other YAML is an error. A file that
-/// does not exist is an empty list.
+/// Keys may appear in any order, and quoted strings and comments are allowed. Other YAML syntax is an error. A missing
+/// file is treated as an empty list.
 #[derive(Debug, Clone)]
 pub struct YamlStore {
     path: PathBuf,
 }
 
 impl YamlStore {
-    /// Creates a store in the file at `path`.
+    /// Creates a store backed by the file at `path`.
     pub fn new(path: impl Into<PathBuf>) -> YamlStore {
         YamlStore { path: path.into() }
     }
@@ -119,7 +119,7 @@ impl NodeStore for YamlStore {
     }
 }
 
-/// The `node-store` of C dqlite's server layer:
+/// A [`NodeStore`] in the `node-store` format of C dqlite's server layer:
 ///
 /// ```text
 /// v1
@@ -128,14 +128,14 @@ impl NodeStore for YamlStore {
 /// voter
 /// ```
 ///
-/// Each member has three lines. A file that does not exist, or is empty, is an empty list.
+/// Each member takes three lines. A missing or empty file is treated as an empty list.
 #[derive(Debug, Clone)]
 pub struct FileStore {
     path: PathBuf,
 }
 
 impl FileStore {
-    /// Creates a store in the file at `path`.
+    /// Creates a store backed by the file at `path`.
     pub fn new(path: impl Into<PathBuf>) -> FileStore {
         FileStore { path: path.into() }
     }
@@ -160,23 +160,61 @@ impl NodeStore for FileStore {
     }
 }
 
-fn parse_node_store(text: &str) -> Result<Vec<Member>, String> {
+/// Why a store's file cannot be parsed.
+#[derive(Debug)]
+enum ParseError {
+    UnknownVersion(String),
+    Truncated {
+        address: String,
+    },
+    BadId(String),
+    BadRole(String),
+    YamlLine {
+        number: usize,
+        problem: &'static str,
+        line: String,
+    },
+    MissingAddress {
+        item: usize,
+    },
+}
+
+impl fmt::Display for ParseError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ParseError::UnknownVersion(version) => write!(f, "unknown version {version:?}"),
+            ParseError::Truncated { address } => write!(f, "the entry of {address:?} is truncated"),
+            ParseError::BadId(id) => write!(f, "bad id {id:?}"),
+            ParseError::BadRole(role) => write!(f, "bad role {role:?}"),
+            ParseError::YamlLine {
+                number,
+                problem,
+                line,
+            } => write!(f, "line {number}: {problem}: {line:?}"),
+            ParseError::MissingAddress { item } => write!(f, "item {item} has no Address"),
+        }
+    }
+}
+
+fn parse_node_store(text: &str) -> Result<Vec<Member>, ParseError> {
     let mut lines = text.lines();
     match lines.next() {
         None => return Ok(Vec::new()),
         Some("v1") => {}
-        Some(version) => return Err(format!("unknown version {version:?}")),
+        Some(version) => return Err(ParseError::UnknownVersion(version.to_owned())),
     }
     let mut members = Vec::new();
     while let Some(address) = lines.next() {
         let (Some(id), Some(role)) = (lines.next(), lines.next()) else {
-            return Err(format!("the entry of {address:?} is cut short"));
+            return Err(ParseError::Truncated {
+                address: address.to_owned(),
+            });
         };
-        let id = id.parse().map_err(|_| format!("bad id {id:?}"))?;
+        let id = id.parse().map_err(|_| ParseError::BadId(id.to_owned()))?;
         let role = [Role::Voter, Role::Standby, Role::Spare]
             .into_iter()
             .find(|known| known.to_string() == role)
-            .ok_or_else(|| format!("bad role {role:?}"))?;
+            .ok_or_else(|| ParseError::BadRole(role.to_owned()))?;
         members.push(Member {
             id,
             address: address.to_owned(),
@@ -186,10 +224,14 @@ fn parse_node_store(text: &str) -> Result<Vec<Member>, String> {
     Ok(members)
 }
 
-fn parse_yaml(text: &str) -> Result<Vec<Member>, String> {
+fn parse_yaml(text: &str) -> Result<Vec<Member>, ParseError> {
     let mut members: Vec<Member> = Vec::new();
     for (index, line) in text.lines().enumerate() {
-        let error = |what: &str| format!("line {}: {what}: {line:?}", index + 1);
+        let error = |problem| ParseError::YamlLine {
+            number: index + 1,
+            problem,
+            line: line.to_owned(),
+        };
         let content = line.trim();
         if matches!(content, "" | "---" | "..." | "[]") || content.starts_with('#') {
             continue;
@@ -226,7 +268,7 @@ fn parse_yaml(text: &str) -> Result<Vec<Member>, String> {
         }
     }
     match members.iter().position(|member| member.address.is_empty()) {
-        Some(index) => Err(format!("item {} has no Address", index + 1)),
+        Some(index) => Err(ParseError::MissingAddress { item: index + 1 }),
         None => Ok(members),
     }
 }
@@ -269,7 +311,7 @@ fn yaml_scalar(text: &str) -> String {
 
 fn read(
     path: &Path,
-    parse: impl FnOnce(&str) -> Result<Vec<Member>, String>,
+    parse: impl FnOnce(&str) -> Result<Vec<Member>, ParseError>,
 ) -> Result<Vec<Member>> {
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
@@ -279,8 +321,8 @@ fn read(
     parse(&text).map_err(|what| Error::new(ErrorKind::Io, format!("{}: {what}", path.display())))
 }
 
-/// Replaces a file atomically: after a crash it has either the old or the new contents. Several pools and programs may
-/// do so at the same time.
+/// Replaces a file atomically, so that after a crash it has either the old or the new contents. Safe to call from
+/// several pools and processes concurrently.
 fn replace(path: &Path, text: &str) -> Result<()> {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _alone = lock(&ONE_AT_A_TIME);
@@ -320,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_a_go_application_is_read() {
+    fn yaml_from_go_dqlite_is_parsed() {
         let text = "- Address: 127.0.0.1:9901\n  ID: 3297041220608546238\n  Role: 0\n\
                     - Address: '@abstract'\n  ID: 2\n  Role: 1\n";
         assert_eq!(
@@ -344,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn yaml_of_another_shape_is_an_error() {
+    fn yaml_rejects_malformed_input() {
         for text in [
             "Address: x",
             "- ID: 1",
@@ -360,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn node_store_files_of_another_shape_are_errors() {
+    fn node_store_rejects_malformed_input() {
         assert_eq!(parse_node_store("").unwrap(), []);
         assert_eq!(parse_node_store("v1\n").unwrap(), []);
         for text in [
@@ -374,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn stores_give_back_what_was_set() {
+    fn stores_round_trip() {
         let dir = tempfile::tempdir().unwrap();
         let stores: [Box<dyn NodeStore>; 3] = [
             Box::new(MemStore::default()),
@@ -400,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn pools_of_one_program_may_share_a_file() {
+    fn store_file_allows_concurrent_writers() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.yaml");
         let one = member(1, "10.0.0.1:9000", Role::Voter);
@@ -419,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_cannot_be_read_says_which() {
+    fn read_error_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.yaml");
         fs::write(&path, "nonsense").unwrap();

@@ -11,17 +11,19 @@ use dq_client::{AsyncPool, Config, Error, ErrorKind, Outcome, RetryPolicy};
 use dq_wire::Request;
 use tokio::time::timeout;
 
-use fake::{Action, FakeServer, LEADERSHIP_LOST, NOT_LEADER, config, lost_then, refuse, sort};
+use fake::{
+    Action, FakeServer, LEADERSHIP_LOST, NOT_LEADER, config, kind_and_outcome, lost_then, refuse,
+};
 
 const SOON: Duration = Duration::from_millis(50);
 
-/// A pool of one connection, so that a test fails if the connection is lost.
+/// A single-connection pool, so that leaking the connection fails the test.
 async fn pool(server: &FakeServer) -> AsyncPool {
     let pool = config().pool_size(1).connect_async(server.store(), "db");
     pool.await.expect("connects")
 }
 
-/// A server that does not answer the statement `slow`, only the INTERRUPT after it, if at all.
+/// A server that never responds to the statement `slow`, and optionally not to INTERRUPT either.
 fn slow(answers_interrupts: bool) -> FakeServer {
     FakeServer::start(move |request| match request {
         Request::QuerySql { sql: b"slow", .. } => Some(Action::Send(Vec::new())),
@@ -32,7 +34,7 @@ fn slow(answers_interrupts: bool) -> FakeServer {
 }
 
 #[tokio::test]
-async fn a_cancelled_query_is_interrupted_and_its_connection_used_again() {
+async fn cancelled_query_keeps_its_connection() {
     let server = slow(true);
     let pool = pool(&server).await;
     for _ in 0..3 {
@@ -45,7 +47,7 @@ async fn a_cancelled_query_is_interrupted_and_its_connection_used_again() {
 }
 
 #[tokio::test]
-async fn a_connection_that_does_not_answer_an_interrupt_is_closed() {
+async fn unanswered_interrupt_closes_the_connection() {
     let server = slow(false);
     let pool = pool(&server).await;
     timeout(SOON, pool.execute("slow", ()))
@@ -58,7 +60,7 @@ async fn a_connection_that_does_not_answer_an_interrupt_is_closed() {
 }
 
 #[tokio::test]
-async fn a_cancelled_transaction_is_undone_whatever_it_was_doing() {
+async fn cancelled_transaction_rolls_back() {
     // SQLite itself rolls back a transaction whose statement is interrupted, if that writes.
     for sql in ["slow", "fast"] {
         let server = slow(true);
@@ -75,7 +77,10 @@ async fn a_cancelled_transaction_is_undone_whatever_it_was_doing() {
         pool.execute("INSERT", ()).await.expect("executed");
         let kept = kept.into_inner().expect("not poisoned").expect("a handle");
         let late = kept.execute("late", ()).await.expect_err("it has ended");
-        assert_eq!(sort(&late), (ErrorKind::Closed, Outcome::NotDone));
+        assert_eq!(
+            kind_and_outcome(&late),
+            (ErrorKind::Closed, Outcome::NotDone)
+        );
         let want = ["BEGIN IMMEDIATE", sql, "ROLLBACK", "INSERT"];
         assert_eq!(server.statements(), want);
         assert_eq!(server.opened(), 1);
@@ -95,7 +100,7 @@ impl From<Error> for AppError {
 }
 
 #[tokio::test]
-async fn a_transaction_is_tried_again_only_if_it_was_certainly_not_done() {
+async fn transaction_retries_only_if_not_done() {
     for (at, code, tries) in [
         ("BEGIN IMMEDIATE", 5, 2),
         ("INSERT", NOT_LEADER, 2),
@@ -106,7 +111,7 @@ async fn a_transaction_is_tried_again_only_if_it_was_certainly_not_done() {
     ] {
         let server = FakeServer::once_at(at, refuse(code, "failed once"));
         let pool = pool(&server).await;
-        // Spawned, since the futures in a server's tasks have to be `Send`.
+        // Spawn it to check that the future is `Send`, as a server's tasks require.
         let transaction = tokio::spawn(async move {
             let sql = String::from("INSERT");
             let done = pool.transaction(async |tx| {
@@ -130,7 +135,7 @@ async fn a_transaction_is_tried_again_only_if_it_was_certainly_not_done() {
 }
 
 #[tokio::test]
-async fn an_error_of_the_program_rolls_back_and_is_returned() {
+async fn application_error_rolls_back() {
     let server = FakeServer::start(|_| None);
     let pool = pool(&server).await;
     let runs = AtomicU32::new(0);
@@ -151,7 +156,7 @@ async fn an_error_of_the_program_rolls_back_and_is_returned() {
 }
 
 #[tokio::test]
-async fn a_panic_reaches_its_task_and_the_connection_serves_others() {
+async fn panic_propagates_and_releases_the_connection() {
     let server = FakeServer::start(|_| None);
     let pool = pool(&server).await;
     let clone = pool.clone();
@@ -162,7 +167,7 @@ async fn a_panic_reaches_its_task_and_the_connection_serves_others() {
 }
 
 #[test]
-fn tasks_that_wait_for_a_connection_hold_no_thread() {
+fn waiting_tasks_hold_no_thread() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .max_blocking_threads(1)
         .enable_time()
@@ -188,7 +193,7 @@ fn tasks_that_wait_for_a_connection_hold_no_thread() {
 }
 
 #[tokio::test]
-async fn a_transaction_as_a_value_is_committed_or_undone() {
+async fn transaction_guard_commits_or_rolls_back() {
     let server = FakeServer::start(|_| None);
     let pool = pool(&server).await;
     let tx = pool.begin().await.expect("begun");
@@ -218,7 +223,7 @@ async fn a_transaction_as_a_value_is_committed_or_undone() {
 }
 
 #[tokio::test]
-async fn a_call_that_would_wait_for_its_own_transaction_fails_at_once() {
+async fn self_deadlock_fails_immediately() {
     let server = FakeServer::start(|_| None);
     let pool = AsyncPool::from(server.connect(Config::new().pool_size(2)));
     let other = AsyncPool::connect(server.store(), "other").await;
@@ -253,7 +258,7 @@ async fn a_call_that_would_wait_for_its_own_transaction_fails_at_once() {
         other.execute("INSERT other", ()).await?;
         tx.execute("INSERT", ()).await
     });
-    // What runs beside the transaction may wait for it.
+    // A concurrent write outside the closure is allowed to wait for the transaction.
     let beside = pool.execute("INSERT beside", ());
     let (done, beside) = tokio::join!(done, beside);
     done.expect("committed");
@@ -272,7 +277,7 @@ async fn a_call_that_would_wait_for_its_own_transaction_fails_at_once() {
 }
 
 #[tokio::test]
-async fn a_call_that_may_be_done_twice_is_repeated() {
+async fn idempotent_call_is_retried() {
     let mut failed = 0;
     let server = FakeServer::start(move |request| match request {
         Request::ExecSql { sql: b"INSERT", .. } if failed < 2 => {
@@ -293,9 +298,9 @@ async fn failed_retry_keeps_an_unknown_outcome() {
     let server = lost_then("INSERT", refuse(19, "UNIQUE"));
     let error = pool(&server).await.idempotent().execute("INSERT", ()).await;
     let want = (ErrorKind::Constraint, Outcome::Unknown);
-    assert_eq!(sort(&error.expect_err("fails")), want);
+    assert_eq!(kind_and_outcome(&error.expect_err("fails")), want);
 
-    // The second run of the function finds the row that the first has committed.
+    // The closure's second run conflicts with the row that the first run committed.
     let mut commits = 0;
     let server = FakeServer::start(move |request| match fake::sql(request)? {
         b"COMMIT" => {
@@ -321,7 +326,10 @@ async fn failed_reconnect_keeps_an_unknown_outcome() {
     let config = config().acquire_timeout(Duration::from_secs(1));
     let pool = AsyncPool::from(server.connect(config)).idempotent();
     let error = pool.execute("INSERT", ()).await.expect_err("no leader");
-    assert_eq!(sort(&error), (ErrorKind::NoLeader, Outcome::Unknown));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::NoLeader, Outcome::Unknown)
+    );
 }
 
 #[tokio::test]
@@ -331,17 +339,20 @@ async fn row_error_has_the_outcome_of_its_transaction() {
     let sql = "INSERT RETURNING n";
     let rolled_back = pool.transaction(async |tx| tx.query_one::<String>(sql, ()).await);
     let error = rolled_back.await.expect_err("not a string");
-    assert_eq!(sort(&error), (ErrorKind::Type, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::Type, Outcome::NotDone)
+    );
 
     let committed =
         pool.transaction(async |tx| Ok::<_, Error>(tx.query_one::<String>(sql, ()).await));
     let error = committed.await.expect("committed").expect_err("ignored");
-    assert_eq!(sort(&error), (ErrorKind::Type, Outcome::Done));
+    assert_eq!(kind_and_outcome(&error), (ErrorKind::Type, Outcome::Done));
 }
 
 #[test]
 fn dropped_call_does_not_leave_its_failure_to_the_rollback() {
-    // The only blocking thread is busy, so the future is dropped between the failure's arrival and its reading.
+    // Occupy the only blocking thread, so the future is dropped after the failure arrives but before it is read.
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.max_blocking_threads(1).enable_all().build();
     runtime.expect("a runtime").block_on(async {
@@ -379,7 +390,11 @@ async fn read_error_has_the_outcome_of_the_transaction_that_returns_it() {
     ] {
         let rolled_back = pool.transaction(async |_| other.query_one::<String>(sql, ()).await);
         let error = rolled_back.await.expect_err("not a string");
-        assert_eq!(sort(&error), (ErrorKind::Type, outcome), "{sql}");
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::Type, outcome),
+            "{sql}"
+        );
         let outside = other.query_one::<String>(sql, ()).await;
         assert_eq!(outside.expect_err(sql).outcome(), Outcome::Done);
     }

@@ -1,4 +1,4 @@
-//! Tests of the client against fake servers whose leader goes silent.
+//! Failover tests against fake servers whose leader stops responding.
 
 #[allow(dead_code, reason = "other tests use the rest")]
 mod fake;
@@ -12,14 +12,15 @@ use std::time::Duration;
 use dq_client::{AsyncPool, Config, ErrorKind, Outcome, Pool};
 use dq_wire::{Request, Response};
 
-use fake::{Action, FakeServer, Fixed, NOT_LEADER, refuse, response, sort, sql};
+use fake::{Action, FakeServer, Fixed, NOT_LEADER, kind_and_outcome, refuse, response, sql};
 
-/// Two servers. The old leader goes silent at the statement `SELECT last` or `last`, and never answers `slow`.
+/// Two servers. The old leader stops responding altogether at a statement ending in `last`, and never responds to
+/// `slow`.
 struct Pair {
     old: FakeServer,
     new: FakeServer,
     is_silent: Arc<AtomicBool>,
-    /// The other server says that it leads even while the old leader responds.
+    /// The other server claims leadership even while the old leader responds.
     claims: Arc<AtomicBool>,
 }
 
@@ -55,7 +56,7 @@ impl Pair {
         }
     }
 
-    /// Returns a pool on the old leader, in which no limit but `request_timeout` ends a wait for that server.
+    /// Returns a pool connected to the old leader, with all connection timeouts except `request_timeout` disabled.
     fn pool(&self, request_timeout: Duration) -> Pool {
         let store = Fixed(vec![self.old.address.clone(), self.new.address.clone()]);
         let config = Config::new()
@@ -70,39 +71,42 @@ const LONG: Duration = Duration::from_secs(30);
 const LOST: (ErrorKind, Outcome) = (ErrorKind::LeadershipLost, Outcome::Unknown);
 
 #[test]
-fn a_write_to_a_replaced_leader_is_unknown_and_not_repeated() {
+fn write_to_deposed_leader_is_unknown() {
     let pair = Pair::start(true);
     let pool = pair.pool(LONG);
     let mut idle = pool.get().expect("a connection");
     let error = pool.execute("last", ()).expect_err("no response");
-    assert_eq!(sort(&error), LOST, "{error}");
+    assert_eq!(kind_and_outcome(&error), LOST, "{error}");
 
     let error = idle.execute("unsent", ()).expect_err("its server is gone");
-    assert_eq!(sort(&error), (ErrorKind::NotLeader, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::NotLeader, Outcome::NotDone)
+    );
     pool.execute("next", ()).expect("the new leader");
     assert_eq!(pair.old.statements(), ["last"]);
     assert_eq!(pair.new.statements(), ["next"]);
 }
 
 #[test]
-fn a_read_moves_to_the_new_leader() {
+fn read_fails_over_to_the_new_leader() {
     let pair = Pair::start(true);
     let one: i64 = (pair.pool(LONG).query_one("SELECT last", ())).expect("repeated");
     assert_eq!((one, pair.new.count("SELECT last")), (1, 1));
 }
 
 #[tokio::test]
-async fn a_task_stops_waiting_for_a_replaced_leader() {
+async fn async_write_to_deposed_leader_is_aborted() {
     let pair = Pair::start(true);
     let pool = AsyncPool::from(pair.pool(LONG));
     let error = pool.execute("last", ()).await.expect_err("no response");
-    assert_eq!(sort(&error), LOST, "{error}");
+    assert_eq!(kind_and_outcome(&error), LOST, "{error}");
     pool.execute("next", ()).await.expect("the new leader");
     assert_eq!(pair.new.statements(), ["next"]);
 }
 
 #[test]
-fn a_new_connection_does_not_wait_for_the_silent_leader() {
+fn new_connection_skips_an_unresponsive_leader() {
     let pair = Pair::start(true);
     let pool = pair.pool(LONG);
     let _only_one = pool.get().expect("a connection");
@@ -111,19 +115,22 @@ fn a_new_connection_does_not_wait_for_the_silent_leader() {
 }
 
 #[test]
-fn a_slow_statement_is_not_abandoned_for_an_unconfirmed_leader() {
+fn unconfirmed_leader_does_not_abort_a_statement() {
     // The real leader either responds to heartbeats, or stalls.
     for statement in ["slow", "last"] {
         let pair = Pair::start(false);
         let pool = pair.pool(Duration::from_millis(700));
         pair.claims.store(true, SeqCst);
         let error = pool.execute(statement, ()).expect_err("no response");
-        assert_eq!(sort(&error), (ErrorKind::Timeout, Outcome::Unknown));
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::Timeout, Outcome::Unknown)
+        );
     }
 }
 
 #[test]
-fn callers_without_a_leader_share_their_probes() {
+fn discovery_probes_are_shared_between_callers() {
     let probes = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&probes);
     let server = FakeServer::start(move |_| {

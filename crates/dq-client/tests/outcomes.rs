@@ -8,7 +8,7 @@ use dq_client::{
 };
 use dq_wire::{Request, RowsEnd, header::response_type};
 
-use fake::{Action, FakeServer, config, failure, lost_then, refuse, rows, sort};
+use fake::{Action, FakeServer, config, failure, kind_and_outcome, lost_then, refuse, rows};
 
 const SQLITE_ERROR: u64 = 1;
 const CONSTRAINT: u64 = 19;
@@ -18,7 +18,7 @@ fn pool(server: &FakeServer) -> Pool {
 }
 
 #[test]
-fn a_connection_that_is_lost_at_begin_has_done_nothing() {
+fn lost_begin_is_not_done() {
     let server = FakeServer::once_at("BEGIN IMMEDIATE", Action::Close);
     let transaction = pool(&server).transaction(RetryPolicy::default(), |tx| tx.execute("a", ()));
     transaction.expect("the second time");
@@ -30,11 +30,11 @@ fn a_connection_that_is_lost_at_begin_has_done_nothing() {
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
     let error = connection.begin(TxMode::Deferred).expect_err("lost");
-    assert_eq!(sort(&error), (ErrorKind::Io, Outcome::NotDone));
+    assert_eq!(kind_and_outcome(&error), (ErrorKind::Io, Outcome::NotDone));
 }
 
 #[test]
-fn a_statement_that_is_lost_in_an_open_transaction_is_not_done() {
+fn lost_statement_in_a_transaction_is_not_done() {
     for (before, lost, outcome) in [
         ("BEGIN", "INSERT", Outcome::NotDone),
         ("BEGIN", "INSERT; INSERT", Outcome::NotDone),
@@ -51,11 +51,15 @@ fn a_statement_that_is_lost_in_an_open_transaction_is_not_done() {
         let mut connection = pool.get().expect("a connection");
         connection.execute(before, ()).expect(before);
         let error = connection.execute(lost, ()).expect_err(lost);
-        assert_eq!(sort(&error), (ErrorKind::Io, outcome), "{before}; {lost}");
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::Io, outcome),
+            "{before}; {lost}"
+        );
     }
 }
 
-/// A row that the program does not accept.
+/// A row type whose conversion always fails.
 #[derive(Debug)]
 struct Refused;
 
@@ -66,7 +70,7 @@ impl FromRow for Refused {
 }
 
 #[test]
-fn a_statement_whose_row_the_program_refuses_is_done() {
+fn row_conversion_error_is_done() {
     let server = FakeServer::start(|_| None);
     let pool = pool(&server);
     for sql in ["SELECT n", "INSERT RETURNING n"] {
@@ -82,7 +86,11 @@ fn a_statement_whose_row_the_program_refuses_is_done() {
         errors.push(pool.query(sql, (), Refused::from_row).err());
         for error in errors {
             let error = error.expect(sql);
-            assert_eq!(sort(&error), (ErrorKind::Type, Outcome::Done), "{sql}");
+            assert_eq!(
+                kind_and_outcome(&error),
+                (ErrorKind::Type, Outcome::Done),
+                "{sql}"
+            );
         }
     }
 }
@@ -97,7 +105,7 @@ fn fails_late() -> FakeServer {
 }
 
 #[test]
-fn a_write_that_fails_after_its_first_rows_is_an_error_everywhere() {
+fn late_write_failure_is_always_reported() {
     let server = fails_late();
     let pool = pool(&server);
     let first = |row: &Row<'_>| row.get::<i64>(0);
@@ -114,13 +122,16 @@ fn a_write_that_fails_after_its_first_rows_is_an_error_everywhere() {
     errors.push(pool.query(sql, (), Refused::from_row).err());
     for error in errors {
         let error = error.expect("it fails");
-        assert_eq!(sort(&error), (ErrorKind::Constraint, Outcome::NotDone));
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::Constraint, Outcome::NotDone)
+        );
     }
     assert_eq!(server.opened(), 1);
 }
 
 #[test]
-fn a_transaction_is_not_committed_without_a_write_whose_error_was_not_read() {
+fn unread_write_error_fails_the_commit() {
     let server = fails_late();
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
@@ -129,7 +140,10 @@ fn a_transaction_is_not_committed_without_a_write_whose_error_was_not_read() {
     assert!(rows.next().expect("no error yet").is_some());
     drop(rows);
     let error = transaction.commit().expect_err("an insert has failed");
-    assert_eq!(sort(&error), (ErrorKind::Constraint, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::Constraint, Outcome::NotDone)
+    );
     assert_eq!(
         server.statements(),
         ["BEGIN IMMEDIATE", FAILS_LATE, "ROLLBACK"]
@@ -164,7 +178,7 @@ fn failing(rolls_back: bool) -> FakeServer {
 }
 
 #[test]
-fn a_transaction_goes_on_after_an_error_only_if_it_is_still_open() {
+fn transaction_continues_after_error_only_if_open() {
     let server = failing(false);
     let done = pool(&server).transaction(RetryPolicy::never(), |tx| {
         tx.execute("fail", ()).expect_err("it fails");
@@ -181,23 +195,32 @@ fn a_transaction_goes_on_after_an_error_only_if_it_is_still_open() {
         let done = pool.transaction(RetryPolicy::default(), |tx| {
             tx.execute("fail", ()).expect_err("it fails");
             let refused = tx.execute("more", ()).expect_err("it has ended");
-            assert_eq!(sort(&refused), (ErrorKind::RolledBack, Outcome::NotDone));
+            assert_eq!(
+                kind_and_outcome(&refused),
+                (ErrorKind::RolledBack, Outcome::NotDone)
+            );
             tx.query_one::<i64>("SELECT 1", ())
         });
         let error = done.expect_err("it has ended");
-        assert_eq!(sort(&error), (ErrorKind::RolledBack, Outcome::NotDone));
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::RolledBack, Outcome::NotDone)
+        );
     }
     let mut connection = pool.get().expect("a connection");
     let mut transaction = connection.begin(TxMode::Immediate).expect("begun");
     transaction.execute("fail", ()).expect_err("it fails");
     let error = transaction.commit().expect_err("nothing is left to commit");
-    assert_eq!(sort(&error), (ErrorKind::RolledBack, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::RolledBack, Outcome::NotDone)
+    );
     assert_eq!(server.count("more"), 0);
     assert_eq!(server.opened(), 1);
 }
 
 #[test]
-fn a_transaction_of_statements_goes_on_after_an_error_only_if_it_is_still_open() {
+fn manual_transaction_continues_only_if_open() {
     let server = failing(true);
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
@@ -206,7 +229,10 @@ fn a_transaction_of_statements_goes_on_after_an_error_only_if_it_is_still_open()
         connection.execute("fail", ()).expect_err("it fails");
         for _ in 0..2 {
             let refused = connection.execute("more", ()).expect_err("it has ended");
-            assert_eq!(sort(&refused), (ErrorKind::RolledBack, Outcome::NotDone));
+            assert_eq!(
+                kind_and_outcome(&refused),
+                (ErrorKind::RolledBack, Outcome::NotDone)
+            );
         }
         let error = connection
             .execute(end, ())
@@ -214,10 +240,10 @@ fn a_transaction_of_statements_goes_on_after_an_error_only_if_it_is_still_open()
         assert_eq!(error.sqlite_code(), Some(1));
         connection.execute("alone", ()).expect("executed");
     }
-    // A text that should have begun it has failed, so nothing is expected of a transaction.
+    // The script that should have begun the transaction failed, so the application cannot assume that one is open.
     connection.execute("BEGIN; fail", ()).expect_err("it fails");
     connection.execute("alone", ()).expect("executed");
-    // The program knows that it has ended, and begins another one.
+    // The application knows that the transaction ended, and begins another one.
     connection.execute("BEGIN", ()).expect("begun");
     connection.execute("fail", ()).expect_err("it fails");
     connection.execute("BEGIN", ()).expect("begun again");
@@ -227,20 +253,23 @@ fn a_transaction_of_statements_goes_on_after_an_error_only_if_it_is_still_open()
 }
 
 #[test]
-fn a_transaction_that_the_program_has_committed_by_a_statement_is_done() {
+fn manual_commit_in_a_transaction_is_done() {
     let server = failing(false);
     let pool = pool(&server);
     let mut connection = pool.get().expect("a connection");
     let mut transaction = connection.begin(TxMode::Immediate).expect("begun");
     transaction.execute("COMMIT", ()).expect("committed");
     let refused = transaction.execute("more", ()).expect_err("it has ended");
-    assert_eq!(sort(&refused), (ErrorKind::Sql, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&refused),
+        (ErrorKind::Sql, Outcome::NotDone)
+    );
     transaction.commit().expect("it was committed");
     connection.execute("alone", ()).expect("executed");
 }
 
 #[test]
-fn a_handle_does_not_interrupt_the_next_user_of_a_connection() {
+fn stale_interrupt_handle_has_no_effect() {
     let server = FakeServer::at("SELECT all", Action::Send(rows(&[1], RowsEnd::Part)));
     let pool = pool(&server);
     let old = pool.get().expect("a connection").interrupt_handle();
@@ -280,13 +309,17 @@ fn failed_retry_keeps_an_unknown_outcome() {
 
 #[test]
 fn truncated_response_is_not_taken_for_tls() {
-    // In little-endian order, these sizes begin as TLS records do.
+    // In little-endian order, these sizes look like the start of a TLS record.
     for words in [0x0315u32, 0x0316, 0x03_0315, 0x03_0316] {
         let header = [words.to_le_bytes(), [response_type::ROWS, 0, 0, 0]].concat();
         let server = FakeServer::at("INSERT RETURNING n", Action::SendAndClose(header));
         let error = pool(&server).query_one::<i64>("INSERT RETURNING n", ());
         let error = error.expect_err("truncated");
-        assert_eq!(sort(&error), (ErrorKind::Io, Outcome::Unknown), "{words}");
+        assert_eq!(
+            kind_and_outcome(&error),
+            (ErrorKind::Io, Outcome::Unknown),
+            "{words}"
+        );
     }
     let alert = Action::SendAndClose(vec![21, 3, 3, 0, 2, 2, 50]);
     let server = FakeServer::start(move |_| Some(alert.clone()));
@@ -303,7 +336,10 @@ fn forgotten_rows_are_not_read_by_the_next_statement() {
     std::mem::forget(connection.query("SELECT two", ()).expect("rows"));
     let next = connection.query_one::<i64>("SELECT 1", ());
     let error = next.expect_err("a response is outstanding");
-    assert_eq!(sort(&error), (ErrorKind::Closed, Outcome::NotDone));
+    assert_eq!(
+        kind_and_outcome(&error),
+        (ErrorKind::Closed, Outcome::NotDone)
+    );
 }
 
 #[test]
@@ -319,7 +355,7 @@ fn refused_begin_keeps_an_open_transaction_out_of_the_pool() {
 }
 
 #[test]
-fn transaction_that_was_committed_in_part_is_unknown() {
+fn partly_committed_transaction_is_unknown() {
     let server = FakeServer::at("fail", refuse(CONSTRAINT, "UNIQUE"));
     let done = pool(&server).transaction(RetryPolicy::default(), |tx| {
         tx.execute("INSERT; COMMIT; BEGIN", ())?;

@@ -1,4 +1,4 @@
-//! The requests of browsers.
+//! The HTTP handlers.
 
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
@@ -39,7 +39,7 @@ struct Filter {
 }
 
 impl Filter {
-    /// Returns the query for the notes that a browser shows, and its values.
+    /// Returns the SQL and parameters that select the matching notes.
     fn query(self) -> (&'static str, Vec<String>) {
         match self {
             Filter {
@@ -47,7 +47,7 @@ impl Filter {
             } => {
                 let sql = "SELECT note.* FROM note_search JOIN note ON note.id = note_search.rowid \
                            WHERE note_search MATCH ? ORDER BY rank LIMIT 100";
-                // Quoted, so that it is words to find, and not FTS5's language.
+                // Quote the input, so that FTS5 treats it as a phrase instead of query syntax.
                 (sql, vec![format!("\"{}\"", words.replace('"', ""))])
             }
             Filter { tag: Some(tag), .. } => {
@@ -59,19 +59,19 @@ impl Filter {
     }
 }
 
-/// Reads take place in this process, and see everything that any node has acknowledged.
-async fn list(State(db): State<Database>, Query(filter): Query<Filter>) -> Answer<Vec<Note>> {
+/// Lists notes. The read runs in this process, yet sees every write that any node has acknowledged.
+async fn list(State(db): State<Database>, Query(filter): Query<Filter>) -> ApiResult<Vec<Note>> {
     let (sql, values) = filter.query();
     Ok(Json(db.read().query(sql, values).await?))
 }
 
-/// Sends the notes, and again whenever they have changed, on whichever node.
+/// A live query: streams the notes as server-sent events whenever they change on any node.
 async fn events(
     State(db): State<Database>,
     Query(filter): Query<Filter>,
-) -> Result<Sse<impl Stream<Item = dq_client::Result<Event>>>, Failure> {
+) -> Result<Sse<impl Stream<Item = dq_client::Result<Event>>>, ApiError> {
     let (sql, values) = filter.query();
-    // An error ends the connection, as when the node stops. The browser opens another.
+    // An error, such as the node stopping, closes the connection. The browser then reconnects.
     let results = db.watch(sql, values)?.into_stream::<Note>();
     let event = |notes| Event::default().json_data(notes).expect("notes are JSON");
     let events = results.map_ok(event);
@@ -84,8 +84,8 @@ struct NewNote {
     tag: Option<String>,
 }
 
-/// When this answers, the note is on the disks of a majority.
-async fn add(State(db): State<Database>, Json(note): Json<NewNote>) -> Answer<Note> {
+/// Adds a note. By the time this responds, the note is durable on a majority of the nodes.
+async fn add(State(db): State<Database>, Json(note): Json<NewNote>) -> ApiResult<Note> {
     let NewNote { text, tag } = note;
     let sql = "INSERT INTO note (text, tag, version) \
                VALUES (:text, :tag, (SELECT coalesce(max(version), 0) + 1 FROM note)) RETURNING *";
@@ -100,18 +100,18 @@ struct Change {
     version: i64,
 }
 
-/// Changes a note, unless another user has changed it in the meantime.
+/// Updates a note with optimistic locking: fails if another user has changed it in the meantime.
 async fn change(
     State(db): State<Database>,
     Path(id): Path<i64>,
     Json(change): Json<Change>,
-) -> Answer<Note> {
+) -> ApiResult<Note> {
     let changed = db.transaction(async |tx| {
         let sql = "SELECT version FROM note WHERE id = ?";
         let version: Option<i64> = tx.query_optional(sql, (id,)).await?;
         match version {
-            None => return Err(Failure::NotFound),
-            Some(version) if version != change.version => return Err(Failure::Changed),
+            None => return Err(ApiError::NotFound),
+            Some(version) if version != change.version => return Err(ApiError::Changed),
             Some(_) => {}
         }
         let sql = "UPDATE note SET text = ?, version = (SELECT max(version) + 1 FROM note) \
@@ -121,43 +121,45 @@ async fn change(
     Ok(Json(changed.await?))
 }
 
-type Answer<T> = Result<Json<T>, Failure>;
+type ApiResult<T> = Result<Json<T>, ApiError>;
 
-/// The reason why a request fails.
+/// A failed request.
 #[derive(Debug)]
-enum Failure {
+enum ApiError {
     NotFound,
     Changed,
     Database(dq_client::Error),
 }
 
-impl From<dq_client::Error> for Failure {
-    fn from(error: dq_client::Error) -> Failure {
-        Failure::Database(error)
+impl From<dq_client::Error> for ApiError {
+    fn from(error: dq_client::Error) -> ApiError {
+        ApiError::Database(error)
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let error = match self {
-            Failure::NotFound => return (StatusCode::NOT_FOUND, "no such note").into_response(),
-            Failure::Changed => {
+            ApiError::NotFound => return (StatusCode::NOT_FOUND, "no such note").into_response(),
+            ApiError::Changed => {
                 let text = "the note has changed in the meantime";
                 return (StatusCode::CONFLICT, text).into_response();
             }
-            Failure::Database(error) => error,
+            ApiError::Database(error) => error,
         };
         log::warn!("{error}");
         let status = match error.kind() {
             ErrorKind::Sql | ErrorKind::Type | ErrorKind::RowCount | ErrorKind::Constraint => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
-            // No leader at the moment.
+            // Probably transient, for example during a leader election.
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         let text = match error.outcome() {
-            Outcome::NotDone => "not done: try again",
-            Outcome::Unknown | Outcome::Done => "perhaps done: look before you try again",
+            Outcome::NotDone => "the request had no effect: try again",
+            Outcome::Unknown | Outcome::Done => {
+                "the request may have taken effect: check before you try again"
+            }
         };
         (status, text).into_response()
     }

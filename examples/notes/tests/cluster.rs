@@ -1,4 +1,4 @@
-//! Three of the service on one machine, as its README starts them: the leader is killed while notes are written.
+//! Runs three instances of the service on one machine, as in its README, and kills the leader under write load.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 use dq_client::{Cluster, Config, MemStore, Pool, Row};
 use serde_json::{Value, json};
 
-/// Longest wait for something that takes seconds.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A generous timeout for things that normally take seconds.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Notes that are acknowledged before the leader is killed, and after.
+/// Number of notes to write before killing the leader, and again afterwards.
 const NOTES: usize = 100;
 
 /// One node of the service, killed when it is dropped.
@@ -28,7 +28,7 @@ struct Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // It may have ended already.
+        // It may have exited already.
         let _ = self.process.kill();
         self.process.wait().expect("it has ended");
     }
@@ -42,7 +42,7 @@ fn free_addresses<const N: usize>() -> [String; N] {
 fn wait_until(what: &str, mut is_there: impl FnMut() -> bool) {
     let began = Instant::now();
     while !is_there() {
-        assert!(began.elapsed() < PATIENCE, "{what}");
+        assert!(began.elapsed() < TIMEOUT, "{what}");
         thread::sleep(Duration::from_millis(50));
     }
 }
@@ -63,16 +63,16 @@ fn start(dir: &Path) -> Vec<Node> {
         http: http.clone(),
     };
     let nodes: Vec<Node> = nodes.iter().zip(http).enumerate().map(start).collect();
-    let is_ready = |node: &Node| ask(&node.http, "GET /notes", "").is_some();
+    let is_ready = |node: &Node| request_json(&node.http, "GET /notes", "").is_some();
     wait_until("all are ready", || nodes.iter().all(is_ready));
     nodes
 }
 
-/// Sends a request and returns the connection, on which the answer arrives.
+/// Sends a request, and returns the connection to read the response from.
 fn send(http: &str, request: &str, headers: &str, body: &str) -> std::io::Result<TcpStream> {
     let mut stream = TcpStream::connect(http)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    // With HTTP/1.0 the answer is plain text until the connection ends.
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    // HTTP/1.0 avoids chunked encoding: the body simply ends when the connection closes.
     let length = body.len();
     write!(
         stream,
@@ -81,18 +81,18 @@ fn send(http: &str, request: &str, headers: &str, body: &str) -> std::io::Result
     Ok(stream)
 }
 
-/// Returns the answer's JSON if its status is 200.
-fn ask(http: &str, request: &str, body: &str) -> Option<Value> {
+/// Sends a request, and returns the JSON response if its status is 200.
+fn request_json(http: &str, request: &str, body: &str) -> Option<Value> {
     let json = "Content-Type: application/json\r\n";
-    let mut answer = String::new();
+    let mut response = String::new();
     let mut stream = send(http, request, json, body).ok()?;
-    stream.read_to_string(&mut answer).ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+    stream.read_to_string(&mut response).ok()?;
+    let (head, body) = response.split_once("\r\n\r\n")?;
     head.contains(" 200 OK")
         .then(|| serde_json::from_str(body).expect("JSON"))
 }
 
-/// Reads the notes that a browser shows, whenever they change, until `done` says so.
+/// Follows the live query as a browser would, until `done` returns true.
 fn follow(http: &str, mut done: impl FnMut(Vec<String>) -> bool) {
     let stream = send(http, "GET /events", "", "").expect("it listens");
     for line in BufReader::new(stream).lines() {
@@ -109,7 +109,7 @@ fn follow(http: &str, mut done: impl FnMut(Vec<String>) -> bool) {
 }
 
 #[test]
-fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
+fn acknowledged_notes_survive_a_leader_crash() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut nodes = start(dir.path());
     let cluster = || MemStore::new(nodes.iter().map(|node| node.address.as_str()));
@@ -132,7 +132,7 @@ fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
                     return;
                 }
                 let text = format!("note {number} of {writer}");
-                match ask(&http, "POST /notes", &json!({ "text": text }).to_string()) {
+                match request_json(&http, "POST /notes", &json!({ "text": text }).to_string()) {
                     Some(_) => drop(acknowledged.lock().expect("no panic").insert(text)),
                     None => thread::sleep(Duration::from_millis(10)),
                 }
@@ -158,18 +158,18 @@ fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
     let mut missing = notes();
     missing.retain(|note| !all.contains(note));
     assert!(missing.is_empty(), "acknowledged and lost: {missing:?}");
-    // A browser that was there all the time shows the newest notes, and so does each new one.
-    while seen.recv_timeout(PATIENCE).expect("events go on") != all[..100] {}
+    // Both the existing subscriber and new ones must see the latest notes.
+    while seen.recv_timeout(TIMEOUT).expect("events go on") != all[..100] {}
     for node in &nodes {
         follow(&node.http, |notes| notes == all[..100]);
     }
 
-    let found = ask(&nodes[0].http, "GET /notes?find=note+0+of+3", "").expect("an answer");
+    let found = request_json(&nodes[0].http, "GET /notes?find=note+0+of+3", "").expect("an answer");
     assert_eq!(found[0]["text"], "note 0 of 3");
     let (id, version) = (&found[0]["id"], &found[0]["version"]);
     let change = |text: &str| {
         let body = json!({ "text": text, "version": version }).to_string();
-        ask(&nodes[1].http, &format!("PUT /notes/{id}"), &body)
+        request_json(&nodes[1].http, &format!("PUT /notes/{id}"), &body)
     };
     let changed = change("changed").expect("it is the newest");
     assert_eq!(changed["text"], "changed");
@@ -177,7 +177,7 @@ fn no_acknowledged_note_is_lost_when_the_leader_is_killed() {
 }
 
 #[test]
-fn the_program_joins_and_sends_live_queries_of_the_notes() {
+fn dq_server_joins_and_serves_live_queries() {
     let program = Path::new(env!("CARGO_BIN_EXE_notes")).with_file_name("dq-server");
     if !program.is_file() {
         assert!(std::env::var_os("CI").is_none(), "dq-server is built in CI");
@@ -205,7 +205,7 @@ fn the_program_joins_and_sends_live_queries_of_the_notes() {
         let first = events.as_mut().and_then(|lines| lines.find(is_event));
         first.is_some_and(|rows| rows.contains("\"columns\""))
     });
-    ask(&nodes[1].http, "POST /notes", r#"{"text": "milk"}"#).expect("written");
+    request_json(&nodes[1].http, "POST /notes", r#"{"text": "milk"}"#).expect("written");
     let next = events.and_then(|mut lines| lines.find(is_event));
     let next = next.expect("events go on");
     assert!(next.contains("milk"), "{next}");

@@ -1,10 +1,10 @@
-//! Requests for whose answers a task waits without a thread.
+//! Request/response exchanges that a task awaits without occupying a thread.
 //!
 //! ```text
-//!   send ── the task waits for the socket ── finish, on the task's thread
-//!     │                │ dropped               └── on one that may block, if more than one message follows, or an error
-//!     │                └── a thread interrupts the request, and returns the connection (`Held`)
-//!     └── on a thread that may block, if sending may have to wait
+//!   send ── the task awaits the socket ── finish, on the task's thread
+//!     │                │ dropped             └── on a blocking thread, for an error or a multi-message response
+//!     │                └── a thread interrupts the request and returns the connection (`Checkout`)
+//!     └── on a blocking thread, if sending might block
 //! ```
 
 use std::os::fd::{AsRawFd, RawFd};
@@ -17,8 +17,8 @@ use std::{future, io};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::work::{self, Held};
-use crate::conn::Arrived;
+use super::work::{self, Checkout};
+use crate::conn::Received;
 use crate::error::{Outcome, Result};
 use crate::params::{self, Params};
 use crate::pipe::ClientEnd;
@@ -27,43 +27,42 @@ use crate::stream::Stream;
 use crate::transaction::TxMode;
 use crate::value::Value;
 
-/// Bytes of a request up to which a socket without data to send takes it at once.
-pub(super) const SENT_AT_ONCE: usize = 16 * 1024;
+/// A request up to this size fits in an empty socket buffer, so sending it does not block.
+pub(super) const NONBLOCKING_SEND_MAX: usize = 16 * 1024;
 
-/// A request and what follows its answer.
+/// A request, together with the handling of its response.
 pub(super) trait Exchange: Send + 'static {
-    /// The result.
     type Output: Send + 'static;
 
-    /// Returns whether [`Exchange::send`] neither waits for the server nor for the socket.
-    fn is_short(&self, session: &Session) -> bool;
+    /// Returns whether [`Exchange::send`] can complete without waiting for the server or the socket.
+    fn sends_without_blocking(&self, session: &Session) -> bool;
 
     /// Sends the request.
     fn send(&self, session: &mut Session) -> Result<()>;
 
-    /// Takes the answer.
+    /// Receives the response.
     fn finish(&self, session: &mut Session) -> Result<Self::Output>;
 
-    /// Does all of it, and may block.
+    /// Performs the whole exchange. May block.
     fn run(&self, session: &mut Session) -> Result<Self::Output> {
         self.send(session)?;
         self.finish(session)
     }
 }
 
-/// Statements of the program with their values. Clones share them.
+/// The application's SQL and its parameter values. Cheap to clone.
 #[derive(Debug)]
-pub(super) struct Text<T> {
+pub(super) struct SqlRequest<T> {
     text: Arc<(String, Vec<Value>)>,
     call: for<'a> fn(&'a [u8]) -> Call<'a>,
     finish: fn(&mut Session) -> Result<T>,
 }
 
-impl Text<Done> {
+impl SqlRequest<Done> {
     /// Statements that return no rows.
-    pub(super) fn statements(sql: &str, params: impl Params) -> Result<Text<Done>> {
+    pub(super) fn statements(sql: &str, params: impl Params) -> Result<SqlRequest<Done>> {
         let text = (sql.to_owned(), params::owned(sql, &params)?);
-        Ok(Text {
+        Ok(SqlRequest {
             text: Arc::new(text),
             call: |text| Call::ExecSql(text),
             finish: Session::finish_execute,
@@ -71,15 +70,15 @@ impl Text<Done> {
     }
 }
 
-impl<T> Text<T> {
-    /// A statement of which `finish` receives the rows.
+impl<T> SqlRequest<T> {
+    /// A query whose rows `finish` receives.
     pub(super) fn query(
         sql: &str,
         params: impl Params,
         finish: fn(&mut Session) -> Result<T>,
-    ) -> Result<Text<T>> {
+    ) -> Result<SqlRequest<T>> {
         let text = (sql.to_owned(), params::owned(sql, &params)?);
-        Ok(Text {
+        Ok(SqlRequest {
             text: Arc::new(text),
             call: |text| Call::QuerySql(text),
             finish,
@@ -91,19 +90,19 @@ impl<T> Text<T> {
     }
 }
 
-impl<T> Clone for Text<T> {
-    fn clone(&self) -> Text<T> {
-        Text {
+impl<T> Clone for SqlRequest<T> {
+    fn clone(&self) -> SqlRequest<T> {
+        SqlRequest {
             text: Arc::clone(&self.text),
             ..*self
         }
     }
 }
 
-impl<T: Send + 'static> Exchange for Text<T> {
+impl<T: Send + 'static> Exchange for SqlRequest<T> {
     type Output = T;
 
-    fn is_short(&self, session: &Session) -> bool {
+    fn sends_without_blocking(&self, session: &Session) -> bool {
         let (sql, values) = &*self.text;
         let size = |value: &Value| match value {
             Value::Text(text) | Value::Iso8601(text) => text.len(),
@@ -111,7 +110,7 @@ impl<T: Send + 'static> Exchange for Text<T> {
             _ => 8,
         };
         let size = sql.len() + values.iter().map(size).sum::<usize>();
-        size <= SENT_AT_ONCE && !session.is_in_doubt()
+        size <= NONBLOCKING_SEND_MAX && !session.is_in_doubt()
     }
 
     fn send(&self, session: &mut Session) -> Result<()> {
@@ -123,13 +122,13 @@ impl<T: Send + 'static> Exchange for Text<T> {
     }
 }
 
-/// The begin of a write transaction.
+/// Begins a write transaction.
 pub(super) struct Begin;
 
 impl Exchange for Begin {
     type Output = ();
 
-    fn is_short(&self, _: &Session) -> bool {
+    fn sends_without_blocking(&self, _: &Session) -> bool {
         true
     }
 
@@ -142,13 +141,13 @@ impl Exchange for Begin {
     }
 }
 
-/// The end of a transaction.
+/// Commits the transaction.
 pub(super) struct Commit;
 
 impl Exchange for Commit {
     type Output = ();
 
-    fn is_short(&self, session: &Session) -> bool {
+    fn sends_without_blocking(&self, session: &Session) -> bool {
         session.can_commit()
     }
 
@@ -165,13 +164,13 @@ impl Exchange for Commit {
     }
 }
 
-/// The end of a transaction without effect.
+/// Rolls back the transaction.
 pub(super) struct RollBack;
 
 impl Exchange for RollBack {
     type Output = ();
 
-    fn is_short(&self, _: &Session) -> bool {
+    fn sends_without_blocking(&self, _: &Session) -> bool {
         false
     }
 
@@ -185,38 +184,39 @@ impl Exchange for RollBack {
     }
 }
 
-/// Carries out a request. Dropping the future cancels it.
+/// Performs an exchange. Dropping the future cancels it.
 ///
 /// # Errors
-/// The runtime is shutting down.
+/// Fails if the runtime is shutting down.
 pub(super) async fn exchange<X: Exchange>(
-    mut held: Held,
+    mut checkout: Checkout,
     request: X,
-) -> Result<(Held, Result<X::Output>)> {
-    if !request.is_short(held.session()) {
-        return work::run(move || Ok(held), move |session| request.run(session)).await;
+) -> Result<(Checkout, Result<X::Output>)> {
+    if !request.sends_without_blocking(checkout.session()) {
+        return work::run(move || Ok(checkout), move |session| request.run(session)).await;
     }
-    if let Err(error) = request.send(held.session()) {
-        return Ok((held, Err(error)));
+    if let Err(error) = request.send(checkout.session()) {
+        return Ok((checkout, Err(error)));
     }
-    if !wait_for_response(&mut held).await {
-        let finished = work::run(move || Ok(held), move |session| request.finish(session)).await;
+    if !wait_for_response(&mut checkout).await {
+        let finished =
+            work::run(move || Ok(checkout), move |session| request.finish(session)).await;
         // The request has been sent.
         return finished.map_err(|error| error.with_outcome(Outcome::Unknown));
     }
-    let result = request.finish(held.session());
-    Ok((held, result))
+    let result = request.finish(checkout.session());
+    Ok((checkout, result))
 }
 
-/// Waits for the first message of the response. Returns whether taking the response cannot block.
-async fn wait_for_response(held: &mut Held) -> bool {
-    let limit = held.session().request_timeout();
-    let conn = held.session().conn();
-    match conn.arrived() {
-        Arrived::Part => {}
-        arrived => return arrived == Arrived::Whole,
+/// Waits for the first message of the response. Returns true if the response can then be received without blocking.
+async fn wait_for_response(checkout: &mut Checkout) -> bool {
+    let limit = checkout.session().request_timeout();
+    let conn = checkout.session().conn();
+    match conn.received() {
+        Received::Partial => {}
+        received => return received == Received::Complete,
     }
-    let Some(source) = Source::of(conn.stream()) else {
+    let Some(source) = Readiness::of(conn.stream()) else {
         return false;
     };
     loop {
@@ -225,42 +225,42 @@ async fn wait_for_response(held: &mut Held) -> bool {
             // The runtime is shutting down.
             Ok(Err(_)) => return false,
             Err(_) => {
-                conn.lose(io::ErrorKind::TimedOut.into());
+                conn.defer_error(io::ErrorKind::TimedOut.into());
                 return false;
             }
         }
-        match conn.arrived() {
-            Arrived::Part => {}
-            arrived => return arrived == Arrived::Whole,
+        match conn.received() {
+            Received::Partial => {}
+            received => return received == Received::Complete,
         }
     }
 }
 
 /// A stream that a task can wait for.
-pub(super) enum Source {
+pub(super) enum Readiness {
     Socket(AsyncFd<Socket>),
     Pipe(ClientEnd),
 }
 
-impl Source {
-    pub(super) fn of(stream: &Stream) -> Option<Source> {
+impl Readiness {
+    pub(super) fn of(stream: &Stream) -> Option<Readiness> {
         match stream {
-            Stream::Network(network) => watch(network.socket().as_raw_fd()).map(Source::Socket),
-            Stream::Pipe(pipe) => Some(Source::Pipe(pipe.clone())),
+            Stream::Network(network) => watch(network.socket().as_raw_fd()).map(Readiness::Socket),
+            Stream::Pipe(pipe) => Some(Readiness::Pipe(pipe.clone())),
         }
     }
 
-    /// Waits for new data. The caller reads all that there is before it waits again.
+    /// Waits for new data. Edge-triggered: the caller must drain the stream before waiting again.
     pub(super) async fn readable(&self) -> io::Result<()> {
         match self {
-            Source::Socket(socket) => socket.readable().await?.clear_ready(),
-            Source::Pipe(pipe) => future::poll_fn(|context| pipe.poll_readable(context)).await,
+            Readiness::Socket(socket) => socket.readable().await?.clear_ready(),
+            Readiness::Pipe(pipe) => future::poll_fn(|context| pipe.poll_readable(context)).await,
         }
         Ok(())
     }
 }
 
-/// A socket that its connection closes.
+/// A borrowed file descriptor. The connection owns and closes it.
 pub(super) struct Socket(RawFd);
 
 impl AsRawFd for Socket {
@@ -269,7 +269,7 @@ impl AsRawFd for Socket {
     }
 }
 
-/// Registers a socket with the runtime. Returns `None` if the runtime has no I/O.
+/// Registers a socket with the runtime. Returns `None` if the runtime has no I/O driver.
 fn watch(socket: RawFd) -> Option<AsyncFd<Socket>> {
     static HAS_FAILED: AtomicBool = AtomicBool::new(false);
     if HAS_FAILED.load(Ordering::Relaxed) {
@@ -280,7 +280,7 @@ fn watch(socket: RawFd) -> Option<AsyncFd<Socket>> {
         reason = "later versions have an unsafe function instead; the socket stays open"
     )]
     let watch = || AsyncFd::with_interest(Socket(socket), Interest::READABLE);
-    // That is the only way to find out.
+    // tokio reports a missing I/O driver only by panicking.
     match panic::catch_unwind(watch) {
         Ok(Ok(watched)) => Some(watched),
         Ok(Err(error)) => {
@@ -289,7 +289,9 @@ fn watch(socket: RawFd) -> Option<AsyncFd<Socket>> {
         }
         Err(_) => {
             HAS_FAILED.store(true, Ordering::Relaxed);
-            log::warn!("the runtime has no I/O (`enable_io`), so each request takes a thread");
+            log::warn!(
+                "the runtime has no I/O driver, so each request blocks a thread: call `enable_io`"
+            );
             None
         }
     }

@@ -1,7 +1,7 @@
-//! The pool for asynchronous programs on tokio.
+//! The async connection pool, built on tokio.
 //!
-//! Tasks wait for connections and for answers without occupying a thread (see `exchange.rs`), and can be cancelled at any
-//! time. Connecting, long requests and functions of the program run on threads that may block (see `work.rs`).
+//! Tasks wait for connections and responses without occupying a thread (see `exchange.rs`), and can be cancelled at any
+//! point. Connecting, large requests and application closures run on the blocking thread pool (see `work.rs`).
 
 pub mod batch;
 mod connection;
@@ -18,18 +18,18 @@ use crate::error::Result;
 use crate::migrate::{MigrateError, Migration};
 use crate::params::Params;
 use crate::pool::{Pool, all_in_use};
-use crate::retry::{Attempts, Failed};
+use crate::retry::{AttemptError, Attempts};
 use crate::row::FromRow;
 use crate::rows::Rows;
 use crate::session::{Done, Session, no_row};
 use crate::sql::Script;
 use crate::store::NodeStore;
 pub use connection::AsyncConnection;
-use exchange::{Exchange, Text, exchange};
+use exchange::{Exchange, SqlRequest, exchange};
 pub use transaction::{AsyncTransaction, of_read};
-use work::{Held, blocking};
+use work::{Checkout, blocking};
 
-/// A [`Pool`] for tasks on tokio. Clones share its connections.
+/// An async [`Pool`] for tokio. Clones share the same connections.
 ///
 /// ```no_run
 /// use dq_client::{AsyncPool, Error, MemStore, named};
@@ -66,25 +66,25 @@ use work::{Held, blocking};
 ///
 /// # Cancellation
 ///
-/// Dropping a future interrupts its statement, which may still be carried out. Dropping the future of
-/// [`AsyncPool::transaction`] rolls the transaction back. The connection goes back to the pool, or is
-/// closed if the server does not respond within a second.
+/// Dropping a future interrupts its statement, but the statement may still take effect. Dropping the future of
+/// [`AsyncPool::transaction`] rolls the transaction back. The connection returns to the pool, or is closed if the
+/// server does not respond within a second.
 ///
 /// # Panics
 ///
-/// Futures of this type panic outside of a tokio runtime, and in a runtime without timers.
+/// The futures panic if they are polled outside a tokio runtime, or in a runtime without timers.
 #[derive(Debug, Clone)]
 pub struct AsyncPool {
     pool: Pool,
-    /// One permit per connection of the pool. Tasks wait here, so that no thread waits in the pool.
+    /// One permit per pooled connection. Tasks queue here so that no thread has to block in the pool.
     permits: Arc<Semaphore>,
 }
 
 impl Config {
-    /// Creates a pool for asynchronous programs with these settings; see [`AsyncPool::connect`].
+    /// Creates an async pool with these settings; see [`AsyncPool::connect`].
     ///
     /// # Errors
-    /// As [`Pool::connect`].
+    /// See [`Pool::connect`].
     pub async fn connect_async(
         self,
         store: impl NodeStore + 'static,
@@ -107,72 +107,72 @@ impl From<Pool> for AsyncPool {
 }
 
 impl AsyncPool {
-    /// Creates a pool with default settings; [`Config::connect_async`] takes others. Finds the leader and
-    /// opens the database.
+    /// Creates a pool with the default settings, finds the leader and opens the database. Use [`Config::connect_async`]
+    /// for other settings.
     ///
     /// # Errors
-    /// As [`Pool::connect`].
+    /// See [`Pool::connect`].
     pub async fn connect(store: impl NodeStore + 'static, database: &str) -> Result<AsyncPool> {
         Config::new().connect_async(store, database).await
     }
 
-    /// Runs one or more statements that return no rows; see [`Pool::execute`].
+    /// Executes one or more statements that return no rows; see [`Pool::execute`].
     ///
     /// # Errors
-    /// As [`Pool::execute`].
+    /// See [`Pool::execute`].
     pub fn execute(
         &self,
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Done>> + Send {
-        self.text(Text::statements(sql, params))
+        self.run_sql(SqlRequest::statements(sql, params))
     }
 
-    /// Runs one statement and returns all its rows. For results that do not fit into memory, see
+    /// Executes a query and returns all its rows. To stream a result that does not fit in memory, use
     /// [`AsyncPool::call`].
     ///
     /// # Errors
-    /// As [`Pool::query`].
+    /// See [`Pool::query`].
     pub fn query<T: FromRow + Send + 'static>(
         &self,
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Vec<T>>> + Send {
-        self.text(Text::query(sql, params, |session| {
+        self.run_sql(SqlRequest::query(sql, params, |session| {
             Rows::begin(session)?.collect()
         }))
     }
 
-    /// Runs one statement that returns exactly one row.
+    /// Executes a query that must return exactly one row.
     ///
     /// # Errors
-    /// As [`Pool::query_one`].
+    /// See [`Pool::query_one`].
     pub fn query_one<T: FromRow + Send + 'static>(
         &self,
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<T>> + Send {
-        self.text(Text::query(sql, params, |session| {
+        self.run_sql(SqlRequest::query(sql, params, |session| {
             Rows::begin(session)?.only()?.ok_or_else(no_row)
         }))
     }
 
-    /// Runs one statement that returns at most one row.
+    /// Executes a query that must return at most one row.
     ///
     /// # Errors
-    /// As [`Pool::query_optional`].
+    /// See [`Pool::query_optional`].
     pub fn query_optional<T: FromRow + Send + 'static>(
         &self,
         sql: &str,
         params: impl Params,
     ) -> impl Future<Output = Result<Option<T>>> + Send {
-        self.text(Text::query(sql, params, |session| {
+        self.run_sql(SqlRequest::query(sql, params, |session| {
             Rows::begin(session)?.only()
         }))
     }
 
-    /// Returns this pool for calls that may be carried out twice; see [`Pool::idempotent`].
-    #[must_use = "this pool stays as it is"]
+    /// Returns a handle to this pool for calls that are safe to execute twice; see [`Pool::idempotent`].
+    #[must_use = "this returns a new handle and does not modify the pool"]
     pub fn idempotent(&self) -> AsyncPool {
         AsyncPool {
             pool: self.pool.idempotent(),
@@ -180,10 +180,10 @@ impl AsyncPool {
         }
     }
 
-    /// Applies migrations; see [`Pool::migrate`]. Dropping the future does not stop it.
+    /// Applies pending migrations; see [`Pool::migrate`]. Dropping the future does not cancel them.
     ///
     /// # Errors
-    /// As [`Pool::migrate`].
+    /// See [`Pool::migrate`].
     pub async fn migrate(&self, migrations: &[Migration]) -> Result<usize, MigrateError> {
         let (pool, migrations) = (self.pool.clone(), migrations.to_vec());
         let permit = self.permit().await.map_err(MigrateError::Unreadable)?;
@@ -195,16 +195,16 @@ impl AsyncPool {
         migrated.await.map_err(MigrateError::Unreadable)?
     }
 
-    /// Returns a connection for several calls.
+    /// Checks out a connection, for several calls that must share a session.
     ///
     /// # Errors
-    /// As [`Pool::get`].
+    /// See [`Pool::get`].
     pub async fn get(&self) -> Result<AsyncConnection> {
-        Ok(AsyncConnection::new(self.held().await?))
+        Ok(AsyncConnection::new(self.checkout().await?))
     }
 
-    /// Runs a function with a connection, on a thread that may block. Gives access to features that only the
-    /// blocking client has: prepared statements, rows in batches, other transaction modes.
+    /// Runs a closure with a blocking [`Session`] on tokio's blocking thread pool. Use this for features that only the
+    /// blocking API has: prepared statements, streaming rows and other transaction modes.
     ///
     /// ```no_run
     /// # async fn example(db: dq_client::AsyncPool) -> dq_client::Result<()> {
@@ -223,18 +223,18 @@ impl AsyncPool {
     /// ```
     ///
     /// # Errors
-    /// No connection is available, or `f` failed.
+    /// Returns the error of `f`, or fails if no connection is available.
     pub async fn call<T: Send + 'static>(
         &self,
         f: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (pool, permit) = (self.pool.clone(), self.permit().await?);
-        let get = move || Ok(Held::new(pool.get()?, permit));
+        let get = move || Ok(Checkout::new(pool.get()?, permit));
         let (_, result) = work::run(get, f).await?;
         result
     }
 
-    /// Returns the blocking pool that this one uses, for threads that may block.
+    /// Returns the underlying blocking pool, for use on threads that are allowed to block.
     pub fn blocking(&self) -> &Pool {
         &self.pool
     }
@@ -249,20 +249,20 @@ impl AsyncPool {
         }
     }
 
-    /// Returns a connection of the pool.
-    async fn held(&self) -> Result<Held> {
+    /// Checks out a connection.
+    async fn checkout(&self) -> Result<Checkout> {
         let permit = self.permit().await?;
         if let Some(connection) = self.pool.get_now() {
-            return Ok(Held::new(connection, permit));
+            return Ok(Checkout::new(connection, permit));
         }
         let pool = self.pool.clone();
-        let get = move || Ok(Held::new(pool.get()?, permit));
-        let (held, _) = work::run(get, |_| Ok(())).await?;
-        Ok(held)
+        let get = move || Ok(Checkout::new(pool.get()?, permit));
+        let (checkout, _) = work::run(get, |_| Ok(())).await?;
+        Ok(checkout)
     }
 
-    /// Runs a function with `sql` and its values, and retries it as the blocking pool does.
-    async fn text<T: Send + 'static>(&self, text: Result<Text<T>>) -> Result<T> {
+    /// Executes the SQL, with the same retries as the blocking pool.
+    async fn run_sql<T: Send + 'static>(&self, text: Result<SqlRequest<T>>) -> Result<T> {
         let text = text?;
         let mut attempts = Attempts::new(self.pool.admit(text.sql())?);
         loop {
@@ -278,11 +278,16 @@ impl AsyncPool {
         }
     }
 
-    /// Runs a request once, on a connection of the pool.
-    async fn attempt<X: Exchange>(&self, request: X) -> Result<(Held, X::Output), Failed> {
-        // The pool has already tried to connect until its time limit.
-        let held = self.held().await.map_err(Failed::ForGood)?;
-        let (held, result) = exchange(held, request).await.map_err(Failed::ForGood)?;
-        Ok((held, result?))
+    /// Makes a single attempt on a pooled connection.
+    async fn attempt<X: Exchange>(
+        &self,
+        request: X,
+    ) -> Result<(Checkout, X::Output), AttemptError> {
+        // Not retried: the pool has already kept trying to connect until its timeout.
+        let checkout = self.checkout().await.map_err(AttemptError::Permanent)?;
+        let (checkout, result) = exchange(checkout, request)
+            .await
+            .map_err(AttemptError::Permanent)?;
+        Ok((checkout, result?))
     }
 }

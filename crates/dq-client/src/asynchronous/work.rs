@@ -1,4 +1,4 @@
-//! Blocking work on behalf of a task, and its cancellation.
+//! Running blocking work for a task, and cancelling it.
 //!
 //! ```text
 //!   run().await ── thread: connection, function ── result, and the connection
@@ -6,8 +6,8 @@
 //!        └── INTERRUPT; after a second, the connection is closed
 //! ```
 //!
-//! The connection belongs to the thread until the function has returned, whether or not the future still
-//! exists. Wherever it is dropped, [`Held`] cleans up before the next user gets it.
+//! The thread owns the connection until the closure returns, even if the future is gone. Wherever it is dropped,
+//! [`Checkout`] resets the connection before the next user gets it.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
@@ -21,51 +21,52 @@ use crate::lock;
 use crate::pool::Connection;
 use crate::session::{InterruptHandle, Session};
 
-/// Time that interrupted work may take before its connection is closed. Some statements cannot be
-/// interrupted, but the server stops a read when its connection is closed.
+/// How long interrupted work may continue before its connection is closed. Some statements cannot be interrupted, but
+/// the server aborts a read when its connection closes.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Interval between INTERRUPTs. One that arrives before the request has no effect.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// INTERRUPT is retried at this interval, because it has no effect before the request has been sent.
+const INTERRUPT_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A connection and its permit.
+/// A checked-out connection and its permit.
 ///
-/// Dropping it is the one way in which a connection leaves a task, finished or cancelled. If a response is outstanding
-/// or a transaction is open, a new thread cleans up, so that this does not depend on the runtime being driven.
+/// Dropping it is the only way a task releases a connection, whether it finished or was cancelled. If a response is
+/// outstanding or a transaction is open, cleanup happens on a new thread, so it does not depend on the runtime being
+/// driven.
 #[derive(Debug)]
-pub(super) struct Held(Option<Lease>);
+pub(super) struct Checkout(Option<CheckoutInner>);
 
 /// The connection is dropped first, so that it is back in the pool when the next task gets the permit.
 #[derive(Debug)]
-struct Lease {
+struct CheckoutInner {
     connection: Connection,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Held {
-    pub(super) fn new(connection: Connection, permit: OwnedSemaphorePermit) -> Held {
-        Held(Some(Lease {
+impl Checkout {
+    pub(super) fn new(connection: Connection, permit: OwnedSemaphorePermit) -> Checkout {
+        Checkout(Some(CheckoutInner {
             connection,
             _permit: permit,
         }))
     }
 
     pub(super) fn session(&mut self) -> &mut Connection {
-        let lease = self.0.as_mut().expect("it is there until the drop");
-        &mut lease.connection
+        let inner = self.0.as_mut().expect("only taken on drop");
+        &mut inner.connection
     }
 }
 
-impl Drop for Held {
+impl Drop for Checkout {
     fn drop(&mut self) {
-        if let Some(lease) = self.0.take_if(|lease| lease.connection.needs_reset()) {
-            // Without a thread the connection is dropped as it is, and the pool closes it.
-            spawn_cancel(move || lease.reset());
+        if let Some(inner) = self.0.take_if(|inner| inner.connection.needs_reset()) {
+            // If the thread cannot be spawned, the connection is dropped as is and the pool closes it.
+            spawn_cancel(move || inner.reset());
         }
     }
 }
 
-impl Lease {
+impl CheckoutInner {
     /// Abandons outstanding requests, rolls back, and returns the connection to its pool. It is closed instead if the
     /// server does not respond within [`GRACE`].
     fn reset(mut self) {
@@ -74,7 +75,7 @@ impl Lease {
             self.connection.reset(GRACE, limit);
         }
         if self.connection.is_closed() {
-            // It was ended on purpose, so the pool's other sessions stay.
+            // We closed it deliberately, so the pool should keep its other sessions.
             self.connection.close();
         }
     }
@@ -85,21 +86,21 @@ impl Lease {
 /// # Errors
 /// `get` failed, or the runtime is shutting down.
 pub(super) async fn run<T: Send + 'static>(
-    get: impl FnOnce() -> Result<Held> + Send + 'static,
+    get: impl FnOnce() -> Result<Checkout> + Send + 'static,
     work: impl FnOnce(&mut Session) -> Result<T> + Send + 'static,
-) -> Result<(Held, Result<T>)> {
+) -> Result<(Checkout, Result<T>)> {
     let progress = Arc::new(Progress::default());
     let mut cancel = CancelOnDrop(Some(Arc::clone(&progress)));
     let thread = blocking(move || {
-        let mut held = get()?;
-        if let Some(running) = progress.begin(held.session().interrupt_handle()) {
-            let result = work(held.session());
+        let mut checkout = get()?;
+        if let Some(running) = progress.begin(checkout.session().interrupt_handle()) {
+            let result = work(checkout.session());
             drop(running);
             if !lock(&progress.state).is_cancelled {
-                return Ok((held, result));
+                return Ok((checkout, result));
             }
         }
-        held.0.take().into_iter().for_each(Lease::reset);
+        checkout.0.take().into_iter().for_each(CheckoutInner::reset);
         Err(Error::new(ErrorKind::Closed, "the call was cancelled"))
     });
     let result = thread.await;
@@ -107,23 +108,23 @@ pub(super) async fn run<T: Send + 'static>(
     result?
 }
 
-/// Runs a function on a thread that may block. A panic goes on in the task.
+/// Runs a closure on the blocking thread pool. A panic propagates to the task.
 ///
 /// # Errors
-/// The runtime is shutting down.
+/// Fails if the runtime is shutting down.
 pub async fn blocking<T: Send + 'static>(f: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     tokio::task::spawn_blocking(f).await.map_err(shutting_down)
 }
 
-/// Returns the error for work that the runtime did not run. Continues a panic of the work.
+/// Returns the error for work that the runtime never ran, or resumes the work's panic.
 fn shutting_down(error: JoinError) -> Error {
     match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
-        Err(_) => Error::new(ErrorKind::Closed, "the runtime shuts down"),
+        Err(_) => Error::new(ErrorKind::Closed, "the runtime is shutting down"),
     }
 }
 
-/// The progress of the work.
+/// State shared between the work and whoever cancels it.
 #[derive(Debug, Default)]
 struct Progress {
     state: Mutex<State>,
@@ -148,7 +149,7 @@ impl Progress {
         Some(Running(self))
     }
 
-    /// Interrupts the work until it has ended, and closes its connection if that takes too long.
+    /// Keeps interrupting the work until it ends, and closes its connection after the grace period.
     fn interrupt(&self) {
         let deadline = Instant::now() + GRACE;
         let mut state = lock(&self.state);
@@ -160,13 +161,13 @@ impl Progress {
             if Instant::now() >= deadline {
                 handle.give_up();
             }
-            let waited = self.ended.wait_timeout(state, LOOK_AGAIN);
+            let waited = self.ended.wait_timeout(state, INTERRUPT_INTERVAL);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 }
 
-/// Marks work as running until it is dropped, also by a panic.
+/// Marks work as running until dropped, including during a panic.
 struct Running<'p>(&'p Progress);
 
 impl Drop for Running<'_> {
@@ -194,10 +195,11 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Cancels on a new thread: sending may block, and all threads of the runtime may be busy with such work.
+/// Cancels on a dedicated thread, because sending may block and the blocking pool may be full of the very work to
+/// cancel.
 fn spawn_cancel(cancel: impl FnOnce() + Send + 'static) {
     let thread = thread::Builder::new().name("dq-client-cancel".to_owned());
     if let Err(error) = thread.spawn(cancel) {
-        log::warn!("a cancelled statement is not interrupted: {error}");
+        log::warn!("cannot start a thread to interrupt a cancelled statement: {error}");
     }
 }

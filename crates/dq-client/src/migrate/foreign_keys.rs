@@ -11,12 +11,11 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::session::Session;
 use crate::sql::{Script, words};
 
-/// What matters about the schema. Names are in lower case.
+/// The parts of the schema that affect the decision. Names are in lower case.
 #[derive(Debug, Default)]
 struct Schema {
     keys: Vec<ForeignKey>,
-    /// Tables and views whose writes may have other effects than the statement shows: by a trigger, or by
-    /// `ON CONFLICT REPLACE`.
+    /// Tables and views where a write may have hidden effects, through a trigger or `ON CONFLICT REPLACE`.
     indirect: BTreeSet<String>,
     views: Vec<String>,
 }
@@ -46,10 +45,10 @@ enum Step<'w> {
     Other,
 }
 
-/// Returns whether the migration rebuilds a table that others refer to, and has to run with foreign keys off.
+/// Returns whether the migration rebuilds a referenced table, and so must run with foreign keys off.
 ///
 /// # Errors
-/// The schema cannot be read, or the migration has to say what it means.
+/// Fails if the schema cannot be read, or the migration is ambiguous and must set the PRAGMA itself.
 pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
     let script = Script::new(sql);
     let statements = script.statements();
@@ -110,11 +109,11 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
                 if replaced.is_some_and(|(name, at)| rows_return(&steps, &words, name, at)) {
                     rebuild = rebuild.or(Some((at, table)));
                 } else if cascades && (replaced.is_some() || is_copied(table, at)) {
-                    let doubt = format!(
+                    let reason = format!(
                         "dropping table {table} deletes or changes the rows that refer to it, but it may be \
                          part of a rebuild"
                     );
-                    return Err(undecided(&doubt).at_line(line(at)));
+                    return Err(ambiguous(&reason).at_line(line(at)));
                 } else if cascades {
                     action = action.or(Some(at));
                 } else if replaced.is_some() && schema.children(table).next().is_some() {
@@ -125,10 +124,10 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
                 if schema.children(table).next().is_some() && is_created(table, at) =>
             {
                 if mentions("legacy_alter_table") && !rows_return(&steps, &words, table, at) {
-                    let doubt = format!(
+                    let reason = format!(
                         "the rows that refer to table {table} may follow it, or pass to the table that takes its name"
                     );
-                    return Err(undecided(&doubt).at_line(line(at)));
+                    return Err(ambiguous(&reason).at_line(line(at)));
                 }
                 rebuild = rebuild.or(Some((at, table)));
                 // With `legacy_alter_table`, references keep the old name, and so pass to the table that takes it.
@@ -142,8 +141,8 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
                     && (steps[..at].iter())
                         .any(|step| matches!(step, Step::Drop(_) | Step::Rename(..))) =>
             {
-                let doubt = "ROLLBACK TO may bring back a table that was dropped or renamed";
-                return Err(undecided(doubt).at_line(line(at)));
+                let reason = "ROLLBACK TO may bring back a table that was dropped or renamed";
+                return Err(ambiguous(reason).at_line(line(at)));
             }
             Step::Write(table) if schema.may_run_action(table, &words[at]) => {
                 action = action.or(Some(at));
@@ -153,12 +152,12 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
         schema.apply(*step, &words[at]);
     }
     if let (Some((at, table)), Some(action)) = (rebuild, action) {
-        let doubt = format!(
+        let reason = format!(
             "rebuilding table {table} needs foreign keys off, but line {} may rely on an ON DELETE or ON UPDATE \
              action. Make two migrations, or choose",
             line(action)
         );
-        return Err(undecided(&doubt).at_line(line(at)));
+        return Err(ambiguous(&reason).at_line(line(at)));
     }
     Ok(rebuild.is_some())
 }
@@ -214,9 +213,9 @@ fn rows_return<'w>(
         })
 }
 
-fn undecided(doubt: &str) -> Error {
+fn ambiguous(reason: &str) -> Error {
     let message = format!(
-        "{doubt}: add the first line `PRAGMA foreign_keys = OFF;` to keep the referring rows as they are, or \
+        "{reason}: add the first line `PRAGMA foreign_keys = OFF;` to keep the referring rows as they are, or \
          `PRAGMA foreign_keys = ON;` to run the actions"
     );
     Error::new(ErrorKind::Sql, message)
@@ -286,7 +285,8 @@ impl Schema {
         self.keys.iter().any(|key| key.parent == table && acts(key))
     }
 
-    /// Follows a statement. In doubt, it assumes more foreign keys and actions than there are.
+    /// Updates the schema model for a statement. Conservative: it may assume foreign keys and actions that do not
+    /// exist.
     fn apply(&mut self, step: Step<'_>, words: &[&str]) {
         let after = |keyword: &'static str| {
             let pairs = words.windows(2).filter(move |pair| pair[0] == keyword);

@@ -1,18 +1,18 @@
-//! The parameters of a text with SQLite's numbering, and the values bound to them.
+//! Numbering a script's parameters as SQLite does, and binding values to them.
 //!
-//! `?`, and a name at its first use in a statement, get the next number; `?NNN` has an explicit one. The
-//! number of parameters of a statement is its highest one. The next statement's parameters follow.
+//! `?` and the first use of a name in a statement get the next number, whereas `?NNN` has an explicit one. A
+//! statement's parameter count is its highest number. The next statement's parameters follow.
 
 use dq_wire::ValueRef;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::params::{Bindings, to_wire, unfit};
+use crate::params::{Bindings, bind_error, to_wire};
 
 /// The highest supported `NNN` in `?NNN`: Debian's limit, which is above SQLite's default. The server
 /// enforces its own limit.
 const NUMBER_MAX: usize = 250_000;
 
-/// The parameters of all statements of a text.
+/// The parameters of all statements in a script.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Parameters<'a> {
     /// The first spelling of each parameter; empty for unused numbers.
@@ -55,7 +55,7 @@ impl<'a> Parameters<'a> {
                 let (count, given) = (self.texts.len(), values.len());
                 if count != given {
                     let s = if count == 1 { "" } else { "s" };
-                    return Err(wrong(format!(
+                    return Err(type_error(format!(
                         "{count} parameter{s} in the SQL, {given} given"
                     )));
                 }
@@ -64,7 +64,7 @@ impl<'a> Parameters<'a> {
             Bindings::Named(values) => {
                 let unknown = |name: &&str| !self.texts.iter().any(|text| is_named(text, name));
                 if let Some(name) = values.iter().map(|(name, _)| *name).find(unknown) {
-                    return Err(wrong(format!("no parameter {name} in the SQL")));
+                    return Err(type_error(format!("no parameter {name} in the SQL")));
                 }
                 let value = |text: &&str| {
                     if text.is_empty() {
@@ -74,8 +74,8 @@ impl<'a> Parameters<'a> {
                     let (name, value) = values
                         .iter()
                         .find(|(name, _)| is_named(text, name))
-                        .ok_or_else(|| wrong(format!("no value for parameter {text}")))?;
-                    value.to_wire().map_err(|error| unfit(name, &error))
+                        .ok_or_else(|| type_error(format!("no value for parameter {text}")))?;
+                    value.to_wire().map_err(|error| bind_error(name, &error))
                 };
                 self.texts.iter().map(value).collect()
             }
@@ -88,7 +88,7 @@ fn is_named(text: &str, name: &str) -> bool {
     text == name || (!text.starts_with('?') && text.get(1..) == Some(name))
 }
 
-fn wrong(message: String) -> Error {
+fn type_error(message: String) -> Error {
     Error::new(ErrorKind::Type, message)
 }
 
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn there_must_be_as_many_values_as_parameters() {
+    fn value_count_must_match_parameters() {
         for (sql, count) in [
             ("SELECT '?', \":a\" -- ?", 0),
             ("SELECT ?, ?", 2),
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn values_go_to_all_places_of_their_name() {
+    fn named_value_binds_every_occurrence() {
         let (a, b) = (1, 2);
         let sql = "SELECT :b, @a, :b; SELECT ?3, $a";
         let want = Err("no value for parameter ?3".to_owned());

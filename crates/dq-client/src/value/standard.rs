@@ -80,7 +80,7 @@ impl FromValue for f64 {
     }
 }
 
-/// Converts an integer that a float can hold: beyond 2^53, most are between two floats.
+/// Converts an integer if a float represents it exactly, which above 2^53 is rarely the case.
 fn float(n: i64) -> Result<f64> {
     let x = n as f64;
     // `x as i64` is i64::MAX for 2^63 too.
@@ -88,7 +88,7 @@ fn float(n: i64) -> Result<f64> {
         Ok(x)
     } else {
         Err(ConversionError::new(format!(
-            "{n} is no floating-point number without rounding: read it as an i64"
+            "{n} cannot be converted to f64 without rounding: read it as an i64"
         )))
     }
 }
@@ -99,13 +99,13 @@ impl ToValue for f32 {
     }
 }
 
-/// The nearest 32-bit number; an integer has to be that number, and a finite number has to stay finite.
+/// Rounds a REAL to the nearest `f32`. Fails if an integer would be rounded, or a finite number would overflow.
 impl FromValue for f32 {
     fn from_value(value: ValueRef<'_>) -> Result<f32> {
         let x = f64::from_value(value)?;
         match value {
             ValueRef::Integer(n) if f64::from(x as f32) != x => Err(ConversionError::new(format!(
-                "{n} is no 32-bit floating-point number without rounding"
+                "{n} cannot be converted to f32 without rounding"
             ))),
             _ if x.is_finite() && (x as f32).is_infinite() => Err(ConversionError::new(format!(
                 "{x:e} is out of range for f32"
@@ -216,9 +216,9 @@ impl<T: ToValue> ToValue for Option<T> {
     }
 }
 
-/// `None` for NULL, and for the empty text that servers up to 1.18 send for NULL in date columns.
+/// `None` for NULL, and for the empty text that C dqlite up to 1.18 sends for NULL in date columns.
 ///
-/// For NULL in a BOOLEAN column, C dqlite sends false, which cannot be told from a stored false.
+/// C dqlite sends false for NULL in a BOOLEAN column, which is indistinguishable from a stored false.
 impl<T: FromValue> FromValue for Option<T> {
     fn from_value(value: ValueRef<'_>) -> Result<Option<T>> {
         match value {
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn values_go_out_as_their_wire_types() {
+    fn values_map_to_wire_types() {
         sent(7i32, ValueRef::Integer(7));
         sent(u64::from(u32::MAX), ValueRef::Integer(4_294_967_295));
         sent(true, ValueRef::Boolean(1));
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_sent_whole_is_refused() {
+    fn unrepresentable_values_are_rejected() {
         assert!("a\0b".to_value().expect("borrowed").to_wire().is_err());
         assert!(u64::MAX.to_value().is_err());
         let late = SystemTime::UNIX_EPOCH + Duration::from_secs(300_000_000_000);
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_turn_into_types_that_fit() {
+    fn columns_convert_to_compatible_types() {
         read(ValueRef::UnixTime(-7), -7i64);
         read(ValueRef::Boolean(u64::MAX), -1i64);
         read(ValueRef::Integer(5), true);
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read_from_texts_and_from_seconds() {
+    fn times_convert_from_text_and_seconds() {
         let hour_before = SystemTime::UNIX_EPOCH - Duration::from_secs(3600);
         for value in [
             ValueRef::UnixTime(-3600),
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_that_do_not_fit_are_errors() {
+    fn lossy_conversions_are_rejected() {
         assert!(i64::from_value(ValueRef::Null).is_err());
         assert!(u8::from_value(ValueRef::Integer(256)).is_err());
         for n in [(1 << 53) + 1, -(1 << 53) - 1, i64::MAX] {
