@@ -1,8 +1,8 @@
-//! The messages between nodes.
+//! Raft messages between nodes.
 //!
-//! A node dials each peer and only writes on the connections that it dialled; answers travel on the
-//! other's own connection. Such a connection begins like a client's, with the protocol word and a
-//! CONNECT request ([`encode_connect`]), and carries raft messages from then on:
+//! Connections are unidirectional: a node dials each peer and writes only on the connections that it dialled, so
+//! responses arrive on the peer's own connection. A connection starts like a client's, with the protocol word and a
+//! CONNECT request ([`encode_connect`]), and then carries Raft messages:
 //!
 //! ```text
 //! preamble   u64 type (low 16 bits) and sequence number (high 32 bits)
@@ -17,17 +17,16 @@
 //! | 2 | AppendEntriesResult | term, rejected, last index, features |
 //! | 3 | RequestVote | term, candidate, last index, last term, flags |
 //! | 4 | RequestVoteResult | term, granted, flags |
-//! | 5 | InstallSnapshot | term, last index, last term, configuration index, configuration's size, configuration, data size |
+//! | 5 | InstallSnapshot | term, last index, last term, configuration index, configuration size, configuration, data size |
 //! | 6 | TimeoutNow | term, last index, last term |
 //!
-//! The last word of types 2, 3 and 4 is missing in messages of old versions, and the unused word of
-//! type 1 may be. A header that is longer than its fields is accepted: later versions may add some.
-//! The long forms are written.
+//! Old versions omit the last word of types 2, 3 and 4, and may omit the unused word of type 1. We always write the
+//! long forms. Extra bytes in a header are accepted, since later versions may add fields.
 //!
-//! A message with term 0 is refused. No node sends one, and raft-rs would take it for a message of
-//! its own: a TimeoutNow with term 0 starts an election.
+//! A message with term 0 is rejected. No node sends one, and raft-rs would treat it as a local message: a TimeoutNow
+//! with term 0 would start an election.
 //!
-//! This module encodes and decodes headers only. Payloads go directly between the log or a file and the socket.
+//! This module encodes and decodes only headers. Payloads move directly between the socket and the log or a file.
 
 use std::fmt;
 
@@ -48,7 +47,7 @@ pub const PAYLOAD_SIZE_MAX: u64 = 500 << 20;
 /// overflowing.
 pub const SNAPSHOT_SIZE_MAX: u64 = 16 << 40;
 
-/// The bit by which nodes of dq know each other, in `features` and in the flags of RequestVoteResult. C dqlite leaves
+/// The bit by which dq nodes recognise each other, in `features` and in the flags of RequestVoteResult. C dqlite leaves
 /// it zero.
 const OURS: u64 = 1 << 63;
 
@@ -93,7 +92,7 @@ impl MessageKind {
 pub struct Preamble {
     /// The type of the message.
     pub kind: MessageKind,
-    /// A number that the receiver echoes in its answer; 0 from and to C dqlite.
+    /// A sequence number that the receiver echoes in its response. Always 0 to and from C dqlite.
     pub seq: u32,
     /// Size of the header in bytes, from 1 to [`HEADER_SIZE_MAX`].
     pub header_size: u32,
@@ -112,7 +111,7 @@ impl Preamble {
         let mut r = Reader::new(bytes);
         r.require(Preamble::SIZE)?;
         let kind = MessageKind::from_code(r.u16()?).ok_or(r.malformed("message type", 2))?;
-        // Bytes 2 and 3 are free, and ignored by all readers.
+        // Bytes 2 and 3 are unused, and all readers ignore them.
         r.u16()?;
         let seq = r.u32()?;
         let size = r.u64()?;
@@ -142,15 +141,15 @@ impl Preamble {
 pub enum Message {
     /// Entries to append, or a heartbeat.
     AppendEntries(AppendEntries),
-    /// The follower's answer to entries or to a snapshot.
+    /// The follower's response to entries or to a snapshot.
     AppendEntriesResult(AppendEntriesResult),
     /// A request for a vote.
     RequestVote(RequestVote),
-    /// The vote.
+    /// The response to a vote request.
     RequestVoteResult(RequestVoteResult),
     /// A snapshot that replaces the whole log.
     InstallSnapshot(InstallSnapshot),
-    /// A request to stand for election at once.
+    /// A request to start an election immediately.
     TimeoutNow(TimeoutNow),
 }
 
@@ -165,11 +164,11 @@ pub struct AppendEntries {
     pub prev_log_term: u64,
     /// The leader's commit index.
     pub leader_commit: u64,
-    /// The entries; their data are the payload, in this order, back to back.
+    /// The entry headers. The payload is their data, concatenated in this order.
     pub entries: Vec<EntryHeader>,
 }
 
-/// The answer to [`AppendEntries`] and to [`InstallSnapshot`].
+/// The response to [`AppendEntries`] and to [`InstallSnapshot`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AppendEntriesResult {
     /// The sender's term.
@@ -178,28 +177,28 @@ pub struct AppendEntriesResult {
     pub rejected: u64,
     /// Index of the last entry in the sender's log. A success does not mean that this entry matches the leader's.
     pub last_log_index: u64,
-    /// 0 from C dqlite; bit 63 marks a node of dq, which gives the other bits a meaning.
+    /// Feature flags. C dqlite sends 0. Bit 63 marks a dq node, and the other bits are only meaningful if it is set.
     pub features: u64,
 }
 
 impl AppendEntriesResult {
-    /// The bit of `features` that nodes of dq set.
+    /// Feature bit: the sender is a dq node.
     pub const FEATURE_OURS: u64 = OURS;
 
-    /// The bit of `features` that says: this node reads transactions of several entries.
+    /// Feature bit: the sender can apply transactions that are split across several entries.
     pub const FEATURE_PIECES: u64 = 1 << 62;
 
-    /// The bit of `features` that says: the disk of this node is full, or does not answer.
+    /// Feature bit: the sender's disk is full or unresponsive.
     pub const FEATURE_DISK_UNFIT: u64 = 1 << 61;
 
-    /// The bit of `features` that says: this node has a failure detector, and wants fast heartbeats.
+    /// Feature bit: the sender has a failure detector and wants fast heartbeats.
     pub const FEATURE_FAILURE_DETECTOR: u64 = 1 << 60;
 }
 
 /// From a candidate: a request for a vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestVote {
-    /// The candidate's term; in a pre-vote, the one after it.
+    /// The candidate's term or, in a pre-vote, its next term.
     pub term: u64,
     /// Its node id.
     pub candidate_id: u64,
@@ -207,22 +206,22 @@ pub struct RequestVote {
     pub last_log_index: u64,
     /// Term of that entry.
     pub last_log_term: u64,
-    /// Vote even if a leader is known: it transfers its leadership.
+    /// Vote even if there is a current leader, because that leader is transferring leadership.
     pub disrupt_leader: bool,
     /// Ask only whether the vote would be granted.
     pub pre_vote: bool,
 }
 
-/// The answer to [`RequestVote`].
+/// The response to [`RequestVote`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestVoteResult {
-    /// The sender's term or, unless `own_term`, possibly that of the request.
+    /// The sender's term. Unless `own_term` is set, it may be the request's term instead.
     pub term: u64,
     /// True if the vote is granted.
     pub vote_granted: bool,
-    /// Whether this answers a pre-vote; `None` in the short form of old versions, which do not say.
+    /// Whether this responds to a pre-vote. `None` in the short form that old versions send.
     pub pre_vote: Option<bool>,
-    /// `term` is the sender's own in any case: set by nodes of dq.
+    /// Whether `term` is guaranteed to be the sender's own. dq nodes set this.
     pub own_term: bool,
 }
 
@@ -243,7 +242,7 @@ pub struct InstallSnapshot {
     pub data_size: u64,
 }
 
-/// From a leader that transfers its leadership: start an election at once.
+/// From a leader that is transferring leadership: start an election immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TimeoutNow {
     /// The leader's term.
@@ -254,7 +253,8 @@ pub struct TimeoutNow {
     pub last_log_term: u64,
 }
 
-/// A message that must not be sent, since the peer would close the connection each time.
+/// The message exceeds the size limits. It must not be sent, because the peer would close the connection on every
+/// attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooLarge;
 
@@ -267,12 +267,11 @@ impl fmt::Display for TooLarge {
 impl std::error::Error for TooLarge {}
 
 impl Message {
-    /// Reads a message from its whole header.
+    /// Decodes a message from its complete header.
     ///
     /// # Errors
-    /// `Incomplete` if the header is too short for its type. `Malformed` if the term is 0, an entry
-    /// or the configuration is wrong, or the payload would be larger than
-    /// [`PAYLOAD_SIZE_MAX`] or [`SNAPSHOT_SIZE_MAX`].
+    /// `Incomplete` if the header is too short for its type. `Malformed` if the term is 0, an entry or the
+    /// configuration is invalid, or the payload would exceed [`PAYLOAD_SIZE_MAX`] or [`SNAPSHOT_SIZE_MAX`].
     pub fn decode(kind: MessageKind, header: &[u8]) -> Result<Message, DecodeError> {
         let mut r = Reader::new(header);
         let term = r.u64()?;
@@ -376,7 +375,7 @@ impl Message {
     /// Returns the size in bytes of the payload that follows the header.
     pub fn payload_size(&self) -> u64 {
         match self {
-            // At most 2^18 sizes of 32 bits when decoded: the sum is far from 2^64.
+            // A decoded message has at most 2^18 sizes of 32 bits each, so the sum cannot overflow.
             Message::AppendEntries(m) => m.entries.iter().map(|e| u64::from(e.size)).sum(),
             Message::InstallSnapshot(m) => m.data_size,
             _ => 0,
@@ -390,14 +389,14 @@ impl Message {
         }
     }
 
-    /// Appends preamble and header; the caller sends the payload.
+    /// Appends the preamble and the header. The caller sends the payload.
     ///
     /// # Errors
-    /// [`TooLarge`] if the header would be larger than [`HEADER_SIZE_MAX`] or the payload than
-    /// [`PAYLOAD_SIZE_MAX`] or [`SNAPSHOT_SIZE_MAX`]. Nothing is appended then.
+    /// [`TooLarge`] if the header would exceed [`HEADER_SIZE_MAX`], or the payload [`PAYLOAD_SIZE_MAX`] or
+    /// [`SNAPSHOT_SIZE_MAX`]. Nothing is appended in that case.
     ///
     /// # Panics
-    /// If the data of an entry are not a multiple of 8 bytes.
+    /// If an entry's size is not a multiple of 8.
     pub fn encode(&self, seq: u32, out: &mut Vec<u8>) -> Result<(), TooLarge> {
         let start = out.len();
         out.extend_from_slice(&[0; Preamble::SIZE]);
@@ -468,14 +467,14 @@ impl Message {
     }
 }
 
-/// Appends the first bytes on a connection to a peer: the protocol word and CONNECT, with the sender's id and address.
+/// Appends the handshake of a peer connection: the protocol word, and CONNECT with the sender's ID and address.
 pub fn encode_connect(out: &mut Vec<u8>, id: u64, address: &[u8]) {
     put_u64(out, PROTOCOL_V1);
     Request::Connect { id, address }.encode(out);
 }
 
-/// What a node of dq appends to its CONNECT, so that the receiver can refuse a stream that is not meant for it. C dqlite
-/// and earlier releases ignore it.
+/// Extra fields that a dq node appends to CONNECT, so that the receiver can reject a connection that was meant for
+/// another node or cluster. C dqlite and earlier releases ignore them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Greeting<'a> {
     /// The identity of the sender's cluster, if it knows one.
@@ -490,7 +489,7 @@ impl<'a> Greeting<'a> {
     /// The first word of a greeting.
     const MARK: u64 = u64::from_le_bytes(*b"dq-peer1");
 
-    /// As [`encode_connect`], with this greeting at the end of the request.
+    /// Like [`encode_connect`], with this greeting at the end of the request.
     pub fn encode_connect(&self, out: &mut Vec<u8>, id: u64, address: &[u8]) {
         let header_at = out.len() + WORD;
         encode_connect(out, id, address);
@@ -521,7 +520,7 @@ fn put_words(out: &mut Vec<u8>, words: &[u64]) {
     }
 }
 
-/// Reads the word that the short form of a message lacks.
+/// Reads the final word, which the short form of a message omits.
 fn last_word(r: &mut Reader<'_>) -> Result<Option<u64>, DecodeError> {
     if r.is_empty() {
         Ok(None)

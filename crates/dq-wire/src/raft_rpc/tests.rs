@@ -1,4 +1,4 @@
-//! Messages between nodes: limits, and both directions of each.
+//! Limits and round trips of Raft messages.
 
 use super::*;
 use crate::codec::tests::malformed_field;
@@ -46,14 +46,14 @@ fn snapshot(data_size: u64) -> Message {
 }
 
 #[test]
-fn types_without_a_meaning_are_malformed() {
+fn unknown_types_are_malformed() {
     for kind in [0, 7, 8, 255, 256, 0xffff] {
         assert_eq!(preamble([kind, 24]), malformed("message type", 0));
     }
 }
 
 #[test]
-fn bits_of_the_type_that_others_may_use_are_ignored() {
+fn unused_type_bits_are_ignored() {
     let message = preamble([0x0000_0000_00ff_0001, 48]).unwrap();
     assert_eq!((message.kind, message.seq), (MessageKind::AppendEntries, 0));
 }
@@ -74,7 +74,7 @@ fn term_zero_is_malformed_in_every_message() {
 }
 
 #[test]
-fn entries_of_invalid_sizes_are_malformed() {
+fn invalid_entries_are_malformed() {
     let entry = entry(3, EntryKind::Command, 8);
     let mut out = Vec::new();
     append(vec![entry]).encode(0, &mut out).unwrap();
@@ -95,7 +95,7 @@ fn entries_of_invalid_sizes_are_malformed() {
 }
 
 #[test]
-fn payloads_over_the_limit_are_neither_sent_nor_accepted() {
+fn oversized_payloads_are_neither_sent_nor_accepted() {
     let mut out = b"before".to_vec();
     let too_large = snapshot(SNAPSHOT_SIZE_MAX + 1);
     assert_eq!(too_large.encode(0, &mut out), Err(TooLarge));
@@ -113,7 +113,7 @@ fn payloads_over_the_limit_are_neither_sent_nor_accepted() {
 }
 
 #[test]
-fn more_entries_than_a_header_may_hold_are_not_sent() {
+fn oversized_header_is_not_sent() {
     let entry = entry(1, EntryKind::Barrier, 8);
     let fit = (HEADER_SIZE_MAX as usize - 48) / EntryHeader::SIZE;
     let mut out = Vec::new();
@@ -123,11 +123,11 @@ fn more_entries_than_a_header_may_hold_are_not_sent() {
 }
 
 #[test]
-fn a_configuration_that_does_not_fill_its_size_is_malformed() {
+fn truncated_configuration_is_malformed() {
     let mut out = Vec::new();
     snapshot(0).encode(0, &mut out).unwrap();
     let mut header = out[Preamble::SIZE..].to_vec();
-    header[41] = 1; // one server, for which there is no room
+    header[41] = 1; // one server, which does not fit
     let decoded = Message::decode(MessageKind::InstallSnapshot, &header);
     assert_eq!(decoded, malformed("configuration", 40));
 }
@@ -186,7 +186,7 @@ fn any_message() -> impl Strategy<Value = Message> {
 
 proptest! {
     #[test]
-    fn a_message_decodes_to_what_was_encoded(message in any_message(), seq: u32) {
+    fn message_round_trips(message in any_message(), seq: u32) {
         let mut out = b"before".to_vec();
         message.encode(seq, &mut out).unwrap();
         let bytes = &out[6..];
@@ -203,7 +203,7 @@ proptest! {
         let back = Message::decode(preamble.kind, &longer);
         prop_assert_eq!(back.as_ref(), Ok(&message));
 
-        // Without its last word a message is in its short form or malformed, never half read.
+        // A truncated header is either a valid short form or an error, never partially decoded.
         for len in (0..header.len()).filter(|len| len % 8 != 0 || *len + 8 < header.len()) {
             prop_assert!(Message::decode(preamble.kind, &header[..len]).is_err()
                 || matches!(message, Message::AppendEntries(_)) && len + 8 > header.len());
