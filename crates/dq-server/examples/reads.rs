@@ -1,8 +1,8 @@
-//! Measures reads of a row by its key: in the process of a node, as a client over loopback, and from plain SQLite in
-//! memory, through rusqlite.
+//! Benchmarks point reads: in a node's process, as a client over loopback, and on plain in-memory SQLite through
+//! rusqlite.
 //!
-//! `cargo run --release -p dq-server --features tokio --example reads` prints microseconds per read, for one thread and
-//! for four, on three nodes in this process.
+//! `cargo run --release -p dq-server --features tokio --example reads` starts three nodes in this process and prints
+//! microseconds per read, for one thread and for four.
 
 mod common;
 
@@ -20,8 +20,8 @@ const DURATION: Duration = Duration::from_secs(1);
 /// Reads rows by their key.
 type Read<'a> = &'a (dyn Fn(i64) -> dq_client::Result<Vec<String>> + Sync);
 
-/// The argument with which this program measures plain SQLite, in a process of its own: a node sets options of SQLite
-/// that apply to its whole process.
+/// The flag that makes this program measure plain SQLite. That needs a separate process, because a node sets
+/// process-wide SQLite options.
 const PLAIN: &str = "--plain-sqlite";
 
 const SCHEMA: &str = "CREATE TABLE note (id INTEGER PRIMARY KEY, text TEXT)";
@@ -68,7 +68,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Reads from a database in memory that belongs to this thread.
+/// Reads from a thread-local in-memory database.
 fn read_plain(id: i64) -> dq_client::Result<Vec<String>> {
     thread_local! {
         static DATABASE: Connection = {
@@ -105,9 +105,9 @@ fn measure(name: &str, read: Read<'_>) -> dq_client::Result<()> {
     Ok(())
 }
 
-/// Returns the number of reads that a thread completes in the time.
+/// Returns how many reads one thread completes in `DURATION`.
 fn reads(read: Read<'_>, thread: i32) -> dq_client::Result<u64> {
-    // Opens connections.
+    // Warm up the connections.
     read(1)?;
     let began = Instant::now();
     let mut count = 0;

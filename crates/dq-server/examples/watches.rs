@@ -1,6 +1,7 @@
-//! Measures what writes cost while a program watches queries: on three nodes in this process, one of which has the watches.
+//! Benchmarks the cost of writes while queries are being watched. It starts three nodes in this process, with the
+//! watches on one of them.
 //!
-//! `cargo run --release -p dq-server --features tokio --example watches` prints a table in Markdown.
+//! `cargo run --release -p dq-server --features tokio --example watches` prints a Markdown table.
 
 mod common;
 
@@ -13,12 +14,12 @@ use tokio::task::JoinSet;
 
 const ROWS: u64 = 100_000;
 
-/// Rows of each watched result.
+/// The number of rows in each watched result.
 const EACH: u64 = 10;
 
 const DURATION: Duration = Duration::from_secs(2);
 
-/// Rounds, of which the median counts.
+/// The number of rounds. The median is reported.
 const ROUNDS: usize = 5;
 
 const SCHEMA: &str = "CREATE TABLE note (id INTEGER PRIMARY KEY, tag INTEGER, text TEXT);
@@ -43,7 +44,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Returns the processor time of a write in µs, of all nodes and the program, and the results that it causes.
+/// Returns the process's CPU time per write in microseconds, and the number of watch results per write.
 async fn measure(writer: &Database, node: &Node, count: u64) -> Result<(f64, f64), Box<dyn Error>> {
     let db = node.database("notes")?;
     let results = || {
@@ -83,7 +84,7 @@ async fn measure(writer: &Database, node: &Node, count: u64) -> Result<(f64, f64
         rounds.push((time, (results() - before) as f64 / writes as f64));
     }
     rounds.sort_by(|a, b| a.0.total_cmp(&b.0));
-    // They count towards the limit of the node until their tasks have ended.
+    // Watches count towards the node's limit until their tasks have finished.
     watches.shutdown().await;
     Ok(rounds[ROUNDS / 2])
 }

@@ -1,12 +1,12 @@
-//! The node and its databases for asynchronous programs on tokio.
+//! The async API for applications on tokio.
 //!
 //! ```text
-//!   Database ── read() ──▶ AsyncReader ── confirmed by the leader? ─▶ SQLite: a short read on the task's thread,
-//!       │                                                             others on one that may block
+//!   Database ── read() ──▶ AsyncReader ── confirmed by the leader? ─▶ SQLite: short reads on the task's thread,
+//!       │                                                             others on a blocking thread
 //!       └────── leader() ─▶ AsyncPool ── the client protocol ──▶ the leader, wherever it is
 //! ```
 //!
-//! While a read waits for the leader it is a task, and occupies no thread.
+//! A read does not occupy a thread while it waits for the leader.
 
 use std::time::Duration;
 
@@ -21,9 +21,9 @@ use crate::handle::ready::LOOK_AGAIN;
 use crate::handle::{Node, NodeBuilder, StartError, StopError};
 use crate::reader::{Changes, EndOnDrop, Reader, Watch, is_too_long};
 
-/// A database of the cluster: reads in this process, writes on the leader. Created by [`Node::database`].
+/// A database in the cluster. Reads run in this process and writes run on the leader. Created by [`Node::database`].
 ///
-/// Clones share connections. A web service keeps one in its state.
+/// Clones share their connections, so a web service can keep one in its application state.
 ///
 /// ```
 /// use dq_client::Error;
@@ -60,14 +60,14 @@ pub struct Database {
 }
 
 impl Database {
-    /// Returns a reader of this node's copy. Its queries see everything that was acknowledged before they began, on
-    /// leaders and followers.
+    /// Returns a reader of this node's copy. On leaders and followers alike, its queries see every write acknowledged
+    /// before they started.
     pub fn read(&self) -> &AsyncReader {
         &self.reader
     }
 
-    /// Returns the pool of connections to the leader: for statements that write and return rows, prepared statements,
-    /// and all else that a connection can do.
+    /// Returns the pool of connections to the leader. Use it for writes that return rows, for prepared statements, and
+    /// for anything else that needs a connection.
     pub fn leader(&self) -> &AsyncPool {
         &self.leader
     }
@@ -84,11 +84,11 @@ impl Database {
         self.leader.execute(sql, params)
     }
 
-    /// Runs a write transaction on the leader; see [`AsyncPool::transaction`]. It is tried again only if it was
-    /// certainly not carried out, so `f` may run more than once.
+    /// Runs a write transaction on the leader. See [`AsyncPool::transaction`]. It is retried only if it definitely did
+    /// not take effect, and `f` may therefore run more than once.
     ///
     /// # Errors
-    /// The error of `f`, or that of the last attempt.
+    /// The error from `f`, or from the last attempt.
     pub async fn transaction<T, E, F>(&self, f: impl FnMut(AsyncConnection) -> F) -> Result<T, E>
     where
         E: From<Error>,
@@ -105,8 +105,7 @@ impl Database {
         self.leader.begin().await
     }
 
-    /// Returns this database for writes that may be carried out twice: those whose outcome is unknown are repeated as
-    /// well.
+    /// Returns a handle for idempotent writes, which are also retried when their outcome is unknown.
     #[must_use = "this database stays as it is"]
     pub fn idempotent(&self) -> Database {
         Database {
@@ -115,8 +114,8 @@ impl Database {
         }
     }
 
-    /// Applies the migrations that the database does not have yet, and returns their number. All nodes may do this
-    /// when they start: each migration is applied once.
+    /// Applies the pending migrations and returns how many there were. Every node may call this at startup, since each
+    /// migration is applied exactly once.
     ///
     /// # Errors
     /// As [`Pool::migrate`](dq_client::Pool::migrate).
@@ -124,7 +123,8 @@ impl Database {
         self.leader.migrate(migrations).await
     }
 
-    /// Watches a query: [`Watch::next`] returns its rows, and again whenever they have changed, on whichever node.
+    /// Watches a query. [`Watch::next`] returns its rows, and returns them again whenever a write through any node
+    /// changes them.
     ///
     /// ```no_run
     /// # async fn show(db: dq_server::Database) -> dq_client::Result<()> {
@@ -142,7 +142,7 @@ impl Database {
         self.reader.watch(sql, params)
     }
 
-    /// Returns a value that wakes when this node has applied a change to the database, from now on.
+    /// Subscribes to the changes that this node applies to the database from now on.
     pub fn changes(&self) -> Changes {
         self.reader.reader.changes()
     }
@@ -155,25 +155,25 @@ impl Database {
 #[derive(Debug, Clone)]
 pub struct AsyncReader {
     reader: Reader,
-    /// For the task's thread.
+    /// The reader used on the task's thread.
     short: Reader,
 }
 
 impl AsyncReader {
-    /// Returns a reader whose queries may miss changes that were acknowledged less than `age` before they began; see
-    /// [`Reader::at_most`].
+    /// Returns a reader with bounded staleness: its queries may miss writes acknowledged less than `age` before they
+    /// started. See [`Reader::at_most`].
     #[must_use = "this reader stays as it is"]
     pub fn at_most(&self, age: Duration) -> AsyncReader {
         self.reader.at_most(age).into()
     }
 
-    /// Returns a reader of this node's data, however old; see [`Reader::local`].
+    /// Returns a reader of this node's data, however stale it is. See [`Reader::local`].
     #[must_use = "this reader stays as it is"]
     pub fn local(&self) -> AsyncReader {
         self.reader.local().into()
     }
 
-    /// Returns a reader that waits this long for a leader; 10 s unless set.
+    /// Returns a reader that waits this long for a leader. The default is 10 s.
     #[must_use = "this reader stays as it is"]
     pub fn timeout(&self, timeout: Duration) -> AsyncReader {
         self.reader.timeout(timeout).into()
@@ -229,33 +229,33 @@ impl AsyncReader {
         })
     }
 
-    /// Runs queries on this thread.
+    /// Runs queries on this thread if they are known to be short.
     ///
     /// # Errors
-    /// They may take longer than microseconds: they are for this reader, on a thread that may block. It finds out whether
-    /// the next ones are short.
+    /// The queries may take longer than microseconds. Run them on a blocking thread with the returned reader, which
+    /// times them to find out whether later runs can be inline.
     #[doc(hidden)]
     pub async fn at_once<T>(
         &self,
         read: impl FnOnce(&Reader) -> Result<T>,
     ) -> Result<Result<T>, Reader> {
         match self.reader.confirmed().await {
-            // It reads from the leader, which runs C dqlite.
+            // The leader runs C dqlite, so the query has to be forwarded to it.
             Err(error) if error.kind() == ErrorKind::Unsupported => return Err(self.blocking()),
             Err(error) => return Ok(Err(error)),
             Ok(()) => {}
         }
-        // What is here now is new enough.
+        // The local data is now recent enough.
         let read = read(&self.short);
         if read.as_ref().is_err_and(is_too_long) {
             return Err(self.reader.local().timed());
         }
-        // A task that only reads would never yield.
+        // Otherwise a task that only reads would never yield.
         coop::consume_budget().await;
         Ok(read)
     }
 
-    /// Returns the reader for threads that may block.
+    /// Returns the reader to use on blocking threads.
     #[doc(hidden)]
     pub fn blocking(&self) -> Reader {
         self.reader.timed()
@@ -287,7 +287,7 @@ impl From<Reader> for AsyncReader {
 }
 
 impl NodeBuilder {
-    /// As [`NodeBuilder::start`], for a task on tokio.
+    /// The async version of [`NodeBuilder::start`].
     ///
     /// # Errors
     /// As [`NodeBuilder::start`].
@@ -298,7 +298,7 @@ impl NodeBuilder {
 }
 
 impl Node {
-    /// Waits without a time limit until the node is ready; see [`Node::wait_ready`]. The log says what it waits for.
+    /// Waits without a timeout until the node is ready. See [`Node::wait_ready`]. The node logs what it is waiting for.
     ///
     /// # Errors
     /// As [`Node::wait_ready`], except `NoLeader`.
@@ -311,7 +311,7 @@ impl Node {
                 .await
             {
                 Err(error) if error.kind() == ErrorKind::NoLeader => {}
-                // The leader runs C dqlite, and answers readers itself.
+                // The leader runs C dqlite, so readers forward their queries to it.
                 Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
                 Err(error) => return Err(error),
                 Ok(()) => break,
@@ -326,10 +326,10 @@ impl Node {
         }
     }
 
-    /// Returns a database of the cluster, which is created by its first write. Create this value once and clone it.
+    /// Returns a handle to a database, which is created by its first write. Call this once and clone the handle.
     ///
     /// # Errors
-    /// The name is not valid for a database, or the node has stopped.
+    /// The name is not a valid database name, or the node has stopped.
     pub fn database(&self, name: &str) -> Result<Database> {
         Ok(Database {
             reader: self.reader(name)?.into(),
@@ -337,7 +337,7 @@ impl Node {
         })
     }
 
-    /// As [`Node::stop`], for a task on tokio. Dropping a node blocks the thread until it has stopped.
+    /// The async version of [`Node::stop`]. Dropping a node instead would block the thread until it has stopped.
     ///
     /// # Errors
     /// As [`Node::stop`].
@@ -347,5 +347,5 @@ impl Node {
     }
 }
 
-/// Interval at which [`Node::ready`] asks again.
+/// The interval at which [`Node::ready`] retries.
 const ROUND: Duration = Duration::from_secs(60);

@@ -1,6 +1,6 @@
-//! The start of a node: what its directory holds, and the state machine that goes on from there.
+//! Node startup: recovers the data directory and builds the state machine from it.
 //!
-//! The same on each disk: the event loop's, the simulator's, the fuzzers'.
+//! The code is generic over the disk, so the event loop, the simulator and the fuzzers all start nodes the same way.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,46 +23,46 @@ use crate::node::replay::Databases;
 use crate::node::{Node, Start};
 use crate::offline;
 
-/// The node that a directory should belong to.
+/// Describes the node that is starting, and how to recover its directory.
 #[derive(Debug)]
 pub struct Boot<'a> {
-    /// Its id, and raft's settings.
+    /// The node's id and its Raft settings.
     pub raft: Options,
-    /// Its address.
+    /// The node's address.
     pub address: &'a str,
-    /// How it answers reads.
+    /// How reads are confirmed.
     pub read_mode: ReadMode,
-    /// Set if an empty directory becomes that of a new cluster.
+    /// Whether to bootstrap a new cluster if the directory is empty.
     pub bootstrap: bool,
-    /// How the directory is read.
+    /// Options for log recovery.
     pub recover: RecoverOptions,
 }
 
-/// A directory that is read.
+/// A recovered data directory.
 pub struct Loaded<D: Disk> {
-    /// Raft, with the log and metadata of the directory.
+    /// The Raft driver, holding the recovered log and metadata.
     pub driver: Driver,
-    /// Writes the log from now on.
+    /// The writer for new log entries.
     pub writer: LogWriter<D>,
     /// Term and vote on disk.
     pub hard_state: (u64, u64),
-    /// The newest configuration in the directory; empty without one.
+    /// The latest configuration in the directory, or an empty one.
     pub members: Configuration,
     /// The addresses in all configurations in the directory.
     pub earlier_addresses: BTreeSet<String>,
-    /// The identity of its cluster.
+    /// The cluster's identity, if it has one.
     pub cluster: Option<ClusterId>,
-    /// Members that a recovery has left out.
+    /// Members that a forced recovery removed.
     left_out: BTreeSet<u64>,
     databases: Databases,
     snapshot: Option<SnapshotMeta>,
 }
 
 impl Boot<'_> {
-    /// Reads a directory. One that belongs to another node, or is damaged, is not changed.
+    /// Recovers a directory. If it belongs to another node or is corrupt, it is left unchanged.
     ///
     /// # Errors
-    /// Those of [`StartError`] that are about directories.
+    /// The [`StartError`] variants that concern the data directory.
     pub fn load<D: Disk>(self, dir: &DataDir<D>) -> Result<Loaded<D>, StartError> {
         let (disk, id) = (dir.disk(), self.raft.id);
         let now = self.recover.now_nanos;
@@ -81,7 +81,7 @@ impl Boot<'_> {
         }
         let recorded = identity::read(disk).map_err(StartError::disk)?;
         let options = RecoverOptions {
-            // A directory that may belong to another node is not changed before that is clear.
+            // Do not repair a directory until we know that it is ours.
             auto_recovery: self.recover.auto_recovery && recorded.is_none_or(|owner| owner == id),
             ..self.recover.clone()
         };
@@ -96,10 +96,10 @@ impl Boot<'_> {
         if recorded != Some(id)
             && let Err(error) = identity::write(disk, id)
         {
-            // The node does not depend on it.
+            // The node can run without it.
             log::warn!("node {id}: cannot store its id in the directory: {error}");
         }
-        // Even if the file is corrupt, no node of dq has given a longer lease than this.
+        // The fallback for a corrupt lease file: no dq node grants a longer lease than this.
         let longest = ReadOptions::lease_ms(&self.raft);
         let promised = lease::read(disk, longest).map_err(StartError::disk)?;
         let reads = ReadOptions {
@@ -122,7 +122,7 @@ impl Boot<'_> {
         })
     }
 
-    /// Checks, before any change, whether the directory belongs to this node, and reads its snapshot.
+    /// Checks that the directory belongs to this node and loads its snapshot. Runs before recovery changes any file.
     fn look<D: Disk>(
         &self,
         disk: &D,
@@ -155,8 +155,8 @@ fn all_addresses(recovered: &Recovered) -> BTreeSet<String> {
 }
 
 impl<D: Disk> Loaded<D> {
-    /// Returns the node, which has not been started, and the log's writer. A cluster without an identity may get
-    /// `fresh`.
+    /// Returns the state machine, not yet started, and the log writer. `fresh` is the identity to assign if the cluster
+    /// has none yet.
     pub fn machine(
         self,
         settings: Settings,

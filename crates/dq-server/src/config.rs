@@ -4,49 +4,50 @@ use dq_wire::HostReport;
 
 use crate::roles::RoleTargets;
 
-/// Settings of a node that its state machine reads.
+/// The settings that a node's state machine uses.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// This node's id, never 0.
     pub id: u64,
-    /// The address that other nodes and clients get.
+    /// The address advertised to other nodes and clients.
     pub address: String,
-    /// Time that a writer waits for another connection's open transaction, ms.
+    /// How long a writer waits for another connection's open transaction.
     pub busy_timeout_ms: u64,
-    /// Time that a client may leave its transaction open between requests while another client waits to write, ms; 0 for
-    /// no limit.
+    /// How long a client may idle in a transaction while another client is waiting to write. 0 means no limit.
     pub idle_transaction_timeout_ms: u64,
-    /// Time that a statement may run beside the event loop before it is interrupted, ms; 0 for no limit.
+    /// How long a statement may run off the event loop before it is interrupted. 0 means no limit.
     pub statement_timeout_ms: u64,
-    /// Entries applied since the last snapshot at which a new one is taken.
+    /// A snapshot is due once this many entries have been applied since the last one.
     pub snapshot_threshold: u64,
-    /// Entries kept in the log behind a snapshot.
+    /// How many entries are retained in the log behind a snapshot.
     pub snapshot_trailing: u64,
-    /// Keep fewer of them if they take more memory than the snapshot.
+    /// Retain fewer entries if they take more memory than the snapshot.
     pub snapshot_trailing_dynamic: bool,
-    /// Largest request body, bytes.
+    /// The maximum size of a request body.
     pub request_bytes_max: u64,
-    /// Memory for the requests of all clients together, and the same again for the answers to them, bytes.
+    /// The memory budget for all clients' requests, in bytes. Responses have a separate budget of the same size.
     pub client_memory_max: usize,
-    /// Memory for messages that arrive from other nodes, together, bytes; a single larger one is accepted.
+    /// The memory budget for incoming messages from other nodes, in bytes. A single larger message is still accepted.
     pub peer_memory_max: usize,
-    /// Bytes of old pages that are kept for readers, over all databases; above it the oldest reader is ended.
+    /// The budget for old pages that readers pin, in bytes across all databases. Above it, the oldest reader is
+    /// aborted.
     pub old_pages_max: usize,
-    /// Bytes that may have been executed and not yet applied, over all databases; above it no new write starts.
+    /// Backpressure: no new write starts while more than this many bytes, across all databases, are written but not
+    /// applied.
     pub uncommitted_bytes_max: usize,
-    /// Largest transaction, in bytes of distinct pages.
+    /// The maximum transaction size, in bytes of distinct pages.
     pub transaction_bytes_max: usize,
-    /// Largest transaction while a member does not run dq, or may not: C dqlite needs it in a single entry.
+    /// The maximum transaction size while any member might be running C dqlite, which needs it to fit in one entry.
     pub entry_bytes_max: usize,
-    /// Transactions above this take several entries if all members run dq, bytes of distinct pages.
+    /// If all members run dq, transactions above this many bytes of distinct pages are split into chunks.
     pub pieces_above: usize,
-    /// Bytes of pages in each of these entries, at least one page.
+    /// The size of each chunk in bytes. A chunk holds at least one page.
     pub piece_bytes: usize,
-    /// The numbers of voters and standbys that the leader maintains; `None` leaves roles to clients.
+    /// How many voters and standbys the leader maintains. `None` leaves roles to clients.
     pub roles: Option<RoleTargets>,
-    /// A search for a cluster runs beside the node, and logs reasons that keep the node out of it.
+    /// Cluster discovery is running, and does its own logging of why the node has not joined.
     pub searches: bool,
-    /// The number of nodes that begin the cluster together; 0 if unknown.
+    /// The number of nodes that bootstrap the cluster together, or 0 if unknown.
     pub first_members: usize,
     /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL, not as false or an
     /// empty date.
@@ -55,13 +56,13 @@ pub struct Settings {
     pub failure_domain: u64,
     /// The weight that DESCRIBE reports until a client sets another.
     pub weight: u64,
-    /// Duration from which requests are logged and listed as slow, ms.
+    /// The threshold for the slow statement log.
     pub slow_statement_ms: Option<u64>,
-    /// The URL where the program serves HTTP, for STATUS.
+    /// The URL at which the host application serves HTTP, for STATUS.
     pub http_url: Option<String>,
-    /// A random number for STATUS, by which this process recognizes itself behind an address; 0 for none.
+    /// A random number for STATUS, by which this process can recognise itself behind an address. 0 means none.
     pub process: u64,
-    /// The last report about the machine and the process, for STATUS.
+    /// The latest host report, for STATUS.
     pub host: Option<HostReport>,
 }
 
@@ -85,7 +86,7 @@ impl Settings {
             transaction_bytes_max: usize::MAX,
             entry_bytes_max: 256 << 20,
             pieces_above: 256 << 20,
-            // Two of them fit in a segment of the log, 8 MiB, whose space is reserved in advance.
+            // Two chunks fit in one preallocated 8 MiB log segment.
             piece_bytes: 1020 * dq_vfs::PAGE_SIZE,
             roles: None,
             searches: false,

@@ -1,24 +1,24 @@
 //! Errors that clients distinguish by their code.
 
-/// An error that says nothing about data.
+/// An error that reveals nothing about the data, so it can be sent without waiting for a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Refusal {
-    /// The code, as on the wire.
+    /// The error code on the wire.
     pub code: u64,
-    /// The text.
+    /// The error message.
     pub message: &'static str,
 }
 
-/// Not executed: a client may retry elsewhere. SQLITE_IOERR | 40 << 8.
+/// The request was not executed, so the client may retry on another node. SQLITE_IOERR | 40 << 8.
 pub(crate) const NOT_LEADER: Refusal = Refusal {
     code: 10250,
     message: "not leader",
 };
 
-/// The same as a result code of SQLite, with which commits are refused.
+/// [`NOT_LEADER`] as an SQLite result code, for rejecting commits.
 pub(crate) const NOT_LEADER_SQLITE: i32 = 10250;
 
-/// Perhaps executed. SQLITE_IOERR | 41 << 8.
+/// The request may or may not have been executed. SQLITE_IOERR | 41 << 8.
 pub(crate) const LEADERSHIP_LOST: Refusal = Refusal {
     code: 10506,
     message: "leadership lost",
@@ -30,22 +30,22 @@ pub(crate) const BUSY: Refusal = Refusal {
     message: "database is locked",
 };
 
-/// The client has opened the database to read only. SQLITE_READONLY.
+/// The client opened the database read-only. SQLITE_READONLY.
 pub(crate) const READ_ONLY: Refusal = Refusal {
     code: 8,
     message: "attempt to write a readonly database",
 };
 
-/// There is no space for the log: reads go on, and writes resume when there is. SQLITE_FULL.
+/// The disk has no space for the log. Reads continue, and writes resume once space is freed. SQLITE_FULL.
 pub(crate) const FULL: Refusal = Refusal {
     code: 13,
     message: "database or disk is full",
 };
 
-/// The same as a result code of SQLite, with which commits are refused.
+/// [`FULL`] as an SQLite result code, for rejecting commits.
 pub(crate) const FULL_SQLITE: i32 = 13;
 
-/// Requests that wait or are partly sent fill the memory that is set aside for them. SQLITE_NOMEM.
+/// Queued and partially received requests have exhausted their memory budget. SQLITE_NOMEM.
 pub(crate) const CROWDED: Refusal = Refusal {
     code: 7,
     message: "too many large requests at the same time",
@@ -54,13 +54,13 @@ pub(crate) const CROWDED: Refusal = Refusal {
 /// A statement was interrupted: SQLITE_INTERRUPT.
 pub(crate) const INTERRUPTED: u64 = 9;
 
-/// A read's version is too old: too many of its pages have been replaced since. SQLITE_IOERR.
+/// A read was aborted because too many pages of its version have since been replaced. SQLITE_IOERR.
 pub(crate) const OUTDATED: Refusal = Refusal {
     code: 10,
     message: "read aborted: its snapshot is too old",
 };
 
-/// The outcome is unknown to the node.
+/// The node does not know the outcome.
 pub(crate) const EXEC_FAILED: Refusal = Refusal {
     code: 10,
     message: "leader exec failed",

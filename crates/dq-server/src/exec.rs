@@ -1,7 +1,7 @@
-//! Executes statements: one [`Job`] in, one [`Outcome`] out.
+//! Statement execution: one [`Job`] in, one [`Outcome`] out.
 //!
-//! A job owns everything that it touches, the client's SQLite connection and statements included, so it runs on
-//! whatever thread is cheapest and needs no lock:
+//! A job owns everything it touches, including the client's SQLite connection and statements. It needs no lock and can
+//! run on whichever thread is cheapest:
 //!
 //! ```text
 //!           statements                  run                    finished
@@ -12,18 +12,19 @@
 //!
 //! Invariants:
 //!
-//! - The node chooses the versions to pin before the job runs; execution is a function of those,
-//!   the handle, the SQL and the parameters.
-//! - A job never publishes. Its commits come back as write sets; the node decides.
-//! - A statement that may write steps only with the write lock. Without it the job returns
-//!   [`Outcome::NeedWriteLock`] with nothing done, and runs again when the lock is free.
-//! - A statement runs once. If it takes long on the event loop, or has to wait for a disk, it keeps its thread and the event
-//!   loop moves to another one: see [`run_with_notice`]. Aborting it instead would leave traces, since SQLite swallows the
-//!   error in places, and functions may have side effects. Only a statement that was slow before starts on a worker.
-//! - At most one statement per job commits: after it the job returns [`Outcome::Yield`], so that the
-//!   node can make a version of it before the next one runs on top.
+//! - The node chooses the versions to pin before the job runs. Execution depends only on those versions, the handle,
+//!   the SQL and the parameters.
+//! - A job never publishes a version. It returns its commits as write sets, and the node decides what to do with them.
+//! - A statement that may write is only stepped under the write lock. Without the lock the job does nothing, returns
+//!   [`Outcome::NeedWriteLock`], and is rerun when the lock is free.
+//! - A statement runs exactly once. If it turns out to be slow on the event loop, or has to wait for the disk, it keeps
+//!   its thread and the event loop moves to another one (see [`run_with_notice`]). Aborting and restarting it would be
+//!   observable, because SQLite swallows the error in places and functions may have side effects. Only a statement that
+//!   was slow before starts on a worker.
+//! - At most one statement per job commits. The job then returns [`Outcome::Yield`], so that the node can create a
+//!   version before the next statement runs on top of it.
 //!
-//! Left out: queueing, timeouts, replication, and when an answer may leave.
+//! Queueing, timeouts, replication and holding back responses are the node's responsibility.
 
 use dq_vfs::{MemoryBudget, Notice, Permit, Version, WriteSet};
 use dq_wire::ParamsBuf;
@@ -40,52 +41,50 @@ mod recent;
 mod run;
 mod values;
 
-/// Rows are sent in messages that end once they have reached this many bytes, as C dqlite does
-/// (the operating system's page size there).
+/// A ROWS message ends once it reaches this size. C dqlite does the same, using the OS page size.
 const ROWS_MESSAGE_BYTES: usize = 4096;
 
-/// Size of the ROWS messages that one job makes before it returns them, so that a slow reader holds little memory.
+/// A job returns after producing this many bytes of ROWS messages, so that a slow reader holds little memory.
 const ROWS_JOB_BYTES: usize = 64 * 1024;
 
-/// Size of a query's messages from which it makes its next step before they leave: SQLite keeps the last row until then.
+/// From this size on, a query takes its next step before its messages are sent, because SQLite retains the last row
+/// until then.
 const HUGE_ROWS_BYTES: usize = 4 << 20;
 
-/// Rows of a statement that also writes are kept back up to this size, so that nothing is sent
-/// before the change is committed.
+/// The rows of a writing statement are buffered up to this size, so that none is sent before the change commits.
 const RETURNING_BYTES: usize = 1024 * 1024;
 
 /// SQLITE_NOMEM.
 const NO_MEMORY: u64 = 7;
 
-/// SQLITE_IOERR_SHMLOCK: the database was replaced while a transaction used only TEMP tables, and so the old schema.
+/// SQLITE_IOERR_SHMLOCK: the database was replaced while a transaction that had only touched TEMP tables was still
+/// using the old schema.
 const DATABASE_REPLACED: u64 = 5130;
 
-/// Statements of a text that one job runs, at most: each has a budget of its own.
+/// The maximum number of a script's statements per job. Each has its own step budget.
 const STATEMENTS_PER_JOB: u32 = 16;
 
-/// Longest row that is sent, in bytes of its values. Single values are bounded by SQLite, but a row
-/// may have thousands of them.
+/// The maximum total size of a row's values, in bytes. SQLite limits single values, but a row can have thousands.
 const ROW_BYTES_MAX: usize = 1 << 31;
 
-/// SQL texts above this size are parsed by a worker: parsing has no step budget.
+/// SQL above this size is parsed on a worker, because parsing has no step budget.
 const INLINE_TEXT_BYTES: usize = 64 * 1024;
 
-/// SQLite virtual machine steps that a statement may take on the event loop: well under a
-/// millisecond.
+/// The step budget of a statement on the event loop, in SQLite VM steps. It amounts to well under a millisecond.
 pub(crate) const INLINE_STEPS: u64 = 20_000;
 
-/// The SQL work of a request. It carries the progress made so far, so that the same value is run again until the
-/// request is done. The progress is boxed, since the work moves at each change of the request's state.
+/// The SQL work of a request, including its progress. The same value is rerun until the request completes. The progress
+/// is boxed because the value moves on every state change of the request.
 #[derive(Debug)]
 pub enum Work {
     /// PREPARE of a statement.
     Prepare {
-        /// The text.
+        /// The SQL.
         sql: SqlText,
-        /// Report the offset of text after the statement (schema 1) instead of refusing it.
+        /// Report the offset of any trailing SQL (schema 1) instead of rejecting it.
         tail: bool,
     },
-    /// EXEC_SQL: statements are run one after the other.
+    /// EXEC_SQL: a script whose statements run in order.
     ExecText(Box<Text>),
     /// EXEC of a prepared statement.
     Exec(Box<Call>),
@@ -108,12 +107,13 @@ impl Work {
         }
     }
 
-    /// Returns whether the next statement is known to be too long for the event loop.
+    /// Returns whether the next statement is known to be too slow for the event loop.
     pub fn next_is_slow(&self, handle: &Handle) -> bool {
         self.next(handle).is_some_and(Prepared::is_slow)
     }
 
-    /// Returns whether the next statement needs the write lock. Until it is prepared, this is a guess from its first word.
+    /// Returns whether the next statement needs the write lock. Before it is prepared, this is a guess from its first
+    /// keyword.
     pub fn next_writes(&self, handle: &Handle) -> bool {
         match (self.next(handle), self) {
             (None, Work::ExecText(text) | Work::QueryText(text)) => {
@@ -125,12 +125,12 @@ impl Work {
         }
     }
 
-    /// Returns whether the next statement writes nothing, not even to a TEMP table, as far as is known.
+    /// Returns whether the next statement is believed to write nothing, not even to a TEMP table.
     pub fn next_only_reads(&self, handle: &Handle) -> bool {
         !self.next_writes(handle) && !self.next(handle).is_some_and(Prepared::writes)
     }
 
-    /// Returns whether the text that is left would take too long to parse on the event loop.
+    /// Returns whether the remaining SQL would take too long to parse on the event loop.
     pub fn is_large(&self) -> bool {
         let left = match self {
             Work::Prepare { sql, .. } => sql.left(0),
@@ -143,7 +143,7 @@ impl Work {
         left > INLINE_TEXT_BYTES
     }
 
-    /// Returns the place of the SQL text of an EXEC or QUERY.
+    /// Returns where to find the SQL of an EXEC or QUERY.
     pub fn source(&self) -> Option<Source> {
         match self {
             Work::Prepare { .. } => None,
@@ -153,7 +153,7 @@ impl Work {
         }
     }
 
-    /// Cancels the work: a statement in mid-stream is reset.
+    /// Cancels the work, resetting a statement that is still streaming rows.
     pub fn cancel(self, handle: &mut Handle) {
         if let Work::Exec(call) | Work::Query(call) = self
             && let Some(prepared) = lookup(&mut handle.statements, call.id)
@@ -164,29 +164,29 @@ impl Work {
     }
 }
 
-/// The place of a request's SQL text.
+/// Where to find a request's SQL.
 #[derive(Debug)]
 pub enum Source {
-    /// The request.
+    /// In the request itself.
     Text(SqlText),
-    /// The prepared statement with this id.
+    /// In the prepared statement with this id.
     Prepared(u32),
 }
 
-/// Progress through the text of an EXEC_SQL or QUERY_SQL.
+/// Progress through the script of an EXEC_SQL or QUERY_SQL.
 #[derive(Debug)]
 pub struct Text {
     sql: SqlText,
     offset: usize,
     params: ParamsBuf,
     current: Option<Prepared>,
-    /// Size of the current statement in bytes, if it is the whole text and is to be kept.
+    /// The current statement's size in bytes, if it is the whole script and should be cached.
     kept: Option<usize>,
     rows: Rows,
 }
 
 impl Text {
-    /// Returns a text of which nothing has run.
+    /// Returns a script that has not started.
     pub fn new(sql: SqlText, params: ParamsBuf) -> Box<Text> {
         Box::new(Text {
             sql,
@@ -209,7 +209,7 @@ pub struct Call {
 }
 
 impl Call {
-    /// Returns a call that has not begun.
+    /// Returns a call that has not started.
     pub fn new(id: u32, params: ParamsBuf) -> Box<Call> {
         Box::new(Call {
             id,
@@ -222,57 +222,57 @@ impl Call {
 
 #[derive(Debug, Default)]
 struct Rows {
-    /// The statement is in mid-stream: the next job continues it.
+    /// The statement has more rows, and the next job continues it.
     streaming: bool,
-    /// It stands at a row that is in no message yet.
+    /// The statement is positioned on a row that has not been encoded yet.
     is_ahead: bool,
 }
 
-/// A job: the work, the connection that it runs on, and the versions and rights that the node grants it.
+/// A unit of SQL execution: the work, the connection to run it on, and what the node allows it to do.
 #[derive(Debug)]
 pub struct Job {
     /// Serial number of the client's session.
     pub session: u64,
     /// The connection and its statements.
     pub handle: Box<Handle>,
-    /// The work, with the progress made.
+    /// The work and its progress.
     pub work: Work,
-    /// The versions and rights.
+    /// What the job may read and write.
     pub rights: Rights,
 }
 
-/// The versions that a job may read, its right to write, and its bounds.
+/// The versions a job may read, whether it may write, and its limits.
 #[derive(Debug)]
 pub struct Rights {
-    /// The version that a read outside an explicit transaction pins.
+    /// The version pinned by a read outside an explicit transaction.
     pub read_pin: Version,
-    /// The version that a write, or the first read of an explicit transaction, pins.
+    /// The version pinned by a write, or by the first read of an explicit transaction.
     pub head: Version,
-    /// The session holds the write lock, at least until the job is back.
+    /// The session holds the write lock, at least until the job returns.
     pub has_write_lock: bool,
-    /// The request has written nothing so far, so it may give the lock up before a statement that does not need it.
+    /// The request has not written yet, so it may release the lock before a statement that does not need it.
     pub may_release_lock: bool,
     /// The session may not write at all, not even to TEMP tables.
     pub read_only: bool,
-    /// Code with which commits are refused, during a transfer of leadership or while the disk is full.
+    /// If set, commits fail with this code. Used during a leadership transfer and while the disk is full.
     pub refuse: Option<i32>,
-    /// Start on the event loop, unless the statement is known to be slow; otherwise on a worker.
+    /// Start on the event loop unless the statement is known to be slow. If false, start on a worker.
     pub inline: bool,
-    /// The form in which NULL is sent from a column whose declared type gives its values types of their own.
+    /// How NULL is encoded in boolean and date columns.
     pub typed_null: TypedNull,
     /// The size of its [`MemoryBudget`], in bytes.
     pub values_max: usize,
 }
 
-/// The form in which NULL is sent from a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP.
+/// How NULL is encoded in a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TypedNull {
     /// As false or as an empty date, as C dqlite 1.18.6 does.
     Default,
     /// As NULL.
     Null,
-    /// As NULL, and a text that contains a NUL as a blob of all its bytes: the protocol would end it there. This is what
-    /// clients in Rust want.
+    /// As NULL. In addition, text containing a NUL is sent as a blob, since the protocol would truncate it. Rust
+    /// clients use this.
     Exact,
 }
 
@@ -281,13 +281,13 @@ pub enum TypedNull {
 pub enum Outcome {
     /// The next statement may write: run the job again with the write lock.
     NeedWriteLock,
-    /// The next statement does not need the write lock, which was taken on a guess: run the job again without it.
+    /// The write lock was taken speculatively and the next statement does not need it: run the job again without it.
     ReleaseWriteLock,
-    /// The next statement is known to be slow, and has not started: run the job again on a worker.
+    /// The next statement is known to be slow and has not started: run the job again on a worker.
     Elsewhere,
-    /// A statement of the text is done and more follow.
+    /// One statement of the script has finished and more follow.
     Yield,
-    /// EXEC or EXEC_SQL is done; the values are the connection's.
+    /// EXEC or EXEC_SQL has finished. The values come from the connection.
     Executed {
         /// `sqlite3_last_insert_rowid`.
         last_insert_id: u64,
@@ -300,29 +300,29 @@ pub enum Outcome {
         id: u32,
         /// Highest parameter index.
         params: u64,
-        /// Offset of the text after the statement, if requested.
+        /// The offset of the trailing SQL, if requested.
         tail: Option<u64>,
     },
     /// Complete ROWS messages.
     Rows {
         /// The messages.
         messages: Vec<u8>,
-        /// No rows follow, and the last message says so.
+        /// These are the last rows, and the final message is marked accordingly.
         done: bool,
     },
     /// The request failed.
     Failed {
         /// Complete ROWS messages that come before the failure.
         messages: Vec<u8>,
-        /// Result code, extended.
+        /// The extended result code.
         code: u64,
-        /// Text for the client.
+        /// The error message for the client.
         message: Vec<u8>,
     },
 }
 
 impl Outcome {
-    /// Returns whether the next statement has not started, and stays prepared and bound for the next job.
+    /// Returns whether the next statement has not started and remains prepared and bound for the next job.
     pub(crate) fn is_postponed(&self) -> bool {
         matches!(
             self,
@@ -347,12 +347,12 @@ impl Outcome {
     }
 }
 
-/// A job that has run.
+/// A completed job.
 #[derive(Debug)]
 pub struct Finished {
     /// Serial number of the client's session.
     pub session: u64,
-    /// The connection and its statements, back.
+    /// The connection and its statements, handed back to the session.
     pub handle: Box<Handle>,
     /// The work with its progress.
     pub work: Work,
@@ -362,13 +362,13 @@ pub struct Finished {
     pub write_sets: Vec<WriteSet>,
     /// Highest version number that the job pinned; 0 if it pinned none.
     pub pinned: u64,
-    /// The permit that it took to exceed the memory budget.
+    /// The permit that allowed the job to exceed the memory budget.
     pub permit: Option<Permit>,
 }
 
 impl Finished {
-    /// Makes the statement start on a worker from now on, since a single step of it has blocked the event loop; unless the
-    /// number of its steps sends it there anyway, until it is short again.
+    /// Records that a single step of the statement blocked the event loop, so that it starts on a worker from now on.
+    /// Does nothing if its step count already sends it to a worker, since that lasts only until a run is short again.
     pub fn mark_slow(&mut self) {
         let prepared = match &self.work {
             Work::Exec(call) | Work::Query(call) => lookup(&mut self.handle.statements, call.id),
@@ -390,8 +390,8 @@ pub fn run(job: Job) -> Finished {
     run_with(job, None)
 }
 
-/// Runs a job that is expected to be short. `on_slow` is called from within a statement that turns out to be long, or is about
-/// to wait for a disk. The statement continues when it returns.
+/// Runs a job that is expected to be short. If a statement turns out to be slow or is about to wait for the disk, it
+/// calls `on_slow` and continues when that returns.
 pub fn run_with_notice(job: Job, on_slow: &Notice) -> Finished {
     run_with(job, Some(on_slow))
 }
@@ -428,7 +428,8 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         if is_over_budget {
             *message = b"out of memory: the values of running statements fill --client-memory-mib; try again later".to_vec();
         }
-        // Other clients have caused these errors, so the client may not expect SQLite to have ended its transaction.
+        // These errors are caused by other clients, so this client may not expect SQLite to have rolled back its
+        // transaction.
         if (is_over_budget || *code == DATABASE_REPLACED)
             && run.in_transaction
             && handle.db.autocommit()

@@ -1,4 +1,4 @@
-//! The machinery that the simulator, the fuzzers, the C library and the program use. It changes with any release.
+//! Internals shared with the simulator, the fuzzers, the C library and the `dq-server` binary. Not a stable API.
 
 pub use crate::boot::Boot;
 pub use crate::config::Settings;
@@ -11,7 +11,7 @@ pub use crate::offline;
 pub use crate::reader::Readers;
 pub use crate::sql::leaves_no_trace;
 
-/// Jobs: statements at work.
+/// Statement execution.
 pub mod exec {
     pub use crate::exec::{Finished, Job, Outcome, run, run_with_notice};
 }

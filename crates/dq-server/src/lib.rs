@@ -1,4 +1,5 @@
-//! SQLite made highly available, inside your program: three machines keep the same databases, and any one can fail.
+//! Replicated SQLite, embedded in your application. It uses Raft, so a three-node cluster survives the loss of any
+//! node.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -6,7 +7,7 @@
 //! use dq_server::Node;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // The same on each machine, but for its own address.
+//! // Every machine runs the same code with its own address.
 //! let node = Node::builder("/var/lib/notes")
 //!     .address("10.0.0.2:9000")
 //!     .peers(["10.0.0.1:9000", "10.0.0.2:9000", "10.0.0.3:9000"])
@@ -18,7 +19,7 @@
 //! pool.execute("CREATE TABLE IF NOT EXISTS note (id INTEGER PRIMARY KEY, text TEXT)", ())?;
 //! pool.execute("INSERT INTO note (text) VALUES (?)", ("first",))?;
 //!
-//! // Reads take place in this process, and see every acknowledged write.
+//! // Reads run in this process and see every acknowledged write.
 //! let notes = node.reader("notes")?;
 //! let texts: Vec<String> = notes.query("SELECT text FROM note", (), |row| row.get("text"))?;
 //! # Ok(())
@@ -28,44 +29,44 @@
 //! | to | use |
 //! |---|---|
 //! | start a node, with peers and TLS | [`Node::builder`] |
-//! | write, also in transactions and migrations | [`Node::pool`] |
+//! | write, run transactions and migrations | [`Node::pool`] |
 //! | read | [`Node::reader`] |
-//! | get rows again whenever they have changed | [`Reader::watch`] |
+//! | get a query's rows again whenever they change | [`Reader::watch`] |
 #![cfg_attr(
     feature = "tokio",
     doc = " | do all of that on tokio, as `examples/notes` in the repository does | [`Node::database`] |"
 )]
-//! | find out whether a failed write was carried out | [`dq_client::Error::outcome`] |
+//! | find out whether a failed write took effect | [`dq_client::Error::outcome`] |
 //!
-//! [`dq_client`] has the types of errors, parameters and rows. For its features, such as `serde`, depend on it as well. A
-//! node says what it waits for through the crate `log`, so give the program a logger.
+//! The error, parameter and row types come from [`dq_client`]. Depend on it directly to enable its features, such as
+//! `serde`. A node reports what it is waiting for through the `log` crate, so install a logger.
 //!
 //! # Guarantees
 //!
-//! - A write is acknowledged when it is durable on a majority and applied on the leader.
-//! - Clients see no data that could still be undone.
-//! - No bytes from a socket or a file make the process panic.
-//! - Every queue has a bound, in bytes or by the number of connections.
-//! - A disk that fails to make data durable ends the node; only a restart trusts it again.
+//! - A write is acknowledged once it is durable on a majority and applied on the leader.
+//! - Clients never see data that could still be rolled back.
+//! - No input from a socket or a file makes the process panic.
+//! - Every queue is bounded, either in bytes or by the number of connections.
+//! - A failed sync stops the node. The disk is only trusted again after a restart.
 //!
-//! # Inside
+//! # Internals
 //!
-//! A [`Node`] is a thread with an event loop, a log writer and a few SQL workers. It serves clients and other nodes over
-//! the protocols of C dqlite.
+//! A [`Node`] consists of an event loop thread, a log writer and a few SQL workers. It speaks C dqlite's protocols to
+//! clients and to other nodes.
 //!
 //! ```text
-//!   clients, peers            ┌───────────── node (pure) ────────────┐
-//!      │  bytes               │ requests ──▶ statements ──▶ apply    │
-//!      ▼                      │    │             │            │      │
-//!   io::event_loop ──inputs──▶│ session       exec job     dq-raft   │
-//!      ▲   ▲   ▲  ◀──outputs──│ database: committed, head, batches   │
-//!      │   │   └ log writer   └──────────────────────────────────────┘
-//!      │   └ SQL workers                  dq-vfs: page versions
+//!   clients, peers            ┌─────────── node (no I/O) ───────────┐
+//!      │  bytes               │ request ──▶ leader ──▶ raft         │
+//!      ▼                      │    │          │          │          │
+//!   io::event_loop ──inputs──▶│ sessions   exec job   dq-raft       │
+//!      ▲   ▲   ▲  ◀──outputs──│ databases: committed versions       │
+//!      │   │   └ log writer   └─────────────────────────────────────┘
+//!      │   └ SQL workers                 dq-vfs: page versions
 //!      └ snapshots
 //! ```
 //!
-//! Left out: the encoding of messages and files (`dq-wire`), the log and elections (`dq-raft`), pages and SQLite
-//! (`dq-vfs`).
+//! Other crates implement the message and file formats (`dq-wire`), the log and leader election (`dq-raft`), and page
+//! storage and the SQLite bindings (`dq-vfs`).
 
 #![forbid(unsafe_code)]
 
@@ -83,7 +84,7 @@ pub mod metrics;
 mod node;
 mod sql;
 
-// Programs of release 67be88e may name items by these paths.
+// Hidden but public, because applications written for release 67be88e may use these paths.
 #[doc(hidden)]
 pub mod io;
 #[doc(hidden)]
@@ -113,7 +114,7 @@ pub use reader::WatchStream;
 pub use reader::{Changes, Interrupter, Reader, Watch};
 pub use roles::RoleTargets;
 
-/// The program in the crate's README.
+/// Compiles the example in the crate's README.
 #[cfg(all(doctest, feature = "tokio"))]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -1,8 +1,7 @@
-//! The metrics of a node: as values, and as text in Prometheus' format.
+//! A node's metrics, as values and in the Prometheus text format.
 //!
-//! Counters are plain numbers that one thread owns, so counting waits for no other thread. The event loop gives out
-//! copies, each of which costs as much as a small request. The shell passes the time in for durations: this module
-//! has no clock.
+//! Counters are plain integers owned by one thread, so updating them needs no synchronisation. The event loop hands out
+//! copies, each costing about as much as a small request. This module has no clock: the I/O layer passes in the time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,13 +17,13 @@ mod text;
 
 pub(crate) use text::unix_seconds;
 
-/// Upper bounds of a histogram's buckets, microseconds; the last bucket has none.
+/// The upper bounds of a histogram's buckets, in microseconds. A final bucket is unbounded.
 pub const BOUNDS_US: [u64; 14] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 5_000_000,
 ];
 
-/// Largest number of failure codes that are counted separately; SQLite and dqlite have fewer.
+/// The maximum number of distinct failure codes that are counted. SQLite and dqlite have fewer.
 const CODES_MAX: usize = 256;
 
 /// Request types have numbers below this.
@@ -33,7 +32,7 @@ const REQUEST_TYPES: usize = 20;
 /// A histogram of durations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Histogram {
-    /// Number of durations in each bucket, the one without a bound last.
+    /// The number of samples in each bucket, ending with the unbounded one.
     pub counts: [u64; BOUNDS_US.len() + 1],
     /// Sum of all durations, microseconds.
     pub sum_us: u64,
@@ -57,17 +56,18 @@ impl Histogram {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Counters {
-    /// Requests of clients, by the number of their type.
+    /// Client requests, indexed by request type.
     pub requests: [u64; REQUEST_TYPES],
     /// Failures sent to clients, by code.
     pub failures: BTreeMap<u64, u64>,
-    /// PREPARE requests, from their complete arrival to their answer.
+    /// The latency of PREPARE requests, from being fully received to the response.
     pub prepare: Histogram,
-    /// EXEC and EXEC_SQL requests, likewise: this includes waiting for other writers, the disk and the network.
+    /// The latency of EXEC and EXEC_SQL requests, including waits for other writers, the disk and the network.
     pub exec: Histogram,
-    /// QUERY and QUERY_SQL requests, to their last row: this includes the time in which clients read the rows.
+    /// The latency of QUERY and QUERY_SQL requests up to their last row, including the time clients take to read the
+    /// rows.
     pub query: Histogram,
-    /// Transactions of clients that this node has committed as leader.
+    /// Client transactions that this node has committed as leader.
     pub transactions: u64,
     /// Number of times that this node has become leader.
     pub leaderships: u64,
@@ -77,7 +77,7 @@ pub struct Counters {
     pub snapshots_written: u64,
     /// Snapshots that could not be written.
     pub snapshots_failed: u64,
-    /// Snapshots of leaders that have replaced the databases here.
+    /// Snapshots received from a leader and installed.
     pub snapshots_installed: u64,
     /// Snapshots sent to followers.
     pub snapshots_sent: u64,
@@ -96,7 +96,7 @@ impl Counters {
         }
     }
 
-    /// Records the answer to a request of this type, which was complete at time `since`.
+    /// Records the latency of a request of type `kind` that was fully received at `since`.
     pub(crate) fn answered(&mut self, (kind, since): (u8, u64), now: u64) {
         let micros = now.saturating_sub(since);
         match kind {
@@ -118,27 +118,27 @@ pub struct MemberMetrics {
     pub address: String,
     /// The member's role.
     pub role: Role,
-    /// Entries that the member is not known to have; only while this node leads.
+    /// How many entries the member is not known to have. Only set on the leader.
     pub lag: Option<u64>,
-    /// Milliseconds since the member's last message; only while this node leads.
+    /// Milliseconds since the member's last message. Only set on the leader.
     pub silent_ms: Option<u64>,
 }
 
-/// A statement that has taken long.
+/// An entry in the slow statement log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SlowStatement {
-    /// Microseconds since its answer.
+    /// Microseconds since it completed.
     pub ago_us: u64,
-    /// Microseconds from the whole request to its last answer.
+    /// Microseconds from receiving the whole request to sending the last response.
     pub duration_us: u64,
     /// The database.
     pub database: Arc<str>,
-    /// The beginning of the text, without values of parameters.
+    /// The beginning of the SQL, without parameter values.
     pub sql: Arc<str>,
 }
 
-/// The present state of a node's parts.
+/// The node's gauges.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Levels {
@@ -146,19 +146,19 @@ pub struct Levels {
     pub members: Vec<MemberMetrics>,
     /// Number of databases.
     pub databases: usize,
-    /// Size of all databases, bytes.
+    /// The total size of all databases, in bytes.
     pub database_bytes: u64,
     /// Clients that have a database open.
     pub sessions: usize,
-    /// Writers that wait for the write lock, or for room.
+    /// Writers waiting for the write lock or held back by backpressure.
     pub writers_waiting: usize,
-    /// Answers that wait for their transaction to be committed.
+    /// Responses waiting for their transaction to commit.
     pub commits_waiting: usize,
     /// Bytes of the log in memory.
     pub log_memory: u64,
-    /// Bytes of clients' requests in memory.
+    /// Bytes of client requests in memory.
     pub request_memory: usize,
-    /// Bytes of answers in memory.
+    /// Bytes of responses in memory.
     pub answer_memory: usize,
     /// Bytes of other nodes' messages in memory.
     pub peer_memory: usize,
@@ -167,7 +167,7 @@ pub struct Levels {
     /// The earlier name of `sqlite_memory`.
     #[deprecated(note = "renamed to sqlite_memory")]
     pub statement_memory: usize,
-    /// Bytes of transactions that are executed and not applied.
+    /// Bytes of transactions that have executed but are not yet applied.
     pub uncommitted_memory: usize,
     /// Bytes of entries from a leader that are not durable yet.
     pub unstored_memory: u64,
@@ -175,35 +175,35 @@ pub struct Levels {
     pub snapshot_index: u64,
     /// Writes are refused because the disk is full.
     pub disk_full: bool,
-    /// Duration from which statements are slow, ms.
+    /// The threshold for the slow statement log, in milliseconds.
     pub slow_statement_ms: Option<u64>,
-    /// The last slow statements, the newest last.
+    /// The most recent slow statements, oldest first.
     pub slow_statements: Vec<SlowStatement>,
 }
 
-/// The counters of the threads around the node.
+/// The counters of the I/O layer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct ShellMetrics {
-    /// Durations of making a batch of the log durable: write and fdatasync.
+    /// The time taken to write and fdatasync a batch of the log.
     pub log_write: Histogram,
     /// Bytes of entries given to the log.
     pub log_bytes: u64,
     /// Batches given to the log and not yet durable.
     pub log_queue: u64,
-    /// Long statements that wait for a thread.
+    /// Long statements waiting for a thread.
     pub sql_queue: usize,
-    /// Turns of the event loop, without the time in which it waits for events.
+    /// The duration of event loop iterations, excluding the wait for events.
     pub turn: Histogram,
     /// Connections accepted.
     pub accepted: u64,
     /// Connections closed because there were too many.
     pub refused: u64,
-    /// Queries that the program watches.
+    /// The number of watched queries.
     pub watches: usize,
-    /// Runs of these queries.
+    /// How often they have been run.
     pub watch_runs: u64,
-    /// Results of them that have changed.
+    /// How many of those runs produced a new result.
     pub watch_results: u64,
 }
 
@@ -211,7 +211,7 @@ pub struct ShellMetrics {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct DiskMetrics {
-    /// Bytes of the log's segments, with the space set aside for more.
+    /// Bytes of log segments, including preallocated space.
     pub log: u64,
     /// Bytes of snapshots.
     pub snapshots: u64,
@@ -221,17 +221,17 @@ pub struct DiskMetrics {
     pub free: u64,
 }
 
-/// The backups that the program around a node makes of its cluster.
+/// The state of the backups that the host application takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct BackupMetrics {
-    /// The time of the last good backup; `None` if there is none yet.
+    /// The time of the last successful backup, or `None` if there has been none.
     pub last_good: Option<SystemTime>,
     /// Backups that failed since the start of the node.
     pub failures: u64,
 }
 
-/// The metrics of a running node at one moment. As text they are in Prometheus' format.
+/// A point-in-time copy of a node's metrics. `Display` renders them in the Prometheus text format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Metrics {
@@ -243,19 +243,19 @@ pub struct Metrics {
     pub status: Status,
     /// The node's counters.
     pub counters: Counters,
-    /// The state of the node's parts.
+    /// The node's gauges.
     pub levels: Levels,
-    /// The counters of the threads around the node.
+    /// The counters of the I/O layer.
     pub shell: ShellMetrics,
-    /// The space that the directory takes; `None` if it cannot be read.
+    /// The data directory's disk usage, or `None` if it cannot be read.
     pub disk: Option<DiskMetrics>,
-    /// The expiry of the node's certificate and of the trusted authorities; empty without TLS.
+    /// When the node's certificate and the trusted CAs expire. Empty without TLS.
     pub certificates: Vec<Expiry>,
-    /// The backups, if the program makes any.
+    /// The state of backups, if the host application takes any.
     pub backups: Option<BackupMetrics>,
-    /// Bytes of memory that the pages of all nodes in this process take.
+    /// Bytes of memory used by the pages of all nodes in this process.
     pub page_memory: usize,
-    /// Bytes of pages that are in a file, since memory has no room for them.
+    /// Bytes of pages that have spilled to a file because they do not fit in memory.
     pub page_file: usize,
 }
 

@@ -21,11 +21,11 @@ use crate::node::replay::{self, Databases};
 pub enum ReadError {
     /// The directory does not exist, cannot be read, or a node uses it.
     Directory(OpenError),
-    /// The log or its metadata are damaged.
+    /// The log or its metadata is corrupt.
     Recover(RecoverError),
-    /// The newest snapshot is damaged.
+    /// The newest snapshot is corrupt.
     Snapshot(SnapshotError),
-    /// An entry of the log does not fit the state before it.
+    /// A log entry cannot be applied to the state before it.
     Corrupt(String),
 }
 
@@ -33,14 +33,14 @@ pub enum ReadError {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Contents {
-    /// The databases, with all entries of the log.
+    /// The databases, with every log entry applied.
     pub databases: Databases,
-    /// A warning, if the log is known to be incomplete: writes that were acknowledged may be missing.
+    /// A warning if the log is known to be incomplete, meaning that acknowledged writes may be missing.
     pub missing: Option<String>,
 }
 
-/// Returns the databases in the directory of a stopped node, with all entries of its log. The last entries may never
-/// have been acknowledged to a client. Locks the directory meanwhile, and changes nothing.
+/// Returns the databases in a stopped node's directory, with every log entry applied. The last entries may never have
+/// been acknowledged to a client. The directory is locked meanwhile, and is not modified.
 ///
 /// # Errors
 /// See [`ReadError`].
@@ -48,7 +48,7 @@ pub fn databases(dir: &Path, vfs: &Arc<Vfs>) -> Result<Databases, ReadError> {
     Ok(read(dir, vfs)?.databases)
 }
 
-/// As [`databases`], with a warning if the log is known to be incomplete.
+/// Like [`databases`], with a warning if the log is known to be incomplete.
 ///
 /// # Errors
 /// See [`ReadError`].
@@ -58,8 +58,8 @@ pub fn read(dir: &Path, vfs: &Arc<Vfs>) -> Result<Contents, ReadError> {
     read_at(dir.disk(), u64::MAX, vfs)
 }
 
-/// Returns the databases on a disk: those of its newest snapshot, with the entries behind it up to `last`. Changes
-/// nothing, and takes no lock.
+/// Returns the databases on a disk: its newest snapshot plus the following entries up to `last`. Takes no lock and
+/// modifies nothing.
 ///
 /// # Errors
 /// See [`ReadError`].
@@ -67,13 +67,13 @@ pub fn databases_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Data
     Ok(read_at(disk, last, vfs)?.databases)
 }
 
-/// Sets the log aside if the node `id` is its only member and it holds no database. Returns whether it did.
+/// Moves the log aside if node `id` is its only member and it contains no database. Returns whether it did.
 ///
-/// This is how a node gives up a cluster that it has begun by mistake. It is decided on the stopped directory, because
-/// a running node may acknowledge a write at any moment.
+/// This is how a node abandons a cluster that it bootstrapped by mistake. The decision is made while the node is
+/// stopped, because a running node could acknowledge a write at any moment.
 ///
 /// # Errors
-/// The disk's. A log that cannot be read stays where it is.
+/// The disk failed. A log that cannot be read is left in place.
 pub fn set_aside_if_unused<D: Disk>(disk: &D, id: u64, now_nanos: u64) -> Result<bool, DiskError> {
     let is_unused = || {
         let recovered = analyze(disk, &RecoverOptions::default()).ok()?.recovered;
@@ -119,7 +119,7 @@ fn read_at<D: Disk>(disk: &D, last: u64, vfs: &Arc<Vfs>) -> Result<Contents, Rea
             databases
         }
     };
-    // A node that starts leaves them out as well.
+    // Startup drops empty databases too.
     databases.retain(|(_, version)| !version.holds_nothing());
     let snapshot_index = recovered.snapshot.as_ref().map_or(0, |meta| meta.index);
     let entries = recovered.entries.iter();

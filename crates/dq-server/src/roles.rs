@@ -1,31 +1,31 @@
-//! Role planning, one change at a time, without I/O.
+//! Role planning: a pure function that picks the next role change.
 //!
-//! The leader calls `next_change` each second, with each member's role, failure domain and weight, and whether it
-//! answers. The result is the next single change, or none:
+//! Once a second the leader calls `next_change` with each member's role, failure domain, weight and reachability. The
+//! first rule that applies determines the change:
 //!
-//! 1. too few voters that answer: promote a standby or spare;
-//! 2. a voter does not answer and enough others do: make it a spare;
-//! 3. too many voters: demote one, never the leader;
-//! 4. a failure domain without a voter while another has two: promote there (step 3 then evens out);
-//! 5. standbys likewise.
+//! 1. too few voters are online: promote a standby or spare;
+//! 2. a voter is offline and enough others are online: make it a spare;
+//! 3. there are too many voters: demote one, but never the leader;
+//! 4. one failure domain has no voter while another has two: promote there (rule 3 then restores the count);
+//! 5. the same for standbys.
 //!
-//! A member that does not answer keeps its role until another member has taken its place. Of three voters any two
-//! have a majority; if the absent one lost its vote, both of the others would be needed, and its return after the
-//! loss of one of them would not help.
+//! An offline member keeps its role until it has been replaced. Any two of three voters form a quorum. If the offline
+//! one were demoted, both of the others would be required, and if one of them then failed, the demoted member's return
+//! would not help.
 //!
-//! Promoted first is the member with the fewest setbacks, so one that cannot catch up does not keep the others from the
-//! role; then the one whose domain has fewest of the wanted role; then the one with the lower weight; then
-//! the one with the more senior role; then the first in the configuration. Demotion uses the reverse order. Below
-//! three members only the leader votes: two voters survive fewer failures than one.
+//! Candidates for promotion are ranked by: fewest setbacks (so that a member that cannot catch up does not block the
+//! others), fewest holders of the role in their failure domain, lowest weight, most senior current role, and position
+//! in the configuration. Demotion uses the reverse order. With fewer than three members only the leader votes, because
+//! two voters tolerate fewer failures than one.
 
 use dq_wire::Role;
 
 /// The number of members to keep in each role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RoleTargets {
-    /// Voters, at least 1, and best an odd number.
+    /// The number of voters: at least 1, and preferably odd.
     pub voters: usize,
-    /// Standbys.
+    /// The number of standbys.
     pub standbys: usize,
 }
 
@@ -42,15 +42,15 @@ impl Default for RoleTargets {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemberView {
     pub id: u64,
-    /// Its role now.
+    /// The current role.
     pub role: Role,
-    /// Set if the member answers.
+    /// Whether the member responds to polls.
     pub online: bool,
     /// The failure domain: members of one domain may fail together.
     pub domain: u64,
     /// The weight; lighter members are preferred.
     pub weight: u64,
-    /// Recent promotions that have failed, and one more while the member lags or has trouble with its disk.
+    /// The number of recently failed promotions, plus one while the member lags or reports disk trouble.
     pub setbacks: u32,
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn next_change(
     None
 }
 
-/// Returns a member's place in the order in which members are promoted to `wanted`.
+/// Returns a member's sort key for promotion to `wanted`. Lower is better.
 fn rank(member: &MemberView, members: &[MemberView], wanted: Role) -> (u32, usize, u64, u64) {
     let beside = members
         .iter()
@@ -163,7 +163,7 @@ fn worst<'a>(
     members: &[MemberView],
     wanted: Role,
 ) -> Option<&'a MemberView> {
-    // The first among equals, unlike with `max_by_key`.
+    // Unlike `max_by_key`, this picks the first of several equal members.
     candidates.min_by_key(|member| std::cmp::Reverse(rank(member, members, wanted)))
 }
 
@@ -204,12 +204,12 @@ mod tests {
         text.split_whitespace().map(member).collect()
     }
 
-    /// Returns the member that gets another role first, and that role.
+    /// Returns the first member to change roles, and its new role.
     fn first_change(before: &str) -> Option<(u64, Role)> {
         next_change(&members(before), 1, &RoleTargets::default()).map(|c| (c.id, c.role))
     }
 
-    /// Applies changes until there are none, and checks which members have another role then.
+    /// Applies changes until the roles are stable, then checks which members have changed.
     #[track_caller]
     fn check(voters: usize, standbys: usize, me: u64, before: &str, want: &str) {
         let targets = RoleTargets { voters, standbys };

@@ -1,17 +1,18 @@
-//! The SQL text of a request, and properties of statements that are known without SQLite.
+//! A request's SQL string, and statement properties that can be derived without SQLite.
 //!
-//! The properties are hints about cost and emptiness. A wrong one costs a change of threads, never a wrong result.
+//! The properties are hints about cost and emptiness. A wrong hint costs a thread handoff but never gives a wrong
+//! result.
 
 use bytes::Bytes;
 use dq_wire::sql::{Lexeme, lexemes};
 
-/// SQL as received, with a zero byte at the end: SQLite then parses it in place. Without that byte it copies the rest
-/// of the text for each of its statements.
+/// The SQL as received, NUL-terminated so that SQLite parses it in place. Without the terminator, SQLite copies the
+/// rest of the script for every statement in it.
 #[derive(Debug, Clone)]
 pub struct SqlText(Bytes);
 
 impl SqlText {
-    /// Returns the text `sql`, a part of `body`, which has a zero byte after it in valid requests.
+    /// Borrows `sql` from `body` if a NUL follows it there, as it does in valid requests. Otherwise copies it.
     pub fn within(body: &Bytes, sql: &[u8]) -> SqlText {
         let start = sql.as_ptr().addr().wrapping_sub(body.as_ptr().addr());
         let end = start.wrapping_add(sql.len());
@@ -21,7 +22,7 @@ impl SqlText {
         }
     }
 
-    /// Returns the text from `offset` on, with the zero byte; empty beyond the end.
+    /// Returns the SQL from `offset` on, including the terminator, or an empty slice if `offset` is out of range.
     pub fn rest(&self, offset: usize) -> &[u8] {
         self.0.get(offset..).unwrap_or_default()
     }
@@ -40,22 +41,22 @@ pub(crate) fn until_nul(text: &[u8]) -> &[u8] {
     }
 }
 
-/// Returns whether only white space, comments and semicolons are left before the text's end or zero byte.
+/// Returns whether only whitespace, comments and semicolons remain before the end or the first NUL.
 ///
-/// SQLite is not asked: it carries out `PRAGMA foreign_keys = OFF` and others while it prepares them.
+/// We cannot ask SQLite, because it executes statements such as `PRAGMA foreign_keys = OFF` while preparing them.
 pub(crate) fn is_blank(text: &[u8]) -> bool {
     behind_blank(text).is_empty()
 }
 
-/// Returns whether the text is a PRAGMA with another statement behind it. Such a text has to be refused before SQLite
-/// prepares the PRAGMA, and thereby carries it out.
+/// Returns whether the SQL is a PRAGMA followed by another statement. This must be rejected before the PRAGMA is
+/// prepared, because preparing it may execute it.
 pub(crate) fn is_pragma_with_tail(text: &[u8]) -> bool {
     let rest = behind_pragma(text).unwrap_or_default();
     let semicolon = lexemes(rest).find(|(lexeme, _)| *lexeme == Lexeme::Other(b';'));
     semicolon.is_some_and(|(_, place)| !is_blank(&rest[place.end..]))
 }
 
-/// Returns the text behind the word PRAGMA, if that is the statement. SQLite carries some out even behind EXPLAIN.
+/// If the statement is a PRAGMA, returns what follows the keyword. SQLite executes some pragmas even under EXPLAIN.
 fn behind_pragma(text: &[u8]) -> Option<&[u8]> {
     let mut text = behind_blank(text);
     for word in ["EXPLAIN", "QUERY", "PLAN"] {
@@ -66,14 +67,14 @@ fn behind_pragma(text: &[u8]) -> Option<&[u8]> {
     begins_with(text, &["PRAGMA"]).then(|| &text["PRAGMA".len()..])
 }
 
-/// Returns the text behind white space, comments and semicolons.
+/// Skips leading whitespace, comments and semicolons.
 fn behind_blank(text: &[u8]) -> &[u8] {
     let mut lexemes = lexemes(text);
     let found = lexemes.find(|(lexeme, _)| !lexeme.is_blank() && *lexeme != Lexeme::Other(b';'));
     found.map_or(&[], |(_, place)| &text[place.start..])
 }
 
-/// Returns whether a statement usually only reads, by its first word.
+/// Guesses from the first keyword whether a statement is read-only.
 pub(crate) fn is_query(text: &[u8]) -> bool {
     begins_with(
         behind_blank(text),
@@ -81,13 +82,14 @@ pub(crate) fn is_query(text: &[u8]) -> bool {
     )
 }
 
-/// Returns false for statements that may change the connection's state, by their first word: PRAGMA, ATTACH, BEGIN.
+/// Returns false if the first keyword (PRAGMA, ATTACH, BEGIN, ...) shows that the statement may change connection
+/// state.
 pub fn leaves_no_trace(text: &[u8]) -> bool {
     let text = behind_blank(text);
     begins_with(text, &["SELECT", "WITH", "VALUES", "EXPLAIN"]) && behind_pragma(text).is_none()
 }
 
-/// Returns whether a client may well send this text again, by its first word.
+/// Guesses from the first keyword whether a client is likely to send this SQL again.
 pub(crate) fn may_come_again(text: &[u8]) -> bool {
     begins_with(
         text,
@@ -95,7 +97,7 @@ pub(crate) fn may_come_again(text: &[u8]) -> bool {
     )
 }
 
-/// Returns true only for a single SELECT, whatever its tables are.
+/// Returns true only for a single SELECT, whichever tables it reads.
 pub(crate) fn is_one_select(text: &str) -> bool {
     let text = text.trim_end_matches(|c: char| c == ';' || c.is_whitespace());
     begins_with(text.as_bytes(), &["SELECT"]) && !text.contains(';')
@@ -113,7 +115,7 @@ fn begins_with(text: &[u8], words: &[&str]) -> bool {
     words.iter().any(is_first)
 }
 
-/// Returns whether a statement's work is one long step, which no step budget can bound.
+/// Returns whether a statement does its work in a single long VM step, which a step budget cannot limit.
 pub(crate) fn is_heavy(text: &[u8]) -> bool {
     if begins_with(text, &["VACUUM", "REINDEX", "ANALYZE", "ALTER"]) {
         return true;
@@ -133,7 +135,7 @@ pub(crate) fn is_heavy(text: &[u8]) -> bool {
     begins_with(text, &["PRAGMA"]) && heavy.iter().any(has)
 }
 
-/// Searches for a word, case-insensitively, in the first 64 KiB of the text, as values in an INSERT can be huge.
+/// Searches for a word, ignoring case. Only the first 64 KiB are searched, since an INSERT can contain huge values.
 fn has_word(text: &[u8], word: &[u8]) -> bool {
     let text = &text[..text.len().min(64 * 1024)];
     text.windows(word.len())
@@ -160,7 +162,7 @@ mod tests {
         assert_eq!(text.rest(7), b"1\0");
         assert_eq!(text.rest(10), b"");
         assert_eq!((text.left(2), text.left(99)), (7, 0));
-        // Text that is not part of the body, or has no zero byte, is copied.
+        // SQL that lies outside the body, or is not NUL-terminated, is copied.
         for sql in [&b"SELECT 2"[..], &body[0..8], b""] {
             assert_eq!(SqlText::within(&body, sql).rest(0), [sql, b"\0"].concat());
         }

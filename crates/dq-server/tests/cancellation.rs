@@ -1,6 +1,7 @@
-//! Futures of the client that are dropped at any point, against a real node behind an unreliable network.
+//! Cancel safety of the async client: futures are dropped at random points, against a real node behind an unreliable
+//! network.
 //!
-//! Another run: `DQ_CANCEL_SEED=7 DQ_CANCEL_CALLS=5000 cargo test --workspace --test cancellation`.
+//! For a different run: `DQ_CANCEL_SEED=7 DQ_CANCEL_CALLS=5000 cargo test --workspace --test cancellation`.
 #![cfg(feature = "tokio")]
 
 mod common;
@@ -68,7 +69,7 @@ fn node_behind_proxy(mut rng: Rng) -> (Node, TempDir) {
 fn pass_responses(mut server: &TcpStream, mut client: &TcpStream, mut rng: Rng) -> io::Result<()> {
     let mut buffer = vec![0; 64 * 1024];
     while let count @ 1.. = server.read(&mut buffer)? {
-        // At a word, so that a split often falls between two messages.
+        // Split at a word boundary, so that it often falls between two messages.
         let split = rng.below(count as u64) as usize / 8 * 8;
         client.write_all(&buffer[..split])?;
         match rng.below(100) {
@@ -212,7 +213,7 @@ async fn random_drops_leave_each_caller_its_own_result() {
     let local = node.database("d").expect("it opens");
     let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, token INTEGER)";
     local.execute(table, ()).await.expect("created");
-    // Fewer connections than tasks, so that each one changes hands at once.
+    // Use fewer connections than tasks, so that each is reused immediately.
     let config = Config::new().pool_size(2);
     let db = AsyncPool::from(config.connect_lazy(MemStore::new([node.address()]), "d"));
 

@@ -1,4 +1,4 @@
-//! A node inside a program: started, used and stopped through the library.
+//! Tests of an embedded node: starting, using and stopping it through the library.
 
 mod common;
 
@@ -131,7 +131,7 @@ fn a_name_is_that_of_the_main_database_as_soon_as_it_has_such_a_table() {
         connection.execute(sql, ()).expect("done");
     }
     let count = "SELECT count(*) FROM t";
-    // The node keeps the statement of a text that comes again.
+    // Repeat the query so that the node caches its statement.
     for _ in 0..3 {
         let rows: i64 = connection.query_one(count, ()).expect("a row");
         assert_eq!(rows, 1);
@@ -217,7 +217,7 @@ fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
     while written() < 3 {
         execute(&pool, "INSERT INTO t VALUES (randomblob(1000))");
     }
-    // The newest snapshot gets its name only now, and the oldest is removed.
+    // Wait for the newest snapshot to be published and the oldest to be removed.
     let newest = format!("-{}-", metrics().levels.snapshot_index);
     while !snapshots().iter().any(|name| name.contains(&newest)) {
         std::thread::yield_now();
@@ -233,7 +233,7 @@ fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
     let (follower, _dir) = builder(2);
     let follower = follower.bootstrap(false).start().expect("it starts");
     let cluster = Cluster::new(Config::default(), MemStore::new([leader.address()]));
-    // Done when the node has caught up, for which it needs a snapshot: the log does not reach that far back.
+    // This returns once the node has caught up, which needs a snapshot because the log has been truncated.
     cluster
         .add(2, follower.address(), Role::Voter)
         .expect("it catches up");

@@ -1,4 +1,4 @@
-//! Functions of an SQLite extension that a program gives to its node.
+//! Tests of SQL functions that the host application registers through an extension.
 
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ unsafe extern "C" fn counted(
     unsafe { ffi::sqlite3_result_int(context, 1) };
 }
 
-/// Adds the function `counted()`, and puts it in the place of `glob()`.
+/// Adds the function `counted()`, and overrides `glob()` with it.
 unsafe extern "C" fn init(db: *mut c_void, _error: *mut *mut c_char, _api: *const c_void) -> c_int {
     // SAFETY: SQLite calls this with a connection; the node uses the same SQLite as this program.
     let add = |name: &std::ffi::CStr, arguments| unsafe {

@@ -1,4 +1,4 @@
-//! Readers that come and go leave nothing behind. This is a test program of its own, since it counts all allocations.
+//! Checks that readers do not leak memory. This is a separate test binary because it counts all allocations.
 
 mod common;
 

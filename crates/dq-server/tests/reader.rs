@@ -1,4 +1,4 @@
-//! Reads in the program's own process, on leaders and followers.
+//! Tests of in-process reads on leaders and followers.
 
 mod common;
 
@@ -29,7 +29,7 @@ fn acknowledged_writes_are_seen_everywhere(mode: ReadMode) {
         {
             nodes.remove(leader).stop().expect("it stops");
         }
-        // Only acknowledged writes count; a write that was lost with a leader may be there or not.
+        // Only acknowledged writes count. A write that was in flight when the leader changed may or may not be there.
         let next = step + 1;
         if pool.execute("UPDATE counter SET n = ?", (next,)).is_ok() {
             acknowledged = next;
@@ -70,7 +70,7 @@ fn without_a_majority_only_older_data_are_read() {
     let error = read(&reader.timeout(Duration::from_millis(300))).expect_err("nobody confirms");
     assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
     assert_eq!(read(&reader.local()).expect("it is here"), [7]);
-    // The data were confirmed shortly before.
+    // The data was confirmed a moment ago.
     assert_eq!(read(&reader.at_most(PATIENCE)).expect("new enough"), [7]);
     let recent = reader.at_most(Duration::from_millis(1));
     let error = read(&recent.timeout(Duration::from_millis(300))).expect_err("too old");
@@ -110,16 +110,16 @@ fn a_reader_neither_writes_nor_reaches_outside_nor_leaves_traces() {
         assert!(run(&sql).is_err(), "{sql}");
     }
     assert!(!file.exists());
-    // A text that contains a NUL is no other text.
+    // Text that contains a NUL is not silently truncated.
     let with_nul = "SELECT 'a' || char(0) || 'b'";
     let bytes: Vec<u8> = reader.query_one(with_nul, ()).expect("read");
     assert_eq!(bytes, b"a\0b");
     let text = reader.query_one::<String>(with_nul, ());
     assert_eq!(text.expect_err("not a text").kind(), ErrorKind::Type);
-    // A setting ends with its query.
+    // A PRAGMA's effect does not outlast its query.
     assert_eq!(run("PRAGMA foreign_keys = OFF").unwrap(), [0i64; 0]);
     assert_eq!(run("PRAGMA foreign_keys").unwrap(), [1]);
-    // So does one that SQLite carries out although the text is refused, or only explained.
+    // The same holds if SQLite executes it although the SQL is rejected, or only explained.
     assert_eq!(code(run("PRAGMA foreign_keys = OFF; SELECT 1")), Some(1));
     assert_eq!(run("PRAGMA foreign_keys").unwrap(), [1]);
     run("EXPLAIN PRAGMA foreign_keys = OFF").expect("explained");
@@ -143,7 +143,7 @@ fn a_long_read_holds_up_no_writer_and_ends_when_it_keeps_too_much() {
         let sql = format!("UPDATE t SET x = randomblob(3000) WHERE {ids}");
         pool.execute(&sql, ()).expect("nothing is in the way");
     };
-    // A tenth of the limit is replaced while the query reads: it goes on, and sees one version.
+    // A tenth of the limit is replaced during the query, which continues and sees a single version.
     let mut rows = 0;
     let zeros = reader.query("SELECT x = zeroblob(3000) FROM t", (), |row| {
         rows += 1;
@@ -218,7 +218,7 @@ fn another_thread_ends_a_query() {
         let error = (reading.join().expect("no panic")).expect_err("it has no end");
         assert_eq!(error.sqlite_code(), Some(9));
     });
-    // Later ones too, but none of other readers.
+    // Later queries are cancelled too, but not those of other readers.
     assert!(limited.query_one::<i64>("SELECT 1", ()).is_err());
     assert_eq!(reader.query_one::<i64>("SELECT 1", ()).expect("it runs"), 1);
 }

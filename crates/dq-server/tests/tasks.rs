@@ -1,4 +1,4 @@
-//! Reads in the program's own process, from tasks on tokio.
+//! Tests of in-process reads from tokio tasks.
 #![cfg(feature = "tokio")]
 
 mod common;
@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 const BY_KEY: &str = "SELECT n FROM number WHERE n = ?";
 
-/// A row that says which thread has read it.
+/// A row that records which thread read it.
 struct ReadOn(ThreadId);
 
 impl FromRow for ReadOn {
@@ -235,7 +235,7 @@ async fn the_programs_connections_to_its_own_node_need_no_socket() {
     assert_eq!(clients(), ["a local process"]);
     open.commit().await.expect("committed");
 
-    // More than a pipe holds, in both directions.
+    // More than a pipe can buffer, in both directions.
     let blob: Vec<u8> = (0..3_000_000u32).map(|i| (i % 251) as u8).collect();
     let echo = db.leader().query_one::<Vec<u8>>("SELECT ?", (&blob,));
     assert!(echo.await.expect("answered") == blob);
@@ -251,7 +251,7 @@ async fn the_programs_connections_to_its_own_node_need_no_socket() {
         .map(|(n, blob)| (n, blob.len() as i64));
     assert!(sizes.eq((1..=5).map(|n| (n, n % 3 * 5_000_000))));
 
-    // A write ends with its future, and frees the write lock.
+    // Dropping a write's future cancels it and releases the write lock.
     let endless = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c)
                    INSERT INTO number SELECT -count(*) FROM c";
     let dropped = tokio::time::timeout(Duration::from_millis(100), db.execute(endless, ()));

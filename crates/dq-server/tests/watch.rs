@@ -1,4 +1,4 @@
-//! Queries whose rows a program gets again when they have changed, on leaders and followers.
+//! Tests of watched queries on leaders and followers.
 
 mod common;
 
@@ -11,7 +11,7 @@ use dq_server::{Node, ReadMode, Watch};
 
 const TOTAL: &str = "SELECT ifnull(sum(n), 0) FROM counter";
 
-/// Time in which nothing is expected.
+/// How long to wait when checking that nothing happens.
 const MOMENT: Duration = Duration::from_millis(100);
 
 fn next(watch: &mut Watch) -> Vec<i64> {
@@ -19,7 +19,7 @@ fn next(watch: &mut Watch) -> Vec<i64> {
     rows.expect("it comes in time")
 }
 
-/// Waits until the watch has this result. Those before it may be left out.
+/// Waits until the watch returns this result, skipping earlier ones.
 fn follow(watch: &mut Watch, want: i64) {
     while next(watch) != [want] {}
 }
@@ -109,7 +109,7 @@ fn changes_of_other_pages_run_nothing() {
         assert!(one.wait::<i64>(Duration::ZERO).expect("no news").is_none());
     }
     assert_eq!(runs(&node), before);
-    // A query that reads more than 1,000 pages runs again all the same, and its rows are equal.
+    // A query that reads more than 1,000 pages is rerun anyway, but its rows are unchanged.
     assert!(all.wait::<i64>(MOMENT * 10).expect("no news").is_none());
     assert!(runs(&node) > before);
     execute(&pool, "UPDATE counter SET text = '' WHERE n = 20000");
@@ -132,7 +132,7 @@ fn without_a_majority_a_watch_says_so() {
     let mut local = reader.local().watch(TOTAL, ()).expect("valid");
     follow(&mut watch, 7);
     follow(&mut local, 7);
-    // As long as there is a majority, it is confirmed again and again.
+    // While there is a quorum, the watch keeps being confirmed.
     assert!(watch.wait::<i64>(age * 2).expect("confirmed").is_none());
 
     let others: Vec<String> = nodes.iter().map(|node| node.address().to_owned()).collect();
@@ -255,7 +255,7 @@ async fn tasks_watch_too_and_lose_nothing_with_a_future() {
             .await
             .expect("inserted");
         if n % 2 == 0 {
-            // Dropped at whatever point it has come to.
+            // Drop the future at an arbitrary point.
             let dropped = tokio::time::timeout(Duration::from_micros(n), watch.next::<i64>()).await;
             if dropped.is_ok() {
                 continue;

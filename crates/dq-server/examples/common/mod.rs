@@ -1,4 +1,4 @@
-//! The cluster that the measurements run on.
+//! The cluster that the benchmarks run on.
 
 use std::error::Error;
 use std::net::TcpListener;

@@ -1,4 +1,4 @@
-//! The load of `scripts/bench peers` on stores that are part of a program: the same for dq and for hiqlite.
+//! The workload that `scripts/bench peers` runs on embedded stores. It is the same for dq and hiqlite.
 
 use std::error::Error;
 use std::net::TcpListener;
@@ -27,7 +27,7 @@ pub(crate) fn free_address() -> Result<String> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
 }
 
-/// Prints the requests per second of 64 tasks, and of one. Each task waits for its answers.
+/// Prints the throughput in requests per second for 64 tasks and for one. Each task waits for its responses.
 pub(crate) async fn measure<S, F>(store: &S, duration: Duration, request: fn(S) -> F) -> Result<()>
 where
     S: Clone + Send + 'static,

@@ -17,18 +17,19 @@ pub struct Handle {
 #[derive(Debug)]
 pub(super) struct Prepared {
     pub(super) stmt: Stmt,
-    /// The statement's work is one long step, which no budget can bound.
+    /// The statement does its work in one long step, which a step budget cannot limit.
     pub(super) is_heavy: bool,
     /// The length of its last run.
     pub(super) last: Option<Length>,
-    /// The statement has asked for the write lock, even if `sqlite3_stmt_readonly` calls it read-only, as for PRAGMA optimize.
+    /// The statement has requested the write lock, although `sqlite3_stmt_readonly` may report it as read-only (PRAGMA
+    /// optimize does this).
     pub(super) wrote: bool,
-    /// Its rows are results. Those of `PRAGMA incremental_vacuum` have no columns, and only divide its work.
+    /// Its rows are real results. `PRAGMA incremental_vacuum` yields rows without columns, only to split up its work.
     pub(super) has_columns: bool,
     pub(super) classes: Classes,
 }
 
-/// The length of a statement's run, against the budget of the event loop.
+/// Whether a run stayed within the event loop's step budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Length {
     Short,
@@ -47,12 +48,12 @@ impl Prepared {
         }
     }
 
-    /// Returns whether the statement goes to a worker directly.
+    /// Returns whether the statement should start on a worker.
     pub(super) fn is_slow(&self) -> bool {
         self.is_heavy || self.last == Some(Length::Long)
     }
 
-    /// Ends a run.
+    /// Resets the statement and records how long the run was.
     pub(super) fn end(&mut self) {
         self.stmt.reset();
         self.last = match u64::from(self.stmt.take_steps()) {
@@ -82,7 +83,7 @@ impl Handle {
         }
     }
 
-    /// Returns what interrupts the connection's statements.
+    /// Returns a handle that interrupts the connection's statements.
     pub fn interrupt_handle(&self) -> InterruptHandle {
         self.db.interrupt_handle()
     }
@@ -107,7 +108,7 @@ impl Handle {
         self.statement(id).is_some()
     }
 
-    /// Returns the text of a prepared statement.
+    /// Returns the SQL of a prepared statement.
     pub fn sql(&self, id: u32) -> Option<&[u8]> {
         self.statement(id).map(|prepared| prepared.stmt.sql())
     }
@@ -121,7 +122,7 @@ impl Handle {
             .is_some()
     }
 
-    /// Drops statements that are kept for texts that may come again. Returns false if there was none.
+    /// Clears the statement cache. Returns false if it was already empty.
     pub fn forget_texts(&mut self) -> bool {
         self.recent.clear()
     }

@@ -1,8 +1,8 @@
-//! Statements that clients sent as text, kept for the next time.
+//! A per-connection LRU cache of prepared statements, keyed by their SQL.
 //!
-//! Most clients send the text with each call, and preparing a statement takes longer than running a short one. A
-//! statement is kept from its second call on, since a text with values in it may never come again. After a change of
-//! the schema, `dq-vfs` makes SQLite prepare every statement again.
+//! Most clients send the SQL with every call, and preparing a short statement takes longer than running it. A statement
+//! is only cached on its second use, since SQL with inline values may never recur. After a schema change, `dq-vfs`
+//! makes SQLite re-prepare every statement.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -10,27 +10,27 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use super::handle::Prepared;
 use crate::sql;
 
-/// Memory of the statements that a connection keeps, bytes.
+/// The capacity of a connection's cache, in bytes.
 const BYTES_MAX: usize = 128 * 1024;
 
-/// Number of texts that a connection recognises when they come for the second time.
+/// How many distinct SQL strings a connection remembers in order to detect a second use.
 const SEEN_MAX: usize = 32;
 
-/// Longest text of a statement that is kept, bytes.
+/// The longest SQL string that is cached, in bytes.
 const TEXT_MAX: usize = 16 * 1024;
 
-/// The statements that a connection keeps.
+/// A connection's cached statements.
 #[derive(Debug, Default)]
 pub(super) struct Recent {
-    /// Each with its size in bytes; the most recently used one last.
+    /// Each statement with its size in bytes, least recently used first.
     kept: VecDeque<(Prepared, usize)>,
     bytes: usize,
-    /// Hashes of texts that have come once.
+    /// Hashes of SQL strings that have been seen once.
     seen: VecDeque<u64>,
 }
 
 impl Recent {
-    /// Returns whether a text that is not kept has come before, and may well come again.
+    /// Returns whether an uncached SQL string has been seen before and is worth caching.
     pub(super) fn is_repeated(&mut self, text: &[u8]) -> bool {
         if text.len() > TEXT_MAX || !sql::may_come_again(text) {
             return false;
@@ -49,7 +49,8 @@ impl Recent {
         false
     }
 
-    /// Returns the statement of this text, if it is kept, with its size. The caller gives it back.
+    /// Removes the statement for this SQL from the cache and returns it with its size. The caller puts it back after
+    /// use.
     pub(super) fn take(&mut self, text: &[u8]) -> Option<(Prepared, usize)> {
         let found = self
             .kept
@@ -60,7 +61,7 @@ impl Recent {
         Some((prepared, bytes))
     }
 
-    /// Keeps a statement that has ended, instead of those that were not used for longest.
+    /// Caches a finished statement, evicting the least recently used ones if necessary.
     pub(super) fn keep(&mut self, mut prepared: Prepared, bytes: usize) {
         prepared.stmt.clear_bindings();
         self.kept.push_back((prepared, bytes));
@@ -72,12 +73,12 @@ impl Recent {
         }
     }
 
-    /// Returns the statement that was kept last.
+    /// Returns the most recently cached statement.
     pub(super) fn last(&mut self) -> Option<&mut Prepared> {
         self.kept.back_mut().map(|(prepared, _)| prepared)
     }
 
-    /// Drops all statements. Returns false if there was none.
+    /// Empties the cache. Returns false if it was already empty.
     pub(super) fn clear(&mut self) -> bool {
         self.bytes = 0;
         !std::mem::take(&mut self.kept).is_empty()
@@ -90,7 +91,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs a text as a client's request does, and returns whether its statement was kept.
+    /// Runs SQL the way a client request does, and returns whether it was a cache hit.
     fn call(db: &mut Db, recent: &mut Recent, sql: &str) -> bool {
         let kept = recent.take(sql.as_bytes());
         let was_kept = kept.is_some();
@@ -120,7 +121,7 @@ mod tests {
         let long = format!("SELECT '{}'", "x".repeat(TEXT_MAX));
         assert_eq!([(); 4].map(|()| call(&long)), [false; 4]);
 
-        // Others take its place once they have come more often than there is room for.
+        // It is evicted once enough other statements have been cached.
         for n in 0..BYTES_MAX / 1000 {
             let sql = format!("SELECT {n} + 2");
             assert_eq!([(); 3].map(|()| call(&sql)), [false, false, true]);

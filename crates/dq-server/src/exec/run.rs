@@ -1,4 +1,4 @@
-//! Runs the statements of a job, until the job has to return.
+//! Steps a job's statements until the job has to return to the node.
 
 use dq_vfs::{
     Access, Db, MemoryBudget, Notice, SCHEMA_STEPS, Step, Stmt, TxnState, Write, WriteSet,
@@ -15,7 +15,7 @@ use crate::sql::{self, SqlText};
 
 pub(super) mod batch;
 
-/// The state of a running job: the node's grants, and what the job has committed so far.
+/// A running job: what the node allows it to do, and what it has committed so far.
 pub(super) struct Run<'l> {
     pub(super) rights: Rights,
     /// Called when a statement turns out to be slow.
@@ -23,7 +23,7 @@ pub(super) struct Run<'l> {
     pub(super) pinned: u64,
     /// The client expects a transaction to be open after the current statement.
     pub(super) in_transaction: bool,
-    /// The current statement is not the last one of its text.
+    /// The current statement is not the last one of its script.
     pub(super) more_follow: bool,
     pub(super) write_sets: Vec<WriteSet>,
 }
@@ -36,8 +36,8 @@ enum Stepped {
 }
 
 impl Run<'_> {
-    /// Tells SQLite which version to pin and whether it may write. In a transaction the pin stays; outside it is head
-    /// for statements that may write and for the first read of an explicit transaction.
+    /// Tells the VFS which version to pin and whether writes are allowed. An open transaction keeps its pin. Otherwise
+    /// writes and the first read of an explicit transaction pin the head.
     fn grant(&mut self, db: &mut Db, writes: bool) {
         let on_head = writes || !db.autocommit();
         let pin = if on_head {
@@ -208,14 +208,14 @@ impl Run<'_> {
         outcome
     }
 
-    /// Prepares the next statement of a text, unless it is kept from an earlier call. Returns false if there is none.
+    /// Prepares the script's next statement, or takes it from the cache. Returns false if there is none.
     fn next_statement(
         &mut self,
         handle: &mut Handle,
         text: &mut Text,
     ) -> Result<bool, dq_vfs::Error> {
         let rest = text.sql.rest(text.offset);
-        // Looked for only once in each text: it may have a hundred thousand statements.
+        // Check the cache only once per script, which may have a hundred thousand statements.
         let all = (text.offset == 0).then(|| sql::until_nul(rest));
         if let Some(all) = all
             && let Some((prepared, bytes)) = handle.recent.take(all)
@@ -235,7 +235,7 @@ impl Run<'_> {
         Ok(text.current.is_some())
     }
 
-    /// Lets SQLite parse a text, for which it may have to load the schema.
+    /// Readies the connection for parsing, which may have to load the schema.
     fn admit_text(&mut self, db: &mut Db) {
         self.grant(db, false);
         self.notice_after(db, SCHEMA_STEPS);
@@ -247,10 +247,10 @@ impl Run<'_> {
         }
     }
 
-    /// Decides whether the statement may begin here and now, and grants it the version and rights that it needs.
+    /// Decides whether the statement may start now on this thread, and if so grants it the version and access it needs.
     fn admit(&mut self, db: &mut Db, prepared: &Prepared) -> Result<(), Outcome> {
         let rights = &self.rights;
-        // A later statement of the text may write back what this one stages in a TEMP table.
+        // A later statement of the script may write back what this one stages in a TEMP table.
         let locks_temp = rights.read_only || self.more_follow;
         let needs_lock = prepared.needs_write_lock() || locks_temp && prepared.writes();
         if needs_lock && !rights.has_write_lock {
@@ -274,7 +274,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Makes one step. A statement that SQLite could not start without the write lock is reset.
+    /// Steps the statement once. If SQLite needed the write lock to start it, the statement is reset.
     fn step(&mut self, db: &mut Db, prepared: &mut Prepared) -> Stepped {
         let mut stepped = prepared.stmt.step();
         while !prepared.has_columns && stepped == Ok(Step::Row) {
@@ -287,7 +287,7 @@ impl Run<'_> {
                 let wanted_write = db.wanted_write();
                 prepared.stmt.reset();
                 if wanted_write && !prepared.wrote {
-                    // Its version and rights depend on whether it writes, so it is begun afresh.
+                    // Its version and access depend on whether it writes, so it has to start over.
                     prepared.wrote = true;
                     Stepped::Stop(Outcome::NeedWriteLock)
                 } else {
@@ -297,14 +297,14 @@ impl Run<'_> {
         }
     }
 
-    /// Runs a statement that must not yield rows. A statement that does is undone as a whole.
+    /// Runs a statement that must not return rows. If it does, all its changes are rolled back.
     fn run_to_end(&mut self, db: &mut Db, prepared: &mut Prepared) -> Stepped {
         if let Err(outcome) = self.admit(db, prepared) {
             return Stepped::Stop(outcome);
         }
-        // A RETURNING clause makes all changes in the first step, so a row comes too late to refuse them. In a client's
-        // transaction only a savepoint around the statement can take them back. In autocommit none is needed, and its
-        // end could fail, and leave a transaction open.
+        // With a RETURNING clause all changes happen in the first step, so by the time we see a row it is too late to
+        // reject them. Inside a client's transaction only a savepoint can undo them. In autocommit mode a savepoint is
+        // unnecessary, and releasing it could fail and leave a transaction open.
         let guarded =
             !db.autocommit() && !prepared.stmt.readonly() && prepared.stmt.column_count() > 0;
         if guarded && let Err(error) = run_plain(db, b"SAVEPOINT \"dq guard\"") {
@@ -323,7 +323,7 @@ impl Run<'_> {
             if yields_rows {
                 let _ = run_plain(db, b"ROLLBACK TO \"dq guard\"");
             }
-            // Some errors roll back the whole transaction; then there is no savepoint left to end.
+            // Some errors roll back the whole transaction, which leaves no savepoint to release.
             let _ = run_plain(db, b"RELEASE \"dq guard\"");
         }
         match stepped {
@@ -335,7 +335,7 @@ impl Run<'_> {
         }
     }
 
-    /// Begins a query, or continues it after the rows of its last job.
+    /// Starts a query, or resumes it where its last job stopped.
     fn first_step(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Stepped {
         if rows.streaming {
             self.in_transaction = !db.autocommit();
@@ -355,10 +355,10 @@ impl Run<'_> {
         first
     }
 
-    /// Makes rows, as complete messages, until the statement ends or the job has made enough.
+    /// Encodes rows into complete messages until the statement ends or the job has produced enough.
     fn fetch(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Outcome {
         let writes = prepared.writes();
-        // Room for a short answer, which would grow four times.
+        // Enough for a short response, which would otherwise reallocate four times.
         let mut messages = Vec::with_capacity(256);
         let mut stepped = self.first_step(db, prepared, rows);
         let enough = if writes && !rows.streaming {
@@ -423,15 +423,15 @@ impl Run<'_> {
     }
 }
 
-/// Ends the current statement of a text. It is kept if the same text may come again.
+/// Finishes the script's current statement, and caches it if it is likely to be used again.
 fn end_statement(handle: &mut Handle, text: &mut Text) {
     if let (Some(prepared), Some(bytes)) = (text.current.take(), text.kept.take()) {
         handle.recent.keep(prepared, bytes);
     }
 }
 
-/// Returns the outcome of rows that ended early: a statement that is begun afresh drops its rows, a failure keeps
-/// them.
+/// Returns the outcome of a query that stopped early. A statement that will start over drops its rows, while a failed
+/// one keeps them.
 fn stopped(outcome: Outcome, messages: Vec<u8>, streaming: bool) -> Outcome {
     match outcome {
         Outcome::Failed { code, message, .. } => Outcome::Failed {
@@ -448,12 +448,12 @@ fn stopped(outcome: Outcome, messages: Vec<u8>, streaming: bool) -> Outcome {
     }
 }
 
-/// Ends a statement in mid-stream and undoes it. A reset alone would commit the changes of a statement with
-/// RETURNING.
+/// Aborts a partly stepped statement and rolls it back. A plain reset would commit the changes of a RETURNING
+/// statement.
 fn undo(db: &Db, stmt: &mut Stmt) {
     if !stmt.readonly() {
         db.interrupt_handle().interrupt();
-        // The step fails because of the interrupt, which undoes the statement.
+        // The interrupt makes this step fail, which rolls the statement back.
         let _ = stmt.step();
     }
     stmt.reset();

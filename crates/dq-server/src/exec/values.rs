@@ -1,4 +1,4 @@
-//! Values between the protocol and SQLite.
+//! Converts values between the wire protocol and SQLite.
 
 use dq_vfs::{BindRef, ColumnRef, Stmt};
 use dq_wire::{ParamsBuf, ValueRef};
@@ -20,7 +20,7 @@ pub(super) fn bind(stmt: &mut Stmt, params: &mut ParamsBuf) -> Result<(), BindFa
     Ok(())
 }
 
-/// Returns the value that SQLite gets for a parameter. Dates are refused: clients send integers.
+/// Converts a parameter to the value that SQLite binds. Unix times are rejected, because clients send them as integers.
 pub(crate) fn bindable(value: ValueRef<'_>) -> Option<BindRef<'_>> {
     Some(match value {
         ValueRef::Integer(i) => BindRef::Integer(i),
@@ -33,7 +33,7 @@ pub(crate) fn bindable(value: ValueRef<'_>) -> Option<BindRef<'_>> {
     })
 }
 
-/// As [`bind`], but excess values are an error.
+/// Like [`bind`], but surplus values are an error.
 pub(super) fn bind_query(stmt: &mut Stmt, params: &mut ParamsBuf) -> Result<(), BindFailed> {
     bind(stmt, params)?;
     match params.next_value() {
@@ -42,7 +42,7 @@ pub(super) fn bind_query(stmt: &mut Stmt, params: &mut ParamsBuf) -> Result<(), 
     }
 }
 
-/// The wire type of a column's values, by its declared type.
+/// The wire type of a column's values, derived from its declared type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ColumnClass {
     Plain,
@@ -53,15 +53,15 @@ enum ColumnClass {
 /// The classes of a statement's columns.
 #[derive(Debug, Default)]
 pub(crate) struct Classes {
-    /// The number of times that the statement had been prepared again when they were read.
+    /// The statement's re-prepare count when the classes were read.
     read_at: Option<i32>,
-    /// Without the plain ones at the end.
+    /// Trailing plain columns are omitted.
     classes: Vec<ColumnClass>,
 }
 
 impl Classes {
-    /// Reads the classes if the columns may be new, and returns whether they may. Call this after the first step of a run,
-    /// which prepares the statement again if the schema has changed.
+    /// Rereads the classes if the columns may have changed, and returns whether it did. Call this after the first step
+    /// of a run, which re-prepares the statement if the schema has changed.
     pub(crate) fn refresh(&mut self, stmt: &Stmt) -> bool {
         let now = Some(stmt.reprepared());
         if std::mem::replace(&mut self.read_at, now) == now {
@@ -79,7 +79,7 @@ impl Classes {
         true
     }
 
-    /// Returns the values of the statement's current row, as clients get them.
+    /// Returns the values of the current row in their wire representation.
     pub(crate) fn values<'s>(
         &self,
         stmt: &'s Stmt,
@@ -110,7 +110,7 @@ pub(super) fn row_size(stmt: &Stmt) -> usize {
         .fold(0, usize::saturating_add)
 }
 
-/// Returns the value of a column as clients get it.
+/// Returns a column's value in its wire representation.
 fn value(stmt: &Stmt, column: usize, class: ColumnClass, typed_null: TypedNull) -> ValueRef<'_> {
     match (stmt.column(column), class) {
         (ColumnRef::Integer(v), ColumnClass::Date) => ValueRef::UnixTime(v),

@@ -1,4 +1,4 @@
-//! The settings of a node to start.
+//! The builder that configures a node.
 
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
@@ -17,10 +17,10 @@ use crate::io::listener::{BindAddr, UnixPeers};
 use crate::join;
 use crate::roles::RoleTargets;
 
-/// Connections of a pool. Only writes that are under way together share a sync of the log.
+/// The default pool size. Group commit only combines writes that are in flight together, so it is fairly large.
 const POOL_SIZE: usize = 64;
 
-/// The settings of a node to start. All but [`NodeBuilder::address`] have a default.
+/// Configures and starts a node. Every setting except [`NodeBuilder::address`] has a default.
 #[derive(Debug, Clone)]
 #[must_use = "a builder does nothing until it is started"]
 pub struct NodeBuilder {
@@ -82,284 +82,286 @@ impl NodeBuilder {
     }
 
     /// Sets the address that other nodes and clients connect to: `HOST:PORT`, or `@NAME` for an abstract unix socket.
-    /// It has to be set. The node also listens there, unless [`NodeBuilder::bind`] says otherwise.
+    /// This setting is required. The node also listens there, unless [`NodeBuilder::bind`] overrides that.
     pub fn address(mut self, address: impl Into<String>) -> NodeBuilder {
         self.settings.address = address.into();
         self
     }
 
-    /// Sets the node's id, never 0, unique in the cluster and the same at each start. Unless set, the node draws a
-    /// random one at its first start, and keeps it in the directory.
+    /// Sets the node's id. It must be non-zero, unique in the cluster and the same on every start. By default the node
+    /// picks a random id on its first start and stores it in the directory.
     ///
     /// With id 1 or [`BOOTSTRAP_ID`](crate::BOOTSTRAP_ID), and neither [`NodeBuilder::peers`] nor
-    /// [`NodeBuilder::join`], a node leads a new cluster as soon as it has started on an empty directory. Without an id
-    /// this takes another second.
+    /// [`NodeBuilder::join`], a node that starts in an empty directory bootstraps a new cluster and leads it
+    /// immediately. Without an id this takes an extra second.
     pub fn id(mut self, id: u64) -> NodeBuilder {
         self.id = Some(id);
         self
     }
 
-    /// Sets the settings of the connections that [`Node::pool`](crate::Node::pool) opens: pool size, time limits,
-    /// retries. TLS is that of the node. Unless the pool size is set, a pool opens up to 64 connections.
+    /// Configures the connections that [`Node::pool`](crate::Node::pool) opens: pool size, timeouts and retries. They
+    /// use the node's TLS settings. The default pool size is 64.
     pub fn client(mut self, client: dq_client::Config) -> NodeBuilder {
         self.client = client.or_pool_size(POOL_SIZE);
         self
     }
 
-    /// Sets the address to listen on; the advertised address unless set.
+    /// Sets the address to listen on. The default is the advertised address.
     pub fn bind(mut self, addr: BindAddr) -> NodeBuilder {
         self.bind = Some(addr);
         self
     }
 
-    /// Sets which processes may connect to an abstract socket; those of the same user unless set.
+    /// Sets which processes may connect to an abstract socket. The default is those of the same user.
     pub fn unix_peers(mut self, peers: UnixPeers) -> NodeBuilder {
         self.unix_peers = peers;
         self
     }
 
-    /// Sets the one-way network latency, from 1 ms to an hour, from which the heartbeat (1.5 times) and election (15
-    /// times) timeouts follow; 500 and 3000 ms unless set. The same on every node.
+    /// Sets the one-way network latency, from 1 ms to an hour. The heartbeat interval is 1.5 times this and the
+    /// election timeout 15 times. By default they are 500 and 3000 ms. Use the same value on every node.
     pub fn network_latency(mut self, latency: Duration) -> NodeBuilder {
         self.latency_ms = Some(millis(latency));
         self
     }
 
-    /// Sets how long a writer waits for another connection's open transaction before it fails because the database is
-    /// locked; 5 s unless set.
+    /// Sets how long a writer waits for another connection's open transaction before failing with "database is locked".
+    /// The default is 5 s.
     pub fn busy_timeout(mut self, timeout: Duration) -> NodeBuilder {
         self.settings.busy_timeout_ms = millis(timeout);
         self
     }
 
-    /// Sets how long a client may leave its transaction open between requests while others wait to write, a minute unless
-    /// set; 0 is no limit. Then the node closes the client's connection, which rolls the transaction back.
+    /// Sets how long a client may idle in a transaction while others are waiting to write. After that the node closes
+    /// its connection, which rolls the transaction back. The default is one minute, and 0 means no limit.
     pub fn idle_transaction_timeout(mut self, timeout: Duration) -> NodeBuilder {
         self.settings.idle_transaction_timeout_ms = millis(timeout);
         self
     }
 
-    /// Sets how long a statement may run, in whole milliseconds, before it fails with code 9 (SQLITE_INTERRUPT) and
-    /// is undone; without limit unless set. In a transaction, a statement that writes takes the whole transaction
-    /// with it. Time spent waiting for the write lock, or for the client to read rows, does not count.
+    /// Sets how long a statement may run, in whole milliseconds, before it fails with code 9 (SQLITE_INTERRUPT) and is
+    /// rolled back. By default there is no limit. Interrupting a write inside a transaction rolls back the whole
+    /// transaction. Time spent waiting for the write lock, or for the client to read rows, does not count.
     pub fn statement_timeout(mut self, timeout: Duration) -> NodeBuilder {
         self.settings.statement_timeout_ms = millis(timeout);
         self
     }
 
-    /// Sets how many voters and standbys the leader makes of the members; three voters and up to three standbys
-    /// unless set. `None` leaves roles to clients. The same on every node.
+    /// Sets how many voters and standbys the leader maintains. The default is three voters and up to three standbys.
+    /// `None` leaves roles to clients. Use the same value on every node.
     pub fn roles(mut self, targets: impl Into<Option<RoleTargets>>) -> NodeBuilder {
         self.settings.roles = targets.into();
         self
     }
 
-    /// Sets whether NULL in a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP is sent as NULL. Unless set it is
-    /// sent as false or as an empty date, as C dqlite 1.18.6 does. The same on every node.
+    /// Sets whether NULL in a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP is sent as NULL. By default it is
+    /// sent as false or as an empty date, as C dqlite 1.18.6 does. Use the same value on every node.
     pub fn null_in_typed_columns(mut self, on: bool) -> NodeBuilder {
         self.settings.null_in_typed_columns = on;
         self
     }
 
-    /// Sets the failure domain, which is reported to clients that place replicas; 0 unless set.
+    /// Sets the failure domain, which is reported to clients that place replicas. The default is 0.
     pub fn failure_domain(mut self, code: u64) -> NodeBuilder {
         self.settings.failure_domain = code;
         self
     }
 
-    /// Sets the weight, which is reported to clients that place replicas and prefer lighter nodes, until a client
-    /// sets another; 0 unless set.
+    /// Sets the initial weight, which clients can change later. It is reported to clients that place replicas, and they
+    /// prefer lighter nodes. The default is 0.
     pub fn weight(mut self, weight: u64) -> NodeBuilder {
         self.settings.weight = weight;
         self
     }
 
-    /// Adds SQL functions, collations and virtual tables to all connections of this node; none unless set. Replicas
-    /// apply pages, so only the leader calls them; but each member may become leader.
+    /// Adds SQL functions, collations and virtual tables to all of this node's connections. Replication works on pages,
+    /// so replicas never call them to apply a write, but any member may become the leader.
     pub fn extension(mut self, extension: dq_vfs::Extension) -> NodeBuilder {
         self.extension = Some(extension);
         self
     }
 
-    /// A snapshot is due `threshold` entries after the last one and keeps `trailing` entries of the
-    /// log behind it, at least 4 and at least `threshold`; 1024 and 8192 unless set.
+    /// Sets the snapshot policy. A snapshot is due `threshold` entries after the last one, and `trailing` entries are
+    /// retained behind it. `trailing` must be at least 4 and at least `threshold`. The defaults are 1024 and 8192.
     pub fn snapshots(mut self, threshold: u64, trailing: u64) -> NodeBuilder {
         self.settings.snapshot_threshold = threshold;
         self.settings.snapshot_trailing = trailing;
         self
     }
 
-    /// Keeps only as many of the trailing entries as fit in the size of the snapshot, but at least the threshold;
-    /// followers that need older ones get the snapshot. Unless set, the limit is the size of the snapshot or 64 MiB,
-    /// whichever is more.
+    /// Retains only as many trailing entries as fit in the size of the snapshot, but at least `threshold` of them.
+    /// Followers that need older entries are sent the snapshot. By default the limit is the size of the snapshot or 64
+    /// MiB, whichever is larger.
     pub fn dynamic_trailing(mut self, on: bool) -> NodeBuilder {
         self.settings.snapshot_trailing_dynamic = on;
         self
     }
 
-    /// Sets how many bytes of the log are kept in memory; 16 MiB unless set. Older entries are on disk only and are
-    /// read from there for followers that lag.
+    /// Sets the size of the in-memory log cache, in bytes. The default is 16 MiB. Older entries are read from disk for
+    /// followers that lag.
     pub fn log_memory(mut self, bytes: u64) -> NodeBuilder {
         self.log_memory = bytes;
         self
     }
 
-    /// Sets the memory for pages of databases, in bytes, from 1 MiB. Unless set, it is half of the memory that the
-    /// machine, or the control group of the process, allows. Pages beyond that lie in an unlinked file in the data
-    /// directory, which the kernel reads and writes as it needs memory. Limit and file are shared by all nodes of the
-    /// process; the last node started sets the limit.
+    /// Sets the memory limit for database pages, in bytes (at least 1 MiB). The default is half of what the machine or
+    /// the process's cgroup allows. Further pages spill to an unlinked file in the data directory, which the kernel
+    /// pages in and out as needed. All nodes in a process share the limit and the file, and the last node started sets
+    /// the limit.
     ///
-    /// A page that cannot be read back from the disk ends the process with a message and status 1.
+    /// If a page cannot be read back from disk, the process prints a message and exits with status 1.
     pub fn memory(mut self, bytes: u64) -> NodeBuilder {
         self.memory = Some(bytes);
         self
     }
 
-    /// Sets whether snapshots are compressed; on unless set.
+    /// Sets whether snapshots are compressed. On by default.
     pub fn snapshot_compression(mut self, on: bool) -> NodeBuilder {
         self.compress = on;
         self
     }
 
-    /// Sets whether the node sets a damaged end of the log aside, under names that begin with `corrupt-`, and starts
-    /// without it, as C dqlite does; unless set, it refuses to start. **This loses entries**, perhaps acknowledged
-    /// ones. So a node with two other voters or more does not vote before a leader has sent them again.
+    /// Sets whether the node moves a corrupt log tail aside (to files starting with `corrupt-`) and starts without it,
+    /// as C dqlite does. By default it refuses to start. **This loses entries**, possibly acknowledged ones, so a node
+    /// with at least two other voters does not vote until a leader has sent them again.
     pub fn auto_recovery(mut self, on: bool) -> NodeBuilder {
         self.auto_recovery = on;
         self
     }
 
-    /// Sets the number of threads that are kept for long statements; 2 unless set. While they run very long
-    /// statements, other statements get threads of their own.
+    /// Sets the number of permanent threads for long statements. The default is 2. While these are busy with very long
+    /// statements, extra threads are spawned for others.
     pub fn sql_threads(mut self, count: NonZeroUsize) -> NodeBuilder {
         self.sql_threads = count;
         self
     }
 
-    /// Sets how many connections are accepted at the same time; 65536 unless set. Fewer if the limit on open files
-    /// would not leave [`FILES_RESERVED`](crate::FILES_RESERVED) for the log and the other nodes.
+    /// Sets the maximum number of open connections. The default is 65536. It is reduced if the open file limit would
+    /// not leave [`FILES_RESERVED`](crate::FILES_RESERVED) descriptors for the log and the other nodes.
     pub fn connections_max(mut self, count: usize) -> NodeBuilder {
         self.connections_max = count;
         self
     }
 
-    /// Sets how many files, beyond [`FILES_RESERVED`](crate::FILES_RESERVED), the node leaves to the program's own
-    /// connections; none unless set.
+    /// Sets how many file descriptors, in addition to [`FILES_RESERVED`](crate::FILES_RESERVED), the node leaves for
+    /// your application's own use. The default is none.
     pub fn reserve_files(mut self, count: u64) -> NodeBuilder {
         self.files_reserved = count;
         self
     }
 
-    /// Sets the memory for the requests of all clients together, in bytes, from 1 MiB, and the same again for answers
-    /// that wait to be read; 256 MiB each unless set. Above it, large requests that are still arriving are refused
-    /// with code 7 (SQLITE_NOMEM), and clients that do not read large answers are disconnected, beginning with the
-    /// connection that holds most. A single answer is let through, however large.
+    /// Sets the memory budget for all clients' requests, in bytes (at least 1 MiB). Unread responses have a separate
+    /// budget of the same size. The default is 256 MiB each.
+    ///
+    /// Over budget, large requests that are still arriving are rejected with code 7 (SQLITE_NOMEM), and clients that do
+    /// not read large responses are disconnected, largest first. A single response is always allowed, however large.
     pub fn client_memory(mut self, bytes: usize) -> NodeBuilder {
         self.settings.client_memory_max = bytes;
         self
     }
 
-    /// Sets the memory for old pages of all databases, in bytes, from 1 MiB; 256 MiB unless set. Old pages are kept
-    /// only for readers of earlier versions. Above the limit the oldest reader is ended with code 10; if it is in a
-    /// transaction, that is rolled back, and the next request fails with the reason.
+    /// Sets the memory budget for old pages across all databases, in bytes (at least 1 MiB). The default is 256 MiB.
+    /// Old pages are those that only readers of earlier versions still need. Over budget, the oldest reader is aborted
+    /// with code 10. If it is in a transaction, that is rolled back and its next request fails with the reason.
     pub fn old_pages_memory(mut self, bytes: usize) -> NodeBuilder {
         self.settings.old_pages_max = bytes;
         self
     }
 
-    /// Sets whether the node starts a new cluster in an empty directory; on unless set, for nodes without
-    /// [`NodeBuilder::id`] and those of id 1 or [`BOOTSTRAP_ID`](crate::BOOTSTRAP_ID). Other nodes wait to be added.
+    /// Sets whether the node bootstraps a new cluster when its directory is empty. On by default, but it only applies
+    /// to nodes without an [`NodeBuilder::id`] or with id 1 or [`BOOTSTRAP_ID`](crate::BOOTSTRAP_ID). Other nodes wait
+    /// to be added.
     pub fn bootstrap(mut self, on: bool) -> NodeBuilder {
         self.bootstrap = on;
         self
     }
 
-    /// Sets the members of the cluster to join. The node asks them until the cluster has it as a member; a node that
-    /// is a member already goes on as one. A directory with a cluster of its own is refused.
+    /// Sets the addresses of members of the cluster to join. The node keeps contacting them until it has been added,
+    /// and a node that is already a member simply resumes. A directory that holds a cluster of its own is rejected.
     pub fn join<A: Into<String>>(mut self, members: impl IntoIterator<Item = A>) -> NodeBuilder {
         self.search.join = members.into_iter().map(Into::into).collect();
         self.bootstrap = false;
         self
     }
 
-    /// Sets the addresses of all nodes of the cluster, the same on each node. A node without data joins the cluster
-    /// that any of them is a member of. If all answer and none of them has data, the first one begins the cluster.
-    /// With no other address than its own, a node begins a cluster at once.
+    /// Sets the addresses of all nodes in the cluster. Use the same list on every node. A node without data joins the
+    /// cluster that any of them belongs to. If all of them respond and none has data, the one with the lowest address
+    /// bootstraps the cluster. A node that lists only its own address bootstraps right away.
     pub fn peers<A: Into<String>>(mut self, nodes: impl IntoIterator<Item = A>) -> NodeBuilder {
         self.search.peers = Some(nodes.into_iter().map(Into::into).collect());
         self.bootstrap = false;
         self
     }
 
-    /// Sets whether a node that was removed from its cluster asks to be added again; off unless set.
+    /// Sets whether a node that was removed from its cluster asks to be added again. Off by default.
     pub fn rejoin(mut self, on: bool) -> NodeBuilder {
         self.search.rejoin = on;
         self
     }
 
-    /// Sets whether clusters that this node begins get an identity, which tells their members from nodes of other
-    /// clusters; on unless set. Clusters of C dqlite have none.
+    /// Sets whether clusters bootstrapped by this node get an identity, which distinguishes their members from nodes of
+    /// other clusters. On by default. C dqlite clusters have none.
     #[doc(hidden)]
     pub fn cluster_identity(mut self, on: bool) -> NodeBuilder {
         self.identity = on;
         self
     }
 
-    /// Sets how the leader is confirmed before it answers reads; [`ReadMode::Quorum`] unless set. The same on every
-    /// node.
+    /// Sets how the leader is confirmed before it serves reads. The default is [`ReadMode::Quorum`]. Use the same value
+    /// on every node.
     pub fn read_mode(mut self, mode: ReadMode) -> NodeBuilder {
         self.read_mode = mode;
         self
     }
 
-    /// Sets whether a node that stops keeps its directory locked until the lease that it has granted has expired; on
-    /// unless set. Only a program that knows no leases needs this: started at once, it could vote too early, and the
-    /// leader answer with old data, as C dqlite does at any time.
+    /// Sets whether a stopping node keeps its directory locked until the lease it granted has expired. On by default.
+    /// This only matters if an implementation without leases opens the directory next: it could vote too early, and the
+    /// leader could then serve stale reads, as C dqlite can at any time.
     #[doc(hidden)]
     pub fn outlasts_lease(mut self, on: bool) -> NodeBuilder {
         self.outlasts_lease = on;
         self
     }
 
-    /// Sets the duration, in whole milliseconds, from which statements are logged, and listed in
-    /// [`Levels::slow_statements`](crate::metrics::Levels::slow_statements); none unless set. It counts from the whole
-    /// request to its last answer, as [`Counters::exec`](crate::metrics::Counters::exec) does.
+    /// Enables the slow statement log, with a threshold in whole milliseconds. Slow statements are logged and listed in
+    /// [`Levels::slow_statements`](crate::metrics::Levels::slow_statements). As in
+    /// [`Counters::exec`](crate::metrics::Counters::exec), the time runs from receiving the whole request to sending
+    /// the last response.
     pub fn slow_statements(mut self, from: Duration) -> NodeBuilder {
         self.settings.slow_statement_ms = Some(millis(from));
         self
     }
 
-    /// Sets the URL where the program serves HTTP, which the node tells other nodes and clients; none unless set.
+    /// Sets the URL at which your application serves HTTP. The node advertises it to other nodes and clients.
     pub fn http_url(mut self, url: impl Into<String>) -> NodeBuilder {
         self.settings.http_url = Some(url.into());
         self
     }
 
-    /// Sets how connections to other nodes are opened; plain TCP and abstract unix sockets unless set.
+    /// Sets how connections to other nodes are opened. The default is plain TCP and abstract unix sockets.
     pub fn dialer(mut self, dialer: impl Dial) -> NodeBuilder {
         self.dialer = Some(Arc::new(dialer));
         self
     }
 
-    /// Uses TLS on all TCP connections, to and from clients and other nodes; off unless set. On all nodes of a
-    /// cluster or on none. Abstract unix sockets stay plain. TLS runs over the streams that [`NodeBuilder::dialer`]
-    /// opens.
+    /// Enables TLS on all TCP connections with clients and other nodes. Enable it on either all nodes of a cluster or
+    /// none. Abstract unix sockets stay unencrypted. TLS runs on top of the streams that [`NodeBuilder::dialer`] opens.
     pub fn tls(mut self, tls: TlsConfig) -> NodeBuilder {
         self.tls = Some(tls);
         self
     }
 
-    /// Refuses addresses that are none, or that other nodes could not reach.
+    /// Rejects addresses that are malformed or that other nodes could not reach.
     pub(super) fn check_addresses(&self) -> Result<(), StartError> {
         let own = &self.settings.address;
-        // Alone, a node may have any address that it can listen on.
+        // A standalone node may use any address that it can listen on.
         let check = if self.search.addresses().any(|address| address != own) {
             check_reachable
         } else {
             check_form
         };
         let addresses = std::iter::once(own).chain(self.search.addresses());
-        // An address without a port has the default one.
+        // A bare IP address uses the default port.
         let mut full = addresses.filter(|address| address.parse::<IpAddr>().is_err());
         full.try_for_each(|address| check(address).map_err(StartError::Config))
     }

@@ -1,4 +1,4 @@
-//! Errors of a node's start and end.
+//! Errors from starting and stopping a node.
 
 use std::fmt;
 use std::io;
@@ -11,9 +11,9 @@ pub enum StartError {
     Config(String),
     /// The data directory is missing, locked or not usable.
     Directory(dq_raft::OpenError),
-    /// The log or its metadata are damaged; the error names the file. Nothing was changed.
+    /// The log or its metadata is corrupt. The error names the file. Nothing was changed.
     Recover(dq_raft::RecoverError),
-    /// The newest snapshot is damaged; the error names the file. Nothing was changed.
+    /// The newest snapshot is corrupt. The error names the file. Nothing was changed.
     Snapshot(dq_raft::SnapshotError),
     /// The directory belongs to a node with another id, and no configuration names this id. Nothing was changed.
     Foreign(String),
@@ -32,7 +32,7 @@ pub enum StartError {
     Corrupt(String),
 }
 
-/// The error that ended a node, or that occurred while it stopped.
+/// The error that stopped a node, or that occurred during shutdown.
 #[derive(Debug)]
 pub struct StopError(pub(super) String);
 

@@ -1,4 +1,4 @@
-//! The data directory of a node that is about to start.
+//! Locks a node's data directory and determines the node's id before it starts.
 
 use std::fs::File;
 use std::io;
@@ -14,23 +14,23 @@ use dq_vfs::FileView;
 use super::error::StartError;
 use crate::io::clock;
 
-/// Bytes of the log kept in memory; older entries are on disk only.
+/// The size of the in-memory log cache, in bytes. Older entries are only on disk.
 pub(crate) const LOG_BYTES_MAX: u64 = 16 << 20;
 
-/// Bytes of the log from before the snapshot that are read at the start, so that a leader need not send a snapshot to
-/// each follower that lags a little.
+/// How many bytes of log before the snapshot are loaded at startup, so that a leader need not send a snapshot to every
+/// follower that lags slightly.
 const TRAILING_BYTES_MAX: u64 = 64 << 20;
 
 /// Number of attempts to lock a directory, and the pause between them.
 const LOCK_ATTEMPTS: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// Maps a file into memory: a log may be larger than memory, so its entries are applied from the disk.
+/// Memory-maps a file. A log may be larger than memory, so its entries are applied straight from disk.
 pub(crate) fn view(file: &File, size: usize) -> io::Result<Bytes> {
     Ok(Bytes::from_owner(FileView::new(file, size)?))
 }
 
-/// Returns how a start reads its directory.
+/// Returns the recovery options for startup.
 pub(crate) fn options(auto_recovery: bool) -> RecoverOptions {
     RecoverOptions {
         auto_recovery,
@@ -54,8 +54,7 @@ pub(crate) fn open(path: &Path) -> Result<DataDir<FsDisk>, StartError> {
     Ok(dir.with_view(view))
 }
 
-/// Returns the id that is kept in a data directory, or a new one if the directory is empty or does not exist: a random
-/// number that no other node of the cluster has had.
+/// Returns the id stored in a data directory, or a new random one if the directory is empty or does not exist.
 pub(crate) fn id_in(path: &Path) -> Result<u64, StartError> {
     if !path.exists() {
         return Ok(fresh_id());

@@ -1,4 +1,4 @@
-//! The handle of a running node, and its builder.
+//! The public handle to a running node.
 
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -31,13 +31,13 @@ pub mod page_memory;
 pub(crate) mod ready;
 mod start;
 
-/// The id, beside 1, whose node starts a new cluster if its directory is empty.
+/// A node with this id, like one with id 1, bootstraps a new cluster if its directory is empty.
 pub const BOOTSTRAP_ID: u64 = 0x2dc1_7185_8c31_55be;
 
-/// Longest wait for another node to take over, before a stop.
+/// How long a stop waits for another node to take over leadership.
 const HAND_OVER: Duration = Duration::from_secs(5);
 
-/// A running node. Clones are handles of the same node, which stops when the last of them is dropped.
+/// A running node. Clones are handles to the same node, which stops when the last one is dropped.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -55,7 +55,7 @@ const HAND_OVER: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct Node(Arc<Running>);
 
-/// A running node, which ends when this is dropped.
+/// The state shared by a node's handles. Dropping it stops the node.
 #[derive(Debug)]
 struct Running {
     id: u64,
@@ -66,14 +66,15 @@ struct Running {
     pipes: Arc<Pipes>,
     readers: Readers,
     founding: Founding,
-    /// Receives the event loop's result, with its listening socket; `None` once that was received.
+    /// Receives the event loop's result and listening socket. `None` once they have been received.
     result: Mutex<Option<Receiver<Ended>>>,
-    /// Dropping the sender ends the search for a cluster.
+    /// Dropping this sender stops cluster discovery.
     search: Mutex<Option<Sender<()>>>,
 }
 
 impl Node {
-    /// Returns a builder for a node whose state is in this directory, which is created if only its parent exists.
+    /// Returns a builder for a node that keeps its data in `dir`. The directory is created if necessary, but its parent
+    /// must exist.
     pub fn builder(dir: impl Into<PathBuf>) -> NodeBuilder {
         NodeBuilder::new(dir.into())
     }
@@ -88,7 +89,7 @@ impl Node {
         &self.0.address
     }
 
-    /// Returns the address that is bound, with port 0 resolved.
+    /// Returns the bound address, with port 0 resolved.
     pub fn local_addr(&self) -> &BindAddr {
         &self.0.local_addr
     }
@@ -104,34 +105,33 @@ impl Node {
         self.0.meter.read()
     }
 
-    /// Returns a value that reads the node's state from any thread, and does not keep the node running.
+    /// Returns a handle that reads the node's state from any thread without keeping the node running.
     pub fn meter(&self) -> &Meter {
         &self.0.meter
     }
 
-    /// Returns a reader of a database in this process; see [`Reader`]. Each node of a cluster has readers, and the
-    /// database need not exist yet. Create a reader once and keep it.
+    /// Returns an in-process [`Reader`] for a database. This works on any node, and the database need not exist yet.
+    /// Create a reader once and reuse it.
     ///
     /// # Errors
-    /// The name is not valid for a database, or the node has stopped.
+    /// The name is not a valid database name, or the node has stopped.
     pub fn reader(&self, database: &str) -> dq_client::Result<Reader> {
         self.0.readers.open(database)
     }
 
-    /// Returns a pool of connections to the leader of this node's cluster, for a database, which is created by its
-    /// first use. The pool connects when it is used, so this works before there is a leader. Create a pool once and
-    /// keep it.
+    /// Returns a pool of connections to the cluster's leader for a database, which is created on first use. The pool
+    /// connects lazily, so this works before there is a leader. Create a pool once and reuse it.
     pub fn pool(&self, database: &str) -> Pool {
         self.0.readers.pool(database)
     }
 
-    /// Returns the way into this node for other clients of its process.
+    /// Returns the in-memory connector for other clients in this process.
     #[doc(hidden)]
     pub fn entrance(&self) -> Arc<dyn Entrance> {
         self.0.pipes.clone()
     }
 
-    /// Returns the source of [`Node::reader`], for other threads.
+    /// Returns the factory behind [`Node::reader`], for use on other threads.
     #[doc(hidden)]
     pub fn readers(&self) -> &Readers {
         &self.0.readers
@@ -154,26 +154,26 @@ impl Node {
         result.is_ok_and(|result| result.as_ref().is_none_or(|result| !result.is_empty()))
     }
 
-    /// Transfers leadership to another voter if this node leads, so that stopping it interrupts clients for
-    /// milliseconds only. Writes at work are committed and answered first, new ones refused with code 10250 (not
-    /// done). Returns whether this node no longer leads; false if no other voter could take over.
+    /// Transfers leadership to another voter if this node leads, so that stopping it disrupts clients for only
+    /// milliseconds. Writes in flight are committed and acknowledged first, and new ones are rejected with code 10250
+    /// (not executed). Returns whether this node no longer leads, which is false if no other voter could take over.
     pub fn hand_over(&self, timeout: Duration) -> bool {
         let answer = self.0.mailbox.ask(Mail::Transfer);
         answer.recv_timeout(timeout).unwrap_or(false)
     }
 
-    /// Transfers leadership to another voter, if this node leads and there is one, and stops the node, for all clones of
-    /// this handle. Clients are interrupted for milliseconds only.
+    /// Stops the node gracefully, for all clones of this handle. If it leads, it first transfers leadership to another
+    /// voter, so clients are disrupted for only milliseconds.
     ///
-    /// New requests are refused with code 10250 (not done), writes at work are committed and answered, then
-    /// connections and the log are closed. Without work this takes milliseconds. The longest wait is 5 s for another
-    /// voter, and 3 s for a majority that does not answer; clients then get 10506 (perhaps done).
+    /// New requests are rejected with code 10250 (not executed), writes in flight are committed and acknowledged, and
+    /// then connections and the log are closed. An idle node stops in milliseconds. It waits at most 5 s for another
+    /// voter to take over and 3 s for an unresponsive quorum, after which clients get 10506 (outcome unknown).
     ///
-    /// A call of an SQL function cannot be interrupted. After a second the node stops without waiting for the thread
-    /// that runs it, which ends by itself and has no effect any more.
+    /// A call to an SQL function cannot be interrupted. After one second the node stops without waiting for its thread,
+    /// which exits by itself and has no further effect.
     ///
     /// # Errors
-    /// The node had failed before, or the log could not be closed.
+    /// The node had already failed, or the log could not be closed.
     pub fn stop(self) -> Result<(), StopError> {
         if self.hand_over(HAND_OVER) {
             log::debug!("node {}: leadership is elsewhere", self.0.id);
@@ -181,11 +181,11 @@ impl Node {
         self.stop_and_keep_socket().map(drop)
     }
 
-    /// Stops the node as [`Node::stop`] does, but keeps its leadership until then, and returns its abstract unix
-    /// socket: connections still queue there until it is dropped. `None` for a node on TCP.
+    /// Like [`Node::stop`], but does not transfer leadership first, and returns the node's abstract unix socket.
+    /// Connections keep queueing on the socket until it is dropped. Returns `None` for a node on TCP.
     ///
     /// # Errors
-    /// As [`Node::stop`]; the socket is closed.
+    /// As [`Node::stop`]. The socket is closed.
     pub fn stop_and_keep_socket(self) -> Result<Option<UnixListener>, StopError> {
         Ok(match self.0.end()? {
             Some(Listener::Unix(listener, _)) => Some(listener.into()),
@@ -195,9 +195,9 @@ impl Node {
 }
 
 impl Running {
-    /// Stops the node if it runs, and returns its listening socket.
+    /// Stops the node if it is running, and returns its listening socket.
     fn end(&self) -> Result<Option<Listener>, StopError> {
-        // Another thread that stops the node waits here until it has stopped.
+        // A concurrent call blocks here until the node has stopped.
         let mut result = lock(&self.result);
         let Some(receiver) = result.take() else {
             return Ok(None);

@@ -1,28 +1,28 @@
-//! The memory limit for pages of databases: a setting, or a share of the memory that the process may use.
+//! The memory limit for database pages: either configured, or a share of the memory available to the process.
 //!
-//! The limits of control groups are read from files, of version 1 or 2: those of the process's group and of the
-//! groups above it. In a container the path to the process's own group may not exist; then the topmost group is the
-//! container's.
+//! Limits are read from cgroup v1 or v2, for the process's own group and all its ancestors. In a container the
+//! process's own path may not exist, in which case the root group is the container's.
 
 use std::fs::read_to_string;
 use std::path::Path;
 
-/// The default limit, as a divisor of the memory that the process may use. The rest is for clients' requests and
-/// answers, SQLite, the log, other programs, and the kernel's cache.
+/// The default limit, as a divisor of the available memory. The rest is left for requests and responses, SQLite, the
+/// log, other processes and the page cache.
 const SHARE: u64 = 2;
 
-/// The limit for SQL's temporary files, as a divisor of the same memory, and the highest one, bytes. Larger files are on
-/// the disk.
+/// The memory limit for SQLite's temporary files, as a divisor of the available memory and as an absolute cap. Larger
+/// files spill to disk.
 const TEMP_SHARE: u64 = 8;
 const TEMP_BYTES_MAX: u64 = 64 << 20;
 
-/// Smallest limit that can be set, bytes.
+/// The smallest limit that can be configured.
 const BYTES_MIN: u64 = 1 << 20;
 
-/// Reads a size with a unit, such as `512M` or `4G`; units are powers of 1024, and `MiB` or `MB` are the same as `M`.
+/// Parses a size with a unit, such as `512M` or `4G`. Units are powers of 1024, and `MiB` and `MB` mean the same as
+/// `M`.
 ///
 /// # Errors
-/// A message for the user if the text is no size.
+/// A message for the user if the text is not a valid size.
 pub fn parse(text: &str) -> Result<u64, String> {
     let example = "a size has a unit, as in 512M or 4G";
     let end = text.find(|c: char| !c.is_ascii_digit());
@@ -42,18 +42,18 @@ pub fn parse(text: &str) -> Result<u64, String> {
         .ok_or_else(|| "the size is too large".to_owned())
 }
 
-/// Limits the memory for pages in this process: to these bytes, or to half of the memory that the process may use.
-/// Pages beyond that go to a file in `directory`, see [`dq_vfs::limit_page_memory`].
+/// Limits this process's page memory to `asked` bytes, or by default to half of the available memory. Further pages
+/// spill to a file in `directory`. See [`dq_vfs::limit_page_memory`].
 ///
 /// # Errors
-/// The limit is too low or too high; the message says why.
+/// The limit is too low or too high. The message says which.
 pub fn limit(asked: Option<u64>, directory: &Path) -> Result<(), String> {
     let bytes = limit_on(Path::new("/"), asked)?;
     dq_vfs::limit_page_memory(bytes, directory);
     Ok(())
 }
 
-/// Returns how much memory SQL's temporary files may take in this process, bytes.
+/// Returns how many bytes of memory SQLite's temporary files may use in this process.
 pub(crate) fn for_temporary_files() -> u64 {
     temp_limit_on(Path::new("/"))
 }
@@ -64,7 +64,7 @@ fn temp_limit_on(root: &Path) -> u64 {
     })
 }
 
-/// Returns the limit in bytes; there is none if none was set and the machine's memory is unknown.
+/// Returns the limit in bytes. It is unlimited if none was configured and the machine's memory size is unknown.
 fn limit_on(root: &Path, asked: Option<u64>) -> Result<usize, String> {
     let allowed = allowed(root);
     let bytes = match (asked, allowed) {
@@ -85,7 +85,7 @@ fn limit_on(root: &Path, asked: Option<u64>) -> Result<usize, String> {
     Ok(usize::try_from(bytes).unwrap_or(usize::MAX))
 }
 
-/// Returns the memory that the machine and the control groups allow this process, in bytes.
+/// Returns the memory available to this process under the machine's and the cgroups' limits, in bytes.
 fn allowed(root: &Path) -> Option<u64> {
     let machine = read_to_string(root.join("proc/meminfo")).ok();
     let machine = machine.and_then(|text| {
@@ -100,7 +100,7 @@ fn allowed(root: &Path) -> Option<u64> {
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next()?, parts.next()?);
         if controllers.is_empty() {
-            // Above `memory.high` the kernel slows the process down.
+            // Above `memory.high` the kernel throttles the process.
             let limit = |file| lowest(&root.join("sys/fs/cgroup"), path, file);
             limit("memory.max")
                 .into_iter()
@@ -119,11 +119,11 @@ fn allowed(root: &Path) -> Option<u64> {
     limits.chain(machine).min()
 }
 
-/// Returns the lowest limit from this control group up to the topmost one.
+/// Returns the lowest limit of this cgroup and its ancestors.
 fn lowest(top: &Path, path: &str, file: &str) -> Option<u64> {
     let group = top.join(path.trim_start_matches('/'));
     let groups = group.ancestors().take_while(|group| group.starts_with(top));
-    // Without a limit the file contains a word, or does not exist.
+    // If there is no limit, the file contains `max` or does not exist.
     let limits =
         groups.filter_map(|group| read_to_string(group.join(file)).ok()?.trim().parse().ok());
     limits.min()
@@ -188,7 +188,7 @@ mod tests {
         write("sys/fs/cgroup/a/b/memory.high", "209715200\n");
         assert_eq!(limit(None), Ok(100 << 20));
 
-        // Version 1, in a container that does not see its own path.
+        // cgroup v1, in a container that cannot see its own path.
         write(
             "proc/self/cgroup",
             "7:cpu:/x\n4:cpuset,memory:/docker/0123\n0::/\n",

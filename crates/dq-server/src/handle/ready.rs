@@ -1,4 +1,4 @@
-//! When a node that has started is of use.
+//! Waits for a started node to become ready.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,21 +11,21 @@ use dq_wire::Role;
 use super::Node;
 use crate::io::mailbox::Mail;
 
-/// Time between two looks at the members.
+/// How often the membership is checked.
 pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// A cluster that this process may begin. Until a majority of its first nodes votes, what it acknowledges is on the
-/// founder's disk only.
+/// Tracks a cluster that this process may bootstrap. Until a majority of the initial nodes are voters, acknowledged
+/// writes exist only on this node's disk.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Founding {
-    /// Voters that the new cluster needs.
+    /// The number of voters that the new cluster needs.
     voters: usize,
-    /// The same number from the beginning of the cluster until it has them, else 0.
+    /// Equal to `voters` from the bootstrap until the cluster has that many, and otherwise 0.
     awaited: Arc<AtomicUsize>,
 }
 
 impl Founding {
-    /// Returns the state for a cluster that needs so many voters.
+    /// Returns the state for a cluster that needs this many voters.
     pub(crate) fn new(voters: usize) -> Founding {
         Founding {
             voters,
@@ -33,32 +33,32 @@ impl Founding {
         }
     }
 
-    /// Notes that this node begins the cluster.
+    /// Records that this node is bootstrapping the cluster.
     pub(crate) fn begin(&self) {
         self.awaited.store(self.voters, Ordering::Relaxed);
     }
 
-    /// Notes that the cluster has its voters, or did not begin.
+    /// Records that the cluster has enough voters, or was not bootstrapped after all.
     pub(crate) fn end(&self) {
         self.awaited.store(0, Ordering::Relaxed);
     }
 }
 
 impl Node {
-    /// Waits until the node is a member of a cluster, has everything that was acknowledged before this call, and
-    /// knows the leader: until a [`Reader`](crate::Reader) can answer. At the first start of a cluster that takes
-    /// seconds, and all nodes that begin it; the node that begins it also waits until a majority of them votes.
+    /// Waits until a [`Reader`](crate::Reader) can serve queries: the node is a member of a cluster, knows the leader,
+    /// and has applied every write acknowledged before this call. A cluster's first start takes a few seconds and needs
+    /// all of its initial nodes. The node that bootstraps it also waits until a majority of them are voters.
     ///
-    /// A spare gets no data, so it is never ready; with the default [`NodeBuilder::roles`](crate::NodeBuilder::roles),
-    /// that is a seventh node.
+    /// A spare receives no data, so it never becomes ready. With the default
+    /// [`NodeBuilder::roles`](crate::NodeBuilder::roles), the seventh node is a spare.
     ///
     /// # Errors
-    /// `NoLeader`: the time is over, and the message has the reason. `Closed`: the node has stopped.
+    /// `NoLeader` on timeout, with the reason in the message. `Closed` if the node has stopped.
     pub fn wait_ready(&self, timeout: Duration) -> Result<()> {
         let began = Instant::now();
         if let Err(error) = self.readers().shared().confirm(Duration::ZERO, timeout) {
             return match error.kind() {
-                // The leader runs C dqlite, and answers readers itself.
+                // The leader runs C dqlite, so readers forward their queries to it.
                 ErrorKind::Unsupported => Ok(()),
                 ErrorKind::NoLeader => Err(self.not_ready(timeout).unwrap_or(error)),
                 _ => Err(error),
@@ -80,14 +80,14 @@ impl Node {
         }
     }
 
-    /// Returns the error that has the node's own reason why it knows no leader, if there is one.
+    /// Returns an error that explains why the node has no leader, if it knows why.
     fn not_ready(&self, timeout: Duration) -> Option<Error> {
         let why = self.status()?.waits_because?;
         let message = format!("the node is not ready after {timeout:?}: {why}");
         Some(Error::new(ErrorKind::NoLeader, message))
     }
 
-    /// Returns the number of voters that the cluster needs before its founder is ready; 0 on other nodes.
+    /// Returns how many more voters are needed before the bootstrapping node is ready. Always 0 on other nodes.
     pub(crate) fn missing_voters(&self) -> Result<usize> {
         let founding = &self.0.founding;
         let awaited = founding.awaited.load(Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! The start of a node: its directory is read, then its threads begin.
+//! Starts a node: recovers its directory, then spawns its threads.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -39,23 +39,24 @@ use crate::node;
 use crate::reader::Readers;
 use crate::reader::shared::Shared;
 
-/// File descriptors that are kept free of clients: a log that cannot open its next segment ends the node.
+/// The number of file descriptors that clients may not use. The node would fail if the log could not open its next
+/// segment.
 pub const FILES_RESERVED: u64 = 64;
 
-/// Space that temporary files leave free in the data directory's file system, bytes.
+/// How many bytes temporary files must leave free on the data directory's file system.
 const TEMP_DISK_FREE_MIN: u64 = 512 << 20;
 
-/// Returns how many connections the limit on open files allows, if the program needs `others` for itself.
+/// Returns how many connections the open file limit allows, if the host application needs `others` descriptors.
 fn files_for_connections(others: u64) -> usize {
     use nix::sys::resource::{Resource, getrlimit};
 
-    // If the limit is unknown, accepting pauses when it is reached.
+    // If the limit is unknown, we rely on accepting being paused when it is reached.
     let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
     let reserved = FILES_RESERVED.saturating_add(others).min(files / 2);
     usize::try_from(files - reserved).unwrap_or(usize::MAX)
 }
 
-/// The program's dialer, for the client that asks other nodes about their cluster.
+/// Adapts the host application's dialer for the client that probes other nodes.
 #[derive(Debug)]
 struct Tunnel(Arc<dyn Dial>);
 
@@ -65,24 +66,25 @@ impl dq_client::pipe::Tunnel for Tunnel {
     }
 }
 
-/// A node whose directory has been read, before it has threads.
+/// A node whose directory has been recovered but whose threads have not started.
 struct Prepared {
     machine: node::Node,
     vfs: Arc<Vfs>,
     dir: DataDir,
     writer: LogWriter<FsDisk>,
-    /// The node as it looks for its cluster.
+    /// The node's description for cluster discovery.
     candidate: join::Candidate,
     searches: bool,
 }
 
 impl NodeBuilder {
-    /// Starts the node. It is of use when it is [ready](Node::wait_ready); a sole voter is when this returns.
-    /// A member of a cluster first asks the other members whether it may take part, and waits 2 s for those that are silent.
-    /// The only voter of several members waits 10 s when its address has changed, in case it is a copy.
+    /// Starts the node. It is usable once it is [ready](Node::wait_ready), which a sole voter is as soon as this
+    /// returns. A member of a cluster first checks with the other members that it may take part, waiting up to 2 s for
+    /// them to respond. The sole voter of a multi-node cluster waits 10 s if its address has changed, in case it is a
+    /// copy.
     ///
     /// # Errors
-    /// See [`StartError`]; nothing of the node is left running.
+    /// See [`StartError`]. No part of the node is left running.
     pub fn start(self) -> Result<Node, StartError> {
         self.check()?;
         self.check_addresses()?;
@@ -100,10 +102,10 @@ impl NodeBuilder {
         self.start_on(socket)
     }
 
-    /// As [`NodeBuilder::start`], on a socket that is bound already; [`NodeBuilder::bind`] has no effect.
+    /// Like [`NodeBuilder::start`], but on an already bound socket. [`NodeBuilder::bind`] is ignored.
     ///
     /// # Errors
-    /// See [`StartError`]; nothing of the node is left running.
+    /// See [`StartError`]. No part of the node is left running.
     pub fn start_on(mut self, socket: BoundSocket) -> Result<Node, StartError> {
         self.check()?;
         self.settings.first_members = self.search.peers.as_ref().map_or(0, Vec::len);
@@ -119,7 +121,8 @@ impl NodeBuilder {
                 })
         };
         let (listener, prepared) = if self.identity {
-            // Until the checks have passed, connections are refused: nodes that start together must not wait for each other.
+            // Refuse connections until the checks have passed, so that nodes that start together do not wait for each
+            // other.
             let mut prepared = self.prepare()?;
             let (candidate, given) = (&prepared.candidate, self.search.addresses());
             let checked =
@@ -135,7 +138,7 @@ impl NodeBuilder {
         self.run(prepared, listener, address)
     }
 
-    /// Returns raft's election timeout and heartbeat interval, ms.
+    /// Returns Raft's election timeout and heartbeat interval, in milliseconds.
     fn timeouts(&self) -> (u64, u64) {
         match self.latency_ms {
             Some(latency) => (latency * 15, latency * 15 / 10),
@@ -143,10 +146,10 @@ impl NodeBuilder {
         }
     }
 
-    /// Returns the state for a cluster that this node begins with its peers.
+    /// Returns the bootstrap state, in case this node bootstraps a cluster with its peers.
     fn founding(&self) -> Founding {
         let peers = self.settings.first_members;
-        // Below three members only the leader votes.
+        // With fewer than three members, only the leader votes.
         let voters = match self.settings.roles {
             Some(roles) if peers > 2 => peers.min(roles.voters) / 2 + 1,
             _ => 0,
@@ -154,9 +157,9 @@ impl NodeBuilder {
         Founding::new(voters)
     }
 
-    /// Creates the directory if necessary, and sets the id from it unless the program has set one.
+    /// Creates the directory if necessary, and takes the id from it unless one was configured.
     fn identify(&mut self) -> Result<(), StartError> {
-        // Its parent is not created: with a misspelt path the node would begin without its data.
+        // Do not create parent directories, or a misspelt path would start the node without its data.
         if let Err(error) = std::fs::create_dir(&self.dir)
             && error.kind() != io::ErrorKind::AlreadyExists
         {
@@ -179,7 +182,7 @@ impl NodeBuilder {
         Ok(())
     }
 
-    /// Reads the directory, and makes the node of it.
+    /// Recovers the directory and builds the state machine.
     fn prepare(&self) -> Result<Prepared, StartError> {
         page_memory::limit(self.memory, &self.dir).map_err(StartError::Config)?;
         let Settings { id, address, .. } = self.settings.clone();
@@ -280,7 +283,7 @@ impl NodeBuilder {
         if let Some(cluster) = candidate.cluster {
             peers.set_cluster(cluster);
         }
-        // One at a time: a node that is not examined is met again.
+        // One at a time is enough, because a node whose report is dropped will be encountered again.
         let (doubts, doubted) = bounded(1);
         if self.identity {
             peers.set_doubts(doubts);
@@ -288,7 +291,7 @@ impl NodeBuilder {
         let connections = files_for_connections(self.files_reserved);
         let connections_max = self.connections_max.min(connections);
         let handshakes = match self.tls.clone() {
-            // Connections in their handshake get half of the room, and leave the rest to the others.
+            // Handshakes may use half of the connection limit, which leaves the rest for established connections.
             Some(tls) if matches!(local_addr, BindAddr::Tcp(_)) => {
                 let started = Handshakes::start(tls, connections_max / 2, mailbox.clone());
                 Some(started.map_err(StartError::Io)?)
@@ -338,7 +341,7 @@ impl NodeBuilder {
         })))
     }
 
-    /// Returns the addresses of nodes that may know the leader, this one's first.
+    /// Returns the addresses of nodes that may know the leader, starting with this one.
     fn known(&self, candidate: &join::Candidate) -> Vec<String> {
         let members = candidate.members.servers.iter();
         let members = members.map(|server| server.address.clone());

@@ -1,11 +1,11 @@
-//! Addresses that a user has given for nodes.
+//! Validates node addresses supplied by users.
 
 use std::net::IpAddr;
 
-/// Refuses a text that is no address of a node: `HOST:PORT`, or `@NAME` for an abstract unix socket.
+/// Checks that a user-supplied address has the form `HOST:PORT`, or `@NAME` for an abstract unix socket.
 ///
 /// # Errors
-/// The reason, with the form that an address has.
+/// A message that explains the expected form.
 pub fn check_form(address: &str) -> Result<(), String> {
     if address.starts_with('@') {
         return Ok(());
@@ -24,10 +24,10 @@ pub fn check_form(address: &str) -> Result<(), String> {
     }
 }
 
-/// Refuses an address that other nodes could not reach.
+/// Checks that other nodes could connect to an address.
 ///
 /// # Errors
-/// The reason, and what to do.
+/// A message that gives the reason and the fix.
 pub fn check_reachable(address: &str) -> Result<(), String> {
     check_form(address)?;
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);

@@ -1,5 +1,5 @@
-//! The background threads: writing snapshots, sending them to peers, and reading entries of the log that are no
-//! longer in memory.
+//! Background disk work: writing snapshots, starting snapshot transfers, storing small metadata files, and reading log
+//! entries that are no longer cached.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -21,34 +21,34 @@ use super::{snapshot, storage, threads};
 use crate::node::replay::Databases;
 use crate::node::{Input, messages};
 
-/// Bytes of a snapshot sent at a time.
+/// The chunk size for sending a snapshot.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Time between two reports that a snapshot makes progress.
+/// The interval between progress reports.
 const PROGRESS: Duration = Duration::from_secs(1);
 
-/// Time after which a peer that takes no data does not get the snapshot.
+/// The transfer fails if the peer accepts no data for this long.
 const STALL: Duration = Duration::from_secs(30);
 
-/// Writes snapshots, one at a time, and starts a thread for each one that is sent.
+/// Writes snapshots one at a time, and starts a thread for each snapshot transfer.
 #[derive(Debug)]
 pub(crate) struct Background {
     disk: FsDisk,
     mailbox: Mailbox,
     work: Option<Sender<(Box<SnapshotMeta>, Databases)>>,
     thread: Option<JoinHandle<()>>,
-    /// The thread that reads the log, started when a follower lags for the first time.
+    /// The log reader thread, started the first time a follower lags.
     reads: Option<(Sender<LogRange>, JoinHandle<()>)>,
     host: Arc<Host>,
-    /// The threads that store the bound on leases and the cluster's identity, or did.
+    /// Threads that store the lease bound and the cluster identity. Some may have finished.
     storing: Vec<JoinHandle<()>>,
-    /// Snapshots that are being sent, or have been, by peer; true cancels one.
+    /// The cancellation flag of the latest snapshot transfer to each peer.
     sending: BTreeMap<u64, Arc<AtomicBool>>,
 }
 
 impl Background {
-    /// Starts the thread. Snapshots are written to `disk` under temporary names, and published by the log writer, in
-    /// order with its other work.
+    /// Starts the snapshot thread. It writes snapshots to `disk` under temporary names, and the log writer then
+    /// publishes them in order with its other work.
     pub(crate) fn start(
         disk: FsDisk,
         compression: Compression,
@@ -61,7 +61,7 @@ impl Background {
         let (target, failures) = (disk.clone(), mailbox.clone());
         let thread = threads::spawn("dq-snapshot", &mailbox, move || {
             for (meta, databases) in queue {
-                // The versions are dropped before the report, so that their memory is free when it arrives.
+                // The versions are dropped before reporting, so their memory is already free when the report arrives.
                 match storage::write_snapshot(&target, meta, databases, compression) {
                     Ok(publish) => log.push(publish),
                     Err(failed) => failures.report(failed),
@@ -80,7 +80,7 @@ impl Background {
         })
     }
 
-    /// Reads entries of the log, and reports them. The node requests no more at a time than it has followers.
+    /// Reads log entries and reports them. The node has at most one such request in flight per follower.
     pub(crate) fn read_log(&mut self, range: LogRange) {
         if self.reads.is_none() {
             self.reads = self.start_reading();
@@ -130,7 +130,7 @@ impl Background {
         }
     }
 
-    /// Makes another bound on leases durable; a second one is requested only after the report.
+    /// Makes a new lease bound durable. The node waits for the report before requesting another.
     pub(crate) fn store_lease(&mut self, bound_ms: u64) {
         let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
         let store = move || mailbox.report(storage::store_lease(&disk, bound_ms));
@@ -140,7 +140,7 @@ impl Background {
         }
     }
 
-    /// Writes a small file on a thread that ends before the directory is unlocked.
+    /// Writes a small file on a thread that is joined before the directory is unlocked.
     fn store(&mut self, write: impl FnOnce() + Send + 'static) -> io::Result<()> {
         self.storing.retain(|thread| !thread.is_finished());
         let thread = threads::spawn("dq-store", &self.mailbox, write)?;
@@ -148,7 +148,7 @@ impl Background {
         Ok(())
     }
 
-    /// Looks at the machine and the process, and reports them; again only after the report.
+    /// Collects a host report on another thread. The caller waits for it before requesting another.
     pub(crate) fn look_at_host(&self) {
         let (host, mailbox) = (Arc::clone(&self.host), self.mailbox.clone());
         let look = move || mailbox.send(Mail::Host(host.report()));
@@ -157,8 +157,7 @@ impl Background {
         }
     }
 
-    /// Sends a snapshot to a peer, on a thread and a stream of its own. A snapshot that is still being sent to the
-    /// same peer is cancelled.
+    /// Sends a snapshot to a peer on a dedicated thread and stream, cancelling any earlier transfer to that peer.
     pub(crate) fn send_snapshot(
         &mut self,
         peers: &Peers,
@@ -209,7 +208,7 @@ impl Background {
         }
     }
 
-    /// Waits for the work that is under way.
+    /// Cancels snapshot transfers and waits for the remaining work.
     pub(crate) fn stop(&mut self) {
         for cancelled in self.sending.values() {
             cancelled.store(true, Ordering::Relaxed);
@@ -228,10 +227,10 @@ impl Background {
     }
 }
 
-/// Largest snapshot that C dqlite takes, from the release after 1.18.6 on. It closes the connection of a larger one.
+/// The largest snapshot that C dqlite accepts in releases after 1.18.6. It closes the connection on a larger one.
 const C_SNAPSHOT_BYTES_MAX: u64 = 500 << 20;
 
-/// Returns the error with the limit of C dqlite, if that may be the cause.
+/// Adds a hint about C dqlite's size limit to the error, if that may be the cause.
 fn explain(error: io::Error, size: u64) -> io::Error {
     let is_closed = matches!(
         error.kind(),
@@ -244,7 +243,7 @@ fn explain(error: io::Error, size: u64) -> io::Error {
     io::Error::new(error.kind(), format!("{error}; {why}"))
 }
 
-/// A snapshot that is being sent to a peer.
+/// An outgoing snapshot transfer.
 struct Sending<'a> {
     to: u64,
     mailbox: &'a Mailbox,
@@ -263,7 +262,7 @@ impl Sending<'_> {
         term: u64,
         meta: SnapshotMeta,
     ) -> io::Result<()> {
-        // If the file is gone there is a newer one, and the report does no harm.
+        // If the file is gone, a newer snapshot has replaced it, and reporting it as unreadable is harmless.
         self.unreadable = true;
         let mut reader = snapshot::open_to_send(disk, &meta).map_err(io::Error::other)?;
         self.unreadable = false;
@@ -285,8 +284,8 @@ impl Sending<'_> {
         self.unreadable = way_is_open && handed_on.is_err();
         handed_on.map_err(|error| explain(error, size))?;
         let mut chunk = [0; 256];
-        // The peer reads all data before it sees that this side is closed. A node of dq closes its own side when it
-        // has checked and stored the snapshot; C dqlite does so at once.
+        // The peer reads all the data before it sees our shutdown. A dq node closes its side once it has verified and
+        // stored the snapshot, whereas C dqlite does so immediately.
         stream.finish()?;
         loop {
             match stream.read(&mut chunk) {
@@ -294,14 +293,14 @@ impl Sending<'_> {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if is_timeout(&error) => {}
-                // The peer's next answer to raft tells whether it has read everything.
+                // The peer's next Raft response will show whether it received everything.
                 Err(_) => return Ok(()),
             }
             self.progress()?;
         }
     }
 
-    /// Reports from time to time that sending goes on.
+    /// Checks for cancellation and periodically reports progress.
     fn progress(&mut self) -> io::Result<()> {
         if self.cancelled.load(Ordering::Relaxed) {
             return Err(io::Error::other("the transfer was cancelled"));

@@ -1,20 +1,20 @@
-//! The system's clock.
+//! System clocks.
 
 use nix::time::{ClockId, clock_gettime};
 
-/// Returns milliseconds that never go back and that count suspension, as leases require; Rust's `Instant` stops while
-/// the machine is suspended.
+/// Returns a monotonic time in milliseconds that keeps running during suspend, as leases require. Rust's `Instant`
+/// stops while the machine is suspended.
 pub fn now_ms() -> u64 {
     now_micros() / 1000
 }
 
-/// The clock that counts suspension. On macOS the monotonic one does.
+/// The clock that keeps running during suspend. On macOS the monotonic clock does.
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
 #[cfg(not(target_os = "linux"))]
 const CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
 
-/// Returns the same time in microseconds.
+/// Like [`now_ms`], in microseconds.
 pub fn now_micros() -> u64 {
     let time = clock_gettime(CLOCK)
         .or_else(|_| clock_gettime(ClockId::CLOCK_MONOTONIC))
@@ -24,7 +24,7 @@ pub fn now_micros() -> u64 {
     seconds * 1_000_000 + nanos / 1000
 }
 
-/// Returns nanoseconds since 1970, for names of files.
+/// Returns nanoseconds since the Unix epoch, for use in file names.
 pub fn wall_nanos() -> u64 {
     let since = std::time::SystemTime::UNIX_EPOCH
         .elapsed()
@@ -32,7 +32,7 @@ pub fn wall_nanos() -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Returns a number that differs from start to start and from node to node.
+/// Returns a random seed that differs between starts and between nodes.
 pub fn seed() -> u64 {
     use std::hash::{BuildHasher, RandomState};
     RandomState::new().hash_one(wall_nanos())

@@ -16,20 +16,19 @@ use socket2::{Domain, Socket, Type};
 
 use super::listener::{abstract_address, watch_peer};
 
-/// Time limit of an attempt; a peer that is up answers long before.
+/// The connect timeout. A healthy peer responds much sooner.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens streams to other nodes. An application may tunnel them; the functions are called on threads of their own and
-/// may block.
+/// Opens streams to other nodes. Implement it to tunnel them. It is called on dedicated threads and may block.
 pub trait Dial: Send + Sync + fmt::Debug + 'static {
     /// Returns a connected stream socket to the node at `address`, as written in the configuration.
     ///
     /// # Errors
-    /// The reason why there is no connection; another attempt follows later.
+    /// The connection failed. The node retries later.
     fn dial(&self, address: &str, timeout: Duration) -> io::Result<OwnedFd>;
 }
 
-/// TCP, with names resolved at each attempt, and abstract unix sockets.
+/// Dials TCP addresses, resolving names on every attempt, and abstract unix sockets.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PlainDialer;
 
@@ -39,7 +38,7 @@ impl Dial for PlainDialer {
             return dq_client::connect_tcp(address, timeout).map(OwnedFd::from);
         };
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-        // It waits while the other side's backlog is full.
+        // `connect` blocks while the listener's backlog is full.
         socket.set_write_timeout(Some(timeout))?;
         let name = abstract_address(name.as_bytes())?;
         repeat_interrupted(|| Ok(Some(timeout)), || socket.connect(&name))?;
@@ -74,12 +73,11 @@ impl Connector {
         }
     }
 
-    /// Opens a stream. Its reads and writes block for at most `timeout` each, and so does this function altogether.
+    /// Opens a stream within `timeout`, which also applies to each later read and write.
     fn open(&self, address: &str, timeout: Duration) -> io::Result<Link> {
         let deadline = Instant::now() + timeout;
         let fd = self.dialer.dial(address, timeout)?;
-        // Reading, writing and closing are the same for every kind of stream socket; options that only TCP has are
-        // allowed to fail.
+        // Reading, writing and closing work the same on any stream socket. TCP-only options are allowed to fail.
         let stream = TcpStream::from(fd);
         let _ = stream.set_nodelay(true);
         stream.set_nonblocking(false)?;
@@ -104,8 +102,7 @@ impl Connector {
         Ok(link)
     }
 
-    /// Opens a stream for raft messages to node `to`. Any other node that the address leads to closes it, and so does a
-    /// node of another cluster.
+    /// Opens a Raft stream to node `to`. If the address leads to a different node or cluster, the other end closes it.
     pub(crate) fn introduce(&self, to: u64, address: &str) -> io::Result<Link> {
         let mut link = self.open(address, DIAL_TIMEOUT)?;
         watch_peer(&link.stream);
@@ -121,7 +118,7 @@ impl Connector {
     }
 }
 
-/// A stream to another node, which blocks.
+/// A blocking stream to another node.
 #[derive(Debug)]
 pub struct Link {
     stream: TcpStream,
@@ -129,13 +126,13 @@ pub struct Link {
 }
 
 impl Link {
-    /// Sets how long a read and a write may block.
+    /// Sets the read and write timeouts.
     pub fn limit(&self, read: Duration, write: Duration) -> io::Result<()> {
         self.stream.set_read_timeout(Some(read))?;
         self.stream.set_write_timeout(Some(write))
     }
 
-    /// Breaks the stream when data stay unacknowledged for this long. Only TCP on Linux has such a limit.
+    /// Fails the stream when data stays unacknowledged for this long (TCP_USER_TIMEOUT). Only works for TCP on Linux.
     pub(crate) fn limit_unacknowledged(&self, timeout: Duration) {
         #[cfg(target_os = "linux")]
         let _ = socket2::SockRef::from(&self.stream).set_tcp_user_timeout(Some(timeout));
@@ -151,7 +148,7 @@ impl Link {
         self.stream.shutdown(Shutdown::Write)
     }
 
-    /// Returns the stream, which no longer blocks, and its TLS connection.
+    /// Switches the stream to non-blocking mode and returns it with its TLS connection.
     pub fn into_parts(self) -> io::Result<(TcpStream, Option<Connection>)> {
         self.stream.set_nonblocking(true)?;
         let tls = self.tls.map(|tls| Connection::Client(tls.into_inner()));

@@ -1,9 +1,9 @@
-//! The event loop: one mio poll, one state machine.
+//! The event loop, which connects one mio poll to one state machine.
 //!
-//! A turn takes all events and mail that are there, gives them to the node one by one, and then tells it that the
-//! turn has ended: that is when the writes of many clients become one log entry. Jobs for the event loop run as soon
-//! as the node asks for them, while the [watchdog](super::watchdog) holds the loop: the state of an unfinished turn is in
-//! [`EventLoop`], not on a thread's stack.
+//! Each iteration (a *turn*) feeds all pending events and mail to the node, then signals the end of the turn, at which
+//! point the writes of many clients are combined into one log entry. Inline jobs run as soon as the node emits them,
+//! with the loop parked in the [watchdog](super::watchdog). The loop may change threads during such a job, so the state
+//! of an unfinished turn lives in [`EventLoop`] rather than on the stack.
 
 mod mail;
 mod outputs;
@@ -48,23 +48,23 @@ const LISTENER: Token = Token(1);
 /// Connection ids double as tokens, above the two fixed ones.
 const FIRST_CONN: ConnId = 2;
 
-/// Bytes read from one connection before the others get their turn.
+/// How many bytes are read from one connection before moving on to the others.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Connections accepted in one go.
+/// How many connections are accepted per iteration.
 const ACCEPTS: usize = 64;
 
-/// Connections above the limit while handshakes are being ended to make room.
+/// How far the connection limit may be exceeded while pending handshakes are being evicted.
 const DISPLACING_MAX: usize = 16;
 
-/// Pause of the listener after the process ran out of file descriptors, ms.
+/// How long to pause accepting after running out of file descriptors.
 const ACCEPT_PAUSE_MS: u64 = 100;
 
-/// Largest number of events in a turn for which each event's answers leave at once. Beyond it, all processors are
-/// busy anyway, and answers that leave together disturb them less.
+/// With up to this many events in an iteration, responses are flushed after each event. With more, all CPUs are busy
+/// anyway, and flushing once at the end is cheaper.
 const FEW_EVENTS: usize = 8;
 
-/// Longest wait for a lease to expire when the node stops, ms.
+/// The longest that a stopping node waits for its lease to expire.
 const LEASE_MS_MAX: u64 = 10_000;
 
 /// A job that runs on the event loop's thread.
@@ -75,7 +75,7 @@ struct RunningJob {
     interrupt: InterruptHandle,
 }
 
-/// The result of an event loop: the abstract socket that it listened on, or why it failed.
+/// How an event loop exited: with the abstract socket it listened on (if any), or with an error.
 pub(crate) type Ended = Result<Option<Listener>, String>;
 
 /// The event loop, with everything that its thread owns.
@@ -83,28 +83,29 @@ pub(crate) struct EventLoop {
     parts: Parts,
     patience: Patience,
     sockets: Sockets,
-    /// Connections from which nothing has been read yet.
+    /// Connections that have not sent anything yet.
     unproven: Unproven<ConnId>,
     next_conn: ConnId,
-    /// Events of this turn that are still to be handled.
+    /// The unhandled events of this iteration.
     events: VecDeque<Event>,
-    /// The last reading of the clock, µs. Inputs from outside get a new one; the end of a turn does not.
+    /// The last clock reading, in microseconds. External inputs refresh it, but the end of an iteration does not.
     micros: u64,
-    /// The node's deadline at the end of the last turn, ms. One that this turn sets is due in the next turn at the earliest.
+    /// The node's deadline as of the end of the last iteration, in milliseconds. A deadline set during this iteration
+    /// fires in the next one at the earliest.
     due_at: u64,
-    /// The turn has few events, so each one's answers leave at once.
+    /// This iteration has few events, so responses are flushed after each one.
     few: bool,
-    /// A job that runs on this thread before further outputs are carried out.
+    /// A job to run on this thread before any further output is executed.
     job: Option<(ConnId, Box<Job>)>,
-    /// The job that runs now.
+    /// The job that is currently running.
     running: Option<RunningJob>,
-    /// The thread that this runs on.
+    /// The thread that the loop is running on.
     thread: Thread,
     /// Sockets with something new to send.
     to_flush: VecDeque<ConnId>,
-    /// Sockets with more to read than one turn takes.
+    /// Sockets with more data than one iteration reads.
     to_read: BTreeSet<ConnId>,
-    /// Sockets of `to_read` that are read in this turn.
+    /// The sockets from `to_read` that are read in this iteration.
     reading: BTreeSet<ConnId>,
     accept_again_at: Option<u64>,
     heap: Heap,
@@ -112,7 +113,7 @@ pub(crate) struct EventLoop {
     refusing: bool,
     /// Replies to callers that wait for a transfer of leadership.
     transferring: Vec<crossbeam_channel::Sender<bool>>,
-    /// The time of the next look at the machine and the process.
+    /// When to refresh the host report.
     look_at: u64,
     scratch: Vec<u8>,
     stopped: Option<Result<(), String>>,
@@ -123,11 +124,11 @@ pub(crate) struct EventLoop {
 pub(crate) struct Parts {
     /// The poll, with the mailbox's waker registered as [`WAKER`].
     pub poll: Poll,
-    /// Messages of the other threads.
+    /// Messages from other threads.
     pub mail: crossbeam_channel::Receiver<Mail>,
     /// Accepts connections.
     pub listener: Listener,
-    /// The node.
+    /// The state machine.
     pub node: Node,
     /// Makes the log durable.
     pub log_writer: LogWriterThread,
@@ -137,21 +138,21 @@ pub(crate) struct Parts {
     pub background: Background,
     /// Streams to other nodes.
     pub peers: Peers,
-    /// Stores snapshots that arrive.
+    /// Stores incoming snapshots.
     pub receiver: Receiver,
-    /// The program's reads in this process.
+    /// The host application's in-process readers.
     pub reads: Reads,
     /// Asks the leader for its read index, for those reads.
     pub questions: Questions,
-    /// TLS handshakes, if connections over TCP begin with one.
+    /// Performs TLS handshakes for TCP connections, if TLS is enabled.
     pub handshakes: Option<Handshakes>,
     /// The data directory, which stays locked while the loop exists.
     pub dir: DataDir,
-    /// The directory stays locked after a stop until the lease that the node has granted has expired.
+    /// After a stop, keep the directory locked until the lease that the node granted has expired.
     pub outlasts_lease: bool,
-    /// Connections accepted at the same time.
+    /// The maximum number of open connections.
     pub connections_max: usize,
-    /// The bound on the values of running statements, bytes.
+    /// The memory budget for the values of running statements, in bytes.
     pub values_max: usize,
     /// The id, for metrics.
     pub id: u64,
@@ -160,7 +161,7 @@ pub(crate) struct Parts {
 }
 
 impl EventLoop {
-    /// Returns a loop that has not begun.
+    /// Returns a loop that has not been started.
     pub(crate) fn new(mut parts: Parts) -> io::Result<EventLoop> {
         let registry = parts.poll.registry();
         registry.register(parts.listener.source(), LISTENER, Interest::READABLE)?;
@@ -191,7 +192,7 @@ impl EventLoop {
         })
     }
 
-    /// Starts raft and carries out its disk work until there is no more: a sole voter leads when this returns.
+    /// Starts Raft and waits for its initial disk work. A sole voter is the leader when this returns.
     pub(crate) fn start(&mut self) -> Result<(), String> {
         self.micros = now_micros();
         self.parts.node.start(self.micros / 1000);
@@ -203,7 +204,7 @@ impl EventLoop {
             }
             self.give(Input::TurnEnd);
         }
-        // All of the log was read, and only its newest entries are still held.
+        // Startup read the whole log, but only the newest entries are still cached.
         dq_vfs::trim_heap();
         match self.stopped.take() {
             Some(Err(why)) => Err(why),
@@ -211,9 +212,11 @@ impl EventLoop {
         }
     }
 
-    /// Runs until the node is stopped, and returns the abstract socket that it listened on, or an error with the
-    /// reason of a failure. `None` if another thread has taken the loop over, in the middle of a turn. `is_stuck`: the
-    /// job that ran when this thread did so is in a single step that takes long.
+    /// Runs the loop until the node stops or fails. Returns `None` if another thread took the loop over in the middle
+    /// of an iteration.
+    ///
+    /// If this thread has itself just taken over, `is_stuck` says whether the job left behind is blocked in a single
+    /// long step.
     pub(crate) fn run(mut self: Box<Self>, shift: Shift<'_>, is_stuck: bool) -> Option<Ended> {
         self.go_on_without_job(is_stuck);
         let mut events = Events::with_capacity(1024);
@@ -233,7 +236,8 @@ impl EventLoop {
                 self.running = None;
                 let micros = now_micros();
                 let took = micros.saturating_sub(began);
-                // If the loop should have left, it was up to the processors.
+                // If a handoff was already requested, the delay is the OS scheduler's fault rather than the
+                // statement's.
                 if took >= HELD_UP_MICROS && !was_leaving {
                     let client = self.client(conn);
                     self.parts
@@ -261,13 +265,13 @@ impl EventLoop {
             self.events.extend(events.iter().cloned());
             self.reading.append(&mut self.to_read);
         };
-        // A stop waits for all threads that may run a statement.
+        // Release this thread's guard, because stopping waits for all threads that may run a statement.
         drop(shift);
         Some(self.close(result))
     }
 
-    /// Continues on this thread. If it has taken the loop over from another one, the job that was running there goes on
-    /// beside the loop.
+    /// Adopts the current thread. After a takeover, hands the job that is still running on the old thread to the worker
+    /// pool.
     fn go_on_without_job(&mut self, is_stuck: bool) {
         let before = std::mem::replace(&mut self.thread, Thread::current());
         if let Some(job) = self.running.take() {
@@ -299,11 +303,11 @@ impl EventLoop {
         Duration::from_millis(at.saturating_sub(now).min(60_000))
     }
 
-    /// Continues the turn. Returns a job that has to run before the turn can continue, or `None` at its end.
+    /// Continues the iteration. Returns a job that has to run first, or `None` when the iteration is complete.
     fn turn(&mut self) -> Option<(ConnId, Box<Job>)> {
         loop {
             if self.few {
-                // This client is at work again while the next one is served.
+                // Flush now, so that this client can work while we serve the next one.
                 self.flush();
             }
             if self.job.is_some() {
@@ -344,8 +348,8 @@ impl EventLoop {
         }
     }
 
-    /// Handles due deadlines and tells the node that the turn has ended. If that makes a job, this is called again
-    /// when the job has run.
+    /// Handles due deadlines and signals the end of the iteration to the node. If that produces a job, this is called
+    /// again after the job has run.
     fn end_turn(&mut self) {
         let now = self.micros / 1000;
         if self.accept_again_at.is_some_and(|at| at <= now) {
@@ -372,14 +376,14 @@ impl EventLoop {
         }
         let held = self.parts.node.held_bytes();
         self.heap.give_back(self.sockets.len(), held);
-        // Heartbeats make turns, so this needs no deadline. On a disk that hangs there is no further look.
+        // No timer is needed, because heartbeats wake the loop. If the disk hangs, no further report is requested.
         if self.look_at <= now {
             self.look_at = u64::MAX;
             self.parts.background.look_at_host();
         }
     }
 
-    /// Returns a token for a thread that runs a job of this node.
+    /// Returns a guard to hold while a thread may run a job of this node.
     pub(crate) fn at_work(&self) -> AtWork {
         self.parts.workers.at_work()
     }
@@ -390,7 +394,7 @@ impl EventLoop {
         self.parts.node.client_of(conn).or_else(peer)
     }
 
-    /// Gives the node one input and carries out its outputs.
+    /// Feeds one input to the node and executes the resulting outputs.
     fn give(&mut self, input: Input<'_>) {
         self.step(input);
         self.carry_out();
@@ -407,8 +411,8 @@ impl EventLoop {
         self.lower_confirmation();
     }
 
-    /// Lowers the time until which readers need not ask the leader, before an output leaves that lets another node
-    /// change the databases.
+    /// Shortens the readers' lease if the node's has shrunk. This must happen before any output that could let another
+    /// node change the databases.
     fn lower_confirmation(&self) {
         if self.parts.reads.are_possible() {
             let until = self.parts.node.reads_confirmed_until();
@@ -416,28 +420,28 @@ impl EventLoop {
         }
     }
 
-    /// Reports reads that keep old versions to the node.
+    /// Tells the node about reads that pin old versions.
     fn hold(&mut self, reads: Vec<OldRead>) {
         for (id, name, version) in reads {
             self.parts.node.hold_version(id, &name, version);
         }
     }
 
-    /// Ends the threads. The log is closed only after a clean stop: a failed disk is left as it is.
+    /// Shuts down the threads. The log is only closed after a clean stop, so a failed disk is left untouched.
     fn close(mut self: Box<Self>, result: Result<(), String>) -> Ended {
         if let Err(why) = &result {
             self.parts.reads.fail(why);
         }
-        // Readers learn at once that no new versions will come.
+        // Tell readers right away that no new versions will come.
         drop((self.parts.reads, self.parts.mail));
         self.parts.node.interrupt_all();
-        // New clients go to another node at once. The program decides about an abstract socket.
+        // Send new clients to another node right away. An abstract socket is handed back to the host application.
         let kept = self.parts.listener.close_tcp();
         farewell::close(self.parts.poll, self.sockets);
         if let Some(handshakes) = &mut self.parts.handshakes {
             handshakes.stop();
         }
-        // Another program that uses this directory would not know of the lease.
+        // Another implementation that opened this directory would not know about the lease.
         let promised = if self.parts.outlasts_lease {
             self.parts.node.granted_until().saturating_sub(now_ms())
         } else {
@@ -452,7 +456,7 @@ impl EventLoop {
         self.parts.workers.stop();
         self.parts.background.stop();
         let closed = self.parts.log_writer.stop(result.is_ok());
-        // Unlocked last: the log writer has used it until now.
+        // Unlock the directory last, once the log writer is done with it.
         drop(self.parts.dir);
         result.and(closed).map(|()| kept)
     }

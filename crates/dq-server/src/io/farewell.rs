@@ -1,7 +1,4 @@
-//! Closes connections so that the last answers arrive.
-//!
-//! If input is left unread when a connection is closed, the kernel resets it, and a reset may overtake answers on
-//! their way. So queued answers are sent first, and input that has arrived is read and dropped.
+//! Lingering close.
 
 use std::io;
 use std::time::Duration;
@@ -12,13 +9,17 @@ use super::clock::now_ms;
 use super::socket::{Socket, Sockets};
 use crate::node::session::ConnId;
 
-/// Time that clients may take to read queued answers, ms.
+/// How long clients get to read their queued responses when the node stops.
 const FAREWELL_MS: u64 = 500;
 
-/// Largest number of reads whose input is dropped: a client may go on sending.
+/// The maximum number of reads when discarding input, since a client may keep sending.
 const READS_MAX: usize = 64;
 
-/// Closes these connections. Clients that do not read in time lose the rest of their answers.
+/// Closes connections with a lingering close, so that their last responses arrive.
+///
+/// Closing a socket with unread input makes the kernel send a reset, which can overtake responses in transit. So queued
+/// responses are flushed first, and pending input is read and discarded. Clients that do not read in time lose their
+/// remaining responses.
 pub(super) fn close(mut poll: Poll, mut sockets: Sockets) {
     let until = now_ms() + FAREWELL_MS;
     let mut scratch = vec![0; 64 * 1024];
@@ -47,7 +48,7 @@ pub(super) fn close(mut poll: Poll, mut sockets: Sockets) {
     }
 }
 
-/// Sends queued answers. Returns true if all have left, or no more can be sent.
+/// Flushes queued responses and discards input. Returns true once everything is sent or the socket has failed.
 fn has_ended(socket: &mut Socket, poll: &Poll, scratch: &mut [u8]) -> bool {
     socket.closing = true;
     if socket.flush_watched(poll.registry()).is_err() {
@@ -78,7 +79,7 @@ mod tests {
     use super::super::listener::Stream;
     use super::*;
 
-    /// Returns a connection with a queued answer of this size, and its client.
+    /// Returns a connection with a queued response of this size, and its client.
     fn connection(poll: &Poll, answer: usize) -> (Sockets, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound");

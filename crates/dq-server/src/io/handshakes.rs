@@ -1,15 +1,4 @@
-//! TLS handshakes of incoming connections, on a thread of their own, since they take the processor for longer than
-//! any other work of the event loop.
-//!
-//! ```text
-//!   accept ──▶ handshake ── done ──▶ event loop
-//!                 │ fails                ▲
-//!                 ▼                      │ "over", in any case
-//!              refused: gets the reason; until it has read that, its input is skipped
-//! ```
-//!
-//! Each has a time limit for the whole handshake, and their number is limited too: when too many have begun, the
-//! oldest of the network that has most is dropped, silent ones first.
+//! Runs the TLS handshakes of incoming connections on a dedicated thread.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -28,37 +17,38 @@ use super::mailbox::{Mail, Mailbox};
 use super::threads;
 use super::unproven::{Network, Unproven};
 
-/// Time from accepting a connection to the end of its handshake.
+/// The time allowed from accepting a connection to completing its handshake.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Largest number of handshakes under way, in a node that accepts many connections.
+/// The maximum number of concurrent handshakes, however high the connection limit is.
 const UNDER_WAY_MAX: usize = 1024;
 
-/// Bytes that a refused client may still send before it is disconnected.
+/// How many bytes a rejected client may still send before it is disconnected.
 const SKIPPED_MAX: usize = 64 * 1024;
 
-/// Shortest time between two log lines about refused connections.
+/// The minimum interval between log messages about rejected connections.
 const TELL: Duration = Duration::from_secs(10);
 
-/// The same if the reason is the same: a member with an expired certificate connects for as long as it runs.
+/// The minimum interval if the reason is unchanged. A member with an expired certificate keeps reconnecting for as long
+/// as it runs.
 const TELL_AGAIN: Duration = Duration::from_secs(60);
 
 const WAKER: usize = 0;
 
-/// A connection whose handshake is done.
+/// A connection that has completed its handshake.
 #[derive(Debug)]
 pub struct Secured {
     pub stream: TcpStream,
-    /// TLS on it.
+    /// The TLS state.
     pub connection: Connection,
-    /// Set if the other side's certificate is one that a node can have.
+    /// Whether the remote end presented a valid node certificate.
     pub is_node: bool,
 }
 
-/// A connection that was accepted, and whether another handshake has to end for it.
+/// An accepted connection, and whether another handshake has to be evicted to make space for it.
 type Begun = (TcpStream, bool);
 
-/// The event loop's handle of the thread.
+/// The event loop's handle to the handshake thread.
 #[derive(Debug)]
 pub(crate) struct Handshakes {
     begin: Option<Sender<Begun>>,
@@ -68,8 +58,8 @@ pub(crate) struct Handshakes {
 }
 
 impl Handshakes {
-    /// Starts the thread, which has at most `max` handshakes under way. It reports each connection that it gets with
-    /// one [`Mail::Secured`].
+    /// Starts the thread, allowing at most `max` concurrent handshakes. It sends exactly one [`Mail::Secured`] per
+    /// connection.
     pub(crate) fn start(tls: TlsConfig, max: usize, mailbox: Mailbox) -> io::Result<Handshakes> {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), Token(WAKER))?);
@@ -95,7 +85,7 @@ impl Handshakes {
         })
     }
 
-    /// Begins a handshake, and ends another one if it is to `displace` it. Returns false if the thread has ended.
+    /// Starts a handshake, evicting another one if `displace` is set. Returns false if the thread has exited.
     #[must_use]
     pub(crate) fn begin(&mut self, stream: TcpStream, displace: bool) -> bool {
         let begun = match &self.begin {
@@ -106,20 +96,20 @@ impl Handshakes {
         begun
     }
 
-    /// Notes that a handshake is over.
+    /// Records that a handshake has finished.
     pub(crate) fn ended(&mut self) {
         self.under_way -= 1;
     }
 
-    /// Returns the number of handshakes that have begun and are not over.
+    /// Returns the number of handshakes in progress.
     pub(crate) fn under_way(&self) -> usize {
         self.under_way
     }
 
-    /// Ends all handshakes, and the thread.
+    /// Aborts all handshakes and joins the thread.
     pub(crate) fn stop(&mut self) {
         self.begin = None;
-        // If it cannot be woken it ends with its next time limit.
+        // If waking fails, the thread exits at its next timeout.
         let _ = self.waker.wake();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -127,19 +117,19 @@ impl Handshakes {
     }
 }
 
-/// The thread's state.
+/// The state of the handshake thread.
 struct Room {
     poll: Poll,
     begun: Receiver<Begun>,
     max: usize,
     tls: TlsConfig,
     mailbox: Mailbox,
-    /// In order of arrival, which is that of their time limits.
+    /// In arrival order, which is also deadline order.
     guests: BTreeMap<usize, Guest>,
     /// The same connections, by the stage of their handshake.
     unproven: Unproven<(Stage, usize)>,
     next: usize,
-    /// The time at which a refused connection was last logged, and the number of refused ones since.
+    /// The time and reason of the last logged rejection. `untold` counts the rejections since then.
     told: Option<(Instant, String)>,
     untold: u64,
 }
@@ -155,11 +145,11 @@ enum State {
     /// Nothing has arrived yet.
     Silent,
     Shaking(Box<ServerConnection>),
-    /// Refused, and told why; this many bytes of its input have been skipped.
+    /// Rejected and told why. Holds the number of input bytes discarded since.
     Refused(usize),
 }
 
-/// The progress of a handshake; connections in the first stages are closed first.
+/// The progress of a handshake. Connections in earlier stages are evicted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Refused,
@@ -167,7 +157,7 @@ enum Stage {
     Shaking,
 }
 
-/// The result of a step.
+/// The result of advancing a handshake.
 enum Turn {
     Waits,
     Done,
@@ -263,8 +253,8 @@ impl Room {
             Ok(turn) => turn,
             Err(why) => {
                 self.tell(&guest.stream, &why);
-                // The client has to see the reason before the connection ends: data that it sends meanwhile must not
-                // meet a closed socket.
+                // Lingering close: the client must see the reason first, so data it sends meanwhile must not hit a
+                // closed socket.
                 guest.state = State::Refused(0);
                 match guest.stream.shutdown(Shutdown::Write) {
                     Ok(()) => guest.skip(0),
@@ -292,7 +282,7 @@ impl Room {
         self.mailbox.send(Mail::Secured(secured));
     }
 
-    /// Logs a refused connection; if there are many, their number.
+    /// Logs a rejected connection. Rate-limited, with a count of the suppressed messages.
     fn tell(&mut self, stream: &TcpStream, why: &str) {
         let pause = |before: &str| if before == why { TELL_AGAIN } else { TELL };
         if let Some((told, before)) = &self.told
@@ -323,20 +313,20 @@ impl Guest {
         }
     }
 
-    /// Continues the handshake as far as possible; the error is the reason of a refusal.
+    /// Advances the handshake as far as possible. An error is the reason for rejecting the connection.
     fn advance(&mut self, tls: &TlsConfig) -> Result<Turn, String> {
         match self.state {
             State::Silent => {
                 let mut first = [0; 2];
                 match self.stream.peek(&mut first) {
                     Ok(2) => {}
-                    // One byte is not enough to decide. The next one makes an event.
+                    // One byte is not enough to detect TLS. The next byte will trigger another event.
                     Ok(1) => return Ok(Turn::Waits),
                     Err(error) if is_temporary(&error) => return Ok(Turn::Waits),
                     Ok(_) | Err(_) => return Ok(Turn::Gone),
                 }
                 if !is_tls(&first) {
-                    // Sent as an answer to the client's first request, so that clients show it.
+                    // Send the error as a response to the client's first request, so that the client displays it.
                     let failure = Response::Failure {
                         code: 1,
                         message: b"this node takes connections with TLS only",
@@ -381,14 +371,14 @@ impl Guest {
                 Err(error) => return Err(error.to_string()),
             }
             if let Err(error) = connection.process_new_packets() {
-                // The TLS alert, which tells the other side the reason.
+                // Send the TLS alert, which tells the remote end the reason.
                 let _ = connection.write_tls(&mut self.stream);
                 return Err(explain(&error));
             }
         }
     }
 
-    /// Skips data that a refused client sends.
+    /// Discards input from a rejected client.
     fn skip(&mut self, mut skipped: usize) -> Turn {
         let mut bytes = [0; 4096];
         while skipped < SKIPPED_MAX {

@@ -1,12 +1,13 @@
-//! Returns free heap memory to the system: it lies between memory in use, and the allocator would keep it.
+//! Returns free heap memory to the OS after a load peak. Because of fragmentation, the allocator would otherwise keep
+//! it.
 
-/// Number of connections from which trimming the heap is worthwhile.
+/// The smallest peak in the connection count that makes trimming worthwhile.
 const CROWD: usize = 256;
 
-/// Bytes held for connections from which trimming the heap is worthwhile.
+/// The smallest peak in connection memory that makes trimming worthwhile, in bytes.
 const HOARD: usize = 32 << 20;
 
-/// The peaks of the connections, and of the bytes held for them.
+/// High-water marks for the connection count and connection memory.
 #[derive(Debug, Default)]
 pub(super) struct Heap {
     connections: Peak,
@@ -14,7 +15,7 @@ pub(super) struct Heap {
 }
 
 impl Heap {
-    /// Trims the heap when half of many connections have closed, or half of the memory held for connections was freed.
+    /// Trims the heap when either value has fallen to half of a large peak.
     pub(super) fn give_back(&mut self, connections: usize, held: usize) {
         let fewer = self.connections.has_halved(connections, CROWD);
         let less = self.held.has_halved(held, HOARD);
@@ -29,7 +30,7 @@ impl Heap {
 struct Peak(usize);
 
 impl Peak {
-    /// Returns whether the value has fallen to half of a peak of at least `worth`. Then the next peak begins.
+    /// Returns whether the value has fallen to half of a peak of at least `worth`, and if so resets the peak.
     fn has_halved(&mut self, now: usize, worth: usize) -> bool {
         let halved = self.0 >= worth && now <= self.0 / 2;
         self.0 = if halved { now } else { self.0.max(now) };

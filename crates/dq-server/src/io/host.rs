@@ -1,4 +1,4 @@
-//! The machine and the process around a node: free disk space, certificates, backups.
+//! Host health information: free disk space, certificate expiry and backups.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
@@ -9,7 +9,7 @@ use dq_wire::HostReport;
 use super::threads::lock;
 use crate::metrics::{BackupMetrics, unix_seconds};
 
-/// What there is to look at.
+/// The sources of the host report.
 #[derive(Debug)]
 pub(crate) struct Host {
     /// The data directory.
@@ -18,16 +18,16 @@ pub(crate) struct Host {
     backups: Mutex<Backups>,
 }
 
-/// The backups that the program makes, if any, and the error of the last one.
+/// The state of the backups that the host application takes, if any.
 #[derive(Debug, Default)]
 pub(crate) struct Backups {
     pub metrics: Option<BackupMetrics>,
-    /// The error of the last one, if it failed.
+    /// The error of the last backup, if it failed.
     pub failure: Option<String>,
 }
 
 impl Host {
-    /// Returns what surrounds a node with this directory and these certificates.
+    /// Returns the host of a node with this directory and these certificates.
     pub(crate) fn new(dir: PathBuf, tls: Option<TlsConfig>) -> Host {
         Host {
             dir,
@@ -46,7 +46,7 @@ impl Host {
         lock(&self.backups)
     }
 
-    /// Returns size and free space of the directory's file system, in bytes.
+    /// Returns the size and free space of the directory's file system, in bytes.
     pub(crate) fn disk(&self) -> Option<(u64, u64)> {
         let system = nix::sys::statvfs::statvfs(&self.dir).ok()?;
         let block = system.fragment_size() as u64;
@@ -54,7 +54,7 @@ impl Host {
         Some((all.saturating_mul(block), free.saturating_mul(block)))
     }
 
-    /// Returns the present report. The disk may be slow, so this is not for the event loop.
+    /// Builds the current report. Do not call this on the event loop, because the disk may be slow.
     pub(crate) fn report(&self) -> HostReport {
         let mut report = HostReport::default();
         report.commit = option_env!("DQ_COMMIT").unwrap_or_default().to_owned();

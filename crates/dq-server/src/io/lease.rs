@@ -1,8 +1,8 @@
-//! The file with the longest lease that this node may have given, in decimal milliseconds, twice: a single corrupt
-//! digit could make it shorter.
+//! The lease file, which records the longest lease that this node may have granted.
 //!
-//! A longer one is durable before it can be given: after a crash the node must keep to leases that it no longer
-//! remembers. C dqlite ignores the file, and a node without it does not wait.
+//! After a crash the node must honour leases that it no longer remembers, so a higher bound is made durable before any
+//! such lease is granted. The bound is stored twice, in decimal milliseconds, because a single corrupt digit could
+//! shorten it. C dqlite ignores the file, and a node without the file does not wait.
 
 use dq_raft::DiskError;
 use dq_raft::disk::{self, Disk};
@@ -10,10 +10,10 @@ use dq_raft::disk::{self, Disk};
 /// Name of the file.
 pub const LEASE_FILE: &str = "dq-promise";
 
-/// An upper bound of all leases, ms: a day. A larger value in the file is corrupt.
+/// One day, in milliseconds. No lease is this long, so such a value means that the file is corrupt.
 const BOUND_END: u64 = 86_400_000;
 
-/// Returns the bound in the file; 0 without a file, and `unreadable` if its text is invalid.
+/// Returns the stored bound, 0 if there is no file, or `unreadable` if the file is corrupt.
 pub fn read<D: Disk>(disk: &D, unreadable: u64) -> Result<u64, DiskError> {
     match disk.read(LEASE_FILE, 32) {
         Ok(bytes) => Ok(std::str::from_utf8(&bytes)
@@ -29,7 +29,7 @@ pub fn read<D: Disk>(disk: &D, unreadable: u64) -> Result<u64, DiskError> {
     }
 }
 
-/// Makes another bound durable; for 0 the file is removed.
+/// Makes a new bound durable. A bound of 0 removes the file.
 pub fn store<D: Disk>(disk: &D, bound_ms: u64) -> Result<(), DiskError> {
     if bound_ms == 0 {
         return match disk.remove(LEASE_FILE) {

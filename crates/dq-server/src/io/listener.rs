@@ -1,4 +1,5 @@
-//! Accepts connections from clients and peers: over TCP, or an abstract unix socket.
+//! Accepts connections from clients and peers over TCP or an abstract unix socket, and chooses which pending connection
+//! to evict at the connection limit.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -13,14 +14,14 @@ use mio::event::Source;
 use mio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use socket2::{Domain, SockAddr, Socket, Type};
 
-/// Connections that may wait to be accepted, as with C dqlite.
+/// The listen backlog, as in C dqlite.
 const BACKLOG: i32 = 128;
 
-/// Time for which data to a peer may be unacknowledged. Only Linux has this limit.
+/// How long data sent to a peer may remain unacknowledged. Only Linux supports this limit.
 #[cfg(target_os = "linux")]
 const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Longest name of an abstract unix socket, bytes.
+/// The maximum length of an abstract unix socket name, in bytes.
 pub const ABSTRACT_NAME_MAX: usize = 107;
 
 /// An address to listen on.
@@ -80,7 +81,7 @@ pub fn resolve(text: &str) -> io::Result<SocketAddr> {
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("{text}: no such host")))
 }
 
-/// The processes that may use an abstract socket, which has no other protection.
+/// Which processes may connect to an abstract socket. It has no other access control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnixPeers {
     /// Processes of the same user.
@@ -101,14 +102,14 @@ impl UnixPeers {
         })
     }
 
-    /// There is no such socket.
+    /// Other systems have no abstract sockets.
     #[cfg(not(target_os = "linux"))]
     fn allow(self, _: &UnixStream) -> bool {
         false
     }
 }
 
-/// A socket that is bound and does not listen yet: the address is taken, and clients that connect are refused.
+/// A socket that is bound but not yet listening. The address is reserved, and connection attempts are refused.
 #[derive(Debug)]
 pub struct BoundSocket {
     socket: Socket,
@@ -146,10 +147,10 @@ impl BoundSocket {
         &self.addr
     }
 
-    /// Starts listening; `peers` matters for abstract sockets only.
+    /// Starts listening. `peers` only applies to abstract sockets.
     ///
     /// # Errors
-    /// Another socket that was bound to the same address listens already.
+    /// Another socket bound to the same address is already listening.
     pub fn listen(self, peers: UnixPeers) -> io::Result<Listener> {
         self.socket.set_nonblocking(true)?;
         self.socket.listen(BACKLOG)?;
@@ -178,17 +179,17 @@ pub enum Stream {
     Tcp(TcpStream),
     /// Unix.
     Unix(UnixStream),
-    /// A pipe in memory.
+    /// An in-memory pipe.
     Pipe(NodeEnd),
 }
 
 impl Listener {
-    /// Accepts the next connection; `Ok(None)` for one that was refused.
+    /// Accepts the next connection. Returns `Ok(None)` if it was rejected.
     pub fn accept(&self) -> io::Result<Option<Stream>> {
         match self {
             Listener::Tcp(listener) => {
                 let (stream, _) = listener.accept()?;
-                // If this kind of socket lacks the option, that costs latency, not correctness.
+                // A failure only costs latency, not correctness.
                 let _ = stream.set_nodelay(true);
                 watch(&stream);
                 Ok(Some(Stream::Tcp(stream)))
@@ -200,7 +201,8 @@ impl Listener {
         }
     }
 
-    /// Ends listening on TCP, also for the copy of the socket that a forked process has. Returns an abstract socket as it is.
+    /// Stops listening on TCP, including on any copy of the socket in a forked process. An abstract socket is returned
+    /// unchanged.
     pub(super) fn close_tcp(self) -> Option<Listener> {
         let Listener::Tcp(listener) = &self else {
             return Some(self);
@@ -218,26 +220,26 @@ impl Listener {
     }
 }
 
-/// Detects disconnected clients in seconds rather than the kernel's two hours.
+/// Enables TCP keepalive, to detect dead clients in seconds rather than the kernel's default of two hours.
 ///
-/// There is no limit on unacknowledged data: the kernel counts data that a living client leaves unread as
-/// such, and would disconnect a client that only pauses.
+/// TCP_USER_TIMEOUT is not set, because the kernel also applies it to data that a live client leaves unread, and would
+/// disconnect a client that has merely paused.
 ///
-/// Thousands of clients that have fallen silent at the same moment are not probed at the same moment: a loopback
-/// interface takes a thousand packets at once, and the last probes would be lost each time.
+/// The probe time is jittered so that thousands of clients that go idle together are not probed together. A loopback
+/// interface queues only a thousand packets, and the last probes would be dropped every time.
 fn watch(stream: &impl AsFd) {
-    // Descriptors that are used one after another have consecutive numbers.
+    // Consecutively opened descriptors have consecutive numbers, which spreads them evenly.
     let spread = stream.as_fd().as_raw_fd() as u64 % 8;
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(Duration::from_secs(8 + spread))
         .with_interval(Duration::from_secs(3))
         .with_retries(5);
-    // If this kind of socket lacks the option, that costs time, not correctness.
+    // A failure only delays detection.
     let _ = socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive);
 }
 
-/// Detects disconnected peers, also while data are on their way to them: a node always reads, so a peer that takes no
-/// data for this long has failed, and a new stream is tried.
+/// Detects dead peers, even while data is in flight to them. Nodes always read, so a peer that accepts no data for
+/// `PEER_TIMEOUT` has failed and a new stream is opened.
 pub fn watch_peer(stream: &impl AsFd) {
     watch(stream);
     #[cfg(target_os = "linux")]

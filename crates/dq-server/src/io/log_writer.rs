@@ -1,7 +1,6 @@
-//! The log writer: makes disk work durable, in order, and everything that has queued up at once.
+//! The log writer thread, which makes disk work durable in order so that the event loop never waits for the disk.
 //!
-//! While one `fdatasync` runs, the writes of other clients queue up and share the next one. That is the group commit,
-//! and the reason why the event loop never waits for a disk.
+//! It uses group commit: writes that queue up during one `fdatasync` share the next one.
 
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -15,25 +14,25 @@ use super::storage::{DiskWork, Log, SPACE_RETRY_MS};
 use super::threads;
 use crate::node::Input;
 
-/// Batches taken at once, so that memory and the time to the first report stay bounded.
+/// The maximum number of batches per sync, which bounds memory use and the delay before the first report.
 const BATCHES: usize = 1024;
 
-/// Work for the thread; `None` ends it.
+/// Work for the thread. `None` tells it to exit.
 type Work = Option<DiskWork>;
 
-/// A queue to the log writer, for other threads.
+/// A handle that lets other threads queue work for the log writer.
 #[derive(Debug, Clone)]
 pub(crate) struct LogQueue(Sender<Work>);
 
 impl LogQueue {
-    /// Queues work behind that of the node.
+    /// Queues work behind what the node has already queued.
     pub(crate) fn push(&self, work: DiskWork) {
-        // A thread that has ended has reported why.
+        // If the thread has exited, it has already reported why.
         let _ = self.0.send(Some(work));
     }
 }
 
-/// The thread, and the ids of the last work requested and done.
+/// The thread, with the ids of the last requested and last completed work.
 #[derive(Debug)]
 pub(crate) struct LogWriterThread {
     work: Sender<Work>,
@@ -43,7 +42,7 @@ pub(crate) struct LogWriterThread {
 }
 
 impl LogWriterThread {
-    /// Sets space aside, and starts the thread. If the disk is full, that is the first report: a node must not accept
+    /// Preallocates log space and starts the thread. A full disk is reported first, because a node must not accept
     /// writes that it cannot store.
     pub(crate) fn start(
         writer: LogWriter<FsDisk>,
@@ -72,29 +71,29 @@ impl LogWriterThread {
         LogQueue(self.work.clone())
     }
 
-    /// Queues work. The queue is bounded by the uncommitted bytes that the node allows.
+    /// Queues work. The node's limit on uncommitted bytes bounds the queue.
     pub(crate) fn persist(&mut self, persist: Persist) {
         self.asked = persist.id;
-        // A thread that has ended has reported why.
+        // If the thread has exited, it has already reported why.
         let _ = self.work.send(Some(DiskWork::Persist(persist)));
     }
 
-    /// Notes that everything up to `id` was reported durable.
+    /// Records that everything up to `id` has been reported durable.
     pub(crate) fn completed(&mut self, id: u64) {
         self.done = id;
     }
 
-    /// Returns whether work is under way.
+    /// Returns whether any work is in flight.
     pub(crate) fn is_busy(&self) -> bool {
         self.done < self.asked
     }
 
-    /// Returns the number of batches that are not reported durable.
+    /// Returns the number of batches not yet reported durable.
     pub(crate) fn queued(&self) -> u64 {
         self.asked.saturating_sub(self.done)
     }
 
-    /// Writes the queued work, then closes the log if it is sound.
+    /// Writes the queued work and joins the thread. The log is closed only if `sound` is set.
     pub(crate) fn stop(&mut self, sound: bool) -> Result<(), String> {
         let _ = self.work.send(None);
         let Some(thread) = self.thread.take() else {
@@ -132,7 +131,7 @@ fn write_until_closed(
     Ok(())
 }
 
-/// Waits for work, and sets space aside meanwhile.
+/// Waits for work, preallocating log space while idle.
 fn next_work(
     log: &mut Log<FsDisk>,
     queue: &Receiver<Work>,

@@ -23,48 +23,48 @@ use crate::node::session::ConnId;
 use crate::node::{Input, Membership, Status};
 use crate::reader::shared::{Database, Seat};
 
-/// A report or a request. The queue is bounded by the loop's own requests: one report for each job, disk batch or
-/// snapshot.
+/// A report or request for the event loop. The loop's own requests bound the queue, with one report per job, disk batch
+/// or snapshot.
 #[derive(Debug)]
 pub enum Mail {
-    /// An input that concerns the node alone.
+    /// An input that is passed straight to the node.
     Input(Input<'static>),
-    /// Disk work up to this id is durable, after this many microseconds.
+    /// Disk work up to this id is durable. The second field is how long it took, in microseconds.
     Durable(u64, u64),
     /// The disk failed; the node stops.
     DiskFailed(String),
-    /// A worker has run a job.
+    /// A worker has finished a job.
     Finished(ConnId, Box<Finished>),
-    /// The statement of this session was started on a worker as a short one, and is slow. It is paused until the reply says
-    /// whether it may continue.
+    /// This session's statement started on a worker as a short read but turned out to be slow. It is paused until the
+    /// reply says whether it may continue.
     Slow(u64, Sender<bool>),
-    /// An attempt to dial this peer has ended; the second number counts all attempts.
+    /// A dial has finished. Holds the peer's id, the attempt number and the result.
     Dialled(u64, u64, std::io::Result<Link>),
-    /// The TLS handshake of a connection is over; `None` if it failed.
+    /// A connection's TLS handshake has finished, or `None` if it failed.
     Secured(Option<Box<Secured>>),
-    /// The program has connected in memory; the pipe reports to this mailbox.
+    /// The host application has connected through an in-memory pipe, which reports to this mailbox.
     Piped(NodeEnd, Mailbox),
-    /// A pipe has new requests or room for answers, or it is closed.
+    /// A pipe is readable, writable or closed.
     PipeReady(ConnId),
-    /// The snapshot is stored and read, or cannot be used.
+    /// An incoming snapshot has been stored and loaded, or is unusable.
     SnapshotReceived(ConnId, Box<Result<(SnapshotMeta, Databases), String>>),
-    /// The program opens a reader of this database.
+    /// The host application is opening a reader on this database.
     Reader(Bytes, Sender<Arc<Database>>),
     /// Wake this when the database changes.
     Changes(Bytes, Arc<AtomicWaker>),
-    /// The program has run a query that it watches.
+    /// The host application has run a watched query.
     Watch(Box<Watched>),
-    /// A watch waits until it is confirmed that the data here are the newest.
+    /// A watch is waiting for confirmation that the local data is current.
     Confirm(WatchId, Bell),
     /// A watch of this database has ended.
     WatchEnded(Bytes, WatchId),
     /// A reader has opened a connection.
     Seat(Arc<Seat>),
-    /// A read waits until the versions applied here are new enough.
+    /// A read is waiting for the applied versions to be recent enough.
     Read(ReadId, Reply),
-    /// The read no longer waits; or a read of an old version has ended.
+    /// A read has given up waiting, or a read of an old version has finished.
     ReadEnded(ReadId),
-    /// A report about the machine and the process.
+    /// A new host report.
     Host(HostReport),
     /// Transfer leadership; the reply says whether that worked.
     Transfer(Sender<bool>),
@@ -78,15 +78,15 @@ pub enum Mail {
     ClusterId(Sender<Option<ClusterId>>),
     /// Set the failure domain that DESCRIBE reports.
     FailureDomain(u64),
-    /// Set how long writers wait for another connection's transaction, ms.
+    /// Set how long writers wait for another connection's transaction, in milliseconds.
     BusyTimeout(u64),
-    /// Begin a cluster, as there is none to join; the reply is the reason if that is refused.
+    /// Bootstrap a cluster, since there is none to join. If that is refused, the reply gives the reason.
     Begin(Sender<Result<(), String>>),
     /// Set the identity of this node's cluster.
     Cluster(ClusterId),
-    /// Reply with the members and the cluster that this node knows now.
+    /// Reply with this node's current view of its cluster.
     Membership(Sender<Membership>),
-    /// The node must not go on, for this reason.
+    /// The node must stop, for this reason.
     Refused(String),
 }
 
@@ -112,7 +112,7 @@ impl Mailbox {
         Mailbox::new(Waker::new(poll.registry(), mio::Token(0)).expect("a waker"))
     }
 
-    /// Sends mail. After the loop has ended there is no receiver, which is no error.
+    /// Sends mail. It is silently dropped if the loop has exited.
     pub fn send(&self, mail: Mail) {
         self.deliver(mail);
     }
@@ -122,14 +122,14 @@ impl Mailbox {
         self.send(Mail::Input(input));
     }
 
-    /// Sends a request, and returns the place where its reply arrives.
+    /// Sends a request, and returns the channel for its reply.
     pub(crate) fn ask<T>(&self, request: impl FnOnce(Sender<T>) -> Mail) -> Receiver<T> {
         let (reply, answer) = bounded(1);
         self.send(request(reply));
         answer
     }
 
-    /// Sends mail, and returns whether the loop is still there.
+    /// Sends mail, and returns whether the loop is still running.
     pub(crate) fn deliver(&self, mail: Mail) -> bool {
         let is_there = self.sender.send(mail).is_ok();
         if is_there && let Err(error) = self.waker.wake() {

@@ -1,5 +1,5 @@
-//! A node's metrics and databases, for other threads. The metrics are those of the event loop, completed with those of
-//! the disk, of certificates and of backups.
+//! Gives other threads access to a node's metrics and databases. It adds disk, certificate and backup metrics to those
+//! of the event loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::metrics::{BackupMetrics, DiskMetrics, Metrics};
 use crate::node::Status;
 use crate::node::replay::Databases;
 
-/// Longest wait for the event loop's answer.
+/// How long to wait for the event loop to respond.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Reads a node's state from any thread; cheap to clone. It does not keep the node running.
@@ -31,29 +31,29 @@ impl Meter {
         Meter { mailbox, host }
     }
 
-    /// Returns the metrics; `None` if the node has stopped, or does not answer.
+    /// Returns the metrics, or `None` if the node has stopped or does not respond.
     pub fn read(&self) -> Option<Metrics> {
         let mut metrics = *self.ask(Mail::Metrics)?;
-        // The disk may be slow, so the event loop does not read it.
+        // The disk may be slow, so it is read here rather than on the event loop.
         metrics.disk = self.disk();
         metrics.certificates = self.host.expiries();
         metrics.backups = self.host.backups().metrics;
         Some(metrics)
     }
 
-    /// Returns the node's status; `None` if it has stopped, or does not answer.
+    /// Returns the node's status, or `None` if it has stopped or does not respond.
     pub fn status(&self) -> Option<Status> {
         self.ask(Mail::Status)
     }
 
-    /// Returns all databases that hold anything, as they are committed and applied here at one moment; `None` if the
-    /// node has stopped, or does not answer. As long as the versions are kept, so are their pages.
+    /// Returns a consistent view of all non-empty databases as applied on this node, or `None` if the node has stopped
+    /// or does not respond. Holding the versions keeps their pages alive.
     pub fn databases(&self) -> Option<Databases> {
         self.ask(Mail::Databases)
     }
 
-    /// Returns the identity of the node's cluster; `None` if the node has stopped, or does not answer. Clusters that C
-    /// dqlite has begun have none.
+    /// Returns the cluster's identity, or `None` if the node has stopped or does not respond. Clusters bootstrapped by
+    /// C dqlite have no identity.
     #[doc(hidden)]
     pub fn cluster_id(&self) -> Option<Option<ClusterId>> {
         self.ask(Mail::ClusterId)
@@ -65,7 +65,7 @@ impl Meter {
         self.mailbox.send(Mail::Host(self.host.report()));
     }
 
-    /// Sets the error of the last backup, for the status; `None` after a good one.
+    /// Sets the error of the last backup for the status report. Pass `None` after a successful backup.
     pub fn set_backup_failure(&self, why: Option<String>) {
         self.host.backups().failure = why;
         self.mailbox.send(Mail::Host(self.host.report()));

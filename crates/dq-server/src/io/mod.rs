@@ -1,16 +1,16 @@
-//! The shell around the state machine: sockets, threads, the clock. No decisions are made here.
+//! The I/O layer around the state machine: sockets, threads, the disk and the clock. It makes no protocol decisions.
 //!
 //! ```text
-//!   event loop (mio) ──▶ Node::step ──▶ outputs
+//!   event loop (mio) ──▶ Replica::step ──▶ outputs
 //!      ▲   ▲   ▲                             │
 //!      │   │   └── workers: long statements ◀┤
 //!      │   └────── log writer: group commit ◀┤
 //!      └────────── background: snapshots    ◀┘
 //! ```
 //!
-//! Threads report back through one channel and a waker. The event loop never waits for a disk, a name server, a long
-//! statement or a TLS handshake: if a statement that was taken for short blocks its thread, the loop goes on on
-//! another one.
+//! Threads report back through one channel and a waker. The event loop never waits for the disk, DNS, a long statement
+//! or a TLS handshake. If a statement that was expected to be short blocks its thread, the loop moves to another
+//! thread.
 
 #[doc(hidden)]
 pub mod address;

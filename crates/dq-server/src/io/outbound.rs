@@ -1,39 +1,39 @@
-//! When the stream to each peer is opened, and what waits for it. Without sockets, threads or a clock: the event loop
-//! and the simulator both dial as this says.
+//! The reconnect policy for peer streams, and the messages queued while a peer is disconnected. It does no I/O, so the
+//! event loop and the simulator share it.
 //!
 //! ```text
 //!   idle ──message──▶ dialling ──▶ connected ──ends──▶ pause ──▶ idle
 //!                        └──fails──▶ pause ──▶ idle
 //! ```
 //!
-//! The pause is a heartbeat at first. It doubles while attempts fail and streams end early, up to four heartbeats and
-//! at most a second: a leader that waited longer would lose its leadership before it reaches a member that has
-//! returned. A node that is stopping closes its streams before it stops accepting new ones, and some applications
-//! (those of go-dqlite with their own connections) end with a panic when a new one arrives after that.
+//! Reconnects use exponential backoff. The delay starts at one heartbeat interval and doubles while attempts fail or
+//! streams close early, up to four heartbeats and at most one second. A leader that waited longer could lose its
+//! leadership before reaching a member that has come back. Reconnecting is never immediate, because a stopping node
+//! closes its streams before it stops accepting, and go-dqlite applications that handle their own connections panic if
+//! a new one arrives in between.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-/// Longest pause between two attempts to reach a node, as in C dqlite; also the time for which a stream has to last
-/// for the next pause to be short again.
+/// The maximum backoff, as in C dqlite. A stream that lasts this long also resets the backoff.
 pub const PAUSE_MS_MAX: u64 = 1000;
 
-/// Messages kept for a node that is not connected.
+/// How many messages are queued for a disconnected peer.
 const MESSAGES_UNCONNECTED: usize = 8;
 
-/// Bytes kept for a node that is not connected; a single larger message is kept alone.
+/// How many bytes are queued for a disconnected peer. A single larger message is still kept.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// The streams to peers, each an `S`.
+/// The outgoing stream of type `S` to each peer.
 #[derive(Debug)]
 pub struct Outbound<S> {
     peers: BTreeMap<u64, Peer<S>>,
     attempts: u64,
-    /// The shortest and the longest pause between two attempts.
+    /// The minimum and maximum backoff.
     pause_ms: (u64, u64),
-    /// Time for which a lost stream is opened again without a message: longer than an election takes. So the first
-    /// node of a cluster, if its directory is gone, learns that the cluster exists before it begins another one.
+    /// How long to keep reconnecting a lost stream without a message to send. This is longer than an election, so that
+    /// a cluster's first node that has lost its directory learns of the cluster before bootstrapping another one.
     reopen_ms: u64,
 }
 
@@ -42,7 +42,7 @@ pub struct Outbound<S> {
 pub struct Dial {
     /// The peer's id.
     pub peer: u64,
-    /// Names the attempt: only the last one of a peer counts.
+    /// Identifies the attempt. Only a peer's latest attempt counts.
     pub attempt: u64,
     /// The peer's address.
     pub address: String,
@@ -52,9 +52,9 @@ pub struct Dial {
 struct Peer<S> {
     address: String,
     state: State<S>,
-    /// The pause after the next attempt that fails or stream that ends.
+    /// The backoff after the next failure.
     pause_ms: u64,
-    /// Time until which a lost stream is opened again without a message for it.
+    /// Until this time, a lost stream is reconnected even without a message to send.
     reopen_until: u64,
     waiting: VecDeque<Vec<Bytes>>,
 }
@@ -67,7 +67,7 @@ enum State<S> {
     Dialling {
         attempt: u64,
     },
-    /// `for_message` is set if a message has waited for the stream.
+    /// `for_message` is set if a message was waiting for the stream.
     Connected {
         stream: S,
         since: u64,
@@ -76,7 +76,7 @@ enum State<S> {
 }
 
 impl<S> Peer<S> {
-    /// Returns the time of the next attempt, if there is a reason for one.
+    /// Returns the time of the next attempt, if one is needed.
     fn retry_at(&self) -> Option<u64> {
         match self.state {
             State::Idle { retry_at } => {
@@ -87,7 +87,7 @@ impl<S> Peer<S> {
         }
     }
 
-    /// Delays the next attempt, and the one after that longer, up to `longest` ms. Returns the stream.
+    /// Schedules the next attempt and doubles the backoff, up to `longest` milliseconds. Returns the old stream.
     fn pause(&mut self, now: u64, longest: u64) -> Option<S> {
         let retry_at = now + self.pause_ms;
         self.pause_ms = (2 * self.pause_ms).min(longest);
@@ -99,8 +99,7 @@ impl<S> Peer<S> {
 }
 
 impl<S> Outbound<S> {
-    /// Returns an empty set of peers. `heartbeat_ms` is the leader's interval, for which a peer can be without a
-    /// stream.
+    /// Returns an empty set of peers. `heartbeat_ms` is the leader's heartbeat interval, which scales the backoff.
     pub fn new(heartbeat_ms: u64) -> Outbound<S> {
         Outbound {
             peers: BTreeMap::new(),
@@ -113,7 +112,7 @@ impl<S> Outbound<S> {
         }
     }
 
-    /// Forgets a peer that has another address now. Returns its stream.
+    /// Forgets a peer if its address has changed, and returns its stream.
     pub fn moved(&mut self, id: u64, address: &str) -> Option<S> {
         let known = self.peers.get(&id)?;
         if known.address == address {
@@ -142,7 +141,7 @@ impl<S> Outbound<S> {
         })
     }
 
-    /// Keeps a message for the next stream to a peer.
+    /// Queues a message until the peer is connected.
     pub fn wait(&mut self, now: u64, id: u64, address: &str, message: Vec<Bytes>) {
         let peer = self.peers.entry(id).or_insert_with(|| Peer {
             address: address.to_owned(),
@@ -160,7 +159,7 @@ impl<S> Outbound<S> {
         self.peers.values().filter_map(Peer::retry_at).min()
     }
 
-    /// Returns a stream that is to be opened now. Its end is [`connected`](Outbound::connected) or
+    /// Returns a stream to open now. Report the result with [`connected`](Outbound::connected) or
     /// [`ended`](Outbound::ended).
     pub fn dial(&mut self, now: u64) -> Option<Dial> {
         let mut peers = self.peers.iter_mut();
@@ -177,18 +176,18 @@ impl<S> Outbound<S> {
         })
     }
 
-    /// Returns the address of a peer; an empty text if it is not known.
+    /// Returns a peer's address, or an empty string if the peer is unknown.
     pub fn address(&self, id: u64) -> &str {
         self.peers.get(&id).map_or("", |peer| &peer.address)
     }
 
-    /// Returns whether this is the last attempt, and has not ended.
+    /// Returns whether this is the peer's latest attempt and is still in progress.
     pub fn is_dialling(&self, id: u64, attempt: u64) -> bool {
         let state = self.peers.get(&id).map(|peer| &peer.state);
         matches!(state, Some(State::Dialling { attempt: last }) if *last == attempt)
     }
 
-    /// Takes the stream that was dialled. Returns the messages that have waited for it.
+    /// Records a successful dial, and returns the messages that were queued for it.
     pub fn connected(&mut self, now: u64, id: u64, stream: S) -> VecDeque<Vec<Bytes>> {
         let Some(peer) = self.peers.get_mut(&id) else {
             return VecDeque::new();
@@ -201,7 +200,7 @@ impl<S> Outbound<S> {
         std::mem::take(&mut peer.waiting)
     }
 
-    /// Notes that a dial has failed or a stream has ended. Returns the stream.
+    /// Records that a dial failed or a stream closed, and returns the stream.
     pub fn ended(&mut self, now: u64, id: u64) -> Option<S> {
         let peer = self.peers.get_mut(&id)?;
         if let State::Connected {
@@ -209,7 +208,8 @@ impl<S> Outbound<S> {
         } = peer.state
         {
             let has_lasted = now >= since + PAUSE_MS_MAX;
-            // The successor at a former member's address closes each stream at once, and must not be dialled for ever.
+            // A different node at a former member's address closes every stream immediately, and must not be redialled
+            // forever.
             if has_lasted || for_message {
                 peer.reopen_until = now + self.reopen_ms;
             }
@@ -221,7 +221,7 @@ impl<S> Outbound<S> {
     }
 }
 
-/// Drops the oldest of too many messages.
+/// Drops the oldest messages until the queue is within its limits.
 fn limit(waiting: &mut VecDeque<Vec<Bytes>>) {
     let mut bytes: usize = waiting.iter().flatten().map(Bytes::len).sum();
     while waiting.len() > MESSAGES_UNCONNECTED || waiting.len() > 1 && bytes > WAITING_BYTES_MAX {
@@ -255,7 +255,7 @@ mod tests {
         let mut now = 5000;
         streams.wait(now, 2, "b", heartbeat());
         assert_eq!(pause(&mut streams, now), 0);
-        // Streams that last for so long, and the pauses that follow.
+        // Each stream's lifetime, and the backoff expected after it.
         for (lasts, want) in [
             (60_000, HEARTBEAT_MS),
             (0, 2 * HEARTBEAT_MS),

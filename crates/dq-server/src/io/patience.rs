@@ -1,9 +1,9 @@
-//! Waiting for events, for a moment without sleep where that pays.
+//! Adaptive busy polling.
 //!
-//! To wake a sleeping thread takes longer than to read a row. So while most events come within microseconds, as those of
-//! a client that waits for each answer, the event loop asks for them again and again before it sleeps. An idle node
-//! sleeps at once, and so does one whose processors have other work. With many clients, the sleep makes turns longer and
-//! fewer, which is worth more.
+//! Waking a thread costs more than a point read. So while most events arrive within microseconds, as they do from a
+//! client that waits for each response, the event loop spins briefly before blocking. It blocks immediately when the
+//! node is idle or the CPUs have other work. It also blocks when there are many clients, because fewer and longer
+//! iterations then gain more than spinning.
 
 use std::io;
 use std::time::Duration;
@@ -12,34 +12,35 @@ use mio::{Events, Poll};
 
 use super::clock::now_micros;
 
-/// Longest time without sleep, µs.
+/// The longest time to spin, in microseconds.
 const MOMENT: u64 = 60;
 
-/// Time in which a sleeping thread notices an event, µs.
+/// How long a blocked thread takes to wake up, in microseconds.
 const WAKING: u64 = 40;
 
-/// Short waits, of the last 16, from which on a moment without sleep pays.
+/// Spinning pays off if at least this many of the last 16 waits were short.
 const SHORT_MIN: usize = 12;
 
-/// Sources of their events up to which it does: a client, other nodes, and the log writer.
+/// Spinning pays off for up to this many event sources: one client, the other nodes and the log writer.
 const SOURCES_MAX: u32 = 5;
 
-/// Time between two questions in which another thread must have had the processor, µs.
+/// A gap of this many microseconds between two polls means that another thread was using the CPU.
 const DISTURBED: u64 = 20;
 
-/// The last waits.
+/// Decides whether to spin, based on the most recent waits.
 #[derive(Debug, Default)]
 pub(crate) struct Patience {
-    /// The sources of each one's events, a bit for each; none if it was long.
+    /// For each wait, a bitmask of its event sources, or 0 if the wait was long.
     sources: [u64; 16],
     next: usize,
 }
 
 impl Patience {
-    /// Waits for events up to `timeout`. The last turn ended at `since`, µs. Returns the end of the wait.
+    /// Waits up to `timeout` for events, and returns the time at which the wait ended. `since` is the end of the last
+    /// iteration. Both times are in microseconds.
     ///
     /// # Errors
-    /// As [`Poll::poll`].
+    /// See [`Poll::poll`].
     pub(crate) fn wait(
         &mut self,
         poll: &mut Poll,
@@ -62,7 +63,7 @@ impl Patience {
         Ok(now)
     }
 
-    /// Asks for events for a moment. Returns the time of the question that has found some.
+    /// Spins briefly. Returns the time of the poll that found events, if any did.
     fn ask(&mut self, poll: &mut Poll, events: &mut Events, since: u64) -> io::Result<Option<u64>> {
         let mut before = since;
         loop {
@@ -94,7 +95,7 @@ impl Patience {
     }
 }
 
-/// Returns a bit for each source of these events.
+/// Returns a bitmask of the sources of these events.
 fn sources(events: &Events) -> u64 {
     let bits = events.iter().map(|event| 1 << (event.token().0 % 64));
     bits.fold(0, |all, source: u64| all | source)

@@ -1,9 +1,9 @@
-//! The outbound side of raft: one stream to each other node, written to and never read. [`outbound`](super::outbound)
-//! says when it is opened.
+//! Outbound Raft traffic: one write-only stream to each other node. [`outbound`](super::outbound) decides when to open
+//! it.
 //!
-//! Raft repeats lost messages, so delivery is best effort: without a stream only the newest messages are kept, and a
-//! peer that takes no data for long is disconnected when its queue is full. A snapshot has a stream of its own, so
-//! that heartbeats overtake it.
+//! Raft retransmits lost messages, so delivery is best effort. While a peer is disconnected only the newest messages
+//! are kept, and a peer that stops reading is disconnected once its queue is full. Snapshots use a separate stream so
+//! that they do not block heartbeats.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,23 +25,24 @@ use super::threads;
 use crate::join::plan::{self, Meeting};
 use crate::node::session::ConnId;
 
-/// Bytes queued for a connected node above which it is disconnected; a single larger message passes.
+/// A peer is disconnected when its send queue exceeds this many bytes. A single larger message is allowed.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 
-/// Time for which data may stay unacknowledged before the stream is opened again. TCP doubles its pause with each
-/// retransmission, so an old stream would stay silent for about as long again after a partition has ended.
+/// Reconnect when data stays unacknowledged for this long. TCP backs off exponentially, so after a partition heals, the
+/// old stream would stay silent for about as long again.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(6);
 
-/// All peers.
+/// The outgoing streams to all peers.
 #[derive(Debug)]
 pub(crate) struct Peers {
     way: Connector,
     mailbox: Mailbox,
     streams: Outbound<Connection>,
     tokens: BTreeMap<ConnId, u64>,
-    /// Takes addresses of nodes that make this one doubt its own cluster; `None` if it has no identity.
+    /// Receives the addresses of nodes that suggest this one may be in the wrong cluster. `None` if cluster identities
+    /// are not in use.
     doubts: Option<Sender<String>>,
-    /// The TLS error of each peer that was logged last.
+    /// The last TLS error logged for each peer.
     complaints: BTreeMap<u64, String>,
 }
 
@@ -52,8 +53,8 @@ struct Connection {
 }
 
 impl Peers {
-    /// Returns an empty set of peers. `heartbeat_ms` is the leader's interval, for which a peer can be without a
-    /// stream.
+    /// Returns an empty set of peers. `heartbeat_ms` is the leader's heartbeat interval, which scales the reconnect
+    /// backoff.
     pub(crate) fn new(way: Connector, mailbox: Mailbox, heartbeat_ms: u64) -> Peers {
         Peers {
             way,
@@ -65,26 +66,27 @@ impl Peers {
         }
     }
 
-    /// Sets the identity of the cluster: streams to nodes of other clusters are not opened.
+    /// Sets the cluster's identity. No streams are opened to nodes of other clusters.
     pub(crate) fn set_cluster(&mut self, id: ClusterId) {
         self.way.cluster = Some(id);
     }
 
-    /// Sets what examines nodes that belong to another cluster, or take this one for a member of theirs.
+    /// Sets the channel for reporting nodes that belong to another cluster, or that list this one as a member of
+    /// theirs.
     pub(crate) fn set_doubts(&mut self, doubts: Sender<String>) {
         self.doubts = Some(doubts);
     }
 
-    /// Has the node at `address` examined, unless another one is.
+    /// Requests an investigation of the node at `address`, unless one is already pending.
     pub(crate) fn doubt(&self, address: String) {
         if let Some(doubts) = &self.doubts {
-            // This node meets the others again.
+            // Dropping the report is fine, because we will encounter the node again.
             let _ = doubts.try_send(address);
         }
     }
 
-    /// Queues a message for a peer. Returns false if the peer was disconnected because its queue is full. A
-    /// `numbered` message is for the process that runs at the other end now: it does not wait for the next stream.
+    /// Queues a message for a peer. Returns false if the peer was disconnected because its queue is full. A `numbered`
+    /// message is only valid for the process currently at the other end, so it is dropped if there is no stream.
     pub(crate) fn send(
         &mut self,
         now: u64,
@@ -118,7 +120,7 @@ impl Peers {
         self.streams.deadline()
     }
 
-    /// Dials the peers whose pause is over.
+    /// Dials the peers whose backoff has expired.
     pub(crate) fn tick(&mut self, now: u64) {
         while let Some(dial) = self.streams.dial(now) {
             self.dial(now, dial);
@@ -128,7 +130,7 @@ impl Peers {
     fn dial(&mut self, now: u64, dial: Dial) {
         let (peer, address, way) = (dial.peer, dial.address, self.way.clone());
         let (mailbox, doubts) = (self.mailbox.clone(), self.doubts.clone());
-        // A dial may take as long as the application's function likes; a stream that arrives too late is closed.
+        // The application's dialer may block indefinitely. A stream that arrives too late is closed.
         let spawned = threads::spawn(&format!("dq-dial-{peer}"), &self.mailbox, move || {
             let stream = open(&way, peer, &address, doubts.as_ref());
             mailbox.send(Mail::Dialled(peer, dial.attempt, stream));
@@ -139,7 +141,7 @@ impl Peers {
         }
     }
 
-    /// Handles the end of a dial. `token` is for the stream, if there is one. Returns true if there is a new one.
+    /// Handles the result of a dial, registering the stream under `token`. Returns true if there is a new stream.
     pub(crate) fn dialled(
         &mut self,
         now: u64,
@@ -181,7 +183,7 @@ impl Peers {
         }
     }
 
-    /// Logs an error: once if it is a TLS error, which an operator has to fix.
+    /// Logs a connection error. A TLS error needs an operator, so it is logged as a warning the first time.
     fn complain(&mut self, id: u64, error: &io::Error) {
         let address = self.streams.address(id);
         let complaint = format!("peer {id} at {address}: {error}");
@@ -209,18 +211,18 @@ impl Peers {
         lost
     }
 
-    /// Returns whether a token is that of a stream to a peer.
+    /// Returns whether a token belongs to a peer stream.
     pub(crate) fn has(&self, token: ConnId) -> bool {
         self.tokens.contains_key(&token)
     }
 
-    /// Handles an event of a stream. Returns its peer if the stream is lost.
+    /// Handles an event on a stream. Returns the peer's id if the stream was lost.
     pub(crate) fn event(&mut self, now: u64, token: ConnId, event: &Event) -> Option<u64> {
         let id = *self.tokens.get(&token)?;
         if !(event.is_readable() || event.is_read_closed() || event.is_error()) {
             return None;
         }
-        // Peers never send on a stream that this node has opened: the event can only be its end.
+        // Peers never write to a stream that this node opened, so readability can only mean that it has closed.
         match self.streams.stream(id)?.socket.read(&mut [0; 64]) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
             Err(error) => self.complain(id, &error),
@@ -247,10 +249,10 @@ impl Peers {
     }
 }
 
-/// Opens the stream to a peer, unless it belongs to another cluster or does not say which.
+/// Opens the stream to a peer, unless it belongs to another cluster or does not respond to IDENTITY.
 ///
-/// The peer checks the greeting on the stream itself. The question before it is how this node learns that it is the one in
-/// the wrong, and protects peers of earlier releases, which read no greeting.
+/// The peer checks our greeting itself. Asking for its identity first lets this node find out when it is the one in the
+/// wrong cluster, and protects peers on earlier releases, which ignore the greeting.
 fn open(
     way: &Connector,
     peer: u64,
@@ -263,10 +265,10 @@ fn open(
         meeting = plan::meet_asked(way.cluster, answer)?;
     }
     if let Some(doubts) = doubts.filter(|_| meeting != Meeting::Same) {
-        // This node meets the others again.
+        // Dropping the report is fine, because we will encounter the node again.
         let _ = doubts.try_send(address.to_owned());
     }
-    // Even a node of another cluster learns from the greeting that it is a member here.
+    // Greet even a node of another cluster, so that it learns that it is listed as a member here.
     let link = way.introduce(peer, address);
     match meeting {
         Meeting::Foreign => Err(poll::foreign()),
@@ -312,7 +314,7 @@ mod tests {
             assert!(self.peers.send(now, 2, address, pieces, numbered));
         }
 
-        /// Waits for the end of a dial; returns whether there is a stream.
+        /// Waits for a dial to finish, and returns whether it succeeded.
         fn dialled(&mut self, now: u64) -> bool {
             let Ok(Mail::Dialled(id, attempt, link)) = self.mail.recv() else {
                 panic!("not a dial");

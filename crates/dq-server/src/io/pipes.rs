@@ -1,4 +1,4 @@
-//! Connections in memory, for the clients of the node's own program: see [`dq_client::pipe`].
+//! In-memory connections for the host application's clients.
 
 use std::sync::Arc;
 use std::task::{Wake, Waker};
@@ -8,7 +8,7 @@ use dq_client::pipe::{self, ClientEnd, Entrance};
 use super::mailbox::{Mail, Mailbox};
 use crate::node::session::ConnId;
 
-/// Connects clients to the event loop.
+/// Connects the host application's clients to the event loop through in-memory pipes. See [`dq_client::pipe`].
 #[derive(Debug)]
 pub(crate) struct Pipes {
     /// The address that the node advertises.
@@ -23,12 +23,12 @@ impl Entrance for Pipes {
         }
         let (client, node) = pipe::pair();
         let mail = Mail::Piped(node, self.mailbox.clone());
-        // After a stop, another node may have the address.
+        // Once this node has stopped, another node may be using the address.
         self.mailbox.deliver(mail).then_some(client)
     }
 }
 
-/// Returns the waker by which a pipe reports to the event loop.
+/// Returns the waker through which a pipe notifies the event loop.
 pub(super) fn waker(conn: ConnId, mailbox: Mailbox) -> Waker {
     Arc::new(Bell { conn, mailbox }).into()
 }

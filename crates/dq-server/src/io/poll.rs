@@ -1,4 +1,4 @@
-//! Polls members over the client protocol, on a thread for each.
+//! Probes members over the client protocol, with one thread per member.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -12,13 +12,13 @@ use super::mailbox::Mailbox;
 use super::threads;
 use crate::node::{Answer, Input, Polled};
 
-/// Time that a member may take to connect, and to answer.
+/// The timeout for connecting to a member, and for each response.
 const PATIENCE: Duration = Duration::from_millis(1500);
 
-/// Largest answer that is read: that of some thousands of members.
+/// The maximum response size, which is enough for several thousand members.
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 
-/// Starts a poll; the answers arrive as one piece of mail.
+/// Starts probing the members. All responses are delivered in a single message.
 pub(crate) fn start(way: Connector, mailbox: Mailbox, members: Vec<(u64, String)>) {
     let silent = |&(id, _): &(u64, String)| Polled { id, answer: None };
     let silent = members.iter().map(silent).collect();
@@ -34,10 +34,10 @@ pub(crate) fn start(way: Connector, mailbox: Mailbox, members: Vec<(u64, String)
     }
 }
 
-/// Asks a node for the identity of its cluster. `None` if it answers that it has none, as C dqlite does.
+/// Asks a node for its cluster's identity. Returns `None` if it has none, as is the case for C dqlite.
 ///
 /// # Errors
-/// There is no answer, which says nothing about the identity.
+/// The node did not respond, which says nothing about its identity.
 pub(super) fn cluster_of(stream: &mut Link) -> io::Result<Option<ClusterId>> {
     let mut cluster = None;
     converse(stream, &[Request::Identity], |response| {
@@ -94,7 +94,7 @@ fn ask(way: &Connector, address: &str) -> io::Result<Answer> {
         Ok(())
     })?;
     answer.cluster = cluster_of(&mut stream)?;
-    // Others refuse it, each in its own way.
+    // C dqlite and earlier releases reject STATUS, each in their own way.
     let known = converse(&mut stream, &[Request::Status], |response| {
         if let Response::Rows(rows) = response {
             answer.reads_pieces = true;
@@ -106,7 +106,7 @@ fn ask(way: &Connector, address: &str) -> io::Result<Answer> {
     Ok(answer)
 }
 
-/// Returns the report in a response to STATUS; early releases have none.
+/// Extracts the report from a STATUS response. Early releases do not include one.
 fn report_in(mut rows: Rows<'_>) -> Option<NodeReport> {
     let column = rows.columns().iter().position(|name| *name == b"report")?;
     let mut row = Vec::new();
@@ -117,7 +117,7 @@ fn report_in(mut rows: Rows<'_>) -> Option<NodeReport> {
     }
 }
 
-/// Sends requests together on a stream that speaks the client protocol, and gives their responses to `take` in turn.
+/// Sends pipelined requests over the client protocol, and passes each response to `take`.
 pub(super) fn converse(
     stream: &mut Link,
     requests: &[Request<'_>],

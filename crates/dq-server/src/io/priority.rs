@@ -1,8 +1,7 @@
-//! The processor's priority of threads that run long statements. The event loop and short statements are served before
-//! them.
+//! Lowers the CPU priority of threads that run long statements, so that the event loop and short statements run first.
 //!
-//! Raising a priority takes a privilege, and a new thread has that of the thread that starts it. So a lowered thread ends with
-//! its statement, and starts no other one.
+//! Raising a priority again requires privileges, and new threads inherit their parent's priority. So a lowered thread
+//! exits after its statement and never spawns another thread.
 
 use std::cell::OnceCell;
 use std::sync::{Arc, Mutex};
@@ -12,19 +11,19 @@ use rustix::thread::gettid;
 
 use super::threads::lock;
 
-/// A priority, in steps below that of the process.
+/// A nice value, relative to that of the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
-    /// That of the event loop.
+    /// The event loop's priority.
     #[default]
     Usual = 0,
-    /// A tenth of the usual share of a busy processor.
+    /// A tenth of the usual share of a busy CPU.
     Low = 10,
     /// A thirtieth of it.
     Lowest = 15,
 }
 
-/// A running thread. It may have ended when this is used: then nothing happens.
+/// A handle to a thread. Using it after the thread has exited does nothing.
 #[derive(Clone, Debug)]
 pub(crate) struct Thread {
     state: Arc<Mutex<State>>,
@@ -40,7 +39,7 @@ thread_local! {
     static HERE: OnceCell<Ending> = const { OnceCell::new() };
 }
 
-/// Notes the end of its thread, whose number another one may get.
+/// Marks its thread as exited, since the thread id may then be reused.
 struct Ending(Thread);
 
 impl Drop for Ending {
@@ -76,7 +75,7 @@ impl Thread {
         }
     }
 
-    /// Returns whether the thread runs after others.
+    /// Returns whether the thread's priority has been lowered.
     pub(crate) fn is_lowered(&self) -> bool {
         matches!(*lock(&self.state), State::Running(_, priority) if priority > Priority::Usual)
     }

@@ -1,4 +1,5 @@
-//! Requests the leader's read index, over the client protocol, on a thread that keeps its connection.
+//! Requests the read index from the leader over the client protocol, using a dedicated thread with a persistent
+//! connection.
 
 use std::io;
 use std::sync::Arc;
@@ -18,20 +19,20 @@ use crate::join::plan::{self, Meeting};
 use crate::node::Input;
 use crate::node::reads::NoReadIndex;
 
-/// Lower and upper bound of the time that the leader may take to answer.
+/// The lower and upper bound for the request timeout.
 const PATIENCE_MS: (u64, u64) = (100, 3000);
 
 /// The address of the leader, the identity of its cluster, and whether the node still waits for the response. Whoever
-/// clears that flag reports, so that a late response is never taken for that to the next request.
+/// clears that flag reports the result, so a late response is never mistaken for the response to the next request.
 type Question = (String, Option<ClusterId>, Arc<AtomicBool>);
 
-/// Requests to the leader; the node makes one at a time.
+/// Sends read index requests to the leader. The node has at most one in flight.
 #[derive(Debug)]
 pub(crate) struct Questions {
     way: Connector,
     patience: Duration,
     mailbox: Mailbox,
-    /// The thread, once there was a request.
+    /// The channel to the thread, which starts with the first request.
     thread: Option<Sender<Question>>,
     /// The flag of the last request.
     is_pending: Arc<AtomicBool>,
@@ -47,8 +48,8 @@ struct Line {
 }
 
 impl Questions {
-    /// Creates the queue; the thread starts with the first request. A leader that does not answer within an election
-    /// timeout most likely no longer leads.
+    /// Creates the client. A leader that does not respond within an election timeout has most likely lost its
+    /// leadership.
     pub(crate) fn new(way: Connector, election_timeout_ms: u64, mailbox: Mailbox) -> Questions {
         let (least, most) = PATIENCE_MS;
         Questions {
@@ -61,8 +62,8 @@ impl Questions {
         }
     }
 
-    /// Notes the node's leader, 0 if it knows none. A request in flight to an earlier leader fails at once: that one may
-    /// be silent, so its thread is left behind.
+    /// Records the node's leader, or 0 if it knows none. A request in flight to an earlier leader fails immediately. That
+    /// leader may never respond, so its thread is abandoned.
     pub(crate) fn follow(&mut self, leader: u64) {
         if leader == 0 || std::mem::replace(&mut self.leader, leader) == leader {
             return;
@@ -74,7 +75,8 @@ impl Questions {
         }
     }
 
-    /// Sends a request to the leader at this address, if it is of this cluster; the answer comes as mail.
+    /// Sends a request to the leader at this address, provided that it belongs to `cluster`. The response arrives as
+    /// mail.
     pub(crate) fn ask(&mut self, address: String, cluster: Option<ClusterId>) {
         if self.thread.is_none() {
             self.thread = self.start();
@@ -105,7 +107,7 @@ impl Questions {
     }
 }
 
-/// Sends requests to leaders until there are no more.
+/// The thread's main loop, which runs until the channel closes.
 fn answer(queue: &Receiver<Question>, way: &Connector, patience: Duration, mailbox: &Mailbox) {
     let mut open: Option<Line> = None;
     for (address, cluster, is_pending) in queue {
@@ -119,7 +121,7 @@ fn answer(queue: &Receiver<Question>, way: &Connector, patience: Duration, mailb
         };
         let index = match answer {
             Ok((index, line)) => {
-                // The leader's name may have led to another node, so it is resolved again.
+                // Reconnect after "not leader", because the leader's host name may have resolved to another node.
                 open = (index != Err(NoReadIndex::Later)).then_some(line);
                 index
             }
@@ -156,7 +158,7 @@ impl Line {
                 Response::Failure { code, .. } if code == NOT_LEADER.code => {
                     Err(NoReadIndex::Later)
                 }
-                // C dqlite refuses the schema, or takes it for LEADER.
+                // C dqlite either rejects the schema or mistakes the request for LEADER.
                 _ => Err(NoReadIndex::Unsupported),
             };
             Ok(())
@@ -176,7 +178,7 @@ mod tests {
     use crate::io::dial::PlainDialer;
     use crate::io::mailbox::Mail;
 
-    /// Reads a request, and answers it.
+    /// Reads a request and sends `response`.
     fn answer_one(stream: &mut TcpStream, response: &Response<'_>) {
         let mut request = [0; Header::SIZE + 8];
         stream.read_exact(&mut request).expect("a request");
@@ -208,7 +210,7 @@ mod tests {
             answer_one(&mut stream, &index);
             answer_one(&mut stream, &failure(NOT_LEADER.code));
             drop(stream);
-            // C dqlite's answer to an unknown schema.
+            // C dqlite's response to an unknown schema.
             answer_one(&mut accept(&listener), &failure(1005));
         });
         let (mailbox, mail) = Mailbox::detached();

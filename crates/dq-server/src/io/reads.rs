@@ -1,4 +1,5 @@
-//! The event loop's side of reads in the program's process: see [`crate::reader`].
+//! The event loop's side of in-process reads: publishes new versions, delivers read confirmations and finds reads that
+//! pin old versions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,10 +16,11 @@ use super::watches::{Bell, Confirmation, WatchId, Watched, Watches};
 use crate::node::reads::{NoReadIndex, ReadId};
 use crate::reader::shared::{Database, Found, Seat, Shared, WatchCounts, push_live};
 
-/// Takes the node's answer, for which a read waits.
+/// The sending half of a one-shot channel for a read confirmation.
 #[derive(Debug)]
 pub struct Reply {
-    // Dropped before the waker wakes, so that the task sees either the answer or that there will be none.
+    // Declared first so that it is dropped before the waker fires. The task then sees either the result or a closed
+    // channel.
     answer: Sender<Result<(), NoReadIndex>>,
     _waker: WakeOnDrop,
 }
@@ -26,7 +28,7 @@ pub struct Reply {
 #[derive(Debug)]
 struct WakeOnDrop(Arc<AtomicWaker>);
 
-/// Waits for the answer to a [`Reply`], on a thread or in a task.
+/// The receiving half for a [`Reply`]. It can be awaited on a thread or in a task.
 #[derive(Debug)]
 pub struct Answer {
     answer: Receiver<Result<(), NoReadIndex>>,
@@ -38,7 +40,7 @@ pub struct Answer {
 }
 
 impl Reply {
-    /// Returns a reply and the place where its answer arrives.
+    /// Returns both halves of a new channel.
     pub fn new() -> (Reply, Answer) {
         let (sender, answer) = bounded(1);
         let waker = Arc::new(AtomicWaker::new());
@@ -57,19 +59,19 @@ impl Drop for WakeOnDrop {
 }
 
 impl Answer {
-    /// Waits on this thread. `Disconnected`: the node has stopped.
+    /// Blocks until the result arrives. `Disconnected` means that the node has stopped.
     pub fn wait(&self, timeout: Duration) -> Result<Result<(), NoReadIndex>, RecvTimeoutError> {
         self.answer.recv_timeout(timeout)
     }
 
-    /// Waits in a task, without a time limit.
+    /// Waits asynchronously, without a timeout.
     #[cfg(feature = "tokio")]
     pub async fn ready(&mut self) -> Result<Result<(), NoReadIndex>, RecvTimeoutError> {
         use crossbeam_channel::TryRecvError;
         use std::task::Poll;
 
         std::future::poll_fn(|context| {
-            // Registered before the check, so that a later answer wakes.
+            // Register before checking, so that no wakeup is lost.
             self.waker.register(context.waker());
             match self.answer.try_recv() {
                 Ok(answer) => Poll::Ready(Ok(answer)),
@@ -91,22 +93,22 @@ pub(crate) struct Reads {
     seats: Vec<Arc<Seat>>,
     /// Wakers for changes of databases.
     watching: Vec<(Bytes, Arc<AtomicWaker>)>,
-    /// Queries that the program watches, by database.
+    /// The watched queries, by database.
     watches: HashMap<Bytes, Watches>,
     confirmation: Confirmation,
-    /// Reads that wait for an answer of the node.
+    /// Reads waiting for the node to confirm them.
     waiting: HashMap<ReadId, Reply>,
-    /// Reads that the node counts, as they keep old versions.
+    /// Reads that pin old versions and count towards the node's old-page limit.
     old: HashMap<ReadId, Arc<Seat>>,
-    /// A connection was in use when it was looked at.
+    /// A connection was busy during the last scan, so it has to be scanned again.
     is_unclear: bool,
 }
 
-/// A read that keeps a version which is not the newest of its database.
+/// A read that pins an old version of its database.
 pub(crate) type OldRead = (ReadId, Bytes, Version);
 
 impl Reads {
-    /// Returns the state of a program without readers.
+    /// Returns a registry without readers.
     pub(crate) fn new(shared: Arc<Shared>) -> Reads {
         Reads {
             shared,
@@ -121,14 +123,14 @@ impl Reads {
         }
     }
 
-    /// Returns whether the program has readers.
+    /// Returns whether the host application has opened any reader.
     pub(crate) fn are_possible(&self) -> bool {
         !self.databases.is_empty()
     }
 
-    /// Returns a database for readers. `newest` returns its version if it has not been opened before.
+    /// Returns the shared state for readers of a database. `newest` supplies its version the first time it is opened.
     pub(crate) fn open(&mut self, name: Bytes, newest: impl FnOnce() -> Version) -> Arc<Database> {
-        // Connections that are idle in a database without a reader are closed with it.
+        // Drop databases that have no readers, which also closes their idle connections.
         self.databases
             .retain(|known, database| *known == name || database.is_in_use());
         let new = |name: &Bytes| Arc::new(Database::new(name.clone(), newest()));
@@ -137,7 +139,7 @@ impl Reads {
         database.clone()
     }
 
-    /// Sets the newest version of a database. Returns the reads that keep the version before.
+    /// Publishes a database's new version. Returns the reads that now pin an old one.
     pub(crate) fn applied(&mut self, name: &Bytes, version: Version) -> Vec<OldRead> {
         let Some(database) = self.databases.get(name) else {
             return Vec::new();
@@ -159,16 +161,16 @@ impl Reads {
         self.look(|seat| seat.database() == name)
     }
 
-    /// Wakes this when the database changes, as long as the program keeps it.
+    /// Registers a waker for changes to a database. It stays registered for as long as the host application holds it.
     pub(crate) fn watch(&mut self, name: Bytes, waker: Arc<AtomicWaker>) {
-        // It may have changed since the program looked.
+        // The database may have changed since the caller last checked.
         waker.wake();
         push_live(&mut self.watching, (name, waker), |(_, waker)| {
             Arc::strong_count(waker) > 1
         });
     }
 
-    /// Rings when the result of a query may have changed.
+    /// Registers a watched query, to be notified when its result may have changed.
     pub(crate) fn watch_pages(&mut self, watched: Watched) {
         if let Some(database) = self.databases.get(&watched.database) {
             let watches = self.watches.entry(watched.database.clone());
@@ -187,12 +189,12 @@ impl Reads {
         }
     }
 
-    /// Wakes a watch when it is known whether the data here are the newest.
+    /// Wakes a watch once it is known whether the local data is current.
     pub(crate) fn confirm(&mut self, id: WatchId, bell: Bell) {
         self.confirmation.wait(id, bell);
     }
 
-    /// Returns a read for the node whose answer serves all watches that wait, if it is due.
+    /// If a confirmation is due, returns the id of one read that serves all waiting watches.
     pub(crate) fn next_confirmation(&mut self) -> Option<ReadId> {
         self.confirmation.is_due().then(|| {
             let id = self.shared.next_read();
@@ -207,13 +209,13 @@ impl Reads {
         self.look_again()
     }
 
-    /// Looks at all connections again, as some were in use before.
+    /// Rescans all connections for reads that pin old versions.
     pub(crate) fn look_again(&mut self) -> Vec<OldRead> {
         self.is_unclear = false;
         self.look(|_| true)
     }
 
-    /// Returns whether [`Reads::look_again`] may find more reads.
+    /// Returns whether a rescan may find more reads.
     pub(crate) fn is_unclear(&self) -> bool {
         self.is_unclear
     }
@@ -238,12 +240,12 @@ impl Reads {
         found
     }
 
-    /// Adds a read that waits for an answer of the node.
+    /// Adds a read that is waiting for confirmation.
     pub(crate) fn wait(&mut self, id: ReadId, reply: Reply) {
         self.waiting.insert(id, reply);
     }
 
-    /// Passes the node's answer on.
+    /// Delivers the result of a read confirmation.
     pub(crate) fn ready(&mut self, id: ReadId, answer: Result<(), NoReadIndex>) {
         if let Some((at, _woken)) = self.confirmation.end(id) {
             self.shared.watches_confirmed(at, answer);
@@ -253,36 +255,36 @@ impl Reads {
         }
     }
 
-    /// Removes a read that has ended, or no longer waits.
+    /// Removes a read that has finished or given up.
     pub(crate) fn ended(&mut self, id: ReadId) {
         self.waiting.remove(&id);
         self.old.remove(&id);
     }
 
-    /// Ends a read that keeps too many old pages.
+    /// Interrupts a read that pins too many old pages.
     pub(crate) fn interrupt(&mut self, id: ReadId) {
         if let Some(seat) = self.old.remove(&id) {
             seat.interrupt(id);
         }
     }
 
-    /// Lowers the time until which reads are confirmed at once, ms, after an input whose outputs are still to be
-    /// carried out.
+    /// Shortens the lease under which reads need no confirmation. Called after an input, before its outputs are
+    /// executed. `time` is in milliseconds.
     pub(crate) fn confirm_no_later_than(&self, time: u64) {
         self.shared.confirm_no_later_than(time);
     }
 
-    /// Sets this time when all of them are carried out.
+    /// Sets the end of that lease, once all outputs have been executed.
     pub(crate) fn confirm_until(&self, time: u64) {
         self.shared.confirm_until(time);
     }
 
-    /// Notes the error that ends the node, for readers.
+    /// Records the node's fatal error, for readers to report.
     pub(crate) fn fail(&self, why: &str) {
         self.shared.stop(why);
     }
 
-    /// Returns the numbers of watches.
+    /// Returns the watch counters.
     pub(crate) fn watch_counts(&self) -> &WatchCounts {
         &self.shared.watches
     }

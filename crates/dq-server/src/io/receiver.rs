@@ -1,4 +1,6 @@
-//! Arriving snapshots: a thread for each stores the data and reads them in the same pass.
+//! Snapshot transfer between nodes: sending a snapshot to a lagging peer, and receiving one from the leader.
+//!
+//! Each transfer has its own thread and stream. The receiver stores the data and loads the databases in a single pass.
 
 use std::collections::HashMap;
 use std::io::{self, Read};
@@ -16,7 +18,7 @@ use crate::node::replay::Databases;
 use crate::node::session::ConnId;
 use crate::node::{Input, database};
 
-/// Stores arriving snapshots.
+/// Stores incoming snapshots.
 #[derive(Debug)]
 pub struct Receiver {
     disk: FsDisk,
@@ -43,7 +45,7 @@ impl Receiver {
         }
     }
 
-    /// Begins to store a snapshot of `size` bytes.
+    /// Starts receiving a snapshot of `size` bytes.
     pub fn begin(&mut self, conn: ConnId, meta: SnapshotMeta, size: u64) {
         let (sender, chunks) = unbounded();
         let (disk, compression) = (self.disk.clone(), self.compression);
@@ -67,30 +69,30 @@ impl Receiver {
         }
     }
 
-    /// Adds data. The node bounds their size, as it pauses reading.
+    /// Queues a chunk of data. The node bounds the queue by pausing the connection.
     pub fn data(&self, conn: ConnId, bytes: Bytes) {
         if let Some(chunks) = self.arriving.get(&conn) {
-            // A thread that has ended has reported why.
+            // If the thread has exited, it has already reported why.
             let _ = chunks.send(bytes);
         }
     }
 
-    /// Notes that a connection brings no more data.
+    /// Records that no more data will arrive on a connection.
     pub fn ended(&mut self, conn: ConnId) {
         self.arriving.remove(&conn);
     }
 
-    /// Removes the temporary files of a snapshot that raft does not need.
+    /// Removes the temporary files of a snapshot that Raft does not need.
     pub fn discard(&self, meta: &SnapshotMeta) {
         discard_snapshot(&self.disk, meta);
     }
 }
 
-/// Stores a snapshot of `size` bytes, and reads its databases in the same pass. Data that are on the disk are reported
-/// to `stored`. The chunks end early if the connection does.
+/// Stores a snapshot of `size` bytes and loads its databases in the same pass. `stored` is called with the size of each
+/// chunk written. `chunks` ends early if the connection closes.
 ///
 /// # Errors
-/// The reason why the snapshot is of no use; its files are removed.
+/// Why the snapshot is unusable. Its files are removed.
 pub fn receive<D: Disk>(
     writer: SnapshotWriter<D>,
     size: u64,
@@ -118,7 +120,7 @@ pub fn receive<D: Disk>(
     }
 }
 
-/// The arriving data as a stream: data are written to disk before they are read from it.
+/// A reader over the incoming chunks that writes each one to disk before returning its bytes.
 struct Stream<D: Disk, I, F> {
     chunks: I,
     current: Bytes,

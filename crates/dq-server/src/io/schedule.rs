@@ -1,27 +1,29 @@
-//! The schedule of long statements.
+//! Fair scheduling of statements that run on workers.
 //!
-//! Statements whose connection holds a write lock have a lane of their own, so that they never wait for readers: all
-//! writers of their database wait for them. So have reads that are expected to be short, and are here only because the
-//! event loop takes none for now: long reads cannot take their slots. Within a lane clients take turns, and each may run no more
-//! statements than others could still start. A statement that has run for [`LONG_MS`] does not count against the threads that
-//! always exist: even with many endless statements, the next one begins soon.
-//! While there are as many long ones as threads, that time is [`BRIEF_MS`], so that a burst of them passes quickly.
-//! Beside long statements, a client's oldest and newest waiting ones take turns: one that follows a burst of long ones from
-//! its address does not wait for all of them.
-//! A statement that was interrupted, and is in a step that cannot end, counts for nothing.
+//! There are three lanes. Statements that hold a write lock have their own, so that they never wait for readers while
+//! blocking every other writer. Short reads that were merely diverted from the event loop also have their own, so that
+//! long reads cannot take their slots.
+//!
+//! - Within a lane, clients are served round-robin. A client may only start a statement while it runs fewer than there
+//!   are free slots.
+//! - After [`LONG_MS`], a statement stops counting against the core threads, so the next one starts soon even if many
+//!   never finish. While there are as many long statements as threads, that time drops to [`BRIEF_MS`], so that a burst
+//!   drains quickly.
+//! - While long statements are running, a client's queue alternates between its oldest and newest entries, so a
+//!   statement that follows a burst from the same address does not wait for all of it.
+//! - An interrupted statement that is stuck in an uninterruptible step does not count at all.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::ops::Bound;
 
-/// Largest number of statements of a lane that run at the same time. Most of them are long then, and run after all other
-/// threads.
+/// The maximum number of concurrent statements per lane. At that point most are long and run at low priority.
 pub(crate) const RUNNING_MAX: usize = 128;
 
-/// Running time after which a statement counts as long, ms.
+/// A statement counts as long after running for this time.
 pub(crate) const LONG_MS: u64 = 25;
 
-/// Running time after which a statement lets the next one begin, beside many long ones, ms.
+/// While many long statements are running, a statement lets the next one start after this time.
 pub(crate) const BRIEF_MS: u64 = 2;
 
 /// The address that a client connects from; `None` for all unix sockets.
@@ -32,7 +34,7 @@ pub(crate) type Client = Option<IpAddr>;
 pub(crate) enum Kind {
     /// Its connection holds a write lock.
     Write,
-    /// It pauses if it turns out to be slow, and then waits as a `Read`.
+    /// A read that is expected to be short. If it turns out to be slow, it pauses and is requeued as a `Read`.
     ShortRead,
     Read,
 }
@@ -48,10 +50,10 @@ impl Kind {
     }
 }
 
-/// The statements that wait and that run.
+/// The queued and running statements.
 #[derive(Debug)]
 pub(crate) struct Schedule<T> {
-    /// Statements of a lane that may run while none of them is long.
+    /// How many statements may run per lane, not counting long ones.
     threads: usize,
     /// By [`Kind`].
     lanes: [Lane<T>; 3],
@@ -61,7 +63,7 @@ pub(crate) struct Schedule<T> {
 struct Lane<T> {
     waiting: BTreeMap<Client, VecDeque<Waiting<T>>>,
     running: Vec<Running>,
-    /// The client whose turn was last.
+    /// The client that was served last.
     last: Client,
 }
 
@@ -69,7 +71,7 @@ struct Lane<T> {
 struct Waiting<T> {
     /// Serial number of its session.
     session: u64,
-    /// A newer statement has begun before it, when it was the oldest.
+    /// A newer statement has already overtaken it once at the front of the queue.
     was_passed: bool,
     statement: T,
 }
@@ -95,7 +97,7 @@ impl<T> Schedule<T> {
         }
     }
 
-    /// Adds a statement of a session, which has no other one here.
+    /// Queues a statement. Its session must have no other statement in the schedule.
     pub(crate) fn push(&mut self, client: Client, session: u64, kind: Kind, statement: T) {
         let lane = &mut self.lanes[kind as usize];
         let queue = lane.waiting.entry(client).or_default();
@@ -106,7 +108,7 @@ impl<T> Schedule<T> {
         });
     }
 
-    /// Adds a statement that runs already, and is long.
+    /// Adds a long statement that is already running.
     pub(crate) fn began(&mut self, now: u64, client: Client, session: u64, kind: Kind) {
         self.lanes[kind as usize].running.push(Running {
             session,
@@ -132,24 +134,24 @@ impl<T> Schedule<T> {
         }
     }
 
-    /// Returns the statement that begins now, if one may.
+    /// Returns the next statement to start, if one may start now.
     pub(crate) fn next(&mut self, now: u64) -> Option<T> {
         let mut lanes = self.lanes.iter_mut();
         lanes.find_map(|lane| lane.next(now, self.threads))
     }
 
-    /// Notes that the statement of this session has ended.
+    /// Records that this session's statement has finished.
     pub(crate) fn ended(&mut self, session: u64) {
         for lane in &mut self.lanes {
             lane.running.retain(|running| running.session != session);
         }
     }
 
-    /// Returns the time at which the next statement may begin although none has ended.
+    /// Returns when the next statement may start even if none finishes.
     pub(crate) fn deadline(&self, now: u64) -> Option<u64> {
         let lanes = self.lanes.iter();
         let blocked = lanes.filter(|lane| !lane.waiting.is_empty());
-        // With only long ones at work, an interrupt may free a place, and there is no event for that.
+        // If only long statements are running, poll: an interrupt may free a slot without any event.
         let at = |lane: &Lane<T>| lane.short(now, self.threads).min().unwrap_or(now + LONG_MS);
         blocked.map(at).min()
     }
@@ -184,7 +186,7 @@ impl<T> Lane<T> {
         running.filter(|running| running.long_at <= now).count()
     }
 
-    /// Returns the times until which statements count against the threads.
+    /// Returns, for each statement that still counts against the core threads, when it stops counting.
     fn short(&self, now: u64, threads: usize) -> impl Iterator<Item = u64> {
         let sooner = if self.long(now) >= threads {
             LONG_MS - BRIEF_MS
@@ -242,7 +244,7 @@ mod tests {
         schedule
     }
 
-    /// Starts all that may begin at `now`, and returns them.
+    /// Starts and returns all statements that may start at `now`.
     fn start(schedule: &mut Schedule<u64>, now: u64) -> Vec<u64> {
         std::iter::from_fn(|| schedule.next(now)).collect()
     }

@@ -1,4 +1,4 @@
-//! Snapshots: databases as one stream of bytes, to and from the disk.
+//! Serialises databases into snapshot files and loads them back.
 
 use std::collections::HashSet;
 use std::io::{self, Read};
@@ -16,7 +16,7 @@ use dq_wire::disk::names::SnapshotName;
 
 use crate::node::replay::Databases;
 
-/// Writes databases as a snapshot, under temporary names. Needs memory for a few pages only.
+/// Writes databases as a snapshot under temporary names, buffering only a few pages at a time.
 ///
 /// # Errors
 /// The disk failed.
@@ -28,7 +28,7 @@ pub fn write_snapshot<D: Disk>(
 ) -> Result<SnapshotMeta, SnapshotError> {
     let head_of = |name: &Bytes, version: &Version| {
         let main_size = u64::from(version.page_count()) * PAGE_SIZE as u64;
-        // The WAL part stays empty: some releases of C dqlite insist on it.
+        // The WAL section stays empty, because some releases of C dqlite require that.
         (database_head(name, main_size, 0), main_size)
     };
     let mut head = Vec::new();
@@ -60,11 +60,11 @@ fn database_head(name: &[u8], main_size: u64, wal_size: u64) -> Vec<u8> {
     bytes
 }
 
-/// Reads the databases of a snapshot from its decompressed bytes. Each page is checked once, while it is in memory.
-/// The versions have the number 1, which the node changes.
+/// Loads the databases from a decompressed snapshot stream. Each page is checked once, while it is in memory. All
+/// versions get the number 1, and the node renumbers them.
 ///
 /// # Errors
-/// The stream failed, or `InvalidData` with the reason.
+/// The stream failed, or the data is corrupt (`InvalidData`).
 pub fn read_snapshot(stream: &mut impl Read) -> io::Result<Databases> {
     let mut databases = Databases::new();
     let mut names = HashSet::new();
@@ -90,12 +90,13 @@ pub fn load_snapshot<D: Disk>(disk: &D, meta: &SnapshotMeta) -> Result<Databases
     read_snapshot(&mut reader).map_err(|error| reader.damage(&error))
 }
 
-/// Opens a snapshot that is to be sent to a peer. Uncompressed data have no checksum, and a compressed file whose
-/// first bytes are corrupt looks uncompressed: such data are checked before any of them are sent, since C dqlite
-/// accepts all data.
+/// Opens a snapshot for sending to a peer.
+///
+/// Uncompressed data has no checksum, and a compressed file with a corrupt header looks uncompressed. Such data is
+/// validated before any of it is sent, because C dqlite accepts anything.
 ///
 /// # Errors
-/// The disk failed, or the file is invalid; the error names it.
+/// The disk failed, or the file is corrupt. The error names the file.
 pub fn open_to_send<D: Disk>(
     disk: &D,
     meta: &SnapshotMeta,
@@ -108,11 +109,11 @@ pub fn open_to_send<D: Disk>(
     Ok(reader)
 }
 
-/// Passes the data of a snapshot on in pieces of at most this size, to a peer that rejects incomplete snapshots. The
-/// last piece follows only when all were read and checked: checksums are at the end.
+/// Streams a snapshot to `hand_on` in chunks of at most `piece_size` bytes. Checksums are at the end, so the last chunk
+/// is withheld until everything has been read and verified. The peer rejects an incomplete snapshot.
 ///
 /// # Errors
-/// The reader failed, or `hand_on` did.
+/// The reader or `hand_on` failed.
 pub fn hand_on_snapshot(
     reader: &mut impl Read,
     piece_size: usize,
@@ -135,7 +136,7 @@ pub fn hand_on_snapshot(
     }
 }
 
-/// Checks that the data of a snapshot can be read, without keeping them.
+/// Validates a snapshot without loading it into memory.
 ///
 /// # Errors
 /// The same as when a node starts from the snapshot.
@@ -174,7 +175,7 @@ fn read_wal(stream: &mut impl Read, size: u64) -> io::Result<Vec<u8>> {
 
 /// Reads the name of a database and the sizes of its two parts.
 fn read_head(stream: &mut impl Read) -> io::Result<(Bytes, u64, u64)> {
-    // The name has no length in front of it: read until the head is complete.
+    // The name has no length prefix, so read until the header is complete.
     let mut head = Vec::new();
     loop {
         match decode_database_head(&head) {
@@ -220,13 +221,13 @@ fn read_database(stream: &mut impl Read) -> io::Result<(Bytes, Version)> {
     Ok((name, overlay(version, &read_wal(stream, wal_size)?)?))
 }
 
-/// Applies the WAL, in which old releases keep pages that are not checkpointed.
+/// Applies the WAL, where old releases keep pages that have not been checkpointed.
 fn overlay(version: Version, wal: &[u8]) -> io::Result<Version> {
     let frames = WalFrames::decode(wal).map_err(invalid)?;
     let Some(count) = frames.database_pages() else {
         return Ok(version);
     };
-    // A database grows by written pages, so a larger size is invalid.
+    // A database only grows by the pages written to it, so a larger size is invalid.
     if count as usize > version.page_count() as usize + frames.pages().len() {
         return Err(invalid("a WAL that is too short for the database's size"));
     }

@@ -1,4 +1,4 @@
-//! A socket of the event loop with its queue, and TLS in between if it is in use.
+//! The event loop's sockets: send queues with optional TLS, lingering close, and in-memory pipes.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, IoSlice, Read, Write};
@@ -17,20 +17,20 @@ use super::tls::Layer;
 use super::unproven::Network;
 use crate::node::session::ConnId;
 
-/// Pieces given to the kernel at a time.
+/// The maximum number of buffers per vectored write.
 const PIECES: usize = 64;
 
-/// Sockets by their connections.
+/// Sockets by connection id.
 pub(crate) type Sockets = HashMap<ConnId, Socket, foldhash::fast::FixedState>;
 
-/// A socket with its queue of pieces to send.
+/// A socket with its send queue.
 #[derive(Debug)]
 pub(crate) struct Socket {
     stream: Stream,
     tls: Option<Box<Layer>>,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
-    /// The token and the events with which [`Socket::register`] has put it into a poll.
+    /// The token and interest that it is currently registered with.
     watched: Option<(Token, Interest)>,
     /// Notify the node when the queue is empty.
     pub notify: bool,
@@ -38,11 +38,11 @@ pub(crate) struct Socket {
     pub closing: bool,
     /// The node has paused reading.
     pub paused: bool,
-    /// The last read took all data: wait for the next event.
+    /// The last read consumed all available data, so wait for the next event.
     pub drained: bool,
-    /// The other side has closed its sending side, so an end of the stream follows the data.
+    /// The remote end has shut down its sending side, so EOF follows the remaining data.
     pub ending: bool,
-    /// The network of an accepted connection, as long as nothing has been read from it.
+    /// The source network of an accepted connection, until its first bytes are read.
     pub unproven: Option<Network>,
 }
 
@@ -75,7 +75,7 @@ impl Socket {
         }
     }
 
-    /// Queues a piece.
+    /// Queues a buffer for sending.
     pub(crate) fn push(&mut self, piece: Bytes) {
         if !piece.is_empty() {
             self.queued_bytes += piece.len();
@@ -83,7 +83,7 @@ impl Socket {
         }
     }
 
-    /// Returns the address of the other side as long as it is connected; none for unix sockets and pipes.
+    /// Returns the remote address while connected, or `None` for unix sockets and pipes.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         match &self.stream {
             Stream::Tcp(stream) => stream.peer_addr().ok(),
@@ -91,7 +91,7 @@ impl Socket {
         }
     }
 
-    /// Returns the client that work for this connection is counted for.
+    /// Returns the client that this connection's work is attributed to.
     pub(crate) fn client(&self) -> Client {
         self.address().map(|address| address.ip())
     }
@@ -101,7 +101,7 @@ impl Socket {
         self.queue.is_empty() && !self.tls.as_ref().is_some_and(|tls| tls.wants_write())
     }
 
-    /// Returns the number of bytes that wait to be sent.
+    /// Returns the number of queued bytes.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
@@ -122,7 +122,7 @@ impl Socket {
         }
     }
 
-    /// Returns the network that the other side is in.
+    /// Returns the network of the remote end.
     pub(crate) fn network(&self) -> Network {
         self.client().map_or(Network::LOCAL, Network::from)
     }
@@ -132,7 +132,7 @@ impl Socket {
         self.tls.is_some()
     }
 
-    /// Sends as much as the kernel takes. If the socket is `closing`, TLS announces the end after the last piece.
+    /// Sends as much as the kernel accepts. If the socket is `closing`, a TLS close_notify follows the last buffer.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         loop {
             match self.flush_some() {
@@ -145,26 +145,26 @@ impl Socket {
         }
     }
 
-    /// Lets a poll report data that arrives.
+    /// Registers the socket for read events.
     pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
         self.watched = Some((token, Interest::READABLE));
         let register = |source| registry.register(source, token, Interest::READABLE);
         self.source().map_or(Ok(()), register)
     }
 
-    /// Takes the socket out of a poll.
+    /// Deregisters the socket.
     pub(crate) fn deregister(&mut self, registry: &Registry) {
         // If this fails, closing the socket does it.
         let _ = self.source().map(|source| registry.deregister(source));
     }
 
-    /// Returns whether this is a pipe whose client has left.
+    /// Returns whether this is a pipe whose client has disconnected.
     pub(crate) fn is_closed_pipe(&self) -> bool {
         matches!(&self.stream, Stream::Pipe(pipe) if pipe.is_closed())
     }
 
-    /// As [`Socket::flush`], and lets the poll report room for more as long as something is left. A unix socket reports
-    /// room whenever the other side reads, which would wake the event loop a second time for each request.
+    /// Like [`Socket::flush`], and registers for write events only while data remains. A unix socket reports
+    /// writability whenever the other end reads, which would otherwise wake the event loop twice per request.
     pub(crate) fn flush_watched(&mut self, registry: &Registry) -> io::Result<()> {
         self.flush()?;
         let wanted = if self.is_flushed() {
@@ -182,7 +182,7 @@ impl Socket {
         }
     }
 
-    /// Takes one step of sending; returns 0 if there is nothing to do.
+    /// Performs one write. Returns 0 if there is nothing to send.
     fn flush_some(&mut self) -> io::Result<usize> {
         if let Some(tls) = &mut self.tls {
             if self.closing && self.queue.is_empty() && !tls.wants_write() {
@@ -207,7 +207,7 @@ impl Socket {
             &many[..self.queue.len().min(PIECES)]
         };
         let count = match (&mut self.tls, &mut self.stream) {
-            // An event loop that stops gets no mail about room.
+            // A stopping event loop no longer receives mail, so it would never learn that the pipe is writable.
             (None, Stream::Pipe(pipe)) if self.closing => pipe.write_last(slices)?,
             (None, stream) => stream.write_vectored(slices)?,
             (Some(tls), _) => tls.encrypt(slices)?,
@@ -238,7 +238,7 @@ impl Socket {
     }
 }
 
-/// Turns a write of no bytes into an error.
+/// Turns a zero-length write into an error.
 fn some(count: usize) -> io::Result<usize> {
     match count {
         0 => Err(io::ErrorKind::WriteZero.into()),
@@ -256,14 +256,13 @@ impl Read for Stream {
     }
 }
 
-/// Prevents SIGPIPE. On macOS an option of the socket does, which mio has set.
+/// Suppresses SIGPIPE. On macOS, mio sets a socket option for this instead.
 #[cfg(target_os = "linux")]
 const QUIETLY: MsgFlags = MsgFlags::MSG_NOSIGNAL;
 #[cfg(not(target_os = "linux"))]
 const QUIETLY: MsgFlags = MsgFlags::empty();
 
-/// Writes without SIGPIPE, for which a program that embeds the node may not be prepared: a disconnected peer is only
-/// an error here.
+/// Writes without raising SIGPIPE, which the host application may not handle. A disconnected peer is just an error.
 impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write_vectored(&[IoSlice::new(bytes)])

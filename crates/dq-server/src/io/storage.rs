@@ -1,5 +1,7 @@
-//! What each host of a node does on its disk, and reports back: the event loop on a real one, the simulator and the
-//! fuzzers on one in memory. A host only chooses the thread or the time of each call.
+//! The disk operations that a node requests, each returning the input that reports its result.
+//!
+//! The event loop runs them on a real disk, and the simulator and fuzzers on an in-memory one. Callers only choose the
+//! thread and the timing.
 
 use bytes::Bytes;
 use dq_raft::disk::Disk;
@@ -12,15 +14,15 @@ use dq_vfs::Version;
 use super::{lease, snapshot};
 use crate::node::Input;
 
-/// Time between two checks for space on a full disk, ms.
+/// How often a full disk is checked for free space.
 pub const SPACE_RETRY_MS: u64 = 1000;
 
-/// Work on the log, which is done in order.
+/// Work for the log writer, executed in order.
 #[derive(Debug)]
 pub enum DiskWork {
     /// Make this durable.
     Persist(Persist),
-    /// Publish a snapshot whose files have their temporary names.
+    /// Publish a snapshot that was written under temporary names.
     Publish(Box<SnapshotMeta>),
 }
 
@@ -34,8 +36,8 @@ impl DiskWork {
     }
 }
 
-/// The log of a running node. Each error is final: data in the page cache may be lost, and only a restart that reads the
-/// disk can tell.
+/// The log of a running node. Every error is fatal, because data in the page cache may have been lost and only
+/// rereading the disk after a restart can tell.
 #[derive(Debug)]
 pub struct Log<D: Disk> {
     /// Writes the files.
@@ -44,7 +46,7 @@ pub struct Log<D: Disk> {
 }
 
 impl<D: Disk> Log<D> {
-    /// Returns a log for which no space has been set aside.
+    /// Returns a log with no preallocated space.
     pub fn new(writer: LogWriter<D>) -> Log<D> {
         let is_full = false;
         Log { writer, is_full }
@@ -55,7 +57,7 @@ impl<D: Disk> Log<D> {
         self.is_full
     }
 
-    /// Does all of this work with one sync of the log.
+    /// Performs all of this work with a single sync of the log.
     pub fn write(
         &mut self,
         work: impl IntoIterator<Item = DiskWork>,
@@ -77,8 +79,8 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Sets space aside for later writes, while there is no work. Returns false if it has to be called again. Without
-    /// space, the node refuses writes while there is still room for those that it has accepted.
+    /// Preallocates space for later writes while idle. Returns false if it has to be called again. When space runs out,
+    /// the node rejects new writes while it can still store those it has accepted.
     pub fn prepare(&mut self, report: impl FnOnce(Input<'static>)) -> Result<bool, DiskError> {
         let is_full = match self.writer.prepare()? {
             Prepared::Unfinished => return Ok(false),
@@ -96,7 +98,7 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// Reads entries of the log back.
+/// Reads log entries from disk.
 pub fn read_log<D: Disk>(reader: &mut LogReader<D>, range: LogRange) -> Input<'static> {
     let entries = reader.read(range).inspect_err(|error| {
         let LogRange { first, last, .. } = range;
@@ -122,7 +124,7 @@ pub fn write_snapshot<D: Disk>(
     }
 }
 
-/// Makes another bound on leases durable. Without one there are no leases, and a majority confirms reads.
+/// Makes a new lease bound durable. Without one, no leases are granted and reads are confirmed by a quorum.
 pub fn store_lease<D: Disk>(disk: &D, bound_ms: u64) -> Input<'static> {
     let stored = lease::store(disk, bound_ms).inspect_err(|error| {
         log::warn!("cannot save the lease duration, keeping the old one: {error}");
@@ -130,7 +132,7 @@ pub fn store_lease<D: Disk>(disk: &D, bound_ms: u64) -> Input<'static> {
     Input::LeaseStored(stored.ok().map(|()| bound_ms))
 }
 
-/// Makes the cluster's identity durable. The node does not depend on it.
+/// Makes the cluster's identity durable. The node can run without it.
 pub fn store_cluster<D: Disk>(disk: &D, id: ClusterId) {
     if let Err(error) = id.write(disk) {
         log::warn!("cannot store the cluster's identity: {error}");

@@ -1,4 +1,4 @@
-//! The threads of a node.
+//! Helpers for spawning a node's threads.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,20 +6,21 @@ use std::thread::{self, Builder, JoinHandle};
 
 use super::mailbox::{Mail, Mailbox};
 
-/// Stack of a thread, bytes: that of the threads of C programs. Functions of the embedding program run there: it
-/// connects to other nodes, extends SQL, and takes log messages.
+/// The stack size of each thread, matching the default for C programs. The host application's dialer, SQL functions and
+/// logger run on these threads.
 pub const STACK_BYTES: usize = 8 << 20;
 
-/// Returns the settings of a thread with this name.
+/// Returns a thread builder with this name.
 pub fn named_thread(name: &str) -> Builder {
     let thread = Builder::new().name(name.to_owned());
     thread.stack_size(STACK_BYTES)
 }
 
-/// Starts a thread of this name. If it panics, it ends the node: the event loop would wait for its report forever.
+/// Spawns a named thread. A panic on it stops the node, since the event loop would otherwise wait for its report
+/// forever.
 ///
 /// # Errors
-/// The system has no room for another thread.
+/// The OS cannot create another thread.
 pub fn spawn<T: Send + 'static>(
     name: &str,
     mailbox: &Mailbox,
@@ -35,7 +36,8 @@ pub fn spawn<T: Send + 'static>(
     })
 }
 
-/// Works on all items at once, each on a thread of this name. `None` for those whose thread does not start, or panics.
+/// Processes all items concurrently, one named thread each. An item's result is `None` if its thread fails to start or
+/// panics.
 pub(crate) fn map<I: Sync, T: Send>(
     name: &str,
     items: &[I],
@@ -50,7 +52,7 @@ pub(crate) fn map<I: Sync, T: Send>(
     })
 }
 
-/// Locks a mutex, also after a thread has panicked with it.
+/// Locks a mutex, ignoring poisoning.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,25 +1,37 @@
-//! TLS on a socket of the event loop, between its queue and the kernel.
+//! TLS for the event loop's sockets: the record layer and the handshakes of incoming connections.
 //!
-//! A limited number of encrypted bytes waits in the connection; all other data wait where plain bytes do. So both
-//! directions have the same backpressure as without TLS.
+//! The record layer buffers only a limited amount of ciphertext. Everything else stays in the socket's queue, so
+//! backpressure works the same as without TLS.
+//!
+//! Handshakes use more CPU than anything else the event loop does, so they run on a dedicated thread:
+//!
+//! ```text
+//!   accept ──▶ handshake ── done ──▶ event loop
+//!                 │ fails                ▲
+//!                 ▼                      │ always notified
+//!              rejected: is sent the reason, and its input is discarded until it has read that
+//! ```
+//!
+//! Each handshake has an overall deadline, and their number is limited. At the limit, a connection from the network
+//! with the most handshakes is evicted: the oldest one, preferring those that have sent nothing.
 
 use std::io::{self, IoSlice, Read, Write};
 
 use dq_tls::{Connection, explain};
 
-/// Largest number of bytes that are encrypted and not yet sent.
+/// The maximum amount of buffered ciphertext, in bytes.
 const ENCRYPTED_MAX: usize = 64 * 1024;
 
-/// Encrypted bytes read before the other connections get their turn.
+/// How much ciphertext is read from one connection before moving on to the others, in bytes.
 const READ_BYTES_MAX: usize = 64 * 1024;
 
 /// TLS on an open connection.
 #[derive(Debug)]
 pub(crate) struct Layer {
     connection: Connection,
-    /// There may be more to read than the last read gave.
+    /// More data may be available than the last read returned.
     more: bool,
-    /// The end has been announced to the other side.
+    /// close_notify has been queued.
     closed: bool,
 }
 
@@ -34,8 +46,8 @@ impl Layer {
         }
     }
 
-    /// Reads available data. `WouldBlock` if there are none, or if the encrypted bytes read so far contain none;
-    /// [`Layer::has_more`] tells which.
+    /// Reads available plaintext. Returns `WouldBlock` if the socket is empty or the ciphertext read so far yields
+    /// none. [`Layer::has_more`] distinguishes the two.
     pub(crate) fn read(&mut self, stream: &mut dyn Read, into: &mut [u8]) -> io::Result<usize> {
         let mut stream = Counted {
             stream,
@@ -46,8 +58,8 @@ impl Layer {
         loop {
             match self.connection.reader().read(into) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                // The stream ended without an announcement. Its messages have a length or an end of their own, so
-                // this is no worse than an announced end.
+                // The stream ended without close_notify. Our messages are self-delimiting, so this is as safe as a
+                // clean close.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(0),
                 Ok(count) => {
                     self.more = count == into.len() || !stream.took_all;
@@ -68,27 +80,27 @@ impl Layer {
         }
     }
 
-    /// Returns whether there may be more to read than the last read gave.
+    /// Returns whether more data may be available than the last read returned.
     pub(crate) fn has_more(&self) -> bool {
         self.more
     }
 
-    /// Encrypts as many of these bytes as there is room for, which may be none.
+    /// Encrypts as many of these bytes as fit in the buffer, which may be none.
     pub(crate) fn encrypt(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.connection.writer().write_vectored(slices)
     }
 
-    /// Returns whether encrypted bytes wait to be sent.
+    /// Returns whether ciphertext is waiting to be sent.
     pub(crate) fn wants_write(&self) -> bool {
         self.connection.wants_write()
     }
 
-    /// Sends as many encrypted bytes as the kernel takes.
+    /// Sends as much ciphertext as the kernel accepts.
     pub(crate) fn write(&mut self, stream: &mut dyn Write) -> io::Result<usize> {
         self.connection.write_tls(stream)
     }
 
-    /// Announces the end, once.
+    /// Queues close_notify, at most once.
     pub(crate) fn close(&mut self) {
         if !self.closed {
             self.closed = true;
@@ -97,11 +109,11 @@ impl Layer {
     }
 }
 
-/// Counts the bytes read, and notes whether the kernel had more.
+/// Counts the bytes read, and records whether the socket was drained.
 struct Counted<'a> {
     stream: &'a mut dyn Read,
     left: usize,
-    /// The last read took all that the kernel had.
+    /// The last read drained the socket.
     took_all: bool,
 }
 

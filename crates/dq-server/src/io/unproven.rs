@@ -1,8 +1,4 @@
-//! Connections that have sent nothing yet, or whose handshake is not done, grouped by the network that they come
-//! from.
-//!
-//! When there is no room for a new connection, one of these is closed: the oldest of the network that has most. A
-//! flood of silent connections from one address then displaces itself, and not clients at other addresses.
+//! Pending connections.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,8 +6,8 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use mio::net::TcpStream;
 
-/// The network that a connection comes from: an IPv4 address, the first 64 bits of an IPv6 address (a single machine
-/// often has all addresses below them), or this machine, for unix sockets.
+/// The source network of a connection: an IPv4 address, an IPv6 /64 prefix (which often belongs to a single machine),
+/// or the local machine for unix sockets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Network(Option<IpAddr>);
 
@@ -19,7 +15,7 @@ impl Network {
     /// This machine.
     pub(crate) const LOCAL: Network = Network(None);
 
-    /// Returns the network of a socket's other side; [`Network::LOCAL`] if the connection has ended already.
+    /// Returns the network of a socket's remote end, or [`Network::LOCAL`] if it has already disconnected.
     pub(crate) fn of(stream: &TcpStream) -> Network {
         stream
             .peer_addr()
@@ -39,11 +35,14 @@ impl From<IpAddr> for Network {
     }
 }
 
-/// The connections. Lower keys are closed first.
+/// Connections that have not sent anything or completed their handshake yet, grouped by source network.
+///
+/// At the connection limit, the one with the lowest key (the oldest) in the largest group is evicted. A flood of silent
+/// connections from one address therefore evicts itself rather than other clients.
 #[derive(Debug)]
 pub(crate) struct Unproven<K> {
     networks: BTreeMap<Network, BTreeSet<K>>,
-    /// Each network with the number of its connections and the first of them; the last entry is the one that has most.
+    /// Each network with its connection count and lowest key. The last entry is the largest network.
     sizes: BTreeSet<(usize, Reverse<K>, Network)>,
 }
 
@@ -67,8 +66,8 @@ impl<K: Copy + Ord> Unproven<K> {
         self.change(network, |keys| keys.remove(&key));
     }
 
-    /// Returns the connection to close when there is no room: the first of the network that has most. Between
-    /// networks that have equally many, the lowest key decides.
+    /// Returns the connection to evict: the lowest key of the largest network. Ties between networks also go to the
+    /// lowest key.
     pub(crate) fn first_to_close(&self) -> Option<K> {
         self.sizes.last().map(|(_, Reverse(key), _)| *key)
     }

@@ -1,14 +1,14 @@
-//! Keeps the event loop going when a statement on its thread takes long.
+//! Keeps the event loop running when a statement on its thread turns out to be slow.
 //!
-//! Short statements run on the event loop's thread, since passing one to another thread costs more than running it. Which
-//! ones are short is not known in advance, and a statement cannot be aborted and run again without a difference. So while a
-//! statement runs, the loop's state is put down here. If the statement exceeds its budget of steps or is about to wait for a
-//! disk, or if a single step keeps the loop here for [`PATIENCE`], a second thread, the watchdog, picks the loop up, starts the
-//! next watchdog and continues as the event loop. The first thread finishes the statement as an SQL worker does.
+//! Short statements run inline, because handing one to another thread costs more than running it. But we cannot know in
+//! advance which statements are short, and aborting and restarting one would be observable. So the loop's state is
+//! parked here while a statement runs. If the statement exceeds its step budget, is about to wait for the disk, or
+//! spends [`PATIENCE`] in a single step, a watchdog thread takes over the loop and spawns the next watchdog. The
+//! original thread finishes the statement like an SQL worker.
 //!
 //! ```text
-//!  loop ── statement ── loop ── statement ─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─▶ reports the outcome, ends
-//!          put down   picked up  put down
+//!  loop ── statement ── loop ── statement ─ ─ ─ ─ ─ ─ ─ ─ ─ ─ ─▶ reports the outcome, exits
+//!          parked     resumed   parked
 //!                                   └── the watchdog ── loop ── statement ── …
 //! ```
 
@@ -28,16 +28,16 @@ use super::workers::AtWork;
 use crate::exec::{self, Finished, Job};
 use crate::node::session::ConnId;
 
-/// Time that the event loop waits for a statement: at least this, at most twice as long.
+/// The watchdog's check interval. A stuck statement blocks the event loop for one to two intervals.
 const PATIENCE: Duration = Duration::from_millis(20);
 
-/// The same time for a watchdog's first checks after a statement was stuck: those of a burst would add up.
+/// A shorter interval for the first checks after a stuck statement, so that the delays of a burst do not add up.
 const HURRIED: Duration = Duration::from_millis(4);
 
-/// Number of those checks.
+/// How many checks use the shorter interval.
 const HURRIED_LOOKS: usize = 8;
 
-/// Number of checks without a new statement after which the watchdog sleeps until there is one.
+/// After this many checks without a new statement, the watchdog sleeps until there is one.
 const QUIET_LOOKS: u32 = 10;
 
 /// State that the event loop's thread and the watchdog share.
@@ -46,37 +46,36 @@ pub(crate) struct Watchdog {
     wake: Condvar,
     /// Notified when the watchdog has taken the event loop over.
     taken: Condvar,
-    /// Name of the threads.
+    /// The name of the threads.
     name: String,
-    /// Takes the event loop's result.
+    /// Receives the event loop's result.
     result: Sender<Ended>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The event loop, while a statement runs on its thread.
+    /// The event loop, parked here while a statement runs on its thread.
     event_loop: Option<Box<EventLoop>>,
-    /// Number of times that the event loop has changed threads.
+    /// How many times the event loop has changed threads.
     shift: u64,
-    /// Number of statements that were begun.
+    /// How many statements have started.
     begun: u64,
-    /// The statement has exceeded its budget, and the event loop is to go on at once.
+    /// The statement has exceeded its budget, so the watchdog should take over immediately.
     leaves: bool,
-    /// The last statement that lost the event loop was stuck.
+    /// The last takeover was caused by a stuck statement.
     was_stuck: bool,
-    /// The watchdog waits until the next one begins.
+    /// The watchdog is sleeping until the next statement starts.
     asleep: bool,
-    /// The event loop has ended.
+    /// The event loop has exited.
     ended: bool,
-    /// The watchdog.
+    /// The watchdog thread.
     thread: Option<JoinHandle<()>>,
-    /// The mailbox of the event loop. It is dropped with the loop, so that nothing of the node stays open.
+    /// The event loop's mailbox. It is dropped with the loop, so that none of the node's descriptors stays open.
     mailbox: Option<Mailbox>,
 }
 
 impl Watchdog {
-    /// Runs an event loop on a thread of this name. Its result is sent when all its resources are closed, or if it
-    /// panics.
+    /// Runs an event loop on a named thread. Its result is sent once all its resources are closed, or if it panics.
     pub(crate) fn run(
         event_loop: EventLoop,
         name: String,
@@ -116,8 +115,8 @@ impl Watchdog {
         lock(&self.state)
     }
 
-    /// Runs the event loop on this thread until it ends, or goes on without this thread. `is_stuck`: the statement that
-    /// it leaves behind is in a single step that takes long.
+    /// Runs the event loop on this thread until it exits or moves to another thread. `is_stuck` says whether the
+    /// statement left on the previous thread is blocked in a single long step.
     fn run_loop(self: &Arc<Watchdog>, event_loop: Box<EventLoop>, is_stuck: bool) {
         let panicking = Panicking(self);
         let (watchdog, number) = (Arc::clone(self), self.state().shift);
@@ -134,26 +133,26 @@ impl Watchdog {
         };
         if let Some(result) = event_loop.run(shift, is_stuck) {
             self.end();
-            // There is room for one result, and no other was sent.
+            // The channel holds one result, and no other has been sent.
             let _ = self.result.try_send(result);
         }
         mem::forget(panicking);
     }
 
-    /// Makes the event loop go on without the thread of this shift, unless it has done so already. The
-    /// statement there waits for that: the processor is the loop's first.
+    /// Hands the event loop to the watchdog, unless that has already happened. The calling statement waits for the
+    /// handoff, so that the loop gets the CPU first.
     fn leave(&self, shift: u64) {
         let mut state = self.state();
         let is_here = |state: &mut State| state.shift == shift && state.event_loop.is_some();
         if is_here(&mut state) {
             state.leaves = true;
             self.wake.notify_one();
-            // The statement goes on in any case: there may be no thread for the loop.
+            // Wait with a timeout, because spawning a thread for the loop may fail.
             drop(self.taken.wait_timeout_while(state, PATIENCE, is_here));
         }
     }
 
-    /// Waits for a statement that takes too long, and takes the event loop over.
+    /// The watchdog thread: waits for a statement that takes too long, then takes over the event loop.
     fn watch(self: &Arc<Watchdog>) {
         let (mut seen, mut quiet) = (0, 0);
         let mut state = self.state();
@@ -163,7 +162,7 @@ impl Watchdog {
             if state.begun != seen && !state.leaves {
                 (seen, quiet) = (state.begun, 0);
             } else if state.event_loop.is_some() {
-                // The statement leaves, or was running at the last check.
+                // The statement requested a handoff, or was already running at the previous check.
                 match self.spawn(Watchdog::watch) {
                     Ok(thread) => {
                         state.thread = Some(thread);
@@ -196,7 +195,7 @@ impl Watchdog {
         }
     }
 
-    /// Ends the watchdog after the event loop.
+    /// Stops the watchdog after the event loop has exited.
     fn end(&self) {
         let mut state = self.state();
         state.ended = true;
@@ -210,7 +209,7 @@ impl Watchdog {
     }
 }
 
-/// The time in which the event loop runs on one thread, and the statement that the loop may leave there.
+/// One thread's period of ownership of the event loop, including the statement that the loop may leave behind there.
 pub(crate) struct Shift<'w> {
     watchdog: &'w Watchdog,
     number: u64,
@@ -221,8 +220,8 @@ pub(crate) struct Shift<'w> {
 }
 
 impl Shift<'_> {
-    /// Runs a job on the event loop's thread, and returns the loop and the outcome, and whether the loop should have left
-    /// this thread meanwhile. `None` if it has: then the outcome is sent as mail.
+    /// Runs a job inline. Returns the loop, the outcome, and whether a handoff was requested but did not happen. If the
+    /// loop has moved to another thread, sends the outcome as mail and returns `None`.
     pub(crate) fn run_job(
         &self,
         event_loop: Box<EventLoop>,
@@ -239,7 +238,7 @@ impl Shift<'_> {
         }
         let mut finished = Box::new(exec::run_with_notice(job, &self.leave));
         let mut state = self.watchdog.state();
-        // The loop here may have been put down by the thread that runs it now.
+        // Check the generation, because a parked loop may belong to the thread that took over.
         if state.shift == self.number
             && let Some(event_loop) = state.event_loop.take()
         {
@@ -247,7 +246,8 @@ impl Shift<'_> {
         }
         let mailbox = state.mailbox.clone();
         drop(state);
-        // Loading the schema or waiting for a disk says nothing about the next run, and many steps are counted anyway.
+        // Loading the schema or waiting for the disk does not predict the next run, and a high step count is recorded
+        // separately.
         if !self.has_left.load(Ordering::Relaxed) {
             finished.mark_slow();
         }
@@ -258,7 +258,7 @@ impl Shift<'_> {
     }
 }
 
-/// Ends the node when a thread that may have its event loop panics.
+/// Stops the node if a thread that may own its event loop panics.
 struct Panicking<'a>(&'a Watchdog);
 
 impl Drop for Panicking<'_> {

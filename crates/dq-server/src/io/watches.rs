@@ -1,7 +1,7 @@
-//! The queries whose results the program [watches](crate::Watch), by the pages that they have read.
+//! Invalidation of [watched queries](crate::Watch), using an index of the pages that each one read.
 //!
-//! A watch rings once, when one of its pages has changed. It is then unknown here until the program has run the query again,
-//! so a slow program costs nothing, and needs no queue.
+//! Registrations are one-shot: a watch is notified when one of its pages changes, and is then forgotten until the host
+//! application reruns the query. A slow consumer therefore costs nothing and needs no queue.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -13,31 +13,31 @@ use dq_vfs::{PageNo, Version};
 
 use crate::node::reads::ReadId;
 
-/// Number of pages from which a watch keeps none, and rings at each change of its database.
+/// A watch that read more pages than this is not indexed, and is notified on every change to its database.
 pub const PAGES_MAX: usize = 1_000;
 
-/// Number of pages of all watches of a database from which more of them do so.
+/// The maximum number of indexed pages per database. Watches that do not fit are notified on every change.
 const PAGES_SUM_MAX: usize = 2_000_000;
 
-/// Stands for all pages.
+/// A wildcard that matches every page.
 const ANY: PageNo = PageNo(0);
 
 /// Identifies a watch in this process.
 pub type WatchId = u64;
 
-/// Tells the program that the result of a query may have changed.
+/// Tells the host application that a query's result may have changed.
 #[derive(Debug, Default)]
 pub struct Alarm {
-    /// Wakes the program, also for other reasons.
+    /// Wakes the host application. It is also used for other events.
     pub waker: Arc<AtomicWaker>,
     has_rung: AtomicBool,
 }
 
-/// The event loop's side of an alarm. Dropping it wakes the program.
+/// The event loop's handle to an [`Alarm`]. Dropping it wakes the host application.
 #[derive(Debug)]
 pub struct Bell(pub Arc<Alarm>);
 
-/// A query that the program has run.
+/// A watched query that has just been run.
 #[derive(Debug)]
 pub struct Watched {
     /// The watch.
@@ -46,9 +46,9 @@ pub struct Watched {
     pub database: Bytes,
     /// The version that was read.
     pub version: Version,
-    /// The pages that were read, in order; `None` if there were more than [`PAGES_MAX`].
+    /// The pages that were read, sorted, or `None` if there were more than [`PAGES_MAX`].
     pub pages: Option<Vec<PageNo>>,
-    /// Rings when one of them has changed.
+    /// Notified when one of them changes.
     pub bell: Bell,
 }
 
@@ -60,7 +60,7 @@ pub struct Watches {
 }
 
 impl Alarm {
-    /// Returns whether it has rung since the last call.
+    /// Returns whether it has been triggered since the last call.
     pub fn take(&self) -> bool {
         self.has_rung.swap(false, Ordering::Acquire)
     }
@@ -79,7 +79,7 @@ impl Drop for Bell {
 }
 
 impl Watches {
-    /// Adds a watch, or rings at once if one of its pages is different in `newest`.
+    /// Adds a watch, or notifies it immediately if one of its pages has already changed in `newest`.
     pub fn add(&mut self, watched: Watched, newest: &Version) {
         let (id, version, bell) = (watched.id, watched.version, watched.bell);
         self.remove(id);
@@ -110,7 +110,7 @@ impl Watches {
         self.all.is_empty()
     }
 
-    /// Rings for the watches that have read a page which is different in the next version.
+    /// Notifies the watches that read a page that differs between the two versions.
     pub fn applied(&mut self, before: &Version, after: &Version) {
         let changed = before.changes_to(after);
         let any = (!changed.is_empty()).then_some(ANY);
@@ -124,34 +124,34 @@ impl Watches {
     }
 }
 
-/// Watches that wait until it is confirmed that the data here are the newest. One request serves all of them.
+/// Watches waiting for confirmation that the local data is current. One request serves all of them.
 #[derive(Debug, Default)]
 pub struct Confirmation {
-    /// The request under way, and its time in µs.
+    /// The request in flight, and its start time in microseconds.
     asked: Option<(ReadId, u64)>,
     waiting: HashMap<WatchId, Bell>,
-    /// Those that have come since the request.
+    /// Watches that arrived after that request was sent.
     next: HashMap<WatchId, Bell>,
 }
 
 impl Confirmation {
-    /// Adds a watch, which is woken when there is an answer.
+    /// Adds a watch, to be woken when the result arrives.
     pub fn wait(&mut self, id: WatchId, bell: Bell) {
         self.next.insert(id, bell);
     }
 
-    /// Returns whether a request is needed, and none is under way.
+    /// Returns whether a request is needed and none is in flight.
     pub fn is_due(&self) -> bool {
         self.asked.is_none() && !self.next.is_empty()
     }
 
-    /// Begins the next request, with this id.
+    /// Starts the next request with this id.
     pub fn begin(&mut self, id: ReadId, now: u64) {
         self.asked = Some((id, now));
         self.waiting = std::mem::take(&mut self.next);
     }
 
-    /// Ends a request. Returns its time, and the watches to be woken; `None` if it is another's.
+    /// Completes a request. Returns its start time and the watches to wake, or `None` if `id` is some other read.
     pub fn end(&mut self, id: ReadId) -> Option<(u64, HashMap<WatchId, Bell>)> {
         let (_, at) = self.asked.take_if(|(asked, _)| *asked == id)?;
         Some((at, std::mem::take(&mut self.waiting)))

@@ -1,8 +1,8 @@
-//! The SQL workers: threads that run statements which are too long for the event loop.
+//! The SQL worker pool, which runs statements that are too slow for the event loop.
 //!
-//! A few of them always exist. When more statements may run than that, see [`Schedule`], a thread is started for each
-//! that is missing, and ends after one statement. The threads of long statements run after all others of the machine, and
-//! sooner so if they are many, unless they hold a write lock: all writers of their database wait for them.
+//! A few core threads always exist. When the [`Schedule`] admits more statements than that, an extra thread is spawned
+//! for each and exits afterwards. Long statements have their CPU priority lowered, and sooner when there are many.
+//! Those that hold a write lock are exempt, because every other writer of their database is waiting for them.
 
 use std::convert::Infallible;
 use std::io;
@@ -21,49 +21,50 @@ use super::threads::{self, lock};
 use crate::exec::{self, Finished, Job, Outcome};
 use crate::node::session::ConnId;
 
-/// Time that a stop waits for interrupted statements: a single call of an SQL function cannot be interrupted.
+/// How long a stop waits for interrupted statements. A single call to an SQL function cannot be interrupted.
 const STOP: Duration = Duration::from_secs(1);
 
-/// Largest number of statements that the event loop has just left behind. Each cost it a change of threads, so the rest of a
-/// burst starts on workers.
+/// The maximum number of recent statements that forced the event loop to change threads. Beyond it, the rest of a burst
+/// starts on workers.
 const MOVED_MAX: usize = 8;
 
-/// Number of started statements from which on one that would have to pause is cancelled instead: each has a thread.
+/// Once this many statements have started, one that would have to pause is cancelled instead, because each occupies a
+/// thread.
 const STARTED_MAX: usize = 1024;
 
 const TOO_MANY: &str = "interrupted: this node has too many long statements; try again later";
 
-/// Time between two checks for an interrupt while a statement is paused.
+/// How often a paused statement checks for an interrupt.
 const PAUSE_POLL: Duration = Duration::from_millis(100);
 
-/// Running time from which a statement counts as having held the event loop up, microseconds.
+/// An inline statement that runs this long counts as having blocked the event loop.
 pub(crate) const HELD_UP_MICROS: u64 = 5000;
 
-/// Factor of that time for which the client's statements run on workers afterwards.
+/// Its session's statements then run on workers for this multiple of the blocking time.
 const BARRED_FACTOR: u64 = 10;
 
-/// Number of connections that have held the event loop up from which on all of the same address count.
+/// Once this many penalties apply to one address, they cover all of its connections.
 const BARRED_MAX: usize = 4;
 
-/// Time for which several of them have held it up from which on they do so, too, microseconds. One counts half of it at most.
+/// The same happens once their blocking times add up to this. A single penalty contributes at most half.
 const BARRED_MICROS: u64 = 30_000;
 
-/// Running time after which the thread of a statement runs after others, ms.
+/// A statement's priority is lowered after it has run this long.
 const LOWERED_MS: u64 = 100;
 
-/// The same time among many statements, ms: those of a burst would otherwise delay the event loop together.
+/// The same threshold when many statements are running, since a burst would otherwise starve the event loop.
 const LOWERED_SOON_MS: u64 = 3;
 
-/// Held by a thread while it may run a statement; a stop waits until all are dropped.
+/// A guard held by every thread that may run a statement. A stop waits until all are dropped.
 pub(crate) type AtWork = Sender<Infallible>;
 
-/// The thread that runs a job, while it does.
+/// The thread that is currently running a job, if any.
 type Place = Arc<Mutex<Option<Runner>>>;
 
 #[derive(Debug)]
 struct Runner {
     thread: Thread,
-    /// Its number, if it is one of those that always exist.
+    /// Its index, if it is a core thread.
     number: Option<usize>,
 }
 
@@ -73,17 +74,17 @@ type Queued = (ConnId, Box<Job>, Place, Kind);
 #[derive(Debug)]
 enum Waiting {
     Start(Queued, Client),
-    /// It has started, and is paused until it gets a message.
+    /// It has already started, and is paused until it receives a message.
     Resume(Sender<bool>),
 }
 
-/// A statement that was begun on the event loop, and goes on beside it.
+/// A statement that started on the event loop and kept its thread when the loop moved.
 #[derive(Debug)]
 pub(crate) struct Moved {
     /// Serial number of its session.
     pub session: u64,
     pub client: Client,
-    /// It has held the event loop up, in a single step.
+    /// It blocked the event loop in a single step.
     pub is_stuck: bool,
     /// The thread that it runs on.
     pub thread: Thread,
@@ -91,7 +92,7 @@ pub(crate) struct Moved {
     pub interrupt: InterruptHandle,
 }
 
-/// A statement that runs beside the event loop.
+/// A statement running off the event loop.
 #[derive(Debug)]
 struct Running {
     session: u64,
@@ -99,7 +100,7 @@ struct Running {
     since: u64,
     place: Place,
     interrupt: InterruptHandle,
-    /// It was begun on the event loop.
+    /// It started on the event loop.
     is_moved: bool,
     has_write_lock: bool,
     /// It may still be in the schedule's queue.
@@ -107,7 +108,7 @@ struct Running {
     priority: Priority,
 }
 
-/// What the threads share.
+/// State shared by the worker threads.
 #[derive(Clone, Debug)]
 struct Pool {
     mailbox: Mailbox,
@@ -116,12 +117,12 @@ struct Pool {
 }
 
 impl Pool {
-    /// Starts a thread. One with a number runs jobs until there are no more, or until a long one has lowered it; others
-    /// end after one job.
+    /// Spawns a worker. A core thread (one with a number) runs jobs until the queue closes or its priority is lowered.
+    /// An extra thread exits after one job.
     fn spawn(&self, number: Option<usize>) -> io::Result<()> {
         let pool = self.clone();
         let name = number.map_or("dq-sql".to_owned(), |number| format!("dq-sql-{number}"));
-        // A job that is lost in a panic may hold the write lock of its database.
+        // A panic must stop the node, because the lost job may hold its database's write lock.
         threads::spawn(&name, &self.mailbox, move || {
             if number.is_none() {
                 let job = pool.queue.try_iter().take(1);
@@ -151,8 +152,8 @@ impl Pool {
         self.mailbox.send(Mail::Finished(conn, finished));
     }
 
-    /// Runs a read that is expected to be short. If it is not, it pauses until the schedule has a slot for a long one, so that
-    /// it takes neither CPU time nor the slot of a short one meanwhile.
+    /// Runs a read that is expected to be short. If it turns out to be slow, it pauses until the schedule has a slot
+    /// for a long read, so that it uses neither CPU nor a short read's slot meanwhile.
     fn run_short(&self, job: Job) -> Finished {
         let (mailbox, session) = (self.mailbox.clone(), job.session);
         let interrupt = job.handle.interrupt_handle();
@@ -178,8 +179,8 @@ impl Pool {
         finished
     }
 
-    /// Lowers the thread of a job, and starts another in its place if it always exists. Returns `None` if there is no thread
-    /// to lower, or no other one.
+    /// Lowers the priority of a job's thread, first replacing it if it is a core thread. Returns `None` if the job has
+    /// no thread or the replacement cannot be spawned.
     fn lower(&self, place: &Place, priority: Priority) -> Option<()> {
         let mut place = lock(place);
         let runner = place.as_mut()?;
@@ -193,16 +194,16 @@ impl Pool {
     }
 }
 
-/// The threads, and the statements that wait for one.
+/// The worker threads and their queue of statements.
 #[derive(Debug)]
 pub(crate) struct Workers {
     pool: Pool,
-    /// Number of threads that always exist.
+    /// The number of core threads.
     threads: usize,
     jobs: Sender<Queued>,
     schedule: Schedule<Waiting>,
     running: Vec<Running>,
-    /// Connections that have held the event loop up, and the time until which their statements run on workers.
+    /// Sessions that blocked the event loop, and whose statements run on workers until the penalty expires.
     barred: Vec<Barred>,
     ended: Receiver<Infallible>,
 }
@@ -212,7 +213,7 @@ struct Barred {
     until: u64,
     client: Client,
     session: u64,
-    /// Its part of [`BARRED_MICROS`].
+    /// Its contribution towards [`BARRED_MICROS`].
     micros: u64,
 }
 
@@ -240,7 +241,7 @@ impl Workers {
         })
     }
 
-    /// Runs a job when its turn comes. Each connection has one request, which bounds the number of waiting jobs.
+    /// Queues a job. The queue is bounded because each connection has at most one request in flight.
     pub(crate) fn run(&mut self, now: u64, conn: ConnId, client: Client, job: Box<Job>) {
         let session = job.session;
         let has_held_up = self.barred.iter().any(|barred| barred.session == session);
@@ -256,7 +257,7 @@ impl Workers {
         self.tick(now);
     }
 
-    /// Queues a statement that has turned out to be slow among the long reads, or cancels it if too many have started.
+    /// Requeues a statement that turned out to be slow as a long read, or cancels it if too many have started.
     pub(crate) fn paused(&mut self, now: u64, session: u64, resume: Sender<bool>) {
         let is_crowded = self.running.len() > STARTED_MAX;
         let Some(running) = self.running.iter_mut().find(|it| it.session == session) else {
@@ -266,7 +267,7 @@ impl Workers {
         let client = running.client;
         self.schedule.ended(session);
         if is_crowded && !self.schedule.has_capacity(client, Kind::Read) {
-            // The statement has stopped waiting if it was interrupted.
+            // The receiver is gone if the statement was interrupted.
             let _ = resume.send(false);
         } else {
             self.schedule
@@ -275,14 +276,14 @@ impl Workers {
         self.tick(now);
     }
 
-    /// Starts the jobs that may run now, and looks after those that run.
+    /// Starts the jobs that may run now, and adjusts the priorities of running ones.
     pub(crate) fn tick(&mut self, now: u64) {
         self.look_after_long(now);
         while let Some(next) = self.schedule.next(now) {
             let (next, client) = match next {
                 Waiting::Start(next, client) => (next, client),
                 Waiting::Resume(resume) => {
-                    // The statement has stopped waiting if it was interrupted.
+                    // The receiver is gone if the statement was interrupted.
                     let _ = resume.send(true);
                     continue;
                 }
@@ -303,7 +304,7 @@ impl Workers {
             let _ = self.jobs.send(next);
             let is_here = |it: &&Running| !it.is_moved && it.priority == Priority::Usual;
             let here = self.running.iter().filter(is_here);
-            // If another thread has taken the job already, that thread was free.
+            // If another thread has already taken the job, that thread was idle anyway.
             if here.count() > self.threads
                 && let Err(error) = self.pool.spawn(None)
             {
@@ -312,8 +313,8 @@ impl Workers {
         }
     }
 
-    /// Lets long statements run after others. One that was interrupted leaves its place although it has not
-    /// ended: it may be in a step that takes hours, for a client that is gone.
+    /// Lowers the priority of long statements. An interrupted statement gives up its slot even if it has not finished,
+    /// because it may spend hours in one step for a client that has gone.
     fn look_after_long(&mut self, now: u64) {
         let steps = self.lowering();
         for running in &mut self.running {
@@ -343,7 +344,7 @@ impl Workers {
         }
     }
 
-    /// Notes that a job has ended.
+    /// Records that a job has finished.
     pub(crate) fn finished(&mut self, now: u64, job: &Finished) {
         self.schedule.ended(job.session);
         for running in self.running.extract_if(.., |it| it.session == job.session) {
@@ -354,14 +355,14 @@ impl Workers {
         self.tick(now);
     }
 
-    /// Notes that a job that was begun on the event loop goes on beside it.
+    /// Adopts a job that started on the event loop and kept its thread.
     pub(crate) fn moved(&mut self, now: u64, moved: Moved, has_lock: bool) {
         let kind = Kind::of_long(has_lock);
         self.schedule.began(now, moved.client, moved.session, kind);
         if moved.is_stuck {
             self.bar(u64::MAX, moved.client, moved.session, BARRED_MICROS);
         }
-        // The event loop has only just got a new thread, which must not wait behind many that it has left.
+        // The event loop has only just changed threads, and must not compete with the many statements it left behind.
         let priority = if self.running.len() >= self.threads && !has_lock {
             Priority::Low
         } else {
@@ -385,7 +386,7 @@ impl Workers {
         });
     }
 
-    /// Notes that a job of this session took this long on the event loop.
+    /// Penalises a session whose job blocked the event loop for this long.
     pub(crate) fn held_up(&mut self, now: u64, client: Client, session: u64, micros: u64) {
         self.bar(now + micros * BARRED_FACTOR / 1000, client, session, micros);
     }
@@ -399,7 +400,7 @@ impl Workers {
         });
     }
 
-    /// Returns whether the short statements of any client may not run on the event loop.
+    /// A cheap check for whether any statement might have to be kept off the event loop.
     pub(crate) fn is_any_barred(&self) -> bool {
         !self.barred.is_empty() || !self.running.is_empty()
     }
@@ -409,10 +410,11 @@ impl Workers {
         self.schedule.has_capacity(client, Kind::of_long(has_lock))
     }
 
-    /// Returns whether those of this session may not: it has just held the loop up, or many at its address have.
+    /// Returns whether this session's statements must stay off the event loop, because it or several others at its
+    /// address recently blocked the loop.
     pub(crate) fn is_barred(&mut self, now: u64, client: Client, session: u64) -> bool {
         let running = &self.running;
-        // What is stuck counts until it ends.
+        // The penalty for a stuck statement lasts until it finishes.
         let is_stuck = |barred: &Barred| running.iter().any(|it| it.session == barred.session);
         self.barred.retain(|barred| match barred.until {
             u64::MAX => is_stuck(barred),
@@ -442,13 +444,13 @@ impl Workers {
         self.schedule.waiting()
     }
 
-    /// Returns a token for a thread that runs a job and is none of the workers.
+    /// Returns a guard for a thread outside the pool that runs jobs.
     pub(crate) fn at_work(&self) -> AtWork {
         self.pool.at_work.clone()
     }
 
-    /// Waits for the running jobs, which the caller has interrupted. Jobs that cannot be interrupted in time go on
-    /// without effect: each owns its data.
+    /// Waits for the running jobs, which the caller has interrupted. Jobs that do not stop in time keep running
+    /// harmlessly, since each owns its data.
     pub(crate) fn stop(self) {
         drop((self.jobs, self.schedule, self.pool));
         if self.ended.recv_timeout(STOP) == Err(RecvTimeoutError::Timeout) {
@@ -461,14 +463,14 @@ impl Workers {
 mod tests {
     use super::*;
 
-    /// Returns a worker, and the mail of its event loop.
+    /// Returns a pool with one worker, and the receiver for its mail.
     fn workers() -> (Workers, Receiver<Mail>) {
         let (mailbox, mail) = Mailbox::detached();
         let workers = Workers::start(NonZeroUsize::MIN, &mailbox);
         (workers.expect("started"), mail)
     }
 
-    /// Returns the connections, of ten at this address, whose statements may not run on the event loop.
+    /// Returns which of ten sessions at this address are kept off the event loop.
     fn barred(workers: &mut Workers, now: u64, client: Client) -> Vec<u64> {
         let is_barred = |session: &u64| workers.is_barred(now, client, *session);
         (0..10).filter(is_barred).collect()

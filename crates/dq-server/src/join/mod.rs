@@ -1,17 +1,18 @@
-//! Joining a cluster, or beginning one, when a node starts.
+//! Cluster discovery: joining or bootstrapping a cluster when a node starts.
 //!
 //! ```text
-//!   ask all addresses that are known (--join, --peers, the members in the directory)
-//!     ├─ a cluster answers ──▶ ask its leader ──▶ plan: add, replace, move, wait, refuse
-//!     ├─ all peers answer, none has a cluster ──▶ the first of them begins one
-//!     └─ else ──▶ say who does not answer, and ask again
+//!   probe all known addresses (--join, --peers, the members in the directory)
+//!     ├─ a cluster responds ──▶ ask its leader ──▶ plan: add, replace, move, wait, refuse
+//!     ├─ all peers respond, none has a cluster ──▶ the first of them bootstraps one
+//!     └─ otherwise ──▶ log who does not respond, and retry
 //! ```
 //!
-//! [`plan`] decides; this module sends the requests, on a thread of its own. A node that is a member
-//! already takes part in raft meanwhile, once it has passed [`check_before_start`].
+//! [`plan`] makes the decisions, and this module sends the requests on a dedicated thread. A node that is already a
+//! member takes part in Raft meanwhile, once it has passed [`check_before_start`].
 //!
-//! Nodes may start in any order, so a cluster may appear when this node has found none, or has found another. The thread
-//! stays for that. It looks again when this node meets one of another cluster, or one that takes it for a member.
+//! Nodes may start in any order, so a cluster can appear after this node has found none, or a different one. The thread
+//! therefore keeps running, and checks again whenever this node encounters a node of another cluster or one that lists
+//! it as a member.
 
 #[doc(hidden)]
 pub mod plan;
@@ -37,29 +38,29 @@ use plan::{Heard, Step, Us, next_step};
 pub(crate) use probe::check_before_start;
 use probe::{PATIENCE, Probe};
 
-/// Time between two rounds of requests.
+/// The interval between rounds of probes.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// Time that a node which knows of no other waits before it begins a cluster: members of an older cluster, which know
-/// this node by its address, dial it once a second.
+/// How long a node that knows no others waits before bootstrapping. If an existing cluster lists its address, that
+/// cluster's members dial it once a second.
 const QUIET: Duration = Duration::from_millis(1200);
 
-/// Time that another process with this node's address or id gets to end, or to start: a stop may take 9 s.
+/// How long another process with this node's address or id gets to exit or to start. A stop can take 9 s.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// Time after which an unchanged reason to wait is logged again.
+/// How long to wait before logging the same reason again.
 const REMINDER: Duration = Duration::from_secs(60);
 
-/// The settings of the search for a cluster.
+/// The settings for cluster discovery.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Search {
     /// Members of the cluster to join.
     pub(crate) join: Vec<String>,
-    /// All nodes of a cluster, which is begun if there is none.
+    /// All nodes of the cluster, which is bootstrapped if it does not exist.
     pub(crate) peers: Option<Vec<String>>,
-    /// Join again after a removal.
+    /// Rejoin after being removed.
     pub(crate) rejoin: bool,
-    /// The cluster that is begun, as [`Node::wait_ready`](crate::Node::wait_ready) sees it.
+    /// The bootstrap state shared with [`Node::wait_ready`](crate::Node::wait_ready).
     pub(crate) founding: Founding,
 }
 
@@ -69,13 +70,13 @@ impl Search {
         self.join.iter().chain(self.peers.iter().flatten())
     }
 
-    /// Returns whether there are nodes to ask, or a cluster to begin.
+    /// Returns whether there are nodes to probe or a cluster to bootstrap.
     pub(crate) fn is_needed(&self, node: &Candidate) -> bool {
         !self.join.is_empty() || self.peers.is_some() || node.members.servers.len() > 1
     }
 }
 
-/// A node at its start, with the members and the cluster in its directory.
+/// A starting node, with the members and cluster identity found in its directory.
 #[derive(Debug)]
 pub(crate) struct Candidate {
     pub(crate) id: u64,
@@ -88,7 +89,7 @@ pub(crate) struct Candidate {
     pub(crate) log_end: (u64, u64),
     /// The addresses of all members that its log has ever named.
     pub(crate) earlier_addresses: BTreeSet<String>,
-    /// The number that STATUS reports as this process's.
+    /// The number that identifies this process in STATUS.
     pub(crate) process: u64,
     /// The directory, and its path.
     pub(crate) disk: FsDisk,
@@ -107,8 +108,8 @@ impl Candidate {
         }
     }
 
-    /// Records in the directory why the node must not run, so that a later start is refused even if nobody answers.
-    /// Returns the message for the operator.
+    /// Records in the directory why the node must not run, so that later starts are refused even if no other node
+    /// responds. Returns the message for the operator.
     fn end(&self, why: &str) -> String {
         if let Err(error) = succession::set_end(&self.disk, why) {
             log::warn!(
@@ -120,11 +121,11 @@ impl Candidate {
     }
 }
 
-/// Starts the thread, with a search if the node `searches`. It ends when the sender is dropped. `doubts` are addresses
-/// of nodes that this one has met, and that belong to another cluster or take this node for a member.
+/// Starts the discovery thread, which exits when the returned sender is dropped. It begins with a search if `searches`
+/// is set. `doubts` delivers the addresses of nodes that belong to another cluster or list this node as a member.
 ///
 /// # Errors
-/// The thread could not be started.
+/// The thread could not be spawned.
 pub(crate) fn start(
     search: Search,
     node: Candidate,
@@ -162,7 +163,8 @@ pub(crate) fn start(
     Ok(running)
 }
 
-/// Returns the address of a host name that is a loopback address on this machine, as installers write it into /etc/hosts.
+/// If a host name resolves only to loopback addresses on this machine, returns the first. Installers often write such
+/// entries to /etc/hosts.
 fn loopback_name(address: &str) -> Option<IpAddr> {
     let (host, _) = address.rsplit_once(':')?;
     if host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
@@ -176,22 +178,22 @@ fn loopback_name(address: &str) -> Option<IpAddr> {
 struct Joiner {
     us: Us,
     node: Candidate,
-    /// Addresses of nodes that may be members, without this node's.
+    /// The addresses of possible members, excluding this node.
     targets: Vec<String>,
-    /// The other nodes of a cluster that is to be begun.
+    /// The other nodes of the cluster to bootstrap.
     peers: Option<Vec<String>>,
-    /// This node was given as one of them.
+    /// This node's own address is in the peer list.
     is_peer: bool,
     founding: Founding,
-    /// The last node that took this one for a member while it had no cluster.
+    /// The last node that listed this one as a member while it had no cluster.
     claimant: Option<String>,
     probe: Probe,
     mailbox: Mailbox,
     /// The node is not a member yet.
     searches: bool,
-    /// The time at which the search began.
+    /// When the search started.
     began: Instant,
-    /// The reason that was logged last, and the time.
+    /// The last reason logged, and when.
     said: Option<(String, Instant)>,
 }
 
@@ -215,7 +217,7 @@ impl Joiner {
                 recv(doubts) -> address => {
                     let Ok(address) = address else { return };
                     self.look_again(address);
-                    // Nodes that cannot agree meet again and again.
+                    // Rate-limit, because nodes that disagree keep encountering each other.
                     if ended.recv_timeout(ROUND) != Err(crossbeam_channel::RecvTimeoutError::Timeout) {
                         return;
                     }
@@ -224,8 +226,8 @@ impl Joiner {
         }
     }
 
-    /// Asks all nodes once and takes a step. Returns true when nothing is left to do; the error is the reason why the
-    /// node waits.
+    /// Probes all nodes once and takes one step. Returns true when there is nothing left to do. An error is the reason
+    /// why the node has to wait.
     fn round(&mut self) -> Result<bool, String> {
         let peers = self.peers.iter().flatten();
         let asked: BTreeSet<&str> = self
@@ -235,7 +237,7 @@ impl Joiner {
             .map(String::as_str)
             .collect();
         let asked = Vec::from_iter(asked);
-        // Without a thread to ask it, a node counts as silent until the next round.
+        // If no thread can be spawned to probe a node, it counts as unresponsive for this round.
         let answers = threads::map("dq-join", &asked, |name| {
             let heard = threads::map("dq-join", &endpoints(name), |address| {
                 self.probe.hear(address)
@@ -254,7 +256,7 @@ impl Joiner {
             .filter(|claimant| !asked.contains(claimant))
         {
             match self.probe.hear(claimant) {
-                // Nobody has asked this node to join that cluster, unless it has a member here.
+                // This node was not told to join that cluster, so ignore it unless it lists our address.
                 Some(answer) => heard.extend(answer.lists(&self.us.address).then_some(answer)),
                 None => silent.push(claimant),
             }
@@ -264,7 +266,7 @@ impl Joiner {
             return self.approach(members);
         }
         if !self.us.members.servers.is_empty() {
-            // None of the other members answers; raft waits for them, and the node logs that.
+            // No other member responds. Raft waits for them, and the state machine logs that.
             return Ok(self.targets.is_empty());
         }
         if let Some(why) = self.ambiguous_peer() {
@@ -292,13 +294,13 @@ impl Joiner {
         self.begin()
     }
 
-    /// Returns why `--peers` cannot begin a cluster, if a name in it stands for several nodes. The nodes could not agree
-    /// on the first one, nor tell whether all have answered.
+    /// Returns an error if a name in `--peers` resolves to several nodes. The nodes could then neither agree on which
+    /// one bootstraps nor tell whether all have responded.
     fn ambiguous_peer(&self) -> Option<String> {
         let own = self.is_peer.then_some(&self.us.address);
         let name = self.peers.as_ref()?.iter().chain(own).find(|name| {
             let endpoints = endpoints(name);
-            // One machine may have several addresses too.
+            // A single machine may also have several addresses.
             let processes = || {
                 let statuses =
                     threads::map("dq-join", &endpoints, |address| self.probe.status(address));
@@ -316,7 +318,7 @@ impl Joiner {
         ))
     }
 
-    /// Checks that it is this node's turn to begin a cluster, when none of the nodes that were asked has one.
+    /// Checks whether this node should bootstrap the cluster, given that none of the probed nodes has one.
     fn check_begins(&self, asked: &[&str]) -> Result<(), String> {
         let Some(peers) = &self.peers else {
             let address = &self.us.address;
@@ -327,7 +329,8 @@ impl Joiner {
                 _ => format!("{} has no cluster yet: waits for one", asked.join(", ")),
             });
         };
-        // Without this node in the list, all nodes compare the same addresses only if each is listed by its own.
+        // If this node is not in the list, all nodes only compare the same addresses if each is listed under its
+        // advertised one.
         let is_own_address = |peer: &String| {
             let status = self.probe.status(peer);
             status.is_some_and(|status| status.report.address.is_none_or(|own| own == *peer))
@@ -398,7 +401,7 @@ impl Joiner {
         begun.map(|()| true)
     }
 
-    /// Looks whether this node still belongs where it is, after it has met the node at `address`.
+    /// Checks whether this node is still in the right cluster, after it encountered the node at `address`.
     fn look_again(&mut self, address: String) {
         let Ok(known) = self.mailbox.ask(Mail::Membership).recv_timeout(PATIENCE) else {
             return;
@@ -407,7 +410,7 @@ impl Joiner {
             if !self.searches {
                 self.learn(&address);
             }
-            // A search asks it too.
+            // Include it in the next round of probes.
             self.claimant = Some(address);
             return;
         }
@@ -423,11 +426,11 @@ impl Joiner {
         let why = if us.is_alone() {
             let is_other = |member: &Member| member.address != us.address;
             let others = heard.members.into_iter().filter(is_other).collect();
-            // Without a leader they take no writes.
+            // Without a leader, that cluster accepts no writes and can be ignored.
             let found = probe::find(&self.probe.cluster(others)).ok();
             found.and_then(|found| plan::claimed(&us, known.is_empty, &found))
         } else {
-            // The other members may know better, so they are asked before the node ends.
+            // The other members may have newer information, so ask them before stopping the node.
             plan::left_behind(&us, known.log_end, &[heard])
                 .and_then(|_| plan::left_behind(&us, known.log_end, &self.probe.hear_members(&us)))
         };
@@ -436,7 +439,7 @@ impl Joiner {
         }
     }
 
-    /// Learns the identity of the cluster that has added this node, which was waiting for that.
+    /// Learns the identity of the cluster that added this node while it was waiting to be added.
     fn learn(&self, address: &str) {
         let us = |member: &Member| member.id == self.us.id && member.address == self.us.address;
         let heard = self
@@ -448,7 +451,7 @@ impl Joiner {
         }
     }
 
-    /// Logs a reason to wait: from a second after the start on, when it has changed, and once a minute.
+    /// Logs why the node is waiting: not during the first second, then whenever the reason changes, and once a minute.
     fn say(&mut self, why: String) {
         let known = self.said.as_ref();
         let repeated = known.is_some_and(|(said, at)| *said == why && at.elapsed() < REMINDER);

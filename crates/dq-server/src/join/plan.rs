@@ -1,5 +1,5 @@
-//! The plan by which a node becomes a member, as a function of its directory and of other nodes' answers. The rules are
-//! in `docs/DESIGN.md`, under "Identity and recovery".
+//! Decides how a node becomes a member, as a pure function of its directory and of other nodes' responses. The rules
+//! are in `docs/DESIGN.md`, under "Identity and recovery".
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,13 +15,13 @@ pub struct Us {
     pub id: u64,
     /// The address that the node advertises.
     pub address: String,
-    /// The members in its directory; none in an empty directory.
+    /// The members recorded in its directory, if any.
     pub members: Configuration,
     /// The identity of the cluster that its directory belongs to, if there is one.
     pub cluster: Option<ClusterId>,
-    /// Join again after a removal.
+    /// Rejoin after being removed.
     pub rejoin: bool,
-    /// Its log is incomplete, so `members` may be those of long ago.
+    /// Its log is incomplete, so `members` may be long out of date.
     pub is_catching_up: bool,
 }
 
@@ -39,7 +39,7 @@ impl Us {
         servers.len() > 1 && voters.map(|server| server.id).eq([self.id])
     }
 
-    /// Returns the address that its directory has for this node, if it runs at another one.
+    /// If this node's address has changed, returns the old one from its directory.
     pub fn moved_from(&self) -> Option<&String> {
         let known = &self.members.server(self.id)?.address;
         (*known != self.address).then_some(known)
@@ -66,7 +66,7 @@ pub struct Found {
 /// A node, as it describes itself.
 #[derive(Debug, Clone, Default)]
 pub struct Heard {
-    /// The address at which it was asked.
+    /// The address at which it was probed.
     pub address: String,
     /// The members that it knows.
     pub members: Vec<Member>,
@@ -76,9 +76,9 @@ pub struct Heard {
     pub leader: u64,
     /// Its log is incomplete, so it does not vote, and may not have noticed the end of its leader.
     pub is_catching_up: bool,
-    /// The index of its last entry; 0 from C dqlite.
+    /// The index of its last entry, or 0 for C dqlite.
     pub last_index: u64,
-    /// The term of that entry; earlier releases do not tell.
+    /// The term of that entry. Earlier releases do not report it.
     pub last_term: Option<u64>,
 }
 
@@ -99,12 +99,12 @@ impl Heard {
     }
 }
 
-/// The process that answers at an address.
+/// Who responds at an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answers {
     NoAnswer,
     ThisNode,
-    /// Another process with this node's id, or one that does not tell its id.
+    /// Another process with this node's id, or one that does not report its id.
     AnotherNode,
     /// A node with another id.
     AnotherId,
@@ -123,7 +123,7 @@ pub enum Verdict {
     Wait(String),
     /// The node does not start this time, for this reason.
     Refuse(String),
-    /// The node stops for good, for this reason.
+    /// The node must never start again, for this reason.
     End(String),
 }
 
@@ -136,7 +136,7 @@ pub enum Step {
     Add,
     /// Ask the leader to remove the member that had this address, and to add this node.
     Replace {
-        /// Id of the member whose directory is gone.
+        /// The id of the member that lost its directory.
         former: u64,
     },
     /// Ask the leader to change this node's address.
@@ -147,8 +147,8 @@ pub enum Step {
     Refuse(String),
 }
 
-/// Returns the next step towards being a member of a cluster that was found. `at` tells what answers at an address. The
-/// node `has_waited` for long enough that a process which was about to end has ended.
+/// Returns the next step towards joining the cluster that was found. `at` probes an address. `has_waited` says whether
+/// enough time has passed for a stopping process to have exited.
 pub fn next_step(us: &Us, found: &Found, has_waited: bool, at: impl Fn(&str) -> Answers) -> Step {
     if let (Some(ours), Some(theirs)) = (us.cluster, found.cluster)
         && ours.succeeds(theirs)
@@ -160,8 +160,8 @@ pub fn next_step(us: &Us, found: &Found, has_waited: bool, at: impl Fn(&str) -> 
         ));
     }
     if let Some(why) = foreign(us, found) {
-        // A member of a cluster with other members stays in it, even if another cluster answers.
-        // So does a node whose former member was recovered on its own, and is still among its --peers.
+        // A member of a multi-node cluster stays in it, even if another cluster responds. So does a node whose former
+        // member was recovered on its own and is still in its --peers.
         let is_offshoot =
             (us.cluster.zip(found.cluster)).is_some_and(|(ours, theirs)| theirs.succeeds(ours));
         return if us.is_alone() && !is_offshoot {
@@ -174,7 +174,7 @@ pub fn next_step(us: &Us, found: &Found, has_waited: bool, at: impl Fn(&str) -> 
     let here = at(address);
     let neighbour = found.members.iter().find(|m| m.address == *address);
     if here == Answers::AnotherId && neighbour.is_some_and(|member| member.id == *id) {
-        // Names lag behind after a restart with other IP addresses, and that is no reason for a member to stop.
+        // DNS can lag after a restart with new IP addresses, which is no reason for a member to stop.
         return Step::Wait(format!(
             "{address} leads to another node, so the members cannot reach this one: if that lasts, correct the name"
         ));
@@ -206,19 +206,20 @@ pub fn next_step(us: &Us, found: &Found, has_waited: bool, at: impl Fn(&str) -> 
         ));
     }
     match neighbour {
-        // The member may run, and this node alone may not reach it.
+        // The member may be running and merely unreachable from this node.
         Some(member) if here == Answers::NoAnswer && !has_waited => Step::Wait(format!(
             "{address} is the address of member {}, and no node answers there, this one included: takes its place in a \
              moment",
             member.id
         )),
-        // The cluster never knew this node's id, so it does not rely on entries that the member had acknowledged.
+        // The cluster has never seen this node's id, so it will not expect it to have the entries that the old member
+        // acknowledged.
         Some(member) => Step::Replace { former: member.id },
         None => Step::Add,
     }
 }
 
-/// Returns why this node cannot have its address, where another one runs.
+/// Returns the error for an address at which another node is running.
 fn occupied(address: &str, neighbour: Option<&Member>) -> String {
     match neighbour {
         Some(Member { id, .. }) => format!(
@@ -231,7 +232,7 @@ fn occupied(address: &str, neighbour: Option<&Member>) -> String {
     }
 }
 
-/// Returns the step of a node whose id the cluster knows at another address.
+/// Returns the step for a node whose id the cluster has at a different address.
 fn elsewhere(us: &Us, former: &str, there: Answers) -> Step {
     let id = us.id;
     let has_log = !us.members.servers.is_empty();
@@ -256,8 +257,8 @@ fn copied(id: u64, address: &str) -> String {
     )
 }
 
-/// Returns the nodes to ask before Raft starts: the other members. A recovered node at a new address also asks the
-/// `earlier` ones, which its log or its command line name.
+/// Returns the addresses to probe before Raft starts: those of the other members. A recovered node at a new address
+/// also probes the `earlier` ones from its log and command line.
 pub fn addresses_to_hear<'a>(
     us: &'a Us,
     earlier: impl Iterator<Item = &'a String>,
@@ -268,11 +269,11 @@ pub fn addresses_to_hear<'a>(
     all.filter(|other| **other != us.address).cloned().collect()
 }
 
-/// Returns the addresses at which the original would run if this node were a copy, and that have to be checked before
-/// raft starts.
+/// Returns the addresses to check before Raft starts, in case this directory is a copy and the original is still
+/// running.
 ///
-/// Only a sole voter needs that: it leads at once, in a term that the original uses too. Any other copy needs votes, and
-/// does not get them.
+/// Only a sole voter needs this check, because it becomes leader immediately, in a term that the original also uses.
+/// Any other copy would need votes, and would not get them.
 pub fn addresses_of_original(us: &Us, heard: &[Heard]) -> BTreeSet<String> {
     if !us.is_sole_voter_of_several() {
         return BTreeSet::new();
@@ -288,9 +289,9 @@ pub fn addresses_of_original(us: &Us, heard: &[Heard]) -> BTreeSet<String> {
     all.cloned().collect()
 }
 
-/// Decides whether a node takes part in Raft, from what it has `heard` at [`addresses_to_hear`] and what `answers` at
-/// [`addresses_of_original`]. It `has_waited` for long enough that a node which started at the same time is listening.
-/// `log_end` is the term and the index of its last entry.
+/// Decides whether a node may take part in Raft, given the views (`heard`) from [`addresses_to_hear`] and the `answers`
+/// from [`addresses_of_original`]. `has_waited` says whether a node that started at the same time would be listening by
+/// now. `log_end` is the term and index of this node's last entry.
 pub fn verdict(
     us: &Us,
     log_end: (u64, u64),
@@ -330,12 +331,13 @@ pub fn verdict(
     }
 }
 
-/// Returns whether a node of this cluster knows another voter. In a more up-to-date log, that proves a sole voter's
-/// directory to be an old copy: only the sole voter can have given that vote, and it stores a change before it sends it.
+/// Returns whether a node of this cluster knows another voter. If its log is more up to date, that proves that a sole
+/// voter's directory is an old copy: only the sole voter can have promoted that member, and it stores a change before
+/// sending it.
 fn has_other_voter(us: &Us, other: &Heard) -> bool {
     let is_ours = match (us.cluster, other.cluster) {
         (Some(ours), Some(theirs)) => ours == theirs,
-        // The entry of a recovery need not be ahead of the logs that it leaves out.
+        // A recovery's entry is not necessarily ahead of the logs of the members that it excluded.
         (Some(ours), None) if ours.is_after_recovery() => false,
         _ => other.has_member(us.id, &us.address),
     };
@@ -343,14 +345,15 @@ fn has_other_voter(us: &Us, other: &Heard) -> bool {
     is_ours && other.members.iter().any(is_other_voter)
 }
 
-/// What a node learns from the identity of another one's cluster, before it opens a stream to it.
+/// The result of comparing cluster identities before opening a stream to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Meeting {
-    /// It may be the same cluster: C dqlite has no identities, and a node without a log has none yet.
+    /// Possibly the same cluster. C dqlite has no identities, and a node without a log has none yet.
     Same,
-    /// The same, but it may have been recovered without this node.
+    /// Possibly the same cluster, but it may have been recovered without this node.
     Doubtful,
-    /// It is another one. Two leaders with the same members would depose each other, so there is no stream.
+    /// A different cluster. No stream is opened, because two leaders with the same members would keep deposing each
+    /// other.
     Foreign,
 }
 
@@ -363,10 +366,10 @@ pub fn meet(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Meeting {
     }
 }
 
-/// As [`meet`], with the result of asking the other node.
+/// Like [`meet`], given the result of asking the other node.
 ///
 /// # Errors
-/// It has not answered. That says nothing about its identity, so there is no stream.
+/// It did not respond. Its identity is then unknown, so no stream is opened.
 pub fn meet_asked<E>(
     ours: Option<ClusterId>,
     answer: Result<Option<ClusterId>, E>,
@@ -374,11 +377,11 @@ pub fn meet_asked<E>(
     answer.map(|theirs| meet(ours, theirs))
 }
 
-/// Returns why the cluster of `us` has gone on without it: an operator has given it other members, as the majority was
-/// lost. Raft does not notice that, and the members that were left out still have a majority among themselves.
+/// Returns an error if an operator recovered the cluster without `us` after it lost its quorum. Raft cannot detect
+/// this, and the excluded members could still form a majority among themselves (split brain).
 ///
-/// A recovery of any copy of a directory makes a later identity, so only a current member is believed. `log_end` is
-/// the term and the index of the last entry of `us`.
+/// Recovering any copy of a directory produces a later identity, so only a current member is believed. `log_end` is the
+/// term and index of this node's last entry.
 pub fn left_behind(us: &Us, log_end: (u64, u64), heard: &[Heard]) -> Option<String> {
     let is_member = |other: &Heard| {
         let address = &other.address;
@@ -392,7 +395,7 @@ pub fn left_behind(us: &Us, log_end: (u64, u64), heard: &[Heard]) -> Option<Stri
             let is_informed = third.leader != 0 || third.is_ahead_of(log_end);
             third.cluster == us.cluster && is_informed && !third.has_member(member.id, address)
         };
-        // The address may lead to another node: through a stale name, or because the machine has been reused.
+        // The address may lead to a different node, through a stale DNS name or because the machine has been reused.
         other.has_member(member.id, address) && !heard.iter().any(knows_better)
     };
     let mut witnesses = heard
@@ -412,8 +415,9 @@ fn has_later_identity(us: &Us, other: &Heard) -> bool {
     let Some(theirs) = other.cluster else {
         return false;
     };
-    // The identity does not tell which cluster was recovered, as that had none, or the node did not know it yet. So a
-    // common member has to tell it, and there has to be a leader: a member that lags knows an old list.
+    // The identity alone does not show which cluster was recovered, if that cluster had none or the node did not know
+    // it yet. A shared member has to show it, and there must be a leader, because a lagging member has an outdated
+    // list.
     let may_be_ours = theirs.is_after_recovery() && other.leader != 0 && {
         let mut members = other.members.iter().filter(|member| member.id != us.id);
         members.any(|member| {
@@ -431,18 +435,19 @@ fn has_later_identity(us: &Us, other: &Heard) -> bool {
     }
 }
 
-/// Returns why a node that is alone in its cluster has to end, if `found`, a cluster with a leader, has a member at its
-/// address. Usually the directory of that cluster's first node was lost, and the node started before the others did: it
-/// found no cluster, and began one. Both would take writes.
+/// Returns an error if a single-node cluster must stop because `found`, a cluster with a leader, has a member at its
+/// address. Typically that cluster's first node lost its directory, restarted before the others, found no cluster and
+/// bootstrapped a new one. Both would accept writes (split brain).
 ///
-/// A cluster that has this node as a spare has never had its log: if this node has data, then that is the mistake.
+/// A cluster that lists this node as a spare never had its log. If this node has data, the mistake is on that cluster's
+/// side.
 pub fn claimed(us: &Us, is_empty: bool, found: &Found) -> Option<String> {
     // Ids prove nothing, since most clusters have a node 1.
     let listed = found
         .members
         .iter()
         .find(|member| member.address == us.address)?;
-    // None are left if the leader has just removed itself, and left the cluster to this node.
+    // This is empty if the leader has just removed itself and left the cluster to this node.
     let others = list(found.members.iter().filter(|member| *member != listed));
     let replaces =
         (us.cluster.zip(found.cluster)).is_some_and(|(ours, theirs)| ours.succeeds(theirs));
@@ -458,8 +463,9 @@ pub fn claimed(us: &Us, is_empty: bool, found: &Found) -> Option<String> {
     })
 }
 
-/// Returns why a directory of this `cluster` must not be recovered with the `wanted` members: the cluster still has a
-/// leader, or the voters to elect one, and a member at one of these addresses. Its nodes would end when they meet it.
+/// Returns an error if a directory of this `cluster` must not be recovered with the `wanted` members. That is so if the
+/// cluster still has a leader (or enough voters to elect one) and a member at one of those addresses, because its nodes
+/// would stop on encountering the recovered one.
 pub fn objection_to_recovery(
     cluster: Option<ClusterId>,
     wanted: &Configuration,
@@ -481,7 +487,7 @@ pub fn objection_to_recovery(
     ))
 }
 
-/// Returns why a recovered node must not move to its present address: `recover` would have refused that address.
+/// Returns an error if a recovered node has moved to an address that `recover` would have refused.
 fn objection_to_move(us: &Us, heard: &[Heard]) -> Option<String> {
     let (recovered_at, ours) = us.moved_from().zip(us.cluster)?;
     let is_predecessor = |heard: &&Heard| match heard.cluster {
@@ -496,7 +502,8 @@ fn objection_to_move(us: &Us, heard: &[Heard]) -> Option<String> {
     ))
 }
 
-/// Returns the best informed of these nodes of one cluster, if that has a leader or the votes to elect one.
+/// Returns the best-informed of these nodes of one cluster, provided that the cluster has a leader or enough voters to
+/// elect one.
 fn with_majority<'a>(nodes: impl Iterator<Item = &'a Heard>) -> Option<&'a Heard> {
     let has_log = |heard: &&Heard| !heard.members.is_empty() && !heard.is_catching_up;
     let nodes: Vec<&Heard> = nodes.filter(has_log).collect();
@@ -525,8 +532,8 @@ fn still_dialled(working: &Heard, Member { id, address, .. }: &Member) -> String
     )
 }
 
-/// Returns the members that these nodes know. If any node is of this one's cluster, the others are ignored: `--peers`
-/// may name machines that have long been put to other uses.
+/// Returns the members that these nodes know. If any node is in our cluster, the others are ignored, because `--peers`
+/// may name machines that have long since been repurposed.
 pub fn members_to_ask(us: &Us, heard: &[Heard]) -> Vec<Member> {
     let is_ours = |heard: &Heard| us.cluster.is_some() && heard.cluster == us.cluster;
     let has_ours = heard.iter().any(is_ours);
@@ -534,7 +541,7 @@ pub fn members_to_ask(us: &Us, heard: &[Heard]) -> Vec<Member> {
     heard.flat_map(|heard| heard.members.clone()).collect()
 }
 
-/// Returns members as text.
+/// Formats a list of members.
 fn list<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     let name = |member: &Member| format!("node {} at {}", member.id, member.address);
     let names: Vec<String> = members.into_iter().map(name).collect();
@@ -548,8 +555,8 @@ fn foreign(us: &Us, found: &Found) -> Option<String> {
     }
     let same = match (us.cluster, found.cluster) {
         (Some(ours), Some(theirs)) => ours == theirs,
-        // Without identities the members decide: clusters that have one in common are the same. So are those of which
-        // all members were replaced, but a cluster of this node alone is its own.
+        // Without identities, compare members: clusters that share one are the same. So is a cluster whose members have
+        // all been replaced, unless this node is alone in its own.
         _ => {
             !us.is_alone()
                 || us.members.servers.iter().any(|server| {
@@ -575,7 +582,7 @@ fn foreign(us: &Us, found: &Found) -> Option<String> {
     ))
 }
 
-/// Returns why other members could not reach this node: a loopback address is a different machine for each machine.
+/// Returns an error if this node advertises a loopback address that members on other machines cannot reach.
 fn unreachable(us: &Us, found: &Found) -> Option<String> {
     let elsewhere = found
         .members
@@ -590,7 +597,7 @@ fn unreachable(us: &Us, found: &Found) -> Option<String> {
     })
 }
 
-/// Returns whether an address names the machine itself; `None` for host names, which are not resolved here.
+/// Returns whether an address is a loopback address, or `None` for a host name, which is not resolved here.
 fn is_loopback(address: &str) -> Option<bool> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     if host == "localhost" {
@@ -600,8 +607,8 @@ fn is_loopback(address: &str) -> Option<bool> {
     Some(ip.is_loopback())
 }
 
-/// Returns whether this node begins the cluster, when all `peers` have answered and none of them has one: the node
-/// with the first address does, as each of them finds out by itself.
+/// Returns whether this node bootstraps the cluster, once all `peers` have responded and none has one. The node with
+/// the lowest address does, which each node can work out by itself.
 pub fn begins(us: &str, peers: &[String]) -> bool {
     peers.iter().all(|peer| us <= peer.as_str())
 }

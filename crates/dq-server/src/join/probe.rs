@@ -1,4 +1,4 @@
-//! Questions to other nodes about their cluster, and the checks that a node with members makes before raft starts.
+//! Probes other nodes about their cluster, and runs the checks that a member makes before starting Raft.
 
 use std::sync::Arc;
 use std::thread;
@@ -13,17 +13,17 @@ use super::{Candidate, LINGER};
 use crate::io::dial::Dial;
 use crate::io::threads;
 
-/// Time that a node may take to answer.
+/// The timeout for a node's response.
 pub(super) const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Pause before the checks at the start are repeated.
+/// The delay before the startup checks are retried.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Asks other nodes over the client protocol.
+/// Probes other nodes over the client protocol.
 #[derive(Debug, Clone)]
 pub(super) struct Probe {
     client: Config,
-    /// This node's id, and the number that STATUS reports as this process's.
+    /// This node's id, and the number that identifies this process in STATUS.
     id: u64,
     process: u64,
 }
@@ -51,29 +51,29 @@ impl Probe {
         self.cluster(Vec::new()).timeout(Some(PATIENCE))
     }
 
-    /// Asks a node what it knows; `None` if it does not answer.
+    /// Asks a node for its view of the cluster. Returns `None` if it does not respond.
     pub(super) fn hear(&self, address: &str) -> Option<Heard> {
         Heard::ask(&self.quick(), address).ok()
     }
 
-    /// Returns what the other members of this node's configuration know, as far as they answer in time.
+    /// Returns the views of the other members that respond in time.
     pub(super) fn hear_members(&self, us: &plan::Us) -> Vec<Heard> {
         self.ask_all(us.other_members().cloned(), PATIENCE, Probe::hear)
     }
 
-    /// Returns a node's status, with all defaults for C dqlite; `None` if it does not answer.
+    /// Returns a node's status (all defaults for C dqlite), or `None` if it does not respond.
     pub(super) fn status(&self, address: &str) -> Option<NodeStatus> {
         let status = self.quick().status_at(address);
         status.ok().map(Option::unwrap_or_default)
     }
 
-    /// Returns what answers at an address.
+    /// Returns who responds at an address.
     pub(super) fn at(&self, address: &str) -> Answers {
         self.status(address)
             .map_or(Answers::NoAnswer, |status| self.identify(&status))
     }
 
-    /// As [`Probe::at`], but tells a process that does not respond from an address that cannot be reached.
+    /// Like [`Probe::at`], but distinguishes an unresponsive process from an unreachable address.
     fn at_or_stalled(&self, address: &str, dialer: &dyn Dial) -> Answers {
         if dialer.dial(address, PATIENCE).is_err() {
             return Answers::NoAnswer;
@@ -95,8 +95,8 @@ impl Probe {
         }
     }
 
-    /// Asks all addresses at once, and returns the results that arrive `within` the time. The threads are not waited
-    /// for, because name resolution has no time limit.
+    /// Probes all addresses concurrently and returns the results that arrive `within` the given time. The threads are
+    /// not joined, because name resolution has no timeout.
     fn ask_all<T: Send + 'static>(
         &self,
         addresses: impl IntoIterator<Item = String>,
@@ -108,7 +108,7 @@ impl Probe {
         for address in addresses {
             let (probe, sender, ask) = (self.clone(), sender.clone(), ask.clone());
             let work = move || drop(sender.send(ask(&probe, &address)));
-            // Without a thread to ask it, a node counts as silent.
+            // If no thread can be spawned to probe a node, it counts as unresponsive.
             let _ = threads::named_thread("dq-join").spawn(work);
         }
         drop(sender);
@@ -118,10 +118,10 @@ impl Probe {
 }
 
 impl Heard {
-    /// Asks the node at `address` what it knows.
+    /// Asks the node at `address` for its view of the cluster.
     ///
     /// # Errors
-    /// It does not answer.
+    /// It does not respond.
     pub fn ask(client: &Cluster<'_>, address: &str) -> dq_client::Result<Heard> {
         let mut heard = Heard {
             address: address.to_owned(),
@@ -147,11 +147,12 @@ pub(super) fn find(cluster: &Cluster<'_>) -> dq_client::Result<Found> {
     Ok(Found { members, cluster })
 }
 
-/// Checks that a node may take part in Raft; see [`plan::verdict`]. `given` are the addresses on its command line. Members
-/// that do not answer are met again later. Returns true if the directory is an old copy.
+/// Checks that a node may take part in Raft (see [`plan::verdict`]). `given` are the addresses on its command line.
+/// Members that do not respond now are checked when they are encountered later. Returns true if the directory is an old
+/// copy.
 ///
 /// # Errors
-/// The reason why the node must not start, and the next step.
+/// Why the node must not start, and what to do about it.
 pub(crate) fn check_before_start<'a>(
     node: &'a Candidate,
     given: impl Iterator<Item = &'a String>,

@@ -1,4 +1,4 @@
-//! Metrics as text, in Prometheus' format, version 0.0.4, which all scrapers read.
+//! Renders metrics in the Prometheus text format, version 0.0.4, which all scrapers support.
 
 use std::fmt::{self, Display};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -7,7 +7,7 @@ use dq_wire::header::request_type;
 
 use super::{BOUNDS_US, Histogram, Metrics};
 
-/// The types of clients' requests, with their labels.
+/// The client request types and their labels.
 const KINDS: [(u8, &str); 18] = [
     (request_type::LEADER, "leader"),
     (request_type::CLIENT, "client"),
@@ -221,13 +221,13 @@ impl Metrics {
     }
 }
 
-/// Returns a time as Prometheus counts it; 0 before 1970.
+/// Returns a time as Unix seconds, or 0 if it is before 1970.
 pub(crate) fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_secs())
 }
 
-/// The text so far. A sample belongs to the family that was begun last.
+/// The output so far. Samples belong to the most recently started metric family.
 #[derive(Default)]
 struct Text {
     lines: String,
@@ -289,7 +289,7 @@ impl Text {
     }
 }
 
-/// Microseconds, as seconds.
+/// Displays microseconds as seconds.
 struct Seconds(u64);
 
 impl fmt::Display for Seconds {
@@ -299,7 +299,7 @@ impl fmt::Display for Seconds {
     }
 }
 
-/// A label's value.
+/// Displays a label value with escaping.
 struct Label<'a>(&'a str);
 
 impl fmt::Display for Label<'_> {

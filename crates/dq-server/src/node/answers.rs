@@ -1,5 +1,7 @@
-//! Answers: made of outcomes, and held until they may leave. They wait for the commit of the versions that they depend on,
-//! for a confirmed leader, or for a client that reads.
+//! Responses: encodes job outcomes and holds them back until it is safe to send them.
+//!
+//! A response waits until the versions it depends on are committed and the leader is confirmed. Further rows also wait
+//! for the client to read the earlier ones.
 
 use std::collections::BTreeMap;
 
@@ -16,41 +18,41 @@ use super::{Node, Output};
 use crate::error::{INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER, Refusal};
 use crate::exec::{Outcome, Work};
 
-/// Codes of errors that may leave at once: they say nothing about data that is not committed.
+/// Error codes that can be sent immediately, because they reveal nothing about uncommitted data.
 const DATA_FREE_CODES: [u64; 4] = [5, 517, 10250, 10506];
 
-/// The answer to a request, or a part of it.
+/// A response, or one part of a multi-part response.
 struct Reply {
     bytes: Vec<u8>,
-    /// Nothing follows.
+    /// This is the last part.
     is_last: bool,
-    /// It says nothing about data that may not be committed.
+    /// It reveals nothing about data that may be uncommitted.
     is_data_free: bool,
 }
 
-/// Answers of a leader that wait until its leadership is confirmed.
+/// Responses that are waiting for this node's leadership to be confirmed.
 #[derive(Debug, Default)]
 pub(super) struct Unconfirmed {
-    /// The reads that they belong to.
+    /// The read request behind each response.
     reads: BTreeMap<ConnId, ReadRequest>,
-    /// Index of the last barrier that was proposed for them.
+    /// The index of the last barrier proposed for them.
     barrier: u64,
 }
 
 impl Unconfirmed {
-    /// Returns the number of answers.
+    /// Returns the number of waiting responses.
     pub(super) fn len(&self) -> usize {
         self.reads.len()
     }
 
-    /// Removes the answer of a session.
+    /// Removes a session's response.
     pub(super) fn forget(&mut self, id: ConnId) {
         self.reads.remove(&id);
     }
 }
 
 impl Node {
-    /// Sends a held answer if it waits for nothing more; otherwise notes what it waits for.
+    /// Sends a held response if it is ready. Otherwise registers the session for the event it is waiting for.
     pub(super) fn settle(&mut self, conn: &mut Conn) {
         let (Some(session), Some(request)) = (&conn.session, &conn.request) else {
             return;
@@ -84,7 +86,7 @@ impl Node {
         }
     }
 
-    /// Lets the answers leave that waited for the leader to be confirmed, if it is.
+    /// Wakes the sessions whose responses were waiting for a leadership confirmation that has now arrived.
     pub(super) fn settle_reads(&mut self) {
         self.settle_other_reads();
         let Some(leader) = &mut self.leadership.leader else {
@@ -99,9 +101,11 @@ impl Node {
         });
     }
 
-    /// Asks the followers to confirm the leader at a turn's end, once for all reads that have arrived since the last
-    /// time. If too many voters do not support such requests, a new entry takes their place: one at a time, or reads that
-    /// arrive faster than slow disks commit would fill the log.
+    /// Asks the followers to confirm this leader. Called at the end of a loop iteration, so one round covers all new
+    /// reads.
+    ///
+    /// If too many voters lack support for this, a barrier entry is committed instead. Only one barrier is in flight at
+    /// a time, or reads that arrive faster than slow disks can commit would fill the log.
     pub(super) fn confirm_reads(&mut self) {
         let leader = self.leadership.leader.as_ref();
         let Some(leader) = leader.filter(|_| !self.raft.driver.transferring()) else {
@@ -130,7 +134,7 @@ impl Node {
         }
     }
 
-    /// Sends an answer whose conditions are met. `then` makes more rows.
+    /// Sends a response that is ready. `then` is the work that produces further rows.
     fn deliver(&mut self, conn: &mut Conn, pieces: Vec<Bytes>, then: Option<Work>) {
         if !conn.gone {
             self.sessions.answered_at = self.now;
@@ -146,11 +150,11 @@ impl Node {
             request.state = State::Sending(work);
         }
         self.leadership.rows_wait(self.now, conn);
-        // An INTERRUPT may have come before the first row.
+        // An INTERRUPT may have arrived before the first row.
         self.seen_while_busy(conn);
     }
 
-    /// Handles a socket that has sent everything: there is room for more rows, or for another answer.
+    /// Handles a drained socket, which can now take more rows or another response.
     pub(super) fn drained(&mut self, conn: &mut Conn) {
         conn.unsent = 0;
         conn.owed = 0;
@@ -164,13 +168,13 @@ impl Node {
         }
     }
 
-    /// Ends rows in mid-stream: sent rows stay sent, the statement is reset.
+    /// Cancels a query that is streaming rows, and resets its statement. Rows already sent are not affected.
     pub(super) fn cut_rows(&mut self, conn: &mut Conn) {
         self.cancel_request(conn);
         self.sessions.finish_request(&self.settings, conn);
     }
 
-    /// Lets the answers leave whose version is committed now.
+    /// Wakes the sessions whose responses were waiting for a version that is now committed.
     pub(super) fn release(&mut self, name: &Bytes) {
         let database = self.databases.by_name.get(name);
         let (Some(database), Some(head)) = (database, self.leadership.head(name)) else {
@@ -184,7 +188,8 @@ impl Node {
         }
     }
 
-    /// Returns the error for a request that the end of a leadership has cut short.
+    /// Returns the error for a request aborted by the loss of leadership, depending on whether it may have taken
+    /// effect.
     pub(super) fn verdict(request: &Request, proposed: u64) -> &'static Refusal {
         let perhaps = request.published > 0 && request.published <= proposed;
         if perhaps || request.sent_rows {
@@ -194,13 +199,14 @@ impl Node {
         }
     }
 
-    /// Sends pieces to a connection; with `notify`, or if many wait, the shell reports when they have left.
+    /// Queues buffers for a connection. With `notify`, or if a lot is queued, the I/O layer reports when they have been
+    /// sent.
     pub(super) fn send(&mut self, conn: &mut Conn, pieces: Vec<Bytes>, notify: bool) {
         let owed = pieces.iter().map(Bytes::len).sum();
         self.send_shared(conn, pieces, owed, notify);
     }
 
-    /// As [`Node::send`], for pieces of which only `owed` bytes are not shared with others.
+    /// Like [`Node::send`], for shared buffers: only `owed` bytes are charged to this connection.
     pub(super) fn send_shared(
         &mut self,
         conn: &mut Conn,
@@ -224,7 +230,7 @@ impl Node {
         self.send(conn, vec![bytes.into()], false);
     }
 
-    /// Answers a request that has waited.
+    /// Responds to a request that could not be handled immediately, and completes it.
     pub(super) fn finish(&mut self, conn: &mut Conn, response: &Response<'_>) {
         self.answer(conn, response);
         self.sessions.finish_request(&self.settings, conn);
@@ -240,7 +246,7 @@ impl Node {
         self.refuse(conn, why.code, why.message);
     }
 
-    /// Counts the failure of a statement. Returns its message, with the reason if it was interrupted.
+    /// Counts a statement failure. Returns the error message, with the reason added if the statement was interrupted.
     pub(super) fn note_failure(
         &mut self,
         conn: &Conn,
@@ -258,7 +264,7 @@ impl Node {
         }
     }
 
-    /// Encodes the outcome of a job that has answered the request, or made some of its rows.
+    /// Encodes the outcome of a job that completed the request or produced some of its rows.
     fn reply(&mut self, conn: &Conn, name: &Bytes, outcome: Outcome) -> Option<Reply> {
         let mut last = true;
         let mut data_free = false;
@@ -268,7 +274,7 @@ impl Node {
                 last_insert_id,
                 rows_affected,
             } => {
-                // The header and two words, without growing twice.
+                // The header and two words. Reserving them avoids two reallocations.
                 bytes.reserve_exact(24);
                 Response::Result {
                     last_insert_id,
@@ -298,7 +304,7 @@ impl Node {
                 let request = conn.request.as_ref();
                 let begun = request.is_some_and(|request| request.published > 0);
                 if code == NOT_LEADER.code && begun {
-                    // Earlier statements of the text are done, so the text must not be sent again.
+                    // Earlier statements of the script have run, so the client must not retry it.
                     code = LEADERSHIP_LOST.code;
                     message = LEADERSHIP_LOST.message.as_bytes().to_vec();
                 }
@@ -319,7 +325,7 @@ impl Node {
         })
     }
 
-    /// Holds the answer of a job back until it may leave.
+    /// Holds a job's response back until it is safe to send.
     pub(super) fn conclude(&mut self, conn: &mut Conn, name: &Bytes, ran: Ran) {
         let (in_transaction, writing) = (ran.in_transaction, ran.writes);
         let Some(reply) = self.reply(conn, name, ran.outcome) else {
@@ -330,7 +336,7 @@ impl Node {
             return;
         };
         request.sent_rows |= !last;
-        // An entry proposed for this request, and applied, confirms the leader too.
+        // Applying an entry that was proposed for this request also confirms the leader.
         if data_free || request.published > 0 || (in_transaction && session.proven) {
             request.ticket = None;
         }

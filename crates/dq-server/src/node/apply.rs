@@ -1,4 +1,4 @@
-//! From head to committed: proposes batches, and applies entries.
+//! The write pipeline, from head to committed: proposes batches of transactions (group commit) and applies entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,18 +13,18 @@ use super::head::{Effect, Head};
 use super::snapshots::ENTRY_BYTES;
 use super::{Node, Output};
 
-/// The writes of a leader that are not applied: batches to be proposed, and entries under way.
+/// A leader's writes that are not applied yet: batches waiting to be proposed, and entries in flight.
 #[derive(Debug, Default)]
 pub(super) struct Pipeline {
-    /// Databases with batches that are not proposed.
+    /// Databases with batches waiting to be proposed.
     unproposed: BTreeSet<Bytes>,
     /// Proposed entries, by index.
     proposed: BTreeMap<u64, Proposed>,
-    /// Bytes of pages that have executed and are not applied.
+    /// The size of the pages that were written but not yet applied, in bytes.
     bytes: usize,
 }
 
-/// A proposed entry whose version is known here.
+/// An entry proposed by this leader, which already has the resulting version.
 #[derive(Debug)]
 pub(super) struct Proposed {
     pub(super) database: Bytes,
@@ -32,13 +32,13 @@ pub(super) struct Proposed {
 }
 
 impl Pipeline {
-    /// Takes note of a transaction that has joined a batch of its database.
+    /// Records that a transaction has joined a batch of its database.
     pub(super) fn executed(&mut self, name: &Bytes, pages: usize) {
         self.bytes += pages * dq_vfs::PAGE_SIZE;
         self.unproposed.insert(name.clone());
     }
 
-    /// Takes every batch for which its database has no entry in flight, as entries and their versions.
+    /// Takes the batches of every database that has no entry in flight, as log entries with their resulting versions.
     fn take_batches(&mut self, heads: &mut BTreeMap<Bytes, Head>) -> Vec<(Payload, Proposed)> {
         let mut taken = Vec::new();
         for name in std::mem::take(&mut self.unproposed) {
@@ -56,12 +56,12 @@ impl Pipeline {
         taken
     }
 
-    /// Takes note of proposed entries, of which the first has this index.
+    /// Records proposed entries, starting at index `first`.
     pub(super) fn proposed(&mut self, first: u64, entries: impl IntoIterator<Item = Proposed>) {
         self.proposed.extend((first..).zip(entries));
     }
 
-    /// Takes note of an applied entry. Returns what is known of it if this leader has proposed it.
+    /// Records that an entry was applied. Returns it if this leader proposed it.
     pub(super) fn applied(
         &mut self,
         index: u64,
@@ -75,14 +75,14 @@ impl Pipeline {
         Some(proposed)
     }
 
-    /// Returns the newest version that these entries make of a database.
+    /// Returns the newest version of a database that these entries produce.
     pub(super) fn newest_in(&self, entries: RangeInclusive<u64>, name: &Bytes) -> Option<&Version> {
         let mut entries = self.proposed.range(entries).rev();
         let newest = entries.find(|(_, proposed)| proposed.database == *name);
         newest.map(|(_, proposed)| &proposed.effect.version)
     }
 
-    /// Returns the bytes of pages that have executed and are not applied.
+    /// Returns the size of the pages that were written but not yet applied, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -93,7 +93,7 @@ impl Pipeline {
 }
 
 impl Node {
-    /// Proposes every batch that has room in its database's pipeline, in one go.
+    /// Proposes, in a single call, the batches of all databases that have no entry in flight.
     pub(super) fn propose_batches(&mut self) {
         let may_propose = self.is_serving() && !self.raft.driver.transferring();
         let Some(leader) = self.leadership.leader.as_mut().filter(|_| may_propose) else {
@@ -116,14 +116,14 @@ impl Node {
         }
     }
 
-    /// Ends the leadership, since clients' writes are not in the log: they are void.
+    /// Steps down, because client writes that have executed did not make it into the log and must be discarded.
     pub(super) fn proposal_refused(&mut self, outcome: &impl fmt::Debug) {
         log::warn!(
             "node {}: raft refused a proposal: {outcome:?}",
             self.settings.id
         );
-        // Raft may still lead, for instance while a change is under way that takes this node's vote away. Unless it
-        // steps down, no new leadership would ever begin here.
+        // Raft may still consider us leader, for instance while a change that removes our vote is in flight. Without
+        // stepping down, no new leadership would ever begin on this node.
         self.raft.driver.step_down(self.now);
         self.drive();
     }
@@ -168,7 +168,7 @@ impl Node {
             },
         };
         if entry.is_piece() {
-            // The last one.
+            // This was the transaction's last chunk.
             self.databases.unfinished.end();
             self.databases.snapshots.after_pieces = true;
         }
@@ -177,7 +177,7 @@ impl Node {
         self.drop_if_unused(&name);
     }
 
-    /// Lets backpressured writers go on, if there is room for more writes.
+    /// Wakes writers that were held back by backpressure, if there is capacity again.
     pub(super) fn wake_backpressured(&mut self) {
         let has_room = self.has_room();
         let leader = self.leadership.leader.as_mut().filter(|_| has_room);
@@ -189,7 +189,7 @@ impl Node {
         }
     }
 
-    /// Applies an entry whose version is not known here. Returns the name of the database if it has changed.
+    /// Applies an entry by decoding its pages. Returns the name of the database if it changed.
     fn apply_bytes(&mut self, entry: &LogEntry) -> Result<Option<Bytes>, String> {
         let change = match self.own_piece(entry.index) {
             Some(frames) => Change::Frames(frames),
@@ -217,7 +217,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a transaction on top of a database's head that changes one page.
+    /// Returns a transaction that changes one page on top of the head.
     fn write(head: &Head, page: u32) -> WriteSet {
         WriteSet {
             base: head.version.number(),

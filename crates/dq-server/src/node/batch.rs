@@ -21,7 +21,7 @@ use super::{Node, RunTime};
 use crate::error::{EXEC_FAILED, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER};
 use crate::exec::{Batch, Handle, Outcome, Source, Work};
 
-/// Time after which a batch lets waiting writers go first, ms.
+/// The time slice after which a batch lets waiting writers go first.
 const SLICE_MS: u64 = 50;
 
 /// One in this many jobs of a batch runs on a worker, so that the event loop ends its iteration and serves others.
@@ -33,15 +33,15 @@ pub struct BatchState {
     pub(super) options: Options,
     /// The size of the response so far, in bytes.
     pub(super) response_size: usize,
-    /// The arrival of the request, ms, until its first job begins.
+    /// When the request arrived, in milliseconds. Cleared when its first job starts.
     arrived: Option<u64>,
     /// It has waited for a read index.
     is_confirmed: bool,
-    /// The end of its first statement since it last released the write lock, ms.
+    /// When its first statement since it last released the write lock finished, in milliseconds.
     locked_at: Option<u64>,
-    /// The beginning of the current statement, in microseconds.
+    /// When the current statement started, in microseconds.
     statement_began: u64,
-    /// The longest statement so far with its duration. It stands for the request in the log of slow statements.
+    /// The longest statement so far and its duration. It represents the request in the slow statement log.
     longest: Option<(u64, Source)>,
 }
 
@@ -74,7 +74,7 @@ impl Node {
         self.sessions.get(id)?.on_behalf_of()
     }
 
-    /// Takes in a batch request.
+    /// Handles a batch request.
     pub(super) fn batch(&mut self, conn: &mut Conn, body: &Bytes, request: &batch::Batch<'_>) {
         let options = request.options;
         let age = self.sessions.confirmed_at.map(|at| self.now - at);
@@ -100,7 +100,7 @@ impl Node {
         }
     }
 
-    /// Returns whether the request of a read-only session is content with the data that this node has.
+    /// Returns whether a read-only session's request accepts the local data without confirmation.
     pub(super) fn accepts_local_data(conn: &Conn) -> bool {
         conn.batch().is_some_and(|batch| !batch.is_confirmed)
     }
@@ -126,7 +126,7 @@ impl Node {
         true
     }
 
-    /// Makes the session's SQLite connection as good as new, or replaces it if SQLite says that it is not clean.
+    /// Resets the session's SQLite connection, or replaces it if SQLite says that it is not clean.
     fn renew_session(&mut self, conn: &mut Conn) -> Result<(), dq_vfs::Error> {
         let Some(session) = &mut conn.session else {
             return Ok(());
@@ -205,8 +205,8 @@ impl Node {
         ran
     }
 
-    /// Refuses a statement that cannot get the write lock. In a batch that is the statement's result, and the others
-    /// still run.
+    /// Fails a statement that cannot get the write lock. In a batch the error is that statement's result, and the
+    /// others still run.
     pub(super) fn refuse_write(&mut self, conn: &mut Conn, code: u64, message: &str) {
         match (conn.batch(), &conn.session) {
             (Some(_), Some(session)) => {
@@ -230,7 +230,7 @@ impl Node {
         if let Some(request) = &mut conn.request
             && let State::Ready(Work::Batch(batch), _) = &mut request.state
         {
-            // The statement timeout is for one statement. Whoever else interrupts means the request.
+            // The statement timeout only applies to one statement. Any other interrupt cancels the whole request.
             batch.fail(
                 code,
                 &message,
@@ -240,7 +240,8 @@ impl Node {
         self.next_in_batch(conn, name, has_written);
     }
 
-    /// Schedules the next job of a batch. `has_written`: its open transaction has, and so keeps the write lock.
+    /// Schedules the next job of a batch. `has_written` means that its open transaction has written, and so keeps the
+    /// write lock.
     fn next_in_batch(&mut self, conn: &mut Conn, name: &Bytes, has_written: bool) {
         let handle = conn.session.as_ref().and_then(|it| it.handle.as_deref());
         let (Some(request), Some(handle)) = (&mut conn.request, handle) else {
@@ -279,7 +280,7 @@ impl Node {
         }
     }
 
-    /// Stops the batch of a client that has left. What it has committed stays.
+    /// Stops the batch of a client that has disconnected. Statements that it has already committed remain.
     pub(super) fn abandon_batch(&mut self, conn: &mut Conn) {
         match (conn.state(), &conn.session) {
             (Some(State::AwaitingCommit { .. }), _) => {}
@@ -289,8 +290,8 @@ impl Node {
     }
 }
 
-/// Returns the code with which a whole request fails. Once a batch has committed a statement, it has to be one that
-/// leaves the outcome open.
+/// Returns the code with which a whole request fails. Once a batch has committed a statement, the code must say that
+/// the outcome is unknown.
 pub(super) fn failure_code(conn: &Conn, code: u64) -> u64 {
     let request = conn.request.as_ref();
     let has_committed = request.is_some_and(|it| it.batch.is_some() && it.published > 0);

@@ -1,7 +1,8 @@
-//! Statements that run beside the event loop: the versions that they hold, the limit on their time, and their interrupts.
+//! Statement timeouts and interrupts, for statements that run off the event loop.
 //!
-//! Time counts while a worker has the statement, or while it waits for one, but not while it waits for the write
-//! lock or for its client to read rows. [`Settings::statement_timeout_ms`] applies to each statement of a text.
+//! The clock runs while a statement is on a worker or queued for one. It stops while the statement waits for the write
+//! lock, or for its client to read rows. [`Settings::statement_timeout_ms`] applies to each statement of a script
+//! separately.
 //!
 //! [`Settings::statement_timeout_ms`]: crate::config::Settings::statement_timeout_ms
 
@@ -11,32 +12,32 @@ use super::Node;
 use super::requests::State;
 use super::session::Conn;
 
-/// Time that a statement may run on after its client has closed its sending side, ms.
+/// How long a statement may keep running after its client has shut down its sending side.
 pub(super) const LEAVE_MS: u64 = 2000;
 
-/// Time after which it is interrupted again if it still runs, ms.
+/// How long to wait before interrupting a statement again if it is still running.
 const LEAVE_AGAIN_MS: u64 = 500;
 
-/// The time that a statement has run.
+/// How long a statement has been running.
 #[derive(Debug, Default)]
 pub struct RunTime {
-    /// Time of jobs that have ended, ms.
+    /// The total time of its completed jobs.
     spent_ms: u64,
-    /// The time at which the current job left the event loop.
+    /// When the current job left the event loop.
     since: Option<u64>,
-    /// The statement was interrupted because of the limit.
+    /// The statement was interrupted by the timeout.
     pub exceeded: bool,
 }
 
 impl RunTime {
-    /// Stops the time at the end of the current job.
+    /// Stops the clock at the end of the current job.
     pub fn pause(&mut self, now: u64) {
         if let Some(since) = self.since.take() {
             self.spent_ms += now.saturating_sub(since);
         }
     }
 
-    /// Returns the time at which the current job will have used up a limit, if there is one.
+    /// Returns when the current job will reach `limit_ms`. A limit of 0 means none.
     pub fn ends_at(&self, limit_ms: u64) -> Option<u64> {
         let since = self.since.filter(|_| limit_ms > 0)?;
         Some(since.saturating_add(limit_ms.saturating_sub(self.spent_ms)))
@@ -44,8 +45,8 @@ impl RunTime {
 }
 
 impl Node {
-    /// Notes that the job of a connection runs on a worker, or waits for one; or that it was begun on the event loop,
-    /// and other inputs come before its end.
+    /// Records that a connection's job is running off the event loop, so other inputs may arrive before it finishes. It
+    /// is either on a worker, queued for one, or was left behind when the event loop changed threads.
     pub(super) fn runs_beside(&mut self, conn: &mut Conn) {
         let (Some(session), Some(request)) = (&conn.session, &mut conn.request) else {
             return;
@@ -66,24 +67,28 @@ impl Node {
         self.seen_while_busy(conn);
     }
 
-    /// Returns the error message for a statement that has exceeded the limit.
+    /// Returns the error message for a statement that timed out.
     pub(super) fn timeout_message(&self) -> Vec<u8> {
         let limit = self.settings.statement_timeout_ms;
         format!("interrupted: the statement has exceeded the statement timeout of {limit} ms")
             .into()
     }
 
-    /// Interrupts the statements of sessions that are to be looked at now.
+    /// Runs the interrupt checks that are due.
     pub(super) fn interrupt_leavers(&mut self) {
         while let Some(id) = self.sessions.next_leaver(self.now) {
             self.with(id, Node::interrupt_leaver);
         }
     }
 
-    /// Interrupts the statement of five kinds of sessions: those whose client has closed its sending side and been
-    /// silent for too long, those whose client has sent an INTERRUPT, those that have to release an old version, those
-    /// that have exceeded the statement timeout, and those that an operator ends. Whether a silent client still listens is unknown: a closed socket
-    /// and a half-closed one look the same until something is sent.
+    /// Interrupts a session's statement if any of the following is true:
+    ///
+    /// - its client shut down its sending side and the grace period is over (we cannot tell whether it is still
+    ///   listening, because a closed and a half-closed socket look the same until something is sent);
+    /// - its client sent an INTERRUPT;
+    /// - it has to release an old version;
+    /// - it has exceeded the statement timeout;
+    /// - an operator cancelled it.
     fn interrupt_leaver(&mut self, conn: &mut Conn) {
         conn.leaves_at = None;
         let (has_left, next) = (conn.eof || conn.gone, conn.peek_kind());
@@ -111,7 +116,7 @@ impl Node {
         if leaves && matches!(request.state, State::AwaitingLock(_)) && self.leave_queue(conn) {
             return;
         }
-        // An interrupt does nothing to a statement that still waits for a worker.
+        // Check again later, because an interrupt has no effect on a statement that is still queued for a worker.
         if ends {
             self.sessions.look_again(conn, self.now + LEAVE_AGAIN_MS);
         } else if let Some(at) = times_out {

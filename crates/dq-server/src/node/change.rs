@@ -1,4 +1,4 @@
-//! Entries of the log as changes of databases.
+//! Decodes log entries into database changes.
 
 use bytes::Bytes;
 use dq_raft::Payload;
@@ -11,11 +11,11 @@ use super::database::FINGERPRINT_TAG;
 /// The effect of a command.
 #[derive(Debug)]
 pub enum Change {
-    /// None: very old leaders wrote such commands.
+    /// No effect. Only very old leaders wrote such commands.
     Nothing,
-    /// Pages of a database have new contents.
+    /// New contents for pages of a database.
     Frames(Frames),
-    /// The transaction of which pieces are applied has no effect.
+    /// Discards the chunked transaction that is partly applied.
     Undo,
 }
 
@@ -24,15 +24,15 @@ pub enum Change {
 pub struct Frames {
     /// Name of the database.
     pub database: Bytes,
-    /// The fingerprint of the version that they apply to, as far as it is known.
+    /// The fingerprint of the version they apply to, if known.
     pub tx_id: u64,
-    /// For a piece of a transaction: its number from 0, and whether it is the last one.
+    /// For a chunk of a large transaction: its zero-based number, and whether it is the last.
     pub piece: Option<(u32, bool)>,
     /// The pages.
     pub pages: Vec<(PageNo, Page)>,
 }
 
-/// Reads a command, and copies its pages out of the log.
+/// Decodes a command, copying its pages out of the log.
 pub fn change(payload: &Payload) -> Result<Change, String> {
     let bytes = payload.to_bytes();
     let command = Command::decode(&bytes).map_err(|error| format!("bad command: {error}"))?;
@@ -42,7 +42,7 @@ pub fn change(payload: &Payload) -> Result<Change, String> {
         Command::Undo { .. } => return Ok(Change::Undo),
         Command::Open { .. } | Command::Checkpoint { .. } => return Ok(Change::Nothing),
     };
-    // A snapshot with it could be written, but not read again.
+    // A snapshot containing such a name could be written but never read back.
     if frames.name.len() > NAME_SIZE_MAX {
         return Err("bad command: a name that no database can have".to_owned());
     }
@@ -59,8 +59,8 @@ pub fn change(payload: &Payload) -> Result<Change, String> {
 }
 
 impl Frames {
-    /// Compares `base` with the leader's. A leader that runs dq adds the fingerprint of its base: if it differs here,
-    /// the two have diverged, and no data here can be trusted.
+    /// Checks `base` against the fingerprint that a dq leader includes in the entry. A mismatch means that the replicas
+    /// have diverged, and no local data can be trusted.
     pub fn check_base(&self, base: &Version) -> Result<(), String> {
         let stated = self.tx_id;
         if stated & FINGERPRINT_TAG != 0 && stated != FINGERPRINT_TAG | base.fingerprint() {
@@ -70,7 +70,7 @@ impl Frames {
         }
     }
 
-    /// Returns the version that follows `base`.
+    /// Returns the version that results from applying the pages to `base`.
     pub fn apply_to(self, base: &Version, number: u64) -> Result<Version, String> {
         self.check_base(base)?;
         base.apply(number, &self.pages)

@@ -1,4 +1,4 @@
-//! This node's cluster: its identity, its beginning, and this node's address in it.
+//! Cluster identity: bootstrapping a cluster, assigning its id, and rejecting nodes that belong to another one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,46 +11,47 @@ use super::{Node, Output, Raft};
 use crate::config::Settings;
 use crate::join::plan::{Meeting, meet};
 
-/// Most nodes of which a refusal or a greeting is remembered; anyone who can connect may invent ids.
+/// The maximum number of nodes whose rejection or greeting is remembered. Anyone who can connect can invent ids.
 const REMEMBERED_MAX: usize = 64;
 
-/// The members and the cluster that a node knows.
+/// A node's view of its cluster.
 #[derive(Debug, Clone)]
 pub struct Membership {
-    /// The members; none without a log.
+    /// The members. Empty if the node has no log.
     pub members: Configuration,
     /// The identity of the cluster, if it has one.
     pub cluster: Option<ClusterId>,
     /// No database has been written.
     pub is_empty: bool,
-    /// The log is incomplete, so the members may be those of long ago.
+    /// The log is incomplete, so the member list may be long out of date.
     pub is_catching_up: bool,
     /// The term and the index of the last entry.
     pub log_end: (u64, u64),
 }
 
-/// The identity of this node's cluster, as far as known.
+/// What this node knows about its cluster's identity.
 #[derive(Debug, Default)]
 pub(super) struct Identity {
     known: Option<ClusterId>,
-    /// The identity for a cluster that has none yet.
+    /// The identity to assign if the cluster has none yet.
     fresh: Option<ClusterId>,
-    /// The identity is known and not on disk.
+    /// The identity is known but not yet on disk.
     unstored: bool,
-    /// A node that took this one for a member of its cluster, while this one had none.
+    /// A node that listed this one as a member of its cluster while this one had no log.
     claimed_by: Option<(u64, String)>,
-    /// The address of a node that the host should examine: it claims this node, or is a member with another identity.
+    /// The address of a node for the I/O layer to investigate: it lists this node as a member, or is a member with a
+    /// different identity.
     pub(super) claimant: Option<String>,
-    /// The clusters of the nodes that have greeted this one while it had no log, by their ids.
+    /// The cluster of each node that greeted this one while it had no log, by node id.
     greeted: BTreeMap<u64, ClusterId>,
-    /// Members that a recovery has left out. They may still run, and lead.
+    /// Members that a forced recovery removed. They may still be running, and may even have a leader.
     left_out: BTreeSet<u64>,
-    /// Nodes whose refusal has been logged.
+    /// Nodes whose rejection has been logged.
     refused: BTreeSet<u64>,
 }
 
 impl Identity {
-    /// Tells the host of a new identity, and of the last node that has claimed this one, once.
+    /// Reports a new identity, and the last node that claimed this one, to the I/O layer. Each is reported once.
     pub(super) fn report(&mut self, out: &mut VecDeque<Output>) {
         if std::mem::take(&mut self.unstored) {
             out.extend(self.known.map(Output::StoreCluster));
@@ -62,7 +63,7 @@ impl Identity {
 }
 
 impl Raft {
-    /// Tells the members the new address of a leader that has moved.
+    /// Updates the configuration if this leader's address has changed.
     pub(super) fn correct_address(&mut self, now: u64, settings: &Settings) {
         let Settings { id, address, .. } = settings;
         let known = self.driver.configuration().server(*id);
@@ -77,14 +78,14 @@ impl Raft {
 }
 
 impl Node {
-    /// Sets the identity that the directory has, and one for a cluster without. Without the second, clusters that
-    /// this node begins have none.
+    /// Sets the identity stored in the directory (`known`), and the one to assign if the cluster has none (`fresh`).
+    /// Without `fresh`, clusters bootstrapped by this node have no identity.
     pub fn identify(&mut self, known: Option<ClusterId>, fresh: Option<ClusterId>) {
         self.raft.members.cluster.known = known;
         self.raft.members.cluster.fresh = fresh;
     }
 
-    /// Sets the members that a recovery of the directory has left out.
+    /// Sets the members that a forced recovery of the directory removed.
     pub fn leave_out(&mut self, ids: BTreeSet<u64>) {
         self.raft.members.cluster.left_out = ids;
     }
@@ -99,7 +100,7 @@ impl Node {
         self.raft.driver.mark_as_old_copy();
     }
 
-    /// Returns the members and the cluster that this node knows.
+    /// Returns this node's view of its cluster.
     pub fn known_cluster(&self) -> Membership {
         Membership {
             members: self.raft.driver.configuration().clone(),
@@ -130,10 +131,10 @@ impl Node {
         }
     }
 
-    /// Begins a cluster of which this node is the only member.
+    /// Bootstraps a cluster with this node as its only member.
     ///
     /// # Errors
-    /// Another node takes this one for a member of its cluster, whose leader will send it the data.
+    /// Another node lists this one as a member of its cluster, whose leader will send it the data.
     pub fn begin_cluster(&mut self, now: u64) -> Result<(), String> {
         self.now = now;
         if self.raft.driver.last_index() > 0 {
@@ -152,7 +153,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns whether node `id` at `address` may send raft messages on the stream that it has opened. C dqlite and earlier
+    /// Returns whether node `id` at `address` may send Raft messages on the stream it opened. C dqlite and earlier
     /// releases send no greeting.
     pub(super) fn admits(
         &mut self,
@@ -163,14 +164,15 @@ impl Node {
         let (us, driver) = (&self.settings, &self.raft.driver);
         let members = driver.configuration();
         let member = members.server(id);
-        // The first node of a cluster is also alone in its early entries, while it catches up.
+        // While a cluster's first node catches up, its early entries also list it as the only member.
         let is_alone =
             members.servers.iter().map(|server| server.id).eq([us.id]) && !driver.has_lost_log();
         let cluster = &mut self.raft.members.cluster;
         let theirs = greeting
             .and_then(|greeting| greeting.cluster)
             .map(ClusterId);
-        // An id may be used again after a recovery. The identity tells, or else the configuration.
+        // An id may be reused after a recovery. The identity tells the two nodes apart, or failing that, the
+        // configuration.
         let is_left_out = cluster.left_out.contains(&id)
             && (theirs.is_none() || theirs != cluster.known)
             && member.is_none_or(|member| member.address != address);
@@ -194,7 +196,7 @@ impl Node {
             "it belongs to another cluster: stop it, or remove this address from its members"
                 .to_owned()
         } else if member.is_none() && is_alone && cluster.fresh.is_some() {
-            // Entries of two clusters may have the same index and term, and raft would take them for the same.
+            // Entries of two different clusters can share an index and term, and Raft would treat them as identical.
             "this node has a cluster of its own".to_owned()
         } else {
             cluster.refused.remove(&id);
@@ -219,8 +221,8 @@ impl Node {
         false
     }
 
-    /// Takes the identity of the leader from which this node gets its first entries. The search would learn it too, but
-    /// only if the nodes that it asks are still there.
+    /// Adopts the identity of the leader that sends this node its first entries. Cluster discovery would learn it too,
+    /// but only if the nodes it contacts are still up.
     pub(super) fn adopt_leaders_cluster(&mut self) {
         let (greeted, driver) = (&mut self.raft.members.cluster.greeted, &self.raft.driver);
         if !greeted.is_empty() && driver.last_index() > 0 {
@@ -231,9 +233,9 @@ impl Node {
         }
     }
 
-    /// Gives a cluster its identity as soon as it has something that another cluster must not replace: a database, or
-    /// another member (`grows`). Only its first server does so, before any change of the members: so there is never a
-    /// second identity.
+    /// Assigns the cluster its identity as soon as it has something that another cluster must not overwrite: a
+    /// database, or a second member (`grows`). Only the first server does this, before any membership change, so a
+    /// cluster never gets two identities.
     pub(super) fn name_cluster(&mut self, grows: bool) {
         let (configuration, index) = self.raft.driver.committed_configuration();
         let is_alone = index == 1 && configuration.servers.len() == 1;

@@ -1,20 +1,23 @@
-//! The connections of a node, by their ids.
+//! A slab of connections, indexed by id.
 //!
-//! A request takes its connection out and puts it back four times. So each connection keeps its slot, and the slot of the
-//! last one is remembered: the tree is searched once.
+//! Serving one request checks its connection out and back in four times. Each connection therefore keeps its slot, and
+//! the last slot used is cached, so that the tree is searched only once.
 
 use std::collections::BTreeMap;
 
 use super::session::{Conn, ConnId};
 
-/// Connections, of which some may be taken out.
+/// A slab of connections, indexed by id. Some may be checked out.
+///
+/// Serving one request checks its connection out and back in four times. Each connection therefore keeps its slot, and
+/// the last slot used is cached, so that the tree is searched only once.
 #[derive(Debug, Default)]
 pub(super) struct Conns {
     slot_of: BTreeMap<ConnId, usize>,
-    /// `None` if the slot is free, or its connection is taken out.
+    /// `None` if the slot is free or its connection is checked out.
     slots: Vec<Option<Box<Conn>>>,
     free: Vec<usize>,
-    /// The connection that was taken out last, and its slot.
+    /// The connection that was checked out last, and its slot.
     last: Option<(ConnId, usize)>,
 }
 
@@ -35,7 +38,7 @@ impl Conns {
         }
     }
 
-    /// Takes a connection out. It has to be put back or removed.
+    /// Checks a connection out. The caller must put it back or remove it.
     pub(super) fn take(&mut self, id: ConnId) -> Option<Box<Conn>> {
         let slot = self.slot(id)?;
         self.last = Some((id, slot));
@@ -50,7 +53,7 @@ impl Conns {
         }
     }
 
-    /// Frees the slot of a connection that is taken out.
+    /// Frees the slot of a checked-out connection.
     pub(super) fn remove(&mut self, id: ConnId) {
         self.free.extend(self.slot_of.remove(&id));
         self.last = None;
@@ -69,13 +72,13 @@ impl Conns {
         self.slot_of.len()
     }
 
-    /// Returns the connections that are not taken out, in the order of their ids.
+    /// Iterates over the connections that are not checked out, in id order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Conn> {
         let slots = self.slot_of.values();
         slots.filter_map(|slot| self.slots[*slot].as_deref())
     }
 
-    /// As [`Conns::iter`], in no particular order.
+    /// Like [`Conns::iter`], but in no particular order.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Conn> {
         self.slots.iter_mut().filter_map(Option::as_deref_mut)
     }

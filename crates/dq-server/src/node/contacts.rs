@@ -1,4 +1,4 @@
-//! Members that the leader does not hear from, or that do not catch up: for the log and the status.
+//! Liveness tracking: members that are silent or lagging, for the leader's log and status.
 
 use std::collections::BTreeMap;
 
@@ -6,34 +6,34 @@ use dq_wire::Role;
 
 use super::Node;
 
-/// Time between two looks, ms.
+/// The interval between liveness checks.
 const LOOK_MS: u64 = 1_000;
 
-/// Shortest time without a message after which a member counts as silent, ms; otherwise two election timeouts.
+/// A member counts as silent after two election timeouts without a message, but no sooner than this.
 const SILENCE_MS_MIN: u64 = 5_000;
 
-/// What a leader knows of the silence of its members.
+/// A leader's record of which members are silent or lagging.
 #[derive(Debug, Default)]
 pub(super) struct Contacts {
-    /// The time of the first look.
+    /// The time of the first check.
     began: Option<u64>,
     look_at: u64,
-    /// Silent members, each with the time since which nothing was heard.
+    /// Silent members, each with the time it was last heard from.
     silent: BTreeMap<u64, u64>,
     goals: BTreeMap<u64, Goal>,
 }
 
-/// An entry that was committed at some time. A member that keeps up acknowledges it soon; a number of missing entries would
-/// say nothing without the load.
+/// A committed entry that a member should acknowledge by a deadline. Lag is measured this way because a count of
+/// missing entries means nothing without knowing the load.
 #[derive(Debug, Clone, Copy)]
 struct Goal {
     index: u64,
     due: u64,
-    /// The member is late for this goal, or was for the last one.
+    /// The member missed this deadline or the previous one.
     is_behind: bool,
 }
 
-/// A change of a member's silence.
+/// A member went silent or came back.
 #[derive(Debug, PartialEq, Eq)]
 enum News {
     Silent { seconds: u64 },
@@ -46,17 +46,17 @@ impl Contacts {
         self.silent.keys().copied()
     }
 
-    /// Returns the time for which a member has been silent, ms; `None` if it is not.
+    /// Returns how long a member has been silent in milliseconds, or `None` if it is not silent.
     pub(super) fn silent_ms(&self, id: u64, now: u64) -> Option<u64> {
         Some(now.saturating_sub(*self.silent.get(&id)?))
     }
 
-    /// Returns whether a member does not catch up.
+    /// Returns whether a member is failing to catch up.
     pub(super) fn is_behind(&self, id: u64) -> bool {
         self.goals.get(&id).is_some_and(|goal| goal.is_behind)
     }
 
-    /// Takes in the last entry that a member has acknowledged, and the last committed one.
+    /// Records a member's last acknowledged index, along with the current commit index.
     fn acknowledged(&mut self, now: u64, limit_ms: u64, id: u64, (has, committed): (u64, u64)) {
         let next = Goal {
             index: committed,
@@ -71,7 +71,7 @@ impl Contacts {
         goal.is_behind |= is_late;
     }
 
-    /// Takes in the time of a member's last message, if there was one. Returns what there is to tell.
+    /// Records the time of a member's last message, if any. Returns the change to log.
     fn heard(&mut self, now: u64, silence_ms: u64, id: u64, last: Option<u64>) -> Option<News> {
         let began = *self.began.get_or_insert(now);
         let last = last.unwrap_or(0).max(began);
@@ -87,7 +87,7 @@ impl Contacts {
 }
 
 impl Node {
-    /// Looks for members that are silent, or back, while this node leads; called at the end of each turn.
+    /// On the leader, logs members that went silent or came back. Called at the end of every loop iteration.
     pub(super) fn watch_members(&mut self) {
         let now = self.now;
         if self.raft.driver.configuration().servers.len() >= self.raft.members.expected {
@@ -103,7 +103,7 @@ impl Node {
         let driver = &self.raft.driver;
         let silence_ms = (2 * driver.election_timeout_ms()).max(SILENCE_MS_MIN);
         let members = driver.configuration();
-        // Spares get no messages, and so send none.
+        // Spares receive no messages, so they send none.
         let is_heard = |id: &u64| {
             *id != self.settings.id && members.server(*id).is_some_and(|s| s.role != Role::Spare)
         };
@@ -166,7 +166,7 @@ mod tests {
     fn silence_is_told_when_it_begins_and_ends() {
         let mut contacts = Contacts::default();
         let mut heard = |now, last| contacts.heard(now, 5000, 3, last);
-        // It has never answered this leader.
+        // It has never responded to this leader.
         assert_eq!(heard(100_000, None), None);
         assert_eq!(heard(104_999, None), None);
         assert_eq!(heard(106_000, None), Some(News::Silent { seconds: 6 }));

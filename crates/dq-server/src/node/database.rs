@@ -1,6 +1,4 @@
-//! A database as each node has it: the version that raft has committed and this node has applied.
-//!
-//! What a leader has executed beyond that is its `Head`.
+//! A database as every node has it: the version that Raft has committed and this node has applied.
 
 use std::sync::Arc;
 
@@ -15,11 +13,11 @@ pub const FINGERPRINT_TAG: u64 = 1 << 56;
 /// A replicated database.
 #[derive(Debug)]
 pub struct Database {
-    /// The version that raft has committed and this node has applied.
+    /// The version that Raft has committed and this node has applied. A leader's `Head` may be ahead of it.
     pub committed: Version,
-    /// Damage of this database has been logged.
+    /// Corruption in this database has already been logged.
     pub damage_logged: bool,
-    /// Client connections that have the database open.
+    /// The number of client connections that have the database open.
     pub opens: usize,
 }
 
@@ -33,8 +31,8 @@ impl Database {
         }
     }
 
-    /// Returns the version that a read pins outside a transaction: a client that has seen a version goes on seeing
-    /// it, also while it is being replicated.
+    /// Returns the version to pin for a read outside a transaction. Reads are monotonic: a client that has seen a
+    /// version keeps seeing it, even while it is still being replicated.
     pub(super) fn read_pin<'a>(&'a self, head: Option<&'a Head>, seen: u64) -> &'a Version {
         match head {
             Some(head) if seen > self.committed.number() => &head.version,
@@ -42,9 +40,8 @@ impl Database {
         }
     }
 
-    /// Returns whether the database is empty, without writes under way, and open in no session: it was deleted, or
-    /// opened and never written. Then its name is dropped. Other nodes know nothing of databases that were only
-    /// opened.
+    /// Returns whether the database can be dropped: it is empty (deleted, or opened but never written), has no writes
+    /// in flight, and no session has it open. Other nodes never learn of databases that were only opened.
     pub(super) fn is_unused(&self, head: Option<&Head>) -> bool {
         self.opens == 0 && self.committed.holds_nothing() && !head.is_some_and(Head::is_ahead)
     }
@@ -53,14 +50,14 @@ impl Database {
 /// Returns the `tx_id` of entries that apply to this version.
 pub(crate) fn base_id(base: &Version) -> u64 {
     match base.page_count() {
-        // Such a version is made by opening the database, on each node by itself: it is not checked.
+        // Each node creates such a version independently when the database is opened, so it is not checked.
         0 | 1 => 0,
         _ => FINGERPRINT_TAG | base.fingerprint(),
     }
 }
 
-/// Logs the names of databases whose schema SQLite cannot read. They stay as they are: if a damaged database made a
-/// snapshot invalid, a client could keep nodes out of the cluster by damaging one.
+/// Logs each database whose schema SQLite cannot read, but keeps it. If a corrupt database invalidated the whole
+/// snapshot, a client could keep nodes out of the cluster by corrupting one.
 pub fn log_damages(databases: &Databases, vfs: &Arc<Vfs>) {
     for (name, version) in databases {
         log_damage(name, version, vfs);
@@ -77,7 +74,7 @@ pub(crate) fn log_damage(name: &[u8], version: &Version, vfs: &Arc<Vfs>) {
     }
 }
 
-/// Returns the log line for a damaged database.
+/// Returns the log message for a corrupt database.
 pub(crate) fn damage(name: &[u8], error: &str) -> String {
     let name = String::from_utf8_lossy(name);
     format!("database {name:?} is damaged: {error}; export it, then delete it")

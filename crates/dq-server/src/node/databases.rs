@@ -1,6 +1,6 @@
-//! The databases of a node, the readers that keep old pages of them, and their snapshots.
+//! A node's databases, with their snapshots and the readers that pin old versions.
 //!
-//! Left out: clients, and raft. A test can make this part alone.
+//! Nothing here depends on clients or Raft, so this part can be tested on its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,19 +27,19 @@ const DAMAGE_CODES: [u64; 2] = [11, 26];
 pub(super) struct Databases {
     pub(super) vfs: Arc<Vfs>,
     pub(super) by_name: BTreeMap<Bytes, Database>,
-    /// The last entry that they have. Raft has handed out more while its effects are carried out.
+    /// The index of the last applied entry. While Raft's effects are being processed, the driver may be ahead of it.
     pub(super) applied: u64,
-    /// The transaction of which some pieces are applied.
+    /// The chunked transaction that is partly applied, if any.
     pub(super) unfinished: Unfinished,
-    /// Versions made so far.
+    /// The number of versions created so far.
     versions: u64,
     pub(super) snapshots: Snapshots,
-    /// Readers of versions that may be old.
+    /// The versions that readers have pinned.
     pub(super) readers: Readers,
 }
 
 impl Databases {
-    /// Returns the databases of a node that starts from these, which are those of `snapshot` if there is one.
+    /// Returns the initial state for `databases`, which come from `snapshot` if there is one.
     pub(super) fn new(
         vfs: Arc<Vfs>,
         databases: replay::Databases,
@@ -80,7 +80,7 @@ impl Databases {
         self.versions
     }
 
-    /// Makes a version of a database the committed one. Returns false if the database was dropped.
+    /// Makes `version` the committed version of a database. Returns false if the database has been dropped.
     pub(super) fn commit(&mut self, name: &Bytes, version: &Version) -> bool {
         let Some(database) = self.by_name.get_mut(name) else {
             return false;
@@ -90,8 +90,8 @@ impl Databases {
         true
     }
 
-    /// Puts the pages of an entry into the next version of their database, and returns it. A piece of a transaction makes
-    /// none if others follow.
+    /// Applies an entry's pages and returns the database's new version. Of a chunked transaction, only the last chunk
+    /// produces one.
     pub(super) fn apply(
         &mut self,
         term: u64,
@@ -116,7 +116,7 @@ impl Databases {
         Ok(Some((name, version)))
     }
 
-    /// Drops a database that nothing uses. `head` is that of the leader. Returns whether it is dropped.
+    /// Drops a database if it is unused, and returns whether it did. `head` is the leader's head for it.
     pub(super) fn drop_if_unused(&mut self, name: &Bytes, head: Option<&Head>) -> bool {
         let database = self.by_name.get(name);
         let is_unused = database.is_some_and(|database| database.is_unused(head));
@@ -126,7 +126,7 @@ impl Databases {
         is_unused
     }
 
-    /// Notes that a connection has closed a database.
+    /// Records that a connection has closed a database.
     pub(super) fn left(&mut self, id: ConnId, name: &Bytes) {
         self.readers.let_go(id);
         if let Some(database) = self.by_name.get_mut(name) {
@@ -134,7 +134,7 @@ impl Databases {
         }
     }
 
-    /// Drops the versions that a leader has made and that are not committed.
+    /// Discards the leader's uncommitted versions.
     pub(super) fn end_leadership(&mut self, leader: Leader) {
         for (name, head) in leader.heads {
             if let Some(database) = self.by_name.get_mut(&name) {
@@ -144,7 +144,7 @@ impl Databases {
         self.by_name.retain(|_, database| !database.is_unused(None));
     }
 
-    /// Logs damage in a database that a statement has met, once per database.
+    /// Logs corruption that a statement ran into, once per database.
     pub(super) fn notice_damage(&mut self, node: u64, name: &Bytes, code: u64, message: &[u8]) {
         if DAMAGE_CODES.contains(&(code & 0xff))
             && let Some(database) = self.by_name.get_mut(name)
@@ -236,7 +236,7 @@ mod tests {
 
         let mut leader = Leader::new(1);
         let mut head = Head::new(committed.clone());
-        // The first page has the new size.
+        // The header in the first page holds the new size.
         let mut first = [1; PAGE_SIZE];
         first[28..32].copy_from_slice(&4_u32.to_be_bytes());
         let write_set = WriteSet {
@@ -255,7 +255,7 @@ mod tests {
             (made.number(), 4)
         );
         leader.heads.insert(name("db"), head);
-        // It was opened, and never written.
+        // A database that was opened but never written.
         let empty = Version::empty(databases.next_version());
         leader.heads.insert(name("new"), Head::new(empty.clone()));
         databases.by_name.insert(name("new"), Database::new(empty));

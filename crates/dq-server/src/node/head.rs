@@ -1,4 +1,4 @@
-//! A database as a leader writes it: executed versions, the write lock, and the sessions that wait.
+//! The leader's view of a database: its uncommitted versions, its write lock, and the sessions waiting on them.
 //!
 //! ```text
 //!        committed            head
@@ -8,12 +8,15 @@
 //!                 in flight  open batch
 //! ```
 //!
-//! *Committed* is the version that raft has committed and this node has applied; *head* is the version that has
-//! executed here. All that is in a [`Head`] ends with the leadership. One connection at a time holds the write lock: for
-//! a request, and while its transaction is open. The others queue, first come, first served.
+//! *Committed* is the version that Raft has committed and this node has applied. *Head* is the latest version executed
+//! on this leader. A [`Head`] is dropped when the leadership ends. One connection at a time holds the write lock, for a
+//! single request or for as long as its transaction is open. The others wait in FIFO order.
 //!
-//! Invariants: the number of the head is that of the committed version or higher; a waiter exists only while the write
-//! lock is held, or the database waits for room; a batch holds each page once, in its last state.
+//! Invariants:
+//!
+//! - The head's number is at least that of the committed version.
+//! - There are waiters only while the write lock is held or the database is under backpressure.
+//! - A batch contains each page once, in its latest state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -27,23 +30,23 @@ use super::database::base_id;
 use super::writers::WriteLock;
 use crate::node::session::ConnId;
 
-/// Transactions join a batch until it holds this many pages; a larger transaction travels alone.
+/// Transactions join a batch until it holds this many pages. A larger transaction gets an entry of its own.
 const BATCH_PAGES: usize = 256;
 
-/// The head of a database, with its writers and the answers that wait for its versions.
+/// The head of a database, with its writers and the responses waiting for its versions.
 #[derive(Debug)]
 pub(super) struct Head {
     /// The version that the next transaction starts from.
     pub(super) version: Version,
-    /// Number of the last version proposed to raft; 0 in a leadership that has proposed nothing yet.
+    /// The number of the last version proposed to Raft, or 0 if this leadership has proposed none.
     pub(super) proposed: u64,
     /// Entries proposed and not yet applied.
     pub(super) in_flight: usize,
-    /// Bytes of the largest transaction in this leadership.
+    /// The size of the largest transaction in this leadership, in bytes.
     pub(super) largest: usize,
     /// The write lock.
     pub(super) lock: WriteLock,
-    /// Answers that wait for a version to be committed.
+    /// Responses that are waiting for a version to commit.
     pub(super) awaiting: BTreeSet<(u64, ConnId)>,
     batches: VecDeque<Batch>,
 }
@@ -55,23 +58,23 @@ struct Batch {
     pages: BTreeMap<PageNo, Page>,
     effect: Effect,
     sealed: bool,
-    /// The bytes before the pages, if it is the last piece of a large transaction.
+    /// The entry's header, if this is the last chunk of a large transaction.
     head: Option<Vec<u8>>,
 }
 
 /// The effect of a batch's entry.
 #[derive(Debug)]
 pub(super) struct Effect {
-    /// The version that the entry makes.
+    /// The version that the entry produces.
     pub(super) version: Version,
-    /// Bytes of pages that its transactions published.
+    /// The size of the pages that its transactions published, in bytes.
     pub(super) bytes: usize,
     /// Number of transactions.
     pub(super) transactions: u64,
 }
 
 impl Head {
-    /// Returns the head of a database of which all is committed.
+    /// Returns the head of a database that has no uncommitted writes.
     pub(super) fn new(committed: Version) -> Head {
         Head {
             version: committed,
@@ -98,8 +101,8 @@ impl Head {
         }
         let base = self.version.clone();
         let version = base.successor(number, &write_set.pages, write_set.page_count);
-        // A transaction that shrinks the file travels alone: joined with others, pages beyond the end could come back
-        // when a later one grows the file again without writing all of them.
+        // A transaction that shrinks the file gets its own entry. In a shared batch, truncated pages could reappear if
+        // a later transaction grew the file again without writing all of them.
         let alone = write_set.delete_database
             || write_set.pages.len() > BATCH_PAGES
             || version.page_count() < base.page_count();
@@ -124,8 +127,8 @@ impl Head {
         Ok(version)
     }
 
-    /// Makes the new head of a transaction whose other pieces are applied. `head` is what comes before the pages in the
-    /// entry.
+    /// Advances the head with the last chunk of a transaction whose other chunks are applied. `head` is the entry's
+    /// header.
     pub(super) fn publish_last_piece(
         &mut self,
         head: Vec<u8>,
@@ -140,8 +143,8 @@ impl Head {
         self.version = version;
     }
 
-    /// Takes the batches as entries to propose, if no entry of this database is in flight: while one is, the next transactions
-    /// join one batch, which is what makes many writers cheap.
+    /// Takes the batches as entries to propose, unless this database already has an entry in flight. This is group
+    /// commit: transactions that execute in the meantime share a batch, which makes concurrent writers cheap.
     pub(super) fn take_entries(&mut self, name: &[u8]) -> Vec<(Payload, Effect)> {
         if self.in_flight > 0 {
             return Vec::new();
@@ -154,17 +157,17 @@ impl Head {
         batches.map(|batch| batch.into_entry(name)).collect()
     }
 
-    /// Returns whether any batch waits to be proposed.
+    /// Returns whether any batch is waiting to be proposed.
     pub(super) fn has_batches(&self) -> bool {
         !self.batches.is_empty()
     }
 
-    /// Returns whether any transaction has executed and is not applied.
+    /// Returns whether any executed transaction is not applied yet.
     pub(super) fn is_ahead(&self) -> bool {
         self.in_flight > 0 || self.has_batches()
     }
 
-    /// Removes a session that has closed the database, except for its write lock.
+    /// Removes a session that has closed the database. Does not release its write lock.
     pub(super) fn forget(&mut self, id: ConnId) {
         self.lock.leave(id);
         self.awaiting.retain(|(_, conn)| *conn != id);
@@ -172,7 +175,7 @@ impl Head {
 }
 
 impl Batch {
-    /// Returns a batch without transactions.
+    /// Returns an empty batch on top of `base`.
     fn on(base: Version) -> Batch {
         let effect = Effect {
             version: base.clone(),
@@ -188,7 +191,7 @@ impl Batch {
         }
     }
 
-    /// Adds a transaction that has made `version`.
+    /// Adds a transaction that produced `version`.
     fn add(&mut self, pages: &[(PageNo, Page)], version: &Version) {
         self.pages.extend(pages.iter().cloned());
         self.effect.version = version.clone();
@@ -205,7 +208,7 @@ impl Batch {
     }
 }
 
-/// Returns an entry's payload, which shares the pages.
+/// Returns an entry's payload, sharing the pages instead of copying them.
 pub(super) fn payload<'a>(
     head: Vec<u8>,
     pages: impl ExactSizeIterator<Item = &'a Page>,
@@ -216,7 +219,7 @@ pub(super) fn payload<'a>(
     Payload::new(chunks)
 }
 
-/// The error for a write set that made no version: some replica would end up with another size.
+/// A write set was rejected because replicas would end up with different database sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BadSize;
 

@@ -1,4 +1,4 @@
-//! All that passes between the node and its host.
+//! The inputs and outputs that pass between the state machine and the I/O layer.
 
 use bytes::Bytes;
 use dq_raft::log::identity::ClusterId;
@@ -13,103 +13,103 @@ use crate::exec::{Finished, Job};
 /// Something that happened outside the node.
 #[derive(Debug)]
 pub enum Input<'a> {
-    /// A connection was accepted; ids are never used twice.
+    /// A connection was accepted. Ids are never reused.
     Accepted(ConnId, Origin),
-    /// A connection's bytes arrived.
+    /// Bytes arrived on a connection.
     Bytes(ConnId, &'a [u8]),
-    /// The other side of a connection sends no more.
+    /// The other end of a connection has shut down its sending side.
     Eof(ConnId),
-    /// A connection is gone.
+    /// A connection was closed.
     Closed(ConnId),
-    /// All bytes sent with `notify` on a connection have left.
+    /// Everything sent with `notify` on a connection has been written to the socket.
     Drained(ConnId),
-    /// The time named by [`Node::deadline`](super::Node::deadline) has come.
+    /// The time returned by [`Node::deadline`](super::Node::deadline) has been reached.
     Deadline,
     /// Everything up to the [`Output::Persist`] with this id is durable.
     Durable(u64),
-    /// The disk has no space for more of the log, or has space again.
+    /// The disk has run out of space for the log (true), or has space again (false).
     DiskFull(bool),
-    /// A job that was meant for the event loop runs on a thread of its own, or will: other inputs come before its
-    /// end.
+    /// A job intended for the event loop is running, or will run, on its own thread. Other inputs may arrive before it
+    /// finishes.
     Moved(ConnId),
-    /// A job has run.
+    /// A job has finished.
     Finished(ConnId, Box<Finished>),
-    /// The entries that [`Output::ReadLog`] asked for, or `None` if they cannot be read.
+    /// The entries requested by [`Output::ReadLog`], or `None` if they could not be read.
     LogRead(LogRange, Option<Vec<LogEntry>>),
     /// A snapshot is on disk, or could not be written.
     SnapshotWritten(Box<SnapshotMeta>, bool),
-    /// This bound on leases is durable; `None` if [`Output::StoreLease`] has failed.
+    /// This lease bound is durable, or `None` if [`Output::StoreLease`] failed.
     LeaseStored(Option<u64>),
-    /// This many bytes of an arriving snapshot are stored.
+    /// This many more bytes of an incoming snapshot have been stored.
     SnapshotStored(ConnId, usize),
-    /// A snapshot is stored and read, or cannot be used.
+    /// An incoming snapshot has been stored and loaded, or is unusable.
     SnapshotReceived(
         ConnId,
         Box<Result<(SnapshotMeta, replay::Databases), String>>,
     ),
-    /// The members' answers to [`Output::Poll`].
+    /// The members' responses to [`Output::Poll`].
     Polled(Vec<Polled>),
-    /// The program wants to read, and waits for [`Output::ReadReady`]. The ids of its reads are from
-    /// [`PROGRAM_READS`](super::reads::PROGRAM_READS) on, and never used twice.
+    /// The host application wants to read, and waits for [`Output::ReadReady`]. Its read ids start at
+    /// [`PROGRAM_READS`](super::reads::PROGRAM_READS) and are never reused.
     Read(ReadId),
-    /// A read of the program has ended, or no longer waits.
+    /// A read by the host application has finished or given up.
     ReadEnded(ReadId),
-    /// The leader's answer to [`Output::AskReadIndex`].
+    /// The leader's response to [`Output::AskReadIndex`].
     ReadIndex(Result<u64, NoReadIndex>),
-    /// Transfer leadership, if this node leads, so that it can be stopped: the reply is [`Output::Transferred`].
+    /// If this node leads, transfer leadership so that it can be stopped. The reply is [`Output::Transferred`].
     Transfer,
-    /// Stop: no request begins any more, those at work end and are answered, then comes [`Output::Stopped`].
+    /// Stop gracefully: reject new requests, complete those in flight, then emit [`Output::Stopped`].
     Stop,
     /// A new stream to this peer is open.
     PeerConnected(u64),
     /// The stream to this peer broke, or was closed.
     PeerLost(u64),
-    /// Sending a snapshot to this peer makes progress.
+    /// The snapshot transfer to this peer is making progress.
     SnapshotProgress(u64),
-    /// Sending a snapshot to this peer has ended; true if all of it was sent.
+    /// The snapshot transfer to this peer has ended. True if the whole snapshot was sent.
     SnapshotSent(u64, bool),
-    /// The snapshot at this index could not be read back intact from the disk, to be sent.
+    /// The snapshot at this index could not be read back intact for sending.
     SnapshotUnreadable(u64),
-    /// All inputs of one turn of the loop have been given: propose the batches that they made.
+    /// The loop iteration has delivered all its inputs: propose the batches they produced.
     TurnEnd,
 }
 
-/// Work for the shell around the node.
+/// Work for the I/O layer.
 #[derive(Debug)]
 pub enum Output {
-    /// Send these pieces. With `notify`, report when they and all before them have left.
+    /// Send bytes on a connection. With `notify`, report when they and everything before them have been written.
     Send {
         /// The receiver.
         conn: ConnId,
         /// The bytes, in order.
         pieces: Vec<Bytes>,
-        /// Answer with [`Input::Drained`].
+        /// Reply with [`Input::Drained`].
         notify: bool,
     },
     /// Send what is queued, then close.
     Close(ConnId),
-    /// Close at once; queued bytes are lost.
+    /// Close immediately, discarding queued bytes.
     Cut(ConnId),
     /// Stop reading from the connection for now.
     Pause(ConnId),
     /// Read from the connection again.
     Resume(ConnId),
-    /// Run a job: inline or on a worker, as it says.
+    /// Run a job, either inline or on a worker as the job specifies.
     Execute(ConnId, Box<Job>),
     /// Make this durable.
     Persist(Persist),
-    /// Read these entries of the log back, and answer with [`Input::LogRead`].
+    /// Read these log entries from disk, and reply with [`Input::LogRead`].
     ReadLog(LogRange),
     /// Write a snapshot of these databases.
     Snapshot(Box<SnapshotMeta>, Vec<(Bytes, Version)>),
-    /// Make this bound on leases durable, in ms, and answer with [`Input::LeaseStored`].
+    /// Make this lease bound (in milliseconds) durable, and reply with [`Input::LeaseStored`].
     StoreLease(u64),
     /// Make the identity of this node's cluster durable.
     StoreCluster(ClusterId),
-    /// The node at this address takes this one for a member of its cluster, although this one has no other member: find
-    /// out which cluster is to go on.
+    /// The node at this address lists this one as a member, although this one knows no other members. Find out which of
+    /// the two clusters should survive.
     Claimed(String),
-    /// Send a raft message to another node.
+    /// Send a Raft message to another node.
     SendPeer {
         /// The node's id.
         to: u64,
@@ -118,30 +118,30 @@ pub enum Output {
         /// The message.
         message: dq_raft::Message,
     },
-    /// A snapshot of this many bytes arrives on a connection: store and read it.
+    /// A snapshot of this many bytes is arriving on a connection: store and load it.
     ReceiveSnapshot(ConnId, Box<SnapshotMeta>, u64),
-    /// Data of that snapshot.
+    /// The next chunk of that snapshot.
     SnapshotData(ConnId, Bytes),
-    /// A snapshot that arrived from a leader is not needed: its temporary files can go.
+    /// A received snapshot is not needed: delete its temporary files.
     Discard(Box<SnapshotMeta>),
-    /// The leader no longer waits for the snapshot that is sent to this peer.
+    /// Cancel the snapshot transfer to this peer.
     CancelSnapshot(u64),
-    /// Ask these members for their metadata (DESCRIBE), the leader (LEADER) and the configuration (CLUSTER), and
-    /// answer with [`Input::Polled`].
+    /// Ask these members for their metadata (DESCRIBE), leader (LEADER) and configuration (CLUSTER), and reply with
+    /// [`Input::Polled`].
     Poll(Vec<(u64, String)>),
-    /// A database is at this version now. Answers that depend on it come later.
+    /// A database has reached this version. Responses that depend on it come after this output.
     Applied(Bytes, Version),
-    /// The applied versions are new enough for this read of the program, or that cannot be found out.
+    /// The applied versions are recent enough for this read by the host application, or that could not be confirmed.
     ReadReady(ReadId, Result<(), NoReadIndex>),
-    /// Ask the leader, at this address, for its read index, and answer with [`Input::ReadIndex`].
+    /// Request the read index from the leader at this address, and reply with [`Input::ReadIndex`].
     AskReadIndex(String),
-    /// A read of the program keeps too many old pages: interrupt it.
+    /// A read by the host application pins too many old pages: interrupt it.
     EndRead(ReadId),
-    /// The answer to [`Input::Transfer`]: this node no longer leads, or could not transfer leadership.
+    /// The reply to [`Input::Transfer`]: true if this node no longer leads, false if the transfer failed.
     Transferred(bool),
-    /// No request is at work, and no input has an effect any more: close the connections.
+    /// No request is in flight and further inputs are ignored: close the connections.
     Stopped,
-    /// Stop the node: a file or the log cannot be trusted. The text gives the reason.
+    /// Stop the node for the given reason, because a file or the log cannot be trusted.
     Fatal(String),
 }
 
@@ -154,7 +154,7 @@ pub struct Status {
     pub term: u64,
     /// Id and address of the leader, if known.
     pub leader: Option<(u64, String)>,
-    /// The reason why this node has no leader, once known.
+    /// Why this node has no leader, once that is known.
     pub waits_because: Option<String>,
     /// Last index of the log.
     pub last_index: u64,
@@ -162,19 +162,19 @@ pub struct Status {
     pub commit_index: u64,
     /// Last index applied here.
     pub applied_index: u64,
-    /// Connections.
+    /// The number of open connections.
     pub connections: usize,
-    /// Bytes of clients' requests and answers.
+    /// Bytes held for client requests and responses.
     pub client_memory: usize,
-    /// Upper bound of the bytes of pages that are kept for readers only.
+    /// An upper bound on the bytes of old pages that only readers keep alive.
     pub old_pages: u64,
-    /// Bytes of messages from other nodes that have not arrived completely.
+    /// Bytes of partially received messages from other nodes.
     pub peer_memory: usize,
-    /// Bytes of the log's entries in memory.
+    /// Bytes of log entries cached in memory.
     pub log_memory: u64,
-    /// Bytes of entries from a leader that are not durable here.
+    /// Bytes of entries received from a leader that are not yet durable here.
     pub unstored: u64,
-    /// Bytes that this node has executed as leader and not applied.
+    /// Bytes that this node has written as leader but not yet applied.
     pub uncommitted_bytes: usize,
     /// The earlier name of `uncommitted_bytes`.
     #[deprecated(note = "renamed to uncommitted_bytes")]

@@ -1,14 +1,14 @@
-//! Transactions that are too large for one entry, as the leader that has run them.
+//! The leader's side of transactions that are too large for one log entry and are replicated in chunks.
 //!
 //! ```text
-//!   a job has committed ─▶ piece 0 ─▶ piece 1 ─▶ … ─▶ last piece ─▶ the next head: from here on as any other write
-//!                            └─────────┴── each is proposed when the one before it is applied
+//!   job commits ─▶ chunk 0 ─▶ chunk 1 ─▶ … ─▶ last chunk ─▶ new head, then like any other write
+//!                    └─────────┴── each is proposed once the previous one is applied
 //! ```
 //!
-//! To the rest of the node, the job has not ended before its last piece is proposed: it keeps the write lock, and the
-//! head stays as it is. So nothing depends on the transaction while it can still fail alone, and its pages are hashed
-//! and written piece by piece, between which other clients are served. The log decides what becomes of the pieces if the
-//! leadership ends first: see [`pieces`](super::pieces).
+//! To the rest of the node, the job is still running until its last chunk is proposed: it keeps the write lock and the
+//! head does not move. So nothing depends on the transaction while it can still fail on its own. Its pages are hashed
+//! and written one chunk at a time, and other clients are served in between. If leadership is lost first, the log
+//! decides what happens to the chunks: see [`Unfinished`](super::pieces::Unfinished).
 
 use bytes::Bytes;
 use dq_raft::EntryKind;
@@ -23,24 +23,24 @@ use crate::exec::{Finished, Outcome};
 use crate::node::head::{Head, payload};
 use crate::node::session::{Conn, ConnId};
 
-/// A transaction that becomes several entries.
+/// A transaction that is replicated as several entries.
 #[derive(Debug)]
 pub(super) struct Large {
     conn: ConnId,
     database: Bytes,
-    /// The job that has run it, without its write set.
+    /// The job that ran it, minus its write set.
     finished: Finished,
     write_set: WriteSet,
-    /// Pieces that are applied.
+    /// The number of chunks applied so far.
     pieces: u32,
-    /// Pages of these pieces.
+    /// The number of pages in those chunks.
     applied: usize,
-    /// Index and number of pages of the piece that is not applied.
+    /// The log index and page count of the chunk in flight.
     proposed: Option<(u64, usize)>,
 }
 
 impl Large {
-    /// Returns the next `count` pages as a piece.
+    /// Returns the next `count` pages as a chunk.
     fn piece(&self, count: usize, base: &Version) -> Frames {
         let end = self.applied + count;
         Frames {
@@ -52,7 +52,7 @@ impl Large {
     }
 }
 
-/// Returns what comes before the pages in the log entry for a piece of a transaction.
+/// Returns the header of a chunk's log entry.
 fn header(frames: &Frames) -> Vec<u8> {
     let numbers: Vec<u32> = frames.pages.iter().map(|(no, _)| no.0).collect();
     let piece = frames.piece.unwrap_or_default();
@@ -66,7 +66,7 @@ impl Leadership {
 }
 
 impl Node {
-    /// Takes over a job whose transaction needs several entries. Returns any other one.
+    /// Takes ownership of a job whose transaction needs several entries. Any other job is handed back.
     pub(super) fn take_large(
         &mut self,
         conn: &mut Conn,
@@ -83,7 +83,7 @@ impl Node {
         else {
             return Some(finished);
         };
-        // Others than these are refused as any transaction is.
+        // An invalid write set is rejected on the ordinary path.
         let is_sound = |head: &&Head| {
             head.lock.is_held_by(conn.id)
                 && head.version.number() == write_set.base
@@ -98,7 +98,7 @@ impl Node {
         if fits || head.is_none() {
             return Some(finished);
         }
-        // Nothing reads its version any more, and neither its time nor old pages can end it.
+        // The job no longer reads its version, so neither the timeout nor the old-page limit may abort it.
         request.time.pause(self.now);
         session.outdated = false;
         self.databases.readers.let_go(conn.id);
@@ -115,7 +115,7 @@ impl Node {
         None
     }
 
-    /// Proposes the next piece of the first large transaction, if the one before it is applied.
+    /// Proposes the next chunk of the first large transaction, once the previous chunk is applied.
     pub(super) fn propose_piece(&mut self) {
         let serving = self.leadership.serving();
         let Some(large) = serving.and_then(|leader| leader.large.front()) else {
@@ -144,7 +144,7 @@ impl Node {
             return; // transactions before it are under way
         }
         if large.pieces == 0 && self.raft.driver.not_known_to_read_pieces().is_some() {
-            // A member has joined since the job has ended: its disk may be needed, and it may take no pieces.
+            // A member joined after the job finished. It may be needed for the quorum, and may not support chunks.
             return self.take_back_large();
         }
         let base = head.version.clone();
@@ -168,7 +168,7 @@ impl Node {
         }
     }
 
-    /// Returns the pages of an entry of this leader's that is a piece of a transaction, but not the last one.
+    /// If the entry at `index` is a non-final chunk proposed by this leader, returns its pages.
     pub(super) fn own_piece(&mut self, index: u64) -> Option<Frames> {
         let large = self.leadership.leader.as_mut()?.large.front_mut()?;
         let (_, count) = large.proposed.take_if(|(at, _)| *at == index)?;
@@ -179,7 +179,7 @@ impl Node {
         Some(frames)
     }
 
-    /// Makes the next head of a transaction of which only the last piece is left, and goes on with its job.
+    /// Advances the head with a transaction's last chunk, and completes its job.
     fn publish_large(&mut self, frames: Frames, base: &Version) {
         let number = self.databases.next_version();
         let (name, begin, pages) = (
@@ -208,7 +208,8 @@ impl Node {
         });
     }
 
-    /// Makes a single entry of the first large transaction, of which nothing is proposed, or fails it.
+    /// Falls back to a single entry for the first large transaction, or fails it if it does not fit. None of its chunks
+    /// has been proposed.
     fn take_back_large(&mut self) {
         let max = self.settings.entry_bytes_max;
         let fits = |large: &Large| large.write_set.pages.len() * PAGE_SIZE <= max;
@@ -222,16 +223,16 @@ impl Node {
         self.with(large.conn, |node, conn| node.finished(conn, finished));
     }
 
-    /// Fails the first large transaction. The nodes drop its pieces.
+    /// Fails the first large transaction, and tells all nodes to discard its chunks.
     fn give_up_large(&mut self) {
         let Some(large) = self.leadership.pop_large() else {
             return;
         };
         let mut finished = large.finished;
-        // The connection still has the pages, and frees them where that may take long.
+        // The connection still references the pages, and frees them on a thread that can afford the time.
         drop(large.write_set);
         if let Some(head) = self.leadership.head(&large.database) {
-            // SQLite believes to have committed: another grant takes that back.
+            // SQLite believes it has committed. Granting the head again reverts that.
             finished.handle.db().grant(Access {
                 pin: head.version.clone(),
                 write: Write::None,

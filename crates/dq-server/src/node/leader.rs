@@ -1,7 +1,7 @@
-//! The state that exists only while this node leads.
+//! The state that exists only while this node is the leader.
 //!
-//! It is one value: a leadership begins with [`Leader::new`] and ends when the value is dropped. So no state of an
-//! earlier leadership can be mistaken for the present one's.
+//! It is a single value, created by [`Leader::new`] and dropped when leadership ends, so state from an earlier term can
+//! never leak into the current one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,43 +17,43 @@ use super::session::ConnId;
 use super::stalls::Stalls;
 use crate::config::Settings;
 
-/// One leadership of this node.
+/// The state of one term as leader.
 #[derive(Debug, Default)]
 pub(super) struct Leader {
-    /// Index of the first entry of its term. Clients are served once it is applied: entries that this node had
-    /// proposed in an earlier term may still commit before that.
+    /// The index of the term's first entry. Clients are served only once it is applied, because entries that this node
+    /// proposed in an earlier term may still commit before it.
     pub(super) first_index: u64,
     /// The first entry is applied, and clients are served.
     pub(super) serving: bool,
     /// The databases that sessions may write, by name.
     pub(super) heads: BTreeMap<Bytes, Head>,
-    /// The databases whose write lock has a queue, or had one in this turn. Only these have deadlines.
+    /// The databases whose write lock has waiters, or had some during this loop iteration. Only these have deadlines.
     pub(super) contended: BTreeSet<Bytes>,
-    /// The writes that are not applied.
+    /// The writes that are not applied yet.
     pub(super) pipeline: Pipeline,
-    /// Sessions that wait until this leader serves.
+    /// Sessions waiting for this leader to start serving.
     pub(super) awaiting_start: BTreeSet<ConnId>,
-    /// Sessions whose change of the members waits until another one is committed.
+    /// Sessions whose membership change is waiting for another change to commit.
     pub(super) awaiting_change: BTreeSet<ConnId>,
-    /// The time at which these are refused, ms.
+    /// When those changes are rejected, in milliseconds.
     pub(super) change_due: u64,
-    /// Answers that wait until the leadership is confirmed.
+    /// Responses waiting for the leadership to be confirmed.
     pub(super) unconfirmed: Unconfirmed,
-    /// Transactions that take several entries, one after the other.
+    /// Transactions that need several entries. They are replicated one at a time.
     pub(super) large: VecDeque<Large>,
-    /// Databases whose first writer waits for room.
+    /// Databases whose first writer is held back by backpressure.
     pub(super) backpressured: BTreeSet<Bytes>,
-    /// A program has read on a follower. Followers may have applied entries that are committed and not yet applied
-    /// here, so from now on clients' reads here include them.
+    /// A follower has served a read. Followers may apply committed entries before the leader does, so from now on reads
+    /// on the leader must include those entries too.
     pub(super) followers_read: bool,
-    /// The members that do not answer.
+    /// Which members are silent or lagging.
     pub(super) contacts: Contacts,
-    /// The databases whose writes wait for long.
+    /// The databases whose writes are stalled.
     pub(super) stalls: Stalls,
 }
 
 impl Leader {
-    /// Returns the state of a leadership that has just begun.
+    /// Returns the state of a newly elected leader.
     pub(super) fn new(first_index: u64) -> Leader {
         Leader {
             first_index,
@@ -62,7 +62,7 @@ impl Leader {
         }
     }
 
-    /// Returns the newest version of a database that followers may show already, if it is not applied here.
+    /// Returns the newest version of a database that followers may already expose but that is not yet applied here.
     pub(super) fn shown_elsewhere(
         &self,
         name: &Bytes,
@@ -72,12 +72,11 @@ impl Leader {
         if !self.followers_read || committed <= applied {
             return None;
         }
-        // All of these are this leader's own: it serves only after an entry of its term is applied.
+        // This leader proposed all of these, since it only serves after applying an entry of its own term.
         self.pipeline.newest_in(applied + 1..=committed, name)
     }
 
-    /// Returns the next time at which a writer has waited for too long for another client's transaction, or that
-    /// transaction has to give way.
+    /// Returns when the next busy timeout or idle transaction timeout expires.
     pub(super) fn deadline(&self, settings: &Settings) -> Option<u64> {
         let deadlines = self.contended.iter().filter_map(|name| {
             let head = self.heads.get(name)?;
@@ -90,14 +89,14 @@ impl Leader {
         deadlines.min()
     }
 
-    /// Forgets the databases whose write lock has no queue any more.
+    /// Stops tracking databases whose write lock has no waiters.
     pub(super) fn forget_empty_queues(&mut self) {
         let has_queue = |head: &Head| head.lock.waiting() > 0;
         self.contended
             .retain(|name| self.heads.get(name).is_some_and(has_queue));
     }
 
-    /// Returns whether any write has executed and is not applied.
+    /// Returns whether any executed write is not applied yet.
     pub(super) fn has_uncommitted(&self) -> bool {
         !self.pipeline.is_empty() || !self.large.is_empty()
     }

@@ -1,4 +1,7 @@
-//! The node's leadership, if it leads: its beginning and its end.
+//! Winning and losing leadership: when a newly elected leader starts serving, and what happens to requests when it
+//! steps down.
+//!
+//! Voting and election timeouts are implemented by the driver in `dq-raft`, which reports the result as an effect.
 
 use bytes::Bytes;
 
@@ -12,24 +15,24 @@ use super::transfer::{SUCCESSOR_MS, Transfer};
 use super::{Node, earliest};
 use crate::config::Settings;
 
-/// All about this node's leadership.
+/// Leadership state, including the parts that outlive a term.
 #[derive(Debug, Default)]
 pub(super) struct Leadership {
-    /// All that exists only while this node leads.
+    /// Present only while this node is the leader.
     pub(super) leader: Option<Leader>,
     pub(super) transfer: Transfer,
-    /// Reads that belong to no session.
+    /// Reads that are waiting for confirmation before they run.
     pub(super) reads: Reads,
 }
 
 impl Leadership {
-    /// Returns the bytes of pages that have executed and are not applied.
+    /// Returns the size of the pages that were written but not yet applied, in bytes.
     pub(super) fn uncommitted_bytes(&self) -> usize {
         let leader = self.leader.as_ref();
         leader.map_or(0, |leader| leader.pipeline.bytes())
     }
 
-    /// Returns the state of a leader that serves clients.
+    /// Returns the leader state if this node is serving clients.
     pub(super) fn serving(&self) -> Option<&Leader> {
         self.leader.as_ref().filter(|leader| leader.serving)
     }
@@ -58,15 +61,14 @@ impl Leadership {
         self.leader.as_ref()?.heads.get(name)?.lock.holder()
     }
 
-    /// Notes that the first writer of a database waits for room.
+    /// Records that a database's first writer is held back by backpressure.
     pub(super) fn note_backpressure(&mut self, name: Bytes) {
         if let Some(leader) = &mut self.leader {
             leader.backpressured.insert(name);
         }
     }
 
-    /// Returns the next time at which a writer, a read, a transfer or a client that asks for the leader has waited long
-    /// enough.
+    /// Returns the next deadline of a writer, a read, a transfer or a deferred LEADER request.
     pub(super) fn deadline(&self, settings: &Settings) -> Option<u64> {
         let (leader, transfer) = (self.leader.as_ref(), &self.transfer);
         earliest([
@@ -78,14 +80,14 @@ impl Leadership {
         ])
     }
 
-    /// Returns whether the node refuses new requests because it stops.
+    /// Returns whether the node is stopping, and therefore rejects new requests.
     pub(super) fn is_stopping(&self) -> bool {
         self.transfer
             .quiesce
             .is_some_and(|quiesce| quiesce.next == Next::Stop)
     }
 
-    /// Returns whether a transfer waits for the work to end.
+    /// Returns whether a transfer is waiting for in-flight work to drain.
     pub(super) fn is_about_to_transfer(&self) -> bool {
         self.transfer.quiesce.is_some() && !self.is_stopping()
     }
@@ -97,8 +99,8 @@ impl Node {
         self.leadership.serving().is_some()
     }
 
-    /// Serves clients once everything up to the first entry of this term is applied. Head is the committed version
-    /// already, since the last leadership ended.
+    /// Starts serving clients once the first entry of this term is applied. Uncommitted versions were already discarded
+    /// when the previous leadership ended.
     pub(super) fn begin_serving(&mut self) {
         let Some(leader) = &mut self.leadership.leader else {
             return;
@@ -114,12 +116,12 @@ impl Node {
         }
     }
 
-    /// Ends the leadership in a single step: drops its state and uncommitted versions, and answers open requests.
+    /// Steps down atomically: drops the leader state and uncommitted versions, and fails the requests in flight.
     pub(super) fn end_leadership(&mut self) {
         if self.leadership.leader.is_none() {
             return;
         }
-        // These answers wait for nothing but their sessions' turn.
+        // These responses are ready, and only waiting for their sessions to be scheduled.
         let is_held = |conn: &Conn| matches!(conn.state(), Some(State::AwaitingCommit { .. }));
         self.with_each(|_, conn| conn.runnable && is_held(conn), Node::serve);
         let Some(leader) = self.leadership.leader.take() else {
@@ -128,7 +130,7 @@ impl Node {
         self.leadership.reads.forget_nodes();
         log::info!("node {}: leadership ended", self.settings.id);
         if self.leadership.is_about_to_transfer() {
-            // Another node leads, as the transfer intended.
+            // Another node has taken over, which is what the transfer wanted.
             self.leadership.transfer.quiesce = None;
             self.leadership.transfer.successor_by = Some(self.now + SUCCESSOR_MS);
         }

@@ -1,4 +1,4 @@
-//! The statements of clients that run or wait, for operators who look for what holds a cluster up, and their end.
+//! Lets operators list running and waiting statements, and cancel one that is blocking the cluster.
 
 use std::cmp::Reverse;
 
@@ -12,13 +12,13 @@ use super::session::{Conn, ConnId, Session};
 use crate::exec::Source;
 use crate::sql::until_nul;
 
-/// The error message of a statement that an operator has ended.
+/// The error message for a statement that an operator cancelled.
 pub(super) const ENDED: &str = "interrupted: ended by an operator";
 
-/// Longest part of a statement's text that is kept and shown, bytes.
+/// How much of a statement's SQL is stored and shown, in bytes.
 const TEXT_MAX: usize = 1000;
 
-/// Returns the part of a statement's text that is shown.
+/// Truncates SQL to the part that is shown.
 pub(super) fn beginning(sql: &[u8]) -> &[u8] {
     let sql = until_nul(sql);
     &sql[..sql.len().min(TEXT_MAX)]
@@ -33,7 +33,7 @@ struct Listed<'c> {
 }
 
 impl Node {
-    /// STATEMENTS: connections with a statement or an open transaction, the longest first.
+    /// Handles STATEMENTS: lists connections with a statement or an open transaction, longest-running first.
     pub(super) fn list_statements(&mut self, conn: &mut Conn) {
         let names = [&b"id"[..], b"client", b"database", b"state", b"ms", b"sql"];
         let mut rows = RowsEncoder::begin(Vec::new(), names);
@@ -95,8 +95,8 @@ impl Node {
         state.to_owned()
     }
 
-    /// Ends the statement of a connection with an error. A connection that waits for its client, to read rows or to end its
-    /// transaction, is closed, which rolls the transaction back.
+    /// Cancels a connection's statement with an error. If the connection is waiting for its client to read rows or
+    /// finish a transaction, it is closed instead, which rolls the transaction back.
     pub(super) fn end_statement(&mut self, conn: &mut Conn, ended: ConnId) {
         let other = self.sessions.get(ended);
         let other = other.filter(|other| self.listed(other).is_some());
@@ -131,7 +131,7 @@ fn has_transaction(session: &Session) -> bool {
     handle.is_some_and(|handle| !handle.autocommit())
 }
 
-/// Returns the beginning of the text of the statement at work.
+/// Returns the beginning of the current statement's SQL.
 fn text(conn: &Conn) -> Option<&[u8]> {
     match conn.request.as_ref()?.source.as_ref()? {
         Source::Text(sql) => Some(beginning(sql.rest(0))),

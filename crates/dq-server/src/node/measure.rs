@@ -1,4 +1,4 @@
-//! Counts clients' requests and answers, notes slow ones, and reports the counters.
+//! Request statistics: counters, latency histograms and the slow statement log.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,26 +10,26 @@ use crate::metrics::{Counters, Levels, MemberMetrics, SlowStatement};
 use crate::node::session::Conn;
 use crate::sql::until_nul;
 
-/// Slow statements that are kept.
+/// How many slow statements are retained.
 const SLOW_MAX: usize = 50;
 
-/// Longest part of a slow statement's text that is kept, bytes.
+/// How much of a slow statement's SQL is retained, in bytes.
 const SLOW_BYTES_MAX: usize = 1000;
 
 /// The counters of a node.
 #[derive(Debug, Default)]
 pub(super) struct Measure {
     pub(super) counters: Counters,
-    /// The present time for durations.
+    /// The current time in microseconds, for measuring durations.
     pub(super) micros: u64,
     /// The leader that was counted last.
     leader_counted: u64,
-    /// The last slow statements, with the times of their answers.
+    /// The most recent slow statements, each with its completion time.
     slow: VecDeque<(u64, SlowStatement)>,
 }
 
 impl Measure {
-    /// Counts the answer to a connection's request, and notes the statement if it took `slow_ms` or longer.
+    /// Records the latency of a connection's request, and logs the statement if it took at least `slow_ms`.
     pub(super) fn answered(&mut self, slow_ms: Option<u64>, conn: &Conn, source: Option<Source>) {
         let now = self.micros;
         self.counters.answered(conn.asked, now);
@@ -71,7 +71,7 @@ impl Measure {
 }
 
 impl Node {
-    /// Sets the present time for durations, in microseconds. They are 0 if the shell never sets it.
+    /// Sets the current time in microseconds, for measuring durations. If it is never set, all durations are 0.
     pub fn measure(&mut self, micros: u64) {
         self.sessions.measure.micros = micros;
     }
@@ -81,7 +81,7 @@ impl Node {
         &self.sessions.measure.counters
     }
 
-    /// Counts a change of the leader.
+    /// Counts a leader change.
     pub(super) fn count_leader(&mut self) {
         let leader = self.raft.driver.leader_id();
         if leader != 0 && leader != self.sessions.measure.leader_counted {
@@ -90,7 +90,7 @@ impl Node {
         }
     }
 
-    /// Returns the present state of the node's parts.
+    /// Returns the current values of the node's gauges.
     #[expect(deprecated, reason = "fields with earlier names are filled too")]
     pub fn levels(&self) -> Levels {
         let last = self.raft.driver.last_index();

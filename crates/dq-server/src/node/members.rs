@@ -1,7 +1,8 @@
-//! A node's view of the members, itself included, and the order of their changes.
+//! Cluster membership: this node's view of the members, and client requests to change them.
 //!
-//! Raft makes one change at a time. A client may ask for the next one as soon as it sees the last one, which is before
-//! its commit, or while the leader changes a role itself. So a change waits a moment for another one.
+//! Raft allows one membership change at a time. A client may request the next change as soon as it sees the previous
+//! one, which is before that commits, or while the leader is changing a role itself. A change therefore waits briefly
+//! for the one in progress.
 
 use bytes::Bytes;
 use dq_raft::{ChangeError, ChangeToken};
@@ -19,21 +20,21 @@ use crate::config::Settings;
 use crate::error::NOT_LEADER;
 use crate::join::plan::{Meeting, meet};
 
-/// Time that a change may take while others wait for it, ms. C dqlite refuses these at once.
+/// How long a change waits for the one in progress. C dqlite rejects such a change immediately.
 const CHANGE_WAIT_MS: u64 = 1_000;
 
-/// The members of the cluster, as far as they matter to one node.
+/// This node's state concerning the cluster's members.
 #[derive(Debug, Default)]
 pub(super) struct Members {
-    /// Keeps their roles while this node leads.
+    /// Manages their roles while this node is the leader.
     pub(super) roles: RoleManager,
     /// The weight that this node reports.
     pub(super) weight: u64,
-    /// The reason why this node has no leader.
+    /// Why this node has no leader.
     pub(super) waiting: Waiting,
     /// The identity of the cluster.
     pub(super) cluster: Identity,
-    /// The size that a cluster which this node has begun is going to have; 0 once it has had it.
+    /// The intended size of a cluster that this node bootstrapped, or 0 once it has been reached.
     pub(super) expected: usize,
 }
 
@@ -48,7 +49,7 @@ impl Members {
 }
 
 impl Leadership {
-    /// Lets a client's change of the members wait until another one is committed.
+    /// Parks a client's membership change until the change in progress commits.
     pub(super) fn await_change(&mut self, now: u64, conn: &mut Conn, header: Header, body: &Bytes) {
         if let Some(leader) = &mut self.leader {
             let state = State::AwaitingChange(header, body.clone());
@@ -62,7 +63,7 @@ impl Leadership {
 }
 
 impl Node {
-    /// Asks the leader that raft wants to be asked whether this node, which has no log, has a vote.
+    /// On a node without a log, asks the leader that the driver names whether this node is a voter.
     pub(super) fn ask_for_vote(&mut self) {
         if let Some(leader) = self.raft.driver.inquiry() {
             self.out
@@ -70,11 +71,11 @@ impl Node {
         }
     }
 
-    /// Takes in the answers of members.
+    /// Handles the members' responses to a poll.
     pub(super) fn polled(&mut self, answers: &[Polled]) {
         let mut genuine = answers.to_vec();
         for Polled { id, answer } in &mut genuine {
-            // A name may lead to another node, and an address may have passed to another cluster.
+            // A host name may resolve to a different node, and an address may now belong to another cluster.
             let theirs = answer.as_ref().and_then(|answer| answer.cluster);
             let meeting = meet(self.cluster_id(), theirs);
             if meeting != Meeting::Same {
@@ -89,7 +90,7 @@ impl Node {
         }
         if let [Polled { id, answer }] = &genuine[..] {
             let members = answer.as_ref().map(|answer| &answer.members);
-            // A node without a log asks no other question.
+            // A node without a log sends no other kind of poll.
             if self.raft.driver.answered(self.now, *id, members) {
                 return self.drive();
             }
@@ -101,7 +102,7 @@ impl Node {
         }
         self.raft.members.roles.polled(&genuine);
         self.adjust_roles();
-        // A member that has lost its directory answers with a new id, which is worth telling.
+        // A member that lost its directory responds with a new id, which is worth reporting.
         for (genuine, polled) in genuine.iter_mut().zip(answers) {
             if (polled.answer.as_ref()).is_some_and(|answer| answer.members.servers.is_empty()) {
                 genuine.clone_from(polled);
@@ -111,7 +112,7 @@ impl Node {
             .explain_waiting(self.now, &self.settings, &genuine);
     }
 
-    /// Makes sessions runnable whose change waits for another one, which has ended.
+    /// Wakes the sessions whose change was waiting for the one that just finished.
     pub(super) fn wake_waiting_changes(&mut self) {
         let Some(leader) = &mut self.leadership.leader else {
             return;
@@ -122,7 +123,7 @@ impl Node {
         }
     }
 
-    /// Begins the change that a client waits for, unless another one was faster.
+    /// Starts a client's parked change, unless another change got in first.
     pub(super) fn change_if_free(&mut self, conn: &mut Conn) {
         if let Some(leader) = &mut self.leadership.leader
             && !self.raft.driver.is_committing_change()
@@ -134,7 +135,7 @@ impl Node {
         }
     }
 
-    /// Handles a change that has waited as if it had just arrived.
+    /// Handles a parked change as if it had just arrived.
     pub(super) fn change_again(&mut self, conn: &mut Conn, header: Header, body: &Bytes) {
         conn.request = None;
         self.handle(conn, header, body);
@@ -143,7 +144,7 @@ impl Node {
         }
     }
 
-    /// Refuses changes that wait for one that takes too long: it lacks a majority.
+    /// Rejects parked changes when the one in progress takes too long, which means that it lacks a quorum.
     pub(super) fn refuse_late_changes(&mut self) {
         let late = (self.leadership.leader.as_mut()).filter(|leader| leader.change_due <= self.now);
         let late = late.map(|leader| std::mem::take(&mut leader.awaiting_change));
@@ -174,8 +175,8 @@ impl Node {
             return self.refuse_with(conn, &NOT_LEADER);
         }
         if !self.is_serving() {
-            // It is not known yet whether the previous leader's change is done, so the request waits. An application
-            // that has just transferred leadership removes its own vote at once.
+            // We do not know yet whether the previous leader's change has completed, so the request waits. This is
+            // common: an application gives up its own vote right after transferring leadership.
             let state = State::AwaitingLeader(Task::Change(header, body.clone()));
             conn.request = Some(Request::new(state, body.len()));
             return;
@@ -196,7 +197,7 @@ impl Node {
                 started.map(Some)
             }
             WireRequest::Assign { id, role } => {
-                // C dqlite takes a role that does not exist for standby, and clients may rely on it.
+                // C dqlite treats an unknown role as standby, and clients may rely on that.
                 let role = Role::from_wire(role).unwrap_or(Role::Standby);
                 self.raft.members.roles.silence(now);
                 self.raft.driver.assign(now, id, role).map(Some)
@@ -212,7 +213,7 @@ impl Node {
         self.membership(conn, started);
     }
 
-    /// Leaves the request waiting for raft, or answers with raft's error at once.
+    /// Parks the request until Raft completes it, or responds with Raft's error immediately.
     fn membership(&mut self, conn: &mut Conn, started: Result<Option<ChangeToken>, ChangeError>) {
         match started {
             Ok(token) => {
@@ -224,7 +225,7 @@ impl Node {
         self.drive();
     }
 
-    /// Answers the clients that waited for a membership change or transfer.
+    /// Responds to the clients that were waiting for a membership change or transfer.
     pub(super) fn change_done(
         &mut self,
         token: Option<ChangeToken>,

@@ -1,19 +1,18 @@
-//! The memory that connections take, and its bounds.
+//! Memory accounting and limits for connections.
 //!
-//! There are three sums over all connections of clients, each with the bound [`Settings::client_memory_max`]: bytes
-//! of requests, from the first byte of one until it is answered; bytes of answers, until they have left; and SQLite's
-//! memory: prepared statements, schemas, caches. None can be bounded per connection alone: thousands of connections
-//! that have each sent part of one large request hold thousands of large requests. Messages that arrive from other
-//! nodes are a sum of their own, with the bound [`Settings::peer_memory_max`]: a large entry is as large as a
-//! transaction may be, and must arrive whatever clients do.
+//! Three totals over all client connections are each limited by [`Settings::client_memory_max`]: requests, from their
+//! first byte until the response; responses, until they are sent; and SQLite's memory for prepared statements, schemas
+//! and caches. Per-connection limits would not be enough, because thousands of connections can each hold one partially
+//! received large request. Messages from other nodes have a separate total, limited by [`Settings::peer_memory_max`],
+//! because an entry can be as large as a transaction and must get through whatever clients do.
 //!
-//! Above a bound, the connections that hold most are limited first, so that small requests go on. If a request is
-//! still arriving, it is refused and the rest of it is skipped: the connection stays usable. Other connections are
-//! closed. A single answer or message is let through, however large.
+//! When a limit is exceeded, the connections that hold the most are shed first, so small requests keep working. A
+//! request that is still arriving is rejected and its remaining bytes are skipped, which keeps the connection usable.
+//! Other connections are closed. A single response or message is always allowed, however large.
 //!
-//! Not counted are pages of databases, which are shared, temporary files, and the memory of running statements, which
-//! has a [`MemoryBudget`](dq_vfs::MemoryBudget). Nor are the first 16 KiB of answers per connection, as the node does not ask whether they
-//! have left, and the first [`SQLITE_BYTES`](crate::node::session::SQLITE_BYTES) of SQLite's memory.
+//! Not counted: database pages (which are shared), temporary files, and the memory of running statements, which has its
+//! own [`MemoryBudget`](dq_vfs::MemoryBudget). Each connection also gets two allowances: 16 KiB of responses, for which
+//! the node does not track delivery, and [`SQLITE_BYTES`](crate::node::session::SQLITE_BYTES) of SQLite memory.
 //!
 //! [`Settings::client_memory_max`]: crate::config::Settings::client_memory_max
 //! [`Settings::peer_memory_max`]: crate::config::Settings::peer_memory_max
@@ -35,14 +34,14 @@ use super::{Node, Sessions};
 use crate::config::Settings;
 use crate::error::CROWDED;
 
-/// Bytes that a connection keeps in memory.
+/// A connection's memory use, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Held {
-    /// Requests: arrived, and at work.
+    /// Requests, both buffered and in flight.
     pub requests: usize,
-    /// Answers: held, and being sent.
+    /// Responses, both held back and being sent.
     pub answers: usize,
-    /// Messages that arrive from another node.
+    /// Partially received messages from another node.
     pub peers: usize,
     /// SQLite: statements, schema and cache, beyond [`SQLITE_BYTES`].
     pub sqlite: usize,
@@ -67,7 +66,7 @@ impl SubAssign for Held {
 }
 
 impl Conn {
-    /// Returns the memory that the connection keeps.
+    /// Returns the connection's memory use.
     pub fn held(&self) -> Held {
         let at_work = self.request.as_ref();
         let answer = match self.state() {
@@ -95,7 +94,7 @@ impl Conn {
     }
 }
 
-/// Returns an amount of memory with its bound.
+/// Pairs an amount in use with its limit.
 fn usage(what: &'static str, held: usize, bound: usize) -> Usage {
     Usage {
         what,
@@ -105,7 +104,7 @@ fn usage(what: &'static str, held: usize, bound: usize) -> Usage {
 }
 
 impl Sessions {
-    /// Returns the connection that holds most, unless it is the only large one and the rest is within bounds.
+    /// Returns the connection that holds the most, unless it is the only large one and the rest fit within `max`.
     pub(super) fn too_large(&self, max: usize, of: impl Fn(&Held) -> usize) -> Option<ConnId> {
         let largest = self.iter().max_by_key(|conn| of(&conn.counted))?;
         let sizes = || self.iter().map(|conn| of(&conn.counted));
@@ -117,7 +116,7 @@ impl Sessions {
     fn usage(&self, settings: &Settings, see: &mut impl FnMut(Usage)) {
         let clients = settings.client_memory_max;
         let at_work = |conn: &Conn| conn.request.as_ref().map_or(0, |request| request.size);
-        // Found only when it matters.
+        // The largest connection is only looked up when the total is over the limit.
         let with_largest = |of: fn(&Held) -> usize, max: usize| {
             if of(&self.held) > max {
                 max + self.iter().map(|conn| of(&conn.counted)).max().unwrap_or(0)
@@ -160,7 +159,7 @@ impl Sessions {
 impl Leader {
     fn usage(&self, settings: &Settings, connections: usize, see: &mut impl FnMut(Usage)) {
         let sum = |of: fn(&Head) -> usize| self.heads.values().map(of).sum::<usize>();
-        // A transaction of each database may have begun when there was room.
+        // Each database may have started one transaction just before the limit was reached.
         let bound = settings.uncommitted_bytes_max + sum(|head| head.largest);
         let held = self.pipeline.bytes();
         see(usage("bytes executed and not applied", held, bound));
@@ -179,7 +178,7 @@ impl Leader {
 }
 
 impl Node {
-    /// Returns the bytes that are held for connections now, as far as they are counted.
+    /// Returns the total accounted memory of all connections, in bytes.
     pub fn held_bytes(&self) -> usize {
         let Held {
             requests,
@@ -190,7 +189,7 @@ impl Node {
         requests + answers + peers + sqlite
     }
 
-    /// Limits the connections that hold most, until the sums are within their bounds.
+    /// Sheds the connections that hold the most until every total is within its limit.
     pub(super) fn make_room(&mut self) {
         let max = self.settings.client_memory_max;
         while self.sessions.held.requests > max {
@@ -200,7 +199,8 @@ impl Node {
             };
             let largest = self.sessions.iter().max_by_key(|conn| waiting(conn));
             let Some(conn) = largest.filter(|conn| waiting(conn) > 0) else {
-                // Only requests at work are left: these end by themselves, and no large one joins them.
+                // Only in-flight requests remain. They will finish on their own, and no large one is admitted
+                // meanwhile.
                 break;
             };
             self.with(conn.id, |node, conn| {
@@ -231,7 +231,7 @@ impl Node {
             let Some(id) = self.sessions.iter().max_by_key(held).map(|conn| conn.id) else {
                 break;
             };
-            // The current row of a statement may be as large as an answer.
+            // A statement's current row can be as large as a response.
             let is_alone = self.sessions.too_large(max, |held| held.sqlite).is_none();
             let mut is_freed = true;
             self.with(id, |node, conn| is_freed = node.free_sqlite(conn, is_alone));
@@ -241,8 +241,8 @@ impl Node {
         }
     }
 
-    /// Frees SQLite's memory of a connection: its cached statements, or all of it. Returns false if nothing can be
-    /// freed, as its statement is at work and `is_alone` with its size.
+    /// Frees a connection's SQLite memory by clearing its statement cache or, failing that, closing it. Returns false
+    /// if it is spared because it has a request in flight and is the only large one (`is_alone`).
     fn free_sqlite(&mut self, conn: &mut Conn, is_alone: bool) -> bool {
         if let Some(session) = &mut conn.session
             && (session.handle.as_mut()).is_some_and(|handle| handle.forget_texts())
@@ -257,7 +257,7 @@ impl Node {
         true
     }
 
-    /// Refuses the request that is arriving on a connection, whose header is complete.
+    /// Rejects a partially received request and skips the rest of its body.
     fn skip(&mut self, conn: &mut Conn, header: &Header) {
         log::warn!(
             "node {}: request of {} bytes refused: the requests of all clients fill --client-memory-mib",
@@ -270,7 +270,7 @@ impl Node {
         self.refuse_with(conn, &CROWDED);
     }
 
-    /// Closes a connection at once, with all queued answers. A request at work goes on for its effect.
+    /// Closes a connection immediately, dropping queued responses. A request in flight still takes effect.
     fn cut(&mut self, conn: &mut Conn, of: &str) {
         log::warn!(
             "node {}: closed the connection of {}: {of} fill --client-memory-mib",
@@ -280,7 +280,7 @@ impl Node {
         conn.buffer = BytesMut::new();
         conn.owed = 0;
         if let Some(session) = &mut conn.session {
-            // The memory is freed with the session, which a request at work may still need.
+            // The memory is freed with the session, which a request in flight may still need.
             session.sqlite = 0;
         }
         let state = conn.request.as_mut().map(|request| &mut request.state);
@@ -290,7 +290,7 @@ impl Node {
         self.cut_off(conn);
     }
 
-    /// Reports the memory that is held, with its bounds; for tests, since it may take steps per connection.
+    /// Reports each resource in use along with its limit. Meant for tests, since it may visit every connection.
     pub fn usage(&self, mut see: impl FnMut(Usage)) {
         self.sessions.usage(&self.settings, &mut see);
         let leader = self.leadership.leader.as_ref();

@@ -1,4 +1,4 @@
-//! Raft messages on a stream: finding their ends, and encoding them in pieces.
+//! Framing of Raft messages on a stream: incremental decoding, and encoding without copying payloads.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use dq_raft::{Message, SnapshotMeta};
 use dq_wire::raft_rpc::{self, PAYLOAD_SIZE_MAX, Preamble};
 
-/// A message, or the head of a snapshot whose data follow.
+/// A complete message, or the header of a snapshot whose data follows.
 #[derive(Debug)]
 pub enum Received {
     /// A complete message.
@@ -22,7 +22,7 @@ pub enum Received {
     },
 }
 
-/// Bytes that neither dq nor C dqlite sends.
+/// A malformed message, which neither dq nor C dqlite would send.
 #[derive(Debug)]
 pub struct BadMessage(String);
 
@@ -34,7 +34,7 @@ impl fmt::Display for BadMessage {
 
 impl std::error::Error for BadMessage {}
 
-/// Takes the next message off the buffer; `None` until it is complete. Payloads are not copied.
+/// Removes the next message from the buffer without copying its payload. Returns `None` if it is incomplete.
 pub fn take(buffer: &mut BytesMut) -> Result<Option<Received>, BadMessage> {
     if buffer.len() < Preamble::SIZE {
         return Ok(None);
@@ -76,8 +76,8 @@ pub fn take(buffer: &mut BytesMut) -> Result<Option<Received>, BadMessage> {
         .ok_or_else(|| BadMessage("a payload that is not what its header says".to_owned()))
 }
 
-/// Returns the pieces of a message to send. For an InstallSnapshot, `data_size` bytes of data follow them. `None` for
-/// a message that is larger than peers accept.
+/// Encodes a message as a list of buffers, or returns `None` if it is larger than peers accept. For an InstallSnapshot,
+/// the caller then sends `data_size` bytes of data.
 pub fn encode(message: &Message, data_size: u64) -> Option<Vec<Bytes>> {
     let (wire, seq) = message.to_wire(data_size);
     let mut header = Vec::new();

@@ -1,36 +1,37 @@
-//! The node as a function: inputs in, outputs out, nothing else.
+//! The deterministic state machine at the core of a node. It takes inputs, produces outputs, and does no I/O.
 //!
 //! ```text
 //!  bytes, closed, drained ─┐                         ┌─▶ send, close, pause, resume
-//!  a job has run ──────────┤                         ├─▶ execute a job
-//!  disk work is durable ───┼──▶  Node::step  ─────┼─▶ persist
-//!  a deadline, turn's end ─┤     (no clock, no       ├─▶ write a snapshot
-//!  a command ──────────────┘      socket, no file)   └─▶ send to a peer
+//!  job finished ───────────┤                         ├─▶ execute a job
+//!  log write is durable ───┼──▶  Replica::step  ─────┼─▶ persist
+//!  deadline, end of turn ──┤     (no clock, no       ├─▶ write a snapshot
+//!  command ────────────────┘      socket, no file)   └─▶ send to a peer
 //! ```
 //!
-//! Life of a write: the client's statement runs against *head* while the client holds the write lock. Its write set
-//! makes the next head version and joins the open batch. At the turn's end the batch is proposed as one log entry.
-//! When that is durable on a majority and applied here, *committed* moves on and every answer that waited for it
-//! leaves.
+//! Life of a write: the statement runs against the *head* version while its client holds the write lock. Its write set
+//! becomes the next head and joins the open batch. At the end of the loop iteration (a *turn*), the batch is proposed
+//! as one log entry. Once that entry is durable on a majority and applied here, the *committed* version advances and
+//! the responses that were waiting for it are sent.
 //!
 //! Invariants:
 //!
-//! - Nothing leaves for a client before the versions that it depends on are committed and applied
-//!   here. Exempt are refusals that say nothing about data: busy, not leader, leadership lost.
-//! - A leader has no head, and prepares, runs and answers nothing, until it has applied the first
-//!   entry of its own term: entries that it had proposed in an earlier term may still commit before that.
-//! - A leadership ends in a single step: versions that are not committed are void, and so are the
-//!   database handles that may have seen them.
-//! - Outputs are carried out in the order in which they are pushed.
+//! - No response is sent before the versions it depends on are committed and applied here. The exceptions are errors
+//!   that reveal no data: busy, not leader, leadership lost.
+//! - A leader has no head, and does not prepare, run or respond to any statement, until it has applied the first entry
+//!   of its own term. Entries it proposed in an earlier term may still commit before that one.
+//! - Leadership ends atomically. Uncommitted versions are discarded, along with the database handles that may have seen
+//!   them.
+//! - Outputs are executed in the order they were emitted.
 //!
-//! The state has four parts, each with methods of its own: [`sessions`], [`databases`], [`raft`] and [`leadership`].
-//! Methods of [`Node`] need several of them.
+//! [`request`] takes a client request from its bytes to its response. The state has four parts, each with its own
+//! methods:
 //!
-//! Submodules, in the order of a request: [`requests`] decodes it, [`questions`] answers those about the node, [`open`] opens
-//! databases, [`statements`] runs SQL, [`writers`] queues for the write lock, [`beside`] is for statements that are too long for the
-//! event loop, [`apply`] proposes and applies entries, [`answers`] holds answers back until they may leave. [`quiesce`]
-//! prepares the end of a leadership or of the node, [`memory`] bounds the memory of clients, [`readers`] the old pages
-//! that are kept for readers. [`listing`] shows operators what runs and waits.
+//! - [`sessions`]: connections, their scheduling and their memory limits;
+//! - [`databases`]: committed versions, pinned old versions and snapshots;
+//! - [`leader`]: the write lock, the write pipeline, and winning, losing and transferring leadership;
+//! - [`raft`]: the Raft driver, messages from peers, membership and roles.
+//!
+//! Operations that need several parts are methods of [`Node`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -94,18 +95,19 @@ mod writers;
 
 /// Returns the earliest of these times.
 fn earliest<const N: usize>(times: [Option<u64>; N]) -> Option<u64> {
-    // As numbers: of two `None`, the compiler may compare the unused bytes, which valgrind takes for a mistake.
+    // Compare plain numbers. For two `None`s the compiler may compare the uninitialised payload, which valgrind reports
+    // as an error.
     let times = times.map(|time| time.unwrap_or(u64::MAX));
     times.into_iter().min().filter(|time| *time < u64::MAX)
 }
 
-/// A node as a state machine. See the module's documentation.
+/// The state machine of one node. See the module documentation.
 pub struct Node {
     now: u64,
     settings: Settings,
-    /// The node has ended after an error that it cannot recover from.
+    /// The node has stopped, or hit an unrecoverable error, and ignores further inputs.
     failed: bool,
-    /// Work for the shell, in order.
+    /// Pending outputs for the I/O layer, in order.
     out: VecDeque<Output>,
     sessions: Sessions,
     databases: Databases,
@@ -119,7 +121,7 @@ pub struct Start {
     pub settings: Settings,
     /// The SQLite VFS of its databases.
     pub vfs: Arc<Vfs>,
-    /// Raft, with the log and metadata of the directory.
+    /// The Raft driver, holding the recovered log and metadata.
     pub driver: Driver,
     /// The databases of the newest snapshot.
     pub databases: replay::Databases,
@@ -143,14 +145,14 @@ impl Node {
         }
     }
 
-    /// Starts raft. A sole voter elects itself here.
+    /// Starts Raft. A sole voter elects itself here.
     pub fn start(&mut self, now: u64) {
         self.now = now;
         self.raft.driver.start(now);
         self.drive();
     }
 
-    /// Advances the node by one input at time `now`, in milliseconds, which never goes back.
+    /// Processes one input. `now` is a monotonic time in milliseconds.
     pub fn step(&mut self, now: u64, input: Input<'_>) {
         self.now = now;
         if self.failed {
@@ -231,7 +233,7 @@ impl Node {
         self.ask_leader();
         self.confirm_reads();
         self.drive();
-        // A stop waits for answers that are ready.
+        // Send the responses that are ready first, because a graceful stop waits for them.
         self.serve_runnable();
         self.settle_quiesce();
         if let Some(leader) = &mut self.leadership.leader {
@@ -242,7 +244,7 @@ impl Node {
         self.watch_members();
     }
 
-    /// Ends what takes too much memory, and lets those go on that have waited for it.
+    /// Enforces the memory limits, and serves the sessions that this unblocks.
     fn bound_memory(&mut self) {
         loop {
             self.bound_readers();
@@ -254,8 +256,8 @@ impl Node {
         }
     }
 
-    /// Continues a connection, which is taken out of the map meanwhile. Raft's effects and reads that are ready may
-    /// concern any connection: they wait until it is back.
+    /// Checks a connection out of the table and runs `go_on` with it. Raft's effects and ready reads can touch any
+    /// connection, so they are deferred until it is back.
     fn with(&mut self, id: ConnId, go_on: impl FnOnce(&mut Node, &mut Conn)) {
         let Some(mut conn) = self.sessions.take(id) else {
             return;
@@ -272,7 +274,7 @@ impl Node {
         }
     }
 
-    /// Continues the connections that meet a condition, in the order in which they were accepted.
+    /// Calls [`Node::with`] for each connection that matches, in the order they were accepted.
     fn with_each(
         &mut self,
         is_meant: impl Fn(&Node, &Conn) -> bool,
@@ -284,7 +286,7 @@ impl Node {
         }
     }
 
-    /// Returns the next output. The shell carries outputs out in their order.
+    /// Returns the next output. The I/O layer must execute outputs in order.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
@@ -306,7 +308,7 @@ impl Node {
         self.settings.failure_domain = code;
     }
 
-    /// Sets the report about the machine and the process.
+    /// Sets the host report that STATUS includes.
     pub fn set_host(&mut self, host: HostReport) {
         self.settings.host = Some(host);
     }
@@ -316,7 +318,7 @@ impl Node {
         self.settings.busy_timeout_ms = ms;
     }
 
-    /// Ends all statements that run or are about to, so that their threads end.
+    /// Interrupts all running and queued statements, so that their threads can exit.
     pub fn interrupt_all(&self) {
         let conns = self.sessions.iter();
         for session in conns.filter_map(|conn| conn.session.as_ref()) {
@@ -324,7 +326,8 @@ impl Node {
         }
     }
 
-    /// Returns the time until which this node's lease forbids it to vote; the directory stays locked until then.
+    /// Returns when the lease that this node granted expires. Until then it must not vote, and its directory stays
+    /// locked.
     pub fn granted_until(&self) -> u64 {
         self.raft.driver.granted_until()
     }
@@ -351,12 +354,12 @@ impl Node {
         }
     }
 
-    /// Returns the raft driver, whose state a simulator's checks compare between nodes.
+    /// Returns the Raft driver, so that the simulator can compare its state across nodes.
     pub fn driver(&self) -> &Driver {
         &self.raft.driver
     }
 
-    /// Returns the snapshots that have arrived and are neither installed nor refused.
+    /// Returns the received snapshots that have been neither installed nor rejected yet.
     pub fn arrived(&self) -> impl Iterator<Item = &SnapshotMeta> {
         let arrived = self.databases.snapshots.arrived.iter();
         arrived.map(|(meta, _)| meta)
@@ -368,7 +371,7 @@ impl Node {
         databases.map(|(name, database)| (name, &database.committed))
     }
 
-    /// Ends this node's participation.
+    /// Stops the node after an unrecoverable error.
     fn fail(&mut self, why: String) {
         self.failed = true;
         self.end_leadership();

@@ -1,4 +1,4 @@
-//! The databases that clients have open: from OPEN to the end of the connection.
+//! Opening and closing a client's database, and tearing down its connection.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,13 @@ use crate::exec::{Handle, TypedNull};
 use crate::node::requests::{Request, State, Task};
 use crate::node::session::{Conn, Session};
 
-/// Longest database name that opens, in bytes: SQLite wants name + 8 to fit in 512.
+/// The longest database name, in bytes. SQLite requires the name plus 8 bytes to fit in 512.
 const NAME_BYTES_MAX: usize = 504;
 
 /// SQLITE_CANTOPEN.
 const CANNOT_OPEN: u64 = 14;
 
-/// Flags of OPEN, as in SQLite: to read only, and to write as well.
+/// Flags of OPEN, with the values of SQLITE_OPEN_READONLY and SQLITE_OPEN_READWRITE.
 const READ_ONLY: u64 = 1;
 const READ_WRITE: u64 = 2;
 
@@ -32,14 +32,14 @@ const READ_WRITE: u64 = 2;
 pub struct Opening {
     /// The database's name.
     pub name: Bytes,
-    /// The form in which NULL is sent from typed columns.
+    /// How NULL is encoded in boolean and date columns.
     pub typed_null: TypedNull,
-    /// The database is only read.
+    /// The database is opened read-only.
     pub read_only: bool,
 }
 
 impl Opening {
-    /// Checks a request. The error is for the client.
+    /// Validates a request. The error is the message for the client.
     fn new(
         name: &[u8],
         flags: u64,
@@ -65,7 +65,7 @@ impl Opening {
             TypedNull::Default
         };
         Ok(Opening {
-            // A slice of the request would keep all of it for as long as the database exists.
+            // Copy the name, because a slice would keep the whole request alive for as long as the database exists.
             name: Bytes::copy_from_slice(name),
             typed_null,
             read_only: only_reads(flags),
@@ -73,13 +73,13 @@ impl Opening {
     }
 }
 
-/// Returns whether a database that is opened with these flags is only read.
+/// Returns whether these flags open a database read-only.
 fn only_reads(flags: u64) -> bool {
     flags & (READ_ONLY | READ_WRITE) == READ_ONLY
 }
 
 impl Node {
-    /// OPEN.
+    /// Handles OPEN.
     pub(super) fn open(&mut self, conn: &mut Conn, name: &[u8], flags: u64, vfs: &[u8]) {
         let is_refused = self.leadership.leader.is_none() && !only_reads(flags);
         if is_refused || self.leadership.is_stopping() {
@@ -97,7 +97,7 @@ impl Node {
         }
     }
 
-    /// Opens the database of a connection, whose request has waited for the leader if it needs one.
+    /// Opens a connection's database. If the request needs a leader, this one is already serving.
     pub(super) fn open_database(&mut self, conn: &mut Conn, opening: Opening) {
         let (name, read_only) = (opening.name, opening.read_only);
         if !self.databases.by_name.contains_key(&name) {
@@ -105,7 +105,7 @@ impl Node {
             let empty = Database::new(dq_vfs::Version::empty(number));
             self.databases.by_name.insert(name.clone(), empty);
         }
-        // All sessions share the bytes of the name, which each request compares several times.
+        // Sessions share one allocation of the name, which every request compares several times.
         let found = self.databases.by_name.get_key_value(&name);
         let (name, database) = found.expect("it was just found or made");
         let (name, committed) = (name.clone(), database.committed.clone());
@@ -151,7 +151,7 @@ impl Node {
         self.finish(conn, &Response::Db { id: 0 });
     }
 
-    /// FINALIZE: drops a prepared statement.
+    /// Handles FINALIZE: drops a prepared statement.
     pub(super) fn finalize(&mut self, conn: &mut Conn, db: u32, stmt: u32) {
         let session = match &mut conn.session {
             Some(session) if db == 0 => session,
@@ -168,7 +168,7 @@ impl Node {
         }
     }
 
-    /// Closes the connection's database, and interrupts the statement that runs on it.
+    /// Closes the connection's database and interrupts its running statement.
     pub(super) fn close_session(&mut self, conn: &mut Conn) {
         if let Some(session) = &conn.session {
             session.interrupt.end();
@@ -192,8 +192,8 @@ impl Node {
         self.drop_if_unused(name);
     }
 
-    /// Drops a database that is empty and that no session has open: otherwise a client could fill the memory by
-    /// opening one new name after another.
+    /// Drops a database that is empty and not open in any session. Otherwise a client could exhaust memory by opening
+    /// one new name after another.
     pub(super) fn drop_if_unused(&mut self, name: &Bytes) {
         let mut leader = self.leadership.leader.as_mut();
         let head = leader.as_ref().and_then(|leader| leader.heads.get(name));
@@ -226,24 +226,25 @@ impl Node {
                     session.interrupt.end();
                 }
             }
-            // A short request goes on for its effect. One that holds others up for longer is undone.
+            // A short request runs to completion and takes effect. One that would block others for longer is rolled
+            // back.
             _ => self.sessions.look_again(conn, self.now + LEAVE_MS),
         }
     }
 
-    /// Closes a connection at once; queued answers are lost. A request at work goes on for its effect.
+    /// Closes a connection immediately, dropping queued responses. A request in flight still takes effect.
     pub(super) fn cut_off(&mut self, conn: &mut Conn) {
         self.out.push_back(Output::Cut(conn.id));
         self.closed(conn);
     }
 
-    /// Closes a connection from this side.
+    /// Closes a connection after sending what is queued.
     pub(super) fn hang_up(&mut self, conn: &mut Conn) {
         self.out.push_back(Output::Close(conn.id));
         self.forget(conn);
     }
 
-    /// Drops a connection and its state: its transaction is rolled back, its write lock released.
+    /// Drops a connection's state, rolling back its transaction and releasing its write lock.
     pub(super) fn forget(&mut self, conn: &mut Conn) {
         let id = conn.id;
         if let Some(leader) = &mut self.leadership.leader {

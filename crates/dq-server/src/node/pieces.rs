@@ -1,24 +1,25 @@
-//! Transactions that take several log entries.
-//!
-//! ```text
-//!   log     piece 0 │ other database │ piece 1 │ piece 2 │ last piece │ …
-//!   here    partial version, without readers   ─────────▶  committed
-//! ```
-//!
-//! The log alone says what becomes of such a transaction, so all nodes, and a node that starts, arrive at the same:
-//!
-//! - The last piece makes the next version of the database, of the pages of all of them.
-//! - An entry of another term ends a transaction that has no last piece yet: only the leader that began it adds pieces,
-//!   and each leadership begins with an entry. So does an UNDO, and the first piece of another one.
-//!
-//! A snapshot has no partial versions. So none is taken between the first piece and the last.
+//! Applies transactions that span several log entries.
 
 use bytes::Bytes;
 use dq_vfs::{PartialVersion, Version};
 
 use super::change::Frames;
 
-/// The transaction of which some pieces are applied, if there is one.
+/// The transaction that is partly applied, if any. A large transaction spans several log entries, one chunk
+/// (`Command::Piece`) in each.
+///
+/// ```text
+///   log     chunk 0 │ other database │ chunk 1 │ chunk 2 │ last chunk │ …
+///   here    partial version, invisible to readers ─────▶  committed
+/// ```
+///
+/// The log alone determines its fate, so all nodes agree on it, even after a restart:
+///
+/// - The last chunk produces the database's next version from the pages of all chunks.
+/// - An entry from another term aborts it, because only the leader that started it adds chunks and every leadership
+///   begins with an entry. An UNDO, or the first chunk of another transaction, aborts it too.
+///
+/// Snapshots cannot hold partial versions, so none is taken between the first and last chunks.
 #[derive(Debug, Clone, Default)]
 pub struct Unfinished(Option<Transaction>);
 
@@ -26,31 +27,31 @@ pub struct Unfinished(Option<Transaction>);
 struct Transaction {
     database: Bytes,
     term: u64,
-    /// Pieces applied so far.
+    /// The number of chunks applied so far.
     pieces: u32,
     version: PartialVersion,
 }
 
 impl Unfinished {
-    /// Returns whether there is none.
+    /// Returns whether no transaction is partly applied.
     pub fn is_none(&self) -> bool {
         self.0.is_none()
     }
 
-    /// Takes note of an entry of this term, of any kind, before it is applied: it ends a transaction of another one.
+    /// Aborts the transaction if it belongs to another term. Call this before applying an entry of any kind.
     pub fn see_term(&mut self, term: u64) {
         self.0.take_if(|transaction| transaction.term != term);
     }
 
-    /// Ends the transaction.
+    /// Discards the transaction.
     pub fn end(&mut self) {
         self.0 = None;
     }
 
-    /// Applies a piece to the database's version `base`. Returns the next version, if the piece is the last one.
+    /// Applies a chunk on top of `base`. Returns the next version if this was the last chunk.
     ///
     /// # Errors
-    /// The piece does not follow the ones before it, or the database is not the leader's.
+    /// The chunk is out of sequence, or the database has diverged from the leader's.
     pub fn apply(
         &mut self,
         term: u64,
@@ -86,7 +87,7 @@ impl Unfinished {
         Ok(None)
     }
 
-    /// Returns the version that the last piece will make. The transaction stays unfinished until that is applied.
+    /// Returns the version that the last chunk will produce, without applying it.
     ///
     /// # Errors
     /// See [`Unfinished::apply`].
@@ -102,7 +103,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a piece with one page, whose number is the piece's plus 2.
+    /// Returns a chunk with a single page, numbered `piece + 2`.
     fn frames(database: &'static str, piece: u32, last: bool) -> Frames {
         let fill = piece as u8 + 1;
         Frames {

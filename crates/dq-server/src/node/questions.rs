@@ -1,4 +1,4 @@
-//! Questions about the node, its cluster and its databases, which every node answers.
+//! Administrative requests about the node, its cluster and its databases. Any node can serve them.
 
 use bytes::Bytes;
 use dq_raft::{DiskTrouble, PeerProgress};
@@ -10,10 +10,10 @@ use dq_wire::{MemberReport, NodeReport, RequestReport, RowsEncoder, RowsEnd, Val
 use super::Node;
 use super::session::{Conn, Stage};
 
-/// Memory that each page of a dump takes while it waits, bytes.
+/// The memory charged for each queued page of a dump, in bytes.
 const DUMPED_PAGE_BYTES: usize = 128;
 
-/// A database that a client gets as files, while it has not read all of it.
+/// A database dump that the client has not finished reading.
 #[derive(Debug)]
 pub struct Dump {
     pub(super) database: Bytes,
@@ -21,8 +21,8 @@ pub struct Dump {
 }
 
 impl Dump {
-    /// Returns the answer, which shares the pages: the database file, and an empty WAL. There is none for a database that is
-    /// too large for a message.
+    /// Encodes the response (the database file and an empty WAL) without copying pages. Returns `None` if the database
+    /// is too large for one message.
     fn pieces(&self) -> Option<Vec<Bytes>> {
         let wal_name = [&self.database[..], b"-wal"].concat();
         let size = u64::from(self.version.page_count()) * dq_vfs::PAGE_SIZE as u64;
@@ -52,7 +52,7 @@ fn text_or_null(text: Option<&str>) -> ValueRef<'_> {
 }
 
 impl Node {
-    /// LEADER: while leadership changes hands, the answer waits until the new leader is known.
+    /// Handles LEADER. During a leadership transfer, the response waits until the new leader is known.
     pub(super) fn leader_asked(&mut self, conn: &mut Conn) {
         let legacy = conn.stage == Stage::Client { legacy: true };
         if self.is_changing_hands() && self.known_leader(legacy).is_none() {
@@ -61,7 +61,7 @@ impl Node {
         self.tell_leader(conn, legacy);
     }
 
-    /// CLUSTER: the members.
+    /// Handles CLUSTER: lists the members.
     pub(super) fn tell_members(&mut self, conn: &mut Conn, format: u64) {
         let configuration = self.raft.driver.configuration().clone();
         match Response::servers(&configuration, format) {
@@ -70,7 +70,7 @@ impl Node {
         }
     }
 
-    /// DESCRIBE: the node's failure domain and weight.
+    /// Handles DESCRIBE: reports the node's failure domain and weight.
     pub(super) fn describe(&mut self, conn: &mut Conn, format: u64) {
         if format != 0 {
             return self.refuse(conn, 15, "bad format version");
@@ -83,7 +83,7 @@ impl Node {
         self.answer(conn, &metadata);
     }
 
-    /// IDENTITY: the two halves of the cluster's identity, or zeros.
+    /// Handles IDENTITY: reports the two halves of the cluster id, or zeros.
     pub(super) fn tell_identity(&mut self, conn: &mut Conn) {
         let [failure_domain, weight] = self.cluster_id().map_or([0, 0], |id| id.0);
         let identity = Response::Metadata {
@@ -93,7 +93,7 @@ impl Node {
         self.answer(conn, &identity);
     }
 
-    /// DATABASES: names and sizes of the committed versions that are not empty.
+    /// Handles DATABASES: lists the name and committed size of each non-empty database.
     pub(super) fn list_databases(&mut self, conn: &mut Conn) {
         let names = [&b"name"[..], b"bytes"];
         let mut rows = RowsEncoder::begin(Vec::new(), names);
@@ -107,7 +107,7 @@ impl Node {
         self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);
     }
 
-    /// Returns what this node tells about itself. What later releases add stands there, not in a column of STATUS.
+    /// Returns this node's report about itself. New information belongs here rather than in a new STATUS column.
     fn report(&self) -> NodeReport {
         let mut report = NodeReport::default();
         report.id = Some(self.settings.id);
@@ -139,8 +139,8 @@ impl Node {
         report
     }
 
-    /// STATUS, for operators: version, length of the log, size of the databases, URL, trouble with the disk, silent members,
-    /// whether it has a vote, and the node's report.
+    /// Handles STATUS: reports the version, last log index, database size, URL, disk trouble, silent members, whether
+    /// the node can vote, and the node's report.
     pub(super) fn tell_status(&mut self, conn: &mut Conn) {
         let names = [
             &b"version"[..],
@@ -178,7 +178,7 @@ impl Node {
         self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);
     }
 
-    /// DUMP: the pages of the committed version.
+    /// Handles DUMP: sends the pages of the committed version.
     pub(super) fn dump(&mut self, conn: &mut Conn, name: &[u8]) {
         let Some(database) = self.databases.by_name.get(name) else {
             return self.refuse(conn, 1002, "database does not exists");

@@ -1,17 +1,4 @@
-//! Quiescing before the end of a leadership or of the node, so that clients know the outcome of their writes.
-//!
-//! ```text
-//!                       new writes ──────▶ refused: not done
-//!   transfer, stop ─▶ quiesce ────────────────────────────▶ transfer to another voter
-//!                       executed writes ─▶ committed,    └▶ the node stops
-//!                                          answered
-//! ```
-//!
-//! Invariants:
-//!
-//! - A request is refused as not done only if nothing of it has executed, or will ever be proposed.
-//! - Waiting is bounded. Requests that are at work after that are answered as at any end of a leadership.
-//! - A node without work goes on in the same turn.
+//! Draining in-flight work before a leadership transfer or a stop, so that clients learn the outcome of their writes.
 
 use dq_raft::ChangeError;
 
@@ -20,37 +7,37 @@ use super::{Node, Output};
 use crate::node::requests::State;
 use crate::node::session::{Conn, ConnId};
 
-/// Time for statements at work to end, ms. Longer ones are undone.
+/// How long running statements get to finish. Slower ones are rolled back.
 const STATEMENT_MS: u64 = 500;
 
-/// Time for executed writes to be committed, ms.
+/// How long executed writes get to commit.
 const COMMIT_MS: u64 = 3_000;
 
-/// Time for which a node that stops goes on refusing requests after its last answer, ms: a client may have sent its
-/// next request already, which would otherwise get no answer.
+/// How long a stopping node keeps rejecting requests after its last response. A client may already have sent its next
+/// request, which would otherwise get no response.
 const REFUSE_MS: u64 = 50;
 
-/// The step after the work has ended.
+/// What happens once in-flight work has drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Next {
-    /// Transfer leadership to this voter; 0 stands for the best one.
+    /// Transfer leadership to this voter, or to the best one if the id is 0.
     Transfer(u64),
     /// Stop the node.
     Stop,
 }
 
-/// The wait for the work to end.
+/// An ongoing wait for in-flight work to drain.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Quiesce {
     pub(super) next: Next,
     since: u64,
-    /// Time of the next check at the latest, ms.
+    /// The latest time for the next check, in milliseconds.
     pub(super) until: u64,
 }
 
 impl Node {
-    /// Transfers leadership to a voter, after the writes at work are committed and answered. The end is reported as
-    /// that of [`dq_raft::Driver::transfer`].
+    /// Transfers leadership to a voter once the writes in flight are committed and acknowledged. Completion is reported
+    /// as for [`dq_raft::Driver::transfer`].
     pub(super) fn transfer(&mut self, target: u64) -> Result<(), ChangeError> {
         if self.leadership.transfer.quiesce.is_some() {
             return Err(ChangeError::NotLeader);
@@ -60,7 +47,7 @@ impl Node {
         Ok(())
     }
 
-    /// Stops the node as soon as its work is done and answered, and then reports [`Output::Stopped`].
+    /// Stops the node once the requests in flight are complete, then emits [`Output::Stopped`].
     pub(super) fn stop(&mut self) {
         if self.leadership.is_stopping() {
             return;
@@ -91,7 +78,8 @@ impl Node {
         }
     }
 
-    /// Returns whether a node that stops waits for this connection's request: it writes, or its answer is made.
+    /// Returns whether a stopping node should wait for this connection's request, because it is writing or already has
+    /// its response.
     fn is_awaited(&self, conn: &Conn) -> bool {
         match conn.state() {
             Some(State::AwaitingCommit { then, .. }) => then.is_none(),
@@ -110,14 +98,15 @@ impl Node {
         }
     }
 
-    /// Ends a request that goes no further. The part of it that has executed will be proposed.
+    /// Aborts a request. Any part of it that has already executed will still be proposed.
     pub(super) fn refuse_unless_done(&mut self, conn: &mut Conn) {
         if let Some(request) = &conn.request {
             self.finish_refused(conn, Node::verdict(request, u64::MAX));
         }
     }
 
-    /// Goes on at a turn's end if the work has ended, or has taken too long.
+    /// Proceeds with the transfer or stop once the work has drained or timed out. Called at the end of a loop
+    /// iteration.
     pub(super) fn settle_quiesce(&mut self) {
         let Some(Quiesce { next, since, .. }) = self.leadership.transfer.quiesce else {
             return;
@@ -153,8 +142,8 @@ impl Node {
         }
     }
 
-    /// Returns whether a request is at work that has to end first: any before a stop, one that may write before a
-    /// transfer.
+    /// Returns whether a request still has to finish. A stop waits for all requests, a transfer only for those that may
+    /// write.
     fn is_at_work(&self, next: Next) -> bool {
         let is_busy = |conn: &Conn| conn.request.is_some();
         match next {

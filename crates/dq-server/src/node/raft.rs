@@ -1,4 +1,4 @@
-//! Raft as the node uses it: its driver, the effects that are to be carried out, and the members.
+//! Drives Raft: holds the `dq-raft` driver and the membership state, and executes the driver's effects.
 
 use std::collections::VecDeque;
 
@@ -11,32 +11,32 @@ use super::{Node, Output};
 use crate::config::Settings;
 use crate::error::FULL;
 
-/// Time between a bound on leases that could not be stored and the next attempt, ms. Heartbeats make turns, so this needs
-/// no deadline.
+/// How long to wait before retrying after the lease bound could not be stored. No timer is needed, because heartbeats
+/// wake the loop.
 const LEASE_RETRY_MS: u64 = 5_000;
 
-/// Raft, and the members of the cluster.
+/// The Raft driver and the membership state.
 pub(super) struct Raft {
     pub(super) driver: Driver,
-    /// Raft's effects that are still to be carried out.
+    /// Effects that have not been executed yet.
     pub(super) effects: Effects,
     pub(super) members: Members,
-    /// The time from which a bound on leases may be stored; never while one is being stored.
+    /// The earliest time to store a lease bound. `u64::MAX` while a store is in progress.
     store_lease_at: u64,
 }
 
-/// Raft's effects that are to be carried out.
+/// The queue of Raft effects to execute.
 #[derive(Default)]
 pub(super) struct Effects {
     pub(super) queue: VecDeque<Effect>,
-    /// Set while they are being carried out.
+    /// Set while the queue is being processed.
     pub(super) running: bool,
-    /// They are to be carried out once all connections are in the map.
+    /// The queue must be processed as soon as no connection is checked out.
     pub(super) due: bool,
 }
 
 impl Raft {
-    /// Returns raft for a node that has not been started.
+    /// Returns the Raft state of a node that has not been started.
     pub(super) fn new(driver: Driver, members: Members) -> Raft {
         Raft {
             driver,
@@ -46,8 +46,8 @@ impl Raft {
         }
     }
 
-    /// Asks for a bound on leases to be made durable: see [`Driver::lease_bound_wanted`]. A lower bound takes effect at
-    /// once.
+    /// Requests that the lease bound be made durable (see [`Driver::lease_bound_wanted`]). A lower bound takes effect
+    /// immediately.
     pub(super) fn store_lease(&mut self, now: u64, out: &mut VecDeque<Output>) {
         if self.store_lease_at <= now
             && let Some(bound_ms) = self.driver.lease_bound_wanted()
@@ -68,7 +68,7 @@ impl Raft {
         }
     }
 
-    /// Returns ids and addresses of all members but this node.
+    /// Returns the id and address of every member except this node.
     pub(super) fn other_members(&self, node: u64) -> Vec<(u64, String)> {
         let servers = self.driver.configuration().servers.iter();
         servers
@@ -88,7 +88,7 @@ impl Raft {
             .map_err(|error| error.to_string())
     }
 
-    /// Returns the largest transaction that can be replicated now, in bytes.
+    /// Returns the size of the largest transaction that can currently be replicated, in bytes.
     pub(super) fn transaction_limit(&self, settings: &Settings) -> usize {
         let max = settings.transaction_bytes_max;
         match self.driver.not_known_to_read_pieces() {
@@ -112,10 +112,11 @@ impl Raft {
 }
 
 impl Node {
-    /// Carries out raft's effects in their order, until there are none, and handles changes of leadership.
+    /// Executes Raft's effects in order until none is left, and handles leadership changes.
     ///
-    /// No client is served from here: effects wake sessions. A nested call returns at once, as its effects come after
-    /// those that are queued, and so does one while a connection is being continued: [`Node::with`] makes up for it.
+    /// Effects only wake sessions, so no client is served from here. A nested call returns immediately, because its
+    /// effects queue up behind the current ones. So does a call while a connection is checked out, in which case
+    /// [`Node::with`] calls again afterwards.
     pub(super) fn drive(&mut self) {
         self.raft.effects.due = !self.sessions.are_all_here();
         if self.raft.effects.due || std::mem::replace(&mut self.raft.effects.running, true) {
@@ -181,7 +182,7 @@ impl Node {
             }
             Effect::LeadershipEnded(_) => self.end_leadership(),
             Effect::ChangeDone { token, result } => self.change_done(Some(token), result),
-            // The program gets its answer once the next leader is known.
+            // The host application gets its reply once the next leader is known.
             Effect::TransferDone { result: Ok(()) } => {
                 self.leadership.transfer.successor_by = Some(self.now + SUCCESSOR_MS);
             }

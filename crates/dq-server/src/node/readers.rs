@@ -1,15 +1,14 @@
-//! Clients that read old versions, and the bound on the pages that are kept for them.
+//! Tracks the old versions that readers pin, and limits the pages they keep alive.
 //!
-//! A statement in mid-stream, an open transaction, a dump that is not read: each keeps the version that it began
-//! with, and so every page that was replaced since. The bound on these old pages is [`Settings::old_pages_max`];
-//! above it the oldest reader that keeps any is ended, until the bound holds.
+//! Under MVCC, a streaming statement, an open transaction or an unread dump pins the version it started with, and with
+//! it every page replaced since. [`Settings::old_pages_max`] limits these old pages. Above the limit, the oldest reader
+//! that pins any is aborted, repeatedly until the limit holds.
 //!
-//! An exact count compares the page tables of neighbouring versions, which takes time in proportion to their
-//! differences. So it is not done each time: old pages grow by no more than the pages that are replaced, a number
-//! that each version knows, and they are counted only when that could be too many.
+//! An exact count compares the page tables of neighbouring versions, at a cost proportional to their differences, so it
+//! is done lazily. Old pages can grow by at most the number of replaced pages, which each version records, and they are
+//! only counted when that estimate exceeds the limit.
 //!
-//! Versions that are in flight or wait to be replicated are not old, and snapshots that are being
-//! written are not readers: neither is counted.
+//! Uncommitted versions are not old, and snapshots being written are not readers, so neither is counted.
 //!
 //! [`Settings::old_pages_max`]: crate::config::Settings::old_pages_max
 
@@ -25,10 +24,10 @@ use super::session::{Conn, ConnId};
 use super::{Databases, Node, Output};
 use crate::error::OUTDATED;
 
-/// The readers, and the versions that they keep.
+/// The version that each reader has pinned.
 #[derive(Debug, Default)]
 pub(super) struct Readers {
-    /// By number of the version, and so by age.
+    /// Ordered by version number, and therefore by age.
     pins: BTreeMap<(u64, ConnId), Pin>,
     numbers: BTreeMap<ConnId, u64>,
     /// Pages replaced since the last count.
@@ -44,7 +43,7 @@ struct Pin {
 }
 
 impl Readers {
-    /// Records that this connection keeps this version, and no other one.
+    /// Records that a connection pins this version, replacing its previous pin.
     pub(super) fn hold(&mut self, id: ConnId, database: &Bytes, version: Version) {
         let number = version.number();
         if self.numbers.get(&id) == Some(&number) {
@@ -59,14 +58,14 @@ impl Readers {
         self.pins.insert((number, id), pin);
     }
 
-    /// As [`Readers::hold`], for a version that had been replaced by `newest` before it was recorded.
+    /// Like [`Readers::hold`], for a version that `newest` had already replaced before it was recorded.
     pub(super) fn hold_old(&mut self, id: ConnId, name: &Bytes, old: Version, newest: &Version) {
         let replaced = newest.replaced_since(&old);
         self.hold(id, name, old);
         self.replaced += replaced;
     }
 
-    /// Records that a connection keeps no version.
+    /// Releases a connection's pin.
     pub(super) fn let_go(&mut self, id: ConnId) {
         if let Some(number) = self.numbers.remove(&id) {
             self.pins.remove(&(number, id));
@@ -77,31 +76,30 @@ impl Readers {
         }
     }
 
-    /// Returns whether a connection keeps a version.
+    /// Returns whether a connection pins a version.
     pub(super) fn has(&self, id: ConnId) -> bool {
         self.numbers.contains_key(&id)
     }
 
-    /// Records that a database has moved on to `newer`.
+    /// Records that a database has advanced to `newer`.
     pub(super) fn moved(&mut self, older: &Version, newer: &Version) {
         if !self.pins.is_empty() {
             self.replaced += newer.replaced_since(older);
         }
     }
 
-    /// Returns an upper bound of the old pages now.
+    /// Returns an upper bound on the current number of old pages.
     pub(super) fn at_most(&self) -> u64 {
         self.counted + self.replaced
     }
 
-    /// Returns whether old pages have to be counted, for this limit. Each count takes up to as many steps as there
-    /// are pages, so a part of the limit has to be replaced in between.
+    /// Returns whether an exact count is needed. A count can visit every page, so its cost is amortised by requiring a
+    /// fraction of `limit` to be replaced between counts.
     fn is_due(&self, limit: u64) -> bool {
         self.at_most() > limit && self.replaced > limit / 16
     }
 
-    /// Counts the pages that are in versions kept here and in no newer one, and returns the oldest reader that keeps
-    /// any.
+    /// Counts the pages that only old pinned versions contain, and returns the oldest reader that pins any.
     fn count<'a>(&mut self, committed: impl Fn(&Bytes) -> Option<&'a Version>) -> Option<ConnId> {
         let mut newer: BTreeMap<&Bytes, &Version> = BTreeMap::new();
         let mut oldest = None;
@@ -117,7 +115,7 @@ impl Readers {
             let next = newer.insert(&pin.database, &pin.version);
             let pages = pin.version.pages_not_in(next.unwrap_or(current));
             self.counted += pages;
-            // If several readers keep the same version, the last one to end frees it, and all are equally old.
+            // Readers of the same version are equally old, and its pages are freed when the last of them finishes.
             if pages > 0 || oldest.is_some_and(|(other, _)| other == *number) {
                 oldest = Some((*number, *id));
             }
@@ -127,7 +125,7 @@ impl Readers {
 }
 
 impl Databases {
-    /// Records the version that a connection keeps, after a statement has ended or stopped.
+    /// Updates a connection's pin after a statement has finished or paused.
     pub(super) fn track(&mut self, conn: &mut Conn) {
         let (id, readers) = (conn.id, &mut self.readers);
         if let Some(Dump { database, version }) = &conn.dumped {
@@ -149,7 +147,7 @@ impl Databases {
 }
 
 impl Node {
-    /// Ends the oldest readers while too many old pages are kept.
+    /// Aborts the oldest readers until the old pages are within the limit.
     pub(super) fn bound_readers(&mut self) {
         let limit = (self.settings.old_pages_max / PAGE_SIZE) as u64;
         if !self.databases.readers.is_due(limit) {
@@ -178,12 +176,12 @@ impl Node {
             } else {
                 self.with(id, Node::end_reader)
             }
-            // Even if a job still has it: the interrupt is under way.
+            // A job may still hold the version, but it has been interrupted.
             self.databases.readers.let_go(id);
         }
     }
 
-    /// Makes a connection release its version. Its statement fails, or its next request does.
+    /// Forces a connection to release its version. Either its current statement or its next request fails.
     fn end_reader(&mut self, conn: &mut Conn) {
         if conn.dumped.is_some() {
             // The response to a dump cannot report a failure.
@@ -197,10 +195,11 @@ impl Node {
             Some(State::Running) => {
                 session.outdated = true;
                 session.interrupt.interrupt();
-                // An interrupt does nothing to a statement that still waits for a worker.
+                // Check again later, because an interrupt has no effect on a statement that is still queued for a
+                // worker.
                 self.sessions.look_again(conn, self.now);
             }
-            // Its answer is made already; only its transaction is rolled back.
+            // Any response is already complete, so only the transaction is rolled back.
             None | Some(State::AwaitingCommit { then: None, .. }) => {
                 session.outdated = true;
                 self.roll_back(conn);
@@ -215,7 +214,7 @@ impl Node {
         }
     }
 
-    /// Fails the request at work, and rolls its transaction back.
+    /// Fails the current request and rolls back its transaction.
     pub(super) fn end_outdated(&mut self, conn: &mut Conn) {
         if let Some(session) = &mut conn.session {
             session.outdated = false;

@@ -1,24 +1,26 @@
-//! Reads that need no leadership of this node: those of this process ([`Reader`](crate::Reader)), those of sessions that
-//! only read, and those of other nodes, for which the leader is asked for its read index.
+//! Read confirmation: makes reads linearizable, using Raft's read index.
 //!
-//! Each waits until every write that was acknowledged before it arrived is applied here:
+//! A statement in an ordinary session runs on the leader right away, and its response is held until the leader is
+//! confirmed: see [`Unconfirmed`].
+//!
+//! All other reads wait first, until every write acknowledged before they arrived is applied here. These are reads in
+//! this process ([`Reader`](crate::Reader)), reads in read-only sessions, and read index requests from other nodes:
 //!
 //! ```text
-//!   this node leads:    arrival ─▶ leadership confirmed, as for clients ──────────────────▶ ready
-//!   this node follows:  arrival ─▶ leader asked ─▶ its applied index ─▶ applied here too ─▶ ready
+//!   on the leader:  arrival ─▶ leadership confirmed ──────────────────────────────────────▶ ready
+//!   on a follower:  arrival ─▶ ask the leader ─▶ its applied index ─▶ applied here too ───▶ ready
 //! ```
 //!
-//! A follower may have applied an entry before the leader has, whose own disk may be the slowest. So that no read
-//! goes back behind one on a follower, a leader includes everything that is committed when a read arrives.
+//! A follower may apply an entry before the leader does, since the leader's disk may be the slowest. To keep reads
+//! monotonic across nodes, the leader includes everything that was committed when a read arrived.
 //!
-//! One request to the leader serves all reads that wait. A read that arrives while it is under way waits for the
-//! next: the leader may have answered already.
+//! One request to the leader serves all waiting reads. A read that arrives while it is in flight waits for the next
+//! request, because the leader may have responded already.
 //!
-//! A session only reads if its client has opened the database as SQLite's `SQLITE_OPEN_READONLY`. Each statement waits as
-//! above, and then runs on a committed version. In a transaction only the first one waits. So such a session depends on no
-//! leadership, and stays open when one ends. On members that get no data a statement waits in vain, and is refused.
-//!
-//! Left out: the query itself, which needs only a committed version.
+//! A session is read-only if its client opened the database with `SQLITE_OPEN_READONLY`. Each of its statements waits
+//! as above and then runs on a committed version. In a transaction only the first statement waits. Such a session does
+//! not depend on any leader and survives leader changes. On a member that receives no data, its statements time out and
+//! are rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,45 +34,45 @@ use super::session::Conn;
 use super::{Node, Output};
 use crate::error::NOT_LEADER;
 
-/// Time between a request to the leader that failed and the next one, ms.
+/// How long to wait before retrying a failed read index request.
 const ASK_AGAIN_MS: u64 = 50;
 
-/// Time after which a statement is refused if nothing has shown that the data here are new enough, ms.
+/// A statement is rejected if the local data cannot be confirmed as current within this time.
 const PATIENCE_MS: u64 = 3000;
 
-/// Identifies a read. Other nodes' reads have the id of their connection; sessions' have that of theirs, and
-/// [`SESSION_READS`] added; the program's are from [`PROGRAM_READS`] on.
+/// Identifies a read. A read from another node uses its connection id, a session's read adds [`SESSION_READS`] to its
+/// connection id, and the host application's reads start at [`PROGRAM_READS`].
 pub type ReadId = u64;
 
-/// Added to the id of a connection for the read of a session there.
+/// Added to a connection id to form the id of its session's read.
 pub const SESSION_READS: ReadId = 1 << 62;
 
-/// The first id of a read of the program.
+/// The first id for reads by the host application.
 pub const PROGRAM_READS: ReadId = 1 << 63;
 
-/// The reason why there is no read index.
+/// Why the read index is unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoReadIndex {
-    /// The leader cannot be reached, or no longer leads: another request may succeed.
+    /// The leader is unreachable or has stepped down. A retry may succeed.
     Later,
-    /// The leader is a node of C dqlite, which does not support the request.
+    /// The leader runs C dqlite, which does not support the request.
     Unsupported,
 }
 
-/// Reads that wait, by the event that they wait for.
+/// Pending reads, grouped by what they are waiting for.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// The confirmation of this node as leader, and the commit index at the read's arrival, which has to be applied.
+    /// Waiting for this node to be confirmed as leader, and for the commit index at their arrival to be applied.
     confirming: BTreeMap<ReadId, (ReadRequest, u64)>,
-    /// The next request to the leader, or a leader.
+    /// Waiting for the next request to the leader, or for a leader to be known.
     unasked: BTreeSet<ReadId>,
-    /// The answer to the request that is under way.
+    /// Waiting for the response to the request in flight.
     asked: BTreeSet<ReadId>,
-    /// An entry to be applied here, by its index.
+    /// Waiting for this index to be applied here.
     applying: BTreeSet<(u64, ReadId)>,
     is_asking: bool,
     ask_at: u64,
-    /// Reads may be ready, and are looked at once all connections are in the map.
+    /// Some reads may be ready, and must be checked as soon as no connection is checked out.
     pub(super) is_due: bool,
 }
 
@@ -83,7 +85,7 @@ impl Reads {
         self.applying.retain(|(_, other)| *other != id);
     }
 
-    /// Removes the reads of other nodes at the end of a leadership: they ask the next leader.
+    /// Drops other nodes' reads when leadership ends. They will ask the next leader.
     pub(super) fn forget_nodes(&mut self) {
         let is_ours = |id: &ReadId| *id >= SESSION_READS;
         self.confirming.retain(|id, _| is_ours(id));
@@ -104,14 +106,14 @@ impl Reads {
 }
 
 impl Node {
-    /// Takes in a read of the program, or of another node.
+    /// Registers a new read.
     pub(super) fn read_arrived(&mut self, id: ReadId) {
         self.leadership.reads.unasked.insert(id);
         self.take_up_reads();
         self.settle_other_reads();
     }
 
-    /// Handles another node's request for the read index, for reads of its program.
+    /// Handles another node's request for the read index.
     pub(super) fn read_index_asked(&mut self, conn: &mut Conn) {
         if self.leadership.leader.is_none() || self.leadership.is_stopping() {
             return self.refuse_with(conn, &NOT_LEADER);
@@ -124,7 +126,7 @@ impl Node {
         self.read_arrived(conn.id);
     }
 
-    /// If this node leads, makes the reads wait until it is confirmed as leader.
+    /// If this node is the leader, makes new reads wait for its leadership to be confirmed.
     fn take_up_reads(&mut self) {
         if self.leadership.reads.unasked.is_empty() {
             return;
@@ -137,15 +139,15 @@ impl Node {
         }
     }
 
-    /// Requests the read index from the leader at a turn's end, for all reads that have arrived since the last
-    /// request.
+    /// Requests the read index from the leader for all reads that arrived since the last request. Called at the end of
+    /// a loop iteration.
     pub(super) fn ask_leader(&mut self) {
         self.take_up_reads();
         let due = !self.leadership.reads.is_asking && self.leadership.reads.ask_at <= self.now;
         if self.leadership.reads.unasked.is_empty() || !due {
             return;
         }
-        // Without a leader, the next attempt follows when one is known.
+        // If there is no leader, the next attempt happens once one is known.
         self.leadership.reads.ask_at = 0;
         let leader = self.raft.driver.leader();
         if let Some((_, address)) = leader.filter(|(id, _)| *id != self.settings.id) {
@@ -155,12 +157,12 @@ impl Node {
         }
     }
 
-    /// Returns the id of the leader that would be asked; 0 if none is known.
+    /// Returns the id of the leader that read index requests go to, or 0 if none is known.
     pub(crate) fn leader_id(&self) -> u64 {
         self.raft.driver.leader_id()
     }
 
-    /// Handles the leader's answer, or its absence.
+    /// Handles the result of a read index request.
     pub(super) fn leader_answered(&mut self, answer: Result<u64, NoReadIndex>) {
         self.leadership.reads.is_asking = false;
         self.leadership.reads.ask_at = 0;
@@ -187,7 +189,7 @@ impl Node {
         self.settle_other_reads();
     }
 
-    /// Lets reads go on that wait for nothing more; later if a connection is being continued.
+    /// Releases the reads that are ready. Deferred while a connection is checked out.
     pub(super) fn settle_other_reads(&mut self) {
         self.leadership.reads.is_due = !self.sessions.are_all_here();
         if self.leadership.reads.is_due {
@@ -197,7 +199,7 @@ impl Node {
         while let Some((id, state)) = self.next_settled_read(from) {
             self.leadership.reads.confirming.remove(&id);
             if state == ReadState::Lost {
-                // The next leader is asked.
+                // Ask the next leader.
                 self.leadership.reads.unasked.insert(id);
             } else {
                 self.read_is_ready(id);
@@ -212,7 +214,7 @@ impl Node {
         }
     }
 
-    /// Returns the first read from this id on that waits no longer for the confirmation of this node.
+    /// Returns the first read, starting at id `from`, whose leadership confirmation has succeeded or failed.
     fn next_settled_read(&self, from: ReadId) -> Option<(ReadId, ReadState)> {
         let mut reads = self.leadership.reads.confirming.range(from..);
         reads.find_map(|(id, (request, committed))| {
@@ -236,7 +238,7 @@ impl Node {
         self.with(id, |node, conn| node.finish(conn, &index));
     }
 
-    /// Returns the time, in ms, until which reads that arrive need no request at all: see
+    /// Returns the time in milliseconds until which the lease confirms new reads without any request. See
     /// [`Driver::confirmed_until`](dq_raft::Driver::confirmed_until).
     pub fn reads_confirmed_until(&self) -> u64 {
         let behind = self.databases.applied < self.raft.driver.commit_index();
@@ -255,7 +257,7 @@ impl Node {
         }
     }
 
-    /// Counts a version that a read of the program keeps and that is no longer the newest, as those of clients, until
+    /// Counts an old version pinned by the host application towards the old-page limit, until
     /// [`Input::ReadEnded`](super::Input::ReadEnded).
     pub fn hold_version(&mut self, id: ReadId, database: &Bytes, version: Version) {
         if let Some(current) = self.databases.by_name.get(database) {
@@ -265,7 +267,7 @@ impl Node {
         }
     }
 
-    /// Begins a statement of such a session. Returns whether it can run at once.
+    /// Starts a statement in a read-only session. Returns whether it can run immediately.
     pub(super) fn read_here(&mut self, conn: &mut Conn) -> bool {
         let until = self.now + PATIENCE_MS;
         let handle = conn.session.as_ref().and_then(|s| s.handle.as_ref());
@@ -278,13 +280,13 @@ impl Node {
             request.state.advance(wait);
         }
         self.sessions.look_again(conn, until);
-        // What an earlier statement may have waited for says nothing about this one.
+        // A confirmation requested for an earlier statement does not cover this one.
         self.leadership.reads.forget(SESSION_READS + conn.id);
         self.read_arrived(SESSION_READS + conn.id);
         false
     }
 
-    /// Refuses a statement that has waited for that in vain: another node may do better.
+    /// Rejects a statement whose read could not be confirmed, so that the client can try another node.
     pub(super) fn read_is_refused(&mut self, conn: &mut Conn) {
         self.leadership.reads.forget(SESSION_READS + conn.id);
         if matches!(conn.state(), Some(State::AwaitingIndex { .. })) {

@@ -1,4 +1,4 @@
-//! Databases from entries of the log, without a node.
+//! Rebuilds databases from log entries without running a node.
 
 use std::borrow::Borrow;
 
@@ -9,13 +9,13 @@ use dq_vfs::Version;
 use super::change::{Change, change};
 use super::pieces::Unfinished;
 
-/// Databases by name, each as a version.
+/// A list of databases, each with its name and one version.
 pub type Databases = Vec<(Bytes, Version)>;
 
-/// Applies entries of the log, in order, to the databases before them.
+/// Applies log entries to `databases` in order, without running a node.
 ///
 /// # Errors
-/// An entry does not fit; the error names it and gives the reason.
+/// An entry cannot be applied. The error gives its index and the reason.
 pub fn replay(
     entries: impl IntoIterator<Item: Borrow<LogEntry>>,
     databases: &mut Databases,
@@ -42,7 +42,7 @@ pub fn replay(
             Some((_, version)) => version.clone(),
             None => Version::empty(1),
         };
-        // Only the order of numbers matters to a version.
+        // Version numbers only need to increase.
         let number = base.number() + 1;
         let next = match frames.piece {
             None => frames.apply_to(&base, number).map(Some),

@@ -1,6 +1,6 @@
-//! Requests: from bytes to an answer, or to a task that waits for one.
+//! Client requests: decoding, dispatch, and the state machine that takes each request to its response.
 //!
-//! A request is refused in the same order as in C dqlite: schema, body, parameter header, leadership, database,
+//! Requests are validated in the same order as in C dqlite: schema, body, parameter header, leadership, database,
 //! statement.
 
 use bytes::Bytes;
@@ -18,92 +18,91 @@ use super::{Node, Output};
 use crate::exec::{Call, Source, Text, Work};
 use crate::sql::SqlText;
 
-/// The heartbeat timeout in the answer to CLIENT, ms. It is not enforced.
+/// The heartbeat timeout reported in the response to CLIENT. It is not enforced.
 const HEARTBEAT_MS: u64 = 15_000;
 
 /// SQLITE_TOOBIG.
 const TOO_BIG: u64 = 18;
 
-/// A request at work.
+/// A request in flight.
 #[derive(Debug)]
 pub struct Request {
-    /// Bytes of the request that stay in memory until it is answered.
+    /// The bytes of the request that stay in memory until it completes.
     pub size: usize,
-    /// The event that the request waits for, with the work that is left.
+    /// What the request is waiting for, and its remaining work.
     pub state: State,
-    /// Lowest version that the request published; 0 for none. Once that version is proposed, the request may have
-    /// been executed in part, even if its later versions are not proposed.
+    /// The first version that the request published, or 0. Once that version is proposed, the request may have partly
+    /// taken effect, even if its later versions never are.
     pub published: u64,
-    /// The request's arrival, until the leader is confirmed for it.
+    /// Marks the request's arrival. Cleared once the leader is confirmed for it.
     pub ticket: Option<ReadRequest>,
-    /// The time that the statement at work has run.
+    /// How long the current statement has been running.
     pub time: RunTime,
-    /// Number of jobs after which the request went on with its next statement.
+    /// How many of its jobs have ended with [`Outcome::Yield`](crate::exec::Outcome::Yield).
     pub yields: u32,
     /// Rows have been sent.
     pub sent_rows: bool,
-    /// The time at which rows first waited for the client to read them.
+    /// When its rows first had to wait for the client to read them.
     pub unread_since: Option<u64>,
-    /// The statement at work only reads, so that it can be interrupted without loss.
+    /// The current statement is read-only, so interrupting it loses nothing.
     pub only_reads: bool,
-    /// Its further rows can be left out: it is a query, but perhaps in a transaction that has written, which an interrupt
-    /// of a running step might roll back.
+    /// The remaining rows can be dropped between jobs. The statement is a query, but its transaction may have written,
+    /// and interrupting a running step could roll that back.
     pub may_be_cut: bool,
-    /// The place of the SQL text.
+    /// Where to find the SQL.
     pub source: Option<Source>,
-    /// An operator ends it.
+    /// An operator has cancelled the request.
     pub is_ended: bool,
     /// Set if the request is a batch.
     pub batch: Option<Box<BatchState>>,
 }
 
-/// The event that a request waits for, with the work that is left.
+/// What a request is waiting for, and its remaining work.
 ///
 /// ```text
-///  AwaitingLeader ─▶ Ready ─▶ Running ─▶ AwaitingCommit ─▶ answered
+///  AwaitingLeader ─▶ Ready ─▶ Running ─▶ AwaitingCommit ─▶ responded
 ///         │          ▲ ▲ ▲       │              │
 ///         ▼          │ │ │       ▼              ▼
 ///   AwaitingIndex ───┘ │ └─ AwaitingLock     Sending
 ///                      └────────────────────────┘   more rows
 /// ```
 ///
-/// Events change the state, or make the session runnable, and no more. [`Node::serve`] goes on
-/// from each state.
+/// Events only change the state or make the session runnable. [`Node::serve`] is the one place that advances a request.
 #[derive(Debug)]
 pub enum State {
-    /// The start of this node's leadership. Every request that may need it begins here.
+    /// Waiting for this leader to start serving. Every request that may need a leader starts here.
     AwaitingLeader(Task),
-    /// The commit of another change of the members, for a change as received.
+    /// A membership change, as received, waiting for another change to commit.
     AwaitingChange(Header, Bytes),
-    /// All that was acknowledged before being applied here, for a session that only reads.
+    /// A statement of a read-only session, waiting for all earlier acknowledged writes to be applied here.
     AwaitingIndex {
         /// The work.
         work: Work,
-        /// Time at which it is refused, ms.
+        /// When the request times out, in milliseconds.
         until: u64,
     },
-    /// Its turn, for a job that runs in this place.
+    /// Waiting to be scheduled on this executor.
     Ready(Work, Place),
-    /// The write lock, or room for more writes.
+    /// Waiting for the write lock, or held back by backpressure.
     AwaitingLock(Work),
-    /// The end of its job, which has the work.
+    /// Waiting for its job, which owns the work, to finish.
     Running,
-    /// The commit of a version, and a confirmation of the leader, before the answer may leave.
+    /// Holding the response until a version commits and the leader is confirmed.
     AwaitingCommit {
         /// The version.
         version: u64,
-        /// The answer.
+        /// The encoded response.
         answer: Vec<Bytes>,
-        /// The work that makes more rows. Without it, the request is done when the answer has left.
+        /// The work that produces further rows. If there is none, sending the response completes the request.
         then: Option<Work>,
     },
-    /// The socket sending the rows so far.
+    /// Waiting for the socket to drain the rows produced so far.
     Sending(Work),
-    /// Raft.
+    /// Waiting for Raft.
     AwaitingRaft(Question),
 }
 
-/// The place where a job runs.
+/// Where a job runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     /// The event loop, unless the job turns out to be long.
@@ -112,7 +111,7 @@ pub enum Place {
     Worker,
 }
 
-/// Work that may need a leader who serves.
+/// Work that may have to wait for the leader to start serving.
 #[derive(Debug)]
 pub enum Task {
     /// OPEN.
@@ -123,22 +122,22 @@ pub enum Task {
     Change(Header, Bytes),
 }
 
-/// A request that raft answers.
+/// A request whose response depends on Raft.
 #[derive(Debug)]
 pub enum Question {
-    /// LEADER, asked during a transfer of leadership.
+    /// LEADER, received during a leadership transfer.
     Leader {
-        /// Answer in the layout of the first version of the protocol.
+        /// Respond in the format of the legacy protocol.
         legacy: bool,
     },
-    /// A membership change at work in raft, or a transfer of leadership, which has no token.
+    /// A membership change in progress, or a leadership transfer (which has no token).
     Membership(Option<ChangeToken>),
     /// READ_INDEX.
     ReadIndex,
 }
 
 impl Request {
-    /// Returns a request of `size` bytes that has not begun.
+    /// Returns a new request that occupies `size` bytes.
     pub fn new(state: State, size: usize) -> Request {
         Request {
             size,
@@ -173,7 +172,7 @@ impl State {
         }
     }
 
-    /// Takes the SQL work for a job, unless one has it already.
+    /// Takes the SQL work for a job, unless a job already has it.
     pub fn take_work(&mut self) -> Option<Work> {
         match std::mem::replace(self, State::Running) {
             State::AwaitingLeader(Task::Sql(work))
@@ -210,8 +209,8 @@ impl Node {
         }
     }
 
-    /// Handles bytes that have arrived while a request is at work or answers pile up: reading stops when the buffer is
-    /// full enough, and an INTERRUPT ends rows, even before the first.
+    /// Handles bytes that arrive while a request is in flight or responses are backed up. Reading pauses once the
+    /// buffer is full, and an INTERRUPT cancels a query, even before its first row.
     pub(super) fn seen_while_busy(&mut self, conn: &mut Conn) {
         if conn.buffer.len() >= READ_AHEAD_BYTES && !conn.paused {
             conn.paused = true;
@@ -229,21 +228,20 @@ impl Node {
         }
     }
 
-    /// Serves the runnable sessions in turn, one request each, until none is left.
+    /// Serves the runnable sessions round-robin, one request at a time, until none is left.
     pub(super) fn serve_runnable(&mut self) {
         while let Some(id) = self.sessions.next_runnable() {
             self.with(id, Node::serve);
         }
     }
 
-    /// Continues a session until it waits for an event or for its next turn. Requests are continued here, and nowhere else.
+    /// Advances a session until it has to wait for an event or be rescheduled. Requests are advanced only here.
     pub(super) fn serve(&mut self, conn: &mut Conn) {
         conn.runnable = false;
         while self.go_on(conn) {}
     }
 
-    /// Goes on from the state of a session, which may have been made runnable without a reason. Returns whether its next
-    /// state is to be looked at as well.
+    /// Advances a session by one state, tolerating spurious wakeups. Returns whether to continue with the next state.
     fn go_on(&mut self, conn: &mut Conn) -> bool {
         match conn.state() {
             None => self.take_request(conn),
@@ -261,7 +259,7 @@ impl Node {
                 self.settle(conn);
                 false
             }
-            // The event that they wait for changes the state.
+            // These states are changed by the event they are waiting for.
             Some(
                 State::AwaitingIndex { .. }
                 | State::Running
@@ -271,7 +269,7 @@ impl Node {
         }
     }
 
-    /// Handles the next message in a session's buffer. Returns whether it has become a request at work.
+    /// Handles the next message in a session's buffer. Returns whether that left a request in flight.
     fn take_request(&mut self, conn: &mut Conn) -> bool {
         if conn.gone {
             self.forget(conn);
@@ -297,7 +295,7 @@ impl Node {
         };
         let ends = frame == Frame::Bad || frame == Frame::Incomplete && conn.eof;
         if ends && conn.owed > UNASKED_BYTES {
-            // Many answers to its earlier requests wait to be read, and would not be counted any more.
+            // Many earlier responses are still unread, and closing now would drop them from the memory accounting.
             return;
         }
         match frame {
@@ -327,7 +325,7 @@ impl Node {
         }
     }
 
-    /// Handles one request: its answer is pushed, or it stays at work on the connection.
+    /// Dispatches one request. It either gets an immediate response or stays in flight on the connection.
     pub(super) fn handle(&mut self, conn: &mut Conn, header: Header, body: &Bytes) {
         if let Some(batch) = dq_wire::batch::Batch::from_message(&header, body) {
             conn.used = true;
@@ -411,6 +409,6 @@ fn params_of(body: &Bytes, params: Params<'_>) -> ParamsBuf {
     if bytes.is_empty() {
         return ParamsBuf::default();
     }
-    // Their head was checked when the request was decoded.
+    // The parameter header was validated when the request was decoded.
     ParamsBuf::decode(body.slice_ref(bytes), params.schema()).unwrap_or_default()
 }

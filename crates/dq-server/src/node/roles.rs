@@ -1,9 +1,9 @@
-//! Role management: the leader keeps members in the roles that the targets ask for.
+//! Role management: the leader promotes and demotes members to meet the role targets.
 //!
-//! Spares get no messages from raft, so the leader polls every member over the client protocol, each second. A member
-//! that misses three polls counts as absent. One change is made at a time, and logged when it is committed. Role
-//! management pauses while a client manages the members, and a promotion that waits for its member to catch up yields
-//! to any other change.
+//! Raft sends no messages to spares, so the leader polls every member once a second over the client protocol. A member
+//! that misses three polls counts as offline. Changes are made one at a time and logged when they commit. Role
+//! management pauses while a client is changing the membership, and a promotion that is waiting for its member to catch
+//! up is preempted by any other change.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +14,16 @@ use dq_wire::{Configuration, Server};
 use super::{Node, Output};
 use crate::roles::{MemberView, RoleChange, next_change};
 
-/// Time between two polls, ms.
+/// The interval between polls.
 const POLL_MS: u64 = 1_000;
 
-/// Missed polls in a row after which a member counts as absent.
+/// A member counts as offline after this many consecutive missed polls.
 const MISSES: u32 = 3;
 
-/// Time for which role management pauses after a client's change of the members, ms.
+/// How long role management pauses after a client's membership change.
 const SILENCE_MS: u64 = 5_000;
 
-/// Time for which failed promotions count against a member, from the last one, ms.
+/// How long failed promotions count against a member, measured from the latest one.
 const FAILURES_REMEMBERED_MS: u64 = 600_000;
 
 /// The result of polling a member.
@@ -31,14 +31,14 @@ const FAILURES_REMEMBERED_MS: u64 = 600_000;
 pub struct Polled {
     /// The member's id.
     pub id: u64,
-    /// The member's answer; `None` if there was none in time.
+    /// The member's response, or `None` if it timed out.
     pub answer: Option<Answer>,
 }
 
 /// A member's view of itself and its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// The id of the node that has answered; C dqlite and earlier releases do not tell.
+    /// The id of the node that responded. C dqlite and earlier releases do not report it.
     pub id: Option<u64>,
     /// The identity of its cluster, if it has one.
     pub cluster: Option<ClusterId>,
@@ -46,11 +46,12 @@ pub struct Answer {
     pub failure_domain: u64,
     /// The member's weight.
     pub weight: u64,
-    /// The id of the leader; 0 if the member knows none, or does not vote.
+    /// The id of the leader, or 0 if the member knows none or is not a voter.
     pub leader: u64,
-    /// The members in its log; none if its log is empty.
+    /// The members in its log. Empty if it has no log.
     pub members: Configuration,
-    /// The member reads transactions of several entries: it knows the request STATUS, which came with them.
+    /// The member supports chunked transactions. This is inferred from its support for STATUS, which was added with
+    /// them.
     pub reads_pieces: bool,
 }
 
@@ -61,7 +62,7 @@ pub(super) struct RoleManager {
     polling: bool,
     quiet_until: u64,
     members: BTreeMap<u64, Known>,
-    /// The change that this node has asked raft for.
+    /// The change that this node has submitted to Raft.
     changing: Option<(ChangeToken, RoleChange)>,
 }
 
@@ -70,7 +71,7 @@ struct Known {
     domain: u64,
     weight: u64,
     misses: u32,
-    /// Promotions for which the member did not catch up, and the time at which they are forgotten.
+    /// How many promotions failed because the member did not catch up, and when that count expires.
     failures: (u32, u64),
 }
 
@@ -110,7 +111,7 @@ impl RoleManager {
         }
     }
 
-    /// Pauses role management, as a client manages the members.
+    /// Pauses role management because a client is changing the membership.
     pub(super) fn silence(&mut self, now: u64) {
         self.quiet_until = now + SILENCE_MS;
     }
@@ -149,7 +150,8 @@ impl Node {
         }
     }
 
-    /// Returns the time of the leader's next poll: for the roles, and for what members do not say in raft's messages.
+    /// Returns when the leader next polls the members, either for role management or to learn whether they support
+    /// chunked transactions.
     pub(super) fn poll_deadline(&self) -> Option<u64> {
         let roles = &self.raft.members.roles;
         let is_due = self.settings.roles.is_some() || self.raft.driver.is_unsure_of_pieces();
@@ -205,7 +207,7 @@ impl Node {
             .assign_preemptibly(self.now, change.id, change.role)
         {
             Ok(token) => self.raft.members.roles.changing = Some((token, change)),
-            // Another change is under way; the next poll takes its result into account.
+            // Another change is in progress. The next poll will take its result into account.
             Err(ChangeError::Busy) => {}
             Err(error) => {
                 log::warn!(
@@ -225,7 +227,7 @@ impl Node {
             self.out.push_back(Output::Transferred(true));
             return;
         }
-        // A transfer that a client has asked for is as good.
+        // A transfer that a client has already requested serves just as well.
         let under_way = self.is_changing_hands();
         if !under_way && self.transfer(0).is_err() {
             self.out.push_back(Output::Transferred(false));

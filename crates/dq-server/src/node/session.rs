@@ -1,12 +1,12 @@
-//! One accepted connection: its bytes, its protocol, and its open database.
+//! A single accepted connection: its buffer, protocol state and open database.
 //!
 //! ```text
 //!   handshake word ─▶ client ─▶ one request at a time ─▶ …
 //!                        └─ CONNECT as the first request ─▶ peer
 //! ```
 //!
-//! A client's next request is looked at only when the answer to the last one has left, as in C dqlite. Requests that
-//! arrive earlier stay in the buffer, and reading pauses when it is full enough.
+//! As in C dqlite, a client's requests are handled one at a time. Pipelined requests stay in the buffer, and reading
+//! pauses when it is full.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,26 +25,25 @@ use crate::exec::{Handle, TypedNull};
 /// Identifies a connection; never reused in the life of a node.
 pub type ConnId = u64;
 
-/// Bytes read ahead while a request is at work.
+/// How many bytes are read ahead while a request is in flight.
 pub const READ_AHEAD_BYTES: usize = 64 * 1024;
 
-/// Bytes of answers up to which the node does not track whether they have left.
+/// The node does not track the delivery of responses until they add up to this many bytes.
 pub const UNASKED_BYTES: usize = 16 * 1024;
 
-/// Bytes of answers given to the socket, and not known to have left it, above which no further request is looked at:
-/// a client that never reads its answers must not fill the memory.
+/// Backpressure: no further request is handled while more than this many response bytes may be unsent, so that a client
+/// that never reads cannot exhaust memory.
 pub const UNSENT_BYTES: usize = 256 * 1024;
 
-/// Bytes of SQLite's memory that each session may take uncounted: the sum is bounded by the number of connections.
+/// The SQLite memory that each session may use without being charged, in bytes. The connection limit bounds the total.
 pub const SQLITE_BYTES: usize = 128 * 1024;
 
-/// The other side of a connection.
+/// The remote end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Origin {
-    /// The address of its socket; `None` for a process on this machine, through a unix socket.
+    /// The remote address, or `None` for a local process on a unix socket.
     pub address: Option<SocketAddr>,
-    /// Set if CONNECT is allowed, after which raft messages are accepted from the other side. A certificate for clients
-    /// only does not allow it.
+    /// Whether it may send CONNECT and then Raft messages. False if it presented a client-only certificate.
     pub may_be_node: bool,
 }
 
@@ -71,7 +70,7 @@ impl fmt::Display for Origin {
 pub struct Conn {
     /// Its id.
     pub id: ConnId,
-    /// The other side.
+    /// The remote end.
     pub origin: Origin,
     /// Bytes received and not yet decoded.
     pub buffer: BytesMut,
@@ -79,28 +78,27 @@ pub struct Conn {
     pub stage: Stage,
     /// The client has closed its sending side.
     pub eof: bool,
-    /// The socket is closed; the request at work is finished for its effect only.
+    /// The socket is closed. A request in flight still completes, but gets no response.
     pub gone: bool,
-    /// Its state is dropped, and nothing continues it any more.
+    /// Its state has been dropped, and it will not be put back into the table.
     pub forgotten: bool,
-    /// The shell has been told to stop reading.
+    /// The I/O layer has been told to stop reading.
     pub paused: bool,
     /// Bytes given to the socket since it was last known to be empty.
     pub unsent: usize,
-    /// Bytes of answers made for this connection alone that are not known to have left its socket.
+    /// The part of the unsent responses that is charged to this connection, in bytes.
     pub owed: usize,
-    /// Remaining bytes of a refused request, which are skipped as they arrive.
+    /// The remaining bytes of a rejected request, which are skipped as they arrive.
     pub skip: u64,
-    /// The part of its memory that is counted in the node's sums.
+    /// Its contribution to the node's memory totals.
     pub counted: Held,
     /// The session is in the run queue.
     pub runnable: bool,
-    /// A request was answered on this connection.
+    /// At least one request has been received.
     pub used: bool,
-    /// The time at which the node checks whether to interrupt the statement at work.
+    /// When the node next checks whether to interrupt the current statement.
     pub leaves_at: Option<u64>,
-    /// Type of the last request, and the time at which it was complete, in the microseconds that durations are
-    /// measured with.
+    /// The type of the last request, and when it was fully received, in microseconds.
     pub asked: (u8, u64),
     /// The client has asked for a short idle transaction timeout.
     pub has_short_idle_timeout: bool,
@@ -108,7 +106,7 @@ pub struct Conn {
     pub dumped: Option<Dump>,
     /// The open database.
     pub session: Option<Session>,
-    /// The request at work.
+    /// The request in flight.
     pub request: Option<Request>,
 }
 
@@ -118,18 +116,18 @@ pub enum Stage {
     /// The first word has not arrived.
     #[default]
     Handshake,
-    /// A client; `legacy` changes the answer to LEADER only.
+    /// A client. `legacy` only affects the response to LEADER.
     Client {
         /// Pre-1.0 protocol word.
         legacy: bool,
     },
-    /// Another node, which sends raft messages.
+    /// Another node, which sends Raft messages.
     Peer {
-        /// The id that the node has given.
+        /// The id that the node announced.
         id: u64,
-        /// The address that the node has given.
+        /// The address that the node announced.
         address: String,
-        /// A snapshot that is arriving.
+        /// The snapshot being received, if any.
         receiving: Option<Receiving>,
     },
 }
@@ -137,15 +135,15 @@ pub enum Stage {
 /// A client's open database.
 #[derive(Debug)]
 pub struct Session {
-    /// Tells the session from an earlier one on the same connection, whose job may still be running.
+    /// Distinguishes the session from an earlier one on the same connection, whose job may still be running.
     pub serial: u64,
     /// Name of the database.
     pub database: Bytes,
     /// The SQLite connection; `None` while a job has it.
     pub handle: Option<Box<Handle>>,
-    /// The form in which NULL is sent from typed columns.
+    /// How NULL is encoded in boolean and date columns.
     pub typed_null: TypedNull,
-    /// Interrupts the statement that runs.
+    /// Interrupts the running statement.
     pub interrupt: InterruptHandle,
     /// Bytes that SQLite holds for the session, as of the last request.
     pub sqlite: usize,
@@ -154,42 +152,43 @@ pub struct Session {
     /// The leader has been confirmed since the open transaction pinned its version. The version does not change, so
     /// no further confirmation is needed before the transaction ends.
     pub proven: bool,
-    /// The session's transaction or statement was ended because it kept too many old pages, and the client has not
-    /// been told.
+    /// The session's transaction or statement was aborted for pinning too many old pages, and the client has not been
+    /// told yet.
     pub outdated: bool,
-    /// The session ends before its next statement, since its SQLite connection cannot be used any more. Either a transaction
-    /// that SQLite has committed was given up, and TEMP tables and counters still show it, or it is stuck in an interrupt.
+    /// The SQLite connection is unusable, so the session closes before its next statement. Either a transaction that
+    /// SQLite had committed was abandoned and still shows in TEMP tables and counters, or an interrupt could not be
+    /// cleared.
     pub is_void: bool,
-    /// The largest transaction that its SQLite connection allows, bytes.
+    /// The size of the largest transaction that its SQLite connection allows, in bytes.
     pub transaction_limit: usize,
-    /// It was opened to read only, and needs no leader.
+    /// It was opened read-only and needs no leader.
     pub read_only: bool,
     /// The text encoding that the database had when the SQLite connection was opened.
     pub encoding: u8,
-    /// The beginnings of the texts of prepared statements, by id, for operators.
+    /// The beginning of each prepared statement's SQL, by id, for the activity listing.
     pub texts: BTreeMap<u32, Box<[u8]>>,
 }
 
-/// The next message of a buffer.
+/// The result of framing the next message in a buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Frame {
     /// The message is not complete.
     Incomplete,
     /// A complete message.
     Message(Header, Bytes),
-    /// The header of a message of this many bytes, which are skipped.
+    /// An oversized message. Its body of this many bytes is skipped.
     TooLarge(u64),
-    /// Bytes that end the connection.
+    /// A protocol violation, which closes the connection.
     Bad,
 }
 
 impl Conn {
-    /// Returns the state of the request at work.
+    /// Returns the state of the request in flight.
     pub fn state(&self) -> Option<&State> {
         self.request.as_ref().map(|request| &request.state)
     }
 
-    /// Returns whether its database was opened to read only.
+    /// Returns whether its database was opened read-only.
     pub fn is_read_only(&self) -> bool {
         self.session.as_ref().is_some_and(|s| s.read_only)
     }
@@ -209,7 +208,8 @@ impl Conn {
         true
     }
 
-    /// Takes the next message off the buffer. Empty bodies, and those that no server takes, are bad.
+    /// Removes the next message from the buffer. An empty body, or one above the protocol's hard limit, is a protocol
+    /// violation.
     pub fn next_frame(&mut self, limit: u64) -> Frame {
         let Ok(header) = Header::decode(&self.buffer) else {
             return Frame::Incomplete;
@@ -231,33 +231,34 @@ impl Conn {
             return Frame::Incomplete;
         }
         let mut frame = if self.buffer.len() == Header::SIZE + size {
-            // The next request gets memory that another one has just used, and an idle connection keeps none.
+            // Give up the allocation, so that the next request reuses recently freed memory and idle connections hold
+            // none.
             std::mem::take(&mut self.buffer)
         } else {
             self.buffer.split_to(Header::SIZE + size)
         };
         frame.advance(Header::SIZE);
         if size > READ_AHEAD_BYTES {
-            // The rest shares the memory of the large message, and would keep it for as long as the connection lives.
+            // Copy the rest, which would otherwise keep the large allocation alive for the life of the connection.
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
         Frame::Message(header, frame.freeze())
     }
 
-    /// Returns what is behind the refused request in bytes that have arrived.
+    /// Skips whatever part of `bytes` belongs to a rejected request, and returns the rest.
     pub fn take_rest<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         let skipped = usize::try_from(self.skip).map_or(bytes.len(), |skip| skip.min(bytes.len()));
         self.skip -= skipped as u64;
         &bytes[skipped..]
     }
 
-    /// Notes that the leader is confirmed for the request at work.
+    /// Records that the leader is confirmed for the request in flight.
     pub fn leader_is_confirmed(&mut self) {
         if let Some(request) = &mut self.request {
             request.ticket = None;
         }
         if let Some(session) = &mut self.session {
-            // The confirmation covers only the version that is pinned by now.
+            // The confirmation only covers a version that is already pinned.
             session.proven = session
                 .handle
                 .as_ref()
@@ -265,7 +266,7 @@ impl Conn {
         }
     }
 
-    /// Returns whether too many answers are unsent for more requests.
+    /// Returns whether too many responses are unsent to accept another request.
     pub fn is_backed_up(&self) -> bool {
         self.unsent > UNSENT_BYTES
     }

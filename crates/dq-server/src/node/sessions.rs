@@ -1,8 +1,8 @@
-//! All connections together: the order in which they are served, their memory, and the counters.
+//! The set of all connections: their run queue, memory totals and statistics.
 //!
-//! A connection is taken out of the map while it is continued, so that a function has it and the rest of the node at
-//! hand. Nothing looks it up meanwhile, and what concerns all connections waits until it is back: see
-//! [`Node::with`](super::Node::with).
+//! A connection is checked out of the table while it is served, so that a function can borrow both it and the rest of
+//! the node mutably. Nothing looks it up meanwhile, and work that involves all connections is deferred until it is
+//! back. See [`Node::with`](super::Node::with).
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -20,28 +20,28 @@ use crate::config::Settings;
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     conns: Conns,
-    /// Number of connections that are taken out.
+    /// The number of connections that are checked out.
     taken: usize,
-    /// Connections on which a snapshot arrives.
+    /// Connections that are receiving a snapshot.
     pub(super) receivers: BTreeSet<ConnId>,
     /// The memory of all connections together.
     pub(super) held: Held,
-    /// Connections whose statement may have to be interrupted, by the time of the next check.
+    /// Scheduled checks for whether to interrupt a connection's statement, ordered by time.
     leaving: BTreeSet<(u64, ConnId)>,
-    /// Sessions that can go on, in the order in which they are served.
+    /// The run queue.
     runnable: VecDeque<ConnId>,
-    /// Databases opened so far.
+    /// The number of sessions opened so far.
     pub(super) opened: u64,
-    /// The time at which a client's request on a database was last answered, ms.
+    /// When a response to an SQL request was last sent, in milliseconds.
     pub(super) answered_at: u64,
-    /// Everything that was acknowledged before this time is applied here, ms.
+    /// Every write acknowledged before this time (in milliseconds) is applied here.
     pub(super) confirmed_at: Option<u64>,
-    /// The time at which a client that connected as a node was last logged, ms.
+    /// When a peer with a client certificate was last logged, in milliseconds.
     as_node_logged: Option<u64>,
     pub(super) measure: Measure,
 }
 
-/// Time in which a client that connects as a node is not logged again, ms.
+/// The minimum interval between log messages about peers with a client certificate.
 const SAME_LOG_MS: u64 = 10_000;
 
 impl Sessions {
@@ -55,14 +55,14 @@ impl Sessions {
         self.conns.insert(conn);
     }
 
-    /// Takes a connection out, to continue it.
+    /// Checks a connection out in order to serve it.
     pub(super) fn take(&mut self, id: ConnId) -> Option<Box<Conn>> {
         let conn = self.conns.take(id)?;
         self.taken += 1;
         Some(conn)
     }
 
-    /// Puts a connection back, unless it is forgotten, and counts its bytes again.
+    /// Checks a connection back in and updates the memory totals, or removes it if it has been closed.
     pub(super) fn put_back(&mut self, mut conn: Box<Conn>) {
         self.taken -= 1;
         if conn.forgotten {
@@ -72,7 +72,7 @@ impl Sessions {
         self.conns.put_back(conn);
     }
 
-    /// Returns whether all connections are in the map.
+    /// Returns whether no connection is checked out.
     pub(super) fn are_all_here(&self) -> bool {
         self.taken == 0
     }
@@ -98,7 +98,7 @@ impl Sessions {
         self.conns.iter_mut()
     }
 
-    /// Removes what is noted about a connection that is forgotten.
+    /// Removes all bookkeeping for a closed connection.
     pub(super) fn forget(&mut self, conn: &mut Conn) {
         conn.forgotten = true;
         self.receivers.remove(&conn.id);
@@ -108,34 +108,34 @@ impl Sessions {
         }
     }
 
-    /// Counts a connection's bytes again, after they may have changed.
+    /// Updates the memory totals with a connection's current use.
     fn recount(&mut self, conn: &mut Conn) {
         let now = conn.held();
         self.held -= std::mem::replace(&mut conn.counted, now);
         self.held += now;
     }
 
-    /// Returns the other side of a connection, for messages.
+    /// Returns the remote end of a connection, for log messages.
     pub(super) fn origin(&self, id: ConnId) -> Origin {
         self.get(id)
             .map_or_else(Origin::default, |conn| conn.origin)
     }
 
-    /// Marks a session as runnable, after an event that may let it go on.
+    /// Marks a session as runnable after an event that may have unblocked it.
     pub(super) fn wake(&mut self, conn: &mut Conn) {
         if !std::mem::replace(&mut conn.runnable, true) {
             self.runnable.push_back(conn.id);
         }
     }
 
-    /// As [`Sessions::wake`], after an answer, if anything is there to go on with.
+    /// Wakes a session after a response, but only if it has something else to process.
     pub(super) fn wake_for_next(&mut self, conn: &mut Conn) {
         if !conn.buffer.is_empty() || conn.paused || conn.eof || conn.gone {
             self.wake(conn);
         }
     }
 
-    /// As [`Sessions::wake`], for a session that is not being continued.
+    /// Like [`Sessions::wake`], for a session that is not checked out.
     pub(super) fn wake_by_id(&mut self, id: ConnId) {
         if let Some(conn) = self.conns.get_mut(id)
             && !std::mem::replace(&mut conn.runnable, true)
@@ -144,7 +144,7 @@ impl Sessions {
         }
     }
 
-    /// Lets the next job of a request run, at its session's turn.
+    /// Schedules a request's next job.
     pub(super) fn make_ready(&mut self, conn: &mut Conn, place: Place) {
         if let Some(request) = &mut conn.request {
             request.state.advance(|work| State::Ready(work, place));
@@ -152,17 +152,17 @@ impl Sessions {
         self.wake(conn);
     }
 
-    /// Returns whether any session can go on.
+    /// Returns whether any session is runnable.
     pub(super) fn has_runnable(&self) -> bool {
         !self.runnable.is_empty()
     }
 
-    /// Returns the next session that can go on.
+    /// Pops the next session from the run queue.
     pub(super) fn next_runnable(&mut self) -> Option<ConnId> {
         self.runnable.pop_front()
     }
 
-    /// Schedules [`Node::interrupt_leavers`](super::Node::interrupt_leavers) for a connection at this time, once.
+    /// Schedules an interrupt check for a connection, unless an earlier one is already scheduled.
     pub(super) fn look_again(&mut self, conn: &mut Conn, at: u64) {
         if conn.leaves_at.is_none_or(|before| before > at) {
             if let Some(before) = conn.leaves_at.replace(at) {
@@ -172,23 +172,23 @@ impl Sessions {
         }
     }
 
-    /// Returns the next time at which a statement may have to be interrupted.
+    /// Returns the time of the next interrupt check.
     pub(super) fn deadline(&self) -> Option<u64> {
         self.leaving.first().map(|(at, _)| *at)
     }
 
-    /// Returns a connection that is to be looked at now.
+    /// Pops a connection whose interrupt check is due.
     pub(super) fn next_leaver(&mut self, now: u64) -> Option<ConnId> {
         self.leaving.first().filter(|(at, _)| *at <= now)?;
         self.leaving.pop_first().map(|(_, id)| id)
     }
 
-    /// Returns the number of connections whose statement may have to be interrupted.
+    /// Returns the number of scheduled interrupt checks.
     pub(super) fn leavers(&self) -> usize {
         self.leaving.len()
     }
 
-    /// Lets a statement run, as the data here are new enough for it.
+    /// Schedules a statement now that the local data is confirmed to be recent enough.
     pub(super) fn read_is_confirmed(&mut self, id: ConnId) {
         let request = self.get_mut(id).and_then(|conn| conn.request.as_mut());
         if let Some(request) = request
@@ -200,8 +200,8 @@ impl Sessions {
         }
     }
 
-    /// Lets an answer leave that has waited for the confirmation of the leader. The session may have another request by
-    /// now.
+    /// Releases a response that was waiting for the leader to be confirmed, unless the session has moved on to another
+    /// request.
     pub(super) fn leader_is_confirmed(&mut self, id: ConnId, read: &ReadRequest) {
         let conn = self.get_mut(id);
         let waits = |conn: &&mut Conn| {
@@ -222,7 +222,7 @@ impl Sessions {
         self.wake(conn);
     }
 
-    /// Logs that a node was refused, but not each time, as it tries again every second.
+    /// Logs that a peer was rejected. Rate-limited, because the peer retries every second.
     pub(super) fn log_client_as_node(&mut self, now: u64, node: u64, peer: u64, address: &str) {
         if self.as_node_logged.is_some_and(|at| now < at + SAME_LOG_MS) {
             return;
@@ -234,14 +234,14 @@ impl Sessions {
         );
     }
 
-    /// Ends the request at work, and counts its answer.
+    /// Removes the request in flight and records its latency.
     pub(super) fn count_answer(&mut self, settings: &Settings, conn: &mut Conn) {
         let source = conn.request.take().and_then(|request| request.source);
         let slow_ms = settings.slow_statement_ms;
         self.measure.answered(slow_ms, conn, source);
     }
 
-    /// Ends an answered request, so that the session can go on to the next.
+    /// Completes a request, so that the session can move on to the next.
     pub(super) fn finish_request(&mut self, settings: &Settings, conn: &mut Conn) {
         self.count_answer(settings, conn);
         self.wake_for_next(conn);

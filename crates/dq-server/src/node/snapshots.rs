@@ -1,4 +1,4 @@
-//! Snapshots: taking them when due, and keeping those that have arrived from leaders.
+//! Snapshot policy: when to take one, how much log to retain, and installing one received from the leader.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +12,14 @@ use super::pieces::Unfinished;
 use super::replay::Databases;
 use super::{Node, Output};
 
-/// Bytes of the log that are kept for followers behind a snapshot, even if it is small.
+/// However small the snapshot is, up to this many bytes of log are retained behind it for followers.
 const TRAILING_BYTES_MIN: u64 = 64 << 20;
 
-/// Bytes that each entry counts beside its payload: its position stays in memory until a snapshot covers it.
-/// Barriers, one for each turn of reads in clusters with C dqlite, are little else.
+/// The overhead charged per entry on top of its payload, because its position stays in memory until a snapshot covers
+/// it. This matters for barriers, of which clusters with C dqlite write one per round of reads.
 pub(super) const ENTRY_BYTES: u64 = 64;
 
-/// Log bytes since the last snapshot at which a new one is taken, even if the databases are large.
+/// This much log growth is enough to justify a new snapshot, however large the databases are.
 const SNAPSHOT_LOG_BYTES: u64 = 64 << 20;
 
 /// A node's snapshots.
@@ -31,29 +31,30 @@ pub(super) struct Snapshots {
     pub(super) configuration: (Configuration, u64),
     /// Bytes of entries applied since the last snapshot.
     pub(super) log_bytes: u64,
-    /// Size of the databases in the snapshot that was taken last.
+    /// The total size of the databases in the last snapshot taken.
     bytes: u64,
-    /// The last entry after which the log was too small for a snapshot: reads do not add up the databases again.
+    /// The applied index at which the log was last found too small for a snapshot. Avoids summing the database sizes
+    /// again on every read.
     too_early_at: u64,
     /// A snapshot is being written.
     running: bool,
-    /// A follower needs a newer snapshot than there is.
+    /// A follower needs a newer snapshot than the current one.
     pub(super) wanted: bool,
-    /// The log has pieces of a transaction that is finished. C dqlite cannot read them, and they take much of the disk:
-    /// the next snapshot does not wait for more entries.
+    /// The log contains chunks of a completed transaction. C dqlite cannot read them and they use a lot of disk, so the
+    /// next snapshot ignores the entry threshold.
     pub(super) after_pieces: bool,
-    /// Snapshots from leaders, checked, that raft has neither installed nor refused. The same one may arrive again
-    /// while the first is being installed.
+    /// Verified snapshots from leaders that Raft has neither installed nor rejected. The same snapshot may arrive again
+    /// while the first copy is being installed.
     pub(super) arrived: Vec<(SnapshotMeta, Databases)>,
 }
 
 impl Node {
-    /// Takes a snapshot when enough has been applied since the last one. Only cloning versions happens here; it is
-    /// written in the background.
+    /// Takes a snapshot if enough has been applied since the last one. This only clones the copy-on-write versions.
+    /// Writing happens in the background.
     pub(super) fn snapshot_if_due(&mut self) {
         let applied = self.databases.applied;
         let since = applied.saturating_sub(self.databases.snapshots.index);
-        // A snapshot has no place for the pieces of an unfinished transaction.
+        // A snapshot cannot represent a partly applied transaction.
         let between_pieces = !self.databases.unfinished.is_none();
         if self.databases.snapshots.running || self.failed || since == 0 || between_pieces {
             return;
@@ -68,8 +69,8 @@ impl Node {
         if self.databases.snapshots.too_early_at == applied {
             return;
         }
-        // Rewriting a large database for a few small entries wears the disk out and gains nothing:
-        // wait until the log has grown in proportion, within the bounds that restarts ask for.
+        // Limit write amplification: rewriting a large database for a few small entries gains nothing. Wait until the
+        // log has grown in proportion, up to a cap that keeps restarts fast.
         let worthwhile = (self.databases.bytes() / 2).min(SNAPSHOT_LOG_BYTES);
         if self.databases.snapshots.log_bytes < worthwhile {
             self.databases.snapshots.too_early_at = applied;
@@ -109,8 +110,8 @@ impl Node {
             .push_back(Output::Snapshot(Box::new(meta), databases));
     }
 
-    /// Replaces the newest snapshot at once, as it is corrupt or cannot be read: otherwise a follower that needs one
-    /// would wait until enough is written, or for an operator.
+    /// Immediately replaces a corrupt or unreadable snapshot. Otherwise a follower that needs it would have to wait for
+    /// the next regular snapshot, or for an operator.
     pub(super) fn snapshot_unreadable(&mut self, index: u64) {
         if index != self.databases.snapshots.index || self.databases.snapshots.running {
             return;
@@ -134,7 +135,7 @@ impl Node {
         self.sessions.measure.counters.snapshots_written += 1;
         self.databases.snapshots.index = self.databases.snapshots.index.max(meta.index);
         let entries = self.settings.snapshot_trailing;
-        // A follower that lacks more than the size of the databases is better off with the snapshot.
+        // A follower that is missing more log than the size of the databases is better off with the snapshot.
         let bytes = if self.settings.snapshot_trailing_dynamic {
             self.dynamic_trailing_bytes()
         } else {
@@ -146,8 +147,8 @@ impl Node {
         self.drive();
     }
 
-    /// Returns the limit of the newest entries, in bytes: as much as the snapshot, and room for as many entries as
-    /// lie between two snapshots.
+    /// Returns how many bytes of log to retain: the size of the snapshot or of one snapshot interval's entries,
+    /// whichever is larger.
     pub(super) fn dynamic_trailing_bytes(&self) -> u64 {
         let last = self.raft.driver.last_index();
         let first = last.saturating_sub(self.settings.snapshot_threshold) + 1;
@@ -157,7 +158,7 @@ impl Node {
             .max(self.databases.snapshots.bytes)
     }
 
-    /// Installs the databases of a snapshot that raft has accepted, in place of all others.
+    /// Replaces all databases with those of a snapshot that Raft has accepted.
     pub(super) fn restore(&mut self, meta: SnapshotMeta) {
         let at = |(arrived, _): &(SnapshotMeta, Databases)| *arrived == meta;
         let arrived = &mut self.databases.snapshots.arrived;
@@ -165,13 +166,13 @@ impl Node {
             return self.fail(format!("snapshot at {} is not at hand", meta.index));
         };
         let (_, databases) = arrived.swap_remove(position);
-        // Snapshots that raft had begun to install before are obsolete.
+        // Older snapshots that Raft had started to install are now obsolete.
         arrived.retain(|(arrived, _)| arrived.index > meta.index);
-        // Clients read versions that have nothing in common with the new ones: they have to open the databases again.
+        // Open sessions use versions that are unrelated to the new ones, so their clients have to reconnect.
         self.with_each(|_, conn| conn.session.is_some(), Node::hang_up);
         let old = std::mem::take(&mut self.databases.by_name);
         let mut gone: BTreeSet<Bytes> = old.into_keys().collect();
-        // A leader of C dqlite may have sent databases that were opened and never written.
+        // A C dqlite leader may send databases that were opened but never written.
         let filled = |(_, version): &(Bytes, Version)| !version.holds_nothing();
         for (name, version) in databases.into_iter().filter(filled) {
             let version = version.with_number(self.databases.next_version());
@@ -192,7 +193,7 @@ impl Node {
         self.databases.snapshots.log_bytes = 0;
     }
 
-    /// Takes note that a peer takes more of the snapshot that is sent to it, which may be one that it needs no longer.
+    /// Records progress of a snapshot transfer, and cancels it if the peer no longer needs it.
     pub(super) fn snapshot_goes_on(&mut self, peer: u64) {
         if !self.raft.driver.snapshot_progress(self.now, peer) {
             self.out.push_back(Output::CancelSnapshot(peer));
@@ -200,7 +201,7 @@ impl Node {
         self.drive();
     }
 
-    /// Takes note of the end of a snapshot that was sent to a peer.
+    /// Records the end of a snapshot transfer to a peer.
     pub(super) fn snapshot_sent(&mut self, peer: u64, is_whole: bool) {
         self.sessions.measure.counters.snapshots_sent += u64::from(is_whole);
         self.raft.driver.snapshot_sent(peer, is_whole);

@@ -1,4 +1,4 @@
-//! Writes that wait for long: a line in the log that names what they wait for, and one when they go on.
+//! Logs stalled writes along with their cause, and logs again when they resume.
 
 use std::collections::BTreeSet;
 
@@ -8,19 +8,19 @@ use dq_wire::Role;
 use super::Node;
 use super::head::Head;
 
-/// Wait from which writes are logged, s.
+/// Writes that have waited this long are logged as stalled.
 const STALL_SECONDS: u64 = 10;
 
-/// The databases whose writes have been logged as waiting.
+/// The databases whose writes have been logged as stalled.
 #[derive(Debug, Default)]
 pub(super) struct Stalls {
     databases: BTreeSet<Bytes>,
-    /// The first uncommitted entry at the last look, if there was one.
+    /// The first uncommitted entry at the previous check, if any.
     pending: Option<u64>,
 }
 
 impl Node {
-    /// Logs the databases whose writes have begun to stall, or go on; called once a second.
+    /// Logs the databases whose writes have stalled or resumed. Called once a second.
     pub(super) fn watch_writes(&mut self) {
         let Some(leader) = &self.leadership.leader else {
             return;
@@ -28,7 +28,8 @@ impl Node {
         let id = self.settings.id;
         let driver = &self.raft.driver;
         let pending = Some(driver.commit_index() + 1).filter(|next| *next <= driver.last_index());
-        // A statement that has run for long may have only just asked for its commit.
+        // Only blame replication if the log has not advanced, since a slow statement may have reached its commit just
+        // now.
         let log_stands = pending.is_some() && pending == leader.stalls.pending;
         let mut stalled = BTreeSet::new();
         for (name, head) in &leader.heads {
@@ -55,7 +56,7 @@ impl Node {
         }
     }
 
-    /// Returns what the oldest write of a database waits for, with the next step, if it has waited for long.
+    /// If a database's oldest write is stalled, returns what it is waiting for and what the operator should check.
     fn cause_of_stall(&self, head: &Head, log_stands: bool) -> Option<String> {
         let is_old = |id| {
             let since = self.sessions.get(id).map_or(u64::MAX, |conn| conn.asked.1);

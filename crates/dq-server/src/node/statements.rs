@@ -1,9 +1,9 @@
-//! Runs statements: waiting for leadership, jobs out and back, versions made of what they have written. [`State`] shows the
-//! order.
+//! Runs a request's statements: waits for the leader, dispatches jobs, and publishes their writes as versions.
+//! [`State`] shows the sequence.
 //!
-//! The write lock belongs to one connection: for a request, from when it may write until it ends, and while its
-//! transaction is open. It is free again before the answer leaves: the next writer runs on top of versions that are
-//! still being replicated.
+//! A connection holds the write lock from the moment its request may write until the request ends, or for as long as
+//! its transaction is open. Writes are pipelined: the lock is released before the response is sent, so the next writer
+//! runs on top of versions that are still being replicated.
 
 use bytes::Bytes;
 use dq_vfs::{TxnState, Version, WriteSet};
@@ -17,21 +17,21 @@ use crate::error::{
 };
 use crate::exec::{Finished, Handle, Job, Outcome, Rights, Work};
 
-/// The outcome of a job, and the state in which it has left its client's transaction.
+/// A job's outcome, and the state it left the client's transaction in.
 pub(super) struct Ran {
     pub(super) outcome: Outcome,
     pub(super) in_transaction: bool,
     /// The transaction has written.
     pub(super) writes: bool,
-    /// The transaction has only read, and not from the newest version.
+    /// The transaction is read-only so far, and its version is no longer the newest.
     is_stale: bool,
 }
 
-/// Jobs of one SQL text that run on the event loop; the rest take turns through a worker.
+/// How many jobs of one script may run on the event loop. The rest go through a worker, for fairness.
 const INLINE_YIELDS: u32 = 256;
 
 impl Leadership {
-    /// Takes note of a version that a connection's request has made of this many pages.
+    /// Records that a connection's request published version `number`, which changed `pages` pages.
     pub(super) fn note_published(
         &mut self,
         conn: &mut Conn,
@@ -54,7 +54,7 @@ impl Leadership {
 }
 
 impl Node {
-    /// Begins a request, unless it needs a leader that does not serve yet. Returns whether its first job is ready.
+    /// Starts a request, unless it has to wait for the leader to start serving. Returns whether its first job is ready.
     pub(super) fn begin(&mut self, conn: &mut Conn) -> bool {
         let reads_here = conn.is_read_only();
         let Some(request) = &mut conn.request else {
@@ -90,7 +90,7 @@ impl Node {
         false
     }
 
-    /// Sends the next job of a request to its place.
+    /// Dispatches a request's next job to its executor.
     pub(super) fn execute(&mut self, conn: &mut Conn) {
         if !self.start_batch(conn) {
             return;
@@ -102,18 +102,18 @@ impl Node {
             return;
         };
         let inline = *place == Place::EventLoop && !work.is_large();
-        // Spares a statement that writes a second round.
+        // Take the lock speculatively, which saves a writing statement a second job.
         if inline && !session.read_only && work.next_writes(handle) {
             self.take_free_write_lock(conn);
         }
         self.send_job(conn, inline);
-        // On the event loop the job ends before any other input.
+        // An inline job finishes before any other input arrives, so it needs no tracking.
         if !inline {
             self.runs_beside(conn);
         }
     }
 
-    /// Sends the request's work out as a job, with the SQLite connection and the versions that it needs.
+    /// Emits the request's work as a job, along with the SQLite connection and the versions it needs.
     fn send_job(&mut self, conn: &mut Conn, inline: bool) {
         let (Some(session), Some(request)) = (&mut conn.session, &mut conn.request) else {
             return;
@@ -147,7 +147,7 @@ impl Node {
             head,
             read_pin,
             has_write_lock,
-            // A transaction of another client between two writes of a text could leave the text half done.
+            // If another client's transaction got in between two writes, the script could be left half done.
             may_release_lock: has_write_lock && request.published == 0,
             read_only: session.read_only,
             refuse,
@@ -164,11 +164,11 @@ impl Node {
         self.out.push_back(Output::Execute(conn.id, Box::new(job)));
     }
 
-    /// Returns the versions that a job may pin: one for reads outside a transaction, and one for all else.
+    /// Returns the versions that a job may pin: one for reads outside a transaction, and one for everything else.
     fn pins(&self, session: &Session) -> Option<(Version, Version)> {
         let name = &session.database;
         let database = self.databases.by_name.get(name)?;
-        // Transactions of sessions that only read outlive leaderships, and versions that are not committed do not.
+        // A read-only session's transaction can outlive the leadership, so it must not see uncommitted versions.
         let leader = self.leadership.leader.as_ref();
         let leader = leader.filter(|_| !session.read_only);
         let head = leader.and_then(|leader| leader.heads.get(name));
@@ -198,7 +198,7 @@ impl Node {
             pinned,
             permit: _,
         } = finished;
-        // The leadership of an earlier session ended while its job ran; the client has got its answer.
+        // Ignore a job from an earlier session. Leadership ended while it ran, and the client already has its response.
         let Some(session) = conn
             .session
             .as_mut()
@@ -211,7 +211,7 @@ impl Node {
         let name = session.database.clone();
         if let Err(why) = self.publish(conn, &name, &mut handle, &write_sets) {
             log::error!("node {}: a commit was refused: {why}", self.settings.id);
-            // Head has not changed, but SQLite believes to have committed.
+            // The head has not changed, but SQLite believes it has committed.
             self.close_session(conn);
             return self.finish_refused(conn, &EXEC_FAILED);
         }
@@ -235,7 +235,7 @@ impl Node {
         }
     }
 
-    /// Gives a session its SQLite connection and its work back after a job.
+    /// Returns the SQLite connection and the work to the session after a job.
     fn take_back(
         &mut self,
         conn: &mut Conn,
@@ -255,14 +255,14 @@ impl Node {
         session.is_void |= was_interrupted && !handle.db().clear_interrupt();
         let in_transaction = !handle.autocommit();
         let transaction = handle.txn_state();
-        // A session that runs no further statement cannot commit, and must not keep the write lock.
+        // A session that cannot run another statement cannot commit, so it must not keep the write lock.
         let writes = transaction == TxnState::Write && !session.is_void;
         let is_stale = transaction == TxnState::Read
             && handle.db().pinned().is_some_and(|pin| {
                 let head = self.leadership.head(&session.database);
                 head.is_some_and(|head| head.version.number() != pin)
             });
-        // A text that is not prepared yet may still write.
+        // SQL that has not been prepared yet may still write.
         let has_more_rows = matches!(outcome, Outcome::Rows { done: false, .. });
         request.may_be_cut = has_more_rows && work.next_only_reads(&handle);
         session.handle = Some(handle);
@@ -272,7 +272,7 @@ impl Node {
                 .insert(*id, listing::beginning(sql.rest(0)).into());
         }
         request.state = State::Ready(work, Place::Worker);
-        // From here on, a version that the session pins is pinned by its transaction.
+        // From here on, any version that the session pins belongs to its transaction.
         self.databases.track(conn);
         Some(Ran {
             outcome,
@@ -282,7 +282,7 @@ impl Node {
         })
     }
 
-    /// Decides what follows a job: the next one of its request, the write lock, or an answer.
+    /// Decides what comes after a job: the request's next job, a wait for the write lock, or a response.
     fn follow(&mut self, conn: &mut Conn, name: &Bytes, ran: Ran) {
         let waits = self.leadership.is_far_ahead(&self.settings)
             && !self.raft.driver.is_disk_full()
@@ -292,12 +292,12 @@ impl Node {
         };
         match ran.outcome {
             Outcome::Yield if waits => {
-                // It keeps the write lock, and goes on when there is room for more.
+                // Backpressure: it keeps the write lock and resumes when there is capacity.
                 request.state.advance(State::AwaitingLock);
                 self.leadership.note_backpressure(name.clone());
             }
             Outcome::Yield => {
-                // A text of very many statements takes turns with other clients.
+                // A very long script shares time with other clients.
                 request.yields = request.yields.saturating_add(1);
                 request.time = RunTime::default();
                 let place = if request.yields < INLINE_YIELDS {
@@ -317,7 +317,7 @@ impl Node {
         }
     }
 
-    /// Answers a request that did not run, or whose outcome is unknown.
+    /// Fails a request that did not run, or whose outcome is unknown.
     pub(super) fn finish_refused(&mut self, conn: &mut Conn, why: &Refusal) {
         self.finish_failed(conn, why.code, why.message);
     }
@@ -330,7 +330,7 @@ impl Node {
         self.sessions.finish_request(&self.settings, conn);
     }
 
-    /// Ends the statement of the request at work, unless a job has it.
+    /// Cancels the current request's statement, unless a job owns it.
     pub(super) fn cancel_request(&mut self, conn: &mut Conn) {
         let session = conn.session.as_mut();
         let handle = session.and_then(|session| session.handle.as_mut());
@@ -342,7 +342,7 @@ impl Node {
         }
     }
 
-    /// Makes versions of a job's write sets.
+    /// Publishes a job's write sets as new versions.
     fn publish(
         &mut self,
         conn: &mut Conn,
@@ -350,7 +350,7 @@ impl Node {
         handle: &mut Handle,
         write_sets: &[WriteSet],
     ) -> Result<(), String> {
-        // All write sets of a job name the same base: each goes on top of the ones before it.
+        // All write sets of a job name the same base, but each applies on top of the previous one.
         let Some(first) = write_sets.first() else {
             return Ok(());
         };
@@ -385,7 +385,7 @@ impl Node {
         Ok(())
     }
 
-    /// Checks an EXEC, QUERY or PREPARE request in any of its forms before it runs.
+    /// Validates any form of EXEC, QUERY or PREPARE, and puts it in flight.
     pub(super) fn statement(
         &mut self,
         conn: &mut Conn,

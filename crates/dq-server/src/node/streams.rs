@@ -1,8 +1,8 @@
-//! The inbound side of raft: messages of other nodes, and snapshots that arrive.
+//! Inbound Raft traffic: messages and snapshots from other nodes.
 //!
-//! A thread stores a snapshot's data and reads them at the same time; raft gets the snapshot when it is on disk under
-//! a temporary name and its databases are in memory. When raft has installed it, those databases take the place of
-//! all others at once.
+//! A thread in the I/O layer stores and loads an incoming snapshot in one pass. Raft sees the snapshot once it is on
+//! disk under a temporary name and its databases are in memory. When Raft installs it, those databases atomically
+//! replace all others.
 
 use dq_raft::{Message, PeerId, SnapshotMeta};
 use dq_wire::raft_rpc::Greeting;
@@ -12,23 +12,23 @@ use super::replay::Databases;
 use super::{Node, Output};
 use crate::node::session::{Conn, ConnId, Stage};
 
-/// Longest address of a node, bytes.
+/// The maximum length of a node's address, in bytes.
 const ADDRESS_BYTES_MAX: usize = 4096;
 
-/// Bytes of an arriving snapshot that may wait to be stored before reading pauses.
+/// Backpressure: reading pauses when this many bytes of an incoming snapshot are waiting to be stored.
 pub(super) const SNAPSHOT_PENDING_BYTES: usize = 4 << 20;
 
-/// Snapshots that may arrive at the same time: each takes a thread and a file.
+/// The maximum number of concurrent incoming snapshots. Each needs a thread and a file.
 pub(super) const SNAPSHOTS_ARRIVING_MAX: usize = 4;
 
-/// A snapshot that is arriving from a leader.
+/// A snapshot being received from a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Receiving {
     /// The leader's term.
     pub term: u64,
     /// The last index in the snapshot.
     pub index: u64,
-    /// Bytes that have not arrived.
+    /// The bytes still to be received.
     pub left: u64,
     /// Bytes passed on and not yet stored.
     pub pending: usize,
@@ -129,7 +129,8 @@ impl Node {
         Ok(())
     }
 
-    /// Ends the oldest of too many arriving snapshots: most likely its sender has gone, and a new one begun.
+    /// Aborts the oldest incoming snapshots if there are too many. Their senders have most likely gone and started
+    /// over.
     fn limit_arriving(&mut self, newest: &mut Conn) {
         let receivers = &self.sessions.receivers;
         let excess = receivers.len().saturating_sub(SNAPSHOTS_ARRIVING_MAX);
@@ -152,7 +153,7 @@ impl Node {
         self.cut_off(conn);
     }
 
-    /// Continues reading once enough of a snapshot's data is stored.
+    /// Resumes reading once enough of a snapshot's data has been stored.
     pub(super) fn snapshot_stored(&mut self, conn: &mut Conn, size: usize) {
         let Stage::Peer {
             receiving: Some(receiving),
@@ -168,7 +169,7 @@ impl Node {
         }
     }
 
-    /// Takes in a snapshot that has arrived and been checked, or that cannot be used.
+    /// Handles a snapshot that has been received and verified, or found unusable.
     pub(super) fn snapshot_received(
         &mut self,
         id: ConnId,
@@ -222,14 +223,15 @@ impl Node {
         self.sessions.wake_by_id(id);
     }
 
-    /// Drops the temporary files of a snapshot for which no sender waits any more.
+    /// Deletes the temporary files of a snapshot whose sender has gone.
     fn discard(&mut self, received: Result<(SnapshotMeta, Databases), String>) {
         if let Ok((meta, _)) = received {
             self.out.push_back(Output::Discard(Box::new(meta)));
         }
     }
 
-    /// Makes the connection one of another node. It has to be the first request; `body` is the whole of it.
+    /// Handles CONNECT, which turns the connection into a peer stream and must be its first request. `body` is the
+    /// whole request body.
     pub(super) fn connect(
         &mut self,
         conn: &mut Conn,

@@ -1,4 +1,4 @@
-//! The answers to LEADER, also during a transfer of leadership.
+//! Leadership transfer, and the responses to LEADER while it is in progress.
 
 use std::collections::BTreeSet;
 
@@ -11,30 +11,30 @@ use super::{Leadership, Node, Output};
 use crate::node::requests::{Question, Request, State};
 use crate::node::session::{Conn, ConnId};
 
-/// Time for which a node that has lost its vote still names the leader, ms.
+/// How long a node keeps reporting the leader after it stops being a voter.
 pub(super) const VOTER_MS: u64 = 3_000;
 
-/// Time for which a transfer of leadership waits to hear from the new leader, ms.
+/// How long a leadership transfer waits to hear from the new leader.
 pub(super) const SUCCESSOR_MS: u64 = 3_000;
 
-/// Time for which LEADER waits during a transfer of leadership, ms. A transfer takes a few round trips, and a client
-/// that gets no leader retries much later.
+/// How long LEADER is deferred during a transfer. A transfer takes only a few round trips, whereas a client that is
+/// told there is no leader retries much later.
 const ASKING_MS: u64 = 250;
 
-/// A transfer of leadership, and the clients that ask for the leader meanwhile.
+/// The state of a leadership transfer, and the clients that ask for the leader meanwhile.
 #[derive(Debug, Default)]
 pub(super) struct Transfer {
-    /// No write begins: the transfer, or the stop of the node, waits for those at work.
+    /// Set while a transfer or stop waits for in-flight writes to drain. No new write starts.
     pub(super) quiesce: Option<Quiesce>,
-    /// The program waits for the end of the transfer.
+    /// The host application is waiting for the transfer to finish.
     pub(super) reply_due: bool,
-    /// Leadership was transferred, and the reply leaves at this time at the latest.
+    /// Leadership has been transferred, and the reply is due by this time.
     pub(super) successor_by: Option<u64>,
-    /// Sessions that have asked for the leader meanwhile.
+    /// Sessions with a deferred LEADER request.
     pub(super) asking: BTreeSet<ConnId>,
-    /// Time at which they are answered at the latest.
+    /// The deadline for responding to them.
     pub(super) asking_until: Option<u64>,
-    /// Time until which this node names the leader: without end while it is a voter.
+    /// This node reports the leader until this time, which is `u64::MAX` while it is a voter.
     votes_until: u64,
 }
 
@@ -57,7 +57,7 @@ impl Node {
         transferring || self.leadership.transfer.successor_by.is_some()
     }
 
-    /// Answers the clients that asked for the leader during a transfer, once there is one, or it has taken too long.
+    /// Responds to deferred LEADER requests once the new leader is known or their deadline has passed.
     pub(super) fn settle_askers(&mut self) {
         let Some(until) = self.leadership.transfer.asking_until else {
             return;
@@ -90,11 +90,11 @@ impl Node {
         self.answer(conn, &response);
     }
 
-    /// Returns the leader as LEADER reports it: by voters only, and by no node while leadership is transferred.
+    /// Returns the leader to report for LEADER. Only voters report one, and not while transferring leadership.
     ///
-    /// A voter that becomes a spare names the leader for a little longer. In C dqlite it does not learn that it has
-    /// become one, and so goes on until it misses the leader. Clients that know of no other server depend on that,
-    /// such as a go-dqlite application that has just transferred leadership.
+    /// A voter that is demoted to spare keeps reporting the leader briefly. In C dqlite it never learns of the demotion
+    /// and carries on until the leader times out. Clients that know no other server rely on this, such as a go-dqlite
+    /// application that has just transferred leadership.
     pub(super) fn known_leader(&self, legacy: bool) -> Option<(u64, String)> {
         let voter = self.now < self.leadership.transfer.votes_until;
         if !(voter || legacy) || self.raft.driver.transferring() {
@@ -103,13 +103,13 @@ impl Node {
         let (id, address) = self.raft.driver.leader()?;
         match id == self.settings.id {
             true if self.leadership.transfer.quiesce.is_some() => None,
-            // The configuration may still have a former address.
+            // The configuration may still have this node's old address.
             true => Some((id, self.settings.address.clone())),
             false => Some((id, address)),
         }
     }
 
-    /// Ends a transfer once the new leader is known, or has taken too long.
+    /// Completes a transfer once the new leader is known or the wait has timed out.
     pub(super) fn settle_transfer(&mut self) {
         let Some(by) = self.leadership.transfer.successor_by else {
             return;
@@ -127,7 +127,7 @@ impl Node {
         self.change_done(None, result);
     }
 
-    /// Notes until when this node counts as a voter in answers to LEADER.
+    /// Updates how long this node counts as a voter when responding to LEADER.
     pub(super) fn note_vote(&mut self) {
         let own = self.raft.driver.configuration().server(self.settings.id);
         match own.map(|server| server.role) {

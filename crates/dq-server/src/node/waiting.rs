@@ -1,45 +1,40 @@
-//! The reason why a node has no leader, for operators.
-//!
-//! A node without a leader, or whose log does not name it as a member, asks the members for the leader and the
-//! configuration. It logs the reason within two seconds, then whenever it changes, and once a minute.
-//!
-//! Left out: reasons that keep a node from joining, which the [search](crate::join) for a cluster logs.
+//! Diagnoses for operators why a node has no leader.
 
 use dq_wire::{Configuration, Role, Server};
 
 use super::{Answer, Node, Output, Polled, Raft};
 use crate::config::Settings;
 
-/// Time without a leader before the members are asked, ms. They have to answer before two seconds are over.
+/// How long a node is without a leader before it polls the members. The diagnosis is due within two seconds.
 const FIRST_POLL_MS: u64 = 300;
 
-/// Time between two polls, ms.
+/// The interval between polls.
 const POLL_MS: u64 = 5_000;
 
-/// Time after which the same reason is logged again, ms.
+/// How long to wait before logging the same reason again.
 const REPEAT_MS: u64 = 60_000;
 
-/// Time for an election, ms, before a majority without a leader is reported.
+/// How long an election may take before a reachable majority without a leader is reported.
 const ELECTION_MS: u64 = 30_000;
 
-/// A node's time without a leader.
+/// Tracks a period without a leader.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
-    /// The time at which it began; `None` while a leader is known.
+    /// When the period began, or `None` while a leader is known.
     since: Option<u64>,
-    /// There has been a leader since the start.
+    /// There has been a leader since this node started.
     was_led: bool,
     next_poll: u64,
     polling: bool,
     /// The reason, once known.
     reason: Option<String>,
-    /// The reason that was logged last, and the time.
+    /// The last reason logged, and when.
     logged: Option<(String, u64)>,
-    /// The time at which this node was last asked for its weight, as leaders ask members.
+    /// When this node last received DESCRIBE, which leaders send when they poll members.
     described: Option<u64>,
 }
 
-/// Describes a voter that has lost its log, or has moved.
+/// Describes a voter that has lost its log or moved.
 const MUTE: &str = "cannot vote until a leader has sent it the full log";
 
 impl Waiting {
@@ -62,7 +57,7 @@ impl Waiting {
         }
     }
 
-    /// Notes that there is a leader. Returns true if its absence was logged.
+    /// Records that there is a leader. Returns true if its absence had been logged.
     fn end(&mut self) -> bool {
         self.since = None;
         self.was_led = true;
@@ -71,7 +66,7 @@ impl Waiting {
         self.logged.take().is_some()
     }
 
-    /// Sets the reason, and returns it if it is to be logged now.
+    /// Sets the reason, and returns it if it should be logged now.
     fn explain(&mut self, now: u64, reason: Option<String>) -> Option<&str> {
         self.reason = reason;
         let reason = self.reason.as_ref()?;
@@ -85,10 +80,10 @@ impl Waiting {
 }
 
 impl Raft {
-    /// Notes whether there is a leader; called after raft's effects.
+    /// Records whether there is a leader. Called after Raft's effects have been executed.
     pub(super) fn watch_leader(&mut self, now: u64, id: u64) {
         let leader = self.driver.leader_id();
-        // A removed node gets no more messages from its leader, and does not stand for election.
+        // A removed node hears nothing more from its leader, and does not stand for election.
         let members = self.driver.configuration();
         let is_outside = !members.servers.is_empty() && members.server(id).is_none();
         if leader == 0 || is_outside {
@@ -98,7 +93,7 @@ impl Raft {
         }
     }
 
-    /// Finds the reason in the members' answers.
+    /// Derives the reason from the members' responses.
     pub(super) fn explain_waiting(&mut self, now: u64, settings: &Settings, answers: &[Polled]) {
         let id = settings.id;
         self.members.waiting.polling = false;
@@ -125,7 +120,7 @@ impl Raft {
             (false, None) if self.driver.leader_id() != 0 => None,
             (false, None) => seen.reason(),
         };
-        // A spare has no leader for as long as it is one.
+        // Back off if nothing is wrong, since a spare never has a leader.
         let pause = match reason {
             Some(_) => POLL_MS,
             None => (seen.waited_ms / 4).clamp(POLL_MS, REPEAT_MS),
@@ -138,7 +133,7 @@ impl Raft {
 }
 
 impl Node {
-    /// Asks the members why there is no leader, if it is time.
+    /// Polls the members to find out why there is no leader, if a poll is due.
     pub(super) fn look_for_leader(&mut self) {
         let due = self.raft.members.waiting.deadline();
         if due.is_none_or(|at| at > self.now) {
@@ -153,11 +148,11 @@ impl Node {
     }
 }
 
-/// The information of a node without a leader.
+/// What a node without a leader knows.
 struct Seen<'a> {
     /// The node's id.
     id: u64,
-    /// Set if the node may vote: its log is complete.
+    /// Whether the node may vote, which requires a complete log.
     votes: bool,
     /// The members in the node's log.
     configuration: &'a Configuration,
@@ -166,7 +161,7 @@ struct Seen<'a> {
 }
 
 impl<'a> Seen<'a> {
-    /// Returns the reason if no member that answers lists this node.
+    /// Returns the reason if none of the responding members lists this node.
     fn removed(&self) -> Option<String> {
         let is_member = |answer: &Answer| answer.members.server(self.id).is_some();
         let informed: Vec<(&Server, &Answer)> = self.informed().collect();
@@ -181,7 +176,7 @@ impl<'a> Seen<'a> {
         ))
     }
 
-    /// Returns why there is no leader; `None` if all is well, or may be in a moment.
+    /// Returns why there is no leader, or `None` if nothing is wrong or it is too early to tell.
     fn reason(&self) -> Option<String> {
         match self.informed().find(|(_, answer)| answer.leader != 0) {
             Some((_, answer)) => self.unreached(answer),
@@ -189,7 +184,7 @@ impl<'a> Seen<'a> {
         }
     }
 
-    /// Returns the members that have answered and have a log.
+    /// Returns the members that responded and have a log.
     fn informed(&self) -> impl Iterator<Item = (&'a Server, &'a Answer)> {
         let servers = self.configuration.servers.iter();
         servers
@@ -197,11 +192,11 @@ impl<'a> Seen<'a> {
             .filter(|(_, answer)| !answer.members.servers.is_empty())
     }
 
-    /// Returns the reason if another member knows a leader, which has not reached this node.
+    /// Returns the reason when another member knows a leader that has not reached this node.
     fn unreached(&self, answer: &Answer) -> Option<String> {
         let us = answer.members.server(self.id)?;
         let leader = answer.members.server(answer.leader)?;
-        // It connects at the next heartbeat, or a second after its last attempt.
+        // Give the leader time: it connects at the next heartbeat, or a second after its last attempt.
         if us.role == Role::Spare || self.waited_ms < POLL_MS {
             return None;
         }
@@ -212,7 +207,7 @@ impl<'a> Seen<'a> {
         ))
     }
 
-    /// Returns the reason if no member that answers knows a leader.
+    /// Returns the reason when none of the responding members knows a leader.
     fn leaderless(&self) -> Option<String> {
         let is_voter = |server: &&Server| server.role == Role::Voter;
         let voters: Vec<&Server> = self.configuration.servers.iter().filter(is_voter).collect();
@@ -256,7 +251,7 @@ impl<'a> Seen<'a> {
     }
 }
 
-/// Returns text such as "node 1 at A, node 2 at B and node 3 at C", followed by its predicate.
+/// Formats a list such as "node 1 at A, node 2 at B and node 3 at C", followed by a singular or plural predicate.
 fn say(servers: &[&Server], [of_one, of_many]: [&str; 2]) -> String {
     let name = |server: &&Server| format!("node {} at {}", server.id, server.address);
     let mut names: Vec<String> = servers.iter().map(name).collect();

@@ -1,8 +1,8 @@
-//! The write lock of a database, and the writers that wait for it.
+//! The per-database write lock and its queue of waiting writers.
 //!
-//! One session at a time holds it: for a statement that writes, or for its open transaction. The others queue. A busy
-//! timeout counts only the time in which they wait for the holder's client: it has an open transaction and no request at
-//! work, or does not read the rows of its statement.
+//! One session at a time holds the lock, either for a writing statement or for an open transaction. The busy timeout
+//! only counts time spent waiting for the holder's client: while it is idle in a transaction, or is not reading its
+//! statement's rows.
 
 use std::collections::VecDeque;
 
@@ -17,10 +17,10 @@ use crate::error::{BUSY, FULL, INTERRUPTED, READ_ONLY};
 use crate::node::requests::{Place, State};
 use crate::node::session::{Conn, ConnId};
 
-/// Time without a request after which a client seems to have forgotten its open transaction, ms.
+/// After this long without a request, busy errors name the client that is idle in a transaction.
 const FORGOTTEN_MS: u64 = 1000;
 
-/// Time for which the rows of a statement that writes may wait for their client before the others' timeouts count, ms.
+/// How long a writing statement's rows may go unread before the waiters' busy timeouts start to run.
 const UNREAD_MS: u64 = 1000;
 
 /// SQLITE_BUSY_SNAPSHOT.
@@ -30,12 +30,12 @@ const BUSY_SNAPSHOT: u64 = 517;
 #[derive(Debug, Default)]
 pub(super) struct WriteLock {
     holder: Option<ConnId>,
-    /// The time since which others wait for the holder's client: it has a transaction open between requests, or does not
-    /// read its rows. May be in the future, ms.
+    /// Since when (in milliseconds) the lock has been waiting on the holder's client, which is idle in a transaction or
+    /// not reading its rows. May lie in the future.
     held_since: Option<u64>,
     /// The holder has asked for a short idle transaction timeout.
     has_short_idle_timeout: bool,
-    /// Requests that wait, in order.
+    /// The waiting requests, in FIFO order.
     waiters: VecDeque<Waiter>,
 }
 
@@ -44,16 +44,16 @@ pub(super) struct WriteLock {
 struct Waiter {
     /// The connection of the request.
     conn: ConnId,
-    /// Time spent so far waiting for the open transactions of others, ms.
+    /// The time spent so far waiting for other clients' open transactions.
     waited_ms: u64,
-    /// The time at which the request was queued, ms.
+    /// When the request was queued, in milliseconds.
     since: u64,
-    /// The request's own busy timeout, which applies if it is longer than the node's, ms.
+    /// The request's own busy timeout, which applies if it is longer than the node's.
     timeout_ms: u64,
 }
 
 impl Waiter {
-    /// Returns the end of its busy timeout, if the holder's client has kept it waiting since `held`.
+    /// Returns when its busy timeout expires, given that the holder's client has been idle since `held`.
     fn deadline(&self, held: u64, timeout_ms: u64) -> u64 {
         let timeout_ms = timeout_ms.max(self.timeout_ms);
         let left = timeout_ms.saturating_sub(self.waited_ms);
@@ -75,12 +75,12 @@ impl WriteLock {
         self.holder == Some(id)
     }
 
-    /// Returns the number of requests that wait.
+    /// Returns the number of waiting requests.
     pub(super) fn waiting(&self) -> usize {
         self.waiters.len()
     }
 
-    /// Gives the lock to a connection if it is free and no other one waits. Returns whether it did.
+    /// Acquires the lock if it is free and has no waiters. Returns whether it did.
     fn take_if_free(&mut self, id: ConnId) -> bool {
         let is_free = self.holder.is_none() && self.waiters.is_empty();
         if is_free {
@@ -110,14 +110,14 @@ impl WriteLock {
         self.waiters.drain(..).map(|waiter| waiter.conn)
     }
 
-    /// Gives the lock to the first in the queue if it is free.
+    /// Hands the lock to the first waiter if it is free.
     fn pass_on(&mut self) {
         if self.holder.is_none() {
             self.holder = self.waiters.pop_front().map(|waiter| waiter.conn);
         }
     }
 
-    /// Releases the lock of a connection that holds it. Returns whether it did.
+    /// Releases the lock if this connection holds it. Returns whether it did.
     pub(super) fn release(&mut self, now: u64, id: ConnId) -> bool {
         let is_held = self.is_held_by(id);
         if is_held {
@@ -128,7 +128,7 @@ impl WriteLock {
         is_held
     }
 
-    /// Charges the waiters for the time in which they have waited for the holder's client.
+    /// Charges the waiters for the time they have spent waiting for the holder's client.
     pub(super) fn settle_waits(&mut self, now: u64) {
         let Some(held) = self.held_since.take() else {
             return;
@@ -138,15 +138,15 @@ impl WriteLock {
         }
     }
 
-    /// Returns the time at which the next busy timeout ends. Only time spent waiting for another client's
-    /// open transaction counts.
+    /// Returns when the next busy timeout expires. Only time spent waiting for another client's open transaction
+    /// counts.
     pub(super) fn busy_deadline(&self, timeout_ms: u64) -> Option<u64> {
         let held = self.held_since?;
         let waiters = self.waiters.iter();
         waiters.map(|it| it.deadline(held, timeout_ms)).min()
     }
 
-    /// Returns the idle transaction timeout of the holder, given that of the node; 0 ms is no limit.
+    /// Returns the idle transaction timeout of the holder, given that of the node. 0 means no limit.
     fn idle_timeout(&self, timeout_ms: u64) -> u64 {
         match (self.has_short_idle_timeout, timeout_ms) {
             (true, 0 | SHORT_IDLE_TIMEOUT_MS..) => SHORT_IDLE_TIMEOUT_MS,
@@ -154,14 +154,15 @@ impl WriteLock {
         }
     }
 
-    /// Returns the time from which the holder's open transaction gives way to other writers; 0 ms is no limit.
+    /// Returns when the holder's idle transaction may be aborted in favour of other writers. A timeout of 0 means
+    /// never.
     pub(super) fn idle_deadline(&self, timeout_ms: u64) -> Option<u64> {
         let timeout_ms = self.idle_timeout(timeout_ms);
         let held = self.held_since.filter(|_| timeout_ms > 0)?;
         Some(held.saturating_add(timeout_ms))
     }
 
-    /// Removes the waiters whose busy timeout has ended.
+    /// Removes and returns the waiters whose busy timeout has expired.
     fn take_expired(&mut self, now: u64, timeout_ms: u64) -> Vec<ConnId> {
         let mut expired = Vec::new();
         if let Some(held) = self.held_since {
@@ -174,20 +175,21 @@ impl WriteLock {
         expired
     }
 
-    /// Returns the holder if its open transaction has kept others waiting for too long, and begins that time again.
+    /// Returns the holder if its idle transaction has blocked others for too long, and resets the idle timer.
     fn take_idle_holder(&mut self, now: u64, timeout_ms: u64) -> Option<ConnId> {
         let deadline = self.idle_deadline(timeout_ms);
         if deadline.is_none_or(|at| at > now) || self.waiters.is_empty() {
             return None;
         }
-        // If a request has arrived meanwhile, the time begins again at its end.
+        // If a request has arrived in the meantime, the timer restarts when it completes.
         self.settle_waits(now);
         self.holder
     }
 }
 
 impl Leadership {
-    /// Notes that rows of a statement wait for their client. If the statement writes, others may wait as well.
+    /// Records that a statement's rows are waiting for the client to read them. If it holds the write lock, that blocks
+    /// others too.
     pub(super) fn rows_wait(&mut self, now: u64, conn: &mut Conn) {
         let Some(request) = &mut conn.request else {
             return;
@@ -200,7 +202,7 @@ impl Leadership {
         }
     }
 
-    /// Returns whether so much has executed and is not applied that no more writes may run.
+    /// Returns whether so many writes are uncommitted that backpressure applies.
     pub(super) fn is_far_ahead(&self, settings: &Settings) -> bool {
         self.uncommitted_bytes() > settings.uncommitted_bytes_max
     }
@@ -220,7 +222,7 @@ impl Node {
         !self.leadership.is_far_ahead(&self.settings) && !self.raft.driver.is_disk_full()
     }
 
-    /// Gets the write lock for a request that needs it, or queues the request.
+    /// Acquires the write lock for a request, or queues the request.
     pub(super) fn want_write_lock(&mut self, conn: &mut Conn, stale: bool) {
         if conn.is_read_only() {
             return self.refuse_write(conn, READ_ONLY.code, READ_ONLY.message);
@@ -246,8 +248,8 @@ impl Node {
             return;
         };
         if stale {
-            // Its snapshot is not the newest: SQLite would refuse the write even with the write lock. The transaction
-            // stays open, and the client has to roll back.
+            // Its snapshot is stale, so SQLite would reject the write even with the lock. The transaction stays open,
+            // and the client has to roll it back.
             return self.refuse_write(conn, BUSY_SNAPSHOT, BUSY.message);
         }
         let lock = &mut head.lock;
@@ -273,8 +275,8 @@ impl Node {
         }
     }
 
-    /// Releases the write lock after a request that has ended or no longer writes, and gives it to the next in the
-    /// queue. `keep` is set for an open transaction, which keeps it.
+    /// Releases the write lock after a request has finished or stopped writing, and hands it to the next waiter. With
+    /// `keep`, the lock stays with an open transaction instead.
     pub(super) fn release_write_lock(&mut self, conn: &Conn, name: &Bytes, keep: bool) {
         let now = self.now;
         let busy_timeout_ms = self.settings.busy_timeout_ms;
@@ -296,7 +298,8 @@ impl Node {
         self.next_writer(name);
     }
 
-    /// Drops a request that waits for the write lock. Returns false if it has it, and waits for room.
+    /// Fails a request that is queued for the write lock. Returns false if it already holds the lock and is only
+    /// waiting for capacity.
     pub(super) fn leave_queue(&mut self, conn: &mut Conn) -> bool {
         let Some(head) = self.leadership.head_of(conn) else {
             return false;
@@ -310,7 +313,8 @@ impl Node {
         left
     }
 
-    /// Gives the write lock to the first in the queue if it is free. Otherwise its holder may wait for room.
+    /// Hands the write lock to the first waiter if it is free. Otherwise wakes the holder, which may be waiting for
+    /// capacity.
     pub(super) fn next_writer(&mut self, name: &Bytes) {
         let room = self.has_room();
         let Some(head) = self.leadership.head(name) else {
@@ -326,8 +330,8 @@ impl Node {
         }
     }
 
-    /// Lets a request that waits for the write lock run, if it has it by now, and there is room for more writes. Returns
-    /// whether it is ready.
+    /// Makes a waiting request ready if it now holds the write lock and there is capacity for more writes. Returns
+    /// whether it did.
     pub(super) fn use_write_lock(&mut self, conn: &mut Conn) -> bool {
         let (Some(session), Some(request)) = (&conn.session, &mut conn.request) else {
             return false;
@@ -353,8 +357,8 @@ impl Node {
         true
     }
 
-    /// Fails the waiters whose busy timeout has ended. Their error is C dqlite's, and names the client whose transaction is
-    /// open if that one seems to have forgotten it. `served` is the connection that is being continued.
+    /// Fails the waiters whose busy timeout has expired. The error is C dqlite's, extended with the lock holder's
+    /// address if that client appears to be stuck. `served` is the connection that is currently checked out.
     pub(super) fn expire_waiters(&mut self, served: Option<&Conn>) {
         let timeout_ms = self.settings.busy_timeout_ms;
         let now = self.now;
@@ -393,9 +397,9 @@ impl Node {
         }
     }
 
-    /// Closes connections that keep other writers waiting for too long, with an open transaction and no request, or with
-    /// rows that their client does not read. Their clients cannot take a later statement for part of the transaction, as
-    /// they could after a mere rollback.
+    /// Closes connections that block other writers for too long by idling in a transaction or not reading their rows. A
+    /// plain rollback would not be safe, because the client could mistake its later statements for part of the
+    /// transaction.
     pub(super) fn end_idle_transactions(&mut self) {
         let timeout_ms = self.settings.idle_transaction_timeout_ms;
         let now = self.now;

@@ -1,4 +1,4 @@
-//! Notifies a program when a database has changed on its node.
+//! Notifies the host application when its node applies a change to a database.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -13,10 +13,11 @@ use super::shared::{Database, Shared};
 use super::watch::Unpark;
 use crate::io::mailbox::Mail;
 
-/// Wakes when this node has applied a change to a database; created by [`Reader::changes`](super::Reader::changes).
+/// A subscription to the changes that this node applies to a database. Created by
+/// [`Reader::changes`](super::Reader::changes).
 ///
-/// Changes between two calls are reported once, by the second. A change is reported when it is committed and applied
-/// here, so [`Reader::local`](super::Reader::local) sees it, on whichever node it was made.
+/// All changes between two calls are coalesced into one notification. A change made through any node is reported once
+/// it is committed and applied here, so [`Reader::local`](super::Reader::local) sees it.
 ///
 /// ```no_run
 /// # async fn serve(node: dq_server::Node) -> dq_client::Result<()> {
@@ -53,7 +54,7 @@ impl Changes {
         }
     }
 
-    /// Waits for a change since the last one that was reported, on any executor. A future that is dropped loses none.
+    /// Waits for a change since the last notification. Works on any executor, and is cancel safe.
     ///
     /// # Errors
     /// The node has stopped.
@@ -61,7 +62,7 @@ impl Changes {
         poll_fn(|context| self.poll_changed(context)).await
     }
 
-    /// As [`Changes::changed`], on a thread that may block. Returns false if nothing has changed in this time.
+    /// The blocking version of [`Changes::changed`]. Returns false if nothing changed within `timeout`.
     ///
     /// # Errors
     /// The node has stopped.
@@ -81,7 +82,7 @@ impl Changes {
     }
 
     fn poll_changed(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
-        // Registered before the check, so that a later change wakes.
+        // Register before checking, so that no wakeup is lost.
         self.waker.register(context.waker());
         if let Err(stopped) = self.shared.check_running() {
             return Poll::Ready(Err(stopped));

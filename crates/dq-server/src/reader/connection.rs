@@ -1,4 +1,4 @@
-//! A connection of readers: SQLite and its prepared statements, used by one read at a time.
+//! A reader's SQLite connection with its statement cache. One read uses it at a time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,44 +19,42 @@ use crate::io::mailbox::Mail;
 use crate::io::watches::PAGES_MAX;
 use crate::sql;
 
-/// Prepared statements that a connection keeps.
+/// The capacity of a connection's statement cache.
 const STATEMENTS_MAX: usize = 32;
 
-/// Bytes above which a connection keeps neither statements nor cache; also the longest text of a statement that is
-/// kept.
+/// A connection that uses more bytes than this drops its statements and page cache. Longer SQL is never cached.
 const MEMORY_MAX: usize = 1 << 20;
 
 /// SQLITE_ERROR and SQLITE_READONLY.
 const ERROR: u64 = 1;
 const READ_ONLY: u64 = 8;
 
-/// The message for SQL after the first statement.
+/// The error message for trailing SQL after the first statement.
 const TAIL: &str = "nonempty statement tail";
 
-/// A read below this time may take place on the thread of a task. Tokio advises 10 to 100 µs between two points at
-/// which a task yields.
+/// A read faster than this may run on a task's thread. Tokio recommends 10 to 100 µs between yield points.
 const SHORT: Duration = Duration::from_micros(100);
 
-/// The time that a read may take.
+/// How long a read may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(not(feature = "tokio"), allow(dead_code))]
 pub(super) enum Pace {
-    /// Any.
+    /// No limit.
     Free,
-    /// Any. It decides whether the next read of the statement can be [`Pace::Short`].
+    /// No limit, but the run is timed to decide whether the statement can be [`Pace::Short`] next time.
     Timed,
     /// On a task's thread, only point reads that were fast last time are started. Any other read fails as [`too_long`].
     Short,
 }
 
-/// One connection. Its statements are dropped before it.
+/// One connection. The field order makes its statements drop first.
 pub(super) struct Connection {
-    /// The most recently used one last.
+    /// Least recently used first.
     statements: Vec<Prepared>,
     db: Db,
     seat: Arc<Seat>,
     shared: Arc<Shared>,
-    /// Bytes that are counted for the connection.
+    /// Its contribution to the readers' memory total, in bytes.
     counted: usize,
     /// A statement may have changed the connection's state in a way that the next read would notice.
     is_spoilt: bool,
@@ -64,18 +62,18 @@ pub(super) struct Connection {
     schema: (u64, u32),
 }
 
-/// What a query has read.
+/// A query's read set.
 #[derive(Debug)]
 pub(super) struct Noted {
     pub(super) version: Version,
-    /// In order; `None` if there are more than [`PAGES_MAX`].
+    /// Sorted, or `None` if there are more than [`PAGES_MAX`].
     pub(super) pages: Option<Vec<PageNo>>,
 }
 
 struct Prepared {
     sql: Box<str>,
     stmt: Stmt,
-    /// The highest number of a parameter.
+    /// The highest parameter index.
     params: usize,
     classes: Classes,
     row: LocalRow,
@@ -117,7 +115,7 @@ impl Connection {
         self.finish(sql, params, pace, take)
     }
 
-    /// As [`Connection::read`], and returns what was read.
+    /// Like [`Connection::read`], and also returns the read set.
     pub(super) fn read_noted(
         &mut self,
         database: &Database,
@@ -152,8 +150,8 @@ impl Connection {
         }
     }
 
-    /// Returns whether a statement can run on a connection to the leader instead: it only reads, and leaves nothing
-    /// behind.
+    /// Returns whether a statement can be forwarded to the leader, meaning that it is read-only and leaves no state on
+    /// the connection.
     ///
     /// # Errors
     /// It writes, or cannot be prepared.
@@ -165,7 +163,7 @@ impl Connection {
         let prepared = self.prepare(sql).map(drop);
         self.end();
         match prepared {
-            // The leader may have tables that are not here yet.
+            // The leader may have tables that have not been replicated here yet.
             Err(error) if error.message().starts_with("no such") && sql::is_one_select(sql) => {
                 Ok(true)
             }
@@ -173,7 +171,7 @@ impl Connection {
         }
     }
 
-    /// Refuses a statement that no change of the database can turn into a query with rows.
+    /// Rejects a statement that could never return rows, however the database changes.
     pub(super) fn check_watchable(&mut self, database: &Database, sql: &str) -> Result<()> {
         self.begin(database);
         let prepared = self.prepare(sql).map(|one| one.stmt.column_count());
@@ -192,8 +190,8 @@ impl Connection {
         self.db.grant(Access { pin, write });
     }
 
-    /// Returns the newest version for a read, and drops what was prepared for another schema. None of it is known to be
-    /// short any more.
+    /// Pins the newest version for a read. If the schema has changed, the statement cache is cleared, since its timings
+    /// no longer apply.
     fn pin(&mut self, database: &Database) -> Version {
         let version = self.seat.begin(database);
         let schema = version.schema_id();
@@ -258,7 +256,7 @@ impl Connection {
         if text.contains(&0) {
             return Err(Error::new(ErrorKind::Type, "text contains a NUL"));
         }
-        // Even if the text is refused: SQLite carries out some PRAGMAs while it prepares them.
+        // Set this even if the SQL is rejected, because SQLite executes some PRAGMAs while preparing them.
         self.is_spoilt |= !sql::leaves_no_trace(text);
         let prepared = self.db.prepare(text).map_err(of_sqlite)?;
         let Some(stmt) = prepared.stmt else {
@@ -281,12 +279,12 @@ impl Connection {
         })
     }
 
-    /// Returns the handle that ends this connection's reads.
+    /// Returns a handle that interrupts this connection's reads.
     pub(super) fn interrupt_handle(&self) -> InterruptHandle {
         self.db.interrupt_handle()
     }
 
-    /// Makes the connection ready for the next read. Returns false if it cannot be used again.
+    /// Prepares the connection for the next read. Returns false if it cannot be reused.
     pub(super) fn settle(&mut self) -> bool {
         let mut memory = self.db.memory();
         if memory > MEMORY_MAX {
@@ -310,7 +308,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // After a panic a read may be under way.
+        // After a panic, a read may still be in progress.
         self.seat.end(&self.shared);
         self.count(0);
     }
@@ -350,18 +348,18 @@ fn rows(prepared: &mut Prepared, take: Take<'_>) -> Outcome {
     Ok(row.columns())
 }
 
-/// Returns the error of a read that a task has to leave to a thread that may block.
+/// Returns the error for a read that has to move from a task's thread to a blocking thread.
 pub(super) fn too_long() -> Error {
     Error::failure(INTERRUPTED, b"interrupted")
 }
 
-/// Returns whether a read has failed as [`too_long`].
+/// Returns whether a read failed with [`too_long`].
 #[cfg(feature = "tokio")]
 pub(crate) fn is_too_long(error: &Error) -> bool {
     error.sqlite_code().map(i64::from) == Some(INTERRUPTED.cast_signed())
 }
 
-/// Returns whether preparing a statement fails like this whatever the schema is. SQLite has no code for syntax errors.
+/// Returns whether a prepare error would occur with any schema. SQLite has no separate code for syntax errors.
 fn is_permanent(error: &Error) -> bool {
     let message = error.message();
     error.sqlite_code() == read_only().sqlite_code()

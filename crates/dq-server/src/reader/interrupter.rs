@@ -1,4 +1,4 @@
-//! Ending the queries of readers from other threads.
+//! Cancels readers' queries from other threads.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,19 +6,19 @@ use dq_vfs::InterruptHandle;
 
 use crate::io::threads::lock;
 
-/// Ends the queries of the [readers](super::Reader::interrupter) that have it, running and later ones.
+/// Cancels the running and future queries of the [readers](super::Reader::interrupter) that it is attached to.
 #[derive(Debug, Clone, Default)]
 pub struct Interrupter(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     interrupted: bool,
-    /// The connections of queries under way.
+    /// The connections with a query in progress.
     running: Vec<(u64, InterruptHandle)>,
     next: u64,
 }
 
-/// Ends a query when its future is dropped.
+/// Cancels a query when its future is dropped.
 #[cfg(feature = "tokio")]
 #[derive(Default)]
 pub(crate) struct EndOnDrop(pub(crate) Interrupter);
@@ -30,24 +30,24 @@ impl Drop for EndOnDrop {
     }
 }
 
-/// A query under way.
+/// A query in progress.
 pub(super) struct Running<'i> {
     interrupter: &'i Interrupter,
     number: u64,
 }
 
 impl Interrupter {
-    /// Ends all queries.
+    /// Cancels all running and future queries.
     pub fn interrupt(&self) {
         let mut state = lock(&self.0);
         state.interrupted = true;
         for (_, handle) in &state.running {
-            // Permanently: a plain interrupt is lost on a statement that is about to start.
+            // Interrupt permanently, because a plain interrupt is lost on a statement that is about to start.
             handle.end();
         }
     }
 
-    /// Notes a query that is about to begin on this connection.
+    /// Registers a query that is about to start on this connection.
     pub(super) fn begin(&self, handle: InterruptHandle) -> Running<'_> {
         let mut state = lock(&self.0);
         if state.interrupted {
@@ -64,7 +64,7 @@ impl Interrupter {
 }
 
 impl Running<'_> {
-    /// Notes the end of the query. Returns whether its connection was interrupted, and cannot be used again.
+    /// Unregisters the query. Returns whether its connection was interrupted and cannot be reused.
     pub(super) fn end(self) -> bool {
         let interrupter = self.interrupter;
         drop(self);

@@ -1,5 +1,4 @@
-//! Reads through the leader. A leader that runs C dqlite does not tell other nodes which data are the newest, so it has
-//! to run the statement itself.
+//! Forwards reads to the leader. A C dqlite leader provides no read index, so it has to run the statement itself.
 
 use std::sync::Arc;
 
@@ -8,7 +7,8 @@ use dq_client::{MemStore, Member, NodeStore, Params, Pool, Result};
 use super::shared::Shared;
 use super::{Outcome, Take};
 
-/// The members as this node's programs know them. After the node has stopped, a search for the leader fails at once.
+/// The member list for the host application's pools. Once the node has stopped, a search for the leader fails
+/// immediately.
 pub(super) struct Members {
     pub(super) store: MemStore,
     pub(super) shared: Arc<Shared>,

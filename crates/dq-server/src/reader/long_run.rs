@@ -1,7 +1,7 @@
-//! The run of a watch on a thread that may block.
+//! Runs a watch's query on a blocking thread.
 //!
-//! It belongs to the watch, and not to the future that waits for it. A program that waits for other things as well drops
-//! that future again and again, and a query that restarted each time might never end.
+//! The run belongs to the watch rather than to the future that awaits it. An application that uses `select!` drops that
+//! future repeatedly, and a query that restarted each time might never finish.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,15 +19,15 @@ use super::Reader;
 use super::interrupter::EndOnDrop;
 use crate::io::threads::lock;
 
-/// Time for which a result waits to be taken. It grows old meanwhile, and keeps a version of the database alive.
+/// How long an uncollected result is kept. It goes stale meanwhile, and pins a version of the database.
 const KEPT: Duration = Duration::from_secs(10);
 
-/// The result of a query or its panic; an error if the runtime has not run it.
+/// A query's result or panic, or an error if the runtime did not run it.
 type Finished = Result<thread::Result<Box<dyn Any + Send>>>;
 
 type Slot = Mutex<Option<Finished>>;
 
-/// A query under way, or its result. Dropping it ends the query.
+/// A query in progress, or its result. Dropping it cancels the query.
 pub(super) struct LongRun {
     done: oneshot::Receiver<Weak<Slot>>,
     task: AbortHandle,
@@ -44,7 +44,7 @@ impl LongRun {
         let task = tokio::spawn(async move {
             let _ending = ending;
             let result = local::blocking(move || {
-                // A panic is for the task that waits for the result, not for this one.
+                // Forward a panic to the task that awaits the result.
                 catch_unwind(AssertUnwindSafe(|| {
                     Box::new(query(&reader)) as Box<dyn Any + Send>
                 }))
@@ -58,7 +58,7 @@ impl LongRun {
         LongRun { done, task }
     }
 
-    /// Polls for the result or panic of the query, which is returned once. `None` if it is gone.
+    /// Polls for the query's result or panic, which is returned once. Returns `None` if it has expired.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Finished>> {
         let slot = ready!(Pin::new(&mut self.done).poll(context)).ok();
         Poll::Ready(slot.and_then(|slot| lock(&*slot.upgrade()?).take()))

@@ -1,23 +1,23 @@
-//! Reads in the program's own process.
+//! In-process reads for the host application.
 //!
 //! ```text
-//!   Reader::query ─▶ is it the newest? ──▶ idle connection ─▶ SQLite, on this thread ─▶ rows
-//!                     │ not known             (connection.rs)        │
+//!   Reader::query ─▶ is the data current? ─▶ idle connection ─▶ SQLite, on this thread ─▶ rows
+//!                     │ unknown               (connection.rs)        │
 //!                     ▼                                              ▼
-//!            event loop: asks for all that wait      newest version, shared and immutable
+//!            event loop: one request for all         newest version, shared and immutable
 //!                     │ the leader runs C dqlite
 //!                     ▼
 //!            connection to the leader (leader.rs)
 //! ```
 //!
-//! A version that is committed and applied here is shared by all threads (`shared.rs`), so a query needs the event
-//! loop only to find out whether a newer one may exist elsewhere. Writers never wait for a reader.
+//! This is MVCC: committed versions are immutable and shared by all threads (`shared.rs`), so writers never wait for
+//! readers. A query only needs the event loop to find out whether a newer version may exist elsewhere.
 //!
 //! Invariants:
-//! - The event loop's answer comes before the version is taken, so the version is new enough.
-//! - A query does not see the state that earlier queries have left in its connection.
+//! - The version is pinned after the event loop confirms the read, so it is recent enough.
+//! - A query never sees state that earlier queries left on its connection.
 //!
-//! Left out: transactions over several queries, and writing.
+//! Readers cannot write, and have no multi-statement transactions.
 
 use std::fmt;
 use std::sync::Arc;
@@ -54,30 +54,30 @@ mod stream;
 mod sum;
 mod watch;
 
-/// Connections that are kept for each database; while more threads read, others are opened for them.
+/// The maximum number of idle connections per database. More are opened while more threads are reading.
 const IDLE_MAX: usize = 16;
 
-/// Default time that a read waits for a leader.
+/// How long a read waits for a leader by default.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Gets the rows of a statement, up to its first error.
+/// A callback for each row of a statement. An error stops the statement.
 type Take<'a> = &'a mut dyn FnMut(&Row<'_>) -> Result<()>;
 
-/// The columns of a statement that has run, or its error.
+/// The columns of a completed statement, or its error.
 type Outcome = Result<Arc<[Column]>>;
 
-/// Reads a database of a running node in this process: SQL on the calling thread, without a connection to the leader.
+/// Queries a running node's database in this process. The SQL runs on the calling thread, without a connection to the
+/// leader.
 ///
-/// A query sees everything that was acknowledged to any client of the cluster before it began, on followers too. For
-/// that a follower asks the leader, and the leader is confirmed by a majority, as for clients: one round trip, which
-/// all queries that wait at the same time share. A leader with [leases](crate::ReadMode::Lease), or the only voter,
-/// needs no round trip. [`Reader::at_most`] and [`Reader::local`] need fewer or none, and may miss the newest
-/// changes. If the leader runs C dqlite, it does not support these requests: it runs the query itself, over a
-/// connection, and other statements than queries fail.
+/// Reads are linearizable, even on followers: a query sees every write acknowledged to any client before it started. To
+/// ensure this, a follower asks the leader for its read index, and the leader confirms its leadership with a quorum.
+/// Concurrent queries share that round trip. A leader with [leases](crate::ReadMode::Lease) or a sole voter needs none.
+/// [`Reader::at_most`] and [`Reader::local`] need fewer round trips or none, but may miss the latest writes. A C dqlite
+/// leader does not support these requests, so queries are forwarded to it and other statements fail.
 ///
-/// [`NodeBuilder::statement_timeout`](crate::NodeBuilder::statement_timeout) does not apply: queries run on the
-/// program's own threads. Clones are cheap and share their connections. From asynchronous code, call it where
-/// blocking is allowed, as with tokio's `spawn_blocking`; [`Reader::local`] never waits for the network.
+/// [`NodeBuilder::statement_timeout`](crate::NodeBuilder::statement_timeout) does not apply, since queries run on your
+/// own threads. Clones are cheap and share their connections. In async code, call it where blocking is allowed, such as
+/// in tokio's `spawn_blocking`. [`Reader::local`] never waits for the network.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -108,7 +108,7 @@ pub struct Reader {
     leader: Pool,
 }
 
-/// Opens readers of all databases of a node. Clones are cheap, and stay valid after the node has stopped.
+/// A factory for readers of a node's databases. Clones are cheap, and remain valid after the node has stopped.
 #[derive(Debug, Clone)]
 pub struct Readers {
     shared: Arc<Shared>,
@@ -139,7 +139,7 @@ impl Readers {
         &self.shared
     }
 
-    /// Returns the addresses of nodes that may know the leader, this one's first.
+    /// Returns the addresses of nodes that may know the leader, starting with this one.
     #[doc(hidden)]
     pub fn known(&self) -> &[String] {
         &self.known
@@ -159,14 +159,14 @@ impl Readers {
 
 #[derive(Debug, Clone, Copy)]
 enum Freshness {
-    /// Everything that is applied here.
+    /// Whatever has been applied here.
     Local,
-    /// Everything that was acknowledged this long before the read; zero for a linearizable one.
+    /// Every write acknowledged at least this long before the read. Zero makes it linearizable.
     AtMost(Duration),
 }
 
 impl Reader {
-    /// Returns a reader with a first connection, which SQLite refuses for some names.
+    /// Creates a reader and opens its first connection, which fails if SQLite rejects the name.
     fn open(shared: Arc<Shared>, database: Arc<Database>, leader: Pool) -> Result<Reader> {
         let connection = Connection::open(&shared, &database)?;
         let reader = Reader {
@@ -182,8 +182,8 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Returns a reader whose queries may miss changes that were acknowledged less than `age` before they began. It
-    /// asks the leader only if no reader of this node has done so within this time.
+    /// Returns a reader with bounded staleness: its queries may miss writes acknowledged less than `age` before they
+    /// started. It only contacts the leader if no reader on this node has done so within that time.
     #[must_use = "this reader stays as it is"]
     pub fn at_most(&self, age: Duration) -> Reader {
         Reader {
@@ -192,8 +192,8 @@ impl Reader {
         }
     }
 
-    /// Returns a reader of this node's data, however old: on a follower that is cut off, as old as the last contact.
-    /// It sends no requests, so it works without a leader.
+    /// Returns a reader of this node's data, however stale it is. On a partitioned follower, the data is as old as the
+    /// last contact with the leader. It sends no requests, so it works without a leader.
     #[must_use = "this reader stays as it is"]
     pub fn local(&self) -> Reader {
         Reader {
@@ -202,7 +202,7 @@ impl Reader {
         }
     }
 
-    /// Returns a reader that waits this long for a leader; 10 s unless set.
+    /// Returns a reader that waits this long for a leader. The default is 10 s.
     #[must_use = "this reader stays as it is"]
     pub fn timeout(&self, timeout: Duration) -> Reader {
         Reader {
@@ -211,7 +211,7 @@ impl Reader {
         }
     }
 
-    /// As [`Reader::interrupter`], unless the reader has one already.
+    /// Like [`Reader::interrupter`], unless the reader already has one.
     #[cfg(feature = "tokio")]
     pub(crate) fn or_interrupter(&self, interrupter: &Interrupter) -> Reader {
         match self.interrupter {
@@ -220,7 +220,7 @@ impl Reader {
         }
     }
 
-    /// Returns a reader whose queries another thread can end through this interrupter. They then fail with code 9.
+    /// Returns a reader whose queries another thread can cancel through `interrupter`. They then fail with code 9.
     #[must_use = "this reader stays as it is"]
     pub fn interrupter(&self, interrupter: &Interrupter) -> Reader {
         Reader {
@@ -232,14 +232,15 @@ impl Reader {
     /// Runs one statement and converts each of its rows with `f`.
     ///
     /// # Errors
-    /// The statement or `f` fails. Of the kinds of [`dq_client::ErrorKind`]:
+    /// The statement or `f` fails. The [`dq_client::ErrorKind`] is one of:
     ///
-    /// - `NoLeader`: no leader has confirmed in time that the data are new enough. A spare gets no data, so there only
-    ///   [`Reader::local`] works;
-    /// - `Unsupported`: the leader is a node of C dqlite, and the statement is not a query;
-    /// - `Sql` with code 8: the statement writes; with code 10: it has lasted so long that the old pages kept for it
-    ///   exceed [`NodeBuilder::old_pages_memory`](crate::NodeBuilder::old_pages_memory);
-    /// - `Type`: the number of parameters is wrong, or a value is of another type;
+    /// - `NoLeader`: no leader confirmed in time that the data is recent enough. A spare receives no data, so only
+    ///   [`Reader::local`] works there;
+    /// - `Unsupported`: the leader runs C dqlite, and the statement is not a query;
+    /// - `Sql` with code 8: the statement writes;
+    /// - `Sql` with code 10: it ran for so long that the old pages it pinned exceeded
+    ///   [`NodeBuilder::old_pages_memory`](crate::NodeBuilder::old_pages_memory);
+    /// - `Type`: the number of parameters is wrong, or a value has the wrong type;
     /// - `Closed`: the node has stopped.
     pub fn query<T>(
         &self,
@@ -255,8 +256,7 @@ impl Reader {
         Ok(results)
     }
 
-    /// Runs one statement and passes each of its rows to `f`. Returns the columns, which a result without rows has as
-    /// well.
+    /// Runs one statement and passes each of its rows to `f`. Returns the columns, even if there are no rows.
     ///
     /// # Errors
     /// As [`Reader::query`].
@@ -293,24 +293,24 @@ impl Reader {
         Ok(only)
     }
 
-    /// Watches a query: the program gets its rows, and again whenever they have changed, on whichever node. See
-    /// [`Watch`].
+    /// Watches a query. The [`Watch`] returns its rows, and returns them again whenever a write through any node
+    /// changes them.
     ///
     /// # Errors
-    /// `Type`: the number of parameters is wrong. `Busy`: the node has 10,000 watches. `Closed`: the node has stopped.
-    /// `Sql`: the statement can never return rows here, as it writes, has a syntax error, or is not a single query. Other
-    /// errors of the query, such as a missing table, are results of the watch.
+    /// `Type`: the number of parameters is wrong. `Busy`: the node already has 10,000 watches. `Closed`: the node has
+    /// stopped. `Sql`: the statement can never return rows, because it writes, has a syntax error or is not a single
+    /// query. Other query errors, such as a missing table, are delivered as results of the watch.
     pub fn watch(&self, sql: &str, params: impl Params) -> Result<Watch> {
         Watch::new(self, sql, &params)
     }
 
-    /// Returns a value that wakes when this node has applied a change to the database, from now on.
+    /// Subscribes to the changes that this node applies to the database from now on.
     pub fn changes(&self) -> Changes {
         Changes::new(self.shared.clone(), self.database.clone())
     }
 
-    /// Returns a reader of what is here for the thread of a task: queries that may take longer than microseconds are
-    /// refused before they start (see [`is_too_long`]), and are for [`Reader::timed`].
+    /// Returns a local reader for the thread of a task. Queries that may take longer than microseconds are
+    /// refused before they start (see [`is_too_long`]), and should be run with [`Reader::timed`].
     #[cfg(feature = "tokio")]
     pub(crate) fn short(&self) -> Reader {
         Reader {
@@ -319,8 +319,7 @@ impl Reader {
         }
     }
 
-    /// Returns a reader for a thread that may block. The time that a query takes decides whether the next one can be
-    /// short.
+    /// Returns a reader for a blocking thread. It times each query to decide whether the next run can be inline.
     #[cfg(feature = "tokio")]
     pub(crate) fn timed(&self) -> Reader {
         Reader {
@@ -329,7 +328,7 @@ impl Reader {
         }
     }
 
-    /// Returns when [`Reader::local`] sees what this reader has to.
+    /// Waits until [`Reader::local`] is fresh enough for this reader.
     #[cfg(feature = "tokio")]
     pub(crate) async fn confirmed(&self) -> Result<()> {
         match self.freshness {
@@ -355,7 +354,7 @@ impl Reader {
         })?
     }
 
-    /// Runs one statement on what is here, and returns what it has read, unless it did not begin.
+    /// Runs one statement on the local data. Also returns its read set, unless it could not start.
     fn read_noted(
         &self,
         sql: &str,
@@ -373,7 +372,7 @@ impl Reader {
         }
     }
 
-    /// Lends a connection, whose statements the reader's interrupter can end.
+    /// Runs `work` with a connection that the reader's interrupter can cancel.
     fn with_connection<T>(&self, work: impl FnOnce(&mut Connection) -> T) -> Result<T> {
         let mut connection = self.connection()?;
         let running = (self.interrupter.as_ref())
@@ -386,7 +385,7 @@ impl Reader {
         Ok(done)
     }
 
-    /// Returns whether a statement only reads, and leaves nothing behind.
+    /// Returns whether a statement is read-only and leaves no state on its connection.
     ///
     /// # Errors
     /// It writes, or cannot be prepared.

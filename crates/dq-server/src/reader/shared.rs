@@ -1,13 +1,13 @@
-//! State that readers and the event loop share.
+//! State shared between readers and the event loop.
 //!
 //! ```text
 //!   event loop ── newest version of a database ─────────────▶ readers
-//!              ── until when they need not ask ─────────────▶
-//!              ◀─ version that a connection reads, if old ──
+//!              ── end of the read lease ────────────────────▶
+//!              ◀─ version that a connection pins, if old ───
 //! ```
 //!
-//! The event loop never waits for a reader: it replaces values, and of locks that a reader may hold it only tries
-//! whether they are free.
+//! The event loop never blocks on a reader. It swaps values atomically, and only uses `try_lock` on locks that a reader
+//! may hold.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, TryLockError, Weak};
@@ -32,43 +32,43 @@ use crate::node::reads::{NoReadIndex, PROGRAM_READS, ReadId};
 pub struct Shared {
     pub(super) mailbox: Mailbox,
     pub(super) vfs: Arc<Vfs>,
-    /// Reads that begin before this time are confirmed at once, as the node leads; ms.
+    /// The end of the leader's lease, in milliseconds. Reads that start before it need no confirmation.
     confirmed_until: AtomicU64,
-    /// Everything that was acknowledged before this time is applied here; µs. 0 until the first confirmation.
+    /// Every write acknowledged before this time (in microseconds) is applied here. 0 until the first confirmation.
     confirmed_at: AtomicU64,
-    /// Set when the node has stopped: the error that ended it, or an empty text.
+    /// Set when the node has stopped, to its fatal error or an empty string.
     stopped: OnceLock<String>,
     /// The wakers of all watches and `Changes`, whatever they are waiting for.
     woken_by_stop: Mutex<Vec<Weak<AtomicWaker>>>,
     next_read: AtomicU64,
-    /// Bytes that SQLite holds for connections of readers.
+    /// Bytes that SQLite holds for readers' connections.
     pub(crate) memory: AtomicUsize,
-    /// Time of the last request that the leader could not answer, as it runs C dqlite; µs.
+    /// The time (in microseconds) of the last confirmation request that failed because the leader runs C dqlite.
     unsupported_at: AtomicU64,
     pub(crate) watches: WatchCounts,
 }
 
-/// Numbers of the [watches](super::Watch) of a node.
+/// Counters for a node's [watches](super::Watch).
 #[derive(Debug, Default)]
 pub(crate) struct WatchCounts {
-    /// Those that exist.
+    /// How many watches exist.
     pub open: AtomicUsize,
-    /// Runs of their queries.
+    /// How often their queries have run.
     pub runs: AtomicU64,
-    /// Results that programs have got.
+    /// How many results have been delivered.
     pub results: AtomicU64,
 }
 
-/// A watch's question whether its rows are the newest.
+/// A watch's pending check that its rows are current. Times are in microseconds.
 #[derive(Debug)]
 pub(super) struct Question {
-    /// The time of the question, µs.
+    /// When the check started.
     pub(super) asked_at: u64,
-    /// Everything that was acknowledged before this time has to be here, µs.
+    /// Every write acknowledged before this time must be applied here.
     pub(super) since: u64,
-    /// Until when there has to be an answer, µs.
+    /// The deadline for the confirmation.
     pub(super) until: u64,
-    /// The same as the program has set it.
+    /// The timeout as configured, for the error message.
     pub(super) limit: Duration,
 }
 
@@ -77,11 +77,11 @@ pub(super) struct Question {
 pub struct Database {
     pub(super) name: Bytes,
     newest: ArcSwap<Version>,
-    /// Connections that no read uses.
+    /// Idle connections.
     pub(super) idle: Mutex<Vec<Connection>>,
 }
 
-/// The version that a connection reads, for the event loop to look at.
+/// Publishes which version a connection has pinned, so that the event loop can find old ones.
 #[derive(Debug)]
 pub struct Seat {
     database: Bytes,
@@ -93,18 +93,18 @@ pub struct Seat {
 #[derive(Debug)]
 struct Reading {
     version: Version,
-    /// The id under which the event loop counts the read among those of old versions.
+    /// The id under which the event loop tracks the read, once its version is old.
     known: Option<ReadId>,
 }
 
-/// The result of looking at a seat.
+/// The result of inspecting a connection's pin.
 #[derive(Debug)]
 pub enum Found {
-    /// No read of an old version that is not known yet.
+    /// There is no untracked read of an old version.
     Nothing,
     /// A read of an old version.
     Old(ReadId, Version),
-    /// A read begins or ends: look again later.
+    /// A read is starting or finishing, so try again later.
     Unclear,
 }
 
@@ -125,21 +125,21 @@ impl Shared {
         }
     }
 
-    /// Sets the time until which reads are confirmed at once, ms. Everything that the node has applied is visible to
+    /// Sets the end of the read lease, in milliseconds. Everything that the node has applied must be visible to
     /// readers.
     pub fn confirm_until(&self, time: u64) {
         self.confirmed_until.store(time, Ordering::Release);
     }
 
-    /// As [`Shared::confirm_until`], while some changes that the node has applied may not be visible to readers yet:
-    /// the time is never raised.
+    /// Like [`Shared::confirm_until`], but never extends the lease. Used while applied changes may not be visible to
+    /// readers yet.
     pub fn confirm_no_later_than(&self, time: u64) {
         if time < self.confirmed_until.load(Ordering::Relaxed) {
             self.confirm_until(time);
         }
     }
 
-    /// Notes that the node has stopped, with the error that ended it, or an empty text. The first call counts.
+    /// Records that the node has stopped, with its fatal error or an empty string. Only the first call counts.
     pub fn stop(&self, why: &str) {
         let _ = self.stopped.set(why.to_owned());
         let wakers = std::mem::take(&mut *lock(&self.woken_by_stop));
@@ -148,7 +148,7 @@ impl Shared {
         }
     }
 
-    /// Wakes this when the node stops, as long as the program keeps it.
+    /// Registers a waker to be woken when the node stops, if it still exists by then.
     pub(super) fn wake_on_stop(&self, waker: &Arc<AtomicWaker>) {
         let is_live = |waker: &Weak<AtomicWaker>| waker.strong_count() > 0;
         push_live(
@@ -158,7 +158,7 @@ impl Shared {
         );
     }
 
-    /// Returns the error of a node that has stopped.
+    /// Returns the error for a stopped node.
     pub(crate) fn stopped(&self) -> Error {
         let message = match self.stopped.get().map_or("", String::as_str) {
             "" => "the node has stopped".to_owned(),
@@ -167,7 +167,7 @@ impl Shared {
         Error::new(ErrorKind::Closed, message)
     }
 
-    /// Notes the answer to a request of this time for watches, µs.
+    /// Records the result of a confirmation for watches that was requested at `at`, in microseconds.
     pub fn watches_confirmed(&self, at: u64, answer: std::result::Result<(), NoReadIndex>) {
         let place = match answer {
             Ok(()) => &self.confirmed_at,
@@ -177,8 +177,8 @@ impl Shared {
         place.fetch_max(at, Ordering::Release);
     }
 
-    /// Returns a time before which everything that was acknowledged is applied here, µs. `None` if no leader has ever
-    /// confirmed one.
+    /// Returns a time (in microseconds) such that every write acknowledged before it is applied here, or `None` if no
+    /// leader has ever confirmed one.
     pub(super) fn confirmed_at(&self, now: u64) -> Option<u64> {
         if self.confirmed_until.load(Ordering::Acquire) > now / 1000 {
             Some(now)
@@ -187,7 +187,7 @@ impl Shared {
         }
     }
 
-    /// Returns the error for a question that can wait no longer.
+    /// Fails a pending check if it has timed out or the leader does not support it.
     pub(super) fn check_question(&self, question: &Question, now: u64) -> Result<()> {
         if self.unsupported_at.load(Ordering::Acquire) >= question.asked_at {
             let message = "a leader of C dqlite cannot confirm the rows: watch with Reader::local";
@@ -210,7 +210,7 @@ impl Shared {
         }
     }
 
-    /// Returns when everything is applied here that was acknowledged `age` before now.
+    /// Blocks until every write acknowledged more than `age` ago is applied here.
     pub(crate) fn confirm(&self, age: Duration, timeout: Duration) -> Result<()> {
         match self.request(age) {
             None => Ok(()),
@@ -221,7 +221,7 @@ impl Shared {
         }
     }
 
-    /// As [`Shared::confirm`], for a task on tokio.
+    /// The async version of [`Shared::confirm`].
     #[cfg(feature = "tokio")]
     pub(crate) async fn confirmed(&self, age: Duration, timeout: Duration) -> Result<()> {
         let Some(mut request) = self.request(age) else {
@@ -231,11 +231,12 @@ impl Shared {
         request.settle(answer.unwrap_or(Err(RecvTimeoutError::Timeout)), timeout)
     }
 
-    /// Asks the event loop whether everything is applied here that was acknowledged `age` before now. `None`: it is.
+    /// Asks the event loop to confirm that every write acknowledged more than `age` ago is applied here. Returns `None`
+    /// if that is already known.
     fn request(&self, age: Duration) -> Option<Request<'_>> {
         let now = now_micros();
         let age = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
-        // Both are checked before the version is taken: it can only be newer then.
+        // Both are checked before the version is pinned, so it can only be newer.
         let leads = self.confirmed_until.load(Ordering::Acquire) > now / 1000;
         let oldest = now.saturating_sub(age);
         if leads || age > 0 && self.confirmed_at(now) >= Some(oldest) {
@@ -259,8 +260,8 @@ impl Shared {
     }
 }
 
-/// Appends to a list whose elements die without notice. Dead ones are removed before the list grows, in amortized constant
-/// time.
+/// Appends to a list whose elements can expire silently. Expired ones are removed before the list reallocates, in
+/// amortised constant time.
 pub(crate) fn push_live<T>(list: &mut Vec<T>, new: T, is_live: impl FnMut(&T) -> bool) {
     if list.len() == list.capacity() {
         list.retain(is_live);
@@ -269,11 +270,11 @@ pub(crate) fn push_live<T>(list: &mut Vec<T>, new: T, is_live: impl FnMut(&T) ->
     list.push(new);
 }
 
-/// A request to confirm that the data here are new enough. Dropping it withdraws the request.
+/// A pending read confirmation. Dropping it cancels the request.
 struct Request<'s> {
     shared: &'s Shared,
     id: ReadId,
-    /// Time of the request, µs.
+    /// When it was requested, in microseconds.
     at: u64,
     answer: Answer,
     is_settled: bool,
@@ -327,7 +328,7 @@ impl Database {
         }
     }
 
-    /// Returns whether any reader uses the database, beside the event loop.
+    /// Returns whether anything other than the event loop references the database.
     pub fn is_in_use(self: &Arc<Database>) -> bool {
         Arc::strong_count(self) > 1
     }
@@ -363,10 +364,10 @@ impl Seat {
         &self.database
     }
 
-    /// Begins a read, and returns its version, the newest of the database.
+    /// Starts a read by pinning the database's newest version.
     pub(super) fn begin(&self, database: &Database) -> Version {
         let mut reading = lock(&self.reading);
-        // With the lock held: a thread that replaces this version finds the read here.
+        // Load it under the lock, so that a thread that replaces this version is sure to find the read.
         let version = database.newest();
         *reading = Some(Reading {
             version: version.clone(),
@@ -383,14 +384,13 @@ impl Seat {
         }
     }
 
-    /// Returns whether a read was ended because too many old pages were kept for it. The connection cannot be used
-    /// again.
+    /// Returns whether a read was aborted for pinning too many old pages. If so, the connection cannot be reused.
     pub(super) fn is_outdated(&self) -> bool {
         self.outdated.load(Ordering::Relaxed)
     }
 
-    /// Looks for a read of a version other than the newest. The event loop knows it from then on, and gets a report
-    /// of its end.
+    /// Checks for a read of a version other than the newest. From then on the event loop tracks the read, and is told
+    /// when it finishes.
     pub fn look(&self, shared: &Shared, newest: u64) -> Found {
         let mut reading = match self.reading.try_lock() {
             Ok(reading) => reading,
@@ -407,14 +407,14 @@ impl Seat {
         }
     }
 
-    /// Ends this read, if it is still under way.
+    /// Aborts this read if it is still in progress.
     pub fn interrupt(&self, id: ReadId) {
-        // While the lock is held a read begins or ends, so this one has ended, or is about to.
+        // If the lock is held, a read is starting or finishing, so this one is already over or about to be.
         if let Ok(reading) = self.reading.try_lock()
             && (reading.as_ref()).is_some_and(|reading| reading.known == Some(id))
         {
             self.outdated.store(true, Ordering::Relaxed);
-            // Permanently: a plain interrupt is lost on a statement that is about to start.
+            // Interrupt permanently, because a plain interrupt is lost on a statement that is about to start.
             self.interrupt.end();
         }
     }

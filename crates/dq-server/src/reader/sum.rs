@@ -1,10 +1,10 @@
-//! The hash of a watched query's result, by which a change is noticed.
+//! Hashes a watched query's result in order to detect changes.
 
 use dq_client::{Error, ErrorKind, Result, Row};
 use dq_wire::ValueRef;
 use xxhash_rust::xxh3::Xxh3;
 
-/// Largest result, bytes.
+/// The maximum size of a result, in bytes.
 const RESULT_MAX: usize = 16 << 20;
 
 /// The hash and the size of a result.

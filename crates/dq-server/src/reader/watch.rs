@@ -1,14 +1,14 @@
-//! Watches: queries whose rows a program gets again when they have changed.
+//! Watches: live queries that deliver their rows again whenever they change.
 //!
 //! ```text
 //!             ┌───────────── rows are equal ◀──────────────┐
 //!             ▼                                            │
 //!   wait for the alarm ─▶ pause ─▶ run the query ─▶ report its pages ─▶ rows are new: return them
 //!     ▲                             (connection.rs)         │
-//!     └── a page has changed ── event loop (io/watches.rs) ◀┘
+//!     └── a page changed ── event loop (invalidation.rs) ◀──┘
 //! ```
 //!
-//! A query is a function of the pages that it reads, so it is run again only after one of them has changed.
+//! A query's result depends only on the pages that it reads, so it is only rerun when one of them changes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,26 +29,26 @@ use crate::io::clock::now_micros;
 use crate::io::mailbox::Mail;
 use crate::io::watches::{Alarm, Bell, WatchId, Watched};
 
-/// Watches of a node at the same time.
+/// The maximum number of watches per node.
 const WATCHES_MAX: usize = 10_000;
 
-/// The rows are confirmed to be the newest this often, unless [`Reader::at_most`] says more.
+/// How often the rows are confirmed to be current, unless [`Reader::at_most`] sets another interval.
 const CONFIRM: Duration = Duration::from_secs(10);
 const CONFIRM_MIN: Duration = Duration::from_secs(1);
 
-/// A watch takes one part in so many of a thread's time, but for a burst, µs.
+/// Rate limit: a watch may use 1/`SHARE` of a thread's time, with a burst allowance of `BURST` microseconds.
 const SHARE: u64 = 10;
 const BURST: u64 = 1_000;
 
-/// The rows of a query, again whenever they have changed; created by [`Reader::watch`].
+/// A live query that delivers its rows again whenever they change. Created by [`Reader::watch`].
 ///
-/// It reports states, not events: of changes that follow each other quickly, only the last may be seen. Every node can
-/// watch, and a change is seen when it is committed and applied there. A change of other rows costs nothing, unless they
-/// are on the same pages. The query can be any that only reads; bind the time instead of using `date('now')`, which
-/// does not wake by itself.
+/// It reports states, not events, so of several changes in quick succession only the last may be seen. Any node can
+/// watch, and sees a change once it is committed and applied there. Changes to other rows cost nothing unless they are
+/// on the same pages. Any read-only query works, but pass the time as a parameter instead of using `date('now')`, since
+/// the passage of time does not trigger a watch.
 ///
-/// An error of SQLite is a result like others: after `no such table`, the rows follow when there is one. So are rows
-/// that cannot be converted. With the feature `tokio`, `into_stream` makes it a `Stream`.
+/// An SQLite error is a result like any other: after `no such table`, the rows follow once the table exists. The same
+/// goes for rows that cannot be converted. With the `tokio` feature, `into_stream` turns a watch into a `Stream`.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -63,26 +63,26 @@ const BURST: u64 = 1_000;
 /// # }
 /// ```
 ///
-/// Limits: 10,000 watches of a node, and 16 MiB for a result. A query that reads more than 1,000 pages runs again after
-/// each change of the database. A watch takes a tenth of a thread at most: after a run of 1 s, the next begins 9 s later.
+/// Limits: 10,000 watches per node and 16 MiB per result. A query that reads more than 1,000 pages is rerun after every
+/// change to the database. A watch uses at most a tenth of a thread: after a run of 1 s, the next one starts 9 s later.
 pub struct Watch {
     reader: Reader,
     query: Arc<Query>,
     id: WatchId,
     alarm: Arc<Alarm>,
-    /// The query has to be run.
+    /// The query needs to run.
     is_due: bool,
-    /// The next run does not begin before this time, µs.
+    /// The earliest start of the next run, in microseconds.
     not_before: u64,
-    /// When the time that the watch has taken is made up for, µs.
+    /// When the time that the watch has used is paid off under the rate limit, in microseconds.
     rested_at: u64,
-    /// Shortest time between the beginnings of two runs, µs.
+    /// The minimum time between the starts of two runs, in microseconds.
     interval: u64,
     /// The hash of the result that was reported last.
     seen: Option<u64>,
-    /// How old the confirmation may be that the rows are the newest, µs; `None` for any age.
+    /// The maximum age of the confirmation that the rows are current, in microseconds. `None` means no limit.
     age: Option<u64>,
-    /// It was confirmed since the beginning, or the last error.
+    /// The rows have been confirmed since the watch was created or last failed.
     is_confirmed: bool,
     question: Option<Question>,
     #[cfg(feature = "tokio")]
@@ -101,9 +101,9 @@ struct Run {
     outcome: Outcome,
     /// The hash of the result.
     hash: u64,
-    /// What was read; `None` if the query did not begin.
+    /// The read set, or `None` if the query could not start.
     noted: Option<Noted>,
-    /// The time of the run, µs.
+    /// When the run started and ended, in microseconds.
     began: u64,
     ended: u64,
 }
@@ -111,7 +111,7 @@ struct Run {
 /// What a watch does next.
 enum Next {
     Run,
-    /// Nothing, until it is woken, or until this time in µs.
+    /// Wait until woken, or until this time in microseconds.
     Wait(u64),
 }
 
@@ -156,25 +156,25 @@ impl Watch {
         })
     }
 
-    /// Sets the shortest time between the beginnings of two runs of the query, for rows that change often and are not
-    /// needed at once.
+    /// Sets the minimum time between the starts of two runs of the query. Useful for rows that change often and are not
+    /// needed immediately.
     #[must_use = "this is the watch"]
     pub fn at_most_every(mut self, interval: Duration) -> Watch {
         self.interval = micros(interval);
         self
     }
 
-    /// Returns the rows, at first and whenever they have changed. A future that is dropped loses no change.
+    /// Returns the rows on the first call, and afterwards whenever they have changed. This method is cancel safe.
     ///
-    /// A run that takes longer than 100 µs leaves the task's thread, as with [`AsyncReader`](crate::AsyncReader). It goes on
-    /// for the next call if the future is dropped, and ends with the watch.
+    /// As with [`AsyncReader`](crate::AsyncReader), a run that takes longer than 100 µs moves to a blocking thread. If
+    /// the future is dropped, that run continues for the next call. It is cancelled when the watch is dropped.
     ///
     /// # Errors
-    /// Those of [`Reader::query`]. After any but `Closed`, the next call waits for the next result.
+    /// Those of [`Reader::query`]. After any error except `Closed`, the next call waits for the next result.
     ///
-    /// `NoLeader`: for 10 s, no leader has confirmed that the rows are the newest; with [`Reader::at_most`], for the time
-    /// given there, at least 1 s; with [`Reader::local`], never. Also on a node that was removed from its cluster. When there
-    /// is a leader again, the rows are returned even if they are the same.
+    /// `NoLeader` means that no leader has confirmed the rows as current for 10 s, or for the age given to
+    /// [`Reader::at_most`] (at least 1 s). It also occurs on a node that was removed from its cluster, but never with
+    /// [`Reader::local`]. Once there is a leader again, the rows are returned even if they have not changed.
     ///
     /// # Panics
     /// If the conversion of a row panics.
@@ -182,7 +182,7 @@ impl Watch {
     pub async fn next<T: FromRow + Send + 'static>(&mut self) -> Result<Vec<T>> {
         loop {
             self.due().await.inspect_err(|_| self.long_run = None)?;
-            // A task that only reads would never yield.
+            // Otherwise a task that only reads would never yield.
             tokio::task::coop::consume_budget().await;
             if let Some((run, rows)) = self.rows().await.transpose()?
                 && let Some(result) = self.settle(run)
@@ -192,7 +192,7 @@ impl Watch {
         }
     }
 
-    /// Runs the query for a task, or waits for the run that an earlier call has begun. `None` if it has to be run again.
+    /// Runs the query, or awaits the run that an earlier call started. Returns `None` if it has to be rerun.
     #[cfg(feature = "tokio")]
     async fn rows<T: FromRow + Send + 'static>(&mut self) -> Option<Result<(Run, Vec<T>)>> {
         use super::connection::is_too_long;
@@ -217,14 +217,14 @@ impl Watch {
         let finished = finished.await;
         self.long_run = None;
         match finished? {
-            // The type differs if an earlier call has begun the run for other rows.
+            // The downcast fails if an earlier call started the run with a different row type.
             Ok(Ok(result)) => result.downcast().ok().map(|result| Ok(*result)),
             Ok(Err(panic)) => std::panic::resume_unwind(panic),
             Err(error) => Some(Err(error)),
         }
     }
 
-    /// As [`Watch::next`], on a thread that may block. Returns `None` if there is nothing new in this time.
+    /// The blocking version of [`Watch::next`]. Returns `None` if nothing changed within `timeout`.
     ///
     /// # Errors
     /// As [`Watch::next`].
@@ -239,10 +239,10 @@ impl Watch {
         Ok(None)
     }
 
-    /// Returns when the query has to be run, by [`Watch::run`].
+    /// Waits until the query needs to be run with [`Watch::run`].
     ///
     /// # Errors
-    /// As [`Watch::next`], but those of the query.
+    /// As [`Watch::next`], except for errors of the query itself.
     #[cfg(feature = "tokio")]
     #[doc(hidden)]
     pub async fn due(&mut self) -> Result<()> {
@@ -251,7 +251,7 @@ impl Watch {
         let mut sleep = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         std::future::poll_fn(|context| {
             loop {
-                // Registered before the check, so that a later alarm wakes.
+                // Register before checking, so that no wakeup is lost.
                 self.alarm.waker.register(context.waker());
                 let until = match self.advance() {
                     Ok(Next::Wait(until)) => until,
@@ -269,7 +269,7 @@ impl Watch {
         .await
     }
 
-    /// As [`Watch::due`], on this thread. Returns false if the time is over.
+    /// The blocking version of [`Watch::due`]. Returns false on timeout.
     fn due_within(&mut self, began: Instant, timeout: Duration) -> Result<bool> {
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         loop {
@@ -285,7 +285,7 @@ impl Watch {
         }
     }
 
-    /// Runs the query on this thread. `take` gets the rows. Returns the columns if the result is new.
+    /// Runs the query on this thread, passing the rows to `take`. Returns the columns if the result has changed.
     #[doc(hidden)]
     pub fn run(&mut self, take: Take<'_>) -> Option<Outcome> {
         let run = self.query.run(&self.reader.local(), take);
@@ -298,7 +298,7 @@ impl Watch {
         &mut self.seen
     }
 
-    /// Looks at the alarm, the clock and the confirmation.
+    /// Decides what to do next from the alarm, the clock and the confirmation state.
     fn advance(&mut self) -> Result<Next> {
         let shared = &self.reader.shared;
         shared.check_running()?;
@@ -323,7 +323,7 @@ impl Watch {
                     Err(error) => {
                         self.question = None;
                         self.is_confirmed = false;
-                        // The program gets the next rows even if they are the same.
+                        // Deliver the next rows even if they have not changed.
                         (self.is_due, self.seen) = (true, None);
                         return Err(error);
                     }
@@ -337,19 +337,19 @@ impl Watch {
         })
     }
 
-    /// Asks whether the data here are the newest. The event loop does so once for all watches.
+    /// Requests confirmation that the local data is current. The event loop batches these across all watches.
     fn ask(&self, now: u64, age: u64) -> Question {
         let shared = &self.reader.shared;
         let confirmed_at = shared.confirmed_at(now);
         let question = match (self.is_confirmed, self.reader.freshness) {
-            // As for a query.
+            // The first confirmation follows the same rules as a query.
             (false, Freshness::AtMost(age)) => Question {
                 asked_at: now,
                 since: now.saturating_sub(micros(age)),
                 until: now.saturating_add(micros(self.reader.timeout)),
                 limit: self.reader.timeout,
             },
-            // The first half of the time is over.
+            // A refresh, which starts when half of the allowed age has passed.
             _ => Question {
                 asked_at: now,
                 since: confirmed_at.map_or(0, |at| at + 1),
@@ -364,9 +364,9 @@ impl Watch {
         question
     }
 
-    /// Reports the pages of a run to the event loop. Returns the result if it is another one than the last.
+    /// Reports a run's read set to the event loop. Returns the result if it differs from the previous one.
     fn settle(&mut self, run: Run) -> Option<Outcome> {
-        // One that a task has left would have older rows than this run.
+        // Drop any run that a task abandoned, because its rows would be older than these.
         #[cfg(feature = "tokio")]
         drop(self.long_run.take());
         let shared = &self.reader.shared;
@@ -377,7 +377,7 @@ impl Watch {
         self.not_before = rested.max(run.began.saturating_add(self.interval));
         let is_passing = run.outcome.as_ref().is_err_and(is_passing);
         let Some(noted) = run.noted.filter(|_| !is_passing) else {
-            // It says nothing about the rows, and the query may not have come far.
+            // A transient error says nothing about the rows, and the read set may be incomplete.
             self.seen = None;
             return Some(run.outcome);
         };
@@ -425,7 +425,7 @@ impl Query {
         (run, rows)
     }
 
-    /// Runs the query on the newest version here.
+    /// Runs the query on the newest local version.
     fn run(&self, reader: &Reader, take: Take<'_>) -> Run {
         let began = now_micros();
         let mut sum = Sum::default();
@@ -449,7 +449,7 @@ impl Query {
     }
 }
 
-/// Returns whether an error may be gone although no page has changed: of memory, disks, and queries that were ended.
+/// Returns whether an error may go away without any page changing: memory and disk errors, and interrupts.
 fn is_passing(error: &Error) -> bool {
     const CODES: [i32; 6] = [5, 7, 9, 10, 13, 14];
     error.kind() == ErrorKind::Closed
@@ -457,13 +457,13 @@ fn is_passing(error: &Error) -> bool {
 }
 
 fn micros(time: Duration) -> u64 {
-    // Half of the largest number leaves room for sums.
+    // Cap at half the range so that additions cannot overflow.
     u64::try_from(time.as_micros())
         .unwrap_or(u64::MAX)
         .min(u64::MAX / 2)
 }
 
-/// Returns the time until then, a day at most.
+/// Returns the time remaining until `until`, capped at one day.
 fn left(until: u64) -> Duration {
     let left = Duration::from_micros(until.saturating_sub(now_micros()));
     left.min(Duration::from_secs(24 * 60 * 60))

@@ -1,4 +1,4 @@
-//! Nodes for tests of this crate's use within a program.
+//! Helpers for tests of embedded nodes.
 
 #![allow(dead_code, reason = "each test file uses its part")]
 #![allow(unreachable_pub, reason = "a module of tests")]
@@ -10,7 +10,7 @@ use dq_client::{Cluster, Config, MemStore, Pool, Role};
 use dq_server::{Node, NodeBuilder, ReadMode};
 use tempfile::TempDir;
 
-/// Longest wait for an event that takes milliseconds on an idle machine.
+/// A generous timeout for events that take milliseconds on an idle machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Returns an address with a free port.

@@ -24,7 +24,7 @@ const ERROR: u64 = 1;
 /// Bytes of rows after which a job returns, so that the node can account for their memory.
 const JOB_BYTES: usize = 1 << 20;
 
-/// Bytes beyond the limit on rows that are left for error messages. When they are used up too, the batch ends.
+/// Extra bytes beyond the row limit that are reserved for error messages. When these run out too, the batch stops.
 const ERRORS_BYTES: usize = 1 << 20;
 
 const NESTED: &str =
@@ -89,7 +89,7 @@ struct Mark {
 }
 
 impl Batch {
-    /// Returns a batch of which nothing has run. `request` is borrowed from `body`.
+    /// Returns a batch that has not started. `request` is borrowed from `body`.
     pub fn new(body: &Bytes, request: &batch::Batch<'_>) -> Box<Batch> {
         let options = request.options;
         let results = Response::default();
@@ -194,7 +194,7 @@ impl Batch {
         }
     }
 
-    /// Goes on after a statement that has succeeded.
+    /// Advances after a successful statement.
     fn advance(&mut self) {
         self.text.rows = Rows::default();
         match self.stage {

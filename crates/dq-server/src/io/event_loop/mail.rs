@@ -1,4 +1,4 @@
-//! Mail of the other threads: reports of their work, and questions of the program.
+//! Handles mail from other threads: completion reports, and requests from the host application.
 
 use std::sync::atomic::Ordering;
 
@@ -10,7 +10,7 @@ use crate::io::socket::Socket;
 use crate::metrics::{Metrics, ShellMetrics};
 use crate::node::Input;
 
-/// Time between two looks at the machine and the process, ms.
+/// The interval between host reports.
 const LOOK_MS: u64 = 5_000;
 
 impl EventLoop {
@@ -24,7 +24,7 @@ impl EventLoop {
             }
             Mail::DiskFailed(why) => self.stopped = Some(Err(why)),
             Mail::Finished(conn, mut finished) => {
-                // Kept until the node has counted the answer, and has made room for it.
+                // Hold the permit until the node has accounted for the response and enforced its memory limits.
                 let _permit = finished.permit.take();
                 self.parts.workers.finished(now_ms(), &finished);
                 self.give(Input::Finished(conn, finished));
@@ -53,7 +53,7 @@ impl EventLoop {
                     .parts
                     .reads
                     .open(name.clone(), || node.committed(&name));
-                // The program waits for it.
+                // The caller is waiting for this reply.
                 let _ = reply.send(database);
             }
             Mail::Changes(name, waker) => self.parts.reads.watch(name, waker),
@@ -99,16 +99,16 @@ impl EventLoop {
                 self.micros = now_micros();
                 let begun = self.parts.node.begin_cluster(self.micros / 1000);
                 self.carry_out();
-                // The search for a cluster may have ended.
+                // Cluster discovery may have ended.
                 let _ = reply.send(begun);
             }
             Mail::ClusterId(reply) => {
-                // The asker may have given up.
+                // The caller may have given up.
                 let _ = reply.send(self.parts.node.cluster_id());
             }
             Mail::Cluster(id) => self.parts.node.join_cluster(id),
             Mail::Membership(reply) => {
-                // The search for a cluster may have ended.
+                // Cluster discovery may have ended.
                 let _ = reply.send(self.parts.node.known_cluster());
             }
             Mail::Refused(why) => self.stopped = Some(Err(why)),

@@ -1,4 +1,4 @@
-//! The node's outputs, each given to the socket or the thread that carries it out.
+//! Dispatches the node's outputs to sockets and threads.
 
 use dq_raft::{DiskOp, Message, Persist};
 
@@ -9,7 +9,7 @@ use crate::node::session::ConnId;
 use crate::node::{Input, Output, messages};
 
 impl EventLoop {
-    /// Carries out the node's outputs, up to a job for this thread.
+    /// Executes the node's outputs, stopping at the first job that has to run on this thread.
     pub(super) fn carry_out(&mut self) {
         self.parts.questions.follow(self.parts.node.leader_id());
         while self.job.is_none()
@@ -146,7 +146,7 @@ impl EventLoop {
     }
 }
 
-/// Returns the size of the entries that are to be made durable, in bytes.
+/// Returns the total payload size of the entries to persist, in bytes.
 fn entry_bytes(persist: &Persist) -> u64 {
     let bytes = |op: &DiskOp| match op {
         DiskOp::Append { entries } => entries.iter().map(|entry| entry.payload.len() as u64).sum(),

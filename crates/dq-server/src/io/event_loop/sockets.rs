@@ -1,4 +1,4 @@
-//! Connections of the event loop: they are accepted, read, written and closed.
+//! Accepts, reads, writes and closes the event loop's connections.
 
 use std::io;
 
@@ -18,7 +18,7 @@ use crate::node::Input;
 use crate::node::session::{ConnId, Origin};
 
 impl EventLoop {
-    /// Takes the outcome of an attempt to connect to another node.
+    /// Handles the result of dialling another node.
     pub(super) fn dialled(&mut self, id: u64, attempt: u64, link: io::Result<Link>) {
         let token = self.next_conn;
         self.next_conn += 1;
@@ -46,7 +46,7 @@ impl EventLoop {
                         );
                     }
                     self.refusing = full;
-                    // Clients with a certificate are worth more than connections in their handshake.
+                    // Evict a handshake in preference to a client that has already authenticated.
                     let displace = full && handshakes > 0;
                     if full {
                         self.counted.refused += 1;
@@ -76,19 +76,19 @@ impl EventLoop {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
-                    // Most likely there are no descriptors or memory left: the connection stays in the backlog, and
-                    // an immediate retry would only burn the processor.
+                    // We have probably run out of descriptors or memory. The connection stays in the backlog, and
+                    // retrying immediately would only burn CPU.
                     log::warn!("cannot accept a connection, trying again: {error}");
                     self.accept_again_at = Some(now_ms() + ACCEPT_PAUSE_MS);
                     return;
                 }
             }
         }
-        // There may be more, and the poll reports waiting connections only once.
+        // More may be waiting, and the poll is edge-triggered.
         self.accept_again_at = Some(now_ms());
     }
 
-    /// Closes a connection from which nothing has been read. Returns false if there is none.
+    /// Evicts a connection that has not sent anything yet. Returns false if there is none.
     pub(super) fn close_unproven(&mut self) -> bool {
         let id = self.unproven.first_to_close();
         if let Some(id) = id {
@@ -97,7 +97,7 @@ impl EventLoop {
         id.is_some()
     }
 
-    /// Adds a connection; `may_be_node` tells whether the other side is allowed to be a node.
+    /// Adds a connection. `may_be_node` says whether the remote end is allowed to act as a peer.
     pub(super) fn adopt(&mut self, mut socket: Socket, may_be_node: bool) {
         let id = self.next_conn;
         let Ok(token) = usize::try_from(id) else {
@@ -109,8 +109,8 @@ impl EventLoop {
         }
         self.next_conn += 1;
         if socket.is_secured() {
-            // Data that came with the end of the handshake has been read already, so no event reports it; and this
-            // side's last handshake message may not have left.
+            // Data that arrived with the end of the handshake is already buffered, so no event will report it. Our last
+            // handshake message may also still be unsent.
             socket.drained = false;
             self.to_read.insert(id);
             self.to_flush.push_back(id);
@@ -126,7 +126,7 @@ impl EventLoop {
         self.give(Input::Accepted(id, origin));
     }
 
-    /// Adds a connection of the program. It takes no file, so it is never refused.
+    /// Adds an in-memory connection from the host application. It needs no descriptor, so it is never rejected.
     pub(super) fn adopt_pipe(&mut self, pipe: NodeEnd, mailbox: Mailbox) {
         let id = self.next_conn;
         pipe.watch(pipes::waker(id, mailbox));
@@ -157,8 +157,8 @@ impl EventLoop {
             self.to_flush.push_back(id);
         }
         if event.is_error() || (event.is_read_closed() && event.is_write_closed()) {
-            // Both directions are closed, so no answer can be delivered; data sent before may still be worth reading,
-            // unless the node has paused the connection.
+            // Both directions are closed, so no response can be delivered. Data that was already sent is still worth
+            // reading, unless the node has paused the connection.
             if socket.paused {
                 self.drop_socket(id);
                 return;
@@ -191,8 +191,8 @@ impl EventLoop {
                     if let Some(network) = socket.unproven.take() {
                         self.unproven.remove(network, id);
                     }
-                    // A read that does not fill the buffer has taken everything, unless the end of the stream came
-                    // with it: the poll reports that only once.
+                    // A short read has drained the socket, unless EOF arrived with it, which an edge-triggered poll
+                    // reports only once.
                     let more = socket.has_more(count == self.scratch.len()) || socket.ending;
                     socket.drained = !more;
                     self.micros = now_micros();
@@ -215,7 +215,7 @@ impl EventLoop {
                         self.to_read.insert(id);
                     }
                     if !socket.is_flushed() {
-                        // TLS may have an answer to send.
+                        // TLS may have a reply to send.
                         self.to_flush.push_back(id);
                     }
                     return;
@@ -224,7 +224,7 @@ impl EventLoop {
                 Err(error) => {
                     if socket.is_secured() {
                         log::debug!("a connection with TLS ends: {error}");
-                        // Sends the TLS alert, if that is possible at once.
+                        // Send the TLS alert if that is possible without blocking.
                         let _ = socket.flush();
                     }
                     self.drop_socket(id);
@@ -234,7 +234,7 @@ impl EventLoop {
         }
     }
 
-    /// Sends queued bytes, and then carries out what the node makes of sockets that have sent everything.
+    /// Flushes sockets, and notifies the node of those that have drained.
     pub(super) fn flush(&mut self) {
         while self.job.is_none()
             && let Some(id) = self.to_flush.pop_front()

@@ -1,4 +1,4 @@
-//! Tests of the steps by which a node joins.
+//! Tests of the join plan.
 
 use dq_wire::{Role, Server};
 
@@ -63,7 +63,7 @@ fn refusal(step: Step) -> String {
     }
 }
 
-/// Returns the step of a node that answers at its own address, and beside which `others` run.
+/// Returns the step for a node that responds at its own address while other nodes run at `others`.
 fn step(us: &Us, found: &Found, others: &[&str]) -> Step {
     next_step(us, found, false, |address| match address {
         _ if others.contains(&address) => Answers::AnotherNode,
@@ -86,7 +86,7 @@ fn a_new_id_at_a_members_address_takes_its_place() {
     let cluster = found(&[(1, A), (2, B)]);
     let new = us(77, B, &[]);
     assert_eq!(step(&new, &cluster, &[A]), Step::Replace { former: 2 });
-    // The node does not reach its own address, as behind some routers: the member may run, and gets time to show it.
+    // Behind some routers a node cannot reach its own address. The member may be running, so it gets time to show that.
     let step = |has_waited| next_step(&new, &cluster, has_waited, |_| Answers::NoAnswer);
     assert!(matches!(step(false), Step::Wait(_)));
     assert_eq!(step(true), Step::Replace { former: 2 });
@@ -124,7 +124,7 @@ fn a_member_that_moved_is_told_from_a_copy() {
     let cluster = found(&[(1, A), (2, B)]);
     let moved = us(2, C, &[(1, A), (2, B)]);
     assert_eq!(step(&moved, &cluster, &[A]), Step::Move);
-    // Both names lead here.
+    // Both names resolve to this node.
     let both = next_step(&moved, &cluster, false, |_| Answers::ThisNode);
     assert_eq!(both, Step::Move);
     let why = refusal(step(&moved, &cluster, &[A, B]));
@@ -154,7 +154,7 @@ fn members_that_a_recovery_has_left_out_learn_of_their_end() {
         );
     }
     for former in [None, Some(former)] {
-        // A node without the identity was left out before it had learnt it, or was added since.
+        // A node without an identity was either excluded before it learnt it, or added after the recovery.
         let recovered = Some(ClusterId::after_recovery(former, 5));
         assert_eq!(meet(None, recovered), Meeting::Doubtful);
         assert!(left_behind(&node, END, &heard(&[(1, A)], recovered, 1)).is_some());
@@ -317,7 +317,7 @@ fn a_node_alone_gives_way_to_the_cluster_that_has_it_as_a_member() {
 #[test]
 fn a_removed_node_stays_out_until_it_is_told_otherwise() {
     let cluster = found(&[(1, A), (2, B)]);
-    // Its log may end before the entry of its removal, or with it, and members may have been replaced since.
+    // Its log may end before or with its removal entry, and members may have been replaced since.
     for members in [&[(1, A), (2, B), (3, C)][..], &[(1, A), (2, B)], &[(9, A)]] {
         let mut removed = us(3, C, members);
         let why = refusal(step(&removed, &cluster, &[A, B]));
@@ -334,12 +334,12 @@ fn a_directory_with_a_cluster_of_its_own_joins_no_other() {
     assert!(matches!(own, Step::Refuse(_)));
     let why = refusal(own);
     assert!(why.contains("node 3 at 10.0.0.3:9000"), "{why}");
-    // The same id at another address: members do not tell the clusters apart, identities do.
+    // With the same id at another address, only the identities tell the clusters apart.
     let mut other = us(1, C, &[(1, C), (2, B)]);
     other.cluster = Some(ClusterId([1, 1]));
     let mut cluster = cluster;
     cluster.cluster = Some(ClusterId([2, 2]));
-    // Its own cluster needs it, even if only the other one answers.
+    // Its own cluster needs it, even if only the other one responds.
     let stays = step(&other, &cluster, &[]);
     assert!(matches!(stays, Step::Wait(_)), "{stays:?}");
     cluster.cluster = other.cluster;
