@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_falls_into_the_first_bucket_that_holds_it() {
+    fn histogram_uses_first_matching_bucket() {
         let mut histogram = Histogram::default();
         for micros in [0, 100, 101, 5_000_000, 5_000_001, u64::MAX] {
             histogram.record(micros);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_counted_by_a_bounded_number_of_codes() {
+    fn failure_codes_are_bounded() {
         let mut counters = Counters::default();
         for code in (0..1000).chain([5]) {
             counters.failure(code);

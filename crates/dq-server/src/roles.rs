@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn cases_of_go_dqlite_come_out_the_same() {
+    fn planner_matches_go_dqlite() {
         check(3, 0, 1, "1:v 2:v 3:b", "3:v");
         check(1, 0, 1, "1:v 2:v", "2:s");
         check(3, 1, 1, "1:v 2:v 3:v 4:s", "4:b");
@@ -255,12 +255,12 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_voter_is_replaced_before_it_is_demoted() {
+    fn offline_voter_is_replaced_before_demotion() {
         assert_eq!(first_change("1:v 2:v 3:v,off 4:s"), Some((4, Role::Voter)));
     }
 
     #[test]
-    fn an_absent_member_keeps_its_role_until_it_is_replaced() {
+    fn offline_member_keeps_role_until_replaced() {
         check(3, 3, 1, "1:v 2:v 3:v,off", "");
         check(3, 3, 1, "1:v 2:v,off 3:v 4:b,off", "");
         check(3, 3, 1, "1:v 2:v 3:v,off 4:b", "3:s 4:v");
@@ -278,13 +278,13 @@ mod tests {
     }
 
     #[test]
-    fn two_members_keep_one_voter_and_three_get_three() {
+    fn voter_count_is_one_below_three_members() {
         assert_eq!(first_change("1:v 2:b"), None);
         assert_eq!(first_change("1:v 2:b 3:s"), Some((2, Role::Voter)));
     }
 
     #[test]
-    fn a_domain_without_a_voter_gets_one_from_a_crowded_domain() {
+    fn voters_spread_across_failure_domains() {
         check(3, 1, 1, "1:v,d1 2:v,d1 3:v,d2 4:b,d3", "2:b 4:v");
     }
 }

@@ -147,13 +147,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_ends_at_the_first_nul() {
+    fn until_nul_stops_at_first_nul() {
         assert_eq!(until_nul(b"ab\0c"), b"ab");
         assert_eq!(until_nul(b"ab"), b"ab");
     }
 
     #[test]
-    fn a_text_is_used_where_it_lies_in_its_request() {
+    fn sql_text_borrows_from_request() {
         let body = Bytes::from_static(b"01234567SELECT 1\0\0\0\0");
         let sql = &body[8..16];
         let text = SqlText::within(&body, sql);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn white_space_comments_and_semicolons_are_blank() {
+    fn blank_sql_is_detected() {
         for text in [
             &b""[..],
             b" ;\n;\t",
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pragma_with_another_statement_behind_it_is_known_without_sqlite() {
+    fn pragma_with_tail_is_detected() {
         for text in [
             &b"PRAGMA foreign_keys = OFF; SELECT 1"[..],
             b"; /* a */ pragma foreign_keys=0;;x",
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn statements_that_work_in_one_long_step_are_heavy() {
+    fn heavy_statements_are_detected() {
         assert!(is_heavy(b" vacuum"));
         assert!(is_heavy(b"pragma Integrity_check"));
         assert!(is_heavy(b"create unique index i on t(a)"));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn statements_that_mostly_read_are_known_by_their_first_word() {
+    fn queries_are_detected_by_first_keyword() {
         assert!(is_query(b"\n /* a */ select 1"));
         assert!(is_query(b"WITH a AS (SELECT 1) SELECT * FROM a"));
         assert!(!is_query(b"INSERT INTO t SELECT 1"));

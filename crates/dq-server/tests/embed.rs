@@ -26,7 +26,7 @@ fn use_it(node: &Node) {
 }
 
 #[test]
-fn a_node_listens_on_ipv4_ipv6_host_names_and_abstract_sockets() {
+fn node_listens_on_every_address_kind() {
     let abstract_name = format!("@dq-embed-{}", std::process::id());
     for address in ["127.0.0.1:0", "[::1]:0", "localhost:0", &abstract_name] {
         let dir = tempfile::tempdir().expect("a directory");
@@ -82,7 +82,7 @@ fn a_dialer_also_carries_the_search_for_the_cluster() {
 }
 
 #[test]
-fn free_pages_are_removed_in_steps() {
+fn incremental_vacuum_frees_pages() {
     let (node, _dir, pool) = alone();
     let mut connection = pool.get().expect("a connection");
     let sql = "PRAGMA auto_vacuum = INCREMENTAL; CREATE TABLE t (x); VACUUM; \
@@ -102,7 +102,7 @@ fn free_pages_are_removed_in_steps() {
 }
 
 #[test]
-fn a_text_that_is_refused_for_its_second_statement_changes_nothing() {
+fn rejected_statement_tail_has_no_effect() {
     let (node, _dir, pool) = alone();
     let mut connection = pool.get().expect("a connection");
     for sql in [
@@ -120,7 +120,7 @@ fn a_text_that_is_refused_for_its_second_statement_changes_nothing() {
 }
 
 #[test]
-fn a_name_is_that_of_the_main_database_as_soon_as_it_has_such_a_table() {
+fn cached_statement_sees_new_main_table() {
     let (node, _dir, pool) = alone();
     let mut connection = pool.get().expect("a connection");
     for sql in [
@@ -144,7 +144,7 @@ fn a_name_is_that_of_the_main_database_as_soon_as_it_has_such_a_table() {
 }
 
 #[test]
-fn no_other_transaction_comes_between_the_writes_of_a_text() {
+fn script_keeps_write_lock_between_writes() {
     let (node, _dir, pool) = alone_with(|node| node.busy_timeout(Duration::from_millis(100)));
     execute(&pool, "CREATE TABLE t (n)");
     let requests = || {
@@ -175,7 +175,7 @@ fn no_other_transaction_comes_between_the_writes_of_a_text() {
 }
 
 #[test]
-fn a_node_stops_while_an_sql_function_computes() {
+fn stop_does_not_wait_for_sql_function() {
     let dir = tempfile::tempdir().expect("a directory");
     let start = || Node::builder(dir.path()).id(1).address(address()).start();
     let node = start().expect("it starts");
@@ -202,7 +202,7 @@ fn a_node_stops_while_an_sql_function_computes() {
 }
 
 #[test]
-fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
+fn corrupt_snapshot_is_retaken_for_follower() {
     let (leader, dir, pool) = alone_with(|node| node.snapshots(20, 20));
     execute(&pool, "CREATE TABLE t (x)");
     let snapshots = || {
@@ -246,7 +246,7 @@ fn a_leader_whose_snapshot_has_decayed_takes_another_for_who_needs_one() {
 }
 
 #[test]
-fn a_directory_in_use_or_missing_and_bad_settings_are_refused_with_the_reason() {
+fn start_errors_give_the_reason() {
     let dir = tempfile::tempdir().expect("a directory");
     let builder = |dir: &Path| Node::builder(dir).id(1).address("127.0.0.1:0");
     let node = builder(dir.path()).start().expect("it starts");
@@ -281,7 +281,7 @@ fn a_directory_in_use_or_missing_and_bad_settings_are_refused_with_the_reason() 
 }
 
 #[test]
-fn metrics_are_had_as_values_and_as_text() {
+fn metrics_are_available_as_values_and_text() {
     let (builder, _dir) = builder(1);
     let node = builder.start().expect("it starts");
     use_it(&node);
@@ -297,7 +297,7 @@ fn metrics_are_had_as_values_and_as_text() {
 }
 
 #[test]
-fn connections_are_as_many_as_the_option_allows_and_the_program_is_never_refused() {
+fn connection_limit_exempts_in_process_clients() {
     let (builder, _dir) = builder(1);
     let node = builder.connections_max(20).start().expect("it starts");
     let connect = || {

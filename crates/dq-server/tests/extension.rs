@@ -41,7 +41,7 @@ unsafe extern "C" fn init(db: *mut c_void, _error: *mut *mut c_char, _api: *cons
 }
 
 #[test]
-fn a_function_is_called_once_for_each_row_of_a_statement_of_any_length() {
+fn function_is_called_once_per_row() {
     let dir = tempfile::tempdir().expect("a directory");
     // SAFETY: `init` is an entry point, and can be called at any time.
     let extension = unsafe { Extension::new(init) };

@@ -28,7 +28,7 @@ unsafe impl GlobalAlloc for Counting {
 static ALLOCATOR: Counting = Counting;
 
 #[test]
-fn closed_readers_and_watches_are_forgotten() {
+fn closed_readers_and_watches_do_not_leak() {
     const ROUNDS: isize = 2_000;
     let (node, _dir, pool) = common::alone();
     common::execute(&pool, "CREATE TABLE t AS SELECT 1 AS n");

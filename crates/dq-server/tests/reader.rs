@@ -58,7 +58,7 @@ fn acknowledged_writes_are_seen_on_every_node_with_leases() {
 }
 
 #[test]
-fn without_a_majority_only_older_data_are_read() {
+fn reads_without_quorum_must_allow_stale_data() {
     let (mut nodes, _dirs, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (7)");
@@ -82,7 +82,7 @@ fn code(outcome: Result<Vec<i64>, Error>) -> Option<i32> {
 }
 
 #[test]
-fn a_reader_neither_writes_nor_reaches_outside_nor_leaves_traces() {
+fn reader_is_read_only_sandboxed_and_stateless() {
     let (node, dir, pool) = alone();
     let reader = node.reader("d").expect("it runs");
     let run = |sql: &str| reader.query(sql, (), |row| row.get::<i64>(0));
@@ -132,7 +132,7 @@ fn a_reader_neither_writes_nor_reaches_outside_nor_leaves_traces() {
 }
 
 #[test]
-fn a_long_read_holds_up_no_writer_and_ends_when_it_keeps_too_much() {
+fn long_read_blocks_no_writer_and_obeys_old_page_limit() {
     let (node, _dir, pool) = alone_with(|node| node.old_pages_memory(1 << 20));
     execute(&pool, "CREATE TABLE t (id INTEGER PRIMARY KEY, x)");
     let fill = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 1000) \
@@ -172,7 +172,7 @@ fn a_long_read_holds_up_no_writer_and_ends_when_it_keeps_too_much() {
 }
 
 #[test]
-fn changes_wake_a_thread_and_the_end_of_the_node_does() {
+fn changes_wake_on_write_and_on_stop() {
     let (node, _dir, pool) = alone();
     let mut changes = node.reader("d").expect("it runs").changes();
     assert!(!changes.wait(Duration::from_millis(10)).expect("it runs"));
@@ -200,7 +200,7 @@ fn changes_wake_a_thread_and_the_end_of_the_node_does() {
 }
 
 #[test]
-fn another_thread_ends_a_query() {
+fn interrupter_cancels_query() {
     let (node, _dir, _pool) = alone();
     let interrupter = Interrupter::default();
     let reader = node.reader("d").expect("a reader").local();

@@ -110,7 +110,7 @@ async fn only_point_reads_run_on_the_tasks_thread() {
 }
 
 #[tokio::test]
-async fn a_read_ends_with_its_future() {
+async fn dropped_read_is_cancelled() {
     let (node, _dir, reader) = numbers().await;
     let sql =
         "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
@@ -126,7 +126,7 @@ async fn a_read_ends_with_its_future() {
 }
 
 #[tokio::test]
-async fn a_slow_watch_has_results_beside_a_quick_timer() {
+async fn slow_watch_progresses_when_repeatedly_dropped() {
     let (node, _dir, reader) = numbers().await;
     let db = node.database("numbers").expect("it opens");
     let sql = "SELECT count(*) FROM number, (VALUES (1), (2), (3), (4)) WHERE n + column1 > 0";
@@ -150,7 +150,7 @@ async fn a_slow_watch_has_results_beside_a_quick_timer() {
 }
 
 #[tokio::test]
-async fn a_node_is_shared_by_its_handles_and_writes_fail_once_it_has_stopped() {
+async fn handles_share_node_and_fail_after_stop() {
     let (node, _dir, _) = numbers().await;
     let db = node.database("numbers").expect("it opens");
     let state = node.clone();
@@ -168,7 +168,7 @@ async fn a_node_is_shared_by_its_handles_and_writes_fail_once_it_has_stopped() {
 }
 
 #[tokio::test]
-async fn a_commit_statement_inside_of_a_transaction_is_told() {
+async fn commit_inside_transaction_is_reported() {
     let (node, _dir, _) = numbers().await;
     let db = node.database("numbers").expect("it opens");
     let sql = "INSERT INTO number VALUES (?)";
@@ -191,7 +191,7 @@ async fn a_commit_statement_inside_of_a_transaction_is_told() {
 }
 
 #[tokio::test]
-async fn the_founder_of_a_cluster_is_ready_when_a_majority_votes() {
+async fn bootstrap_node_is_ready_once_majority_votes() {
     let free = [0; 3].map(|_| std::net::TcpListener::bind("127.0.0.1:0").expect("a free port"));
     let addresses = free.each_ref().map(|one| {
         let address = one.local_addr().expect("it is bound");
@@ -222,7 +222,7 @@ async fn the_founder_of_a_cluster_is_ready_when_a_majority_votes() {
 }
 
 #[tokio::test]
-async fn the_programs_connections_to_its_own_node_need_no_socket() {
+async fn in_process_connections_need_no_socket() {
     let (node, _dir, _) = numbers().await;
     let db = node.database("numbers").expect("it opens");
     let cluster = Cluster::new(Config::new(), MemStore::new([node.address()]));

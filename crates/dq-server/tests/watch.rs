@@ -29,7 +29,7 @@ fn runs(node: &Node) -> u64 {
 }
 
 #[test]
-fn every_node_reports_each_state_across_changes_of_leaders() {
+fn watch_follows_writes_across_leader_changes() {
     let (mut nodes, _dirs, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (0)");
@@ -56,7 +56,7 @@ fn every_node_reports_each_state_across_changes_of_leaders() {
 }
 
 #[test]
-fn a_table_may_come_and_go() {
+fn watch_survives_create_and_drop_table() {
     let (node, _dir, pool) = alone();
     let mut watch = (node.reader("d").expect("it runs"))
         .watch("SELECT n FROM counter", ())
@@ -87,7 +87,7 @@ fn a_table_may_come_and_go() {
 }
 
 #[test]
-fn changes_of_other_pages_run_nothing() {
+fn watch_ignores_changes_to_other_pages() {
     let (node, _dir, pool) = alone();
     let fill = "CREATE TABLE counter (n INTEGER PRIMARY KEY, text TEXT);
                 CREATE TABLE other (n INTEGER);
@@ -121,7 +121,7 @@ fn changes_of_other_pages_run_nothing() {
 }
 
 #[test]
-fn without_a_majority_a_watch_says_so() {
+fn watch_reports_lost_quorum() {
     let (mut nodes, dirs, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     execute(&pool, "INSERT INTO counter VALUES (7)");
@@ -158,7 +158,7 @@ fn without_a_majority_a_watch_says_so() {
 }
 
 #[test]
-fn limits_refuse_with_a_reason() {
+fn watch_limits_give_the_reason() {
     let (node, _dir, _pool) = alone();
     let reader = node.reader("d").expect("it runs");
     let large = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 20)
@@ -195,7 +195,7 @@ fn limits_refuse_with_a_reason() {
 }
 
 #[test]
-fn a_watch_rests_after_a_long_run() {
+fn watch_is_rate_limited_after_long_run() {
     let (node, _dir, pool) = alone();
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     let slow = "SELECT count(*) + (SELECT count(*) FROM counter) FROM
@@ -222,7 +222,7 @@ fn a_watch_rests_after_a_long_run() {
 }
 
 #[test]
-fn the_end_of_the_node_ends_a_waiting_watch() {
+fn stop_ends_waiting_watch() {
     let (node, _dir, pool) = alone();
     let mut watch = (node.reader("d").expect("it runs"))
         .watch("SELECT 1", ())
@@ -242,7 +242,7 @@ fn the_end_of_the_node_ends_a_waiting_watch() {
 
 #[cfg(feature = "tokio")]
 #[tokio::test]
-async fn tasks_watch_too_and_lose_nothing_with_a_future() {
+async fn async_watch_is_cancel_safe() {
     let (node, _dir) = common::alone_async().await;
     let db = node.database("d").expect("it opens");
     db.execute("CREATE TABLE counter (n INTEGER)", ())

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_is_kept_from_its_second_call_on() {
+    fn statement_is_cached_on_second_use() {
         let vfs = Vfs::register().expect("registers");
         let (pin, write) = (Version::empty(1), Write::None);
         let mut db = Db::open(&vfs, b"recent", pin.clone()).expect("opens");

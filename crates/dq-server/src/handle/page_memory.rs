@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_has_a_unit() {
+    fn size_requires_a_unit() {
         for (text, bytes) in [
             ("512M", 512 << 20),
             ("4G", 4 << 30),
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_counts_and_pages_get_half_of_it() {
+    fn page_memory_is_half_of_lowest_limit() {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);

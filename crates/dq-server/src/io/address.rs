@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_that_no_node_can_reach_are_refused() {
+    fn unreachable_addresses_are_rejected() {
         for address in ["10.0.0.1:9000", "[::1]:9000", "db1.example:1", "@name"] {
             assert_eq!(check_reachable(address), Ok(()));
         }

@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_closed_connection_names_the_limit_of_c_dqlite_for_large_snapshots_only() {
+    fn c_dqlite_limit_is_named_only_for_large_snapshots() {
         let told = |kind: io::ErrorKind, size| explain(kind.into(), size).to_string();
         let large = C_SNAPSHOT_BYTES_MAX + 1;
         assert!(told(io::ErrorKind::BrokenPipe, large).contains("500 MiB"));

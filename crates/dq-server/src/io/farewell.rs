@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_arrive_although_input_is_unread() {
+    fn lingering_close_delivers_despite_unread_input() {
         let poll = Poll::new().expect("a poll");
         let size = 16 << 20;
         let (sockets, mut client) = connection(&poll, size);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_does_not_read_is_not_waited_for() {
+    fn lingering_close_gives_up_on_stalled_client() {
         let poll = Poll::new().expect("a poll");
         let (sockets, client) = connection(&poll, 64 << 20);
         close(poll, sockets);

@@ -43,7 +43,7 @@ mod tests {
     use super::Peak;
 
     #[test]
-    fn memory_is_given_back_once_when_half_of_much_has_gone() {
+    fn heap_is_trimmed_once_when_large_peak_halves() {
         let mut peak = Peak(0);
         let mut halves = |now| peak.has_halved(now, 100);
         assert_eq!([90, 10, 0].map(&mut halves), [false; 3], "it was not much");

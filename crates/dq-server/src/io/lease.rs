@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_cannot_be_understood_is_taken_for_the_longest_promise() {
+    fn corrupt_file_means_longest_lease() {
         let long = [b'1'; 33];
         let absurd = format!("{0} {0}\n", u64::MAX);
         let odd = [
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bit_that_decays_makes_a_promise_shorter() {
+    fn bit_flip_never_shortens_lease() {
         let disk = SimDisk::new();
         store(&disk, 1500).expect("stored");
         let whole = disk.files()[LEASE_FILE].clone();
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_that_cannot_be_stored_leaves_no_file_behind() {
+    fn failed_store_leaves_no_file() {
         for operation in 0..4 {
             let disk = SimDisk::new();
             disk.fail(disk.operations() + operation, Fault::Error(5));
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bound_is_kept_replaced_and_removed() {
+    fn bound_is_stored_replaced_and_removed() {
         let disk = SimDisk::new();
         assert_eq!(read(&disk, 7), Ok(0));
         for bound in [1500, 60, 0, 0, 9] {

@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_reads_late_is_not_cut_and_one_that_is_gone_is_noticed() {
+    fn user_timeout_applies_to_peers_and_keepalive_to_all() {
         let any = BindAddr::parse("127.0.0.1:0").expect("an address");
         let bound = BoundSocket::bind(&any).expect("free");
         let BindAddr::Tcp(addr) = *bound.local_addr() else {
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_fall_silent_together_are_not_asked_together() {
+    fn keepalive_times_are_jittered() {
         let sockets: Vec<_> = (0..16)
             .map(|_| std::net::TcpListener::bind("127.0.0.1:0").expect("free"))
             .collect();

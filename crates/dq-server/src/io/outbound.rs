@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pause_before_a_dial_grows_until_a_stream_lasts() {
+    fn backoff_grows_until_a_stream_lasts() {
         let mut streams = Outbound::new(HEARTBEAT_MS);
         let mut now = 5000;
         streams.wait(now, 2, "b", heartbeat());
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pause_grows_while_a_node_refuses_connections() {
+    fn backoff_grows_while_dials_fail() {
         for (heartbeat_ms, longest) in [(HEARTBEAT_MS, PAUSE_MS_MAX), (30, 120)] {
             let mut streams = Outbound::new(heartbeat_ms);
             let mut now = 5000;
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_stream_is_opened_again_for_twenty_heartbeats_without_a_message() {
+    fn lost_stream_is_redialled_for_twenty_heartbeats() {
         let mut streams = Outbound::new(30);
         streams.wait(1000, 2, "b", heartbeat());
         assert_eq!(pause(&mut streams, 1000), 0);
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_closes_each_stream_is_left_alone_without_messages() {
+    fn redialling_stops_if_peer_closes_every_stream() {
         let mut streams = Outbound::new(30);
         let mut now = 1000;
         streams.wait(now, 2, "b", heartbeat());
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_at_another_address_is_another_one() {
+    fn address_change_resets_peer() {
         let mut streams = Outbound::new(30);
         streams.wait(0, 2, "b", heartbeat());
         let old = streams.dial(0).expect("due");
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn few_messages_and_bytes_wait_for_a_node_that_is_not_there() {
+    fn queue_for_disconnected_peer_is_bounded() {
         let large = Bytes::from(vec![0; WAITING_BYTES_MAX / 2]);
         let mut waiting = VecDeque::new();
         for count in 1..20 {

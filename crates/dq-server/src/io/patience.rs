@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_pays_while_most_waits_are_short_and_for_few() {
+    fn spinning_needs_short_waits_and_few_sources() {
         let mut patience = Patience::default();
         assert!(!patience.pays(), "nothing is known yet");
         for _ in 0..SHORT_MIN {
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_found_with_and_without_sleep() {
+    fn events_arrive_with_and_without_spinning() {
         let mut poll = Poll::new().expect("made");
         let waker = mio::Waker::new(poll.registry(), mio::Token(7)).expect("made");
         let mut events = Events::with_capacity(4);

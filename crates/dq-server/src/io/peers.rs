@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_numbered_message_does_not_wait_for_the_next_stream() {
+    fn numbered_message_is_dropped_without_stream() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("free");
         let address = listener.local_addr().expect("bound").to_string();
         let mut bench = Bench::new();
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_does_not_tell_its_cluster_gets_no_stream() {
+    fn peer_without_identity_response_gets_no_stream() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("free");
         let address = listener.local_addr().expect("bound").to_string();
         let mut bench = Bench::new();
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_ends_is_noticed_and_opened_again() {
+    fn closed_stream_is_reconnected() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("free");
         let address = listener.local_addr().expect("bound").to_string();
         let mut bench = Bench::new();

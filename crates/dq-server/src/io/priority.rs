@@ -88,7 +88,7 @@ mod tests {
     use std::thread;
 
     #[test]
-    fn a_thread_is_lowered_until_its_end_and_others_stay() {
+    fn lowering_affects_one_thread_until_it_exits() {
         let before = getpriority_process(None).expect("a priority");
         let own_priority = || getpriority_process(Some(gettid())).expect("a priority");
         let (sender, threads) = mpsc::channel();

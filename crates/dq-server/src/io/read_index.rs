@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_is_kept_until_it_breaks_and_each_answer_is_told_apart() {
+    fn client_reuses_connection_and_classifies_responses() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("it is bound").to_string();
         let leader = std::thread::spawn(move || {
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_ends_the_request_to_the_old_one() {
+    fn leader_change_fails_request_in_flight() {
         let listen = || TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = |at: &TcpListener| at.local_addr().expect("it is bound").to_string();
         let index = |failure_domain| Response::Metadata {

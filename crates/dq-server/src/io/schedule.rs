@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn two_endless_readers_delay_the_next_by_a_moment() {
+    fn endless_readers_delay_the_next_only_briefly() {
         let mut schedule = waiting(2, Kind::Read, 1..=3);
         assert_eq!(start(&mut schedule, 1000), [1, 2]);
         assert_eq!(schedule.deadline(1000), Some(1000 + LONG_MS));
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_of_long_statements_has_begun_within_100_ms() {
+    fn burst_of_long_statements_starts_within_100_ms() {
         let mut schedule = waiting(2, Kind::Write, 0..40);
         let mut now = 0;
         assert_eq!(start(&mut schedule, now).len(), 2);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_with_the_write_lock_does_not_wait_for_readers() {
+    fn writer_does_not_wait_for_readers() {
         let mut schedule = waiting(1, Kind::Read, 1..=9);
         assert_eq!(start(&mut schedule, 0), [1]);
         schedule.push(client(2), 10, Kind::Write, 10);
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn one_client_cannot_have_all_threads() {
+    fn client_cannot_take_all_slots() {
         let mut schedule = waiting(RUNNING_MAX, Kind::Read, 0..100);
         assert_eq!(start(&mut schedule, 0).len(), RUNNING_MAX / 2);
         schedule.push(client(2), 200, Kind::Read, 200);
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn long_reads_leave_places_for_short_ones_of_their_address() {
+    fn long_reads_leave_slots_for_short_reads() {
         let mut schedule = waiting(RUNNING_MAX, Kind::Read, 0..100);
         assert_eq!(start(&mut schedule, 0).len(), RUNNING_MAX / 2);
         schedule.push(client(1), 200, Kind::ShortRead, 200);
@@ -299,14 +299,14 @@ mod tests {
     }
 
     #[test]
-    fn beside_long_statements_the_oldest_and_the_newest_take_turns() {
+    fn queue_alternates_oldest_and_newest_under_load() {
         let mut schedule = waiting(1, Kind::Write, 1..=6);
         let order = (0..6).flat_map(|turn| start(&mut schedule, turn * LONG_MS));
         assert_eq!(order.collect::<Vec<_>>(), [1, 6, 2, 5, 3, 4]);
     }
 
     #[test]
-    fn clients_take_turns() {
+    fn clients_are_served_round_robin() {
         let mut schedule = Schedule::new(1);
         for (session, number) in [(1, 1), (2, 1), (3, 1), (4, 2), (5, 3)] {
             schedule.push(client(number), session, Kind::Read, session);
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_run_than_the_bound_allows_however_many_clients() {
+    fn lane_limit_holds_for_many_clients() {
         let mut schedule = Schedule::new(RUNNING_MAX * 2);
         for session in 0..200 {
             schedule.push(client(session as u8), session, Kind::Read, session);

@@ -253,7 +253,7 @@ mod tests {
     use crate::node::change::change;
 
     #[test]
-    fn no_bit_of_a_snapshot_file_decays_and_a_peer_gets_it_whole() {
+    fn bit_flip_never_reaches_a_peer() {
         let name = Bytes::from_static(b"main");
         let pages = (0..3).map(|n| Page::copy_from(&[n * 3; PAGE_SIZE]));
         let version = Version::from_pages(1, pages);
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_database_does_not_make_a_snapshot_useless() {
+    fn snapshot_with_corrupt_database_still_loads() {
         let vfs = Vfs::register().expect("SQLite starts");
         let bytes = snapshot_of(&[
             (b"random", &[7; 3 * PAGE_SIZE], b""),
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_on_a_name_that_no_snapshot_can_hold_is_refused() {
+    fn name_limit_is_the_same_for_entries_and_snapshots() {
         for (size, taken) in [
             (504, true),
             (NAME_SIZE_MAX, true),
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_read_page_by_page_and_a_cut_one_is_refused() {
+    fn snapshot_loads_unless_truncated() {
         let main = [[1u8; PAGE_SIZE], [2; PAGE_SIZE]].concat();
         let bytes = snapshot_of(&[(b"one", &main, b""), (b"a longer name", &main[..4096], b"")]);
         let databases = read_snapshot(&mut &bytes[..]).expect("it is whole");
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wal_part_of_old_snapshots_is_laid_over_the_pages() {
+    fn wal_of_old_snapshots_is_applied() {
         let main = [[1u8; PAGE_SIZE], [2; PAGE_SIZE]].concat();
         let mut wal = vec![0; 32];
         for (number, size, fill) in [(3u32, 0u32, 7u8), (1, 3, 9)] {

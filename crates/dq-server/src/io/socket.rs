@@ -295,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_reported_only_while_bytes_wait_for_it() {
+    fn write_interest_lasts_only_while_data_is_queued() {
         let (ours, mut theirs) = UnixStream::pair().expect("made");
         ours.set_nonblocking(true).expect("set");
         let ours = Stream::Unix(mio::net::UnixStream::from_std(ours));

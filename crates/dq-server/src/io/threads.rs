@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_of_a_thread_ends_the_node() {
+    fn thread_panic_stops_the_node() {
         let (mailbox, mail) = Mailbox::detached();
         let sound = spawn("dq-sound", &mailbox, || 7).expect("a thread");
         assert_eq!(sound.join().expect("no panic"), 7);

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn ipv6_addresses_of_one_machine_are_one_network() {
+    fn network_groups_ipv6_by_prefix() {
         let one = network("2001:db8:1:2::1");
         assert_eq!(one, network("2001:db8:1:2:ffff:ffff:ffff:ffff"));
         assert_ne!(one, network("2001:db8:1:3::1"));
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_of_the_largest_network_is_closed_first() {
+    fn eviction_picks_oldest_of_largest_network() {
         let mut unproven = Unproven::default();
         let (few, many) = (network("10.0.0.9"), network("10.0.0.1"));
         unproven.insert(few, 1);

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_rings_once_when_one_of_its_pages_has_changed() {
+    fn watch_is_notified_once_on_page_change() {
         let first = Version::from_pages(1, (0..9).map(page));
         let second = first.successor(2, &[(PageNo(4), page(40))], 9);
         let third = second.successor(3, &[(PageNo(4), page(50))], 8);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_between_the_run_and_its_report_rings_at_once() {
+    fn change_before_registration_notifies_immediately() {
         let first = Version::from_pages(1, (0..9).map(page));
         let second = first.successor(2, &[(PageNo(4), page(40))], 9);
         let mut watches = Watches::default();
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn one_request_confirms_all_watches_that_came_before_it() {
+    fn confirmation_covers_all_earlier_watches() {
         let mut confirmation = Confirmation::default();
         let bell = || Bell(Arc::default());
         assert!(!confirmation.is_due(), "nothing waits");

@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_that_goes_on_after_an_interrupt_leaves_its_place() {
+    fn interrupted_statement_frees_its_slot() {
         let (mut workers, _mail) = workers();
         let vfs = dq_vfs::Vfs::register().expect("registered");
         let db = dq_vfs::Db::open(&vfs, b"stuck", dq_vfs::Version::empty(1)).expect("opens");
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_holds_the_loop_up_is_barred_alone_and_many_with_their_address() {
+    fn penalty_covers_session_then_whole_address() {
         let (mut workers, _mail) = workers();
         let [one, other] = [1, 2].map(|number| Some([10, 0, 0, number].into()));
         for session in 0..3 {

@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_labels_are_written_as_the_format_wants_them() {
+    fn numbers_and_labels_follow_the_format() {
         for (micros, text) in [
             (0, "0"),
             (100, "0.0001"),

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_share_the_entry_behind_the_one_in_flight() {
+    fn group_commit_batches_writes_behind_entry_in_flight() {
         let name = Bytes::from_static(b"db");
         let mut pipeline = Pipeline::default();
         let pages = (0..2).map(|_| Page::copy_from(&[0; PAGE_SIZE]));

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_never_finds_the_connection_that_has_got_its_slot() {
+    fn stale_id_misses_reused_slot() {
         let conn = |id| Conn {
             id,
             ..Conn::default()

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_behind_until_it_acknowledges_in_time() {
+    fn member_lags_until_it_acknowledges_in_time() {
         let mut contacts = Contacts::default();
         let mut is_behind = |now, has, committed| {
             contacts.acknowledged(now, 5000, 3, (has, committed));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_told_when_it_begins_and_ends() {
+    fn silence_is_reported_at_start_and_end() {
         let mut contacts = Contacts::default();
         let mut heard = |now, last| contacts.heard(now, 5000, 3, last);
         // It has never responded to this leader.

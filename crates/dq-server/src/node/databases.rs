@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_takes_over_the_databases_of_the_snapshot() {
+    fn startup_loads_snapshot_databases() {
         let pages = (0..3).map(|_| Page::copy_from(&[0; PAGE_SIZE]));
         let from = vec![
             (name("filled"), Version::from_pages(7, pages)),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_without_content_lasts_while_it_is_open() {
+    fn empty_database_is_kept_while_open() {
         let vfs = Vfs::register().expect("SQLite starts");
         let mut databases = Databases::new(vfs, Vec::new(), None);
         let mut database = Database::new(Version::empty(databases.next_version()));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_changes_its_database_or_is_refused() {
+    fn entry_applies_only_to_its_base_version() {
         let vfs = Vfs::register().expect("SQLite starts");
         let pages = (0..3).map(|_| Page::copy_from(&[1; PAGE_SIZE]));
         let from = vec![(name("db"), Version::from_pages(1, pages))];
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_leadership_voids_what_is_not_committed() {
+    fn step_down_discards_uncommitted_versions() {
         let vfs = Vfs::register().expect("SQLite starts");
         let pages = (0..3).map(|_| Page::copy_from(&[1; PAGE_SIZE]));
         let from = vec![(name("db"), Version::from_pages(1, pages))];

@@ -115,7 +115,7 @@ mod tests {
     use crate::node::head::Effect;
 
     #[test]
-    fn reads_include_what_followers_may_show() {
+    fn leader_reads_include_versions_followers_expose() {
         let (one, other) = (Bytes::from_static(b"one"), Bytes::from_static(b"other"));
         let mut leader = Leader::new(3);
         let versions = [(&one, 40), (&one, 50), (&other, 60), (&one, 70)];

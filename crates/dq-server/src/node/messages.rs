@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_back_as_they_were() {
+    fn messages_round_trip() {
         let payload = Payload::new([Bytes::from_static(&[1; 8]), Bytes::from_static(&[2; 16])]);
         let entries = vec![LogEntry {
             index: 8,
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_makes_no_sense_is_refused() {
+    fn malformed_message_is_rejected() {
         let mut bytes = BytesMut::from(&[9u8; 64][..]);
         assert!(take(&mut bytes).is_err());
     }

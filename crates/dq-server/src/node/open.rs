@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_database_is_only_read_if_the_client_says_so_and_nothing_else() {
+    fn read_only_needs_flag_without_read_write() {
         assert!(only_reads(1));
         for flags in [0, 2, 3, 6, 1 << 32] {
             assert!(!only_reads(flags), "{flags}");
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_sqlite_keeps_for_other_files_do_not_open() {
+    fn reserved_and_overlong_names_are_rejected() {
         let open = |name: &[u8]| Opening::new(name, 2, b"", false).map(|opening| opening.name);
         assert_eq!(open(b"notes"), Ok(Bytes::from_static(b"notes")));
         for name in [&b""[..], b":memory:", b"a-wal", b"a-journal"] {

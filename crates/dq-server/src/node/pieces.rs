@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_piece_makes_the_version_and_no_other() {
+    fn last_chunk_produces_the_version() {
         let (base, mut unfinished) = (base(), Unfinished::default());
         for piece in 0..3 {
             let applied = unfinished.apply(4, frames("a", piece, false), &base, 2);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn another_term_an_undo_or_another_transaction_ends_it() {
+    fn partial_transaction_is_aborted_by_term_undo_or_successor() {
         let base = base();
         let begun = || {
             let mut unfinished = Unfinished::default();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_that_does_not_follow_is_refused() {
+    fn chunk_out_of_sequence_is_rejected() {
         let base = base();
         for wrong in [
             frames("a", 2, true),

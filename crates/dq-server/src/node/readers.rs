@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_newer_versions_lack_counts_and_each_page_once() {
+    fn old_pages_are_counted_once() {
         let first = Version::from_pages(1, pages(1..101, 1).into_iter().map(|(_, page)| page));
         let second = first.successor(2, &pages(1..11, 2), 100);
         let third = second.successor(3, &pages(6..21, 3), 100);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_nothing_that_is_gone_elsewhere_is_not_the_oldest() {
+    fn eviction_skips_readers_that_pin_no_old_pages() {
         let quiet = Version::from_pages(1, pages(1..101, 1).into_iter().map(|(_, page)| page));
         let busy = quiet.clone().with_number(2);
         let newer = busy.successor(3, &pages(1..51, 2), 100);
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_are_replaced_again_and_again_count_once() {
+    fn rewritten_pages_are_counted_once() {
         let mut current =
             Version::from_pages(1, pages(1..101, 1).into_iter().map(|(_, page)| page));
         let mut readers = Readers::default();

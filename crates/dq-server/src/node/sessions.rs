@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_in_the_run_queue_once() {
+    fn run_queue_holds_a_session_once() {
         let mut sessions = sessions(&[1, 2]);
         let mut taken = sessions.take(2).expect("it was accepted");
         sessions.wake(&mut taken);
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_earliest_check_of_a_statement_is_kept() {
+    fn interrupt_check_keeps_earliest_time() {
         let mut sessions = sessions(&[1, 2]);
         for (id, at) in [(1, 70), (1, 50), (1, 60), (2, 55)] {
             let mut conn = sessions.take(id).expect("it was accepted");
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sums_follow_what_connections_hold() {
+    fn memory_totals_track_connections() {
         let mut sessions = sessions(&[1, 2]);
         for (id, size) in [(1, 300), (2, 50), (1, 200)] {
             let mut conn = sessions.take(id).expect("it was accepted");

@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_a_vote_of_its_own_counts_as_missing() {
+    fn node_that_cannot_vote_counts_as_missing() {
         let silent = Polled {
             id: 3,
             answer: None,
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn an_election_with_a_majority_is_given_time() {
+    fn election_with_quorum_gets_grace_period() {
         let answers = [
             answer(2, 0, "vvv"),
             Polled {
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_node_says_so() {
+    fn removal_is_diagnosed() {
         let answers = [answer(2, 2, "-vv"), answer(3, 0, "-vv")];
         let text = reason("vvv", &answers, 0).expect("a reason");
         let want = "removed from its cluster: node 2 at 10.0.0.2:9000 and node 3 at 10.0.0.3:9000 do \
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreached_voter_names_the_leader_and_its_own_address() {
+    fn unreached_voter_names_leader_and_own_address() {
         let answers = [answer(2, 3, "vvv"), answer(3, 3, "vvv")];
         assert_eq!(reason("vvv", &answers, 300), None);
         let text = reason("vvv", &answers, POLL_MS).expect("a reason");
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_is_logged_when_it_changes_and_once_a_minute() {
+    fn reason_is_logged_on_change_and_every_minute() {
         let mut waiting = Waiting::default();
         let mut explain = |now, reason: &str| {
             let reason = waiting.explain(now, Some(reason.to_owned()));

@@ -435,7 +435,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_write_lock_goes_round_in_the_order_of_arrival() {
+    fn write_lock_is_fifo() {
         let mut lock = WriteLock::default();
         assert!(lock.take_if_free(1) && !lock.take_if_free(2));
         for id in [2, 3, 4] {
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_wait_for_a_client_counts_for_the_busy_timeout() {
+    fn busy_timeout_counts_only_idle_holder_time() {
         let mut lock = WriteLock::default();
         lock.take_if_free(1);
         lock.queue(100, 2, 0);
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_transaction_gives_way_only_if_others_wait() {
+    fn idle_transaction_times_out_only_with_waiters() {
         let mut lock = WriteLock::default();
         lock.take_if_free(1);
         lock.held_since = Some(100);

@@ -73,7 +73,7 @@ fn step(us: &Us, found: &Found, others: &[&str]) -> Step {
 }
 
 #[test]
-fn a_new_node_is_added_and_a_member_goes_on() {
+fn new_node_is_added_and_member_resumes() {
     let cluster = found(&[(1, A), (2, B)]);
     assert_eq!(step(&us(3, C, &[]), &cluster, &[A, B]), Step::Add);
     assert_eq!(step(&us(2, B, &[]), &cluster, &[A]), Step::Done);
@@ -82,7 +82,7 @@ fn a_new_node_is_added_and_a_member_goes_on() {
 }
 
 #[test]
-fn a_new_id_at_a_members_address_takes_its_place() {
+fn new_id_at_member_address_replaces_it() {
     let cluster = found(&[(1, A), (2, B)]);
     let new = us(77, B, &[]);
     assert_eq!(step(&new, &cluster, &[A]), Step::Replace { former: 2 });
@@ -93,7 +93,7 @@ fn a_new_id_at_a_members_address_takes_its_place() {
 }
 
 #[test]
-fn the_address_of_a_node_that_runs_is_refused_once_it_had_time_to_end() {
+fn occupied_address_is_refused_after_grace_period() {
     let cluster = found(&[(1, A), (2, B)]);
     let copies = [us(77, B, &[]), us(2, B, &[]), us(2, B, &[(1, A), (2, B)])];
     for us in &copies {
@@ -111,7 +111,7 @@ fn the_address_of_a_node_that_runs_is_refused_once_it_had_time_to_end() {
 }
 
 #[test]
-fn an_id_that_is_taken_is_refused_by_its_address() {
+fn duplicate_id_is_refused_with_its_address() {
     let cluster = found(&[(1, A), (2, B)]);
     for others in [&[B][..], &[]] {
         let why = refusal(step(&us(2, C, &[]), &cluster, others));
@@ -120,7 +120,7 @@ fn an_id_that_is_taken_is_refused_by_its_address() {
 }
 
 #[test]
-fn a_member_that_moved_is_told_from_a_copy() {
+fn moved_member_is_distinguished_from_copy() {
     let cluster = found(&[(1, A), (2, B)]);
     let moved = us(2, C, &[(1, A), (2, B)]);
     assert_eq!(step(&moved, &cluster, &[A]), Step::Move);
@@ -132,7 +132,7 @@ fn a_member_that_moved_is_told_from_a_copy() {
 }
 
 #[test]
-fn members_that_a_recovery_has_left_out_learn_of_their_end() {
+fn recovery_is_detected_by_excluded_members() {
     let all = [(1, A), (2, B), (3, C)];
     let former = ClusterId::new([7 << 16, 9]);
     let heard = |members: &[(u64, &str)], cluster, leader| [heard_at(A, members, cluster, leader)];
@@ -165,7 +165,7 @@ fn members_that_a_recovery_has_left_out_learn_of_their_end() {
 }
 
 #[test]
-fn a_recovery_is_believed_only_from_a_current_member() {
+fn recovery_is_believed_only_from_current_member() {
     const D: &str = "10.0.0.4:9000";
     let ours = Some(ClusterId::new([7 << 16, 9]));
     let later = Some(ClusterId::after_recovery(ours, 5));
@@ -210,7 +210,7 @@ fn a_recovery_is_believed_only_from_a_current_member() {
 }
 
 #[test]
-fn a_stale_name_does_not_stop_a_member() {
+fn stale_name_does_not_stop_member() {
     let member = us(2, B, &[(1, A), (2, B)]);
     let cluster = found(&[(1, A), (2, B)]);
     let step = |us| next_step(us, &cluster, true, |_| Answers::AnotherId);
@@ -219,7 +219,7 @@ fn a_stale_name_does_not_stop_a_member() {
 }
 
 #[test]
-fn a_sole_voter_looks_for_its_original() {
+fn sole_voter_checks_for_its_original() {
     let mut copy = us(1, C, &[(1, A), (2, B)]);
     assert!(
         addresses_of_original(&copy, &[]).is_empty(),
@@ -245,7 +245,7 @@ fn a_sole_voter_looks_for_its_original() {
 }
 
 #[test]
-fn a_sole_voter_catches_up_if_a_later_log_has_other_voters() {
+fn sole_voter_catches_up_if_later_log_has_other_voters() {
     let ours = Some(ClusterId([1, 1]));
     let mut node = us(1, A, &[(1, A), (2, B)]);
     (node.cluster, node.members.servers[1].role) = (ours, Role::Standby);
@@ -271,7 +271,7 @@ fn a_sole_voter_catches_up_if_a_later_log_has_other_voters() {
 }
 
 #[test]
-fn a_recovered_node_does_not_move_to_its_address_in_a_working_cluster() {
+fn recovered_node_cannot_take_address_in_working_cluster() {
     let all = [(1, A), (2, B), (3, C)];
     let earlier = [A, B, C].map(str::to_owned);
     for former in [Some(ClusterId::new([7 << 16, 9])), None] {
@@ -291,7 +291,7 @@ fn a_recovered_node_does_not_move_to_its_address_in_a_working_cluster() {
 }
 
 #[test]
-fn a_node_alone_gives_way_to_the_cluster_that_has_it_as_a_member() {
+fn lone_node_yields_to_cluster_that_lists_it() {
     let mut alone = us(9, A, &[(9, A)]);
     let mut cluster = found(&[(1, A), (2, B), (3, C)]);
     cluster.cluster = Some(ClusterId([2, 2]));
@@ -315,7 +315,7 @@ fn a_node_alone_gives_way_to_the_cluster_that_has_it_as_a_member() {
 }
 
 #[test]
-fn a_removed_node_stays_out_until_it_is_told_otherwise() {
+fn removed_node_needs_rejoin() {
     let cluster = found(&[(1, A), (2, B)]);
     // Its log may end before or with its removal entry, and members may have been replaced since.
     for members in [&[(1, A), (2, B), (3, C)][..], &[(1, A), (2, B)], &[(9, A)]] {
@@ -328,7 +328,7 @@ fn a_removed_node_stays_out_until_it_is_told_otherwise() {
 }
 
 #[test]
-fn a_directory_with_a_cluster_of_its_own_joins_no_other() {
+fn directory_with_own_cluster_joins_no_other() {
     let cluster = found(&[(1, A), (2, B)]);
     let own = step(&us(3, C, &[(3, C)]), &cluster, &[A, B]);
     assert!(matches!(own, Step::Refuse(_)));
@@ -347,7 +347,7 @@ fn a_directory_with_a_cluster_of_its_own_joins_no_other() {
 }
 
 #[test]
-fn a_loopback_address_is_not_told_to_other_machines() {
+fn loopback_address_is_refused_for_remote_cluster() {
     let local = us(3, "127.0.0.1:9003", &[]);
     let why = refusal(step(&local, &found(&[(1, A)]), &[A]));
     assert!(why.contains("--address"), "{why}");
@@ -358,7 +358,7 @@ fn a_loopback_address_is_not_told_to_other_machines() {
 }
 
 #[test]
-fn one_of_equal_nodes_begins_the_cluster() {
+fn lowest_address_bootstraps() {
     let all = [B, A, C].map(str::to_owned);
     let first: Vec<bool> = all.iter().map(|us| begins(us, &all)).collect();
     assert_eq!(first, [false, true, false]);
