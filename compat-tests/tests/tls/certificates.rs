@@ -50,7 +50,7 @@ fn a_clients_certificate_is_not_taken_for_a_nodes() {
     };
     connect_as_node(&client);
     let log = server.log();
-    assert_contains!(log, "its certificate is a client's");
+    assert_contains!(log, "it presented a client certificate");
     assert!(!log.contains("closed a node's connection"), "{log}");
     connect_as_node(&node);
     let log = server.log();

@@ -269,7 +269,7 @@ fn start_errors_give_the_reason() {
         "{error}"
     );
     for (address, peer, part) in [
-        ("127.0.0.1:x", "127.0.0.1:x", "no port"),
+        ("127.0.0.1:x", "127.0.0.1:x", "not a port"),
         ("host", "host", "HOST:PORT"),
         ("0.0.0.0:9000", "10.0.0.2:9000", "NodeBuilder::bind"),
         ("127.0.0.1:9000", "db2", "HOST:PORT"),

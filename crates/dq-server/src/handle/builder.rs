@@ -369,19 +369,21 @@ impl NodeBuilder {
     pub(super) fn check(&self) -> Result<(), StartError> {
         let bad = |text: &str| Err(StartError::Config(text.to_owned()));
         if self.id == Some(0) {
-            return bad("a node id is never 0");
+            return bad("the node id must not be 0");
         }
         if self.settings.address.is_empty() || self.settings.address.contains('\0') {
-            return bad("a node has an address, which holds no NUL: see NodeBuilder::address");
+            return bad(
+                "the address is missing or contains a NUL: set it with NodeBuilder::address",
+            );
         }
         if self.latency_ms.is_some_and(|ms| ms == 0 || ms > 3_600_000) {
-            return bad("network latency is from 1 ms to an hour");
+            return bad("the network latency must be from 1 ms to an hour");
         }
         if self.settings.client_memory_max < 1 << 20 {
-            return bad("clients' memory is at least 1 MiB");
+            return bad("the client memory must be at least 1 MiB");
         }
         if self.settings.old_pages_max < 1 << 20 {
-            return bad("memory for old pages is at least 1 MiB");
+            return bad("the memory for old pages must be at least 1 MiB");
         }
         if let Some(tls) = &self.tls
             && let Err(error) = tls.check_node()

@@ -176,7 +176,7 @@ impl Node {
     /// The node had already failed, or the log could not be closed.
     pub fn stop(self) -> Result<(), StopError> {
         if self.hand_over(HAND_OVER) {
-            log::debug!("node {}: leadership is elsewhere", self.0.id);
+            log::debug!("node {}: not the leader any more, stopping", self.0.id);
         }
         self.stop_and_keep_socket().map(drop)
     }

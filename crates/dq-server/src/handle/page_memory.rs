@@ -24,7 +24,7 @@ const BYTES_MIN: u64 = 1 << 20;
 /// # Errors
 /// A message for the user if the text is not a valid size.
 pub fn parse(text: &str) -> Result<u64, String> {
-    let example = "a size has a unit, as in 512M or 4G";
+    let example = "expected a size with a unit, such as 512M or 4G";
     let end = text.find(|c: char| !c.is_ascii_digit());
     let (number, unit) = text.split_at(end.unwrap_or(text.len()));
     let unit = unit.trim_start().to_ascii_uppercase();
@@ -69,7 +69,7 @@ fn limit_on(root: &Path, asked: Option<u64>) -> Result<usize, String> {
     let allowed = allowed(root);
     let bytes = match (asked, allowed) {
         (Some(bytes), _) if bytes < BYTES_MIN => {
-            return Err("--memory (NodeBuilder::memory) is at least 1 MiB".to_owned());
+            return Err("--memory (NodeBuilder::memory) must be at least 1 MiB".to_owned());
         }
         (Some(bytes), Some(allowed)) if bytes > allowed => {
             return Err(format!(

@@ -71,8 +71,8 @@ impl Node {
             }
             if began.elapsed() >= timeout {
                 let message = format!(
-                    "the node is not ready after {timeout:?}: the new cluster waits for {missing} more of its first \
-                     nodes to get a vote"
+                    "the node is not ready after {timeout:?}: the new cluster is waiting for {missing} more of its \
+                     initial nodes to become voters"
                 );
                 return Err(Error::new(ErrorKind::NoLeader, message));
             }

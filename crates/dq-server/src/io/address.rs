@@ -20,7 +20,7 @@ pub fn check_form(address: &str) -> Result<(), String> {
     };
     match port.parse::<u16>() {
         Ok(_) => Ok(()),
-        Err(_) => Err(format!("{address}: {port} is no port")),
+        Err(_) => Err(format!("{address}: {port} is not a port number")),
     }
 }
 
@@ -55,8 +55,8 @@ mod tests {
             ("db1.example", "HOST:PORT"),
             ("::1", "HOST:PORT"),
             (":9000", "HOST:PORT"),
-            ("10.0.0.1:http", "no port"),
-            ("10.0.0.1:70000", "no port"),
+            ("10.0.0.1:http", "not a port"),
+            ("10.0.0.1:70000", "not a port"),
             ("0.0.0.0:9000", "--bind 0.0.0.0:9000"),
             ("[::]:9000", "--bind"),
         ] {

@@ -135,7 +135,7 @@ impl Background {
         let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
         let store = move || mailbox.report(storage::store_lease(&disk, bound_ms));
         if let Err(error) = self.store(store) {
-            log::warn!("cannot save the lease duration, no thread: {error}");
+            log::warn!("cannot save the lease duration: cannot start a thread: {error}");
             self.mailbox.report(Input::LeaseStored(None));
         }
     }
@@ -153,7 +153,7 @@ impl Background {
         let (host, mailbox) = (Arc::clone(&self.host), self.mailbox.clone());
         let look = move || mailbox.send(Mail::Host(host.report()));
         if let Err(error) = threads::spawn("dq-host", &self.mailbox, look) {
-            log::debug!("no thread to look at the machine: {error}");
+            log::debug!("cannot start a thread for the host report: {error}");
         }
     }
 
@@ -239,7 +239,7 @@ fn explain(error: io::Error, size: u64) -> io::Error {
     if !is_closed || size <= C_SNAPSHOT_BYTES_MAX {
         return error;
     }
-    let why = "C dqlite 1.18.8 takes 500 MiB at most, so replace such a node by one of dq";
+    let why = "C dqlite 1.18.8 accepts 500 MiB at most, so replace such a node with a dq node";
     io::Error::new(error.kind(), format!("{error}; {why}"))
 }
 

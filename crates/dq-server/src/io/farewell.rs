@@ -42,7 +42,7 @@ pub(super) fn close(mut poll: Poll, mut sockets: Sockets) {
     }
     if !sockets.is_empty() {
         log::info!(
-            "{} connections closed before their clients had read all answers",
+            "closed {} connections whose clients had not read all responses",
             sockets.len()
         );
     }

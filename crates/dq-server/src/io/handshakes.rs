@@ -174,7 +174,7 @@ impl Room {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => {
-                    log::error!("TLS handshakes have ended: {error}");
+                    log::error!("the TLS handshake thread failed: {error}");
                     return;
                 }
             }
@@ -204,7 +204,7 @@ impl Room {
         self.next += 1;
         let registry = self.poll.registry();
         if let Err(error) = registry.register(&mut stream, Token(token), interest) {
-            log::warn!("cannot watch a connection: {error}");
+            log::warn!("cannot register a connection for polling: {error}");
             return self.mailbox.send(Mail::Secured(None));
         }
         let guest = Guest {

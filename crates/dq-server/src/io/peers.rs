@@ -101,7 +101,9 @@ impl Peers {
         if let Some(Connection { socket, .. }) = self.streams.stream(to) {
             let size: usize = pieces.iter().map(Bytes::len).sum();
             if !socket.is_flushed() && socket.queued_bytes() + size > QUEUE_BYTES_MAX {
-                log::warn!("closed the connection to node {to} at {address}: it takes no data");
+                log::warn!(
+                    "closed the connection to node {to} at {address}: it has stopped reading"
+                );
                 self.disconnect(to, now);
                 return false;
             }

@@ -86,9 +86,7 @@ fn ask(way: &Connector, address: &str) -> io::Result<Answer> {
                 answer.members.servers = servers.collect();
             }
             _ => {
-                return Err(io::Error::other(
-                    "not an answer to a question about the node",
-                ));
+                return Err(io::Error::other("unexpected response to a probe"));
             }
         }
         Ok(())

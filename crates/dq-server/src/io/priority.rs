@@ -70,7 +70,7 @@ impl Thread {
             let steps = priority as i32 - before as i32;
             let lower = |now| setpriority_process(Some(thread), now + steps);
             if let Err(error) = getpriority_process(Some(thread)).and_then(lower) {
-                log::debug!("a long statement keeps its priority: {error}");
+                log::debug!("cannot lower the priority of a long statement: {error}");
             }
         }
     }

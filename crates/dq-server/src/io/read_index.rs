@@ -126,7 +126,7 @@ fn answer(queue: &Receiver<Question>, way: &Connector, patience: Duration, mailb
                 index
             }
             Err(error) => {
-                log::debug!("the leader does not say what is newest: {error}");
+                log::debug!("cannot get the read index from the leader: {error}");
                 Err(NoReadIndex::Later)
             }
         };

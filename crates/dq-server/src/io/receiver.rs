@@ -63,7 +63,7 @@ impl Receiver {
                 self.arriving.insert(conn, sender);
             }
             Err(error) => {
-                let failed = Box::new(Err(format!("no thread: {error}")));
+                let failed = Box::new(Err(format!("cannot start a thread: {error}")));
                 self.mailbox.send(Mail::SnapshotReceived(conn, failed));
             }
         }

@@ -71,7 +71,7 @@ pub fn read_snapshot(stream: &mut impl Read) -> io::Result<Databases> {
     for _ in 0..read_count(stream)? {
         let (name, version) = read_database(stream)?;
         if !names.insert(name.clone()) {
-            return Err(invalid("a database that is there twice"));
+            return Err(invalid("a database name occurs twice"));
         }
         databases.push((name, version));
     }
@@ -200,7 +200,9 @@ fn read_head(stream: &mut impl Read) -> io::Result<(Bytes, u64, u64)> {
 pub fn image(main: &[u8], wal: &[u8]) -> io::Result<Version> {
     let (pages, rest) = main.as_chunks::<PAGE_SIZE>();
     if !rest.is_empty() {
-        return Err(invalid("a database that is not whole pages"));
+        return Err(invalid(
+            "the database size is not a multiple of the page size",
+        ));
     }
     let pages = pages.iter().map(|page| Page::copy_from(page));
     overlay(Version::from_pages(1, pages), wal)

@@ -185,7 +185,8 @@ impl Pool {
         let mut place = lock(place);
         let runner = place.as_mut()?;
         if runner.number.is_some() {
-            let complain = |error| log::debug!("a long statement keeps its priority: {error}");
+            let complain =
+                |error| log::debug!("cannot lower the priority of a long statement: {error}");
             self.spawn(runner.number).map_err(complain).ok()?;
             runner.number = None;
         }
@@ -308,7 +309,7 @@ impl Workers {
             if here.count() > self.threads
                 && let Err(error) = self.pool.spawn(None)
             {
-                log::warn!("long statement waits for another one: cannot start a thread: {error}");
+                log::warn!("a long statement has to wait: cannot start a thread: {error}");
             }
         }
     }
@@ -454,7 +455,7 @@ impl Workers {
     pub(crate) fn stop(self) {
         drop((self.jobs, self.schedule, self.pool));
         if self.ended.recv_timeout(STOP) == Err(RecvTimeoutError::Timeout) {
-            log::warn!("stopping without a statement that cannot be interrupted");
+            log::warn!("stopping without waiting for a statement that cannot be interrupted");
         }
     }
 }

@@ -113,7 +113,7 @@ impl Candidate {
     fn end(&self, why: &str) -> String {
         if let Err(error) = succession::set_end(&self.disk, why) {
             log::warn!(
-                "node {}: cannot write dq-ended, the reason of its end: {error}",
+                "node {}: cannot record why it stopped in dq-ended: {error}",
                 self.id
             );
         }

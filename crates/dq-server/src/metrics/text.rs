@@ -78,7 +78,7 @@ impl Metrics {
             .filter_map(|member| Some((member.id, member.lag?)));
         out.gauge(
             "dq_member_lag_entries",
-            "Entries that a member lacks; told by the leader.",
+            "Entries that a member is missing, as seen by the leader.",
         )
         .by("id", lags);
         let silences = members
@@ -100,7 +100,7 @@ impl Metrics {
             .by("type", requests);
         out.counter("dq_failures_total", "Failures returned to clients.")
             .by("code", &counters.failures);
-        out.histogram("dq_request_seconds", "Time from a request to its answer.");
+        out.histogram("dq_request_seconds", "Time from a request to its response.");
         out.buckets("type=\"prepare\"", &counters.prepare);
         out.buckets("type=\"exec\"", &counters.exec);
         out.buckets("type=\"query\"", &counters.query);
@@ -114,7 +114,7 @@ impl Metrics {
             "Bytes of entries given to the log.",
         )
         .is(shell.log_bytes);
-        out.histogram("dq_loop_turn_seconds", "Turns of the event loop.")
+        out.histogram("dq_loop_turn_seconds", "Duration of event loop iterations.")
             .buckets("", &shell.turn);
         let outcomes = [
             ("written", counters.snapshots_written),
@@ -136,7 +136,7 @@ impl Metrics {
             .is(shell.accepted);
         out.counter(
             "dq_connections_refused_total",
-            "Connections closed as there were too many.",
+            "Connections closed because of the connection limit.",
         )
         .is(shell.refused);
         out.gauge("dq_watches", "Queries that are watched.")
@@ -176,7 +176,7 @@ impl Metrics {
     fn files(&self, out: &mut Text) {
         out.gauge(
             "dq_page_file_bytes",
-            "Pages of databases that memory has no room for, in a file.",
+            "Database pages that have spilled to a file.",
         )
         .is(self.page_file);
         if let Some(disk) = &self.disk {

@@ -126,7 +126,10 @@ impl Node {
             match (proposed, &mut self.leadership.leader) {
                 (Ok(index), Some(leader)) => leader.unconfirmed.barrier = index,
                 (Ok(_), None) => {}
-                (Err(error), _) => log::debug!("node {}: no barrier: {error}", self.settings.id),
+                (Err(error), _) => log::debug!(
+                    "node {}: cannot propose a barrier: {error}",
+                    self.settings.id
+                ),
             }
         }
         if unasked {

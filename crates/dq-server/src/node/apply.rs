@@ -119,7 +119,7 @@ impl Node {
     /// Steps down, because client writes that have executed did not make it into the log and must be discarded.
     pub(super) fn proposal_refused(&mut self, outcome: &impl fmt::Debug) {
         log::warn!(
-            "node {}: raft refused a proposal: {outcome:?}",
+            "node {}: stepping down because Raft rejected a proposal: {outcome:?}",
             self.settings.id
         );
         // Raft may still consider us leader, for instance while a change that removes our vote is in flight. Without

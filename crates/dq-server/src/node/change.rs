@@ -44,7 +44,7 @@ pub fn change(payload: &Payload) -> Result<Change, String> {
     };
     // A snapshot containing such a name could be written but never read back.
     if frames.name.len() > NAME_SIZE_MAX {
-        return Err("bad command: a name that no database can have".to_owned());
+        return Err("bad command: the database name is too long".to_owned());
     }
     let mut pages = Vec::with_capacity(frames.len());
     for (number, page) in frames.pages() {

@@ -71,8 +71,10 @@ impl Raft {
             return;
         }
         match self.driver.change_address(now, *id, address) {
-            Ok(_) => log::info!("node {id}: its address is {address} from now on"),
-            Err(error) => log::warn!("node {id}: the cluster keeps its former address: {error}"),
+            Ok(_) => log::info!("node {id}: changed its address in the cluster to {address}"),
+            Err(error) => {
+                log::warn!("node {id}: cannot change its address in the cluster: {error}")
+            }
         }
     }
 }

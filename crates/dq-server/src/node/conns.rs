@@ -43,7 +43,7 @@ impl Conns {
         let slot = self.slot(id)?;
         self.last = Some((id, slot));
         let conn = self.slots[slot].take();
-        debug_assert!(conn.is_some(), "connection {id} is continued already");
+        debug_assert!(conn.is_some(), "connection {id} is already checked out");
         conn
     }
 

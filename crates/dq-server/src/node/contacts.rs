@@ -124,7 +124,7 @@ impl Node {
             match news {
                 Some(News::Silent { seconds }) => {
                     log::warn!(
-                        "node {us}: node {id} at {address} has not answered for {seconds} s"
+                        "node {us}: node {id} at {address} has not responded for {seconds} s"
                     );
                 }
                 Some(News::Back { seconds }) => {

@@ -134,7 +134,7 @@ impl Node {
         };
         if self.raft.driver.is_disk_full() {
             log::warn!(
-                "node {}: the disk is full: a transaction of {} MiB is given up",
+                "node {}: aborted a transaction of {} MiB because the disk is full",
                 self.settings.id,
                 (large.write_set.pages.len() * PAGE_SIZE) >> 20
             );

@@ -110,7 +110,7 @@ impl Node {
         }
         let waits_for_client = matches!(state, None | Some(State::Sending(_)));
         log::info!(
-            "node {}: an operator ends the statement of {}",
+            "node {}: an operator cancelled the statement of {}",
             self.settings.id,
             other.origin
         );

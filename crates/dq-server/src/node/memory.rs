@@ -215,7 +215,7 @@ impl Node {
             let Some(id) = self.sessions.too_large(max, |held| held.answers) else {
                 break;
             };
-            self.with(id, |node, conn| node.cut(conn, "answers that are not read"));
+            self.with(id, |node, conn| node.cut(conn, "unread responses"));
         }
         while self.sessions.held.peers > self.settings.peer_memory_max {
             let Some(id) = self
@@ -224,7 +224,7 @@ impl Node {
             else {
                 break;
             };
-            self.with(id, |node, conn| node.cut(conn, "messages of other nodes"));
+            self.with(id, |node, conn| node.cut(conn, "messages from other nodes"));
         }
         while self.sessions.held.sqlite > max {
             let held = |conn: &&Conn| conn.counted.sqlite;

@@ -61,7 +61,7 @@ impl Unfinished {
     ) -> Result<Option<Version>, String> {
         frames.check_base(base)?;
         let Some((piece, last)) = frames.piece else {
-            return Err("not a piece of a transaction".to_owned());
+            return Err("not a chunk of a transaction".to_owned());
         };
         let mut transaction = match self.0.take() {
             _ if piece == 0 => Transaction {
@@ -72,9 +72,7 @@ impl Unfinished {
             },
             Some(begun) if begun.database == frames.database && begun.pieces == piece => begun,
             _ => {
-                return Err(format!(
-                    "piece {piece} of a transaction without those before it"
-                ));
+                return Err(format!("chunk {piece} of a transaction is out of sequence"));
             }
         };
         let cannot = |error| format!("cannot be applied: {error}");
@@ -93,7 +91,7 @@ impl Unfinished {
     /// See [`Unfinished::apply`].
     pub fn foresee(&self, frames: Frames, base: &Version, number: u64) -> Result<Version, String> {
         let version = self.clone().apply(0, frames, base, number)?;
-        version.ok_or_else(|| "not the last piece of a transaction".to_owned())
+        version.ok_or_else(|| "not the last chunk of a transaction".to_owned())
     }
 }
 

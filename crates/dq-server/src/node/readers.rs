@@ -162,7 +162,7 @@ impl Node {
             }
             let Some(id) = oldest else { return };
             let reader = if id >= PROGRAM_READS {
-                "a read of this program".to_owned()
+                "an in-process read".to_owned()
             } else {
                 format!("the read of {}", self.sessions.origin(id))
             };

@@ -105,7 +105,7 @@ impl RoleManager {
         match result {
             Ok(()) => log::info!("node {id}: {member} is a {role} now: {why}"),
             Err(ChangeError::Busy) => {
-                log::info!("node {id}: the promotion of {member} yields to another change")
+                log::info!("node {id}: the promotion of {member} was preempted by another change")
             }
             Err(error) => log::warn!("node {id}: cannot make {member} a {role}: {error}"),
         }

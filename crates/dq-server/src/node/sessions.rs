@@ -229,8 +229,8 @@ impl Sessions {
         }
         self.as_node_logged = Some(now);
         log::warn!(
-            "node {node}: node {peer} at {address:?} refused: its certificate is a client's; a node's allows serverAuth, \
-             and has the name of --tls-node-name if that is set"
+            "node {node}: node {peer} at {address:?} rejected: it presented a client certificate. Node certificates \
+             need the serverAuth usage and, if --tls-node-name is set, that DNS name"
         );
     }
 

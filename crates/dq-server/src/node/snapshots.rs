@@ -163,7 +163,10 @@ impl Node {
         let at = |(arrived, _): &(SnapshotMeta, Databases)| *arrived == meta;
         let arrived = &mut self.databases.snapshots.arrived;
         let Some(position) = arrived.iter().position(at) else {
-            return self.fail(format!("snapshot at {} is not at hand", meta.index));
+            return self.fail(format!(
+                "cannot install the snapshot at {}: it was not received",
+                meta.index
+            ));
         };
         let (_, databases) = arrived.swap_remove(position);
         // Older snapshots that Raft had started to install are now obsolete.

@@ -146,7 +146,7 @@ impl Node {
 
     fn cut_snapshot(&mut self, conn: &mut Conn) {
         log::warn!(
-            "node {}: closed a node's connection from {}: too many snapshots arrive",
+            "node {}: closed a node's connection from {}: too many snapshots are being received at once",
             self.settings.id,
             conn.origin
         );

@@ -300,8 +300,8 @@ impl Request<'_> {
             )),
             Ok(Err(NoReadIndex::Later)) | Err(RecvTimeoutError::Timeout) => {
                 let message = format!(
-                    "no leader has confirmed within {timeout:?} that the data here are the newest: try again, or read \
-                     what is here with Reader::local"
+                    "no leader has confirmed within {timeout:?} that the local data is current: try again, or read \
+                     possibly stale data with Reader::local"
                 );
                 Err(Error::new(ErrorKind::NoLeader, message))
             }

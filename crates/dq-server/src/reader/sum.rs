@@ -32,7 +32,7 @@ impl Sum {
         }
         if self.size > RESULT_MAX {
             let message = format!(
-                "the result of a watch has {} MiB at most: ask for fewer rows",
+                "the result of a watch is limited to {} MiB: select fewer rows",
                 RESULT_MAX >> 20
             );
             return Err(Error::new(ErrorKind::Sql, message));

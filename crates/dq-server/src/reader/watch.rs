@@ -127,7 +127,7 @@ impl Watch {
         if counts.open.fetch_add(1, Ordering::Relaxed) >= WATCHES_MAX {
             counts.open.fetch_sub(1, Ordering::Relaxed);
             let message = format!(
-                "a node has {WATCHES_MAX} watches at most: share them, or use another node"
+                "a node allows at most {WATCHES_MAX} watches: share them, or use another node"
             );
             return Err(Error::new(ErrorKind::Busy, message));
         }

@@ -104,7 +104,7 @@ impl EventLoop {
             return;
         };
         if let Err(error) = socket.register(self.parts.poll.registry(), Token(token)) {
-            log::warn!("cannot watch a connection: {error}");
+            log::warn!("cannot register a connection for polling: {error}");
             return;
         }
         self.next_conn += 1;
@@ -223,7 +223,7 @@ impl EventLoop {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
                     if socket.is_secured() {
-                        log::debug!("a connection with TLS ends: {error}");
+                        log::debug!("closing a TLS connection: {error}");
                         // Send the TLS alert if that is possible without blocking.
                         let _ = socket.flush();
                     }
