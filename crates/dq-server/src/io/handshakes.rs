@@ -1,6 +1,7 @@
 //! Runs the TLS handshakes of incoming connections on a dedicated thread.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::sync::Arc;
@@ -164,6 +165,26 @@ enum Turn {
     Gone,
 }
 
+/// Why a handshake failed.
+enum HandshakeError {
+    NotTls,
+    Closed,
+    Io(io::Error),
+    /// A TLS error, as [`explain`] describes it.
+    Tls(String),
+}
+
+impl fmt::Display for HandshakeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            HandshakeError::NotTls => f.write_str("a connection without TLS"),
+            HandshakeError::Closed => f.write_str("connection closed during the handshake"),
+            HandshakeError::Io(error) => error.fmt(f),
+            HandshakeError::Tls(message) => f.write_str(message),
+        }
+    }
+}
+
 impl Room {
     fn run(mut self) {
         let mut events = Events::with_capacity(256);
@@ -252,7 +273,7 @@ impl Room {
         let turn = match guest.advance(&self.tls) {
             Ok(turn) => turn,
             Err(why) => {
-                self.tell(&guest.stream, &why);
+                self.tell(&guest.stream, &why.to_string());
                 // Lingering close: the client must see the reason first, so data it sends meanwhile must not hit a
                 // closed socket.
                 guest.state = State::Refused(0);
@@ -314,7 +335,7 @@ impl Guest {
     }
 
     /// Advances the handshake as far as possible. An error is the reason for rejecting the connection.
-    fn advance(&mut self, tls: &TlsConfig) -> Result<Turn, String> {
+    fn advance(&mut self, tls: &TlsConfig) -> Result<Turn, HandshakeError> {
         match self.state {
             State::Silent => {
                 let mut first = [0; 2];
@@ -334,10 +355,10 @@ impl Guest {
                     let mut answer = Vec::new();
                     failure.encode(&mut answer);
                     let _ = self.stream.write(&answer);
-                    return Err("a connection without TLS".to_owned());
+                    return Err(HandshakeError::NotTls);
                 }
-                let connection =
-                    ServerConnection::new(tls.server()).map_err(|error| explain(&error))?;
+                let connection = ServerConnection::new(tls.server())
+                    .map_err(|error| HandshakeError::Tls(explain(&error)))?;
                 self.state = State::Shaking(Box::new(connection));
                 self.shake()
             }
@@ -346,7 +367,7 @@ impl Guest {
         }
     }
 
-    fn shake(&mut self) -> Result<Turn, String> {
+    fn shake(&mut self) -> Result<Turn, HandshakeError> {
         let State::Shaking(connection) = &mut self.state else {
             return Ok(Turn::Gone);
         };
@@ -357,23 +378,23 @@ impl Guest {
                     Ok(_) => {}
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                    Err(error) => return Err(error.to_string()),
+                    Err(error) => return Err(HandshakeError::Io(error)),
                 }
             }
             if !connection.is_handshaking() {
                 return Ok(Turn::Done);
             }
             match connection.read_tls(&mut self.stream) {
-                Ok(0) => return Err("connection closed during the handshake".to_owned()),
+                Ok(0) => return Err(HandshakeError::Closed),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Turn::Waits),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(HandshakeError::Io(error)),
             }
             if let Err(error) = connection.process_new_packets() {
                 // Send the TLS alert, which tells the remote end the reason.
                 let _ = connection.write_tls(&mut self.stream);
-                return Err(explain(&error));
+                return Err(HandshakeError::Tls(explain(&error)));
             }
         }
     }

@@ -92,12 +92,12 @@ impl Head {
         &mut self,
         write_set: &WriteSet,
         number: u64,
-    ) -> Result<Version, BadSize> {
+    ) -> Result<Version, PublishError> {
         if !self
             .version
             .check_size(&write_set.pages, write_set.page_count)
         {
-            return Err(BadSize);
+            return Err(PublishError::BadSize);
         }
         let base = self.version.clone();
         let version = base.successor(number, &write_set.pages, write_set.page_count);
@@ -219,12 +219,25 @@ pub(super) fn payload<'a>(
     Payload::new(chunks)
 }
 
-/// A write set was rejected because replicas would end up with different database sizes.
+/// Why a write set was rejected instead of becoming the next head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct BadSize;
+pub(super) enum PublishError {
+    /// Replicas would end up with different database sizes.
+    BadSize,
+    /// It is not based on the current head.
+    StaleBase { base: u64, head: Option<u64> },
+    /// Its connection does not hold the write lock.
+    NotLocked,
+}
 
-impl fmt::Display for BadSize {
+impl fmt::Display for PublishError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("replicas would disagree on the size")
+        match self {
+            PublishError::BadSize => f.write_str("replicas would disagree on the size"),
+            PublishError::StaleBase { base, head } => {
+                write!(f, "made on version {base}, head is {head:?}")
+            }
+            PublishError::NotLocked => f.write_str("made without the write lock"),
+        }
     }
 }

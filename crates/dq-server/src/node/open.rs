@@ -1,6 +1,7 @@
 //! Opening and closing a client's database, and tearing down its connection.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use bytes::Bytes;
 use dq_vfs::Db;
@@ -38,24 +39,44 @@ pub struct Opening {
     pub read_only: bool,
 }
 
+/// Why a database name cannot be opened.
+#[derive(Debug, PartialEq, Eq)]
+enum BadName {
+    /// It has this many bytes.
+    TooLong(usize),
+    /// SQLite does not accept it for a main database file.
+    Reserved,
+}
+
+impl fmt::Display for BadName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("unable to open database file")?;
+        match self {
+            BadName::TooLong(size) => {
+                write!(
+                    f,
+                    ": its name has {size} bytes, and may have {NAME_BYTES_MAX}"
+                )
+            }
+            BadName::Reserved => Ok(()),
+        }
+    }
+}
+
 impl Opening {
-    /// Validates a request. The error is the message for the client.
+    /// Validates a request.
     fn new(
         name: &[u8],
         flags: u64,
         vfs: &[u8],
         null_in_typed_columns: bool,
-    ) -> Result<Opening, String> {
+    ) -> Result<Opening, BadName> {
         if name.len() > NAME_BYTES_MAX {
-            return Err(format!(
-                "unable to open database file: its name has {} bytes, and may have {NAME_BYTES_MAX}",
-                name.len()
-            ));
+            return Err(BadName::TooLong(name.len()));
         }
-        // Names that SQLite does not accept for a main database file.
         let special = name.is_empty() || name == b":memory:";
         if special || name.ends_with(b"-wal") || name.ends_with(b"-journal") {
-            return Err("unable to open database file".to_owned());
+            return Err(BadName::Reserved);
         }
         let typed_null = if vfs == VFS_PLAIN_NULL {
             TypedNull::Exact
@@ -93,7 +114,7 @@ impl Node {
                 let state = State::AwaitingLeader(Task::Open(opening));
                 conn.request = Some(Request::new(state, 0));
             }
-            Err(message) => self.refuse(conn, CANNOT_OPEN, &message),
+            Err(error) => self.refuse(conn, CANNOT_OPEN, &error.to_string()),
         }
     }
 
@@ -281,6 +302,6 @@ mod tests {
         }
         assert!(open(&[b'a'; NAME_BYTES_MAX]).is_ok());
         let error = open(&[b'a'; NAME_BYTES_MAX + 1]).expect_err("it is too long");
-        assert!(error.contains("505 bytes"), "{error}");
+        assert!(error.to_string().contains("505 bytes"), "{error}");
     }
 }

@@ -8,6 +8,7 @@
 use bytes::Bytes;
 use dq_vfs::{TxnState, Version, WriteSet};
 
+use super::head::PublishError;
 use super::listing;
 use super::requests::{Place, Request, State, Task};
 use super::session::{Conn, Session};
@@ -349,7 +350,7 @@ impl Node {
         name: &Bytes,
         handle: &mut Handle,
         write_sets: &[WriteSet],
-    ) -> Result<(), String> {
+    ) -> Result<(), PublishError> {
         // All write sets of a job name the same base, but each applies on top of the previous one.
         let Some(first) = write_sets.first() else {
             return Ok(());
@@ -360,7 +361,10 @@ impl Node {
                 .iter()
                 .any(|write_set| write_set.base != first.base)
         {
-            return Err(format!("made on version {}, head is {base:?}", first.base));
+            return Err(PublishError::StaleBase {
+                base: first.base,
+                head: base,
+            });
         }
         let sizes = write_sets.iter().map(|write_set| write_set.pages.len());
         let size = sizes.sum::<usize>() * dq_vfs::PAGE_SIZE;
@@ -373,11 +377,9 @@ impl Node {
                 break;
             };
             if !head.lock.is_held_by(conn.id) {
-                return Err("made without the write lock".to_owned());
+                return Err(PublishError::NotLocked);
             }
-            let version = head
-                .publish(write_set, number)
-                .map_err(|error| error.to_string())?;
+            let version = head.publish(write_set, number)?;
             handle.db().published(&version);
             self.leadership
                 .note_published(conn, name, write_set.pages.len(), number);
