@@ -17,9 +17,9 @@ use dq_client::{
 };
 use tokio::task::coop;
 
-use crate::handle::ready::LOOK_AGAIN;
+use crate::handle::ready::POLL_INTERVAL;
 use crate::handle::{Node, NodeBuilder, StartError, StopError};
-use crate::reader::{Changes, EndOnDrop, Reader, Watch, is_too_long};
+use crate::reader::{CancelOnDrop, Changes, Reader, Watch, is_too_long};
 
 /// A database in the cluster. Reads run in this process and writes run on the leader. Created by [`Node::database`].
 ///
@@ -272,7 +272,7 @@ impl AsyncReader {
             Ok(outcome) => return outcome.map_err(local::of_read),
             Err(reader) => reader,
         };
-        let (sql, ending) = (sql.to_owned(), EndOnDrop::default());
+        let (sql, ending) = (sql.to_owned(), CancelOnDrop::default());
         let reader = reader.or_interrupter(&ending.0);
         let outcome = blocking(move || query(&reader, &sql, &values)).await?;
         outcome.map_err(local::of_read)
@@ -322,7 +322,7 @@ impl Node {
             if blocking(move || node.missing_voters()).await?? == 0 {
                 return Ok(());
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -20,7 +20,7 @@ use crate::handle::StartError;
 use crate::io::lease;
 use crate::io::snapshot;
 use crate::node::replay::Databases;
-use crate::node::{Node, Start};
+use crate::node::{Replica, Start};
 use crate::offline;
 
 /// Describes the node that is starting, and how to recover its directory.
@@ -85,8 +85,8 @@ impl Boot<'_> {
             auto_recovery: self.recover.auto_recovery && recorded.is_none_or(|owner| owner == id),
             ..self.recover.clone()
         };
-        let look = |found: &Recovered| self.look(disk, recorded, found);
-        let (mut recovered, mut writer, databases) = dir.recover_after(&options, look)?;
+        let check_owner = |found: &Recovered| self.check_owner(disk, recorded, found);
+        let (mut recovered, mut writer, databases) = dir.recover_after(&options, check_owner)?;
         if self.bootstrap && recovered.term == 0 {
             drop(writer);
             dir.bootstrap(id, self.address, &self.recover)?;
@@ -123,7 +123,7 @@ impl Boot<'_> {
     }
 
     /// Checks that the directory belongs to this node and loads its snapshot. Runs before recovery changes any file.
-    fn look<D: Disk>(
+    fn check_owner<D: Disk>(
         &self,
         disk: &D,
         recorded: Option<u64>,
@@ -162,8 +162,8 @@ impl<D: Disk> Loaded<D> {
         settings: Settings,
         vfs: Arc<Vfs>,
         fresh: Option<ClusterId>,
-    ) -> (Node, LogWriter<D>) {
-        let mut machine = Node::new(Start {
+    ) -> (Replica, LogWriter<D>) {
+        let mut machine = Replica::new(Start {
             settings,
             vfs,
             driver: self.driver,

@@ -46,7 +46,7 @@ pub(crate) const FULL: Refusal = Refusal {
 pub(crate) const FULL_SQLITE: i32 = 13;
 
 /// Queued and partially received requests have exhausted their memory budget. SQLITE_NOMEM.
-pub(crate) const CROWDED: Refusal = Refusal {
+pub(crate) const REQUEST_MEMORY_FULL: Refusal = Refusal {
     code: 7,
     message: "too many large requests at the same time",
 };
@@ -55,7 +55,7 @@ pub(crate) const CROWDED: Refusal = Refusal {
 pub(crate) const INTERRUPTED: u64 = 9;
 
 /// A read was aborted because too many pages of its version have since been replaced. SQLITE_IOERR.
-pub(crate) const OUTDATED: Refusal = Refusal {
+pub(crate) const SNAPSHOT_TOO_OLD: Refusal = Refusal {
     code: 10,
     message: "read aborted: its snapshot is too old",
 };

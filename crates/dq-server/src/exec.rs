@@ -31,7 +31,7 @@ use dq_wire::ParamsBuf;
 
 use crate::sql::{self, SqlText};
 pub(crate) use handle::Handle;
-use handle::{Length, Prepared, lookup};
+use handle::{Prepared, RunLength, lookup};
 use run::Run;
 pub(crate) use run::batch::Batch;
 pub(crate) use values::{Classes, bindable};
@@ -374,13 +374,13 @@ impl Finished {
             Work::Exec(call) | Work::Query(call) => lookup(&mut self.handle.statements, call.id),
             Work::ExecText(text) | Work::QueryText(text) => {
                 let ran = sql::until_nul(text.sql.rest(0));
-                let last = self.handle.recent.last();
+                let last = self.handle.cache.last();
                 last.filter(|last| last.stmt.sql() == ran)
             }
             Work::Prepare { .. } | Work::Batch(_) => None,
         };
         if let Some(prepared) = prepared {
-            prepared.is_heavy |= prepared.last != Some(Length::Long);
+            prepared.is_heavy |= prepared.last != Some(RunLength::Long);
         }
     }
 }

@@ -18,8 +18,9 @@ pub mod exec {
 
 /// The state machine.
 pub mod node {
+    pub use crate::node::Replica as Node;
     pub use crate::node::{
-        Answer, Input, Node, Output, Polled, change, database, messages, pieces, reads, replay,
+        Answer, Input, Output, Polled, Replica, change, database, messages, pieces, reads, replay,
         session,
     };
 }

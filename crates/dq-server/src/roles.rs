@@ -138,13 +138,13 @@ pub(crate) fn next_change(
 
 /// Returns a member's sort key for promotion to `wanted`. Lower is better.
 fn rank(member: &MemberView, members: &[MemberView], wanted: Role) -> (u32, usize, u64, u64) {
-    let beside = members
+    let in_same_domain = members
         .iter()
         .filter(|m| m.role == wanted && m.online && m.domain == member.domain)
         .count();
     (
         member.setbacks,
-        beside,
+        in_same_domain,
         member.weight,
         member.role.to_wire(),
     )

@@ -45,30 +45,30 @@ pub(crate) fn until_nul(text: &[u8]) -> &[u8] {
 ///
 /// We cannot ask SQLite, because it executes statements such as `PRAGMA foreign_keys = OFF` while preparing them.
 pub(crate) fn is_blank(text: &[u8]) -> bool {
-    behind_blank(text).is_empty()
+    skip_blank(text).is_empty()
 }
 
 /// Returns whether the SQL is a PRAGMA followed by another statement. This must be rejected before the PRAGMA is
 /// prepared, because preparing it may execute it.
 pub(crate) fn is_pragma_with_tail(text: &[u8]) -> bool {
-    let rest = behind_pragma(text).unwrap_or_default();
+    let rest = after_pragma(text).unwrap_or_default();
     let semicolon = lexemes(rest).find(|(lexeme, _)| *lexeme == Lexeme::Other(b';'));
     semicolon.is_some_and(|(_, place)| !is_blank(&rest[place.end..]))
 }
 
 /// If the statement is a PRAGMA, returns what follows the keyword. SQLite executes some pragmas even under EXPLAIN.
-fn behind_pragma(text: &[u8]) -> Option<&[u8]> {
-    let mut text = behind_blank(text);
+fn after_pragma(text: &[u8]) -> Option<&[u8]> {
+    let mut text = skip_blank(text);
     for word in ["EXPLAIN", "QUERY", "PLAN"] {
         if begins_with(text, &[word]) {
-            text = behind_blank(&text[word.len()..]);
+            text = skip_blank(&text[word.len()..]);
         }
     }
     begins_with(text, &["PRAGMA"]).then(|| &text["PRAGMA".len()..])
 }
 
 /// Skips leading whitespace, comments and semicolons.
-fn behind_blank(text: &[u8]) -> &[u8] {
+fn skip_blank(text: &[u8]) -> &[u8] {
     let mut lexemes = lexemes(text);
     let found = lexemes.find(|(lexeme, _)| !lexeme.is_blank() && *lexeme != Lexeme::Other(b';'));
     found.map_or(&[], |(_, place)| &text[place.start..])
@@ -77,7 +77,7 @@ fn behind_blank(text: &[u8]) -> &[u8] {
 /// Guesses from the first keyword whether a statement is read-only.
 pub(crate) fn is_query(text: &[u8]) -> bool {
     begins_with(
-        behind_blank(text),
+        skip_blank(text),
         &["SELECT", "WITH", "VALUES", "EXPLAIN", "PRAGMA"],
     )
 }
@@ -85,12 +85,12 @@ pub(crate) fn is_query(text: &[u8]) -> bool {
 /// Returns false if the first keyword (PRAGMA, ATTACH, BEGIN, ...) shows that the statement may change connection
 /// state.
 pub fn leaves_no_trace(text: &[u8]) -> bool {
-    let text = behind_blank(text);
-    begins_with(text, &["SELECT", "WITH", "VALUES", "EXPLAIN"]) && behind_pragma(text).is_none()
+    let text = skip_blank(text);
+    begins_with(text, &["SELECT", "WITH", "VALUES", "EXPLAIN"]) && after_pragma(text).is_none()
 }
 
 /// Guesses from the first keyword whether a client is likely to send this SQL again.
-pub(crate) fn may_come_again(text: &[u8]) -> bool {
+pub(crate) fn is_cacheable(text: &[u8]) -> bool {
     begins_with(
         text,
         &["SELECT", "WITH", "INSERT", "REPLACE", "UPDATE", "DELETE"],

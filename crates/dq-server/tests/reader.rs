@@ -5,7 +5,7 @@ mod common;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{PATIENCE, alone, alone_with, execute, leader, three};
+use common::{TIMEOUT, alone, alone_with, execute, leader, three};
 use dq_client::{Error, ErrorKind};
 use dq_server::{Interrupter, ReadMode};
 
@@ -22,7 +22,7 @@ fn acknowledged_writes_are_seen_everywhere(mode: ReadMode) {
         if step == 15
             && let Some(leader) = leader(&nodes)
         {
-            assert!(nodes[leader].hand_over(PATIENCE), "another voter leads");
+            assert!(nodes[leader].hand_over(TIMEOUT), "another voter leads");
         }
         if step == 30
             && let Some(leader) = leader(&nodes)
@@ -35,7 +35,7 @@ fn acknowledged_writes_are_seen_everywhere(mode: ReadMode) {
             acknowledged = next;
         }
         for node in &nodes {
-            let reader = node.reader("d").expect("it runs").timeout(PATIENCE);
+            let reader = node.reader("d").expect("it runs").timeout(TIMEOUT);
             let seen: i64 = reader.query_one(READ, ()).expect("a leader confirms");
             assert!(
                 (acknowledged..=next).contains(&seen),
@@ -71,7 +71,7 @@ fn reads_without_quorum_must_allow_stale_data() {
     assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
     assert_eq!(read(&reader.local()).expect("it is here"), [7]);
     // The data was confirmed a moment ago.
-    assert_eq!(read(&reader.at_most(PATIENCE)).expect("new enough"), [7]);
+    assert_eq!(read(&reader.at_most(TIMEOUT)).expect("new enough"), [7]);
     let recent = reader.at_most(Duration::from_millis(1));
     let error = read(&recent.timeout(Duration::from_millis(300))).expect_err("too old");
     assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
@@ -177,7 +177,7 @@ fn changes_wake_on_write_and_on_stop() {
     let mut changes = node.reader("d").expect("it runs").changes();
     assert!(!changes.wait(Duration::from_millis(10)).expect("it runs"));
     let waiting = thread::spawn(move || {
-        let changed = changes.wait(PATIENCE).expect("it runs");
+        let changed = changes.wait(TIMEOUT).expect("it runs");
         (changed, changes)
     });
     execute(&pool, "CREATE TABLE t (x)");
@@ -186,7 +186,7 @@ fn changes_wake_on_write_and_on_stop() {
     let began = Instant::now();
     let waiting = thread::spawn(move || {
         loop {
-            match changes.wait(PATIENCE) {
+            match changes.wait(TIMEOUT) {
                 Ok(true) => {}
                 other => return other,
             }
@@ -196,7 +196,7 @@ fn changes_wake_on_write_and_on_stop() {
     node.stop().expect("it stops");
     let ended = waiting.join().expect("no panic");
     assert_eq!(ended.expect_err("it stopped").kind(), ErrorKind::Closed);
-    assert!(began.elapsed() < PATIENCE);
+    assert!(began.elapsed() < TIMEOUT);
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn node_that_was_never_confirmed_is_not_fresh() {
     let watched = reader
         .watch("SELECT 1", ())
         .expect("valid")
-        .wait::<i64>(PATIENCE);
+        .wait::<i64>(TIMEOUT);
     assert_eq!(watched.expect_err("no leader").kind(), ErrorKind::NoLeader);
 }
 
@@ -270,10 +270,10 @@ fn readers_and_watches_follow_schema_changes() {
         ),
     ] {
         let mut watch = reader.watch(sql, ()).expect("valid");
-        assert_ne!(watch.wait(PATIENCE).ok(), Some(Some(vec![want])), "{sql}");
+        assert_ne!(watch.wait(TIMEOUT).ok(), Some(Some(vec![want])), "{sql}");
         execute(&pool, change);
         assert_eq!(reader.query_one::<i64>(sql, ()).expect(sql), want);
-        assert_eq!(watch.wait(PATIENCE).expect(sql), Some(vec![want]));
+        assert_eq!(watch.wait(TIMEOUT).expect(sql), Some(vec![want]));
     }
 }
 

@@ -289,7 +289,7 @@ async fn row_panic_reaches_the_task_once() {
                 _ => task_db.leader().query("SELECT 1", ()).await,
             }
         });
-        let ended = tokio::time::timeout(common::PATIENCE, task).await;
+        let ended = tokio::time::timeout(common::TIMEOUT, task).await;
         assert!(ended.expect(way).is_err_and(|error| error.is_panic()));
         assert_eq!(CALLS.load(Ordering::Relaxed), calls, "{way}");
     }

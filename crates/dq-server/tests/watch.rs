@@ -5,7 +5,7 @@ mod common;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{PATIENCE, alone, execute, leader, three};
+use common::{TIMEOUT, alone, execute, leader, three};
 use dq_client::ErrorKind;
 use dq_server::{Node, ReadMode, Watch};
 
@@ -15,7 +15,7 @@ const TOTAL: &str = "SELECT ifnull(sum(n), 0) FROM counter";
 const MOMENT: Duration = Duration::from_millis(100);
 
 fn next(watch: &mut Watch) -> Vec<i64> {
-    let rows = watch.wait(PATIENCE).expect("a result");
+    let rows = watch.wait(TIMEOUT).expect("a result");
     rows.expect("it comes in time")
 }
 
@@ -50,7 +50,7 @@ fn watch_follows_writes_across_leader_changes() {
         }
         let leader = leader(&nodes).expect("one leads");
         nodes.remove(leader).stop().expect("it stops");
-        let ended = watches.remove(leader).wait::<i64>(PATIENCE);
+        let ended = watches.remove(leader).wait::<i64>(TIMEOUT);
         assert_eq!(ended.expect_err("it has").kind(), ErrorKind::Closed);
     }
 }
@@ -62,7 +62,7 @@ fn watch_survives_create_and_drop_table() {
         .watch("SELECT n FROM counter", ())
         .expect("it is valid");
     let is_missing = |watch: &mut Watch| {
-        let error = watch.wait::<i64>(PATIENCE).expect_err("no table");
+        let error = watch.wait::<i64>(TIMEOUT).expect_err("no table");
         assert_eq!(error.message(), "no such table: counter");
         assert!(watch.wait::<i64>(MOMENT).expect("no news").is_none());
     };
@@ -137,7 +137,7 @@ fn watch_reports_lost_quorum() {
 
     let others: Vec<String> = nodes.iter().map(|node| node.address().to_owned()).collect();
     drop((nodes, pool));
-    let error = watch.wait::<i64>(PATIENCE).expect_err("nobody confirms");
+    let error = watch.wait::<i64>(TIMEOUT).expect_err("nobody confirms");
     assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
     assert!(local.wait::<i64>(MOMENT).expect("it never asks").is_none());
 
@@ -149,8 +149,8 @@ fn watch_reports_lost_quorum() {
     let _others: Vec<Node> = others.iter().enumerate().map(restart).collect();
     let began = Instant::now();
     let rows = loop {
-        match watch.wait::<i64>(PATIENCE) {
-            Err(error) if error.kind() == ErrorKind::NoLeader && began.elapsed() < PATIENCE => {}
+        match watch.wait::<i64>(TIMEOUT) {
+            Err(error) if error.kind() == ErrorKind::NoLeader && began.elapsed() < TIMEOUT => {}
             rows => break rows,
         }
     };
@@ -164,7 +164,7 @@ fn watch_limits_give_the_reason() {
     let large = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 20)
                  SELECT zeroblob(1000000) FROM c";
     let mut watch = reader.watch(large, ()).expect("valid");
-    let error = watch.wait::<Vec<u8>>(PATIENCE).expect_err("too large");
+    let error = watch.wait::<Vec<u8>>(TIMEOUT).expect_err("too large");
     assert!(error.message().contains("16 MiB"), "{error}");
     assert!(watch.wait::<Vec<u8>>(MOMENT).expect("no news").is_none());
     for sql in [
@@ -229,7 +229,7 @@ fn stop_ends_waiting_watch() {
         .expect("valid");
     let waiting = thread::spawn(move || {
         assert_eq!(next(&mut watch), [1]);
-        watch.wait::<i64>(PATIENCE)
+        watch.wait::<i64>(TIMEOUT)
     });
     while runs(&node) == 0 {
         thread::yield_now();
@@ -296,14 +296,14 @@ fn rate_limited_watch_notices_the_stop() {
     let (node, _dir, pool) = alone();
     execute(&pool, "CREATE TABLE counter (n INTEGER)");
     let watch = node.reader("d").expect("it runs").local().watch(TOTAL, ());
-    let mut watch = watch.expect("valid").at_most_every(PATIENCE * 10);
+    let mut watch = watch.expect("valid").at_most_every(TIMEOUT * 10);
     follow(&mut watch, 0);
     execute(&pool, "INSERT INTO counter VALUES (1)");
     let began = Instant::now();
-    let waiting = thread::spawn(move || watch.wait::<i64>(PATIENCE));
+    let waiting = thread::spawn(move || watch.wait::<i64>(TIMEOUT));
     thread::sleep(MOMENT);
     node.stop().expect("it stops");
     let ended = waiting.join().expect("no panic");
     assert_eq!(ended.expect_err("it has").kind(), ErrorKind::Closed);
-    assert!(began.elapsed() < PATIENCE, "only its timeout has woken it");
+    assert!(began.elapsed() < TIMEOUT, "only its timeout has woken it");
 }

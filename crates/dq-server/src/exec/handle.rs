@@ -2,7 +2,7 @@
 
 use dq_vfs::{Db, InterruptHandle, Stmt, TxnState};
 
-use super::recent::Recent;
+use super::recent::StatementCache;
 use super::{Classes, INLINE_STEPS};
 use crate::sql;
 
@@ -11,7 +11,7 @@ use crate::sql;
 pub struct Handle {
     pub(super) db: Db,
     pub(super) statements: Vec<Option<Prepared>>,
-    pub(super) recent: Recent,
+    pub(super) cache: StatementCache,
 }
 
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub(super) struct Prepared {
     /// The statement does its work in one long step, which a step budget cannot limit.
     pub(super) is_heavy: bool,
     /// The length of its last run.
-    pub(super) last: Option<Length>,
+    pub(super) last: Option<RunLength>,
     /// The statement has requested the write lock, although `sqlite3_stmt_readonly` may report it as read-only (PRAGMA
     /// optimize does this).
     pub(super) wrote: bool,
@@ -31,7 +31,7 @@ pub(super) struct Prepared {
 
 /// Whether a run stayed within the event loop's step budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Length {
+pub(super) enum RunLength {
     Short,
     Long,
 }
@@ -50,15 +50,15 @@ impl Prepared {
 
     /// Returns whether the statement should start on a worker.
     pub(super) fn is_slow(&self) -> bool {
-        self.is_heavy || self.last == Some(Length::Long)
+        self.is_heavy || self.last == Some(RunLength::Long)
     }
 
     /// Resets the statement and records how long the run was.
     pub(super) fn end(&mut self) {
         self.stmt.reset();
         self.last = match u64::from(self.stmt.take_steps()) {
-            0..=INLINE_STEPS => Some(Length::Short),
-            _ => Some(Length::Long),
+            0..=INLINE_STEPS => Some(RunLength::Short),
+            _ => Some(RunLength::Long),
         };
     }
 
@@ -79,7 +79,7 @@ impl Handle {
         Handle {
             db,
             statements: Vec::new(),
-            recent: Recent::default(),
+            cache: StatementCache::default(),
         }
     }
 
@@ -123,8 +123,8 @@ impl Handle {
     }
 
     /// Clears the statement cache. Returns false if it was already empty.
-    pub fn forget_texts(&mut self) -> bool {
-        self.recent.clear()
+    pub fn clear_statement_cache(&mut self) -> bool {
+        self.cache.clear()
     }
 
     /// Returns the bytes that SQLite holds for the connection, its prepared statements included.

@@ -21,7 +21,7 @@ const TEXT_MAX: usize = 16 * 1024;
 
 /// A connection's cached statements.
 #[derive(Debug, Default)]
-pub(super) struct Recent {
+pub(super) struct StatementCache {
     /// Each statement with its size in bytes, least recently used first.
     kept: VecDeque<(Prepared, usize)>,
     bytes: usize,
@@ -29,10 +29,10 @@ pub(super) struct Recent {
     seen: VecDeque<u64>,
 }
 
-impl Recent {
+impl StatementCache {
     /// Returns whether an uncached SQL string has been seen before and is worth caching.
     pub(super) fn is_repeated(&mut self, text: &[u8]) -> bool {
-        if text.len() > TEXT_MAX || !sql::may_come_again(text) {
+        if text.len() > TEXT_MAX || !sql::is_cacheable(text) {
             return false;
         }
         let mut hasher = DefaultHasher::new();
@@ -92,15 +92,15 @@ mod tests {
     use super::*;
 
     /// Runs SQL the way a client request does, and returns whether it was a cache hit.
-    fn call(db: &mut Db, recent: &mut Recent, sql: &str) -> bool {
-        let kept = recent.take(sql.as_bytes());
+    fn call(db: &mut Db, cache: &mut StatementCache, sql: &str) -> bool {
+        let kept = cache.take(sql.as_bytes());
         let was_kept = kept.is_some();
         let (prepared, bytes) = kept.unwrap_or_else(|| {
             let stmt = db.prepare(sql.as_bytes()).expect("valid").stmt;
             (Prepared::new(stmt.expect("one")), 1000)
         });
-        if was_kept || recent.is_repeated(sql.as_bytes()) {
-            recent.keep(prepared, bytes);
+        if was_kept || cache.is_repeated(sql.as_bytes()) {
+            cache.keep(prepared, bytes);
         }
         was_kept
     }
@@ -111,8 +111,8 @@ mod tests {
         let (pin, write) = (Version::empty(1), Write::None);
         let mut db = Db::open(&vfs, b"recent", pin.clone()).expect("opens");
         db.grant(Access { pin, write });
-        let mut recent = Recent::default();
-        let mut call = |sql: &str| call(&mut db, &mut recent, sql);
+        let mut cache = StatementCache::default();
+        let mut call = |sql: &str| call(&mut db, &mut cache, sql);
         assert_eq!(
             [(); 4].map(|()| call("SELECT 1")),
             [false, false, true, true]
@@ -127,7 +127,7 @@ mod tests {
             assert_eq!([(); 3].map(|()| call(&sql)), [false, false, true]);
         }
         assert!(!call("SELECT 1"));
-        assert!(recent.clear());
-        assert!(!recent.clear());
+        assert!(cache.clear());
+        assert!(!cache.clear());
     }
 }

@@ -218,7 +218,7 @@ impl Run<'_> {
         // Check the cache only once per script, which may have a hundred thousand statements.
         let all = (text.offset == 0).then(|| sql::until_nul(rest));
         if let Some(all) = all
-            && let Some((prepared, bytes)) = handle.recent.take(all)
+            && let Some((prepared, bytes)) = handle.cache.take(all)
         {
             text.offset = all.len();
             (text.current, text.kept) = (Some(prepared), Some(bytes));
@@ -228,7 +228,7 @@ impl Run<'_> {
         let before = handle.db.memory();
         let prepared = handle.db.prepare(rest)?;
         let all = all.filter(|all| prepared.tail == all.len());
-        let is_kept = all.is_some_and(|all| handle.recent.is_repeated(all));
+        let is_kept = all.is_some_and(|all| handle.cache.is_repeated(all));
         text.offset += prepared.tail;
         text.current = prepared.stmt.map(Prepared::new);
         text.kept = is_kept.then(|| handle.db.memory().saturating_sub(before));
@@ -426,7 +426,7 @@ impl Run<'_> {
 /// Finishes the script's current statement, and caches it if it is likely to be used again.
 fn end_statement(handle: &mut Handle, text: &mut Text) {
     if let (Some(prepared), Some(bytes)) = (text.current.take(), text.kept.take()) {
-        handle.recent.keep(prepared, bytes);
+        handle.cache.keep(prepared, bytes);
     }
 }
 

@@ -21,7 +21,7 @@ use crate::reader::{Reader, Readers};
 pub use builder::NodeBuilder;
 use builder::millis;
 pub use error::{StartError, StopError};
-use ready::Founding;
+use ready::Bootstrap;
 pub use start::FILES_RESERVED;
 
 mod builder;
@@ -65,7 +65,7 @@ struct Running {
     meter: Meter,
     pipes: Arc<Pipes>,
     readers: Readers,
-    founding: Founding,
+    founding: Bootstrap,
     /// Receives the event loop's result and listening socket. `None` once they have been received.
     result: Mutex<Option<Receiver<Ended>>>,
     /// Dropping this sender stops cluster discovery.

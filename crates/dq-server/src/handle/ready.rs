@@ -12,22 +12,22 @@ use super::Node;
 use crate::io::mailbox::Mail;
 
 /// How often the membership is checked.
-pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(50);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tracks a cluster that this process may bootstrap. Until a majority of the initial nodes are voters, acknowledged
 /// writes exist only on this node's disk.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Founding {
+pub(crate) struct Bootstrap {
     /// The number of voters that the new cluster needs.
     voters: usize,
     /// Equal to `voters` from the bootstrap until the cluster has that many, and otherwise 0.
     awaited: Arc<AtomicUsize>,
 }
 
-impl Founding {
+impl Bootstrap {
     /// Returns the state for a cluster that needs this many voters.
-    pub(crate) fn new(voters: usize) -> Founding {
-        Founding {
+    pub(crate) fn new(voters: usize) -> Bootstrap {
+        Bootstrap {
             voters,
             awaited: Arc::default(),
         }
@@ -76,7 +76,7 @@ impl Node {
                 );
                 return Err(Error::new(ErrorKind::NoLeader, message));
             }
-            thread::sleep(LOOK_AGAIN);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 

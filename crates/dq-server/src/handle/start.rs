@@ -12,7 +12,7 @@ use dq_raft::{Compression, DataDir, FsDisk, LogWriter, Options};
 use dq_vfs::{TempStore, Vfs};
 use mio::{Poll, Waker};
 
-use super::ready::Founding;
+use super::ready::Bootstrap;
 use super::{BOOTSTRAP_ID, Node, NodeBuilder, Running, StartError};
 use super::{load, page_memory};
 use crate::boot::Boot;
@@ -29,8 +29,8 @@ use crate::io::mailbox::Mailbox;
 use crate::io::meter::Meter;
 use crate::io::peers::Peers;
 use crate::io::pipes::Pipes;
-use crate::io::read_index::Questions;
-use crate::io::reads::Reads;
+use crate::io::read_index::ReadIndexClient;
+use crate::io::reads::ReaderRegistry;
 use crate::io::receiver::Receiver;
 use crate::io::watchdog::Watchdog;
 use crate::io::workers::Workers;
@@ -68,7 +68,7 @@ impl dq_client::pipe::Tunnel for Tunnel {
 
 /// A node whose directory has been recovered but whose threads have not started.
 struct Prepared {
-    machine: node::Node,
+    machine: node::Replica,
     vfs: Arc<Vfs>,
     dir: DataDir,
     writer: LogWriter<FsDisk>,
@@ -147,14 +147,14 @@ impl NodeBuilder {
     }
 
     /// Returns the bootstrap state, in case this node bootstraps a cluster with its peers.
-    fn founding(&self) -> Founding {
+    fn founding(&self) -> Bootstrap {
         let peers = self.settings.first_members;
         // With fewer than three members, only the leader votes.
         let voters = match self.settings.roles {
             Some(roles) if peers > 2 => peers.min(roles.voters) / 2 + 1,
             _ => 0,
         };
-        Founding::new(voters)
+        Bootstrap::new(voters)
     }
 
     /// Creates the directory if necessary, and takes the id from it unless one was configured.
@@ -276,7 +276,7 @@ impl NodeBuilder {
         let background = Background::start(disk, compression, log, host.clone(), mailbox.clone());
         let (election_ms, heartbeat_ms) = self.timeouts();
         let connector = Connector::new(id, &address, self.peer_dialer(), self.tls.clone());
-        let questions = Questions::new(connector.clone(), election_ms, mailbox.clone());
+        let read_index = ReadIndexClient::new(connector.clone(), election_ms, mailbox.clone());
         let values_max = self.settings.client_memory_max;
         let workers = Workers::start(self.sql_threads, &mailbox);
         let mut peers = Peers::new(connector, mailbox.clone(), heartbeat_ms);
@@ -308,8 +308,8 @@ impl NodeBuilder {
             background: background.map_err(StartError::Io)?,
             peers,
             receiver,
-            reads: Reads::new(readers.clone()),
-            questions,
+            reads: ReaderRegistry::new(readers.clone()),
+            read_index,
             handshakes,
             dir,
             outlasts_lease: self.outlasts_lease,

@@ -25,10 +25,10 @@ use crate::node::{Input, messages};
 const CHUNK_BYTES: usize = 256 * 1024;
 
 /// The interval between progress reports.
-const PROGRESS: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The transfer fails if the peer accepts no data for this long.
-const STALL: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Writes snapshots one at a time, and starts a thread for each snapshot transfer.
 #[derive(Debug)]
@@ -149,7 +149,7 @@ impl Background {
     }
 
     /// Collects a host report on another thread. The caller waits for it before requesting another.
-    pub(crate) fn look_at_host(&self) {
+    pub(crate) fn refresh_host_report(&self) {
         let (host, mailbox) = (Arc::clone(&self.host), self.mailbox.clone());
         let look = move || mailbox.send(Mail::Host(host.report()));
         if let Err(error) = threads::spawn("dq-host", &self.mailbox, look) {
@@ -166,21 +166,21 @@ impl Background {
         term: u64,
         meta: SnapshotMeta,
     ) {
-        let (way, mailbox) = (peers.connector(), self.mailbox.clone());
+        let (connector, mailbox) = (peers.connector(), self.mailbox.clone());
         let (disk, address) = (self.disk.clone(), address.to_owned());
         self.cancel_snapshot(to);
         let cancelled = Arc::new(AtomicBool::new(false));
         self.sending.insert(to, cancelled.clone());
         let spawned = threads::spawn(&format!("dq-send-{to}"), &self.mailbox, move || {
             let index = meta.index;
-            let mut sending = Sending {
+            let mut sending = OutgoingSnapshot {
                 to,
                 mailbox: &mailbox,
                 cancelled: &cancelled,
                 reported: Instant::now(),
                 unreadable: false,
             };
-            let sent = sending.send(&disk, &way, &address, term, meta);
+            let sent = sending.send(&disk, &connector, &address, term, meta);
             if cancelled.load(Ordering::Relaxed) {
                 return;
             }
@@ -231,7 +231,7 @@ impl Background {
 const C_SNAPSHOT_BYTES_MAX: u64 = 500 << 20;
 
 /// Adds a hint about C dqlite's size limit to the error, if that may be the cause.
-fn explain(error: io::Error, size: u64) -> io::Error {
+fn add_size_hint(error: io::Error, size: u64) -> io::Error {
     let is_closed = matches!(
         error.kind(),
         io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
@@ -244,7 +244,7 @@ fn explain(error: io::Error, size: u64) -> io::Error {
 }
 
 /// An outgoing snapshot transfer.
-struct Sending<'a> {
+struct OutgoingSnapshot<'a> {
     to: u64,
     mailbox: &'a Mailbox,
     cancelled: &'a AtomicBool,
@@ -253,11 +253,11 @@ struct Sending<'a> {
     unreadable: bool,
 }
 
-impl Sending<'_> {
+impl OutgoingSnapshot<'_> {
     fn send(
         &mut self,
         disk: &FsDisk,
-        way: &Connector,
+        connector: &Connector,
         address: &str,
         term: u64,
         meta: SnapshotMeta,
@@ -270,19 +270,19 @@ impl Sending<'_> {
         let head = messages::encode(&Message::InstallSnapshot { term, meta }, size)
             .ok_or_else(|| io::Error::other("larger than peers accept"))?;
         log::info!("sending a snapshot of {size} bytes to node {}", self.to);
-        let mut stream = way.introduce(self.to, address)?;
-        stream.limit(PROGRESS, STALL)?;
-        for piece in head {
-            stream.write_all(&piece)?;
+        let mut stream = connector.open_peer_stream(self.to, address)?;
+        stream.limit(PROGRESS_INTERVAL, STALL_TIMEOUT)?;
+        for chunk in head {
+            stream.write_all(&chunk)?;
         }
-        let mut way_is_open = true;
-        let handed_on = snapshot::hand_on_snapshot(&mut reader, CHUNK_BYTES, |piece| {
-            let written = stream.write_all(piece).and_then(|()| self.progress());
-            way_is_open = written.is_ok();
+        let mut stream_is_open = true;
+        let handed_on = snapshot::hand_on_snapshot(&mut reader, CHUNK_BYTES, |chunk| {
+            let written = stream.write_all(chunk).and_then(|()| self.progress());
+            stream_is_open = written.is_ok();
             written
         });
-        self.unreadable = way_is_open && handed_on.is_err();
-        handed_on.map_err(|error| explain(error, size))?;
+        self.unreadable = stream_is_open && handed_on.is_err();
+        handed_on.map_err(|error| add_size_hint(error, size))?;
         let mut chunk = [0; 256];
         // The peer reads all the data before it sees our shutdown. A dq node closes its side once it has verified and
         // stored the snapshot, whereas C dqlite does so immediately.
@@ -305,7 +305,7 @@ impl Sending<'_> {
         if self.cancelled.load(Ordering::Relaxed) {
             return Err(io::Error::other("the transfer was cancelled"));
         }
-        if self.reported.elapsed() >= PROGRESS {
+        if self.reported.elapsed() >= PROGRESS_INTERVAL {
             self.reported = Instant::now();
             self.mailbox.report(Input::SnapshotProgress(self.to));
         }
@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn c_dqlite_limit_is_named_only_for_large_snapshots() {
-        let told = |kind: io::ErrorKind, size| explain(kind.into(), size).to_string();
+        let told = |kind: io::ErrorKind, size| add_size_hint(kind.into(), size).to_string();
         let large = C_SNAPSHOT_BYTES_MAX + 1;
         assert!(told(io::ErrorKind::BrokenPipe, large).contains("500 MiB"));
         assert!(!told(io::ErrorKind::BrokenPipe, large - 1).contains("MiB"));

@@ -103,7 +103,7 @@ impl Connector {
     }
 
     /// Opens a Raft stream to node `to`. If the address leads to a different node or cluster, the other end closes it.
-    pub(crate) fn introduce(&self, to: u64, address: &str) -> io::Result<Link> {
+    pub(crate) fn open_peer_stream(&self, to: u64, address: &str) -> io::Result<Link> {
         let mut link = self.open(address, DIAL_TIMEOUT)?;
         watch_peer(&link.stream);
         let greeting = Greeting {

@@ -26,21 +26,21 @@ use super::heap::Heap;
 use super::listener::Listener;
 use super::log_writer::LogWriterThread;
 use super::mailbox::Mail;
-use super::patience::Patience;
+use super::patience::BusyPoll;
 use super::peers::Peers;
 use super::priority::Thread;
-use super::read_index::Questions;
-use super::reads::{OldRead, Reads};
+use super::read_index::ReadIndexClient;
+use super::reads::{OldRead, ReaderRegistry};
 use super::receiver::Receiver;
 use super::schedule::Client;
 use super::socket::{Socket, Sockets};
-use super::unproven::Unproven;
-use super::watchdog::Shift;
-use super::workers::{AtWork, HELD_UP_MICROS, Moved, Workers};
+use super::unproven::PendingConnections;
+use super::watchdog::LoopOwner;
+use super::workers::{BLOCKED_MICROS, Moved, WorkGuard, Workers};
 use crate::exec::Job;
 use crate::metrics::ShellMetrics;
 use crate::node::session::ConnId;
-use crate::node::{Input, Node};
+use crate::node::{Input, Replica};
 
 /// The token of the loop's waker.
 pub(crate) const WAKER: Token = Token(0);
@@ -81,10 +81,10 @@ pub(crate) type Ended = Result<Option<Listener>, String>;
 /// The event loop, with everything that its thread owns.
 pub(crate) struct EventLoop {
     parts: Parts,
-    patience: Patience,
+    busy_poll: BusyPoll,
     sockets: Sockets,
     /// Connections that have not sent anything yet.
-    unproven: Unproven<ConnId>,
+    pending: PendingConnections<ConnId>,
     next_conn: ConnId,
     /// The unhandled events of this iteration.
     events: VecDeque<Event>,
@@ -114,10 +114,10 @@ pub(crate) struct EventLoop {
     /// Replies to callers that wait for a transfer of leadership.
     transferring: Vec<crossbeam_channel::Sender<bool>>,
     /// When to refresh the host report.
-    look_at: u64,
+    next_host_report: u64,
     scratch: Vec<u8>,
     stopped: Option<Result<(), String>>,
-    counted: ShellMetrics,
+    metrics: ShellMetrics,
 }
 
 /// The parts of an event loop.
@@ -129,7 +129,7 @@ pub(crate) struct Parts {
     /// Accepts connections.
     pub listener: Listener,
     /// The state machine.
-    pub node: Node,
+    pub node: Replica,
     /// Makes the log durable.
     pub log_writer: LogWriterThread,
     /// Runs long statements.
@@ -141,9 +141,9 @@ pub(crate) struct Parts {
     /// Stores incoming snapshots.
     pub receiver: Receiver,
     /// The host application's in-process readers.
-    pub reads: Reads,
+    pub reads: ReaderRegistry,
     /// Asks the leader for its read index, for those reads.
-    pub questions: Questions,
+    pub read_index: ReadIndexClient,
     /// Performs TLS handshakes for TCP connections, if TLS is enabled.
     pub handshakes: Option<Handshakes>,
     /// The data directory, which stays locked while the loop exists.
@@ -167,9 +167,9 @@ impl EventLoop {
         registry.register(parts.listener.source(), LISTENER, Interest::READABLE)?;
         Ok(EventLoop {
             parts,
-            patience: Patience::default(),
+            busy_poll: BusyPoll::default(),
             sockets: Sockets::default(),
-            unproven: Unproven::default(),
+            pending: PendingConnections::default(),
             next_conn: FIRST_CONN,
             events: VecDeque::new(),
             micros: 0,
@@ -185,10 +185,10 @@ impl EventLoop {
             heap: Heap::default(),
             refusing: false,
             transferring: Vec::new(),
-            look_at: 0,
+            next_host_report: 0,
             scratch: vec![0; READ_BYTES],
             stopped: None,
-            counted: ShellMetrics::default(),
+            metrics: ShellMetrics::default(),
         })
     }
 
@@ -196,13 +196,13 @@ impl EventLoop {
     pub(crate) fn start(&mut self) -> Result<(), String> {
         self.micros = now_micros();
         self.parts.node.start(self.micros / 1000);
-        self.carry_out();
+        self.execute_outputs();
         while self.parts.log_writer.is_busy() && self.stopped.is_none() {
             match self.parts.mail.recv() {
                 Ok(mail) => self.take_mail(mail),
                 Err(_) => break,
             }
-            self.give(Input::TurnEnd);
+            self.feed(Input::TurnEnd);
         }
         // Startup read the whole log, but only the newest entries are still cached.
         dq_vfs::trim_heap();
@@ -217,8 +217,8 @@ impl EventLoop {
     ///
     /// If this thread has itself just taken over, `is_stuck` says whether the job left behind is blocked in a single
     /// long step.
-    pub(crate) fn run(mut self: Box<Self>, shift: Shift<'_>, is_stuck: bool) -> Option<Ended> {
-        self.go_on_without_job(is_stuck);
+    pub(crate) fn run(mut self: Box<Self>, owner: LoopOwner<'_>, is_stuck: bool) -> Option<Ended> {
+        self.adopt_thread(is_stuck);
         let mut events = Events::with_capacity(1024);
         let result = loop {
             let began = self.micros;
@@ -231,31 +231,31 @@ impl EventLoop {
                     interrupt: job.handle.interrupt_handle(),
                 });
                 let began = now_micros();
-                let (event_loop, mut finished, was_leaving) = shift.run_job(self, conn, *job)?;
+                let (event_loop, mut finished, was_leaving) = owner.run_job(self, conn, *job)?;
                 self = event_loop;
                 self.running = None;
                 let micros = now_micros();
                 let took = micros.saturating_sub(began);
                 // If a handoff was already requested, the delay is the OS scheduler's fault rather than the
                 // statement's.
-                if took >= HELD_UP_MICROS && !was_leaving {
+                if took >= BLOCKED_MICROS && !was_leaving {
                     let client = self.client(conn);
                     self.parts
                         .workers
-                        .held_up(micros / 1000, client, session, took);
+                        .blocked_loop(micros / 1000, client, session, took);
                 }
                 let _permit = finished.permit.take();
                 self.step_at(micros, Input::Finished(conn, finished));
-                self.carry_out();
+                self.execute_outputs();
             }
             let ended = now_micros();
-            self.counted.turn.record(ended.saturating_sub(began));
+            self.metrics.turn.record(ended.saturating_sub(began));
             if let Some(result) = self.stopped.take() {
                 break result;
             }
             self.due_at = self.parts.node.deadline();
             let timeout = self.timeout(ended / 1000);
-            let waited = (self.patience).wait(&mut self.parts.poll, &mut events, timeout, ended);
+            let waited = (self.busy_poll).wait(&mut self.parts.poll, &mut events, timeout, ended);
             self.micros = match waited {
                 Ok(micros) => micros,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => now_micros(),
@@ -266,13 +266,13 @@ impl EventLoop {
             self.reading.append(&mut self.to_read);
         };
         // Release this thread's guard, because stopping waits for all threads that may run a statement.
-        drop(shift);
+        drop(owner);
         Some(self.close(result))
     }
 
     /// Adopts the current thread. After a takeover, hands the job that is still running on the old thread to the worker
     /// pool.
-    fn go_on_without_job(&mut self, is_stuck: bool) {
+    fn adopt_thread(&mut self, is_stuck: bool) {
         let before = std::mem::replace(&mut self.thread, Thread::current());
         if let Some(job) = self.running.take() {
             let moved = Moved {
@@ -283,7 +283,7 @@ impl EventLoop {
                 interrupt: job.interrupt,
             };
             self.parts.workers.moved(now_ms(), moved, job.has_lock);
-            self.give(Input::Moved(job.conn));
+            self.feed(Input::Moved(job.conn));
         }
     }
 
@@ -341,7 +341,7 @@ impl EventLoop {
             LISTENER => self.accept(),
             Token(token) if self.parts.peers.has(token as ConnId) => {
                 if let Some(peer) = self.parts.peers.event(now_ms(), token as ConnId, event) {
-                    self.give(Input::PeerLost(peer));
+                    self.feed(Input::PeerLost(peer));
                 }
             }
             Token(token) => self.socket_event(token as ConnId, event),
@@ -356,36 +356,36 @@ impl EventLoop {
             self.accept();
         }
         if self.due_at <= now {
-            self.give(Input::Deadline);
+            self.feed(Input::Deadline);
             self.due_at = self.parts.node.deadline();
         }
         self.parts.workers.tick(now);
-        if self.parts.reads.is_unclear() {
-            let old = self.parts.reads.look_again();
+        if self.parts.reads.needs_rescan() {
+            let old = self.parts.reads.rescan();
             self.hold(old);
         }
         if let Some(id) = self.parts.reads.next_confirmation() {
-            self.give(Input::Read(id));
+            self.feed(Input::Read(id));
         }
         self.step_at(self.micros, Input::TurnEnd);
-        self.carry_out();
+        self.execute_outputs();
         self.flush();
         self.parts.peers.tick(now);
         for id in self.parts.peers.flush(now, self.parts.poll.registry()) {
-            self.give(Input::PeerLost(id));
+            self.feed(Input::PeerLost(id));
         }
         let held = self.parts.node.held_bytes();
-        self.heap.give_back(self.sockets.len(), held);
+        self.heap.trim_after_peak(self.sockets.len(), held);
         // No timer is needed, because heartbeats wake the loop. If the disk hangs, no further report is requested.
-        if self.look_at <= now {
-            self.look_at = u64::MAX;
-            self.parts.background.look_at_host();
+        if self.next_host_report <= now {
+            self.next_host_report = u64::MAX;
+            self.parts.background.refresh_host_report();
         }
     }
 
     /// Returns a guard to hold while a thread may run a job of this node.
-    pub(crate) fn at_work(&self) -> AtWork {
-        self.parts.workers.at_work()
+    pub(crate) fn work_guard(&self) -> WorkGuard {
+        self.parts.workers.work_guard()
     }
 
     /// Returns the client that a connection belongs to; closed connections count as one client.
@@ -395,9 +395,9 @@ impl EventLoop {
     }
 
     /// Feeds one input to the node and executes the resulting outputs.
-    fn give(&mut self, input: Input<'_>) {
+    fn feed(&mut self, input: Input<'_>) {
         self.step(input);
-        self.carry_out();
+        self.execute_outputs();
     }
 
     fn step(&mut self, input: Input<'_>) {
@@ -437,7 +437,7 @@ impl EventLoop {
         self.parts.node.interrupt_all();
         // Send new clients to another node right away. An abstract socket is handed back to the host application.
         let kept = self.parts.listener.close_tcp();
-        farewell::close(self.parts.poll, self.sockets);
+        farewell::close_lingering(self.parts.poll, self.sockets);
         if let Some(handshakes) = &mut self.parts.handshakes {
             handshakes.stop();
         }

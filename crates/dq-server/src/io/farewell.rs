@@ -10,7 +10,7 @@ use super::socket::{Socket, Sockets};
 use crate::node::session::ConnId;
 
 /// How long clients get to read their queued responses when the node stops.
-const FAREWELL_MS: u64 = 500;
+const LINGER_MS: u64 = 500;
 
 /// The maximum number of reads when discarding input, since a client may keep sending.
 const READS_MAX: usize = 64;
@@ -20,10 +20,10 @@ const READS_MAX: usize = 64;
 /// Closing a socket with unread input makes the kernel send a reset, which can overtake responses in transit. So queued
 /// responses are flushed first, and pending input is read and discarded. Clients that do not read in time lose their
 /// remaining responses.
-pub(super) fn close(mut poll: Poll, mut sockets: Sockets) {
-    let until = now_ms() + FAREWELL_MS;
+pub(super) fn close_lingering(mut poll: Poll, mut sockets: Sockets) {
+    let until = now_ms() + LINGER_MS;
     let mut scratch = vec![0; 64 * 1024];
-    sockets.retain(|_, socket| !has_ended(socket, &poll, &mut scratch));
+    sockets.retain(|_, socket| !flush_and_drain(socket, &poll, &mut scratch));
     let mut events = Events::with_capacity(1024);
     while !sockets.is_empty() && now_ms() < until {
         let left = Duration::from_millis(until.saturating_sub(now_ms()));
@@ -35,7 +35,7 @@ pub(super) fn close(mut poll: Poll, mut sockets: Sockets) {
         for event in &events {
             let id = event.token().0 as ConnId;
             let socket = sockets.get_mut(&id);
-            if socket.is_some_and(|socket| has_ended(socket, &poll, &mut scratch)) {
+            if socket.is_some_and(|socket| flush_and_drain(socket, &poll, &mut scratch)) {
                 sockets.remove(&id);
             }
         }
@@ -49,7 +49,7 @@ pub(super) fn close(mut poll: Poll, mut sockets: Sockets) {
 }
 
 /// Flushes queued responses and discards input. Returns true once everything is sent or the socket has failed.
-fn has_ended(socket: &mut Socket, poll: &Poll, scratch: &mut [u8]) -> bool {
+fn flush_and_drain(socket: &mut Socket, poll: &Poll, scratch: &mut [u8]) -> bool {
     socket.closing = true;
     if socket.flush_watched(poll.registry()).is_err() {
         return true;
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     /// Returns a connection with a queued response of this size, and its client.
-    fn connection(poll: &Poll, answer: usize) -> (Sockets, TcpStream) {
+    fn connection(poll: &Poll, response: usize) -> (Sockets, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound");
         let client = TcpStream::connect(address).expect("it listens");
@@ -91,7 +91,7 @@ mod tests {
         socket
             .register(poll.registry(), Token(2))
             .expect("registered");
-        socket.push(Bytes::from(vec![7; answer]));
+        socket.push(Bytes::from(vec![7; response]));
         (Sockets::from_iter([(2, socket)]), client)
     }
 
@@ -103,10 +103,10 @@ mod tests {
         client.write_all(&[1; 1000]).expect("sent");
         let mut reader = client.try_clone().expect("cloned");
         let reader = std::thread::spawn(move || {
-            let mut answer = Vec::new();
-            reader.read_to_end(&mut answer).map(|_| answer.len())
+            let mut response = Vec::new();
+            reader.read_to_end(&mut response).map(|_| response.len())
         });
-        close(poll, sockets);
+        close_lingering(poll, sockets);
         let read = reader.join().expect("no panic");
         assert_eq!(read.expect("the end, not a reset"), size);
     }
@@ -115,7 +115,7 @@ mod tests {
     fn lingering_close_gives_up_on_stalled_client() {
         let poll = Poll::new().expect("a poll");
         let (sockets, client) = connection(&poll, 64 << 20);
-        close(poll, sockets);
+        close_lingering(poll, sockets);
         drop(client);
     }
 }

@@ -16,23 +16,23 @@ use mio::{Events, Interest, Poll, Token, Waker};
 
 use super::mailbox::{Mail, Mailbox};
 use super::threads;
-use super::unproven::{Network, Unproven};
+use super::unproven::{Network, PendingConnections};
 
 /// The time allowed from accepting a connection to completing its handshake.
-const PATIENCE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of concurrent handshakes, however high the connection limit is.
-const UNDER_WAY_MAX: usize = 1024;
+const CONCURRENT_MAX: usize = 1024;
 
 /// How many bytes a rejected client may still send before it is disconnected.
 const SKIPPED_MAX: usize = 64 * 1024;
 
 /// The minimum interval between log messages about rejected connections.
-const TELL: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The minimum interval if the reason is unchanged. A member with an expired certificate keeps reconnecting for as long
 /// as it runs.
-const TELL_AGAIN: Duration = Duration::from_secs(60);
+const REPEAT_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 const WAKER: usize = 0;
 
@@ -55,7 +55,7 @@ pub(crate) struct Handshakes {
     begin: Option<Sender<Begun>>,
     waker: Arc<Waker>,
     thread: Option<JoinHandle<()>>,
-    under_way: usize,
+    in_progress: usize,
 }
 
 impl Handshakes {
@@ -65,24 +65,24 @@ impl Handshakes {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), Token(WAKER))?);
         let (begin, begun) = unbounded();
-        let room = Room {
+        let acceptor = Acceptor {
             poll,
             begun,
-            max: max.clamp(1, UNDER_WAY_MAX),
+            max: max.clamp(1, CONCURRENT_MAX),
             tls,
             mailbox,
-            guests: BTreeMap::new(),
-            unproven: Unproven::default(),
+            handshakes: BTreeMap::new(),
+            pending: PendingConnections::default(),
             next: WAKER + 1,
-            told: None,
-            untold: 0,
+            last_logged: None,
+            suppressed: 0,
         };
-        let thread = threads::spawn("dq-tls", &room.mailbox.clone(), move || room.run())?;
+        let thread = threads::spawn("dq-tls", &acceptor.mailbox.clone(), move || acceptor.run())?;
         Ok(Handshakes {
             begin: Some(begin),
             waker,
             thread: Some(thread),
-            under_way: 0,
+            in_progress: 0,
         })
     }
 
@@ -93,18 +93,18 @@ impl Handshakes {
             Some(begin) => begin.send((stream, displace)).is_ok() && self.waker.wake().is_ok(),
             None => false,
         };
-        self.under_way += usize::from(begun);
+        self.in_progress += usize::from(begun);
         begun
     }
 
     /// Records that a handshake has finished.
     pub(crate) fn ended(&mut self) {
-        self.under_way -= 1;
+        self.in_progress -= 1;
     }
 
     /// Returns the number of handshakes in progress.
-    pub(crate) fn under_way(&self) -> usize {
-        self.under_way
+    pub(crate) fn in_progress(&self) -> usize {
+        self.in_progress
     }
 
     /// Aborts all handshakes and joins the thread.
@@ -119,23 +119,23 @@ impl Handshakes {
 }
 
 /// The state of the handshake thread.
-struct Room {
+struct Acceptor {
     poll: Poll,
     begun: Receiver<Begun>,
     max: usize,
     tls: TlsConfig,
     mailbox: Mailbox,
     /// In arrival order, which is also deadline order.
-    guests: BTreeMap<usize, Guest>,
+    handshakes: BTreeMap<usize, Handshake>,
     /// The same connections, by the stage of their handshake.
-    unproven: Unproven<(Stage, usize)>,
+    pending: PendingConnections<(Stage, usize)>,
     next: usize,
-    /// The time and reason of the last logged rejection. `untold` counts the rejections since then.
-    told: Option<(Instant, String)>,
-    untold: u64,
+    /// The time and reason of the last logged rejection. `suppressed` counts the rejections since then.
+    last_logged: Option<(Instant, String)>,
+    suppressed: u64,
 }
 
-struct Guest {
+struct Handshake {
     stream: TcpStream,
     network: Network,
     state: State,
@@ -145,7 +145,7 @@ struct Guest {
 enum State {
     /// Nothing has arrived yet.
     Silent,
-    Shaking(Box<ServerConnection>),
+    Handshaking(Box<ServerConnection>),
     /// Rejected and told why. Holds the number of input bytes discarded since.
     Refused(usize),
 }
@@ -155,12 +155,12 @@ enum State {
 enum Stage {
     Refused,
     Silent,
-    Shaking,
+    Handshaking,
 }
 
 /// The result of advancing a handshake.
-enum Turn {
-    Waits,
+enum Progress {
+    Pending,
     Done,
     Gone,
 }
@@ -185,12 +185,13 @@ impl fmt::Display for HandshakeError {
     }
 }
 
-impl Room {
+impl Acceptor {
     fn run(mut self) {
         let mut events = Events::with_capacity(256);
         loop {
-            let first = self.guests.values().next();
-            let timeout = first.map(|guest| guest.until.saturating_duration_since(Instant::now()));
+            let first = self.handshakes.values().next();
+            let timeout =
+                first.map(|handshake| handshake.until.saturating_duration_since(Instant::now()));
             match self.poll.poll(&mut events, timeout) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -201,7 +202,7 @@ impl Room {
             }
             for event in &events {
                 let Token(token) = event.token();
-                self.turn(token);
+                self.progress(token);
             }
             loop {
                 match self.begun.try_recv() {
@@ -210,15 +211,15 @@ impl Room {
                     Err(crossbeam_channel::TryRecvError::Disconnected) => return,
                 }
             }
-            self.send_away_the_late();
+            self.evict_expired();
         }
     }
 
     fn admit(&mut self, mut stream: TcpStream, displace: bool) {
-        if (displace || self.guests.len() >= self.max)
-            && let Some((_, token)) = self.unproven.first_to_close()
+        if (displace || self.handshakes.len() >= self.max)
+            && let Some((_, token)) = self.pending.first_to_close()
         {
-            self.send_away(token, "too many handshakes at the same time");
+            self.evict(token, "too many handshakes at the same time");
         }
         let interest = Interest::READABLE | Interest::WRITABLE;
         let token = self.next;
@@ -228,73 +229,75 @@ impl Room {
             log::warn!("cannot register a connection for polling: {error}");
             return self.mailbox.send(Mail::Secured(None));
         }
-        let guest = Guest {
+        let handshake = Handshake {
             network: Network::of(&stream),
             stream,
             state: State::Silent,
-            until: Instant::now() + PATIENCE,
+            until: Instant::now() + HANDSHAKE_TIMEOUT,
         };
-        self.keep(token, guest);
+        self.keep(token, handshake);
     }
 
-    fn keep(&mut self, token: usize, guest: Guest) {
-        self.unproven.insert(guest.network, (guest.stage(), token));
-        self.guests.insert(token, guest);
+    fn keep(&mut self, token: usize, handshake: Handshake) {
+        self.pending
+            .insert(handshake.network, (handshake.stage(), token));
+        self.handshakes.insert(token, handshake);
     }
 
-    fn take(&mut self, token: usize) -> Option<Guest> {
-        let guest = self.guests.remove(&token)?;
-        self.unproven.remove(guest.network, (guest.stage(), token));
-        Some(guest)
+    fn take(&mut self, token: usize) -> Option<Handshake> {
+        let handshake = self.handshakes.remove(&token)?;
+        self.pending
+            .remove(handshake.network, (handshake.stage(), token));
+        Some(handshake)
     }
 
-    fn send_away_the_late(&mut self) {
+    fn evict_expired(&mut self) {
         let now = Instant::now();
-        while let Some((&token, first)) = self.guests.first_key_value()
+        while let Some((&token, first)) = self.handshakes.first_key_value()
             && first.until <= now
         {
-            self.send_away(token, "no TLS handshake in time");
+            self.evict(token, "no TLS handshake in time");
         }
     }
 
-    fn send_away(&mut self, token: usize, why: &str) {
-        if let Some(guest) = self.take(token) {
-            if guest.stage() != Stage::Refused {
-                self.tell(&guest.stream, why);
+    fn evict(&mut self, token: usize, why: &str) {
+        if let Some(handshake) = self.take(token) {
+            if handshake.stage() != Stage::Refused {
+                self.log_rejection(&handshake.stream, why);
             }
             self.mailbox.send(Mail::Secured(None));
         }
     }
 
-    fn turn(&mut self, token: usize) {
-        let Some(mut guest) = self.take(token) else {
+    fn progress(&mut self, token: usize) {
+        let Some(mut handshake) = self.take(token) else {
             return;
         };
-        let turn = match guest.advance(&self.tls) {
-            Ok(turn) => turn,
+        let progress = match handshake.advance(&self.tls) {
+            Ok(progress) => progress,
             Err(why) => {
-                self.tell(&guest.stream, &why.to_string());
+                self.log_rejection(&handshake.stream, &why.to_string());
                 // Lingering close: the client must see the reason first, so data it sends meanwhile must not hit a
                 // closed socket.
-                guest.state = State::Refused(0);
-                match guest.stream.shutdown(Shutdown::Write) {
-                    Ok(()) => guest.skip(0),
-                    Err(_) => Turn::Gone,
+                handshake.state = State::Refused(0);
+                match handshake.stream.shutdown(Shutdown::Write) {
+                    Ok(()) => handshake.skip(0),
+                    Err(_) => Progress::Gone,
                 }
             }
         };
-        match (turn, guest) {
-            (Turn::Waits, guest) => self.keep(token, guest),
-            (Turn::Done, guest) => self.let_in(guest),
-            (Turn::Gone, _) => self.mailbox.send(Mail::Secured(None)),
+        match (progress, handshake) {
+            (Progress::Pending, handshake) => self.keep(token, handshake),
+            (Progress::Done, handshake) => self.hand_over(handshake),
+            (Progress::Gone, _) => self.mailbox.send(Mail::Secured(None)),
         }
     }
 
-    fn let_in(&self, mut guest: Guest) {
-        let released = self.poll.registry().deregister(&mut guest.stream);
-        let secured = match (released, guest.state) {
-            (Ok(()), State::Shaking(connection)) => Some(Box::new(Secured {
-                stream: guest.stream,
+    fn hand_over(&self, mut handshake: Handshake) {
+        let released = self.poll.registry().deregister(&mut handshake.stream);
+        let secured = match (released, handshake.state) {
+            (Ok(()), State::Handshaking(connection)) => Some(Box::new(Secured {
+                stream: handshake.stream,
                 is_node: self.tls.check_peer_node(&connection).is_ok(),
                 connection: Connection::Server(*connection),
             })),
@@ -304,16 +307,22 @@ impl Room {
     }
 
     /// Logs a rejected connection. Rate-limited, with a count of the suppressed messages.
-    fn tell(&mut self, stream: &TcpStream, why: &str) {
-        let pause = |before: &str| if before == why { TELL_AGAIN } else { TELL };
-        if let Some((told, before)) = &self.told
-            && told.elapsed() < pause(before)
+    fn log_rejection(&mut self, stream: &TcpStream, why: &str) {
+        let pause = |before: &str| {
+            if before == why {
+                REPEAT_LOG_INTERVAL
+            } else {
+                LOG_INTERVAL
+            }
+        };
+        if let Some((last_logged, before)) = &self.last_logged
+            && last_logged.elapsed() < pause(before)
         {
-            self.untold += 1;
+            self.suppressed += 1;
             log::debug!("a connection is refused: {why}");
             return;
         }
-        let others = match std::mem::take(&mut self.untold) {
+        let others = match std::mem::take(&mut self.suppressed) {
             0 => String::new(),
             count => format!(" ({count} others since the last such line)"),
         };
@@ -321,30 +330,30 @@ impl Room {
             .peer_addr()
             .map_or("a client".to_owned(), |address| address.to_string());
         log::warn!("{from} is refused: {why}{others}");
-        self.told = Some((Instant::now(), why.to_owned()));
+        self.last_logged = Some((Instant::now(), why.to_owned()));
     }
 }
 
-impl Guest {
+impl Handshake {
     fn stage(&self) -> Stage {
         match self.state {
             State::Silent => Stage::Silent,
-            State::Shaking(_) => Stage::Shaking,
+            State::Handshaking(_) => Stage::Handshaking,
             State::Refused(_) => Stage::Refused,
         }
     }
 
     /// Advances the handshake as far as possible. An error is the reason for rejecting the connection.
-    fn advance(&mut self, tls: &TlsConfig) -> Result<Turn, HandshakeError> {
+    fn advance(&mut self, tls: &TlsConfig) -> Result<Progress, HandshakeError> {
         match self.state {
             State::Silent => {
                 let mut first = [0; 2];
                 match self.stream.peek(&mut first) {
                     Ok(2) => {}
                     // One byte is not enough to detect TLS. The next byte will trigger another event.
-                    Ok(1) => return Ok(Turn::Waits),
-                    Err(error) if is_temporary(&error) => return Ok(Turn::Waits),
-                    Ok(_) | Err(_) => return Ok(Turn::Gone),
+                    Ok(1) => return Ok(Progress::Pending),
+                    Err(error) if is_temporary(&error) => return Ok(Progress::Pending),
+                    Ok(_) | Err(_) => return Ok(Progress::Gone),
                 }
                 if !is_tls(&first) {
                     // Send the error as a response to the client's first request, so that the client displays it.
@@ -359,22 +368,22 @@ impl Guest {
                 }
                 let connection = ServerConnection::new(tls.server())
                     .map_err(|error| HandshakeError::Tls(explain(&error)))?;
-                self.state = State::Shaking(Box::new(connection));
-                self.shake()
+                self.state = State::Handshaking(Box::new(connection));
+                self.drive_tls()
             }
-            State::Shaking(_) => self.shake(),
+            State::Handshaking(_) => self.drive_tls(),
             State::Refused(skipped) => Ok(self.skip(skipped)),
         }
     }
 
-    fn shake(&mut self) -> Result<Turn, HandshakeError> {
-        let State::Shaking(connection) = &mut self.state else {
-            return Ok(Turn::Gone);
+    fn drive_tls(&mut self) -> Result<Progress, HandshakeError> {
+        let State::Handshaking(connection) = &mut self.state else {
+            return Ok(Progress::Gone);
         };
         loop {
             while connection.wants_write() {
                 match connection.write_tls(&mut self.stream) {
-                    Ok(0) => return Ok(Turn::Gone),
+                    Ok(0) => return Ok(Progress::Gone),
                     Ok(_) => {}
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -382,12 +391,14 @@ impl Guest {
                 }
             }
             if !connection.is_handshaking() {
-                return Ok(Turn::Done);
+                return Ok(Progress::Done);
             }
             match connection.read_tls(&mut self.stream) {
                 Ok(0) => return Err(HandshakeError::Closed),
                 Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Turn::Waits),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    return Ok(Progress::Pending);
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(HandshakeError::Io(error)),
             }
@@ -400,21 +411,21 @@ impl Guest {
     }
 
     /// Discards input from a rejected client.
-    fn skip(&mut self, mut skipped: usize) -> Turn {
+    fn skip(&mut self, mut skipped: usize) -> Progress {
         let mut bytes = [0; 4096];
         while skipped < SKIPPED_MAX {
             match self.stream.read(&mut bytes) {
-                Ok(0) => return Turn::Gone,
+                Ok(0) => return Progress::Gone,
                 Ok(count) => skipped += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.state = State::Refused(skipped);
-                    return Turn::Waits;
+                    return Progress::Pending;
                 }
-                Err(_) => return Turn::Gone,
+                Err(_) => return Progress::Gone,
             }
         }
-        Turn::Gone
+        Progress::Gone
     }
 }
 

@@ -2,10 +2,10 @@
 //! it.
 
 /// The smallest peak in the connection count that makes trimming worthwhile.
-const CROWD: usize = 256;
+const CONNECTIONS_PEAK_MIN: usize = 256;
 
 /// The smallest peak in connection memory that makes trimming worthwhile, in bytes.
-const HOARD: usize = 32 << 20;
+const BYTES_PEAK_MIN: usize = 32 << 20;
 
 /// High-water marks for the connection count and connection memory.
 #[derive(Debug, Default)]
@@ -16,9 +16,11 @@ pub(super) struct Heap {
 
 impl Heap {
     /// Trims the heap when either value has fallen to half of a large peak.
-    pub(super) fn give_back(&mut self, connections: usize, held: usize) {
-        let fewer = self.connections.has_halved(connections, CROWD);
-        let less = self.held.has_halved(held, HOARD);
+    pub(super) fn trim_after_peak(&mut self, connections: usize, held: usize) {
+        let fewer = self
+            .connections
+            .has_halved(connections, CONNECTIONS_PEAK_MIN);
+        let less = self.held.has_halved(held, BYTES_PEAK_MIN);
         if fewer || less {
             dq_vfs::trim_heap();
         }

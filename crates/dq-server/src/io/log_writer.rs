@@ -93,14 +93,14 @@ impl LogWriterThread {
         self.asked.saturating_sub(self.done)
     }
 
-    /// Writes the queued work and joins the thread. The log is closed only if `sound` is set.
-    pub(crate) fn stop(&mut self, sound: bool) -> Result<(), String> {
+    /// Writes the queued work and joins the thread. The log is closed only if `healthy` is set.
+    pub(crate) fn stop(&mut self, healthy: bool) -> Result<(), String> {
         let _ = self.work.send(None);
         let Some(thread) = self.thread.take() else {
             return Ok(());
         };
         match thread.join() {
-            Ok(writer) if sound => writer.close().map_err(|error| error.to_string()),
+            Ok(writer) if healthy => writer.close().map_err(|error| error.to_string()),
             Ok(_) => Ok(()),
             Err(_) => Err("the log writer panicked".to_owned()),
         }

@@ -13,7 +13,7 @@ use mio::Waker;
 
 use super::dial::Link;
 use super::handshakes::Secured;
-use super::reads::Reply;
+use super::reads::ConfirmationSender;
 use super::watches::{Bell, WatchId, Watched};
 use crate::exec::Finished;
 use crate::metrics::Metrics;
@@ -21,7 +21,7 @@ use crate::node::reads::ReadId;
 use crate::node::replay::Databases;
 use crate::node::session::ConnId;
 use crate::node::{Input, Membership, Status};
-use crate::reader::shared::{Database, Seat};
+use crate::reader::shared::{Database, ReaderPin};
 
 /// A report or request for the event loop. The loop's own requests bound the queue, with one report per job, disk batch
 /// or snapshot.
@@ -59,9 +59,9 @@ pub enum Mail {
     /// A watch of this database has ended.
     WatchEnded(Bytes, WatchId),
     /// A reader has opened a connection.
-    Seat(Arc<Seat>),
+    ReaderPin(Arc<ReaderPin>),
     /// A read is waiting for the applied versions to be recent enough.
-    Read(ReadId, Reply),
+    Read(ReadId, ConfirmationSender),
     /// A read has given up waiting, or a read of an old version has finished.
     ReadEnded(ReadId),
     /// A new host report.

@@ -16,7 +16,7 @@ use crate::node::Status;
 use crate::node::replay::Databases;
 
 /// How long to wait for the event loop to respond.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads a node's state from any thread; cheap to clone. It does not keep the node running.
 #[derive(Debug, Clone)]
@@ -72,7 +72,7 @@ impl Meter {
     }
 
     fn ask<T>(&self, mail: impl FnOnce(Sender<T>) -> Mail) -> Option<T> {
-        self.mailbox.ask(mail).recv_timeout(PATIENCE).ok()
+        self.mailbox.ask(mail).recv_timeout(TIMEOUT).ok()
     }
 
     fn disk(&self) -> Option<DiskMetrics> {

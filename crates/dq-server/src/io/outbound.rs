@@ -31,7 +31,7 @@ pub struct Outbound<S> {
     peers: BTreeMap<u64, Peer<S>>,
     attempts: u64,
     /// The minimum and maximum backoff.
-    pause_ms: (u64, u64),
+    backoff_ms: (u64, u64),
     /// How long to keep reconnecting a lost stream without a message to send. This is longer than an election, so that
     /// a cluster's first node that has lost its directory learns of the cluster before bootstrapping another one.
     reopen_ms: u64,
@@ -53,7 +53,7 @@ struct Peer<S> {
     address: String,
     state: State<S>,
     /// The backoff after the next failure.
-    pause_ms: u64,
+    backoff_ms: u64,
     /// Until this time, a lost stream is reconnected even without a message to send.
     reopen_until: u64,
     waiting: VecDeque<Vec<Bytes>>,
@@ -89,8 +89,8 @@ impl<S> Peer<S> {
 
     /// Schedules the next attempt and doubles the backoff, up to `longest` milliseconds. Returns the old stream.
     fn pause(&mut self, now: u64, longest: u64) -> Option<S> {
-        let retry_at = now + self.pause_ms;
-        self.pause_ms = (2 * self.pause_ms).min(longest);
+        let retry_at = now + self.backoff_ms;
+        self.backoff_ms = (2 * self.backoff_ms).min(longest);
         match std::mem::replace(&mut self.state, State::Idle { retry_at }) {
             State::Connected { stream, .. } => Some(stream),
             _ => None,
@@ -104,7 +104,7 @@ impl<S> Outbound<S> {
         Outbound {
             peers: BTreeMap::new(),
             attempts: 0,
-            pause_ms: (
+            backoff_ms: (
                 heartbeat_ms.clamp(1, PAUSE_MS_MAX),
                 (4 * heartbeat_ms).clamp(1, PAUSE_MS_MAX),
             ),
@@ -146,7 +146,7 @@ impl<S> Outbound<S> {
         let peer = self.peers.entry(id).or_insert_with(|| Peer {
             address: address.to_owned(),
             state: State::Idle { retry_at: now },
-            pause_ms: self.pause_ms.0,
+            backoff_ms: self.backoff_ms.0,
             reopen_until: 0,
             waiting: VecDeque::new(),
         });
@@ -214,10 +214,10 @@ impl<S> Outbound<S> {
                 peer.reopen_until = now + self.reopen_ms;
             }
             if has_lasted {
-                peer.pause_ms = self.pause_ms.0;
+                peer.backoff_ms = self.backoff_ms.0;
             }
         }
-        peer.pause(now, self.pause_ms.1)
+        peer.pause(now, self.backoff_ms.1)
     }
 }
 

@@ -13,10 +13,10 @@ use mio::{Events, Poll};
 use super::clock::now_micros;
 
 /// The longest time to spin, in microseconds.
-const MOMENT: u64 = 60;
+const SPIN_MICROS: u64 = 60;
 
 /// How long a blocked thread takes to wake up, in microseconds.
-const WAKING: u64 = 40;
+const WAKEUP_MICROS: u64 = 40;
 
 /// Spinning pays off if at least this many of the last 16 waits were short.
 const SHORT_MIN: usize = 12;
@@ -25,17 +25,17 @@ const SHORT_MIN: usize = 12;
 const SOURCES_MAX: u32 = 5;
 
 /// A gap of this many microseconds between two polls means that another thread was using the CPU.
-const DISTURBED: u64 = 20;
+const PREEMPTED_MICROS: u64 = 20;
 
 /// Decides whether to spin, based on the most recent waits.
 #[derive(Debug, Default)]
-pub(crate) struct Patience {
+pub(crate) struct BusyPoll {
     /// For each wait, a bitmask of its event sources, or 0 if the wait was long.
     sources: [u64; 16],
     next: usize,
 }
 
-impl Patience {
+impl BusyPoll {
     /// Waits up to `timeout` for events, and returns the time at which the wait ended. `since` is the end of the last
     /// iteration. Both times are in microseconds.
     ///
@@ -51,20 +51,25 @@ impl Patience {
         if timeout.is_zero() {
             return poll.poll(events, Some(timeout)).map(|()| since);
         }
-        let pays = self.pays();
-        if pays && let Some(now) = self.ask(poll, events, since)? {
-            self.note(sources(events));
+        let should_spin = self.should_spin();
+        if should_spin && let Some(now) = self.spin(poll, events, since)? {
+            self.record(sources(events));
             return Ok(now);
         }
         poll.poll(events, Some(timeout))?;
         let now = now_micros();
-        let is_short = !pays && now.saturating_sub(since) < MOMENT + WAKING;
-        self.note(if is_short { sources(events) } else { 0 });
+        let is_short = !should_spin && now.saturating_sub(since) < SPIN_MICROS + WAKEUP_MICROS;
+        self.record(if is_short { sources(events) } else { 0 });
         Ok(now)
     }
 
     /// Spins briefly. Returns the time of the poll that found events, if any did.
-    fn ask(&mut self, poll: &mut Poll, events: &mut Events, since: u64) -> io::Result<Option<u64>> {
+    fn spin(
+        &mut self,
+        poll: &mut Poll,
+        events: &mut Events,
+        since: u64,
+    ) -> io::Result<Option<u64>> {
         let mut before = since;
         loop {
             poll.poll(events, Some(Duration::ZERO))?;
@@ -72,24 +77,24 @@ impl Patience {
                 return Ok(Some(before));
             }
             let now = now_micros();
-            if now.saturating_sub(before) >= DISTURBED {
+            if now.saturating_sub(before) >= PREEMPTED_MICROS {
                 self.sources = [0; 16];
                 return Ok(None);
             }
-            if now.saturating_sub(since) >= MOMENT {
+            if now.saturating_sub(since) >= SPIN_MICROS {
                 return Ok(None);
             }
             before = now;
         }
     }
 
-    fn pays(&self) -> bool {
+    fn should_spin(&self) -> bool {
         let short = self.sources.iter().filter(|sources| **sources != 0);
         let all = self.sources.iter().fold(0, |all, sources| all | sources);
         short.count() >= SHORT_MIN && all.count_ones() <= SOURCES_MAX
     }
 
-    fn note(&mut self, sources: u64) {
+    fn record(&mut self, sources: u64) {
         self.sources[self.next] = sources;
         self.next = (self.next + 1) % self.sources.len();
     }
@@ -107,20 +112,20 @@ mod tests {
 
     #[test]
     fn spinning_needs_short_waits_and_few_sources() {
-        let mut patience = Patience::default();
-        assert!(!patience.pays(), "nothing is known yet");
+        let mut busy_poll = BusyPoll::default();
+        assert!(!busy_poll.should_spin(), "nothing is known yet");
         for _ in 0..SHORT_MIN {
-            patience.note(1);
+            busy_poll.record(1);
         }
-        assert!(patience.pays());
+        assert!(busy_poll.should_spin());
         for _ in 0..=16 - SHORT_MIN {
-            patience.note(0);
+            busy_poll.record(0);
         }
-        assert!(!patience.pays());
+        assert!(!busy_poll.should_spin());
         for client in 0..16 {
-            patience.note(1 << client);
+            busy_poll.record(1 << client);
         }
-        assert!(!patience.pays(), "there are many clients");
+        assert!(!busy_poll.should_spin(), "there are many clients");
     }
 
     #[test]
@@ -129,14 +134,14 @@ mod tests {
         let waker = mio::Waker::new(poll.registry(), mio::Token(7)).expect("made");
         let mut events = Events::with_capacity(4);
         for sources in [[0; 16], [1; 16]] {
-            let mut patience = Patience { sources, next: 0 };
+            let mut busy_poll = BusyPoll { sources, next: 0 };
             waker.wake().expect("woken");
             let long = Duration::from_secs(60);
-            let waited = patience.wait(&mut poll, &mut events, long, now_micros());
+            let waited = busy_poll.wait(&mut poll, &mut events, long, now_micros());
             waited.expect("no signal comes");
             assert_eq!(events.iter().count(), 1);
             let brief = Duration::from_millis(1);
-            let waited = patience.wait(&mut poll, &mut events, brief, now_micros());
+            let waited = busy_poll.wait(&mut poll, &mut events, brief, now_micros());
             waited.expect("no signal comes");
             assert!(events.is_empty());
         }

@@ -35,7 +35,7 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(6);
 /// The outgoing streams to all peers.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    way: Connector,
+    connector: Connector,
     mailbox: Mailbox,
     streams: Outbound<Connection>,
     tokens: BTreeMap<ConnId, u64>,
@@ -43,7 +43,7 @@ pub(crate) struct Peers {
     /// are not in use.
     doubts: Option<Sender<String>>,
     /// The last TLS error logged for each peer.
-    complaints: BTreeMap<u64, String>,
+    logged_errors: BTreeMap<u64, String>,
 }
 
 #[derive(Debug)]
@@ -55,20 +55,20 @@ struct Connection {
 impl Peers {
     /// Returns an empty set of peers. `heartbeat_ms` is the leader's heartbeat interval, which scales the reconnect
     /// backoff.
-    pub(crate) fn new(way: Connector, mailbox: Mailbox, heartbeat_ms: u64) -> Peers {
+    pub(crate) fn new(connector: Connector, mailbox: Mailbox, heartbeat_ms: u64) -> Peers {
         Peers {
-            way,
+            connector,
             mailbox,
             streams: Outbound::new(heartbeat_ms),
             tokens: BTreeMap::new(),
             doubts: None,
-            complaints: BTreeMap::new(),
+            logged_errors: BTreeMap::new(),
         }
     }
 
     /// Sets the cluster's identity. No streams are opened to nodes of other clusters.
     pub(crate) fn set_cluster(&mut self, id: ClusterId) {
-        self.way.cluster = Some(id);
+        self.connector.cluster = Some(id);
     }
 
     /// Sets the channel for reporting nodes that belong to another cluster, or that list this one as a member of
@@ -92,14 +92,14 @@ impl Peers {
         now: u64,
         to: u64,
         address: &str,
-        pieces: Vec<Bytes>,
+        chunks: Vec<Bytes>,
         numbered: bool,
     ) -> bool {
         if let Some(old) = self.streams.moved(to, address) {
             self.tokens.remove(&old.token);
         }
         if let Some(Connection { socket, .. }) = self.streams.stream(to) {
-            let size: usize = pieces.iter().map(Bytes::len).sum();
+            let size: usize = chunks.iter().map(Bytes::len).sum();
             if !socket.is_flushed() && socket.queued_bytes() + size > QUEUE_BYTES_MAX {
                 log::warn!(
                     "closed the connection to node {to} at {address}: it has stopped reading"
@@ -107,11 +107,11 @@ impl Peers {
                 self.disconnect(to, now);
                 return false;
             }
-            for piece in pieces {
-                socket.push(piece);
+            for chunk in chunks {
+                socket.push(chunk);
             }
         } else if !numbered {
-            self.streams.wait(now, to, address, pieces);
+            self.streams.wait(now, to, address, chunks);
             self.tick(now);
         }
         true
@@ -130,11 +130,11 @@ impl Peers {
     }
 
     fn dial(&mut self, now: u64, dial: Dial) {
-        let (peer, address, way) = (dial.peer, dial.address, self.way.clone());
+        let (peer, address, connector) = (dial.peer, dial.address, self.connector.clone());
         let (mailbox, doubts) = (self.mailbox.clone(), self.doubts.clone());
         // The application's dialer may block indefinitely. A stream that arrives too late is closed.
         let spawned = threads::spawn(&format!("dq-dial-{peer}"), &self.mailbox, move || {
-            let stream = open(&way, peer, &address, doubts.as_ref());
+            let stream = open(&connector, peer, &address, doubts.as_ref());
             mailbox.send(Mail::Dialled(peer, dial.attempt, stream));
         });
         if let Err(error) = spawned {
@@ -170,15 +170,15 @@ impl Peers {
                 let connection = Connection { token, socket };
                 let waiting = self.streams.connected(now, id, connection);
                 if let Some(Connection { socket, .. }) = self.streams.stream(id) {
-                    for piece in waiting.into_iter().flatten() {
-                        socket.push(piece);
+                    for chunk in waiting.into_iter().flatten() {
+                        socket.push(chunk);
                     }
                 }
                 self.tokens.insert(token, id);
                 true
             }
             Err(error) => {
-                self.complain(id, &error);
+                self.log_error(id, &error);
                 self.streams.ended(now, id);
                 false
             }
@@ -186,16 +186,16 @@ impl Peers {
     }
 
     /// Logs a connection error. A TLS error needs an operator, so it is logged as a warning the first time.
-    fn complain(&mut self, id: u64, error: &io::Error) {
+    fn log_error(&mut self, id: u64, error: &io::Error) {
         let address = self.streams.address(id);
-        let complaint = format!("peer {id} at {address}: {error}");
-        let is_news = error.kind() == io::ErrorKind::InvalidData
-            && self.complaints.get(&id) != Some(&complaint);
-        if is_news {
-            log::warn!("{complaint}");
-            self.complaints.insert(id, complaint);
+        let message = format!("peer {id} at {address}: {error}");
+        let is_new = error.kind() == io::ErrorKind::InvalidData
+            && self.logged_errors.get(&id) != Some(&message);
+        if is_new {
+            log::warn!("{message}");
+            self.logged_errors.insert(id, message);
         } else {
-            log::debug!("{complaint}");
+            log::debug!("{message}");
         }
     }
 
@@ -227,7 +227,7 @@ impl Peers {
         // Peers never write to a stream that this node opened, so readability can only mean that it has closed.
         match self.streams.stream(id)?.socket.read(&mut [0; 64]) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
-            Err(error) => self.complain(id, &error),
+            Err(error) => self.log_error(id, &error),
             Ok(_) => {}
         }
         self.disconnect(id, now);
@@ -242,12 +242,12 @@ impl Peers {
 
     /// Polls members.
     pub(crate) fn poll(&self, members: Vec<(u64, String)>) {
-        poll::start(self.way.clone(), self.mailbox.clone(), members);
+        poll::start(self.connector.clone(), self.mailbox.clone(), members);
     }
 
     /// Returns what a thread needs to open a stream for a snapshot.
     pub(crate) fn connector(&self) -> Connector {
-        self.way.clone()
+        self.connector.clone()
     }
 }
 
@@ -256,22 +256,22 @@ impl Peers {
 /// The peer checks our greeting itself. Asking for its identity first lets this node find out when it is the one in the
 /// wrong cluster, and protects peers on earlier releases, which ignore the greeting.
 fn open(
-    way: &Connector,
+    connector: &Connector,
     peer: u64,
     address: &str,
     doubts: Option<&Sender<String>>,
 ) -> io::Result<Link> {
     let mut meeting = Meeting::Same;
-    if way.cluster.is_some() || doubts.is_some() {
-        let answer = poll::cluster_of(&mut way.open_as_client(address, DIAL_TIMEOUT)?);
-        meeting = plan::meet_asked(way.cluster, answer)?;
+    if connector.cluster.is_some() || doubts.is_some() {
+        let answer = poll::cluster_of(&mut connector.open_as_client(address, DIAL_TIMEOUT)?);
+        meeting = plan::meet_asked(connector.cluster, answer)?;
     }
     if let Some(doubts) = doubts.filter(|_| meeting != Meeting::Same) {
         // Dropping the report is fine, because we will encounter the node again.
         let _ = doubts.try_send(address.to_owned());
     }
     // Greet even a node of another cluster, so that it learns that it is listed as a member here.
-    let link = way.introduce(peer, address);
+    let link = connector.open_peer_stream(peer, address);
     match meeting {
         Meeting::Foreign => Err(poll::foreign()),
         Meeting::Same | Meeting::Doubtful => {
@@ -292,28 +292,28 @@ mod tests {
     const HEARTBEAT_MS: u64 = 300;
 
     /// The peers of node 1, with the parts of an event loop that they need.
-    struct Bench {
+    struct Fixture {
         poll: mio::Poll,
         mail: crossbeam_channel::Receiver<Mail>,
         peers: Peers,
         streams: ConnId,
     }
 
-    impl Bench {
-        fn new() -> Bench {
+    impl Fixture {
+        fn new() -> Fixture {
             let (mailbox, mail) = Mailbox::detached();
-            let way = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
-            Bench {
+            let connector = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
+            Fixture {
                 poll: mio::Poll::new().expect("made"),
                 mail,
-                peers: Peers::new(way, mailbox, HEARTBEAT_MS),
+                peers: Peers::new(connector, mailbox, HEARTBEAT_MS),
                 streams: 0,
             }
         }
 
         fn send(&mut self, now: u64, address: &str, numbered: bool) {
-            let pieces = vec![Bytes::from_static(b"append")];
-            assert!(self.peers.send(now, 2, address, pieces, numbered));
+            let chunks = vec![Bytes::from_static(b"append")];
+            assert!(self.peers.send(now, 2, address, chunks, numbered));
         }
 
         /// Waits for a dial to finish, and returns whether it succeeded.
@@ -346,16 +346,16 @@ mod tests {
     fn numbered_message_is_dropped_without_stream() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("free");
         let address = listener.local_addr().expect("bound").to_string();
-        let mut bench = Bench::new();
-        bench.send(0, &address, true);
-        assert_eq!(bench.peers.deadline(), None, "nothing waits");
+        let mut fixture = Fixture::new();
+        fixture.send(0, &address, true);
+        assert_eq!(fixture.peers.deadline(), None, "nothing waits");
         for numbered in [false, true] {
-            bench.send(0, &address, numbered);
+            fixture.send(0, &address, numbered);
         }
-        assert!(bench.dialled(0));
+        assert!(fixture.dialled(0));
         let (mut stream, _) = listener.accept().expect("accepted");
-        assert!(bench.peers.flush(0, bench.poll.registry()).is_empty());
-        drop(bench);
+        assert!(fixture.peers.flush(0, fixture.poll.registry()).is_empty());
+        drop(fixture);
         let mut said = Vec::new();
         stream.read_to_end(&mut said).expect("read");
         let messages = said.windows(6).filter(|bytes| bytes == b"append");
@@ -366,29 +366,29 @@ mod tests {
     fn peer_without_identity_response_gets_no_stream() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("free");
         let address = listener.local_addr().expect("bound").to_string();
-        let mut bench = Bench::new();
-        bench.peers.set_cluster(ClusterId::new([1, 2]));
-        bench.send(0, &address, false);
+        let mut fixture = Fixture::new();
+        fixture.peers.set_cluster(ClusterId::new([1, 2]));
+        fixture.send(0, &address, false);
         drop(listener.accept().expect("the question"));
-        assert!(!bench.dialled(0));
+        assert!(!fixture.dialled(0));
     }
 
     #[test]
     fn closed_stream_is_reconnected() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("free");
         let address = listener.local_addr().expect("bound").to_string();
-        let mut bench = Bench::new();
+        let mut fixture = Fixture::new();
         let mut now = 5000;
-        bench.send(now, &address, false);
+        fixture.send(now, &address, false);
         for _ in 0..3 {
-            assert!(bench.dialled(now));
+            assert!(fixture.dialled(now));
             drop(listener.accept().expect("accepted"));
-            bench.lost(now);
-            assert!(bench.peers.tokens.is_empty());
-            now = bench.peers.deadline().expect("it is opened again");
-            bench.peers.tick(now);
+            fixture.lost(now);
+            assert!(fixture.peers.tokens.is_empty());
+            now = fixture.peers.deadline().expect("it is opened again");
+            fixture.peers.tick(now);
         }
         // The last attempt reaches the backlog.
-        assert!(bench.dialled(now));
+        assert!(fixture.dialled(now));
     }
 }

@@ -29,16 +29,16 @@ impl Entrance for Pipes {
 }
 
 /// Returns the waker through which a pipe notifies the event loop.
-pub(super) fn waker(conn: ConnId, mailbox: Mailbox) -> Waker {
-    Arc::new(Bell { conn, mailbox }).into()
+pub(super) fn pipe_waker(conn: ConnId, mailbox: Mailbox) -> Waker {
+    Arc::new(PipeWaker { conn, mailbox }).into()
 }
 
-struct Bell {
+struct PipeWaker {
     conn: ConnId,
     mailbox: Mailbox,
 }
 
-impl Wake for Bell {
+impl Wake for PipeWaker {
     fn wake(self: Arc<Self>) {
         self.mailbox.send(Mail::PipeReady(self.conn));
     }

@@ -13,18 +13,20 @@ use super::threads;
 use crate::node::{Answer, Input, Polled};
 
 /// The timeout for connecting to a member, and for each response.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The maximum response size, which is enough for several thousand members.
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 
 /// Starts probing the members. All responses are delivered in a single message.
-pub(crate) fn start(way: Connector, mailbox: Mailbox, members: Vec<(u64, String)>) {
+pub(crate) fn start(connector: Connector, mailbox: Mailbox, members: Vec<(u64, String)>) {
     let silent = |&(id, _): &(u64, String)| Polled { id, answer: None };
     let silent = members.iter().map(silent).collect();
     let failed = mailbox.clone();
     let round = move || {
-        let answers = threads::map("dq-poll", &members, |(_, address)| ask(&way, address).ok());
+        let answers = threads::map("dq-poll", &members, |(_, address)| {
+            ask(&connector, address).ok()
+        });
         let answers = members.iter().zip(answers);
         let polled = answers.map(|(&(id, _), answer)| Polled { id, answer });
         mailbox.report(Input::Polled(polled.collect()));
@@ -40,7 +42,7 @@ pub(crate) fn start(way: Connector, mailbox: Mailbox, members: Vec<(u64, String)
 /// The node did not respond, which says nothing about its identity.
 pub(super) fn cluster_of(stream: &mut Link) -> io::Result<Option<ClusterId>> {
     let mut cluster = None;
-    converse(stream, &[Request::Identity], |response| {
+    exchange(stream, &[Request::Identity], |response| {
         if let Response::Metadata {
             failure_domain: high,
             weight: low,
@@ -62,15 +64,15 @@ pub(super) fn foreign() -> io::Error {
 }
 
 /// Asks the node at `address` for its metadata, its leader, its members, its cluster and its id.
-fn ask(way: &Connector, address: &str) -> io::Result<Answer> {
+fn ask(connector: &Connector, address: &str) -> io::Result<Answer> {
     let mut answer = Answer::default();
-    let mut stream = way.open_as_client(address, PATIENCE)?;
-    let questions = [
+    let mut stream = connector.open_as_client(address, TIMEOUT)?;
+    let requests = [
         Request::Describe { format: 0 },
         Request::Leader,
         Request::Cluster { format: 1 },
     ];
-    converse(&mut stream, &questions, |response| {
+    exchange(&mut stream, &requests, |response| {
         match response {
             Response::Metadata {
                 failure_domain,
@@ -93,7 +95,7 @@ fn ask(way: &Connector, address: &str) -> io::Result<Answer> {
     })?;
     answer.cluster = cluster_of(&mut stream)?;
     // C dqlite and earlier releases reject STATUS, each in their own way.
-    let known = converse(&mut stream, &[Request::Status], |response| {
+    let known = exchange(&mut stream, &[Request::Status], |response| {
         if let Response::Rows(rows) = response {
             answer.reads_pieces = true;
             answer.id = report_in(rows).and_then(|report| report.id);
@@ -116,7 +118,7 @@ fn report_in(mut rows: Rows<'_>) -> Option<NodeReport> {
 }
 
 /// Sends pipelined requests over the client protocol, and passes each response to `take`.
-pub(super) fn converse(
+pub(super) fn exchange(
     stream: &mut Link,
     requests: &[Request<'_>],
     mut take: impl FnMut(Response<'_>) -> io::Result<()>,

@@ -20,20 +20,20 @@ use crate::node::Input;
 use crate::node::reads::NoReadIndex;
 
 /// The lower and upper bound for the request timeout.
-const PATIENCE_MS: (u64, u64) = (100, 3000);
+const TIMEOUT_MS: (u64, u64) = (100, 3000);
 
 /// The address of the leader, the identity of its cluster, and whether the node still waits for the response. Whoever
 /// clears that flag reports the result, so a late response is never mistaken for the response to the next request.
-type Question = (String, Option<ClusterId>, Arc<AtomicBool>);
+type Target = (String, Option<ClusterId>, Arc<AtomicBool>);
 
 /// Sends read index requests to the leader. The node has at most one in flight.
 #[derive(Debug)]
-pub(crate) struct Questions {
-    way: Connector,
-    patience: Duration,
+pub(crate) struct ReadIndexClient {
+    connector: Connector,
+    timeout: Duration,
     mailbox: Mailbox,
     /// The channel to the thread, which starts with the first request.
-    thread: Option<Sender<Question>>,
+    thread: Option<Sender<Target>>,
     /// The flag of the last request.
     is_pending: Arc<AtomicBool>,
     /// The id of the last known leader.
@@ -42,19 +42,23 @@ pub(crate) struct Questions {
 
 /// An open connection to a leader.
 #[derive(Debug)]
-struct Line {
+struct LeaderConnection {
     address: String,
     link: Link,
 }
 
-impl Questions {
+impl ReadIndexClient {
     /// Creates the client. A leader that does not respond within an election timeout has most likely lost its
     /// leadership.
-    pub(crate) fn new(way: Connector, election_timeout_ms: u64, mailbox: Mailbox) -> Questions {
-        let (least, most) = PATIENCE_MS;
-        Questions {
-            way,
-            patience: Duration::from_millis(election_timeout_ms.clamp(least, most)),
+    pub(crate) fn new(
+        connector: Connector,
+        election_timeout_ms: u64,
+        mailbox: Mailbox,
+    ) -> ReadIndexClient {
+        let (least, most) = TIMEOUT_MS;
+        ReadIndexClient {
+            connector,
+            timeout: Duration::from_millis(election_timeout_ms.clamp(least, most)),
             mailbox,
             thread: None,
             is_pending: Arc::default(),
@@ -82,21 +86,22 @@ impl Questions {
             self.thread = self.start();
         }
         self.is_pending = Arc::new(AtomicBool::new(true));
-        let question = (address, cluster, Arc::clone(&self.is_pending));
+        let target = (address, cluster, Arc::clone(&self.is_pending));
         let thread = self.thread.as_ref();
-        if thread.is_none_or(|thread| thread.send(question).is_err()) {
+        if thread.is_none_or(|thread| thread.send(target).is_err()) {
             self.is_pending.store(false, Ordering::SeqCst);
             self.mailbox
                 .report(Input::ReadIndex(Err(NoReadIndex::Later)));
         }
     }
 
-    fn start(&self) -> Option<Sender<Question>> {
-        let (questions, queue) = unbounded();
-        let (way, patience, mailbox) = (self.way.clone(), self.patience, self.mailbox.clone());
-        let work = move || answer(&queue, &way, patience, &mailbox);
+    fn start(&self) -> Option<Sender<Target>> {
+        let (read_index, queue) = unbounded();
+        let (connector, timeout, mailbox) =
+            (self.connector.clone(), self.timeout, self.mailbox.clone());
+        let work = move || answer(&queue, &connector, timeout, &mailbox);
         match threads::spawn("dq-read-index", &self.mailbox, work) {
-            Ok(_) => Some(questions),
+            Ok(_) => Some(read_index),
             Err(error) => {
                 log::warn!(
                     "cannot ask the leader for its read index: cannot start a thread: {error}"
@@ -108,21 +113,21 @@ impl Questions {
 }
 
 /// The thread's main loop, which runs until the channel closes.
-fn answer(queue: &Receiver<Question>, way: &Connector, patience: Duration, mailbox: &Mailbox) {
-    let mut open: Option<Line> = None;
+fn answer(queue: &Receiver<Target>, connector: &Connector, timeout: Duration, mailbox: &Mailbox) {
+    let mut open: Option<LeaderConnection> = None;
     for (address, cluster, is_pending) in queue {
-        let kept = open.take_if(|line| line.address == address);
+        let kept = open.take_if(|connection| connection.address == address);
         // The leader may have closed an idle connection.
-        let answer = kept.and_then(|mut line| Some((line.ask().ok()?, line)));
+        let answer = kept.and_then(|mut connection| Some((connection.ask().ok()?, connection)));
         let answer = match answer {
             Some(answer) => Ok(answer),
-            None => Line::open(way, address, cluster, patience)
-                .and_then(|mut line| Ok((line.ask()?, line))),
+            None => LeaderConnection::open(connector, address, cluster, timeout)
+                .and_then(|mut connection| Ok((connection.ask()?, connection))),
         };
         let index = match answer {
-            Ok((index, line)) => {
+            Ok((index, connection)) => {
                 // Reconnect after "not leader", because the leader's host name may have resolved to another node.
-                open = (index != Err(NoReadIndex::Later)).then_some(line);
+                open = (index != Err(NoReadIndex::Later)).then_some(connection);
                 index
             }
             Err(error) => {
@@ -136,23 +141,23 @@ fn answer(queue: &Receiver<Question>, way: &Connector, patience: Duration, mailb
     }
 }
 
-impl Line {
+impl LeaderConnection {
     fn open(
-        way: &Connector,
+        connector: &Connector,
         address: String,
         cluster: Option<ClusterId>,
-        patience: Duration,
-    ) -> io::Result<Line> {
-        let mut link = way.open_as_client(&address, patience)?;
+        timeout: Duration,
+    ) -> io::Result<LeaderConnection> {
+        let mut link = connector.open_as_client(&address, timeout)?;
         if cluster.is_some() && plan::meet(cluster, poll::cluster_of(&mut link)?) != Meeting::Same {
             return Err(poll::foreign());
         }
-        Ok(Line { address, link })
+        Ok(LeaderConnection { address, link })
     }
 
     fn ask(&mut self) -> io::Result<Result<u64, NoReadIndex>> {
         let mut answer = Err(NoReadIndex::Unsupported);
-        poll::converse(&mut self.link, &[Request::ReadIndex], |response| {
+        poll::exchange(&mut self.link, &[Request::ReadIndex], |response| {
             answer = match response {
                 Response::Metadata { failure_domain, .. } => Ok(failure_domain),
                 Response::Failure { code, .. } if code == NOT_LEADER.code => {
@@ -214,10 +219,10 @@ mod tests {
             answer_one(&mut accept(&listener), &failure(1005));
         });
         let (mailbox, mail) = Mailbox::detached();
-        let way = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
-        let mut questions = Questions::new(way, 3000, mailbox);
+        let connector = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
+        let mut read_index = ReadIndexClient::new(connector, 3000, mailbox);
         let mut ask = || {
-            questions.ask(address.clone(), None);
+            read_index.ask(address.clone(), None);
             match mail.recv() {
                 Ok(Mail::Input(Input::ReadIndex(answer))) => answer,
                 other => panic!("{other:?}"),
@@ -240,19 +245,19 @@ mod tests {
         };
         let (old, new) = (listen(), listen());
         let (mailbox, mail) = Mailbox::detached();
-        let way = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
-        let mut questions = Questions::new(way, 3000, mailbox);
-        questions.follow(2);
-        questions.ask(address(&old), None);
+        let connector = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
+        let mut read_index = ReadIndexClient::new(connector, 3000, mailbox);
+        read_index.follow(2);
+        read_index.ask(address(&old), None);
         let mut late = accept(&old);
-        questions.follow(0);
-        questions.follow(2);
+        read_index.follow(0);
+        read_index.follow(2);
         assert!(mail.try_recv().is_err(), "the leader is the same");
-        questions.follow(3);
+        read_index.follow(3);
         let failed = mail.try_recv();
         assert!(matches!(failed, Ok(Mail::Input(Input::ReadIndex(Err(_))))));
 
-        questions.ask(address(&new), None);
+        read_index.ask(address(&new), None);
         answer_one(&mut late, &index(7));
         assert_eq!(late.read(&mut [0]).expect("the thread ends"), 0);
         answer_one(&mut accept(&new), &index(9));

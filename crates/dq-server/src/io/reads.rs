@@ -14,11 +14,11 @@ use dq_vfs::Version;
 use super::clock::now_micros;
 use super::watches::{Bell, Confirmation, WatchId, Watched, Watches};
 use crate::node::reads::{NoReadIndex, ReadId};
-use crate::reader::shared::{Database, Found, Seat, Shared, WatchCounts, push_live};
+use crate::reader::shared::{Database, PinState, ReaderPin, Shared, WatchCounts, push_live};
 
 /// The sending half of a one-shot channel for a read confirmation.
 #[derive(Debug)]
-pub struct Reply {
+pub struct ConfirmationSender {
     // Declared first so that it is dropped before the waker fires. The task then sees either the result or a closed
     // channel.
     answer: Sender<Result<(), NoReadIndex>>,
@@ -28,9 +28,9 @@ pub struct Reply {
 #[derive(Debug)]
 struct WakeOnDrop(Arc<AtomicWaker>);
 
-/// The receiving half for a [`Reply`]. It can be awaited on a thread or in a task.
+/// The receiving half for a [`ConfirmationSender`]. It can be awaited on a thread or in a task.
 #[derive(Debug)]
-pub struct Answer {
+pub struct ConfirmationReceiver {
     answer: Receiver<Result<(), NoReadIndex>>,
     #[cfg_attr(
         not(feature = "tokio"),
@@ -39,16 +39,16 @@ pub struct Answer {
     waker: Arc<AtomicWaker>,
 }
 
-impl Reply {
+impl ConfirmationSender {
     /// Returns both halves of a new channel.
-    pub fn new() -> (Reply, Answer) {
+    pub fn new() -> (ConfirmationSender, ConfirmationReceiver) {
         let (sender, answer) = bounded(1);
         let waker = Arc::new(AtomicWaker::new());
-        let reply = Reply {
+        let reply = ConfirmationSender {
             answer: sender,
             _waker: WakeOnDrop(waker.clone()),
         };
-        (reply, Answer { answer, waker })
+        (reply, ConfirmationReceiver { answer, waker })
     }
 }
 
@@ -58,7 +58,7 @@ impl Drop for WakeOnDrop {
     }
 }
 
-impl Answer {
+impl ConfirmationReceiver {
     /// Blocks until the result arrives. `Disconnected` means that the node has stopped.
     pub fn wait(&self, timeout: Duration) -> Result<Result<(), NoReadIndex>, RecvTimeoutError> {
         self.answer.recv_timeout(timeout)
@@ -85,41 +85,41 @@ impl Answer {
 
 /// The event loop's view of readers.
 #[derive(Debug)]
-pub(crate) struct Reads {
+pub(crate) struct ReaderRegistry {
     shared: Arc<Shared>,
     /// The databases that have been opened for reading.
     databases: HashMap<Bytes, Arc<Database>>,
     /// Their connections.
-    seats: Vec<Arc<Seat>>,
+    pins: Vec<Arc<ReaderPin>>,
     /// Wakers for changes of databases.
     watching: Vec<(Bytes, Arc<AtomicWaker>)>,
     /// The watched queries, by database.
     watches: HashMap<Bytes, Watches>,
     confirmation: Confirmation,
     /// Reads waiting for the node to confirm them.
-    waiting: HashMap<ReadId, Reply>,
+    waiting: HashMap<ReadId, ConfirmationSender>,
     /// Reads that pin old versions and count towards the node's old-page limit.
-    old: HashMap<ReadId, Arc<Seat>>,
+    old: HashMap<ReadId, Arc<ReaderPin>>,
     /// A connection was busy during the last scan, so it has to be scanned again.
-    is_unclear: bool,
+    needs_rescan: bool,
 }
 
 /// A read that pins an old version of its database.
 pub(crate) type OldRead = (ReadId, Bytes, Version);
 
-impl Reads {
+impl ReaderRegistry {
     /// Returns a registry without readers.
-    pub(crate) fn new(shared: Arc<Shared>) -> Reads {
-        Reads {
+    pub(crate) fn new(shared: Arc<Shared>) -> ReaderRegistry {
+        ReaderRegistry {
             shared,
             databases: HashMap::new(),
-            seats: Vec::new(),
+            pins: Vec::new(),
             watching: Vec::new(),
             watches: HashMap::new(),
             confirmation: Confirmation::default(),
             waiting: HashMap::new(),
             old: HashMap::new(),
-            is_unclear: false,
+            needs_rescan: false,
         }
     }
 
@@ -158,7 +158,7 @@ impl Reads {
             }
             Arc::strong_count(waker) > 1
         });
-        self.look(|seat| seat.database() == name)
+        self.scan(|pin| pin.database() == name)
     }
 
     /// Registers a waker for changes to a database. It stays registered for as long as the host application holds it.
@@ -204,36 +204,36 @@ impl Reads {
     }
 
     /// Adds a connection that a reader has opened.
-    pub(crate) fn opened(&mut self, seat: Arc<Seat>) -> Vec<OldRead> {
-        self.seats.push(seat);
-        self.look_again()
+    pub(crate) fn opened(&mut self, pin: Arc<ReaderPin>) -> Vec<OldRead> {
+        self.pins.push(pin);
+        self.rescan()
     }
 
     /// Rescans all connections for reads that pin old versions.
-    pub(crate) fn look_again(&mut self) -> Vec<OldRead> {
-        self.is_unclear = false;
-        self.look(|_| true)
+    pub(crate) fn rescan(&mut self) -> Vec<OldRead> {
+        self.needs_rescan = false;
+        self.scan(|_| true)
     }
 
     /// Returns whether a rescan may find more reads.
-    pub(crate) fn is_unclear(&self) -> bool {
-        self.is_unclear
+    pub(crate) fn needs_rescan(&self) -> bool {
+        self.needs_rescan
     }
 
-    fn look(&mut self, which: impl Fn(&Seat) -> bool) -> Vec<OldRead> {
+    fn scan(&mut self, which: impl Fn(&ReaderPin) -> bool) -> Vec<OldRead> {
         // Forget the connections that have been closed.
-        self.seats.retain(|seat| Arc::strong_count(seat) > 1);
+        self.pins.retain(|pin| Arc::strong_count(pin) > 1);
         let mut found = Vec::new();
-        for seat in self.seats.iter().filter(|seat| which(seat)) {
-            let Some(database) = self.databases.get(seat.database()) else {
+        for pin in self.pins.iter().filter(|pin| which(pin)) {
+            let Some(database) = self.databases.get(pin.database()) else {
                 continue;
             };
-            match seat.look(&self.shared, database.number()) {
-                Found::Nothing => {}
-                Found::Unclear => self.is_unclear = true,
-                Found::Old(id, version) => {
-                    self.old.insert(id, seat.clone());
-                    found.push((id, seat.database().clone(), version));
+            match pin.inspect(&self.shared, database.number()) {
+                PinState::Nothing => {}
+                PinState::Contended => self.needs_rescan = true,
+                PinState::Old(id, version) => {
+                    self.old.insert(id, pin.clone());
+                    found.push((id, pin.database().clone(), version));
                 }
             }
         }
@@ -241,7 +241,7 @@ impl Reads {
     }
 
     /// Adds a read that is waiting for confirmation.
-    pub(crate) fn wait(&mut self, id: ReadId, reply: Reply) {
+    pub(crate) fn wait(&mut self, id: ReadId, reply: ConfirmationSender) {
         self.waiting.insert(id, reply);
     }
 
@@ -263,8 +263,8 @@ impl Reads {
 
     /// Interrupts a read that pins too many old pages.
     pub(crate) fn interrupt(&mut self, id: ReadId) {
-        if let Some(seat) = self.old.remove(&id) {
-            seat.interrupt(id);
+        if let Some(pin) = self.old.remove(&id) {
+            pin.interrupt(id);
         }
     }
 
@@ -295,7 +295,7 @@ impl Reads {
     }
 }
 
-impl Drop for Reads {
+impl Drop for ReaderRegistry {
     fn drop(&mut self) {
         self.shared.stop("");
     }

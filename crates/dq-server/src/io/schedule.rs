@@ -31,7 +31,7 @@ pub(crate) type Client = Option<IpAddr>;
 
 /// The lane of a statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum LaneKind {
     /// Its connection holds a write lock.
     Write,
     /// A read that is expected to be short. If it turns out to be slow, it pauses and is requeued as a `Read`.
@@ -39,13 +39,13 @@ pub(crate) enum Kind {
     Read,
 }
 
-impl Kind {
+impl LaneKind {
     /// Returns the lane of a long statement.
-    pub(crate) fn of_long(has_write_lock: bool) -> Kind {
+    pub(crate) fn of_long(has_write_lock: bool) -> LaneKind {
         if has_write_lock {
-            Kind::Write
+            LaneKind::Write
         } else {
-            Kind::Read
+            LaneKind::Read
         }
     }
 }
@@ -55,7 +55,7 @@ impl Kind {
 pub(crate) struct Schedule<T> {
     /// How many statements may run per lane, not counting long ones.
     threads: usize,
-    /// By [`Kind`].
+    /// By [`LaneKind`].
     lanes: [Lane<T>; 3],
 }
 
@@ -98,7 +98,7 @@ impl<T> Schedule<T> {
     }
 
     /// Queues a statement. Its session must have no other statement in the schedule.
-    pub(crate) fn push(&mut self, client: Client, session: u64, kind: Kind, statement: T) {
+    pub(crate) fn push(&mut self, client: Client, session: u64, kind: LaneKind, statement: T) {
         let lane = &mut self.lanes[kind as usize];
         let queue = lane.waiting.entry(client).or_default();
         queue.push_back(Waiting {
@@ -109,7 +109,7 @@ impl<T> Schedule<T> {
     }
 
     /// Adds a long statement that is already running.
-    pub(crate) fn began(&mut self, now: u64, client: Client, session: u64, kind: Kind) {
+    pub(crate) fn began(&mut self, now: u64, client: Client, session: u64, kind: LaneKind) {
         self.lanes[kind as usize].running.push(Running {
             session,
             client,
@@ -118,7 +118,7 @@ impl<T> Schedule<T> {
     }
 
     /// Returns whether the client has not used up its share of a lane.
-    pub(crate) fn has_capacity(&self, client: Client, kind: Kind) -> bool {
+    pub(crate) fn has_capacity(&self, client: Client, kind: LaneKind) -> bool {
         self.lanes[kind as usize].has_capacity(client)
     }
 
@@ -236,7 +236,11 @@ mod tests {
     }
 
     /// Returns a schedule in which these sessions of the first client wait.
-    fn waiting(threads: usize, kind: Kind, sessions: impl Iterator<Item = u64>) -> Schedule<u64> {
+    fn waiting(
+        threads: usize,
+        kind: LaneKind,
+        sessions: impl Iterator<Item = u64>,
+    ) -> Schedule<u64> {
         let mut schedule = Schedule::new(threads);
         for session in sessions {
             schedule.push(client(1), session, kind, session);
@@ -251,7 +255,7 @@ mod tests {
 
     #[test]
     fn endless_readers_delay_the_next_only_briefly() {
-        let mut schedule = waiting(2, Kind::Read, 1..=3);
+        let mut schedule = waiting(2, LaneKind::Read, 1..=3);
         assert_eq!(start(&mut schedule, 1000), [1, 2]);
         assert_eq!(schedule.deadline(1000), Some(1000 + LONG_MS));
         assert_eq!(start(&mut schedule, 1000 + LONG_MS), [3]);
@@ -261,7 +265,7 @@ mod tests {
 
     #[test]
     fn burst_of_long_statements_starts_within_100_ms() {
-        let mut schedule = waiting(2, Kind::Write, 0..40);
+        let mut schedule = waiting(2, LaneKind::Write, 0..40);
         let mut now = 0;
         assert_eq!(start(&mut schedule, now).len(), 2);
         while let Some(next) = schedule.deadline(now) {
@@ -273,17 +277,17 @@ mod tests {
 
     #[test]
     fn writer_does_not_wait_for_readers() {
-        let mut schedule = waiting(1, Kind::Read, 1..=9);
+        let mut schedule = waiting(1, LaneKind::Read, 1..=9);
         assert_eq!(start(&mut schedule, 0), [1]);
-        schedule.push(client(2), 10, Kind::Write, 10);
+        schedule.push(client(2), 10, LaneKind::Write, 10);
         assert_eq!(start(&mut schedule, 0), [10]);
     }
 
     #[test]
     fn client_cannot_take_all_slots() {
-        let mut schedule = waiting(RUNNING_MAX, Kind::Read, 0..100);
+        let mut schedule = waiting(RUNNING_MAX, LaneKind::Read, 0..100);
         assert_eq!(start(&mut schedule, 0).len(), RUNNING_MAX / 2);
-        schedule.push(client(2), 200, Kind::Read, 200);
+        schedule.push(client(2), 200, LaneKind::Read, 200);
         assert_eq!(start(&mut schedule, 0), [200]);
         schedule.ended(0);
         let started = start(&mut schedule, 0);
@@ -292,15 +296,15 @@ mod tests {
 
     #[test]
     fn long_reads_leave_slots_for_short_reads() {
-        let mut schedule = waiting(RUNNING_MAX, Kind::Read, 0..100);
+        let mut schedule = waiting(RUNNING_MAX, LaneKind::Read, 0..100);
         assert_eq!(start(&mut schedule, 0).len(), RUNNING_MAX / 2);
-        schedule.push(client(1), 200, Kind::ShortRead, 200);
+        schedule.push(client(1), 200, LaneKind::ShortRead, 200);
         assert_eq!(schedule.next(0), Some(200));
     }
 
     #[test]
     fn queue_alternates_oldest_and_newest_under_load() {
-        let mut schedule = waiting(1, Kind::Write, 1..=6);
+        let mut schedule = waiting(1, LaneKind::Write, 1..=6);
         let order = (0..6).flat_map(|turn| start(&mut schedule, turn * LONG_MS));
         assert_eq!(order.collect::<Vec<_>>(), [1, 6, 2, 5, 3, 4]);
     }
@@ -309,7 +313,7 @@ mod tests {
     fn clients_are_served_round_robin() {
         let mut schedule = Schedule::new(1);
         for (session, number) in [(1, 1), (2, 1), (3, 1), (4, 2), (5, 3)] {
-            schedule.push(client(number), session, Kind::Read, session);
+            schedule.push(client(number), session, LaneKind::Read, session);
         }
         let mut order = Vec::new();
         while let Some(session) = schedule.next(0) {
@@ -323,7 +327,7 @@ mod tests {
     fn lane_limit_holds_for_many_clients() {
         let mut schedule = Schedule::new(RUNNING_MAX * 2);
         for session in 0..200 {
-            schedule.push(client(session as u8), session, Kind::Read, session);
+            schedule.push(client(session as u8), session, LaneKind::Read, session);
         }
         assert_eq!(start(&mut schedule, 0).len(), RUNNING_MAX);
     }

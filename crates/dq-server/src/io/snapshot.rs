@@ -103,36 +103,36 @@ pub fn open_to_send<D: Disk>(
 ) -> Result<SnapshotReader<D>, SnapshotError> {
     let reader = SnapshotReader::open(disk, meta)?;
     if !reader.is_compressed() {
-        let mut looked_through = SnapshotReader::open(disk, meta)?;
-        examine(&mut looked_through).map_err(|error| looked_through.damage(&error))?;
+        let mut validator = SnapshotReader::open(disk, meta)?;
+        examine(&mut validator).map_err(|error| validator.damage(&error))?;
     }
     Ok(reader)
 }
 
-/// Streams a snapshot to `hand_on` in chunks of at most `piece_size` bytes. Checksums are at the end, so the last chunk
+/// Streams a snapshot to `send` in chunks of at most `chunk_size` bytes. Checksums are at the end, so the last chunk
 /// is withheld until everything has been read and verified. The peer rejects an incomplete snapshot.
 ///
 /// # Errors
-/// The reader or `hand_on` failed.
+/// The reader or `send` failed.
 pub fn hand_on_snapshot(
     reader: &mut impl Read,
-    piece_size: usize,
-    mut hand_on: impl FnMut(&[u8]) -> io::Result<()>,
+    chunk_size: usize,
+    mut send: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut piece, mut held_back) = (vec![0; piece_size], Vec::new());
+    let (mut chunk, mut held_back) = (vec![0; chunk_size], Vec::new());
     loop {
-        let count = match reader.read(&mut piece) {
+        let count = match reader.read(&mut chunk) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             read => read?,
         };
         if !held_back.is_empty() {
-            hand_on(&held_back)?;
+            send(&held_back)?;
         }
         if count == 0 {
             return Ok(());
         }
         held_back.clear();
-        held_back.extend_from_slice(&piece[..count]);
+        held_back.extend_from_slice(&chunk[..count]);
     }
 }
 
@@ -275,12 +275,12 @@ mod tests {
         write_snapshot(&written, meta.clone(), &[(name, version)], Compression::Lz4)
             .expect("it is written");
         let whole = &written.files()["tmp-snapshot-2-9-1"];
-        let send = |content: Vec<u8>, piece_size| -> io::Result<Vec<u8>> {
+        let send = |content: Vec<u8>, chunk_size| -> io::Result<Vec<u8>> {
             let disk = SimDisk::with_files([("snapshot-2-9-1", content)]);
             let mut reader = open_to_send(&disk, &meta).map_err(io::Error::other)?;
             let (size, mut sent) = (reader.size() as usize, Vec::new());
-            let handed = hand_on_snapshot(&mut reader, piece_size, |piece| {
-                sent.extend_from_slice(piece);
+            let handed = hand_on_snapshot(&mut reader, chunk_size, |chunk| {
+                sent.extend_from_slice(chunk);
                 Ok(())
             });
             assert_eq!(handed.is_ok(), sent.len() == size, "of {size}");
@@ -289,8 +289,8 @@ mod tests {
             Ok(sent)
         };
         let sent = send(whole.clone(), 4096).expect("it is whole");
-        for piece_size in [1, 5000, 1 << 20] {
-            assert!(send(whole.clone(), piece_size).is_ok_and(|again| again == sent));
+        for chunk_size in [1, 5000, 1 << 20] {
+            assert!(send(whole.clone(), chunk_size).is_ok_and(|again| again == sent));
         }
         let mut harmless = 0;
         for bit in 0..whole.len() * 8 {

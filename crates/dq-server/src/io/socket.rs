@@ -18,7 +18,7 @@ use super::unproven::Network;
 use crate::node::session::ConnId;
 
 /// The maximum number of buffers per vectored write.
-const PIECES: usize = 64;
+const IOVECS_MAX: usize = 64;
 
 /// Sockets by connection id.
 pub(crate) type Sockets = HashMap<ConnId, Socket, foldhash::fast::FixedState>;
@@ -43,7 +43,7 @@ pub(crate) struct Socket {
     /// The remote end has shut down its sending side, so EOF follows the remaining data.
     pub ending: bool,
     /// The source network of an accepted connection, until its first bytes are read.
-    pub unproven: Option<Network>,
+    pub pending: Option<Network>,
 }
 
 impl Drop for Socket {
@@ -71,15 +71,15 @@ impl Socket {
             paused: false,
             drained: true,
             ending: false,
-            unproven: None,
+            pending: None,
         }
     }
 
     /// Queues a buffer for sending.
-    pub(crate) fn push(&mut self, piece: Bytes) {
-        if !piece.is_empty() {
-            self.queued_bytes += piece.len();
-            self.queue.push_back(piece);
+    pub(crate) fn push(&mut self, chunk: Bytes) {
+        if !chunk.is_empty() {
+            self.queued_bytes += chunk.len();
+            self.queue.push_back(chunk);
         }
     }
 
@@ -189,7 +189,7 @@ impl Socket {
                 tls.close();
             }
             if tls.wants_write() {
-                return some(tls.write(&mut self.stream)?);
+                return nonzero(tls.write(&mut self.stream)?);
             }
         }
         if self.queue.is_empty() {
@@ -200,11 +200,11 @@ impl Socket {
             one = [IoSlice::new(&self.queue[0])];
             &one
         } else {
-            many = [IoSlice::new(&[]); PIECES];
-            for (slice, piece) in many.iter_mut().zip(&self.queue) {
-                *slice = IoSlice::new(piece);
+            many = [IoSlice::new(&[]); IOVECS_MAX];
+            for (slice, chunk) in many.iter_mut().zip(&self.queue) {
+                *slice = IoSlice::new(chunk);
             }
-            &many[..self.queue.len().min(PIECES)]
+            &many[..self.queue.len().min(IOVECS_MAX)]
         };
         let count = match (&mut self.tls, &mut self.stream) {
             // A stopping event loop no longer receives mail, so it would never learn that the pipe is writable.
@@ -213,17 +213,17 @@ impl Socket {
             (Some(tls), _) => tls.encrypt(slices)?,
         };
         self.sent(count);
-        some(count)
+        nonzero(count)
     }
 
     fn sent(&mut self, mut count: usize) {
         self.queued_bytes -= count;
-        while let Some(piece) = self.queue.front_mut() {
-            if count < piece.len() {
-                piece.advance(count);
+        while let Some(chunk) = self.queue.front_mut() {
+            if count < chunk.len() {
+                chunk.advance(count);
                 return;
             }
-            count -= piece.len();
+            count -= chunk.len();
             self.queue.pop_front();
         }
     }
@@ -239,7 +239,7 @@ impl Socket {
 }
 
 /// Turns a zero-length write into an error.
-fn some(count: usize) -> io::Result<usize> {
+fn nonzero(count: usize) -> io::Result<usize> {
     match count {
         0 => Err(io::ErrorKind::WriteZero.into()),
         count => Ok(count),
@@ -258,9 +258,9 @@ impl Read for Stream {
 
 /// Suppresses SIGPIPE. On macOS, mio sets a socket option for this instead.
 #[cfg(target_os = "linux")]
-const QUIETLY: MsgFlags = MsgFlags::MSG_NOSIGNAL;
+const NO_SIGPIPE: MsgFlags = MsgFlags::MSG_NOSIGNAL;
 #[cfg(not(target_os = "linux"))]
-const QUIETLY: MsgFlags = MsgFlags::empty();
+const NO_SIGPIPE: MsgFlags = MsgFlags::empty();
 
 /// Writes without raising SIGPIPE, which the host application may not handle. A disconnected peer is just an error.
 impl Write for Stream {
@@ -275,8 +275,8 @@ impl Write for Stream {
             Stream::Pipe(pipe) => return pipe.write(slices),
         };
         Ok(match slices {
-            [one] => send(fd, one, QUIETLY)?,
-            _ => sendmsg::<()>(fd, slices, &[], QUIETLY, None)?,
+            [one] => send(fd, one, NO_SIGPIPE)?,
+            _ => sendmsg::<()>(fd, slices, &[], NO_SIGPIPE, None)?,
         })
     }
 

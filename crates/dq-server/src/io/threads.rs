@@ -78,8 +78,8 @@ mod tests {
     #[test]
     fn thread_panic_stops_the_node() {
         let (mailbox, mail) = Mailbox::detached();
-        let sound = spawn("dq-sound", &mailbox, || 7).expect("a thread");
-        assert_eq!(sound.join().expect("no panic"), 7);
+        let healthy = spawn("dq-sound", &mailbox, || 7).expect("a thread");
+        assert_eq!(healthy.join().expect("no panic"), 7);
         let failing = spawn("dq-failing", &mailbox, || panic!("on purpose")).expect("a thread");
         assert!(failing.join().is_err());
         let reports: Vec<Mail> = mail.try_iter().collect();

@@ -40,22 +40,22 @@ impl From<IpAddr> for Network {
 /// At the connection limit, the one with the lowest key (the oldest) in the largest group is evicted. A flood of silent
 /// connections from one address therefore evicts itself rather than other clients.
 #[derive(Debug)]
-pub(crate) struct Unproven<K> {
+pub(crate) struct PendingConnections<K> {
     networks: BTreeMap<Network, BTreeSet<K>>,
     /// Each network with its connection count and lowest key. The last entry is the largest network.
     sizes: BTreeSet<(usize, Reverse<K>, Network)>,
 }
 
-impl<K> Default for Unproven<K> {
-    fn default() -> Unproven<K> {
-        Unproven {
+impl<K> Default for PendingConnections<K> {
+    fn default() -> PendingConnections<K> {
+        PendingConnections {
             networks: BTreeMap::new(),
             sizes: BTreeSet::new(),
         }
     }
 }
 
-impl<K: Copy + Ord> Unproven<K> {
+impl<K: Copy + Ord> PendingConnections<K> {
     /// Adds a connection.
     pub(crate) fn insert(&mut self, network: Network, key: K) {
         self.change(network, |keys| keys.insert(key));
@@ -109,20 +109,20 @@ mod tests {
 
     #[test]
     fn eviction_picks_oldest_of_largest_network() {
-        let mut unproven = Unproven::default();
+        let mut pending = PendingConnections::default();
         let (few, many) = (network("10.0.0.9"), network("10.0.0.1"));
-        unproven.insert(few, 1);
+        pending.insert(few, 1);
         for key in 2..5 {
-            unproven.insert(many, key);
+            pending.insert(many, key);
         }
         let mut closed = Vec::new();
-        while let Some(key) = unproven.first_to_close() {
+        while let Some(key) = pending.first_to_close() {
             closed.push(key);
-            unproven.remove(few, key);
-            unproven.remove(many, key);
+            pending.remove(few, key);
+            pending.remove(many, key);
         }
         // With one left in each network, the older one is closed.
         assert_eq!(closed, [2, 3, 1, 4]);
-        assert!(unproven.networks.is_empty() && unproven.sizes.is_empty());
+        assert!(pending.networks.is_empty() && pending.sizes.is_empty());
     }
 }

@@ -3,7 +3,7 @@
 //! Short statements run inline, because handing one to another thread costs more than running it. But we cannot know in
 //! advance which statements are short, and aborting and restarting one would be observable. So the loop's state is
 //! parked here while a statement runs. If the statement exceeds its step budget, is about to wait for the disk, or
-//! spends [`PATIENCE`] in a single step, a watchdog thread takes over the loop and spawns the next watchdog. The
+//! spends [`CHECK_INTERVAL`] in a single step, a watchdog thread takes over the loop and spawns the next watchdog. The
 //! original thread finishes the statement like an SQL worker.
 //!
 //! ```text
@@ -24,21 +24,21 @@ use dq_vfs::Notice;
 use super::event_loop::{Ended, EventLoop};
 use super::mailbox::{Mail, Mailbox};
 use super::threads::{lock, named_thread};
-use super::workers::AtWork;
+use super::workers::WorkGuard;
 use crate::exec::{self, Finished, Job};
 use crate::node::session::ConnId;
 
 /// The watchdog's check interval. A stuck statement blocks the event loop for one to two intervals.
-const PATIENCE: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A shorter interval for the first checks after a stuck statement, so that the delays of a burst do not add up.
-const HURRIED: Duration = Duration::from_millis(4);
+const FAST_CHECK_INTERVAL: Duration = Duration::from_millis(4);
 
 /// How many checks use the shorter interval.
-const HURRIED_LOOKS: usize = 8;
+const FAST_CHECKS: usize = 8;
 
 /// After this many checks without a new statement, the watchdog sleeps until there is one.
-const QUIET_LOOKS: u32 = 10;
+const IDLE_CHECKS: u32 = 10;
 
 /// State that the event loop's thread and the watchdog share.
 pub(crate) struct Watchdog {
@@ -57,11 +57,11 @@ struct State {
     /// The event loop, parked here while a statement runs on its thread.
     event_loop: Option<Box<EventLoop>>,
     /// How many times the event loop has changed threads.
-    shift: u64,
+    generation: u64,
     /// How many statements have started.
     begun: u64,
     /// The statement has exceeded its budget, so the watchdog should take over immediately.
-    leaves: bool,
+    handoff_requested: bool,
     /// The last takeover was caused by a stuck statement.
     was_stuck: bool,
     /// The watchdog is sleeping until the next statement starts.
@@ -119,19 +119,19 @@ impl Watchdog {
     /// statement left on the previous thread is blocked in a single long step.
     fn run_loop(self: &Arc<Watchdog>, event_loop: Box<EventLoop>, is_stuck: bool) {
         let panicking = Panicking(self);
-        let (watchdog, number) = (Arc::clone(self), self.state().shift);
-        let has_left = Arc::new(AtomicBool::new(false));
-        let shift = Shift {
+        let (watchdog, number) = (Arc::clone(self), self.state().generation);
+        let requested_handoff = Arc::new(AtomicBool::new(false));
+        let owner = LoopOwner {
             watchdog: self,
             number,
-            has_left: has_left.clone(),
-            leave: Arc::new(move || {
-                has_left.store(true, Ordering::Relaxed);
-                watchdog.leave(number);
+            requested_handoff: requested_handoff.clone(),
+            request_handoff: Arc::new(move || {
+                requested_handoff.store(true, Ordering::Relaxed);
+                watchdog.request_handoff(number);
             }),
-            _at_work: event_loop.at_work(),
+            _work_guard: event_loop.work_guard(),
         };
-        if let Some(result) = event_loop.run(shift, is_stuck) {
+        if let Some(result) = event_loop.run(owner, is_stuck) {
             self.end();
             // The channel holds one result, and no other has been sent.
             let _ = self.result.try_send(result);
@@ -141,14 +141,18 @@ impl Watchdog {
 
     /// Hands the event loop to the watchdog, unless that has already happened. The calling statement waits for the
     /// handoff, so that the loop gets the CPU first.
-    fn leave(&self, shift: u64) {
+    fn request_handoff(&self, generation: u64) {
         let mut state = self.state();
-        let is_here = |state: &mut State| state.shift == shift && state.event_loop.is_some();
+        let is_here =
+            |state: &mut State| state.generation == generation && state.event_loop.is_some();
         if is_here(&mut state) {
-            state.leaves = true;
+            state.handoff_requested = true;
             self.wake.notify_one();
             // Wait with a timeout, because spawning a thread for the loop may fail.
-            drop(self.taken.wait_timeout_while(state, PATIENCE, is_here));
+            drop(
+                self.taken
+                    .wait_timeout_while(state, CHECK_INTERVAL, is_here),
+            );
         }
     }
 
@@ -156,19 +160,19 @@ impl Watchdog {
     fn watch(self: &Arc<Watchdog>) {
         let (mut seen, mut quiet) = (0, 0);
         let mut state = self.state();
-        let looks = if state.was_stuck { HURRIED_LOOKS } else { 0 };
-        let mut hurried = std::iter::repeat_n(HURRIED, looks);
+        let checks = if state.was_stuck { FAST_CHECKS } else { 0 };
+        let mut fast_checks = std::iter::repeat_n(FAST_CHECK_INTERVAL, checks);
         while !state.ended {
-            if state.begun != seen && !state.leaves {
+            if state.begun != seen && !state.handoff_requested {
                 (seen, quiet) = (state.begun, 0);
             } else if state.event_loop.is_some() {
                 // The statement requested a handoff, or was already running at the previous check.
                 match self.spawn(Watchdog::watch) {
                     Ok(thread) => {
                         state.thread = Some(thread);
-                        let is_stuck = !mem::take(&mut state.leaves);
+                        let is_stuck = !mem::take(&mut state.handoff_requested);
                         state.was_stuck = is_stuck;
-                        state.shift += 1;
+                        state.generation += 1;
                         let event_loop = state.event_loop.take();
                         drop(state);
                         self.taken.notify_one();
@@ -181,15 +185,15 @@ impl Watchdog {
             } else {
                 quiet += 1;
             }
-            state.asleep = quiet >= QUIET_LOOKS;
+            state.asleep = quiet >= IDLE_CHECKS;
             state = if state.asleep {
                 quiet = 0;
                 let awake = |state: &mut State| state.asleep && !state.ended;
                 let woken = self.wake.wait_while(state, awake);
                 woken.unwrap_or_else(PoisonError::into_inner)
             } else {
-                let patience = hurried.next().unwrap_or(PATIENCE);
-                let woken = self.wake.wait_timeout(state, patience);
+                let interval = fast_checks.next().unwrap_or(CHECK_INTERVAL);
+                let woken = self.wake.wait_timeout(state, interval);
                 woken.unwrap_or_else(PoisonError::into_inner).0
             };
         }
@@ -210,16 +214,16 @@ impl Watchdog {
 }
 
 /// One thread's period of ownership of the event loop, including the statement that the loop may leave behind there.
-pub(crate) struct Shift<'w> {
+pub(crate) struct LoopOwner<'w> {
     watchdog: &'w Watchdog,
     number: u64,
-    leave: Notice,
-    /// A statement has called `leave`.
-    has_left: Arc<AtomicBool>,
-    _at_work: AtWork,
+    request_handoff: Notice,
+    /// A statement has called `request_handoff`.
+    requested_handoff: Arc<AtomicBool>,
+    _work_guard: WorkGuard,
 }
 
-impl Shift<'_> {
+impl LoopOwner<'_> {
     /// Runs a job inline. Returns the loop, the outcome, and whether a handoff was requested but did not happen. If the
     /// loop has moved to another thread, sends the outcome as mail and returns `None`.
     pub(crate) fn run_job(
@@ -236,19 +240,23 @@ impl Shift<'_> {
         if asleep {
             self.watchdog.wake.notify_one();
         }
-        let mut finished = Box::new(exec::run_with_notice(job, &self.leave));
+        let mut finished = Box::new(exec::run_with_notice(job, &self.request_handoff));
         let mut state = self.watchdog.state();
         // Check the generation, because a parked loop may belong to the thread that took over.
-        if state.shift == self.number
+        if state.generation == self.number
             && let Some(event_loop) = state.event_loop.take()
         {
-            return Some((event_loop, finished, mem::take(&mut state.leaves)));
+            return Some((
+                event_loop,
+                finished,
+                mem::take(&mut state.handoff_requested),
+            ));
         }
         let mailbox = state.mailbox.clone();
         drop(state);
         // Loading the schema or waiting for the disk does not predict the next run, and a high step count is recorded
         // separately.
-        if !self.has_left.load(Ordering::Relaxed) {
+        if !self.requested_handoff.load(Ordering::Relaxed) {
             finished.mark_slow();
         }
         if let Some(mailbox) = mailbox {

@@ -30,7 +30,7 @@ pub type WatchId = u64;
 pub struct Alarm {
     /// Wakes the host application. It is also used for other events.
     pub waker: Arc<AtomicWaker>,
-    has_rung: AtomicBool,
+    notified: AtomicBool,
 }
 
 /// The event loop's handle to an [`Alarm`]. Dropping it wakes the host application.
@@ -62,13 +62,13 @@ pub struct Watches {
 impl Alarm {
     /// Returns whether it has been triggered since the last call.
     pub fn take(&self) -> bool {
-        self.has_rung.swap(false, Ordering::Acquire)
+        self.notified.swap(false, Ordering::Acquire)
     }
 }
 
 impl Bell {
-    fn ring(self) {
-        self.0.has_rung.store(true, Ordering::Release);
+    fn notify(self) {
+        self.0.notified.store(true, Ordering::Release);
     }
 }
 
@@ -83,14 +83,14 @@ impl Watches {
     pub fn add(&mut self, watched: Watched, newest: &Version) {
         let (id, version, bell) = (watched.id, watched.version, watched.bell);
         self.remove(id);
-        let room = PAGES_SUM_MAX.saturating_sub(self.by_page.len());
-        let pages = watched.pages.filter(|pages| pages.len() <= room);
+        let capacity = PAGES_SUM_MAX.saturating_sub(self.by_page.len());
+        let pages = watched.pages.filter(|pages| pages.len() <= capacity);
         let pages = pages.unwrap_or_else(|| vec![ANY]);
         let has_changed = version.number() != newest.number()
             && (version.changes_to(newest).iter())
                 .any(|page| pages[0] == ANY || pages.binary_search(page).is_ok());
         if has_changed {
-            return bell.ring();
+            return bell.notify();
         }
         self.by_page.extend(pages.iter().map(|page| (*page, id)));
         self.all.insert(id, (pages, bell));
@@ -118,7 +118,7 @@ impl Watches {
             let found = self.by_page.range((page, 0)..=(page, WatchId::MAX));
             let ids: Vec<WatchId> = found.map(|(_, id)| *id).collect();
             for bell in ids.into_iter().filter_map(|id| self.remove(id)) {
-                bell.ring();
+                bell.notify();
             }
         }
     }
@@ -199,11 +199,11 @@ mod tests {
         watches.add(watch, &first);
         let (any, watch) = watched(3, &first, &[]);
         watches.add(watch, &first);
-        let rung = || [&four, &nine, &any].map(|alarm| alarm.take());
+        let notified = || [&four, &nine, &any].map(|alarm| alarm.take());
         watches.applied(&first, &second);
-        assert_eq!(rung(), [true, false, true]);
+        assert_eq!(notified(), [true, false, true]);
         watches.applied(&second, &third);
-        assert_eq!(rung(), [false, true, false], "the last page is gone");
+        assert_eq!(notified(), [false, true, false], "the last page is gone");
         assert!(watches.is_empty() && watches.by_page.is_empty());
     }
 

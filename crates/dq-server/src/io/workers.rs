@@ -16,13 +16,13 @@ use dq_vfs::{InterruptHandle, Notice};
 
 use super::mailbox::{Mail, Mailbox};
 use super::priority::{Priority, Thread};
-use super::schedule::{Client, Kind, LONG_MS, Schedule};
+use super::schedule::{Client, LONG_MS, LaneKind, Schedule};
 use super::threads::{self, lock};
 use crate::exec::{self, Finished, Job, Outcome};
 use crate::node::session::ConnId;
 
 /// How long a stop waits for interrupted statements. A single call to an SQL function cannot be interrupted.
-const STOP: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of recent statements that forced the event loop to change threads. Beyond it, the rest of a burst
 /// starts on workers.
@@ -38,16 +38,16 @@ const TOO_MANY: &str = "interrupted: this node has too many long statements; try
 const PAUSE_POLL: Duration = Duration::from_millis(100);
 
 /// An inline statement that runs this long counts as having blocked the event loop.
-pub(crate) const HELD_UP_MICROS: u64 = 5000;
+pub(crate) const BLOCKED_MICROS: u64 = 5000;
 
 /// Its session's statements then run on workers for this multiple of the blocking time.
-const BARRED_FACTOR: u64 = 10;
+const PENALTY_FACTOR: u64 = 10;
 
 /// Once this many penalties apply to one address, they cover all of its connections.
-const BARRED_MAX: usize = 4;
+const ADDRESS_PENALTIES_MAX: usize = 4;
 
 /// The same happens once their blocking times add up to this. A single penalty contributes at most half.
-const BARRED_MICROS: u64 = 30_000;
+const ADDRESS_BLOCKED_MICROS: u64 = 30_000;
 
 /// A statement's priority is lowered after it has run this long.
 const LOWERED_MS: u64 = 100;
@@ -56,10 +56,10 @@ const LOWERED_MS: u64 = 100;
 const LOWERED_SOON_MS: u64 = 3;
 
 /// A guard held by every thread that may run a statement. A stop waits until all are dropped.
-pub(crate) type AtWork = Sender<Infallible>;
+pub(crate) type WorkGuard = Sender<Infallible>;
 
 /// The thread that is currently running a job, if any.
-type Place = Arc<Mutex<Option<Runner>>>;
+type RunnerSlot = Arc<Mutex<Option<Runner>>>;
 
 #[derive(Debug)]
 struct Runner {
@@ -68,11 +68,11 @@ struct Runner {
     number: Option<usize>,
 }
 
-type Queued = (ConnId, Box<Job>, Place, Kind);
+type Queued = (ConnId, Box<Job>, RunnerSlot, LaneKind);
 
 /// A statement in the schedule.
 #[derive(Debug)]
-enum Waiting {
+enum QueueEntry {
     Start(Queued, Client),
     /// It has already started, and is paused until it receives a message.
     Resume(Sender<bool>),
@@ -98,7 +98,7 @@ struct Running {
     session: u64,
     client: Client,
     since: u64,
-    place: Place,
+    slot: RunnerSlot,
     interrupt: InterruptHandle,
     /// It started on the event loop.
     is_moved: bool,
@@ -113,7 +113,7 @@ struct Running {
 struct Pool {
     mailbox: Mailbox,
     queue: Receiver<Queued>,
-    at_work: AtWork,
+    work_guard: WorkGuard,
 }
 
 impl Pool {
@@ -137,18 +137,18 @@ impl Pool {
         Ok(())
     }
 
-    fn run(&self, (conn, job, place, kind): Queued, number: Option<usize>) {
+    fn run(&self, (conn, job, slot, kind): Queued, number: Option<usize>) {
         let thread = Thread::current();
-        *lock(&place) = Some(Runner { thread, number });
+        *lock(&slot) = Some(Runner { thread, number });
         // Without mutexes in SQLite, a paused statement would block all others.
         let finished = Box::new(
-            if kind == Kind::ShortRead && !dq_vfs::is_single_threaded() {
+            if kind == LaneKind::ShortRead && !dq_vfs::is_single_threaded() {
                 self.run_short(*job)
             } else {
                 exec::run(*job)
             },
         );
-        *lock(&place) = None;
+        *lock(&slot) = None;
         self.mailbox.send(Mail::Finished(conn, finished));
     }
 
@@ -181,13 +181,13 @@ impl Pool {
 
     /// Lowers the priority of a job's thread, first replacing it if it is a core thread. Returns `None` if the job has
     /// no thread or the replacement cannot be spawned.
-    fn lower(&self, place: &Place, priority: Priority) -> Option<()> {
-        let mut place = lock(place);
-        let runner = place.as_mut()?;
+    fn lower(&self, slot: &RunnerSlot, priority: Priority) -> Option<()> {
+        let mut slot = lock(slot);
+        let runner = slot.as_mut()?;
         if runner.number.is_some() {
-            let complain =
+            let log_failure =
                 |error| log::debug!("cannot lower the priority of a long statement: {error}");
-            self.spawn(runner.number).map_err(complain).ok()?;
+            self.spawn(runner.number).map_err(log_failure).ok()?;
             runner.number = None;
         }
         runner.thread.lower(priority);
@@ -202,19 +202,19 @@ pub(crate) struct Workers {
     /// The number of core threads.
     threads: usize,
     jobs: Sender<Queued>,
-    schedule: Schedule<Waiting>,
+    schedule: Schedule<QueueEntry>,
     running: Vec<Running>,
     /// Sessions that blocked the event loop, and whose statements run on workers until the penalty expires.
-    barred: Vec<Barred>,
+    penalties: Vec<Penalty>,
     ended: Receiver<Infallible>,
 }
 
 #[derive(Debug)]
-struct Barred {
+struct Penalty {
     until: u64,
     client: Client,
     session: u64,
-    /// Its contribution towards [`BARRED_MICROS`].
+    /// Its contribution towards [`ADDRESS_BLOCKED_MICROS`].
     micros: u64,
 }
 
@@ -222,11 +222,11 @@ impl Workers {
     /// Starts `count` threads.
     pub(crate) fn start(count: NonZeroUsize, mailbox: &Mailbox) -> io::Result<Workers> {
         let (jobs, queue) = unbounded();
-        let (at_work, ended) = bounded(0);
+        let (work_guard, ended) = bounded(0);
         let pool = Pool {
             mailbox: mailbox.clone(),
             queue,
-            at_work,
+            work_guard,
         };
         for number in 0..count.get() {
             pool.spawn(Some(number))?;
@@ -237,7 +237,7 @@ impl Workers {
             jobs,
             schedule: Schedule::new(count.get()),
             running: Vec::new(),
-            barred: Vec::new(),
+            penalties: Vec::new(),
             ended,
         })
     }
@@ -245,15 +245,18 @@ impl Workers {
     /// Queues a job. The queue is bounded because each connection has at most one request in flight.
     pub(crate) fn run(&mut self, now: u64, conn: ConnId, client: Client, job: Box<Job>) {
         let session = job.session;
-        let has_held_up = self.barred.iter().any(|barred| barred.session == session);
+        let has_blocked_loop = self
+            .penalties
+            .iter()
+            .any(|penalty| penalty.session == session);
         let kind = if job.rights.has_write_lock {
-            Kind::Write
-        } else if job.rights.inline && !has_held_up {
-            Kind::ShortRead
+            LaneKind::Write
+        } else if job.rights.inline && !has_blocked_loop {
+            LaneKind::ShortRead
         } else {
-            Kind::Read
+            LaneKind::Read
         };
-        let start = Waiting::Start((conn, job, Place::default(), kind), client);
+        let start = QueueEntry::Start((conn, job, RunnerSlot::default(), kind), client);
         self.schedule.push(client, session, kind, start);
         self.tick(now);
     }
@@ -267,36 +270,36 @@ impl Workers {
         running.has_paused = true;
         let client = running.client;
         self.schedule.ended(session);
-        if is_crowded && !self.schedule.has_capacity(client, Kind::Read) {
+        if is_crowded && !self.schedule.has_capacity(client, LaneKind::Read) {
             // The receiver is gone if the statement was interrupted.
             let _ = resume.send(false);
         } else {
             self.schedule
-                .push(client, session, Kind::Read, Waiting::Resume(resume));
+                .push(client, session, LaneKind::Read, QueueEntry::Resume(resume));
         }
         self.tick(now);
     }
 
     /// Starts the jobs that may run now, and adjusts the priorities of running ones.
     pub(crate) fn tick(&mut self, now: u64) {
-        self.look_after_long(now);
+        self.deprioritise_long(now);
         while let Some(next) = self.schedule.next(now) {
             let (next, client) = match next {
-                Waiting::Start(next, client) => (next, client),
-                Waiting::Resume(resume) => {
+                QueueEntry::Start(next, client) => (next, client),
+                QueueEntry::Resume(resume) => {
                     // The receiver is gone if the statement was interrupted.
                     let _ = resume.send(true);
                     continue;
                 }
             };
-            let (_, job, place, _) = &next;
+            let (_, job, slot, _) = &next;
             self.running.push(Running {
                 session: job.session,
                 client,
                 has_write_lock: job.rights.has_write_lock,
                 has_paused: false,
                 since: now,
-                place: place.clone(),
+                slot: slot.clone(),
                 interrupt: job.handle.interrupt_handle(),
                 is_moved: false,
                 priority: Priority::Usual,
@@ -316,14 +319,14 @@ impl Workers {
 
     /// Lowers the priority of long statements. An interrupted statement gives up its slot even if it has not finished,
     /// because it may spend hours in one step for a client that has gone.
-    fn look_after_long(&mut self, now: u64) {
+    fn deprioritise_long(&mut self, now: u64) {
         let steps = self.lowering();
         for running in &mut self.running {
             let due = steps.iter().rfind(|(ms, _)| now >= running.since + ms);
             if let Some(&(_, priority)) = due
                 && priority > running.priority
                 && !running.has_write_lock
-                && self.pool.lower(&running.place, priority).is_some()
+                && self.pool.lower(&running.slot, priority).is_some()
             {
                 running.priority = priority;
             }
@@ -358,10 +361,15 @@ impl Workers {
 
     /// Adopts a job that started on the event loop and kept its thread.
     pub(crate) fn moved(&mut self, now: u64, moved: Moved, has_lock: bool) {
-        let kind = Kind::of_long(has_lock);
+        let kind = LaneKind::of_long(has_lock);
         self.schedule.began(now, moved.client, moved.session, kind);
         if moved.is_stuck {
-            self.bar(u64::MAX, moved.client, moved.session, BARRED_MICROS);
+            self.penalise(
+                u64::MAX,
+                moved.client,
+                moved.session,
+                ADDRESS_BLOCKED_MICROS,
+            );
         }
         // The event loop has only just changed threads, and must not compete with the many statements it left behind.
         let priority = if self.running.len() >= self.threads && !has_lock {
@@ -380,7 +388,7 @@ impl Workers {
             has_write_lock: has_lock,
             has_paused: false,
             since: now,
-            place: Arc::new(Mutex::new(Some(runner))),
+            slot: Arc::new(Mutex::new(Some(runner))),
             interrupt: moved.interrupt,
             is_moved: true,
             priority,
@@ -388,46 +396,55 @@ impl Workers {
     }
 
     /// Penalises a session whose job blocked the event loop for this long.
-    pub(crate) fn held_up(&mut self, now: u64, client: Client, session: u64, micros: u64) {
-        self.bar(now + micros * BARRED_FACTOR / 1000, client, session, micros);
+    pub(crate) fn blocked_loop(&mut self, now: u64, client: Client, session: u64, micros: u64) {
+        self.penalise(
+            now + micros * PENALTY_FACTOR / 1000,
+            client,
+            session,
+            micros,
+        );
     }
 
-    fn bar(&mut self, until: u64, client: Client, session: u64, micros: u64) {
-        self.barred.push(Barred {
+    fn penalise(&mut self, until: u64, client: Client, session: u64, micros: u64) {
+        self.penalties.push(Penalty {
             until,
             client,
             session,
-            micros: micros.min(BARRED_MICROS / 2),
+            micros: micros.min(ADDRESS_BLOCKED_MICROS / 2),
         });
     }
 
     /// A cheap check for whether any statement might have to be kept off the event loop.
-    pub(crate) fn is_any_barred(&self) -> bool {
-        !self.barred.is_empty() || !self.running.is_empty()
+    pub(crate) fn any_penalised(&self) -> bool {
+        !self.penalties.is_empty() || !self.running.is_empty()
     }
 
     /// Returns whether one more statement of this client could continue at once if it turned out to be long.
     pub(crate) fn has_capacity(&self, client: Client, has_lock: bool) -> bool {
-        self.schedule.has_capacity(client, Kind::of_long(has_lock))
+        self.schedule
+            .has_capacity(client, LaneKind::of_long(has_lock))
     }
 
     /// Returns whether this session's statements must stay off the event loop, because it or several others at its
     /// address recently blocked the loop.
-    pub(crate) fn is_barred(&mut self, now: u64, client: Client, session: u64) -> bool {
+    pub(crate) fn is_penalised(&mut self, now: u64, client: Client, session: u64) -> bool {
         let running = &self.running;
         // The penalty for a stuck statement lasts until it finishes.
-        let is_stuck = |barred: &Barred| running.iter().any(|it| it.session == barred.session);
-        self.barred.retain(|barred| match barred.until {
-            u64::MAX => is_stuck(barred),
+        let is_stuck = |penalty: &Penalty| running.iter().any(|it| it.session == penalty.session);
+        self.penalties.retain(|penalty| match penalty.until {
+            u64::MAX => is_stuck(penalty),
             until => until > now,
         });
         let is_recent = |running: &&Running| running.is_moved && now < running.since + LOWERED_MS;
         let moved = self.running.iter().filter(is_recent);
-        let mut here = self.barred.iter().filter(|barred| barred.client == client);
+        let mut here = self
+            .penalties
+            .iter()
+            .filter(|penalty| penalty.client == client);
         moved.count() >= MOVED_MAX
-            || here.clone().count() >= BARRED_MAX
-            || here.clone().map(|barred| barred.micros).sum::<u64>() >= BARRED_MICROS
-            || here.any(|barred| barred.session == session)
+            || here.clone().count() >= ADDRESS_PENALTIES_MAX
+            || here.clone().map(|penalty| penalty.micros).sum::<u64>() >= ADDRESS_BLOCKED_MICROS
+            || here.any(|penalty| penalty.session == session)
     }
 
     /// Returns the time at which [`Workers::tick`] is due.
@@ -446,15 +463,15 @@ impl Workers {
     }
 
     /// Returns a guard for a thread outside the pool that runs jobs.
-    pub(crate) fn at_work(&self) -> AtWork {
-        self.pool.at_work.clone()
+    pub(crate) fn work_guard(&self) -> WorkGuard {
+        self.pool.work_guard.clone()
     }
 
     /// Waits for the running jobs, which the caller has interrupted. Jobs that do not stop in time keep running
     /// harmlessly, since each owns its data.
     pub(crate) fn stop(self) {
         drop((self.jobs, self.schedule, self.pool));
-        if self.ended.recv_timeout(STOP) == Err(RecvTimeoutError::Timeout) {
+        if self.ended.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             log::warn!("stopping without waiting for a statement that cannot be interrupted");
         }
     }
@@ -472,9 +489,9 @@ mod tests {
     }
 
     /// Returns which of ten sessions at this address are kept off the event loop.
-    fn barred(workers: &mut Workers, now: u64, client: Client) -> Vec<u64> {
-        let is_barred = |session: &u64| workers.is_barred(now, client, *session);
-        (0..10).filter(is_barred).collect()
+    fn penalised(workers: &mut Workers, now: u64, client: Client) -> Vec<u64> {
+        let is_penalised = |session: &u64| workers.is_penalised(now, client, *session);
+        (0..10).filter(is_penalised).collect()
     }
 
     #[test]
@@ -502,19 +519,23 @@ mod tests {
         let (mut workers, _mail) = workers();
         let [one, other] = [1, 2].map(|number| Some([10, 0, 0, number].into()));
         for session in 0..3 {
-            workers.held_up(1000, one, session, HELD_UP_MICROS);
+            workers.blocked_loop(1000, one, session, BLOCKED_MICROS);
         }
-        let until = 1000 + HELD_UP_MICROS * BARRED_FACTOR / 1000;
-        assert_eq!(barred(&mut workers, until - 1, one), [0, 1, 2]);
-        workers.held_up(1000, one, 3, HELD_UP_MICROS);
-        assert_eq!(barred(&mut workers, until - 1, one).len(), 10);
-        assert!(barred(&mut workers, until - 1, other).is_empty());
-        assert!(barred(&mut workers, until, one).is_empty());
-        assert!(!workers.is_any_barred());
+        let until = 1000 + BLOCKED_MICROS * PENALTY_FACTOR / 1000;
+        assert_eq!(penalised(&mut workers, until - 1, one), [0, 1, 2]);
+        workers.blocked_loop(1000, one, 3, BLOCKED_MICROS);
+        assert_eq!(penalised(&mut workers, until - 1, one).len(), 10);
+        assert!(penalised(&mut workers, until - 1, other).is_empty());
+        assert!(penalised(&mut workers, until, one).is_empty());
+        assert!(!workers.any_penalised());
 
-        workers.held_up(2000, one, 0, BARRED_MICROS);
-        assert_eq!(barred(&mut workers, 2000, one), [0]);
-        workers.held_up(2000, one, 1, BARRED_MICROS / 2);
-        assert_eq!(barred(&mut workers, 2000, one).len(), 10, "two long ones");
+        workers.blocked_loop(2000, one, 0, ADDRESS_BLOCKED_MICROS);
+        assert_eq!(penalised(&mut workers, 2000, one), [0]);
+        workers.blocked_loop(2000, one, 1, ADDRESS_BLOCKED_MICROS / 2);
+        assert_eq!(
+            penalised(&mut workers, 2000, one).len(),
+            10,
+            "two long ones"
+        );
     }
 }

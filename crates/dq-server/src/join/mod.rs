@@ -31,19 +31,19 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::log::succession::{self, ENDED_FILE};
 use dq_wire::Configuration;
 
-use crate::handle::ready::Founding;
+use crate::handle::ready::Bootstrap;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::threads;
 use plan::{Heard, Step, Us, next_step};
 pub(crate) use probe::check_before_start;
-use probe::{PATIENCE, Probe};
+use probe::{Probe, TIMEOUT};
 
 /// The interval between rounds of probes.
 const ROUND: Duration = Duration::from_secs(1);
 
 /// How long a node that knows no others waits before bootstrapping. If an existing cluster lists its address, that
 /// cluster's members dial it once a second.
-const QUIET: Duration = Duration::from_millis(1200);
+const BOOTSTRAP_DELAY: Duration = Duration::from_millis(1200);
 
 /// How long another process with this node's address or id gets to exit or to start. A stop can take 9 s.
 const LINGER: Duration = Duration::from_secs(10);
@@ -61,7 +61,7 @@ pub(crate) struct Search {
     /// Rejoin after being removed.
     pub(crate) rejoin: bool,
     /// The bootstrap state shared with [`Node::wait_ready`](crate::Node::wait_ready).
-    pub(crate) founding: Founding,
+    pub(crate) founding: Bootstrap,
 }
 
 impl Search {
@@ -155,7 +155,7 @@ pub(crate) fn start(
         mailbox,
         searches,
         began: Instant::now(),
-        said: None,
+        last_logged: None,
     };
     let (running, ended) = bounded(0);
     let work = move || joiner.run(&ended, &doubts);
@@ -184,7 +184,7 @@ struct Joiner {
     peers: Option<Vec<String>>,
     /// This node's own address is in the peer list.
     is_peer: bool,
-    founding: Founding,
+    founding: Bootstrap,
     /// The last node that listed this one as a member while it had no cluster.
     claimant: Option<String>,
     probe: Probe,
@@ -194,7 +194,7 @@ struct Joiner {
     /// When the search started.
     began: Instant,
     /// The last reason logged, and when.
-    said: Option<(String, Instant)>,
+    last_logged: Option<(String, Instant)>,
 }
 
 impl Joiner {
@@ -203,7 +203,7 @@ impl Joiner {
             if self.searches {
                 match self.round() {
                     Ok(done) => self.searches = !done,
-                    Err(why) => self.say(why),
+                    Err(why) => self.log_reason(why),
                 }
             }
             let next = if self.searches {
@@ -216,7 +216,7 @@ impl Joiner {
                 recv(next) -> _ => {}
                 recv(doubts) -> address => {
                     let Ok(address) = address else { return };
-                    self.look_again(address);
+                    self.recheck(address);
                     // Rate-limit, because nodes that disagree keep encountering each other.
                     if ended.recv_timeout(ROUND) != Err(crossbeam_channel::RecvTimeoutError::Timeout) {
                         return;
@@ -240,7 +240,7 @@ impl Joiner {
         // If no thread can be spawned to probe a node, it counts as unresponsive for this round.
         let answers = threads::map("dq-join", &asked, |name| {
             let heard = threads::map("dq-join", &endpoints(name), |address| {
-                self.probe.hear(address)
+                self.probe.cluster_view(address)
             });
             let heard: Vec<Heard> = heard.into_iter().flatten().collect();
             (!heard.is_empty()).then_some(heard)
@@ -255,7 +255,7 @@ impl Joiner {
             .as_deref()
             .filter(|claimant| !asked.contains(claimant))
         {
-            match self.probe.hear(claimant) {
+            match self.probe.cluster_view(claimant) {
                 // This node was not told to join that cluster, so ignore it unless it lists our address.
                 Some(answer) => heard.extend(answer.lists(&self.us.address).then_some(answer)),
                 None => silent.push(claimant),
@@ -287,9 +287,9 @@ impl Joiner {
                 here.unwrap_or_default()
             ));
         }
-        self.check_begins(&asked)?;
+        self.check_may_bootstrap(&asked)?;
         if self.peers.as_ref().is_some_and(|peers| peers.is_empty()) {
-            thread::sleep(QUIET.saturating_sub(self.began.elapsed()));
+            thread::sleep(BOOTSTRAP_DELAY.saturating_sub(self.began.elapsed()));
         }
         self.begin()
     }
@@ -319,7 +319,7 @@ impl Joiner {
     }
 
     /// Checks whether this node should bootstrap the cluster, given that none of the probed nodes has one.
-    fn check_begins(&self, asked: &[&str]) -> Result<(), String> {
+    fn check_may_bootstrap(&self, asked: &[&str]) -> Result<(), String> {
         let Some(peers) = &self.peers else {
             let address = &self.us.address;
             return Err(match asked {
@@ -402,8 +402,8 @@ impl Joiner {
     }
 
     /// Checks whether this node is still in the right cluster, after it encountered the node at `address`.
-    fn look_again(&mut self, address: String) {
-        let Ok(known) = self.mailbox.ask(Mail::Membership).recv_timeout(PATIENCE) else {
+    fn recheck(&mut self, address: String) {
+        let Ok(known) = self.mailbox.ask(Mail::Membership).recv_timeout(TIMEOUT) else {
             return;
         };
         if known.members.servers.is_empty() {
@@ -420,7 +420,7 @@ impl Joiner {
             is_catching_up: known.is_catching_up,
             ..self.us.clone()
         };
-        let Some(heard) = self.probe.hear(&address) else {
+        let Some(heard) = self.probe.cluster_view(&address) else {
             return;
         };
         let why = if us.is_alone() {
@@ -432,7 +432,7 @@ impl Joiner {
         } else {
             // The other members may have newer information, so ask them before stopping the node.
             plan::left_behind(&us, known.log_end, &[heard])
-                .and_then(|_| plan::left_behind(&us, known.log_end, &self.probe.hear_members(&us)))
+                .and_then(|_| plan::left_behind(&us, known.log_end, &self.probe.member_views(&us)))
         };
         if let Some(why) = why {
             self.mailbox.send(Mail::Refused(self.node.end(&why)));
@@ -444,7 +444,7 @@ impl Joiner {
         let us = |member: &Member| member.id == self.us.id && member.address == self.us.address;
         let heard = self
             .probe
-            .hear(address)
+            .cluster_view(address)
             .filter(|heard| heard.members.iter().any(us));
         if let Some(id) = heard.and_then(|heard| heard.cluster) {
             self.mailbox.send(Mail::Cluster(id));
@@ -452,13 +452,14 @@ impl Joiner {
     }
 
     /// Logs why the node is waiting: not during the first second, then whenever the reason changes, and once a minute.
-    fn say(&mut self, why: String) {
-        let known = self.said.as_ref();
-        let repeated = known.is_some_and(|(said, at)| *said == why && at.elapsed() < REMINDER);
+    fn log_reason(&mut self, why: String) {
+        let known = self.last_logged.as_ref();
+        let repeated =
+            known.is_some_and(|(last_logged, at)| *last_logged == why && at.elapsed() < REMINDER);
         if repeated || self.began.elapsed() < ROUND {
             return;
         }
         log::warn!("node {}: {why}", self.us.id);
-        self.said = Some((why, Instant::now()));
+        self.last_logged = Some((why, Instant::now()));
     }
 }

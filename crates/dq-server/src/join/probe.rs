@@ -14,7 +14,7 @@ use crate::io::dial::Dial;
 use crate::io::threads;
 
 /// The timeout for a node's response.
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before the startup checks are retried.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -32,9 +32,9 @@ impl Probe {
     pub(super) fn new(client: Config, node: &Candidate) -> Probe {
         Probe {
             client: client
-                .dial_timeout(PATIENCE)
-                .attempt_timeout(PATIENCE)
-                .acquire_timeout(PATIENCE)
+                .dial_timeout(TIMEOUT)
+                .attempt_timeout(TIMEOUT)
+                .acquire_timeout(TIMEOUT)
                 .request_timeout(Some(Duration::from_secs(30))),
             id: node.id,
             process: node.process,
@@ -48,17 +48,17 @@ impl Probe {
     }
 
     fn quick(&self) -> Cluster<'static> {
-        self.cluster(Vec::new()).timeout(Some(PATIENCE))
+        self.cluster(Vec::new()).timeout(Some(TIMEOUT))
     }
 
     /// Asks a node for its view of the cluster. Returns `None` if it does not respond.
-    pub(super) fn hear(&self, address: &str) -> Option<Heard> {
+    pub(super) fn cluster_view(&self, address: &str) -> Option<Heard> {
         Heard::ask(&self.quick(), address).ok()
     }
 
     /// Returns the views of the other members that respond in time.
-    pub(super) fn hear_members(&self, us: &plan::Us) -> Vec<Heard> {
-        self.ask_all(us.other_members().cloned(), PATIENCE, Probe::hear)
+    pub(super) fn member_views(&self, us: &plan::Us) -> Vec<Heard> {
+        self.ask_all(us.other_members().cloned(), TIMEOUT, Probe::cluster_view)
     }
 
     /// Returns a node's status (all defaults for C dqlite), or `None` if it does not respond.
@@ -75,7 +75,7 @@ impl Probe {
 
     /// Like [`Probe::at`], but distinguishes an unresponsive process from an unreachable address.
     fn at_or_stalled(&self, address: &str, dialer: &dyn Dial) -> Answers {
-        if dialer.dial(address, PATIENCE).is_err() {
+        if dialer.dial(address, TIMEOUT).is_err() {
             return Answers::NoAnswer;
         }
         match self.quick().status_at(address) {
@@ -165,7 +165,7 @@ pub(crate) fn check_before_start<'a>(
     let (began, mut is_logged) = (Instant::now(), false);
     loop {
         let has_waited = began.elapsed() >= LINGER;
-        let heard = probe.ask_all(asked.iter().cloned(), PATIENCE, Probe::hear);
+        let heard = probe.ask_all(asked.iter().cloned(), TIMEOUT, Probe::cluster_view);
         let (former, dialer) = (us.moved_from().cloned(), dialer.clone());
         let look = move |probe: &Probe, address: &str| {
             // At its present address, a proxy may be waiting for this very node.
@@ -176,7 +176,7 @@ pub(crate) fn check_before_start<'a>(
             };
             Some((address.to_owned(), there))
         };
-        let answers = probe.ask_all(plan::addresses_of_original(&us, &heard), 2 * PATIENCE, look);
+        let answers = probe.ask_all(plan::addresses_of_original(&us, &heard), 2 * TIMEOUT, look);
         match plan::verdict(&us, node.log_end, &heard, &answers, has_waited) {
             Verdict::Start => return Ok(false),
             Verdict::CatchUp => return Ok(true),

@@ -10,11 +10,11 @@ use dq_raft::{EntryKind, Payload, ReadRequest, ReadState};
 use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::response::Response;
 
-use super::listing::ENDED;
-use super::requests::{Place, Request, State};
+use super::listing::CANCELLED_BY_OPERATOR;
+use super::requests::{Executor, Request, State};
 use super::session::{Conn, ConnId, UNASKED_BYTES};
-use super::statements::Ran;
-use super::{Node, Output};
+use super::statements::JobResult;
+use super::{Output, Replica};
 use crate::error::{INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER, Refusal};
 use crate::exec::{Outcome, Work};
 
@@ -22,7 +22,7 @@ use crate::exec::{Outcome, Work};
 const DATA_FREE_CODES: [u64; 4] = [5, 517, 10250, 10506];
 
 /// A response, or one part of a multi-part response.
-struct Reply {
+struct EncodedResponse {
     bytes: Vec<u8>,
     /// This is the last part.
     is_last: bool,
@@ -32,14 +32,14 @@ struct Reply {
 
 /// Responses that are waiting for this node's leadership to be confirmed.
 #[derive(Debug, Default)]
-pub(super) struct Unconfirmed {
+pub(super) struct UnconfirmedReads {
     /// The read request behind each response.
     reads: BTreeMap<ConnId, ReadRequest>,
     /// The index of the last barrier proposed for them.
     barrier: u64,
 }
 
-impl Unconfirmed {
+impl UnconfirmedReads {
     /// Returns the number of waiting responses.
     pub(super) fn len(&self) -> usize {
         self.reads.len()
@@ -51,9 +51,9 @@ impl Unconfirmed {
     }
 }
 
-impl Node {
+impl Replica {
     /// Sends a held response if it is ready. Otherwise registers the session for the event it is waiting for.
-    pub(super) fn settle(&mut self, conn: &mut Conn) {
+    pub(super) fn try_respond(&mut self, conn: &mut Conn) {
         let (Some(session), Some(request)) = (&conn.session, &conn.request) else {
             return;
         };
@@ -79,16 +79,16 @@ impl Node {
         }
         let state = conn.request.as_mut().map(|request| &mut request.state);
         if let Some(state) = state
-            && let State::AwaitingCommit { answer, then, .. } =
+            && let State::AwaitingCommit { response, then, .. } =
                 std::mem::replace(state, State::Running)
         {
-            self.deliver(conn, answer, then);
+            self.deliver(conn, response, then);
         }
     }
 
     /// Wakes the sessions whose responses were waiting for a leadership confirmation that has now arrived.
-    pub(super) fn settle_reads(&mut self) {
-        self.settle_other_reads();
+    pub(super) fn release_confirmed_responses(&mut self) {
+        self.release_ready_reads();
         let Some(leader) = &mut self.leadership.leader else {
             return;
         };
@@ -140,7 +140,7 @@ impl Node {
     /// Sends a response that is ready. `then` is the work that produces further rows.
     fn deliver(&mut self, conn: &mut Conn, pieces: Vec<Bytes>, then: Option<Work>) {
         if !conn.gone {
-            self.sessions.answered_at = self.now;
+            self.sessions.last_response_at = self.now;
             self.send(conn, pieces, then.is_some());
         }
         let Some(work) = then else {
@@ -152,9 +152,9 @@ impl Node {
         if let Some(request) = &mut conn.request {
             request.state = State::Sending(work);
         }
-        self.leadership.rows_wait(self.now, conn);
+        self.leadership.record_unread_rows(self.now, conn);
         // An INTERRUPT may have arrived before the first row.
-        self.seen_while_busy(conn);
+        self.handle_input_while_busy(conn);
     }
 
     /// Handles a drained socket, which can now take more rows or another response.
@@ -165,20 +165,20 @@ impl Node {
             self.databases.track(conn);
         }
         match conn.state() {
-            Some(State::Sending(_)) => self.sessions.make_ready(conn, Place::Worker),
+            Some(State::Sending(_)) => self.sessions.make_ready(conn, Executor::Worker),
             Some(_) => {}
             None => self.sessions.wake(conn),
         }
     }
 
     /// Cancels a query that is streaming rows, and resets its statement. Rows already sent are not affected.
-    pub(super) fn cut_rows(&mut self, conn: &mut Conn) {
+    pub(super) fn cancel_rows(&mut self, conn: &mut Conn) {
         self.cancel_request(conn);
         self.sessions.finish_request(&self.settings, conn);
     }
 
     /// Wakes the sessions whose responses were waiting for a version that is now committed.
-    pub(super) fn release(&mut self, name: &Bytes) {
+    pub(super) fn wake_committed(&mut self, name: &Bytes) {
         let database = self.databases.by_name.get(name);
         let (Some(database), Some(head)) = (database, self.leadership.head(name)) else {
             return;
@@ -193,7 +193,7 @@ impl Node {
 
     /// Returns the error for a request aborted by the loss of leadership, depending on whether it may have taken
     /// effect.
-    pub(super) fn verdict(request: &Request, proposed: u64) -> &'static Refusal {
+    pub(super) fn abort_error(request: &Request, proposed: u64) -> &'static Refusal {
         let perhaps = request.published > 0 && request.published <= proposed;
         if perhaps || request.sent_rows {
             &LEADERSHIP_LOST
@@ -209,7 +209,7 @@ impl Node {
         self.send_shared(conn, pieces, owed, notify);
     }
 
-    /// Like [`Node::send`], for shared buffers: only `owed` bytes are charged to this connection.
+    /// Like [`Replica::send`], for shared buffers: only `owed` bytes are charged to this connection.
     pub(super) fn send_shared(
         &mut self,
         conn: &mut Conn,
@@ -227,7 +227,7 @@ impl Node {
         });
     }
 
-    pub(super) fn answer(&mut self, conn: &mut Conn, response: &Response<'_>) {
+    pub(super) fn respond(&mut self, conn: &mut Conn, response: &Response<'_>) {
         let mut bytes = Vec::new();
         response.encode(&mut bytes);
         self.send(conn, vec![bytes.into()], false);
@@ -235,14 +235,14 @@ impl Node {
 
     /// Responds to a request that could not be handled immediately, and completes it.
     pub(super) fn finish(&mut self, conn: &mut Conn, response: &Response<'_>) {
-        self.answer(conn, response);
+        self.respond(conn, response);
         self.sessions.finish_request(&self.settings, conn);
     }
 
     pub(super) fn refuse(&mut self, conn: &mut Conn, code: u64, message: &str) {
-        self.sessions.measure.counters.failure(code);
+        self.sessions.stats.counters.failure(code);
         let message = message.as_bytes();
-        self.answer(conn, &Response::Failure { code, message });
+        self.respond(conn, &Response::Failure { code, message });
     }
 
     pub(super) fn refuse_with(&mut self, conn: &mut Conn, why: &Refusal) {
@@ -250,7 +250,7 @@ impl Node {
     }
 
     /// Counts a statement failure. Returns the error message, with the reason added if the statement was interrupted.
-    pub(super) fn note_failure(
+    pub(super) fn record_failure(
         &mut self,
         conn: &Conn,
         name: &Bytes,
@@ -258,17 +258,19 @@ impl Node {
         message: Vec<u8>,
     ) -> Vec<u8> {
         self.databases
-            .notice_damage(self.settings.id, name, code, &message);
-        self.sessions.measure.counters.failure(code);
+            .report_corruption(self.settings.id, name, code, &message);
+        self.sessions.stats.counters.failure(code);
         match &conn.request {
             Some(request) if code == INTERRUPTED && request.time.exceeded => self.timeout_message(),
-            Some(request) if code == INTERRUPTED && request.is_ended => ENDED.into(),
+            Some(request) if code == INTERRUPTED && request.is_cancelled => {
+                CANCELLED_BY_OPERATOR.into()
+            }
             _ => message,
         }
     }
 
     /// Encodes the outcome of a job that completed the request or produced some of its rows.
-    fn reply(&mut self, conn: &Conn, name: &Bytes, outcome: Outcome) -> Option<Reply> {
+    fn reply(&mut self, conn: &Conn, name: &Bytes, outcome: Outcome) -> Option<EncodedResponse> {
         let mut last = true;
         let mut data_free = false;
         let mut bytes = Vec::new();
@@ -313,7 +315,7 @@ impl Node {
                 }
                 data_free = messages.is_empty() && DATA_FREE_CODES.contains(&code);
                 bytes = messages;
-                let message = &self.note_failure(conn, name, code, message);
+                let message = &self.record_failure(conn, name, code, message);
                 Response::Failure { code, message }.encode(&mut bytes);
             }
             Outcome::Yield
@@ -321,7 +323,7 @@ impl Node {
             | Outcome::ReleaseWriteLock
             | Outcome::Elsewhere => return None,
         }
-        Some(Reply {
+        Some(EncodedResponse {
             bytes,
             is_last: last,
             is_data_free: data_free,
@@ -329,9 +331,9 @@ impl Node {
     }
 
     /// Holds a job's response back until it is safe to send.
-    pub(super) fn conclude(&mut self, conn: &mut Conn, name: &Bytes, ran: Ran) {
-        let (in_transaction, writing) = (ran.in_transaction, ran.writes);
-        let Some(reply) = self.reply(conn, name, ran.outcome) else {
+    pub(super) fn hold_response(&mut self, conn: &mut Conn, name: &Bytes, result: JobResult) {
+        let (in_transaction, writing) = (result.in_transaction, result.writes);
+        let Some(reply) = self.reply(conn, name, result.outcome) else {
             return;
         };
         let (last, data_free) = (reply.is_last, reply.is_data_free);
@@ -346,7 +348,7 @@ impl Node {
         let version = if data_free { 0 } else { session.seen };
         request.state = State::AwaitingCommit {
             version,
-            answer: vec![reply.bytes.into()],
+            response: vec![reply.bytes.into()],
             then: request.state.take_work().filter(|_| !last),
         };
         if last || !writing {

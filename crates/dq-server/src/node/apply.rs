@@ -9,9 +9,9 @@ use dq_raft::{EntryKind, LogEntry, Payload};
 use dq_vfs::Version;
 
 use super::change::{self, Change};
-use super::head::{Effect, Head};
+use super::head::{BatchEffect, Head};
 use super::snapshots::ENTRY_BYTES;
-use super::{Node, Output};
+use super::{Output, Replica};
 
 /// A leader's writes that are not applied yet: batches waiting to be proposed, and entries in flight.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ pub(super) struct Pipeline {
 #[derive(Debug)]
 pub(super) struct Proposed {
     pub(super) database: Bytes,
-    pub(super) effect: Effect,
+    pub(super) effect: BatchEffect,
 }
 
 impl Pipeline {
@@ -92,7 +92,7 @@ impl Pipeline {
     }
 }
 
-impl Node {
+impl Replica {
     /// Proposes, in a single call, the batches of all databases that have no entry in flight.
     pub(super) fn propose_batches(&mut self) {
         let may_propose = self.is_serving() && !self.raft.driver.transferring();
@@ -154,7 +154,7 @@ impl Node {
             leader.and_then(|leader| leader.pipeline.applied(entry.index, &mut leader.heads));
         let name = match ours {
             Some(Proposed { database, effect }) => {
-                self.sessions.measure.counters.transactions += effect.transactions;
+                self.sessions.stats.counters.transactions += effect.transactions;
                 if self.databases.commit(&database, &effect.version) {
                     let applied = Output::Applied(database.clone(), effect.version);
                     self.out.push_back(applied);
@@ -170,17 +170,21 @@ impl Node {
         if entry.is_piece() {
             // This was the transaction's last chunk.
             self.databases.unfinished.end();
-            self.databases.snapshots.after_pieces = true;
+            self.databases.snapshots.log_has_chunks = true;
         }
-        self.release(&name);
+        self.wake_committed(&name);
         self.wake_backpressured();
         self.drop_if_unused(&name);
     }
 
     /// Wakes writers that were held back by backpressure, if there is capacity again.
     pub(super) fn wake_backpressured(&mut self) {
-        let has_room = self.has_room();
-        let leader = self.leadership.leader.as_mut().filter(|_| has_room);
+        let has_write_capacity = self.has_write_capacity();
+        let leader = self
+            .leadership
+            .leader
+            .as_mut()
+            .filter(|_| has_write_capacity);
         let Some(leader) = leader else {
             return;
         };
@@ -191,7 +195,7 @@ impl Node {
 
     /// Applies an entry by decoding its pages. Returns the name of the database if it changed.
     fn apply_bytes(&mut self, entry: &LogEntry) -> Result<Option<Bytes>, String> {
-        let change = match self.own_piece(entry.index) {
+        let change = match self.own_chunk(entry.index) {
             Some(frames) => Change::Frames(frames),
             None => change::change(&entry.payload)?,
         };

@@ -14,10 +14,10 @@ use bytes::Bytes;
 use dq_vfs::{Db, PageNo, Version};
 use dq_wire::batch::{self, NO_LEADER, Options};
 
-use super::requests::{Place, State};
+use super::requests::{Executor, State};
 use super::session::{Conn, ConnId};
-use super::statements::Ran;
-use super::{Node, RunTime};
+use super::statements::JobResult;
+use super::{Replica, RunTime};
 use crate::error::{EXEC_FAILED, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER};
 use crate::exec::{Batch, Handle, Outcome, Source, Work};
 
@@ -68,7 +68,7 @@ impl Conn {
     }
 }
 
-impl Node {
+impl Replica {
     /// Returns the client that a connection's request belongs to, if it is not the connection's peer.
     pub fn client_of(&self, id: ConnId) -> Option<IpAddr> {
         self.sessions.get(id)?.on_behalf_of()
@@ -94,7 +94,7 @@ impl Node {
                 arrived: Some(self.now),
                 is_confirmed: needs_index,
                 locked_at: None,
-                statement_began: self.sessions.measure.micros,
+                statement_began: self.sessions.stats.micros,
                 longest: None,
             }));
         }
@@ -120,7 +120,7 @@ impl Node {
             && let Err(error) = self.renew_session(conn)
         {
             log::warn!("node {}: cannot renew a session: {error}", self.settings.id);
-            self.hang_up(conn);
+            self.close_connection(conn);
             return false;
         }
         true
@@ -156,43 +156,48 @@ impl Node {
     }
 
     /// Decides what follows a job of a batch. Returns the outcome if it is handled as in any other request.
-    pub(super) fn follow_batch(&mut self, conn: &mut Conn, name: &Bytes, ran: Ran) -> Option<Ran> {
-        let now = self.sessions.measure.micros;
+    pub(super) fn after_batch_job(
+        &mut self,
+        conn: &mut Conn,
+        name: &Bytes,
+        result: JobResult,
+    ) -> Option<JobResult> {
+        let now = self.sessions.stats.micros;
         let (has_left, request) = (conn.gone || conn.eof, conn.request.as_mut()?);
         let (Some(state), State::Ready(Work::Batch(batch), _)) =
             (&mut request.batch, &request.state)
         else {
-            return Some(ran);
+            return Some(result);
         };
         state.response_size = batch.response_size();
-        if ran.outcome.is_postponed() && !has_left {
-            return Some(ran);
+        if result.outcome.is_postponed() && !has_left {
+            return Some(result);
         }
         let took = now - std::mem::replace(&mut state.statement_began, now).min(now);
         if state.longest.as_ref().is_none_or(|(most, _)| took > *most) {
             state.longest = request.source.take().map(|source| (took, source));
         }
-        match ran.outcome {
+        match result.outcome {
             Outcome::Rows { .. } => {
                 request.source = state.longest.take().map(|(_, source)| source);
-                return Some(self.end_batch(conn, ran));
+                return Some(self.end_batch(conn, result));
             }
-            _ if has_left => self.hang_up(conn),
+            _ if has_left => self.close_connection(conn),
             Outcome::Failed { code, .. }
                 if code == NOT_LEADER.code || conn.session.as_ref()?.is_void =>
             {
-                return Some(ran);
+                return Some(result);
             }
             Outcome::Failed { code, message, .. } => {
-                self.fail_statement(conn, name, code, message, ran.writes);
+                self.fail_statement(conn, name, code, message, result.writes);
             }
-            _ => self.next_in_batch(conn, name, ran.writes),
+            _ => self.next_in_batch(conn, name, result.writes),
         }
         None
     }
 
     /// Drops what an isolated batch has left on its connection, such as temporary tables.
-    fn end_batch(&mut self, conn: &mut Conn, mut ran: Ran) -> Ran {
+    fn end_batch(&mut self, conn: &mut Conn, mut result: JobResult) -> JobResult {
         let is_isolated = conn.batch().is_some_and(|batch| batch.options.isolated);
         let handle = conn.session.as_mut().and_then(|it| it.handle.as_mut());
         // If this fails, the next batch tries again before it runs.
@@ -200,9 +205,9 @@ impl Node {
             && handle.is_some_and(|handle| !handle.db().is_clean())
             && self.renew_session(conn).is_ok()
         {
-            (ran.in_transaction, ran.writes) = (false, false);
+            (result.in_transaction, result.writes) = (false, false);
         }
-        ran
+        result
     }
 
     /// Fails a statement that cannot get the write lock. In a batch the error is that statement's result, and the
@@ -211,7 +216,7 @@ impl Node {
         match (conn.batch(), &conn.session) {
             (Some(_), Some(session)) => {
                 let name = session.database.clone();
-                self.sessions.make_ready(conn, Place::EventLoop);
+                self.sessions.make_ready(conn, Executor::EventLoop);
                 self.fail_statement(conn, &name, code, message.into(), false);
             }
             _ => self.finish_failed(conn, code, message),
@@ -226,7 +231,7 @@ impl Node {
         message: Vec<u8>,
         has_written: bool,
     ) {
-        let message = self.note_failure(conn, name, code, message);
+        let message = self.record_failure(conn, name, code, message);
         if let Some(request) = &mut conn.request
             && let State::Ready(Work::Batch(batch), _) = &mut request.state
         {
@@ -250,33 +255,33 @@ impl Node {
         let (Some(state), State::Ready(work, _)) = (&mut request.batch, &mut request.state) else {
             return;
         };
-        if let (true, Work::Batch(batch)) = (request.is_ended, &mut *work) {
-            batch.cancel(INTERRUPTED, super::listing::ENDED);
+        if let (true, Work::Batch(batch)) = (request.is_cancelled, &mut *work) {
+            batch.cancel(INTERRUPTED, super::listing::CANCELLED_BY_OPERATOR);
         }
         request.source = work.source();
         request.time = RunTime::default();
         request.yields = request.yields.wrapping_add(1);
-        let place = match request.yields % INLINE_JOBS {
-            0 => Place::Worker,
-            _ => Place::EventLoop,
+        let executor = match request.yields % INLINE_JOBS {
+            0 => Executor::Worker,
+            _ => Executor::EventLoop,
         };
         let head = self.leadership.head(name);
         let others_wait = head.is_some_and(|head| head.lock.waiting() > 0);
         let locked_at = *state.locked_at.get_or_insert(self.now);
-        let gives_way = others_wait && self.now >= locked_at + SLICE_MS;
-        if !has_written && (gives_way || !work.next_writes(handle)) {
+        let must_yield = others_wait && self.now >= locked_at + SLICE_MS;
+        if !has_written && (must_yield || !work.next_writes(handle)) {
             state.locked_at = None;
             self.release_write_lock(conn, name, false);
         }
         let waits_for_capacity = self.leadership.holds_write_lock(conn.id, name)
-            && self.leadership.is_far_ahead(&self.settings)
+            && self.leadership.is_backpressured(&self.settings)
             && !self.raft.driver.is_disk_full();
         match &mut conn.request {
             Some(request) if waits_for_capacity => {
                 request.state.advance(State::AwaitingLock);
-                self.leadership.note_backpressure(name.clone());
+                self.leadership.record_backpressure(name.clone());
             }
-            _ => self.sessions.make_ready(conn, place),
+            _ => self.sessions.make_ready(conn, executor),
         }
     }
 
@@ -285,7 +290,7 @@ impl Node {
         match (conn.state(), &conn.session) {
             (Some(State::AwaitingCommit { .. }), _) => {}
             (Some(State::Running), Some(session)) => session.interrupt.end(),
-            _ => self.hang_up(conn),
+            _ => self.close_connection(conn),
         }
     }
 }

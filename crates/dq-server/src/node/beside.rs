@@ -8,15 +8,15 @@
 
 use dq_wire::header::request_type;
 
-use super::Node;
+use super::Replica;
 use super::requests::State;
 use super::session::Conn;
 
 /// How long a statement may keep running after its client has shut down its sending side.
-pub(super) const LEAVE_MS: u64 = 2000;
+pub(super) const DISCONNECT_GRACE_MS: u64 = 2000;
 
 /// How long to wait before interrupting a statement again if it is still running.
-const LEAVE_AGAIN_MS: u64 = 500;
+const INTERRUPT_RETRY_MS: u64 = 500;
 
 /// How long a statement has been running.
 #[derive(Debug, Default)]
@@ -44,27 +44,27 @@ impl RunTime {
     }
 }
 
-impl Node {
+impl Replica {
     /// Records that a connection's job is running off the event loop, so other inputs may arrive before it finishes. It
     /// is either on a worker, queued for one, or was left behind when the event loop changed threads.
-    pub(super) fn runs_beside(&mut self, conn: &mut Conn) {
+    pub(super) fn job_left_loop(&mut self, conn: &mut Conn) {
         let (Some(session), Some(request)) = (&conn.session, &mut conn.request) else {
             return;
         };
-        if !self.databases.readers.has(conn.id)
+        if !self.databases.pins.has(conn.id)
             && let Some(database) = self.databases.by_name.get(&session.database)
         {
             let head = self.leadership.head(&session.database);
             let version = database.read_pin(head.as_deref(), session.seen).clone();
-            let readers = &mut self.databases.readers;
-            readers.hold(conn.id, &session.database, version);
+            let pins = &mut self.databases.pins;
+            pins.pin(conn.id, &session.database, version);
         }
         request.time.since = Some(self.now);
         if let Some(at) = request.time.ends_at(self.settings.statement_timeout_ms) {
-            self.sessions.look_again(conn, at);
+            self.sessions.schedule_check(conn, at);
         }
         // An INTERRUPT may have arrived with the request.
-        self.seen_while_busy(conn);
+        self.handle_input_while_busy(conn);
     }
 
     /// Returns the error message for a statement that timed out.
@@ -75,9 +75,9 @@ impl Node {
     }
 
     /// Runs the interrupt checks that are due.
-    pub(super) fn interrupt_leavers(&mut self) {
-        while let Some(id) = self.sessions.next_leaver(self.now) {
-            self.with(id, Node::interrupt_leaver);
+    pub(super) fn run_interrupt_checks(&mut self) {
+        while let Some(id) = self.sessions.pop_due_check(self.now) {
+            self.with(id, Replica::check_interrupt);
         }
     }
 
@@ -89,7 +89,7 @@ impl Node {
     /// - it has to release an old version;
     /// - it has exceeded the statement timeout;
     /// - an operator cancelled it.
-    fn interrupt_leaver(&mut self, conn: &mut Conn) {
+    fn check_interrupt(&mut self, conn: &mut Conn) {
         conn.leaves_at = None;
         let (has_left, next) = (conn.eof || conn.gone, conn.peek_kind());
         let Some(request) = &mut conn.request else {
@@ -99,7 +99,7 @@ impl Node {
             return if until <= self.now {
                 self.read_is_refused(conn)
             } else {
-                self.sessions.look_again(conn, until)
+                self.sessions.schedule_check(conn, until)
             };
         }
         let times_out = request.time.ends_at(self.settings.statement_timeout_ms);
@@ -107,7 +107,7 @@ impl Node {
         let session = conn.session.as_ref();
         let outdated = session.is_some_and(|session| session.outdated);
         let unwanted = request.only_reads && next == Some(request_type::INTERRUPT);
-        let leaves = has_left || request.is_ended;
+        let leaves = has_left || request.is_cancelled;
         let ends = leaves || unwanted || outdated || exceeded;
         if let (State::Running, Some(session), true) = (&request.state, session, ends) {
             request.time.exceeded |= exceeded;
@@ -118,9 +118,10 @@ impl Node {
         }
         // Check again later, because an interrupt has no effect on a statement that is still queued for a worker.
         if ends {
-            self.sessions.look_again(conn, self.now + LEAVE_AGAIN_MS);
+            self.sessions
+                .schedule_check(conn, self.now + INTERRUPT_RETRY_MS);
         } else if let Some(at) = times_out {
-            self.sessions.look_again(conn, at);
+            self.sessions.schedule_check(conn, at);
         }
     }
 }

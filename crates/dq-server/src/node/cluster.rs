@@ -7,7 +7,7 @@ use dq_vfs::Version;
 use dq_wire::Configuration;
 use dq_wire::raft_rpc::Greeting;
 
-use super::{Node, Output, Raft};
+use super::{Output, Raft, Replica};
 use crate::config::Settings;
 use crate::join::plan::{Meeting, meet};
 
@@ -79,7 +79,7 @@ impl Raft {
     }
 }
 
-impl Node {
+impl Replica {
     /// Sets the identity stored in the directory (`known`), and the one to assign if the cluster has none (`fresh`).
     /// Without `fresh`, clusters bootstrapped by this node have no identity.
     pub fn identify(&mut self, known: Option<ClusterId>, fresh: Option<ClusterId>) {
@@ -209,8 +209,8 @@ impl Node {
             }
             return true;
         };
-        let is_news = cluster.refused.len() < REMEMBERED_MAX && cluster.refused.insert(id);
-        let level = if is_news {
+        let is_new = cluster.refused.len() < REMEMBERED_MAX && cluster.refused.insert(id);
+        let level = if is_new {
             log::Level::Warn
         } else {
             log::Level::Debug
@@ -238,7 +238,7 @@ impl Node {
     /// Assigns the cluster its identity as soon as it has something that another cluster must not overwrite: a
     /// database, or a second member (`grows`). Only the first server does this, before any membership change, so a
     /// cluster never gets two identities.
-    pub(super) fn name_cluster(&mut self, grows: bool) {
+    pub(super) fn assign_cluster_id(&mut self, grows: bool) {
         let (configuration, index) = self.raft.driver.committed_configuration();
         let is_alone = index == 1 && configuration.servers.len() == 1;
         if !self.is_serving() || self.raft.members.cluster.known.is_some() || !is_alone {

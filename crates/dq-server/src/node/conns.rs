@@ -12,7 +12,7 @@ use super::session::{Conn, ConnId};
 /// Serving one request checks its connection out and back in four times. Each connection therefore keeps its slot, and
 /// the last slot used is cached, so that the tree is searched only once.
 #[derive(Debug, Default)]
-pub(super) struct Conns {
+pub(super) struct ConnTable {
     slot_of: BTreeMap<ConnId, usize>,
     /// `None` if the slot is free or its connection is checked out.
     slots: Vec<Option<Box<Conn>>>,
@@ -21,7 +21,7 @@ pub(super) struct Conns {
     last: Option<(ConnId, usize)>,
 }
 
-impl Conns {
+impl ConnTable {
     pub(super) fn insert(&mut self, conn: Conn) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
@@ -78,7 +78,7 @@ impl Conns {
         slots.filter_map(|slot| self.slots[*slot].as_deref())
     }
 
-    /// Like [`Conns::iter`], but in no particular order.
+    /// Like [`ConnTable::iter`], but in no particular order.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Conn> {
         self.slots.iter_mut().filter_map(Option::as_deref_mut)
     }
@@ -94,7 +94,7 @@ mod tests {
             id,
             ..Conn::default()
         };
-        let mut conns = Conns::default();
+        let mut conns = ConnTable::default();
         conns.insert(conn(1));
         conns.insert(conn(2));
         let (outer, inner) = (conns.take(2), conns.take(1));

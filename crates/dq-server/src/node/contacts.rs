@@ -4,29 +4,29 @@ use std::collections::BTreeMap;
 
 use dq_wire::Role;
 
-use super::Node;
+use super::Replica;
 
 /// The interval between liveness checks.
-const LOOK_MS: u64 = 1_000;
+const CHECK_INTERVAL_MS: u64 = 1_000;
 
 /// A member counts as silent after two election timeouts without a message, but no sooner than this.
 const SILENCE_MS_MIN: u64 = 5_000;
 
 /// A leader's record of which members are silent or lagging.
 #[derive(Debug, Default)]
-pub(super) struct Contacts {
+pub(super) struct Liveness {
     /// The time of the first check.
     began: Option<u64>,
-    look_at: u64,
+    next_check: u64,
     /// Silent members, each with the time it was last heard from.
     silent: BTreeMap<u64, u64>,
-    goals: BTreeMap<u64, Goal>,
+    goals: BTreeMap<u64, CatchUpTarget>,
 }
 
 /// A committed entry that a member should acknowledge by a deadline. Lag is measured this way because a count of
 /// missing entries means nothing without knowing the load.
 #[derive(Debug, Clone, Copy)]
-struct Goal {
+struct CatchUpTarget {
     index: u64,
     due: u64,
     /// The member missed this deadline or the previous one.
@@ -35,12 +35,12 @@ struct Goal {
 
 /// A member went silent or came back.
 #[derive(Debug, PartialEq, Eq)]
-enum News {
+enum LivenessChange {
     Silent { seconds: u64 },
     Back { seconds: u64 },
 }
 
-impl Contacts {
+impl Liveness {
     /// Returns the ids of silent members.
     pub(super) fn silent(&self) -> impl Iterator<Item = u64> {
         self.silent.keys().copied()
@@ -58,7 +58,7 @@ impl Contacts {
 
     /// Records a member's last acknowledged index, along with the current commit index.
     fn acknowledged(&mut self, now: u64, limit_ms: u64, id: u64, (has, committed): (u64, u64)) {
-        let next = Goal {
+        let next = CatchUpTarget {
             index: committed,
             due: now + limit_ms,
             is_behind: false,
@@ -72,23 +72,29 @@ impl Contacts {
     }
 
     /// Records the time of a member's last message, if any. Returns the change to log.
-    fn heard(&mut self, now: u64, silence_ms: u64, id: u64, last: Option<u64>) -> Option<News> {
+    fn heard(
+        &mut self,
+        now: u64,
+        silence_ms: u64,
+        id: u64,
+        last: Option<u64>,
+    ) -> Option<LivenessChange> {
         let began = *self.began.get_or_insert(now);
         let last = last.unwrap_or(0).max(began);
         if now < last + silence_ms {
             let since = self.silent.remove(&id)?;
             let seconds = last.saturating_sub(since) / 1000;
-            return Some(News::Back { seconds });
+            return Some(LivenessChange::Back { seconds });
         }
         let seconds = (now - last) / 1000;
-        let is_news = self.silent.insert(id, last).is_none();
-        is_news.then_some(News::Silent { seconds })
+        let is_new = self.silent.insert(id, last).is_none();
+        is_new.then_some(LivenessChange::Silent { seconds })
     }
 }
 
-impl Node {
+impl Replica {
     /// On the leader, logs members that went silent or came back. Called at the end of every loop iteration.
-    pub(super) fn watch_members(&mut self) {
+    pub(super) fn check_liveness(&mut self) {
         let now = self.now;
         if self.raft.driver.configuration().servers.len() >= self.raft.members.expected {
             self.raft.members.expected = 0;
@@ -96,10 +102,10 @@ impl Node {
         let Some(leader) = &mut self.leadership.leader else {
             return;
         };
-        if now < leader.contacts.look_at {
+        if now < leader.liveness.next_check {
             return;
         }
-        leader.contacts.look_at = now + LOOK_MS;
+        leader.liveness.next_check = now + CHECK_INTERVAL_MS;
         let driver = &self.raft.driver;
         let silence_ms = (2 * driver.election_timeout_ms()).max(SILENCE_MS_MIN);
         let members = driver.configuration();
@@ -107,27 +113,27 @@ impl Node {
         let is_heard = |id: &u64| {
             *id != self.settings.id && members.server(*id).is_some_and(|s| s.role != Role::Spare)
         };
-        leader.contacts.silent.retain(|id, _| is_heard(id));
-        leader.contacts.goals.retain(|id, _| is_heard(id));
+        leader.liveness.silent.retain(|id, _| is_heard(id));
+        leader.liveness.goals.retain(|id, _| is_heard(id));
         for peer in driver.progress() {
             let Some(member) = members.server(peer.id).filter(|s| is_heard(&s.id)) else {
                 continue;
             };
             let indexes = (peer.match_index, driver.commit_index());
             leader
-                .contacts
+                .liveness
                 .acknowledged(now, silence_ms, peer.id, indexes);
             let news = leader
-                .contacts
+                .liveness
                 .heard(now, silence_ms, peer.id, peer.last_contact_ms);
             let (us, id, address) = (self.settings.id, member.id, &member.address);
             match news {
-                Some(News::Silent { seconds }) => {
+                Some(LivenessChange::Silent { seconds }) => {
                     log::warn!(
                         "node {us}: node {id} at {address} has not responded for {seconds} s"
                     );
                 }
-                Some(News::Back { seconds }) => {
+                Some(LivenessChange::Back { seconds }) => {
                     log::info!(
                         "node {us}: node {id} at {address} answers again, after {seconds} s"
                     );
@@ -135,7 +141,7 @@ impl Node {
                 None => {}
             }
         }
-        self.watch_writes();
+        self.check_stalled_writes();
     }
 }
 
@@ -145,10 +151,10 @@ mod tests {
 
     #[test]
     fn member_lags_until_it_acknowledges_in_time() {
-        let mut contacts = Contacts::default();
+        let mut liveness = Liveness::default();
         let mut is_behind = |now, has, committed| {
-            contacts.acknowledged(now, 5000, 3, (has, committed));
-            contacts.is_behind(3)
+            liveness.acknowledged(now, 5000, 3, (has, committed));
+            liveness.is_behind(3)
         };
         assert!(!is_behind(0, 0, 9000));
         assert!(
@@ -164,16 +170,19 @@ mod tests {
 
     #[test]
     fn silence_is_reported_at_start_and_end() {
-        let mut contacts = Contacts::default();
-        let mut heard = |now, last| contacts.heard(now, 5000, 3, last);
+        let mut liveness = Liveness::default();
+        let mut heard = |now, last| liveness.heard(now, 5000, 3, last);
         // It has never responded to this leader.
         assert_eq!(heard(100_000, None), None);
         assert_eq!(heard(104_999, None), None);
-        assert_eq!(heard(106_000, None), Some(News::Silent { seconds: 6 }));
+        assert_eq!(
+            heard(106_000, None),
+            Some(LivenessChange::Silent { seconds: 6 })
+        );
         assert_eq!(heard(107_000, None), None);
         assert_eq!(
             heard(125_100, Some(125_000)),
-            Some(News::Back { seconds: 25 })
+            Some(LivenessChange::Back { seconds: 25 })
         );
         assert_eq!(heard(126_000, Some(125_900)), None);
     }

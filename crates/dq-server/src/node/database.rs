@@ -60,22 +60,22 @@ pub(crate) fn base_id(base: &Version) -> u64 {
 /// snapshot, a client could keep nodes out of the cluster by corrupting one.
 pub fn log_damages(databases: &Databases, vfs: &Arc<Vfs>) {
     for (name, version) in databases {
-        log_damage(name, version, vfs);
+        log_if_corrupt(name, version, vfs);
     }
 }
 
 /// Logs the name of a database if SQLite cannot read its schema.
-pub(crate) fn log_damage(name: &[u8], version: &Version, vfs: &Arc<Vfs>) {
+pub(crate) fn log_if_corrupt(name: &[u8], version: &Version, vfs: &Arc<Vfs>) {
     if version.holds_nothing() {
         return;
     }
     if let Err(error) = version.check_schema(vfs) {
-        log::error!("{}", damage(name, &error.to_string()));
+        log::error!("{}", corruption_message(name, &error.to_string()));
     }
 }
 
 /// Returns the log message for a corrupt database.
-pub(crate) fn damage(name: &[u8], error: &str) -> String {
+pub(crate) fn corruption_message(name: &[u8], error: &str) -> String {
     let name = String::from_utf8_lossy(name);
     format!("database {name:?} is damaged: {error}; export it, then delete it")
 }

@@ -15,16 +15,16 @@ use super::database::Database;
 use super::head::Head;
 use super::leader::Leader;
 use super::pieces::Unfinished;
-use super::readers::Readers;
+use super::readers::PinTracker;
 use super::replay;
 use super::snapshots::Snapshots;
 use crate::node::session::ConnId;
 
 /// SQLITE_CORRUPT and SQLITE_NOTADB.
-const DAMAGE_CODES: [u64; 2] = [11, 26];
+const CORRUPTION_CODES: [u64; 2] = [11, 26];
 
 /// The replicated databases.
-pub(super) struct Databases {
+pub(super) struct DatabaseRegistry {
     pub(super) vfs: Arc<Vfs>,
     pub(super) by_name: BTreeMap<Bytes, Database>,
     /// The index of the last applied entry. While Raft's effects are being processed, the driver may be ahead of it.
@@ -35,24 +35,24 @@ pub(super) struct Databases {
     versions: u64,
     pub(super) snapshots: Snapshots,
     /// The versions that readers have pinned.
-    pub(super) readers: Readers,
+    pub(super) pins: PinTracker,
 }
 
-impl Databases {
+impl DatabaseRegistry {
     /// Returns the initial state for `databases`, which come from `snapshot` if there is one.
     pub(super) fn new(
         vfs: Arc<Vfs>,
         databases: replay::Databases,
         snapshot: Option<SnapshotMeta>,
-    ) -> Databases {
-        let mut node = Databases {
+    ) -> DatabaseRegistry {
+        let mut node = DatabaseRegistry {
             vfs,
             by_name: BTreeMap::new(),
             applied: 0,
             unfinished: Unfinished::default(),
             versions: 0,
             snapshots: Snapshots::default(),
-            readers: Readers::default(),
+            pins: PinTracker::default(),
         };
         if let Some(meta) = snapshot {
             node.applied = meta.index;
@@ -61,7 +61,7 @@ impl Databases {
         }
         for (name, version) in databases {
             let version = version.with_number(node.next_version());
-            database::log_damage(&name, &version, &node.vfs);
+            database::log_if_corrupt(&name, &version, &node.vfs);
             if !version.holds_nothing() {
                 node.by_name.insert(name, Database::new(version));
             }
@@ -85,7 +85,7 @@ impl Databases {
         let Some(database) = self.by_name.get_mut(name) else {
             return false;
         };
-        self.readers.moved(&database.committed, version);
+        self.pins.moved(&database.committed, version);
         database.committed = version.clone();
         true
     }
@@ -128,7 +128,7 @@ impl Databases {
 
     /// Records that a connection has closed a database.
     pub(super) fn left(&mut self, id: ConnId, name: &Bytes) {
-        self.readers.let_go(id);
+        self.pins.unpin(id);
         if let Some(database) = self.by_name.get_mut(name) {
             database.opens = database.opens.saturating_sub(1);
         }
@@ -145,13 +145,16 @@ impl Databases {
     }
 
     /// Logs corruption that a statement ran into, once per database.
-    pub(super) fn notice_damage(&mut self, node: u64, name: &Bytes, code: u64, message: &[u8]) {
-        if DAMAGE_CODES.contains(&(code & 0xff))
+    pub(super) fn report_corruption(&mut self, node: u64, name: &Bytes, code: u64, message: &[u8]) {
+        if CORRUPTION_CODES.contains(&(code & 0xff))
             && let Some(database) = self.by_name.get_mut(name)
             && !std::mem::replace(&mut database.damage_logged, true)
         {
             let message = String::from_utf8_lossy(message);
-            log::error!("node {node}: {}", database::damage(name, &message));
+            log::error!(
+                "node {node}: {}",
+                database::corruption_message(name, &message)
+            );
         }
     }
 }
@@ -183,7 +186,7 @@ mod tests {
             configuration_index: 3,
         };
         let vfs = Vfs::register().expect("SQLite starts");
-        let mut databases = Databases::new(vfs, from, Some(snapshot));
+        let mut databases = DatabaseRegistry::new(vfs, from, Some(snapshot));
         assert_eq!((databases.applied, databases.snapshots.index), (40, 40));
         let names: Vec<&Bytes> = databases.by_name.keys().collect();
         assert_eq!(names, ["filled"]);
@@ -194,7 +197,7 @@ mod tests {
     #[test]
     fn empty_database_is_kept_while_open() {
         let vfs = Vfs::register().expect("SQLite starts");
-        let mut databases = Databases::new(vfs, Vec::new(), None);
+        let mut databases = DatabaseRegistry::new(vfs, Vec::new(), None);
         let mut database = Database::new(Version::empty(databases.next_version()));
         database.opens = 1;
         databases.by_name.insert(name("db"), database);
@@ -209,7 +212,7 @@ mod tests {
         let vfs = Vfs::register().expect("SQLite starts");
         let pages = (0..3).map(|_| Page::copy_from(&[1; PAGE_SIZE]));
         let from = vec![(name("db"), Version::from_pages(1, pages))];
-        let mut databases = Databases::new(vfs, from, None);
+        let mut databases = DatabaseRegistry::new(vfs, from, None);
         let base = databases.by_name[&name("db")].committed.clone();
         let entry = |tx_id| Frames {
             database: name("db"),
@@ -231,7 +234,7 @@ mod tests {
         let vfs = Vfs::register().expect("SQLite starts");
         let pages = (0..3).map(|_| Page::copy_from(&[1; PAGE_SIZE]));
         let from = vec![(name("db"), Version::from_pages(1, pages))];
-        let mut databases = Databases::new(vfs, from, None);
+        let mut databases = DatabaseRegistry::new(vfs, from, None);
         let committed = databases.by_name[&name("db")].committed.clone();
 
         let mut leader = Leader::new(1);

@@ -48,15 +48,15 @@ pub(super) struct Head {
     pub(super) lock: WriteLock,
     /// Responses that are waiting for a version to commit.
     pub(super) awaiting: BTreeSet<(u64, ConnId)>,
-    batches: VecDeque<Batch>,
+    batches: VecDeque<CommitBatch>,
 }
 
 /// Transactions that will become one log entry.
 #[derive(Debug)]
-struct Batch {
+struct CommitBatch {
     base: Version,
     pages: BTreeMap<PageNo, Page>,
-    effect: Effect,
+    effect: BatchEffect,
     sealed: bool,
     /// The entry's header, if this is the last chunk of a large transaction.
     head: Option<Vec<u8>>,
@@ -64,7 +64,7 @@ struct Batch {
 
 /// The effect of a batch's entry.
 #[derive(Debug)]
-pub(super) struct Effect {
+pub(super) struct BatchEffect {
     /// The version that the entry produces.
     pub(super) version: Version,
     /// The size of the pages that its transactions published, in bytes.
@@ -115,7 +115,7 @@ impl Head {
             if let Some(last) = self.batches.back_mut() {
                 last.sealed = true;
             }
-            self.batches.push_back(Batch::on(base));
+            self.batches.push_back(CommitBatch::on(base));
         }
         let batch = self
             .batches
@@ -129,14 +129,14 @@ impl Head {
 
     /// Advances the head with the last chunk of a transaction whose other chunks are applied. `head` is the entry's
     /// header.
-    pub(super) fn publish_last_piece(
+    pub(super) fn publish_last_chunk(
         &mut self,
         head: Vec<u8>,
         pages: &[(PageNo, Page)],
         version: Version,
     ) {
         self.largest = self.largest.max(pages.len() * dq_vfs::PAGE_SIZE);
-        let mut batch = Batch::on(self.version.clone());
+        let mut batch = CommitBatch::on(self.version.clone());
         batch.add(pages, &version);
         (batch.sealed, batch.head) = (true, Some(head));
         self.batches.push_back(batch);
@@ -145,7 +145,7 @@ impl Head {
 
     /// Takes the batches as entries to propose, unless this database already has an entry in flight. This is group
     /// commit: transactions that execute in the meantime share a batch, which makes concurrent writers cheap.
-    pub(super) fn take_entries(&mut self, name: &[u8]) -> Vec<(Payload, Effect)> {
+    pub(super) fn take_entries(&mut self, name: &[u8]) -> Vec<(Payload, BatchEffect)> {
         if self.in_flight > 0 {
             return Vec::new();
         }
@@ -174,15 +174,15 @@ impl Head {
     }
 }
 
-impl Batch {
+impl CommitBatch {
     /// Returns an empty batch on top of `base`.
-    fn on(base: Version) -> Batch {
-        let effect = Effect {
+    fn on(base: Version) -> CommitBatch {
+        let effect = BatchEffect {
             version: base.clone(),
             bytes: 0,
             transactions: 0,
         };
-        Batch {
+        CommitBatch {
             base,
             pages: BTreeMap::new(),
             effect,
@@ -199,7 +199,7 @@ impl Batch {
         self.effect.transactions += 1;
     }
 
-    fn into_entry(self, name: &[u8]) -> (Payload, Effect) {
+    fn into_entry(self, name: &[u8]) -> (Payload, BatchEffect) {
         let head = self.head.unwrap_or_else(|| {
             let numbers = self.pages.keys().map(|no| no.0);
             encode_frames_header(name, base_id(&self.base), numbers)

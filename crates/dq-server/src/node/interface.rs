@@ -23,7 +23,7 @@ pub enum Input<'a> {
     Closed(ConnId),
     /// Everything sent with `notify` on a connection has been written to the socket.
     Drained(ConnId),
-    /// The time returned by [`Node::deadline`](super::Node::deadline) has been reached.
+    /// The time returned by [`Replica::deadline`](super::Replica::deadline) has been reached.
     Deadline,
     /// Everything up to the [`Output::Persist`] with this id is durable.
     Durable(u64),

@@ -17,7 +17,7 @@ use dq_wire::{encode_piece_header, encode_undo};
 
 use super::change::Frames;
 use super::database::base_id;
-use super::{Leadership, Node};
+use super::{Leadership, Replica};
 use crate::error::FULL;
 use crate::exec::{Finished, Outcome};
 use crate::node::head::{Head, payload};
@@ -25,28 +25,28 @@ use crate::node::session::{Conn, ConnId};
 
 /// A transaction that is replicated as several entries.
 #[derive(Debug)]
-pub(super) struct Large {
+pub(super) struct LargeTransaction {
     conn: ConnId,
     database: Bytes,
     /// The job that ran it, minus its write set.
     finished: Finished,
     write_set: WriteSet,
     /// The number of chunks applied so far.
-    pieces: u32,
+    chunks: u32,
     /// The number of pages in those chunks.
     applied: usize,
     /// The log index and page count of the chunk in flight.
     proposed: Option<(u64, usize)>,
 }
 
-impl Large {
+impl LargeTransaction {
     /// Returns the next `count` pages as a chunk.
-    fn piece(&self, count: usize, base: &Version) -> Frames {
+    fn chunk(&self, count: usize, base: &Version) -> Frames {
         let end = self.applied + count;
         Frames {
             database: self.database.clone(),
             tx_id: base_id(base),
-            piece: Some((self.pieces, end == self.write_set.pages.len())),
+            piece: Some((self.chunks, end == self.write_set.pages.len())),
             pages: self.write_set.pages[self.applied..end].to_vec(),
         }
     }
@@ -60,12 +60,12 @@ fn header(frames: &Frames) -> Vec<u8> {
 }
 
 impl Leadership {
-    fn pop_large(&mut self) -> Option<Large> {
+    fn pop_large(&mut self) -> Option<LargeTransaction> {
         self.leader.as_mut()?.large.pop_front()
     }
 }
 
-impl Node {
+impl Replica {
     /// Takes ownership of a job whose transaction needs several entries. Any other job is handed back.
     pub(super) fn take_large(
         &mut self,
@@ -84,14 +84,14 @@ impl Node {
             return Some(finished);
         };
         // An invalid write set is rejected on the ordinary path.
-        let is_sound = |head: &&Head| {
+        let is_valid = |head: &&Head| {
             head.lock.is_held_by(conn.id)
                 && head.version.number() == write_set.base
                 && head
                     .version
                     .check_size(&write_set.pages, write_set.page_count)
         };
-        let head = leader.heads.get(&session.database).filter(is_sound);
+        let head = leader.heads.get(&session.database).filter(is_valid);
         let fits = size <= self.settings.pieces_above
             || size <= self.settings.entry_bytes_max
                 && self.raft.driver.not_known_to_read_pieces().is_some();
@@ -101,14 +101,14 @@ impl Node {
         // The job no longer reads its version, so neither the timeout nor the old-page limit may abort it.
         request.time.pause(self.now);
         session.outdated = false;
-        self.databases.readers.let_go(conn.id);
+        self.databases.pins.unpin(conn.id);
         let write_set = finished.write_sets.remove(0);
-        leader.large.push_back(Large {
+        leader.large.push_back(LargeTransaction {
             conn: conn.id,
             database: session.database.clone(),
             finished,
             write_set,
-            pieces: 0,
+            chunks: 0,
             applied: 0,
             proposed: None,
         });
@@ -116,7 +116,7 @@ impl Node {
     }
 
     /// Proposes the next chunk of the first large transaction, once the previous chunk is applied.
-    pub(super) fn propose_piece(&mut self) {
+    pub(super) fn propose_chunk(&mut self) {
         let serving = self.leadership.serving();
         let Some(large) = serving.and_then(|leader| leader.large.front()) else {
             return;
@@ -130,7 +130,7 @@ impl Node {
         let leader = serving.filter(|_| is_open);
         let head = leader.and_then(|leader| leader.heads.get(&large.database));
         let Some(head) = head else {
-            return self.give_up_large();
+            return self.abort_large();
         };
         if self.raft.driver.is_disk_full() {
             log::warn!(
@@ -138,19 +138,19 @@ impl Node {
                 self.settings.id,
                 (large.write_set.pages.len() * PAGE_SIZE) >> 20
             );
-            return self.give_up_large();
+            return self.abort_large();
         }
         if head.is_ahead() {
             return; // transactions before it are under way
         }
-        if large.pieces == 0 && self.raft.driver.not_known_to_read_pieces().is_some() {
+        if large.chunks == 0 && self.raft.driver.not_known_to_read_pieces().is_some() {
             // A member joined after the job finished. It may be needed for the quorum, and may not support chunks.
-            return self.take_back_large();
+            return self.fall_back_to_single_entry();
         }
         let base = head.version.clone();
         let left = large.write_set.pages.len() - large.applied;
         let count = left.min((self.settings.piece_bytes / PAGE_SIZE).max(1));
-        let frames = large.piece(count, &base);
+        let frames = large.chunk(count, &base);
         if count == left {
             return self.publish_large(frames, &base);
         }
@@ -169,13 +169,13 @@ impl Node {
     }
 
     /// If the entry at `index` is a non-final chunk proposed by this leader, returns its pages.
-    pub(super) fn own_piece(&mut self, index: u64) -> Option<Frames> {
+    pub(super) fn own_chunk(&mut self, index: u64) -> Option<Frames> {
         let large = self.leadership.leader.as_mut()?.large.front_mut()?;
         let (_, count) = large.proposed.take_if(|(at, _)| *at == index)?;
         let base = &self.databases.by_name.get(&large.database)?.committed;
-        let frames = large.piece(count, base);
+        let frames = large.chunk(count, base);
         large.applied += count;
-        large.pieces += 1;
+        large.chunks += 1;
         Some(frames)
     }
 
@@ -191,32 +191,32 @@ impl Node {
             Ok(version) => version,
             Err(why) => {
                 log::error!("node {}: a commit was refused: {why}", self.settings.id);
-                return self.give_up_large();
+                return self.abort_large();
             }
         };
         let large = self.leadership.pop_large();
         let (Some(large), Some(head)) = (large, self.leadership.head(&name)) else {
             return;
         };
-        head.publish_last_piece(begin, &pages, version.clone());
+        head.publish_last_chunk(begin, &pages, version.clone());
         let mut finished = large.finished;
         finished.handle.db().published(&version);
         self.with(large.conn, |node, conn| {
             node.leadership
-                .note_published(conn, &name, pages.len(), number);
+                .record_published(conn, &name, pages.len(), number);
             node.finished(conn, finished);
         });
     }
 
     /// Falls back to a single entry for the first large transaction, or fails it if it does not fit. None of its chunks
     /// has been proposed.
-    fn take_back_large(&mut self) {
+    fn fall_back_to_single_entry(&mut self) {
         let max = self.settings.entry_bytes_max;
-        let fits = |large: &Large| large.write_set.pages.len() * PAGE_SIZE <= max;
+        let fits = |large: &LargeTransaction| large.write_set.pages.len() * PAGE_SIZE <= max;
         let leader = self.leadership.leader.as_mut();
         let leader = leader.filter(|leader| leader.large.front().is_some_and(fits));
         let Some(large) = leader.and_then(|leader| leader.large.pop_front()) else {
-            return self.give_up_large();
+            return self.abort_large();
         };
         let mut finished = large.finished;
         finished.write_sets.push(large.write_set);
@@ -224,7 +224,7 @@ impl Node {
     }
 
     /// Fails the first large transaction, and tells all nodes to discard its chunks.
-    fn give_up_large(&mut self) {
+    fn abort_large(&mut self) {
         let Some(large) = self.leadership.pop_large() else {
             return;
         };
@@ -245,7 +245,7 @@ impl Node {
             }
             node.finished(conn, finished);
         });
-        if large.pieces > 0 {
+        if large.chunks > 0 {
             let undo = (EntryKind::Command, Bytes::from(encode_undo(0)).into());
             let outcome = self.raft.driver.propose(self.now, vec![undo]);
             if outcome.is_err() {

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use dq_vfs::Version;
 
-use super::answers::Unconfirmed;
+use super::answers::UnconfirmedReads;
 use super::apply::Pipeline;
-use super::contacts::Contacts;
+use super::contacts::Liveness;
 use super::head::Head;
-use super::large::Large;
+use super::large::LargeTransaction;
 use super::session::ConnId;
 use super::stalls::Stalls;
 use crate::config::Settings;
@@ -38,16 +38,16 @@ pub(super) struct Leader {
     /// When those changes are rejected, in milliseconds.
     pub(super) change_due: u64,
     /// Responses waiting for the leadership to be confirmed.
-    pub(super) unconfirmed: Unconfirmed,
+    pub(super) unconfirmed: UnconfirmedReads,
     /// Transactions that need several entries. They are replicated one at a time.
-    pub(super) large: VecDeque<Large>,
+    pub(super) large: VecDeque<LargeTransaction>,
     /// Databases whose first writer is held back by backpressure.
     pub(super) backpressured: BTreeSet<Bytes>,
     /// A follower has served a read. Followers may apply committed entries before the leader does, so from now on reads
     /// on the leader must include those entries too.
     pub(super) followers_read: bool,
     /// Which members are silent or lagging.
-    pub(super) contacts: Contacts,
+    pub(super) liveness: Liveness,
     /// The databases whose writes are stalled.
     pub(super) stalls: Stalls,
 }
@@ -63,7 +63,7 @@ impl Leader {
     }
 
     /// Returns the newest version of a database that followers may already expose but that is not yet applied here.
-    pub(super) fn shown_elsewhere(
+    pub(super) fn visible_on_followers(
         &self,
         name: &Bytes,
         applied: u64,
@@ -112,7 +112,7 @@ impl Leader {
 mod tests {
     use super::*;
     use crate::node::apply::Proposed;
-    use crate::node::head::Effect;
+    use crate::node::head::BatchEffect;
 
     #[test]
     fn leader_reads_include_versions_followers_expose() {
@@ -121,7 +121,7 @@ mod tests {
         let versions = [(&one, 40), (&one, 50), (&other, 60), (&one, 70)];
         let proposed = versions.map(|(database, number)| Proposed {
             database: database.clone(),
-            effect: Effect {
+            effect: BatchEffect {
                 version: Version::empty(number),
                 bytes: 0,
                 transactions: 1,
@@ -129,7 +129,7 @@ mod tests {
         });
         leader.pipeline.proposed(4, proposed);
         let shown = |leader: &Leader, applied, committed| {
-            let version = leader.shown_elsewhere(&one, applied, committed);
+            let version = leader.visible_on_followers(&one, applied, committed);
             version.map(Version::number)
         };
         assert_eq!(shown(&leader, 3, 6), None, "followers have served no read");

@@ -7,12 +7,12 @@ use bytes::Bytes;
 
 use super::head::Head;
 use super::leader::Leader;
-use super::quiesce::Next;
-use super::reads::Reads;
-use super::requests::{Question, State};
+use super::quiesce::AfterQuiesce;
+use super::reads::PendingReads;
+use super::requests::{RaftRequest, State};
 use super::session::{Conn, ConnId};
 use super::transfer::{SUCCESSOR_MS, Transfer};
-use super::{Node, earliest};
+use super::{Replica, earliest};
 use crate::config::Settings;
 
 /// Leadership state, including the parts that outlive a term.
@@ -22,7 +22,7 @@ pub(super) struct Leadership {
     pub(super) leader: Option<Leader>,
     pub(super) transfer: Transfer,
     /// Reads that are waiting for confirmation before they run.
-    pub(super) reads: Reads,
+    pub(super) reads: PendingReads,
 }
 
 impl Leadership {
@@ -62,7 +62,7 @@ impl Leadership {
     }
 
     /// Records that a database's first writer is held back by backpressure.
-    pub(super) fn note_backpressure(&mut self, name: Bytes) {
+    pub(super) fn record_backpressure(&mut self, name: Bytes) {
         if let Some(leader) = &mut self.leader {
             leader.backpressured.insert(name);
         }
@@ -75,7 +75,7 @@ impl Leadership {
             leader.and_then(|leader| leader.deadline(settings)),
             self.reads.deadline(),
             transfer.successor_by,
-            transfer.asking_until,
+            transfer.deferred_until,
             transfer.quiesce.map(|quiesce| quiesce.until),
         ])
     }
@@ -84,7 +84,7 @@ impl Leadership {
     pub(super) fn is_stopping(&self) -> bool {
         self.transfer
             .quiesce
-            .is_some_and(|quiesce| quiesce.next == Next::Stop)
+            .is_some_and(|quiesce| quiesce.next == AfterQuiesce::Stop)
     }
 
     /// Returns whether a transfer is waiting for in-flight work to drain.
@@ -93,7 +93,7 @@ impl Leadership {
     }
 }
 
-impl Node {
+impl Replica {
     /// Returns whether this node leads and serves clients.
     pub fn is_serving(&self) -> bool {
         self.leadership.serving().is_some()
@@ -123,7 +123,7 @@ impl Node {
         }
         // These responses are ready, and only waiting for their sessions to be scheduled.
         let is_held = |conn: &Conn| matches!(conn.state(), Some(State::AwaitingCommit { .. }));
-        self.with_each(|_, conn| conn.runnable && is_held(conn), Node::serve);
+        self.with_each(|_, conn| conn.runnable && is_held(conn), Replica::serve);
         let Some(leader) = self.leadership.leader.take() else {
             return;
         };
@@ -149,11 +149,11 @@ impl Node {
             if let Some(request) = &conn.request
                 && !matches!(
                     request.state,
-                    State::AwaitingRaft(Question::Membership(_) | Question::Leader { .. })
+                    State::AwaitingRaft(RaftRequest::Membership(_) | RaftRequest::Leader { .. })
                 )
                 && !(reads_on && request.state.is_sql())
             {
-                answers.push((conn.id, Node::verdict(request, proposed)));
+                answers.push((conn.id, Replica::abort_error(request, proposed)));
             }
         }
         self.databases.end_leadership(leader);

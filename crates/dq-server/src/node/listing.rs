@@ -5,15 +5,15 @@ use std::cmp::Reverse;
 use dq_wire::response::Response;
 use dq_wire::{RowsEncoder, RowsEnd, ValueRef};
 
-use super::Node;
-use super::open::Opening;
+use super::Replica;
+use super::open::OpenRequest;
 use super::requests::{State, Task};
 use super::session::{Conn, ConnId, Session};
 use crate::exec::Source;
 use crate::sql::until_nul;
 
 /// The error message for a statement that an operator cancelled.
-pub(super) const ENDED: &str = "interrupted: ended by an operator";
+pub(super) const CANCELLED_BY_OPERATOR: &str = "interrupted: ended by an operator";
 
 /// How much of a statement's SQL is stored and shown, in bytes.
 const TEXT_MAX: usize = 1000;
@@ -25,20 +25,20 @@ pub(super) fn beginning(sql: &[u8]) -> &[u8] {
 }
 
 /// A connection with a statement or an open transaction.
-struct Listed<'c> {
+struct Activity<'c> {
     conn: &'c Conn,
     database: &'c [u8],
     state: String,
     ms: u64,
 }
 
-impl Node {
+impl Replica {
     /// Handles STATEMENTS: lists connections with a statement or an open transaction, longest-running first.
     pub(super) fn list_statements(&mut self, conn: &mut Conn) {
         let names = [&b"id"[..], b"client", b"database", b"state", b"ms", b"sql"];
         let mut rows = RowsEncoder::begin(Vec::new(), names);
         let conns = self.sessions.iter();
-        let mut listed: Vec<Listed<'_>> = conns.filter_map(|conn| self.listed(conn)).collect();
+        let mut listed: Vec<Activity<'_>> = conns.filter_map(|conn| self.listed(conn)).collect();
         listed.sort_by_key(|one| Reverse(one.ms));
         for one in listed {
             let client = match one.conn.on_behalf_of() {
@@ -57,10 +57,10 @@ impl Node {
         self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);
     }
 
-    fn listed<'c>(&self, conn: &'c Conn) -> Option<Listed<'c>> {
+    fn listed<'c>(&self, conn: &'c Conn) -> Option<Activity<'c>> {
         let database = match (&conn.session, conn.state()) {
             (Some(session), _) => &session.database,
-            (None, Some(State::AwaitingLeader(Task::Open(Opening { name, .. })))) => name,
+            (None, Some(State::AwaitingLeader(Task::Open(OpenRequest { name, .. })))) => name,
             _ => return None,
         };
         let state = match &conn.request {
@@ -68,11 +68,11 @@ impl Node {
             None if has_transaction(conn.session.as_ref()?) => "has a transaction open".to_owned(),
             None => return None,
         };
-        Some(Listed {
+        Some(Activity {
             conn,
             database,
             state,
-            ms: self.sessions.measure.micros.saturating_sub(conn.asked.1) / 1000,
+            ms: self.sessions.stats.micros.saturating_sub(conn.asked.1) / 1000,
         })
     }
 
@@ -116,13 +116,13 @@ impl Node {
         );
         self.with(ended, |node, other| {
             if waits_for_client {
-                node.cut_off(other);
+                node.abort_connection(other);
             } else if let Some(request) = &mut other.request {
-                request.is_ended = true;
-                node.sessions.look_again(other, node.now);
+                request.is_cancelled = true;
+                node.sessions.schedule_check(other, node.now);
             }
         });
-        self.answer(conn, &Response::Empty);
+        self.respond(conn, &Response::Empty);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::Node;
+use super::Replica;
 use super::head::Head;
 use crate::exec::Source;
 use crate::metrics::{Counters, Levels, MemberMetrics, SlowStatement};
@@ -18,7 +18,7 @@ const SLOW_BYTES_MAX: usize = 1000;
 
 /// The counters of a node.
 #[derive(Debug, Default)]
-pub(super) struct Measure {
+pub(super) struct Stats {
     pub(super) counters: Counters,
     /// The current time in microseconds, for measuring durations.
     pub(super) micros: u64,
@@ -28,7 +28,7 @@ pub(super) struct Measure {
     slow: VecDeque<(u64, SlowStatement)>,
 }
 
-impl Measure {
+impl Stats {
     /// Records the latency of a connection's request, and logs the statement if it took at least `slow_ms`.
     pub(super) fn answered(&mut self, slow_ms: Option<u64>, conn: &Conn, source: Option<Source>) {
         let now = self.micros;
@@ -70,23 +70,23 @@ impl Measure {
     }
 }
 
-impl Node {
+impl Replica {
     /// Sets the current time in microseconds, for measuring durations. If it is never set, all durations are 0.
     pub fn measure(&mut self, micros: u64) {
-        self.sessions.measure.micros = micros;
+        self.sessions.stats.micros = micros;
     }
 
     /// Returns the counters.
     pub fn counters(&self) -> &Counters {
-        &self.sessions.measure.counters
+        &self.sessions.stats.counters
     }
 
     /// Counts a leader change.
     pub(super) fn count_leader(&mut self) {
         let leader = self.raft.driver.leader_id();
-        if leader != 0 && leader != self.sessions.measure.leader_counted {
-            self.sessions.measure.leader_counted = leader;
-            self.sessions.measure.counters.leader_changes += 1;
+        if leader != 0 && leader != self.sessions.stats.leader_counted {
+            self.sessions.stats.leader_counted = leader;
+            self.sessions.stats.counters.leader_changes += 1;
         }
     }
 
@@ -117,7 +117,7 @@ impl Node {
             commits_waiting: count(|head| head.awaiting.len()),
             log_memory: self.raft.driver.log_bytes(),
             request_memory: self.sessions.held.requests,
-            answer_memory: self.sessions.held.answers,
+            answer_memory: self.sessions.held.responses,
             peer_memory: self.sessions.held.peers,
             sqlite_memory: self.sessions.held.sqlite,
             statement_memory: self.sessions.held.sqlite,
@@ -126,9 +126,9 @@ impl Node {
             snapshot_index: self.databases.snapshots.index,
             disk_full: self.raft.driver.is_disk_full(),
             slow_statement_ms: self.settings.slow_statement_ms,
-            slow_statements: (self.sessions.measure.slow.iter())
+            slow_statements: (self.sessions.stats.slow.iter())
                 .map(|(at, slow)| SlowStatement {
-                    ago_us: self.sessions.measure.micros.saturating_sub(*at),
+                    ago_us: self.sessions.stats.micros.saturating_sub(*at),
                     ..slow.clone()
                 })
                 .collect(),

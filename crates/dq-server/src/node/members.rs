@@ -11,11 +11,11 @@ use dq_wire::response::Response;
 use dq_wire::{Header, Role};
 
 use super::cluster::Identity;
-use super::requests::{Question, Request, State, Task};
+use super::requests::{RaftRequest, Request, State, Task};
 use super::roles::{Polled, RoleManager};
 use super::session::Conn;
-use super::waiting::Waiting;
-use super::{Leadership, Node, Output};
+use super::waiting::LeaderWait;
+use super::{Leadership, Output, Replica};
 use crate::config::Settings;
 use crate::error::NOT_LEADER;
 use crate::join::plan::{Meeting, meet};
@@ -31,7 +31,7 @@ pub(super) struct Members {
     /// The weight that this node reports.
     pub(super) weight: u64,
     /// Why this node has no leader.
-    pub(super) waiting: Waiting,
+    pub(super) waiting: LeaderWait,
     /// The identity of the cluster.
     pub(super) cluster: Identity,
     /// The intended size of a cluster that this node bootstrapped, or 0 once it has been reached.
@@ -62,7 +62,7 @@ impl Leadership {
     }
 }
 
-impl Node {
+impl Replica {
     /// On a node without a log, asks the leader that the driver names whether this node is a voter.
     pub(super) fn ask_for_vote(&mut self) {
         if let Some(leader) = self.raft.driver.inquiry() {
@@ -72,8 +72,8 @@ impl Node {
     }
 
     /// Handles the members' responses to a poll.
-    pub(super) fn polled(&mut self, answers: &[Polled]) {
-        let mut genuine = answers.to_vec();
+    pub(super) fn polled(&mut self, responses: &[Polled]) {
+        let mut genuine = responses.to_vec();
         for Polled { id, answer } in &mut genuine {
             // A host name may resolve to a different node, and an address may now belong to another cluster.
             let theirs = answer.as_ref().and_then(|answer| answer.cluster);
@@ -103,7 +103,7 @@ impl Node {
         self.raft.members.roles.polled(&genuine);
         self.adjust_roles();
         // A member that lost its directory responds with a new id, which is worth reporting.
-        for (genuine, polled) in genuine.iter_mut().zip(answers) {
+        for (genuine, polled) in genuine.iter_mut().zip(responses) {
             if (polled.answer.as_ref()).is_some_and(|answer| answer.members.servers.is_empty()) {
                 genuine.clone_from(polled);
             }
@@ -157,7 +157,7 @@ impl Node {
 
     fn finish_change(&mut self, conn: &mut Conn, result: Result<(), ChangeError>) {
         match result {
-            Ok(()) => self.answer(conn, &Response::Empty),
+            Ok(()) => self.respond(conn, &Response::Empty),
             Err(error) => self.refuse(conn, error.code(), error.message()),
         }
         self.sessions.finish_request(&self.settings, conn);
@@ -189,7 +189,7 @@ impl Node {
         let text = |address: &[u8]| String::from_utf8_lossy(address).into_owned();
         let started = match *request {
             WireRequest::Add { id, address } => {
-                self.name_cluster(true);
+                self.assign_cluster_id(true);
                 self.raft.driver.add(now, id, &text(address)).map(Some)
             }
             WireRequest::Move { id, address } => {
@@ -199,11 +199,11 @@ impl Node {
             WireRequest::Assign { id, role } => {
                 // C dqlite treats an unknown role as standby, and clients may rely on that.
                 let role = Role::from_wire(role).unwrap_or(Role::Standby);
-                self.raft.members.roles.silence(now);
+                self.raft.members.roles.pause(now);
                 self.raft.driver.assign(now, id, role).map(Some)
             }
             WireRequest::Promote { id } => {
-                self.raft.members.roles.silence(now);
+                self.raft.members.roles.pause(now);
                 self.raft.driver.assign(now, id, Role::Voter).map(Some)
             }
             WireRequest::Remove { id } => self.raft.driver.remove(now, id).map(Some),
@@ -217,7 +217,7 @@ impl Node {
     fn membership(&mut self, conn: &mut Conn, started: Result<Option<ChangeToken>, ChangeError>) {
         match started {
             Ok(token) => {
-                let state = State::AwaitingRaft(Question::Membership(token));
+                let state = State::AwaitingRaft(RaftRequest::Membership(token));
                 conn.request = Some(Request::new(state, 0));
             }
             Err(error) => self.refuse(conn, error.code(), error.message()),
@@ -236,8 +236,8 @@ impl Node {
             self.raft.driver.configuration(),
         );
         roles.change_done(self.now, self.settings.id, members, token, result);
-        let waits = |_: &Node, conn: &Conn| match conn.state() {
-            Some(State::AwaitingRaft(Question::Membership(awaited))) => *awaited == token,
+        let waits = |_: &Replica, conn: &Conn| match conn.state() {
+            Some(State::AwaitingRaft(RaftRequest::Membership(awaited))) => *awaited == token,
             _ => false,
         };
         self.with_each(waits, |node, conn| node.finish_change(conn, result));

@@ -29,37 +29,37 @@ use super::head::Head;
 use super::leader::Leader;
 use super::requests::State;
 use super::session::{Conn, ConnId, SQLITE_BYTES, Stage, UNASKED_BYTES, UNSENT_BYTES};
-use super::streams::SNAPSHOTS_ARRIVING_MAX;
-use super::{Node, Sessions};
+use super::streams::INCOMING_SNAPSHOTS_MAX;
+use super::{Replica, Sessions};
 use crate::config::Settings;
-use crate::error::CROWDED;
+use crate::error::REQUEST_MEMORY_FULL;
 
 /// A connection's memory use, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Held {
+pub struct MemoryUse {
     /// Requests, both buffered and in flight.
     pub requests: usize,
     /// Responses, both held back and being sent.
-    pub answers: usize,
+    pub responses: usize,
     /// Partially received messages from another node.
     pub peers: usize,
     /// SQLite: statements, schema and cache, beyond [`SQLITE_BYTES`].
     pub sqlite: usize,
 }
 
-impl AddAssign for Held {
-    fn add_assign(&mut self, more: Held) {
+impl AddAssign for MemoryUse {
+    fn add_assign(&mut self, more: MemoryUse) {
         self.requests += more.requests;
-        self.answers += more.answers;
+        self.responses += more.responses;
         self.peers += more.peers;
         self.sqlite += more.sqlite;
     }
 }
 
-impl SubAssign for Held {
-    fn sub_assign(&mut self, less: Held) {
+impl SubAssign for MemoryUse {
+    fn sub_assign(&mut self, less: MemoryUse) {
         self.requests -= less.requests;
-        self.answers -= less.answers;
+        self.responses -= less.responses;
         self.peers -= less.peers;
         self.sqlite -= less.sqlite;
     }
@@ -67,10 +67,10 @@ impl SubAssign for Held {
 
 impl Conn {
     /// Returns the connection's memory use.
-    pub fn held(&self) -> Held {
-        let at_work = self.request.as_ref();
-        let answer = match self.state() {
-            Some(State::AwaitingCommit { answer, .. }) => answer.iter().map(Bytes::len).sum(),
+    pub fn held(&self) -> MemoryUse {
+        let in_flight = self.request.as_ref();
+        let response = match self.state() {
+            Some(State::AwaitingCommit { response, .. }) => response.iter().map(Bytes::len).sum(),
             _ if self.gone => 0,
             _ => self.batch().map_or(0, |batch| batch.response_size),
         };
@@ -82,9 +82,9 @@ impl Conn {
             Stage::Peer { .. } => (0, self.buffer.len()),
             Stage::Handshake | Stage::Client { .. } => (self.buffer.len(), 0),
         };
-        Held {
-            requests: arriving + at_work.map_or(0, |request| request.size),
-            answers: owed + answer,
+        MemoryUse {
+            requests: arriving + in_flight.map_or(0, |request| request.size),
+            responses: owed + response,
             peers,
             sqlite: self
                 .session
@@ -105,7 +105,7 @@ fn usage(what: &'static str, held: usize, bound: usize) -> Usage {
 
 impl Sessions {
     /// Returns the connection that holds the most, unless it is the only large one and the rest fit within `max`.
-    pub(super) fn too_large(&self, max: usize, of: impl Fn(&Held) -> usize) -> Option<ConnId> {
+    pub(super) fn too_large(&self, max: usize, of: impl Fn(&MemoryUse) -> usize) -> Option<ConnId> {
         let largest = self.iter().max_by_key(|conn| of(&conn.counted))?;
         let sizes = || self.iter().map(|conn| of(&conn.counted));
         let rest = sizes().sum::<usize>() - of(&largest.counted);
@@ -115,9 +115,9 @@ impl Sessions {
 
     fn usage(&self, settings: &Settings, see: &mut impl FnMut(Usage)) {
         let clients = settings.client_memory_max;
-        let at_work = |conn: &Conn| conn.request.as_ref().map_or(0, |request| request.size);
+        let in_flight = |conn: &Conn| conn.request.as_ref().map_or(0, |request| request.size);
         // The largest connection is only looked up when the total is over the limit.
-        let with_largest = |of: fn(&Held) -> usize, max: usize| {
+        let with_largest = |of: fn(&MemoryUse) -> usize, max: usize| {
             if of(&self.held) > max {
                 max + self.iter().map(|conn| of(&conn.counted)).max().unwrap_or(0)
             } else {
@@ -126,7 +126,7 @@ impl Sessions {
         };
         let with_work = |max: usize| {
             if self.held.requests > max {
-                max.max(self.iter().map(at_work).sum())
+                max.max(self.iter().map(in_flight).sum())
             } else {
                 max
             }
@@ -137,8 +137,8 @@ impl Sessions {
             held.requests,
             with_work(clients),
         ));
-        let bound = with_largest(|held| held.answers, clients);
-        see(usage("bytes of answers", held.answers, bound));
+        let bound = with_largest(|held| held.responses, clients);
+        see(usage("bytes of answers", held.responses, bound));
         let bound = with_largest(|held| held.sqlite, clients);
         see(usage(
             "bytes that SQLite holds for clients",
@@ -150,9 +150,13 @@ impl Sessions {
         see(usage(
             "snapshots that arrive",
             self.receivers.len(),
-            SNAPSHOTS_ARRIVING_MAX,
+            INCOMING_SNAPSHOTS_MAX,
         ));
-        see(usage("clients that leave", self.leavers(), self.len()));
+        see(usage(
+            "clients that leave",
+            self.scheduled_checks(),
+            self.len(),
+        ));
     }
 }
 
@@ -177,20 +181,20 @@ impl Leader {
     }
 }
 
-impl Node {
+impl Replica {
     /// Returns the total accounted memory of all connections, in bytes.
     pub fn held_bytes(&self) -> usize {
-        let Held {
+        let MemoryUse {
             requests,
-            answers,
+            responses,
             peers,
             sqlite,
         } = self.sessions.held;
-        requests + answers + peers + sqlite
+        requests + responses + peers + sqlite
     }
 
     /// Sheds the connections that hold the most until every total is within its limit.
-    pub(super) fn make_room(&mut self) {
+    pub(super) fn shed_connections(&mut self) {
         let max = self.settings.client_memory_max;
         while self.sessions.held.requests > max {
             let waiting = |conn: &Conn| match conn.stage {
@@ -207,15 +211,15 @@ impl Node {
                 let sending = conn.request.is_none() && !conn.is_backed_up();
                 match (&conn.stage, Header::decode(&conn.buffer)) {
                     (Stage::Client { .. }, Ok(header)) if sending => node.skip(conn, &header),
-                    _ => node.cut(conn, "unread requests"),
+                    _ => node.shed(conn, "unread requests"),
                 }
             });
         }
-        while self.sessions.held.answers > max {
-            let Some(id) = self.sessions.too_large(max, |held| held.answers) else {
+        while self.sessions.held.responses > max {
+            let Some(id) = self.sessions.too_large(max, |held| held.responses) else {
                 break;
             };
-            self.with(id, |node, conn| node.cut(conn, "unread responses"));
+            self.with(id, |node, conn| node.shed(conn, "unread responses"));
         }
         while self.sessions.held.peers > self.settings.peer_memory_max {
             let Some(id) = self
@@ -224,7 +228,9 @@ impl Node {
             else {
                 break;
             };
-            self.with(id, |node, conn| node.cut(conn, "messages from other nodes"));
+            self.with(id, |node, conn| {
+                node.shed(conn, "messages from other nodes")
+            });
         }
         while self.sessions.held.sqlite > max {
             let held = |conn: &&Conn| conn.counted.sqlite;
@@ -245,7 +251,7 @@ impl Node {
     /// if it is spared because it has a request in flight and is the only large one (`is_alone`).
     fn free_sqlite(&mut self, conn: &mut Conn, is_alone: bool) -> bool {
         if let Some(session) = &mut conn.session
-            && (session.handle.as_mut()).is_some_and(|handle| handle.forget_texts())
+            && (session.handle.as_mut()).is_some_and(|handle| handle.clear_statement_cache())
         {
             session.measure();
             return true;
@@ -253,7 +259,7 @@ impl Node {
         if conn.request.is_some() && is_alone {
             return false;
         }
-        self.cut(conn, "prepared statements and schemas");
+        self.shed(conn, "prepared statements and schemas");
         true
     }
 
@@ -267,11 +273,11 @@ impl Node {
         let here = conn.buffer.len().saturating_sub(Header::SIZE) as u64;
         conn.skip = header.body_size().saturating_sub(here);
         conn.buffer = BytesMut::new();
-        self.refuse_with(conn, &CROWDED);
+        self.refuse_with(conn, &REQUEST_MEMORY_FULL);
     }
 
     /// Closes a connection immediately, dropping queued responses. A request in flight still takes effect.
-    fn cut(&mut self, conn: &mut Conn, of: &str) {
+    fn shed(&mut self, conn: &mut Conn, of: &str) {
         log::warn!(
             "node {}: closed the connection of {}: {of} fill --client-memory-mib",
             self.settings.id,
@@ -284,10 +290,10 @@ impl Node {
             session.sqlite = 0;
         }
         let state = conn.request.as_mut().map(|request| &mut request.state);
-        if let Some(State::AwaitingCommit { answer, .. }) = state {
-            answer.clear();
+        if let Some(State::AwaitingCommit { response, .. }) = state {
+            response.clear();
         }
-        self.cut_off(conn);
+        self.abort_connection(conn);
     }
 
     /// Reports each resource in use along with its limit. Meant for tests, since it may visit every connection.
@@ -300,7 +306,7 @@ impl Node {
         let old_pages_max = self.settings.old_pages_max / PAGE_SIZE;
         see(usage(
             "old pages for readers",
-            usize::try_from(self.databases.readers.at_most()).unwrap_or(usize::MAX),
+            usize::try_from(self.databases.pins.at_most()).unwrap_or(usize::MAX),
             old_pages_max + old_pages_max / 16,
         ));
         let is_unused = |(name, database): &(&Bytes, &Database)| {

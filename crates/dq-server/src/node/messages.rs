@@ -82,16 +82,16 @@ pub fn encode(message: &Message, data_size: u64) -> Option<Vec<Bytes>> {
     let (wire, seq) = message.to_wire(data_size);
     let mut header = Vec::new();
     wire.encode(seq, &mut header).ok()?;
-    let mut pieces = vec![Bytes::from(header)];
+    let mut chunks = vec![Bytes::from(header)];
     if let Message::AppendEntries(m) = message {
-        pieces.extend(
+        chunks.extend(
             m.entries
                 .iter()
                 .flat_map(|entry| entry.payload.chunks())
                 .cloned(),
         );
     }
-    Some(pieces)
+    Some(chunks)
 }
 
 #[cfg(test)]
@@ -101,8 +101,8 @@ mod tests {
 
     #[track_caller]
     fn check(message: Message) {
-        let pieces = encode(&message, 0).expect("small enough");
-        let bytes = pieces.concat();
+        let chunks = encode(&message, 0).expect("small enough");
+        let bytes = chunks.concat();
         for cut in 0..bytes.len() {
             let mut part = BytesMut::from(&bytes[..cut]);
             assert!(take(&mut part).expect("a prefix is no error").is_none());

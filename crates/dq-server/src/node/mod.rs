@@ -31,7 +31,7 @@
 //! - [`leader`]: the write lock, the write pipeline, and winning, losing and transferring leadership;
 //! - [`raft`]: the Raft driver, messages from peers, membership and roles.
 //!
-//! Operations that need several parts are methods of [`Node`].
+//! Operations that need several parts are methods of [`Replica`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ use crate::config::Settings;
 use crate::node::session::{Conn, ConnId};
 pub(crate) use beside::RunTime;
 pub(crate) use cluster::Membership;
-use databases::Databases;
+use databases::DatabaseRegistry;
 pub use interface::{Input, Output, Status};
 use leadership::Leadership;
 use members::Members;
@@ -102,7 +102,7 @@ fn earliest<const N: usize>(times: [Option<u64>; N]) -> Option<u64> {
 }
 
 /// The state machine of one node. See the module documentation.
-pub struct Node {
+pub struct Replica {
     now: u64,
     settings: Settings,
     /// The node has stopped, or hit an unrecoverable error, and ignores further inputs.
@@ -110,7 +110,7 @@ pub struct Node {
     /// Pending outputs for the I/O layer, in order.
     out: VecDeque<Output>,
     sessions: Sessions,
-    databases: Databases,
+    databases: DatabaseRegistry,
     raft: Raft,
     leadership: Leadership,
 }
@@ -129,17 +129,17 @@ pub struct Start {
     pub snapshot: Option<SnapshotMeta>,
 }
 
-impl Node {
+impl Replica {
     /// Returns a node that has not been started.
-    pub fn new(start: Start) -> Node {
+    pub fn new(start: Start) -> Replica {
         let members = Members::new(&start.settings);
-        Node {
+        Replica {
             now: 0,
             settings: start.settings,
             failed: false,
             out: VecDeque::new(),
             sessions: Sessions::default(),
-            databases: Databases::new(start.vfs, start.databases, start.snapshot),
+            databases: DatabaseRegistry::new(start.vfs, start.databases, start.snapshot),
             raft: Raft::new(start.driver.with_inquiry(), members),
             leadership: Leadership::default(),
         }
@@ -161,10 +161,10 @@ impl Node {
         match input {
             Input::Accepted(id, origin) => self.sessions.accept(id, origin),
             Input::Bytes(id, bytes) => self.with(id, |node, conn| node.received(conn, bytes)),
-            Input::Eof(id) => self.with(id, Node::half_closed),
-            Input::Closed(id) => self.with(id, Node::closed),
-            Input::Drained(id) => self.with(id, Node::drained),
-            Input::Deadline => self.do_what_is_due(),
+            Input::Eof(id) => self.with(id, Replica::half_closed),
+            Input::Closed(id) => self.with(id, Replica::closed),
+            Input::Drained(id) => self.with(id, Replica::drained),
+            Input::Deadline => self.handle_deadlines(),
             Input::Durable(id) => {
                 self.raft.driver.durable(id);
                 self.drive();
@@ -175,7 +175,7 @@ impl Node {
                     self.wake_backpressured();
                 }
             }
-            Input::Moved(id) => self.with(id, Node::runs_beside),
+            Input::Moved(id) => self.with(id, Replica::job_left_loop),
             Input::Finished(id, job) => self.with(id, |node, conn| node.finished(conn, *job)),
             Input::LogRead(range, entries) => {
                 self.raft.driver.log_read(now, range, entries);
@@ -187,13 +187,13 @@ impl Node {
                 self.with(id, |node, conn| node.snapshot_stored(conn, size));
             }
             Input::SnapshotReceived(conn, received) => self.snapshot_received(conn, *received),
-            Input::Polled(answers) => self.polled(&answers),
+            Input::Polled(responses) => self.polled(&responses),
             Input::Read(id) => self.read_arrived(id),
             Input::ReadEnded(id) => {
                 self.leadership.reads.forget(id);
-                self.databases.readers.let_go(id);
+                self.databases.pins.unpin(id);
             }
-            Input::ReadIndex(answer) => self.leader_answered(answer),
+            Input::ReadIndex(answer) => self.read_index_received(answer),
             Input::Transfer => self.transfer_away(),
             Input::Stop => self.stop(),
             Input::PeerConnected(id) => self.raft.driver.connected(id),
@@ -201,54 +201,54 @@ impl Node {
                 self.raft.driver.unreachable(id);
                 self.drive();
             }
-            Input::SnapshotProgress(id) => self.snapshot_goes_on(id),
+            Input::SnapshotProgress(id) => self.snapshot_progressed(id),
             Input::SnapshotUnreadable(index) => self.snapshot_unreadable(index),
             Input::SnapshotSent(id, sent) => self.snapshot_sent(id, sent),
             Input::TurnEnd => self.end_turn(),
         }
         self.serve_runnable();
-        self.bound_memory();
+        self.enforce_memory_limits();
     }
 
-    fn do_what_is_due(&mut self) {
+    fn handle_deadlines(&mut self) {
         let successor_by = self.leadership.transfer.successor_by;
         let successor_due = successor_by.is_some_and(|by| by <= self.now);
         if self.raft.driver.deadline() <= self.now || successor_due {
             self.raft.driver.tick(self.now);
             self.drive();
         }
-        self.settle_askers();
+        self.respond_to_deferred_leader_requests();
         self.end_idle_transactions();
         self.expire_waiters(None);
         self.refuse_late_changes();
-        self.interrupt_leavers();
+        self.run_interrupt_checks();
         self.poll_if_due();
-        self.look_for_leader();
+        self.diagnose_missing_leader();
     }
 
     fn end_turn(&mut self) {
-        self.propose_piece();
+        self.propose_chunk();
         self.serve_runnable();
         self.propose_batches();
-        self.ask_leader();
+        self.request_read_index();
         self.confirm_reads();
         self.drive();
         // Send the responses that are ready first, because a graceful stop waits for them.
         self.serve_runnable();
-        self.settle_quiesce();
+        self.poll_quiesce();
         if let Some(leader) = &mut self.leadership.leader {
             leader.forget_empty_queues();
         }
         self.raft.store_lease(self.now, &mut self.out);
         self.raft.members.cluster.report(&mut self.out);
-        self.watch_members();
+        self.check_liveness();
     }
 
     /// Enforces the memory limits, and serves the sessions that this unblocks.
-    fn bound_memory(&mut self) {
+    fn enforce_memory_limits(&mut self) {
         loop {
-            self.bound_readers();
-            self.make_room();
+            self.evict_old_readers();
+            self.shed_connections();
             if !self.sessions.has_runnable() {
                 return;
             }
@@ -256,33 +256,33 @@ impl Node {
         }
     }
 
-    /// Checks a connection out of the table and runs `go_on` with it. Raft's effects and ready reads can touch any
+    /// Checks a connection out of the table and runs `f` with it. Raft's effects and ready reads can touch any
     /// connection, so they are deferred until it is back.
-    fn with(&mut self, id: ConnId, go_on: impl FnOnce(&mut Node, &mut Conn)) {
+    fn with(&mut self, id: ConnId, f: impl FnOnce(&mut Replica, &mut Conn)) {
         let Some(mut conn) = self.sessions.take(id) else {
             return;
         };
-        go_on(self, &mut conn);
+        f(self, &mut conn);
         self.sessions.put_back(conn);
-        if self.sessions.are_all_here() {
+        if self.sessions.none_checked_out() {
             if self.raft.effects.due {
                 self.drive();
             }
             if self.leadership.reads.is_due {
-                self.settle_other_reads();
+                self.release_ready_reads();
             }
         }
     }
 
-    /// Calls [`Node::with`] for each connection that matches, in the order they were accepted.
+    /// Calls [`Replica::with`] for each connection that matches, in the order they were accepted.
     fn with_each(
         &mut self,
-        is_meant: impl Fn(&Node, &Conn) -> bool,
-        go_on: impl Fn(&mut Node, &mut Conn),
+        filter: impl Fn(&Replica, &Conn) -> bool,
+        f: impl Fn(&mut Replica, &mut Conn),
     ) {
-        let meant = self.sessions.iter().filter(|conn| is_meant(self, conn));
-        for id in meant.map(|conn| conn.id).collect::<Vec<_>>() {
-            self.with(id, &go_on);
+        let matching = self.sessions.iter().filter(|conn| filter(self, conn));
+        for id in matching.map(|conn| conn.id).collect::<Vec<_>>() {
+            self.with(id, &f);
         }
     }
 
@@ -344,8 +344,8 @@ impl Node {
             commit_index: self.raft.driver.commit_index(),
             applied_index: self.databases.applied,
             connections: self.sessions.len(),
-            client_memory: self.sessions.held.requests + self.sessions.held.answers,
-            old_pages: self.databases.readers.at_most() * dq_vfs::PAGE_SIZE as u64,
+            client_memory: self.sessions.held.requests + self.sessions.held.responses,
+            old_pages: self.databases.pins.at_most() * dq_vfs::PAGE_SIZE as u64,
             peer_memory: self.sessions.held.peers,
             log_memory: self.raft.driver.log_bytes(),
             unstored: self.raft.driver.unstored_bytes(),

@@ -8,11 +8,11 @@ use dq_vfs::Db;
 use dq_wire::header::VFS_PLAIN_NULL;
 use dq_wire::response::Response;
 
-use super::beside::LEAVE_MS;
+use super::beside::DISCONNECT_GRACE_MS;
 use super::database::Database;
 use super::head::Head;
 use super::reads::SESSION_READS;
-use super::{Node, Output};
+use super::{Output, Replica};
 use crate::error::NOT_LEADER;
 use crate::exec::{Handle, TypedNull};
 use crate::node::requests::{Request, State, Task};
@@ -30,7 +30,7 @@ const READ_WRITE: u64 = 2;
 
 /// A valid OPEN request.
 #[derive(Debug)]
-pub struct Opening {
+pub struct OpenRequest {
     /// The database's name.
     pub name: Bytes,
     /// How NULL is encoded in boolean and date columns.
@@ -63,14 +63,14 @@ impl fmt::Display for BadName {
     }
 }
 
-impl Opening {
+impl OpenRequest {
     /// Validates a request.
     fn new(
         name: &[u8],
         flags: u64,
         vfs: &[u8],
         null_in_typed_columns: bool,
-    ) -> Result<Opening, BadName> {
+    ) -> Result<OpenRequest, BadName> {
         if name.len() > NAME_BYTES_MAX {
             return Err(BadName::TooLong(name.len()));
         }
@@ -85,7 +85,7 @@ impl Opening {
         } else {
             TypedNull::Default
         };
-        Ok(Opening {
+        Ok(OpenRequest {
             // Copy the name, because a slice would keep the whole request alive for as long as the database exists.
             name: Bytes::copy_from_slice(name),
             typed_null,
@@ -99,7 +99,7 @@ fn only_reads(flags: u64) -> bool {
     flags & (READ_ONLY | READ_WRITE) == READ_ONLY
 }
 
-impl Node {
+impl Replica {
     /// Handles OPEN.
     pub(super) fn open(&mut self, conn: &mut Conn, name: &[u8], flags: u64, vfs: &[u8]) {
         let is_refused = self.leadership.leader.is_none() && !only_reads(flags);
@@ -109,7 +109,7 @@ impl Node {
         if conn.session.is_some() {
             return self.refuse(conn, 5, "a database for this connection is already open");
         }
-        match Opening::new(name, flags, vfs, self.settings.null_in_typed_columns) {
+        match OpenRequest::new(name, flags, vfs, self.settings.null_in_typed_columns) {
             Ok(opening) => {
                 let state = State::AwaitingLeader(Task::Open(opening));
                 conn.request = Some(Request::new(state, 0));
@@ -119,7 +119,7 @@ impl Node {
     }
 
     /// Opens a connection's database. If the request needs a leader, this one is already serving.
-    pub(super) fn open_database(&mut self, conn: &mut Conn, opening: Opening) {
+    pub(super) fn open_database(&mut self, conn: &mut Conn, opening: OpenRequest) {
         let (name, read_only) = (opening.name, opening.read_only);
         if !self.databases.by_name.contains_key(&name) {
             let number = self.databases.next_version();
@@ -139,7 +139,7 @@ impl Node {
                     self.settings.id
                 );
                 self.drop_if_unused(&name);
-                return self.hang_up(conn);
+                return self.close_connection(conn);
             }
         };
         let encoding = super::batch::encoding(&committed);
@@ -183,7 +183,7 @@ impl Node {
         session.texts.remove(&stmt);
         session.measure();
         if known {
-            self.answer(conn, &Response::Empty)
+            self.respond(conn, &Response::Empty)
         } else {
             self.refuse(conn, 12, "no statement with the given id")
         }
@@ -249,18 +249,20 @@ impl Node {
             }
             // A short request runs to completion and takes effect. One that would block others for longer is rolled
             // back.
-            _ => self.sessions.look_again(conn, self.now + LEAVE_MS),
+            _ => self
+                .sessions
+                .schedule_check(conn, self.now + DISCONNECT_GRACE_MS),
         }
     }
 
     /// Closes a connection immediately, dropping queued responses. A request in flight still takes effect.
-    pub(super) fn cut_off(&mut self, conn: &mut Conn) {
+    pub(super) fn abort_connection(&mut self, conn: &mut Conn) {
         self.out.push_back(Output::Cut(conn.id));
         self.closed(conn);
     }
 
     /// Closes a connection after sending what is queued.
-    pub(super) fn hang_up(&mut self, conn: &mut Conn) {
+    pub(super) fn close_connection(&mut self, conn: &mut Conn) {
         self.out.push_back(Output::Close(conn.id));
         self.forget(conn);
     }
@@ -271,11 +273,11 @@ impl Node {
         if let Some(leader) = &mut self.leadership.leader {
             leader.forget(id);
         }
-        self.leadership.transfer.asking.remove(&id);
+        self.leadership.transfer.deferred.remove(&id);
         self.leadership.reads.forget(id);
         self.leadership.reads.forget(SESSION_READS + id);
         self.sessions.forget(conn);
-        self.databases.readers.let_go(id);
+        self.databases.pins.unpin(id);
         self.leave_database(conn);
         conn.request = None;
     }
@@ -295,7 +297,7 @@ mod tests {
 
     #[test]
     fn reserved_and_overlong_names_are_rejected() {
-        let open = |name: &[u8]| Opening::new(name, 2, b"", false).map(|opening| opening.name);
+        let open = |name: &[u8]| OpenRequest::new(name, 2, b"", false).map(|opening| opening.name);
         assert_eq!(open(b"notes"), Ok(Bytes::from_static(b"notes")));
         for name in [&b""[..], b":memory:", b"a-wal", b"a-journal"] {
             assert!(open(name).is_err());

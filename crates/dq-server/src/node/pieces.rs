@@ -28,7 +28,7 @@ struct Transaction {
     database: Bytes,
     term: u64,
     /// The number of chunks applied so far.
-    pieces: u32,
+    chunks: u32,
     version: PartialVersion,
 }
 
@@ -67,17 +67,17 @@ impl Unfinished {
             _ if piece == 0 => Transaction {
                 database: frames.database.clone(),
                 term,
-                pieces: 0,
+                chunks: 0,
                 version: PartialVersion::new(base),
             },
-            Some(begun) if begun.database == frames.database && begun.pieces == piece => begun,
+            Some(begun) if begun.database == frames.database && begun.chunks == piece => begun,
             _ => {
                 return Err(format!("chunk {piece} of a transaction is out of sequence"));
             }
         };
         let cannot = |error| format!("cannot be applied: {error}");
         transaction.version.add(&frames.pages).map_err(cannot)?;
-        transaction.pieces += 1;
+        transaction.chunks += 1;
         if last {
             return transaction.version.finish(number).map(Some).map_err(cannot);
         }

@@ -7,7 +7,7 @@ use dq_wire::header::BODY_SIZE_HARD_MAX;
 use dq_wire::response::{FileHead, Response, encode_files};
 use dq_wire::{MemberReport, NodeReport, RequestReport, RowsEncoder, RowsEnd, ValueRef};
 
-use super::Node;
+use super::Replica;
 use super::session::{Conn, Stage};
 
 /// The memory charged for each queued page of a dump, in bytes.
@@ -23,7 +23,7 @@ pub struct Dump {
 impl Dump {
     /// Encodes the response (the database file and an empty WAL) without copying pages. Returns `None` if the database
     /// is too large for one message.
-    fn pieces(&self) -> Option<Vec<Bytes>> {
+    fn encode(&self) -> Option<Vec<Bytes>> {
         let wal_name = [&self.database[..], b"-wal"].concat();
         let size = u64::from(self.version.page_count()) * dq_vfs::PAGE_SIZE as u64;
         let files = [
@@ -39,11 +39,11 @@ impl Dump {
         let mut heads = encode_files(&files, BODY_SIZE_HARD_MAX)?
             .into_iter()
             .map(Bytes::from);
-        let mut pieces: Vec<Bytes> = heads.next().into_iter().collect();
+        let mut chunks: Vec<Bytes> = heads.next().into_iter().collect();
         let pages = self.version.pages();
-        pieces.extend(pages.map(|page| Bytes::from_owner(page.clone())));
-        pieces.extend(heads);
-        Some(pieces)
+        chunks.extend(pages.map(|page| Bytes::from_owner(page.clone())));
+        chunks.extend(heads);
+        Some(chunks)
     }
 }
 
@@ -51,21 +51,21 @@ fn text_or_null(text: Option<&str>) -> ValueRef<'_> {
     text.map_or(ValueRef::Null, |text| ValueRef::Text(text.as_bytes()))
 }
 
-impl Node {
+impl Replica {
     /// Handles LEADER. During a leadership transfer, the response waits until the new leader is known.
-    pub(super) fn leader_asked(&mut self, conn: &mut Conn) {
+    pub(super) fn handle_leader_request(&mut self, conn: &mut Conn) {
         let legacy = conn.stage == Stage::Client { legacy: true };
-        if self.is_changing_hands() && self.known_leader(legacy).is_none() {
-            return self.leadership.ask_later(self.now, conn, legacy);
+        if self.is_transferring() && self.known_leader(legacy).is_none() {
+            return self.leadership.defer_leader_request(self.now, conn, legacy);
         }
-        self.tell_leader(conn, legacy);
+        self.send_leader(conn, legacy);
     }
 
     /// Handles CLUSTER: lists the members.
-    pub(super) fn tell_members(&mut self, conn: &mut Conn, format: u64) {
+    pub(super) fn send_members(&mut self, conn: &mut Conn, format: u64) {
         let configuration = self.raft.driver.configuration().clone();
         match Response::servers(&configuration, format) {
-            Some(response) => self.answer(conn, &response),
+            Some(response) => self.respond(conn, &response),
             None => self.refuse(conn, 1005, "unrecognized cluster format"),
         }
     }
@@ -80,17 +80,17 @@ impl Node {
             failure_domain: self.settings.failure_domain,
             weight: self.raft.members.weight,
         };
-        self.answer(conn, &metadata);
+        self.respond(conn, &metadata);
     }
 
     /// Handles IDENTITY: reports the two halves of the cluster id, or zeros.
-    pub(super) fn tell_identity(&mut self, conn: &mut Conn) {
+    pub(super) fn send_identity(&mut self, conn: &mut Conn) {
         let [failure_domain, weight] = self.cluster_id().map_or([0, 0], |id| id.0);
         let identity = Response::Metadata {
             failure_domain,
             weight,
         };
-        self.answer(conn, &identity);
+        self.respond(conn, &identity);
     }
 
     /// Handles DATABASES: lists the name and committed size of each non-empty database.
@@ -128,8 +128,8 @@ impl Node {
                 let mut member = MemberReport::default();
                 member.id = peer.id;
                 member.acknowledged_index = peer.match_index;
-                member.silent_ms = leader.contacts.silent_ms(peer.id, self.now);
-                member.is_behind = leader.contacts.is_behind(peer.id);
+                member.silent_ms = leader.liveness.silent_ms(peer.id, self.now);
+                member.is_behind = leader.liveness.is_behind(peer.id);
                 member
             };
             let peers = self.raft.driver.progress();
@@ -141,7 +141,7 @@ impl Node {
 
     /// Handles STATUS: reports the version, last log index, database size, URL, disk trouble, silent members, whether
     /// the node can vote, and the node's report.
-    pub(super) fn tell_status(&mut self, conn: &mut Conn) {
+    pub(super) fn send_status(&mut self, conn: &mut Conn) {
         let names = [
             &b"version"[..],
             b"last_index",
@@ -156,7 +156,7 @@ impl Node {
         let report = self.report().write();
         let leader = self.leadership.leader.as_ref();
         let silent = leader.map(|leader| {
-            let ids = leader.contacts.silent().map(|id| id.to_string());
+            let ids = leader.liveness.silent().map(|id| id.to_string());
             ids.collect::<Vec<_>>().join(" ")
         });
         let mut rows = RowsEncoder::begin(Vec::new(), names);
@@ -187,12 +187,12 @@ impl Node {
             database: Bytes::copy_from_slice(name),
             version: database.committed.clone(),
         };
-        let Some(pieces) = dump.pieces() else {
+        let Some(chunks) = dump.encode() else {
             return self.refuse(conn, 3, "failed to dump main database file");
         };
         // The pages themselves are shared.
-        let owed = pieces.len() * DUMPED_PAGE_BYTES;
-        self.send_shared(conn, pieces, owed, false);
+        let owed = chunks.len() * DUMPED_PAGE_BYTES;
+        self.send_shared(conn, chunks, owed, false);
         if conn.is_backed_up() {
             conn.dumped = Some(dump);
             self.databases.track(conn);

@@ -3,7 +3,7 @@
 use dq_raft::ChangeError;
 
 use super::leader::Leader;
-use super::{Node, Output};
+use super::{Output, Replica};
 use crate::node::requests::State;
 use crate::node::session::{Conn, ConnId};
 
@@ -19,7 +19,7 @@ const REFUSE_MS: u64 = 50;
 
 /// What happens once in-flight work has drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum AfterQuiesce {
     /// Transfer leadership to this voter, or to the best one if the id is 0.
     Transfer(u64),
     /// Stop the node.
@@ -29,13 +29,13 @@ pub(super) enum Next {
 /// An ongoing wait for in-flight work to drain.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Quiesce {
-    pub(super) next: Next,
+    pub(super) next: AfterQuiesce,
     since: u64,
     /// The latest time for the next check, in milliseconds.
     pub(super) until: u64,
 }
 
-impl Node {
+impl Replica {
     /// Transfers leadership to a voter once the writes in flight are committed and acknowledged. Completion is reported
     /// as for [`dq_raft::Driver::transfer`].
     pub(super) fn transfer(&mut self, target: u64) -> Result<(), ChangeError> {
@@ -43,7 +43,7 @@ impl Node {
             return Err(ChangeError::NotLeader);
         }
         self.raft.driver.transfer_target(target)?;
-        self.begin_quiesce(Next::Transfer(target));
+        self.begin_quiesce(AfterQuiesce::Transfer(target));
         Ok(())
     }
 
@@ -53,18 +53,18 @@ impl Node {
             return;
         }
         let transfer = self.leadership.transfer.quiesce.is_some();
-        self.begin_quiesce(Next::Stop);
+        self.begin_quiesce(AfterQuiesce::Stop);
         if transfer {
             self.transfer_done(Err(ChangeError::TransferFailed));
         }
-        let is_cut = |node: &Node, conn: &Conn| conn.request.is_some() && !node.is_awaited(conn);
+        let is_cut = |node: &Replica, conn: &Conn| conn.request.is_some() && !node.is_awaited(conn);
         self.with_each(is_cut, |node, conn| {
             node.close_session(conn);
             node.refuse_unless_done(conn);
         });
     }
 
-    fn begin_quiesce(&mut self, next: Next) {
+    fn begin_quiesce(&mut self, next: AfterQuiesce) {
         self.leadership.transfer.quiesce = Some(Quiesce {
             next,
             since: self.now,
@@ -72,9 +72,9 @@ impl Node {
         });
         let leader = self.leadership.leader.iter_mut();
         let heads = leader.flat_map(|leader| leader.heads.values_mut());
-        let waiters: Vec<ConnId> = heads.flat_map(|head| head.lock.dismiss()).collect();
+        let waiters: Vec<ConnId> = heads.flat_map(|head| head.lock.drain_waiters()).collect();
         for id in waiters {
-            self.with(id, Node::refuse_unless_done);
+            self.with(id, Replica::refuse_unless_done);
         }
     }
 
@@ -101,23 +101,23 @@ impl Node {
     /// Aborts a request. Any part of it that has already executed will still be proposed.
     pub(super) fn refuse_unless_done(&mut self, conn: &mut Conn) {
         if let Some(request) = &conn.request {
-            self.finish_refused(conn, Node::verdict(request, u64::MAX));
+            self.finish_refused(conn, Replica::abort_error(request, u64::MAX));
         }
     }
 
     /// Proceeds with the transfer or stop once the work has drained or timed out. Called at the end of a loop
     /// iteration.
-    pub(super) fn settle_quiesce(&mut self) {
+    pub(super) fn poll_quiesce(&mut self) {
         let Some(Quiesce { next, since, .. }) = self.leadership.transfer.quiesce else {
             return;
         };
         let leader = self.leadership.leader.as_ref();
         let until = if leader.is_some_and(Leader::has_uncommitted) {
             since + COMMIT_MS
-        } else if self.is_at_work(next) {
+        } else if self.has_work_in_flight(next) {
             since + STATEMENT_MS
-        } else if next == Next::Stop {
-            self.sessions.answered_at + REFUSE_MS
+        } else if next == AfterQuiesce::Stop {
+            self.sessions.last_response_at + REFUSE_MS
         } else {
             self.now
         };
@@ -126,14 +126,14 @@ impl Node {
             return;
         }
         match next {
-            Next::Transfer(target) => {
+            AfterQuiesce::Transfer(target) => {
                 self.leadership.transfer.quiesce = None;
                 if let Err(error) = self.raft.driver.transfer(self.now, target) {
                     self.transfer_done(Err(error));
                 }
                 self.drive();
             }
-            Next::Stop => {
+            AfterQuiesce::Stop => {
                 self.raft.driver.stop();
                 self.drive();
                 self.failed = true;
@@ -144,11 +144,11 @@ impl Node {
 
     /// Returns whether a request still has to finish. A stop waits for all requests, a transfer only for those that may
     /// write.
-    fn is_at_work(&self, next: Next) -> bool {
+    fn has_work_in_flight(&self, next: AfterQuiesce) -> bool {
         let is_busy = |conn: &Conn| conn.request.is_some();
         match next {
-            Next::Stop => self.sessions.iter().any(is_busy),
-            Next::Transfer(_) => {
+            AfterQuiesce::Stop => self.sessions.iter().any(is_busy),
+            AfterQuiesce::Transfer(_) => {
                 let heads = self.leadership.heads();
                 let mut holders = heads.filter_map(|head| head.lock.holder());
                 holders.any(|id| self.sessions.get(id).is_some_and(is_busy))

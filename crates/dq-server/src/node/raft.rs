@@ -7,7 +7,7 @@ use dq_raft::{Driver, Effect, Message, PeerId};
 use super::leader::Leader;
 use super::members::Members;
 use super::transfer::SUCCESSOR_MS;
-use super::{Node, Output};
+use super::{Output, Replica};
 use crate::config::Settings;
 use crate::error::FULL;
 
@@ -111,14 +111,14 @@ impl Raft {
     }
 }
 
-impl Node {
+impl Replica {
     /// Executes Raft's effects in order until none is left, and handles leadership changes.
     ///
     /// Effects only wake sessions, so no client is served from here. A nested call returns immediately, because its
     /// effects queue up behind the current ones. So does a call while a connection is checked out, in which case
-    /// [`Node::with`] calls again afterwards.
+    /// [`Replica::with`] calls again afterwards.
     pub(super) fn drive(&mut self) {
-        self.raft.effects.due = !self.sessions.are_all_here();
+        self.raft.effects.due = !self.sessions.none_checked_out();
         if self.raft.effects.due || std::mem::replace(&mut self.raft.effects.running, true) {
             return;
         }
@@ -132,9 +132,9 @@ impl Node {
                 continue;
             }
             self.begin_serving();
-            self.settle_reads();
-            self.settle_transfer();
-            self.settle_askers();
+            self.release_confirmed_responses();
+            self.poll_transfer();
+            self.respond_to_deferred_leader_requests();
             self.raft.driver.ready(&mut self.raft.effects.queue);
             if self.raft.effects.queue.is_empty() {
                 break;
@@ -142,9 +142,9 @@ impl Node {
         }
         self.raft.effects.running = false;
         self.adopt_leaders_cluster();
-        self.name_cluster(false);
+        self.assign_cluster_id(false);
         self.snapshot_if_due();
-        self.note_vote();
+        self.update_voter_status();
         self.count_leader();
         self.raft.watch_leader(self.now, self.settings.id);
         self.ask_for_vote();
@@ -177,7 +177,7 @@ impl Node {
             Effect::SnapshotWanted => self.databases.snapshots.wanted = true,
             Effect::LeadershipBegan(leadership) => {
                 log::info!("node {}: leads term {}", self.settings.id, leadership.term);
-                self.sessions.measure.counters.leaderships += 1;
+                self.sessions.stats.counters.leaderships += 1;
                 self.leadership.leader = Some(Leader::new(leadership.first_index));
             }
             Effect::LeadershipEnded(_) => self.end_leadership(),

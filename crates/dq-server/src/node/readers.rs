@@ -21,14 +21,14 @@ use super::questions::Dump;
 use super::reads::PROGRAM_READS;
 use super::requests::State;
 use super::session::{Conn, ConnId};
-use super::{Databases, Node, Output};
-use crate::error::OUTDATED;
+use super::{DatabaseRegistry, Output, Replica};
+use crate::error::SNAPSHOT_TOO_OLD;
 
 /// The version that each reader has pinned.
 #[derive(Debug, Default)]
-pub(super) struct Readers {
+pub(super) struct PinTracker {
     /// Ordered by version number, and therefore by age.
-    pins: BTreeMap<(u64, ConnId), Pin>,
+    by_version: BTreeMap<(u64, ConnId), Pin>,
     numbers: BTreeMap<ConnId, u64>,
     /// Pages replaced since the last count.
     replaced: u64,
@@ -42,35 +42,35 @@ struct Pin {
     version: Version,
 }
 
-impl Readers {
+impl PinTracker {
     /// Records that a connection pins this version, replacing its previous pin.
-    pub(super) fn hold(&mut self, id: ConnId, database: &Bytes, version: Version) {
+    pub(super) fn pin(&mut self, id: ConnId, database: &Bytes, version: Version) {
         let number = version.number();
         if self.numbers.get(&id) == Some(&number) {
             return;
         }
-        self.let_go(id);
+        self.unpin(id);
         self.numbers.insert(id, number);
         let pin = Pin {
             database: database.clone(),
             version,
         };
-        self.pins.insert((number, id), pin);
+        self.by_version.insert((number, id), pin);
     }
 
-    /// Like [`Readers::hold`], for a version that `newest` had already replaced before it was recorded.
-    pub(super) fn hold_old(&mut self, id: ConnId, name: &Bytes, old: Version, newest: &Version) {
+    /// Like [`PinTracker::pin`], for a version that `newest` had already replaced before it was recorded.
+    pub(super) fn pin_old(&mut self, id: ConnId, name: &Bytes, old: Version, newest: &Version) {
         let replaced = newest.replaced_since(&old);
-        self.hold(id, name, old);
+        self.pin(id, name, old);
         self.replaced += replaced;
     }
 
     /// Releases a connection's pin.
-    pub(super) fn let_go(&mut self, id: ConnId) {
+    pub(super) fn unpin(&mut self, id: ConnId) {
         if let Some(number) = self.numbers.remove(&id) {
-            self.pins.remove(&(number, id));
+            self.by_version.remove(&(number, id));
         }
-        if self.pins.is_empty() {
+        if self.by_version.is_empty() {
             self.replaced = 0;
             self.counted = 0;
         }
@@ -83,7 +83,7 @@ impl Readers {
 
     /// Records that a database has advanced to `newer`.
     pub(super) fn moved(&mut self, older: &Version, newer: &Version) {
-        if !self.pins.is_empty() {
+        if !self.by_version.is_empty() {
             self.replaced += newer.replaced_since(older);
         }
     }
@@ -105,7 +105,7 @@ impl Readers {
         let mut oldest = None;
         self.counted = 0;
         self.replaced = 0;
-        for ((number, id), pin) in self.pins.iter().rev() {
+        for ((number, id), pin) in self.by_version.iter().rev() {
             let Some(current) = committed(&pin.database) else {
                 continue;
             };
@@ -124,15 +124,15 @@ impl Readers {
     }
 }
 
-impl Databases {
+impl DatabaseRegistry {
     /// Updates a connection's pin after a statement has finished or paused.
     pub(super) fn track(&mut self, conn: &mut Conn) {
-        let (id, readers) = (conn.id, &mut self.readers);
+        let (id, pins) = (conn.id, &mut self.pins);
         if let Some(Dump { database, version }) = &conn.dumped {
-            return readers.hold(id, database, version.clone());
+            return pins.pin(id, database, version.clone());
         }
         let Some(session) = &mut conn.session else {
-            return readers.let_go(id);
+            return pins.unpin(id);
         };
         let Some(handle) = &mut session.handle else {
             return; // a job has it
@@ -140,24 +140,24 @@ impl Databases {
         handle.db().release();
         session.sqlite = handle.memory();
         match handle.db().pinned_version() {
-            Some(version) => readers.hold(id, &session.database, version),
-            None => readers.let_go(id),
+            Some(version) => pins.pin(id, &session.database, version),
+            None => pins.unpin(id),
         }
     }
 }
 
-impl Node {
+impl Replica {
     /// Aborts the oldest readers until the old pages are within the limit.
-    pub(super) fn bound_readers(&mut self) {
+    pub(super) fn evict_old_readers(&mut self) {
         let limit = (self.settings.old_pages_max / PAGE_SIZE) as u64;
-        if !self.databases.readers.is_due(limit) {
+        if !self.databases.pins.is_due(limit) {
             return;
         }
         loop {
             let databases = &self.databases.by_name;
             let committed = |name: &Bytes| databases.get(name).map(|database| &database.committed);
-            let oldest = self.databases.readers.count(committed);
-            if self.databases.readers.counted <= limit {
+            let oldest = self.databases.pins.count(committed);
+            if self.databases.pins.counted <= limit {
                 return;
             }
             let Some(id) = oldest else { return };
@@ -169,15 +169,15 @@ impl Node {
             log::warn!(
                 "node {}: aborted {reader}, the oldest: reads hold {} MiB of old pages; see --old-pages-mib",
                 self.settings.id,
-                (self.databases.readers.counted * PAGE_SIZE as u64) >> 20
+                (self.databases.pins.counted * PAGE_SIZE as u64) >> 20
             );
             if id >= PROGRAM_READS {
                 self.out.push_back(Output::EndRead(id))
             } else {
-                self.with(id, Node::end_reader)
+                self.with(id, Replica::end_reader)
             }
             // A job may still hold the version, but it has been interrupted.
-            self.databases.readers.let_go(id);
+            self.databases.pins.unpin(id);
         }
     }
 
@@ -185,7 +185,7 @@ impl Node {
     fn end_reader(&mut self, conn: &mut Conn) {
         if conn.dumped.is_some() {
             // The response to a dump cannot report a failure.
-            return self.cut_off(conn);
+            return self.abort_connection(conn);
         }
         let Some(session) = &mut conn.session else {
             return;
@@ -197,7 +197,7 @@ impl Node {
                 session.interrupt.interrupt();
                 // Check again later, because an interrupt has no effect on a statement that is still queued for a
                 // worker.
-                self.sessions.look_again(conn, self.now);
+                self.sessions.schedule_check(conn, self.now);
             }
             // Any response is already complete, so only the transaction is rolled back.
             None | Some(State::AwaitingCommit { then: None, .. }) => {
@@ -221,7 +221,7 @@ impl Node {
         }
         self.cancel_request(conn);
         self.roll_back(conn);
-        self.finish_refused(conn, &OUTDATED);
+        self.finish_refused(conn, &SNAPSHOT_TOO_OLD);
     }
 
     fn roll_back(&mut self, conn: &mut Conn) {
@@ -255,27 +255,27 @@ mod tests {
         let first = Version::from_pages(1, pages(1..101, 1).into_iter().map(|(_, page)| page));
         let second = first.successor(2, &pages(1..11, 2), 100);
         let third = second.successor(3, &pages(6..21, 3), 100);
-        let mut readers = Readers::default();
-        readers.moved(&first, &second);
-        assert_eq!(readers.at_most(), 0, "nobody reads");
-        readers.hold(7, &name(), first.clone());
-        readers.hold(8, &name(), first.clone());
-        readers.hold(9, &name(), second.clone());
-        readers.moved(&first, &second);
-        readers.moved(&second, &third);
-        assert_eq!(readers.at_most(), 25);
-        assert!(readers.is_due(24) && !readers.is_due(25));
+        let mut pins = PinTracker::default();
+        pins.moved(&first, &second);
+        assert_eq!(pins.at_most(), 0, "nobody reads");
+        pins.pin(7, &name(), first.clone());
+        pins.pin(8, &name(), first.clone());
+        pins.pin(9, &name(), second.clone());
+        pins.moved(&first, &second);
+        pins.moved(&second, &third);
+        assert_eq!(pins.at_most(), 25);
+        assert!(pins.is_due(24) && !pins.is_due(25));
         let committed = |_: &Bytes| Some(&third);
-        assert_eq!(readers.count(committed), Some(7), "the oldest");
-        assert_eq!(readers.counted, 10 + 15);
-        readers.let_go(7);
-        assert_eq!(readers.count(committed), Some(8));
-        assert_eq!(readers.counted, 10 + 15);
-        readers.let_go(8);
-        assert_eq!(readers.count(committed), Some(9));
-        assert_eq!(readers.counted, 15);
-        readers.let_go(9);
-        assert_eq!((readers.count(committed), readers.at_most()), (None, 0));
+        assert_eq!(pins.count(committed), Some(7), "the oldest");
+        assert_eq!(pins.counted, 10 + 15);
+        pins.unpin(7);
+        assert_eq!(pins.count(committed), Some(8));
+        assert_eq!(pins.counted, 10 + 15);
+        pins.unpin(8);
+        assert_eq!(pins.count(committed), Some(9));
+        assert_eq!(pins.counted, 15);
+        pins.unpin(9);
+        assert_eq!((pins.count(committed), pins.at_most()), (None, 0));
     }
 
     #[test]
@@ -283,9 +283,9 @@ mod tests {
         let quiet = Version::from_pages(1, pages(1..101, 1).into_iter().map(|(_, page)| page));
         let busy = quiet.clone().with_number(2);
         let newer = busy.successor(3, &pages(1..51, 2), 100);
-        let mut readers = Readers::default();
-        readers.hold(1, &Bytes::from_static(b"quiet"), quiet.clone());
-        readers.hold(2, &name(), busy);
+        let mut pins = PinTracker::default();
+        pins.pin(1, &Bytes::from_static(b"quiet"), quiet.clone());
+        pins.pin(2, &name(), busy);
         let committed = |database: &Bytes| {
             if database == "quiet" {
                 Some(&quiet)
@@ -293,25 +293,25 @@ mod tests {
                 Some(&newer)
             }
         };
-        assert_eq!(readers.count(committed), Some(2));
-        assert_eq!(readers.counted, 50);
+        assert_eq!(pins.count(committed), Some(2));
+        assert_eq!(pins.counted, 50);
     }
 
     #[test]
     fn rewritten_pages_are_counted_once() {
         let mut current =
             Version::from_pages(1, pages(1..101, 1).into_iter().map(|(_, page)| page));
-        let mut readers = Readers::default();
-        readers.hold(1, &name(), current.clone());
+        let mut pins = PinTracker::default();
+        pins.pin(1, &name(), current.clone());
         for number in 2..200 {
             let next = current.successor(number, &pages(1..5, number as u8), 100);
-            readers.moved(&current, &next);
+            pins.moved(&current, &next);
             current = next;
-            if readers.is_due(20) {
-                readers.count(|_| Some(&current));
-                assert_eq!(readers.counted, 4);
+            if pins.is_due(20) {
+                pins.count(|_| Some(&current));
+                assert_eq!(pins.counted, 4);
             }
         }
-        assert!(readers.at_most() <= 21 + 4);
+        assert!(pins.at_most() <= 21 + 4);
     }
 }

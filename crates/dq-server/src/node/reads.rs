@@ -1,7 +1,7 @@
 //! Read confirmation: makes reads linearizable, using Raft's read index.
 //!
 //! A statement in an ordinary session runs on the leader right away, and its response is held until the leader is
-//! confirmed: see [`Unconfirmed`].
+//! confirmed: see [`UnconfirmedReads`].
 //!
 //! All other reads wait first, until every write acknowledged before they arrived is applied here. These are reads in
 //! this process ([`Reader`](crate::Reader)), reads in read-only sessions, and read index requests from other nodes:
@@ -29,16 +29,16 @@ use dq_raft::{ReadRequest, ReadState};
 use dq_vfs::{TxnState, Version};
 use dq_wire::response::Response;
 
-use super::requests::{Question, Request, State};
+use super::requests::{RaftRequest, Request, State};
 use super::session::Conn;
-use super::{Node, Output};
+use super::{Output, Replica};
 use crate::error::NOT_LEADER;
 
 /// How long to wait before retrying a failed read index request.
-const ASK_AGAIN_MS: u64 = 50;
+const READ_INDEX_RETRY_MS: u64 = 50;
 
 /// A statement is rejected if the local data cannot be confirmed as current within this time.
-const PATIENCE_MS: u64 = 3000;
+const READ_TIMEOUT_MS: u64 = 3000;
 
 /// Identifies a read. A read from another node uses its connection id, a session's read adds [`SESSION_READS`] to its
 /// connection id, and the host application's reads start at [`PROGRAM_READS`].
@@ -61,7 +61,7 @@ pub enum NoReadIndex {
 
 /// Pending reads, grouped by what they are waiting for.
 #[derive(Debug, Default)]
-pub(super) struct Reads {
+pub(super) struct PendingReads {
     /// Waiting for this node to be confirmed as leader, and for the commit index at their arrival to be applied.
     confirming: BTreeMap<ReadId, (ReadRequest, u64)>,
     /// Waiting for the next request to the leader, or for a leader to be known.
@@ -76,7 +76,7 @@ pub(super) struct Reads {
     pub(super) is_due: bool,
 }
 
-impl Reads {
+impl PendingReads {
     /// Removes a read that has ended.
     pub(super) fn forget(&mut self, id: ReadId) {
         self.confirming.remove(&id);
@@ -105,29 +105,29 @@ impl Reads {
     }
 }
 
-impl Node {
+impl Replica {
     /// Registers a new read.
     pub(super) fn read_arrived(&mut self, id: ReadId) {
         self.leadership.reads.unasked.insert(id);
-        self.take_up_reads();
-        self.settle_other_reads();
+        self.start_confirming_reads();
+        self.release_ready_reads();
     }
 
     /// Handles another node's request for the read index.
-    pub(super) fn read_index_asked(&mut self, conn: &mut Conn) {
+    pub(super) fn handle_read_index_request(&mut self, conn: &mut Conn) {
         if self.leadership.leader.is_none() || self.leadership.is_stopping() {
             return self.refuse_with(conn, &NOT_LEADER);
         }
         if let Some(leader) = &mut self.leadership.leader {
             leader.followers_read = true;
         }
-        let state = State::AwaitingRaft(Question::ReadIndex);
+        let state = State::AwaitingRaft(RaftRequest::ReadIndex);
         conn.request = Some(Request::new(state, 0));
         self.read_arrived(conn.id);
     }
 
     /// If this node is the leader, makes new reads wait for its leadership to be confirmed.
-    fn take_up_reads(&mut self) {
+    fn start_confirming_reads(&mut self) {
         if self.leadership.reads.unasked.is_empty() {
             return;
         }
@@ -141,8 +141,8 @@ impl Node {
 
     /// Requests the read index from the leader for all reads that arrived since the last request. Called at the end of
     /// a loop iteration.
-    pub(super) fn ask_leader(&mut self) {
-        self.take_up_reads();
+    pub(super) fn request_read_index(&mut self) {
+        self.start_confirming_reads();
         let due = !self.leadership.reads.is_asking && self.leadership.reads.ask_at <= self.now;
         if self.leadership.reads.unasked.is_empty() || !due {
             return;
@@ -163,7 +163,7 @@ impl Node {
     }
 
     /// Handles the result of a read index request.
-    pub(super) fn leader_answered(&mut self, answer: Result<u64, NoReadIndex>) {
+    pub(super) fn read_index_received(&mut self, answer: Result<u64, NoReadIndex>) {
         self.leadership.reads.is_asking = false;
         self.leadership.reads.ask_at = 0;
         let asked = std::mem::take(&mut self.leadership.reads.asked);
@@ -174,29 +174,29 @@ impl Node {
             }
             Err(NoReadIndex::Later) => {
                 self.leadership.reads.unasked.extend(asked);
-                self.leadership.reads.ask_at = self.now + ASK_AGAIN_MS;
+                self.leadership.reads.ask_at = self.now + READ_INDEX_RETRY_MS;
             }
             Err(why @ NoReadIndex::Unsupported) => {
                 for id in asked {
                     if id >= PROGRAM_READS {
                         self.out.push_back(Output::ReadReady(id, Err(why)));
                     } else if id >= SESSION_READS {
-                        self.with(id - SESSION_READS, Node::read_is_refused);
+                        self.with(id - SESSION_READS, Replica::read_is_refused);
                     }
                 }
             }
         }
-        self.settle_other_reads();
+        self.release_ready_reads();
     }
 
     /// Releases the reads that are ready. Deferred while a connection is checked out.
-    pub(super) fn settle_other_reads(&mut self) {
-        self.leadership.reads.is_due = !self.sessions.are_all_here();
+    pub(super) fn release_ready_reads(&mut self) {
+        self.leadership.reads.is_due = !self.sessions.none_checked_out();
         if self.leadership.reads.is_due {
             return;
         }
         let mut from = 0;
-        while let Some((id, state)) = self.next_settled_read(from) {
+        while let Some((id, state)) = self.next_resolved_read(from) {
             self.leadership.reads.confirming.remove(&id);
             if state == ReadState::Lost {
                 // Ask the next leader.
@@ -215,7 +215,7 @@ impl Node {
     }
 
     /// Returns the first read, starting at id `from`, whose leadership confirmation has succeeded or failed.
-    fn next_settled_read(&self, from: ReadId) -> Option<(ReadId, ReadState)> {
+    fn next_resolved_read(&self, from: ReadId) -> Option<(ReadId, ReadState)> {
         let mut reads = self.leadership.reads.confirming.range(from..);
         reads.find_map(|(id, (request, committed))| {
             let state = self.raft.driver.read_state(request);
@@ -262,14 +262,14 @@ impl Node {
     pub fn hold_version(&mut self, id: ReadId, database: &Bytes, version: Version) {
         if let Some(current) = self.databases.by_name.get(database) {
             self.databases
-                .readers
-                .hold_old(id, database, version, &current.committed);
+                .pins
+                .pin_old(id, database, version, &current.committed);
         }
     }
 
     /// Starts a statement in a read-only session. Returns whether it can run immediately.
-    pub(super) fn read_here(&mut self, conn: &mut Conn) -> bool {
-        let until = self.now + PATIENCE_MS;
+    pub(super) fn begin_read_only_statement(&mut self, conn: &mut Conn) -> bool {
+        let until = self.now + READ_TIMEOUT_MS;
         let handle = conn.session.as_ref().and_then(|s| s.handle.as_ref());
         let in_transaction = handle.is_some_and(|handle| handle.txn_state() != TxnState::None);
         if in_transaction {
@@ -279,7 +279,7 @@ impl Node {
             let wait = |work| State::AwaitingIndex { work, until };
             request.state.advance(wait);
         }
-        self.sessions.look_again(conn, until);
+        self.sessions.schedule_check(conn, until);
         // A confirmation requested for an earlier statement does not cover this one.
         self.leadership.reads.forget(SESSION_READS + conn.id);
         self.read_arrived(SESSION_READS + conn.id);

@@ -11,10 +11,10 @@ use dq_wire::response::Response;
 use dq_wire::{Params, ParamsBuf};
 
 use super::batch::BatchState;
-use super::beside::{LEAVE_MS, RunTime};
-use super::open::Opening;
+use super::beside::{DISCONNECT_GRACE_MS, RunTime};
+use super::open::OpenRequest;
 use super::session::{Conn, Frame, READ_AHEAD_BYTES, Stage, UNASKED_BYTES};
-use super::{Node, Output};
+use super::{Output, Replica};
 use crate::exec::{Call, Source, Text, Work};
 use crate::sql::SqlText;
 
@@ -52,7 +52,7 @@ pub struct Request {
     /// Where to find the SQL.
     pub source: Option<Source>,
     /// An operator has cancelled the request.
-    pub is_ended: bool,
+    pub is_cancelled: bool,
     /// Set if the request is a batch.
     pub batch: Option<Box<BatchState>>,
 }
@@ -67,7 +67,7 @@ pub struct Request {
 ///                      └────────────────────────┘   more rows
 /// ```
 ///
-/// Events only change the state or make the session runnable. [`Node::serve`] is the one place that advances a request.
+/// Events only change the state or make the session runnable. [`Replica::serve`] is the one place that advances a request.
 #[derive(Debug)]
 pub enum State {
     /// Waiting for this leader to start serving. Every request that may need a leader starts here.
@@ -82,7 +82,7 @@ pub enum State {
         until: u64,
     },
     /// Waiting to be scheduled on this executor.
-    Ready(Work, Place),
+    Ready(Work, Executor),
     /// Waiting for the write lock, or held back by backpressure.
     AwaitingLock(Work),
     /// Waiting for its job, which owns the work, to finish.
@@ -92,19 +92,19 @@ pub enum State {
         /// The version.
         version: u64,
         /// The encoded response.
-        answer: Vec<Bytes>,
+        response: Vec<Bytes>,
         /// The work that produces further rows. If there is none, sending the response completes the request.
         then: Option<Work>,
     },
     /// Waiting for the socket to drain the rows produced so far.
     Sending(Work),
     /// Waiting for Raft.
-    AwaitingRaft(Question),
+    AwaitingRaft(RaftRequest),
 }
 
 /// Where a job runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum Executor {
     /// The event loop, unless the job turns out to be long.
     EventLoop,
     /// A worker.
@@ -115,7 +115,7 @@ pub enum Place {
 #[derive(Debug)]
 pub enum Task {
     /// OPEN.
-    Open(Opening),
+    Open(OpenRequest),
     /// SQL.
     Sql(Work),
     /// A membership change or transfer, as received.
@@ -124,7 +124,7 @@ pub enum Task {
 
 /// A request whose response depends on Raft.
 #[derive(Debug)]
-pub enum Question {
+pub enum RaftRequest {
     /// LEADER, received during a leadership transfer.
     Leader {
         /// Respond in the format of the legacy protocol.
@@ -151,7 +151,7 @@ impl Request {
             only_reads: false,
             may_be_cut: false,
             source: None,
-            is_ended: false,
+            is_cancelled: false,
             batch: None,
         }
     }
@@ -198,12 +198,12 @@ impl State {
     }
 }
 
-impl Node {
+impl Replica {
     pub(super) fn received(&mut self, conn: &mut Conn, bytes: &[u8]) {
         let bytes = conn.take_rest(bytes);
         conn.buffer.extend_from_slice(bytes);
         if conn.request.is_some() || conn.is_backed_up() {
-            self.seen_while_busy(conn);
+            self.handle_input_while_busy(conn);
         } else {
             self.sessions.wake(conn);
         }
@@ -211,7 +211,7 @@ impl Node {
 
     /// Handles bytes that arrive while a request is in flight or responses are backed up. Reading pauses once the
     /// buffer is full, and an INTERRUPT cancels a query, even before its first row.
-    pub(super) fn seen_while_busy(&mut self, conn: &mut Conn) {
+    pub(super) fn handle_input_while_busy(&mut self, conn: &mut Conn) {
         if conn.buffer.len() >= READ_AHEAD_BYTES && !conn.paused {
             conn.paused = true;
             self.out.push_back(Output::Pause(conn.id));
@@ -222,8 +222,8 @@ impl Node {
         let Some(request) = &conn.request else { return };
         match request.state {
             // The remaining rows are not sent; EMPTY ends the exchange.
-            State::Sending(_) if request.may_be_cut => self.cut_rows(conn),
-            State::Running if request.only_reads => self.sessions.look_again(conn, self.now),
+            State::Sending(_) if request.may_be_cut => self.cancel_rows(conn),
+            State::Running if request.only_reads => self.sessions.schedule_check(conn, self.now),
             _ => {}
         }
     }
@@ -231,18 +231,18 @@ impl Node {
     /// Serves the runnable sessions round-robin, one request at a time, until none is left.
     pub(super) fn serve_runnable(&mut self) {
         while let Some(id) = self.sessions.next_runnable() {
-            self.with(id, Node::serve);
+            self.with(id, Replica::serve);
         }
     }
 
     /// Advances a session until it has to wait for an event or be rescheduled. Requests are advanced only here.
     pub(super) fn serve(&mut self, conn: &mut Conn) {
         conn.runnable = false;
-        while self.go_on(conn) {}
+        while self.advance_request(conn) {}
     }
 
     /// Advances a session by one state, tolerating spurious wakeups. Returns whether to continue with the next state.
-    fn go_on(&mut self, conn: &mut Conn) -> bool {
+    fn advance_request(&mut self, conn: &mut Conn) -> bool {
         match conn.state() {
             None => self.take_request(conn),
             Some(State::AwaitingLeader(_)) => self.begin(conn),
@@ -256,7 +256,7 @@ impl Node {
             }
             Some(State::AwaitingLock(_)) => self.use_write_lock(conn),
             Some(State::AwaitingCommit { .. }) => {
-                self.settle(conn);
+                self.try_respond(conn);
                 false
             }
             // These states are changed by the event they are waiting for.
@@ -283,7 +283,7 @@ impl Node {
         let frame = match conn.stage {
             Stage::Handshake => {
                 if !conn.handshake() {
-                    return self.hang_up(conn);
+                    return self.close_connection(conn);
                 }
                 match conn.stage {
                     Stage::Handshake => Frame::Incomplete,
@@ -300,13 +300,14 @@ impl Node {
         }
         match frame {
             Frame::Message(header, body) => {
-                conn.asked = (header.kind, self.sessions.measure.micros);
-                self.sessions.measure.counters.request(header.kind);
+                conn.asked = (header.kind, self.sessions.stats.micros);
+                self.sessions.stats.counters.request(header.kind);
                 self.handle(conn, header, &body);
                 if conn.request.is_none() {
                     self.sessions.wake_for_next(conn);
                 } else if conn.eof {
-                    self.sessions.look_again(conn, self.now + LEAVE_MS);
+                    self.sessions
+                        .schedule_check(conn, self.now + DISCONNECT_GRACE_MS);
                 }
             }
             Frame::TooLarge(size) => {
@@ -315,8 +316,8 @@ impl Node {
                 self.refuse(conn, TOO_BIG, &message);
                 self.sessions.wake(conn);
             }
-            Frame::Bad => self.hang_up(conn),
-            Frame::Incomplete if conn.eof => self.hang_up(conn),
+            Frame::Bad => self.close_connection(conn),
+            Frame::Incomplete if conn.eof => self.close_connection(conn),
             Frame::Incomplete if conn.paused => {
                 conn.paused = false;
                 self.out.push_back(Output::Resume(conn.id));
@@ -331,7 +332,7 @@ impl Node {
             conn.used = true;
             return match batch {
                 Ok(batch) => self.batch(conn, body, &batch),
-                Err(_) => self.hang_up(conn),
+                Err(_) => self.close_connection(conn),
             };
         }
         let request = match WireRequest::decode(&header, body) {
@@ -339,17 +340,17 @@ impl Node {
             Err(error) => {
                 return match error.failure() {
                     Some((code, message)) => self.refuse(conn, code, message),
-                    None => self.hang_up(conn),
+                    None => self.close_connection(conn),
                 };
             }
         };
         let is_first = !std::mem::replace(&mut conn.used, true);
         let size = body.len();
         match request {
-            WireRequest::Leader => self.leader_asked(conn),
+            WireRequest::Leader => self.handle_leader_request(conn),
             WireRequest::Client { .. } => {
                 let heartbeat_ms = HEARTBEAT_MS;
-                self.answer(conn, &Response::Welcome { heartbeat_ms });
+                self.respond(conn, &Response::Welcome { heartbeat_ms });
             }
             WireRequest::Open { name, flags, vfs } => {
                 self.open(conn, name, flags, vfs);
@@ -376,7 +377,7 @@ impl Node {
                 self.statement(conn, db, None, Work::QueryText(text), size);
             }
             WireRequest::Finalize { db, stmt } => self.finalize(conn, db, stmt),
-            WireRequest::Interrupt { .. } => self.answer(conn, &Response::Empty),
+            WireRequest::Interrupt { .. } => self.respond(conn, &Response::Empty),
             WireRequest::Connect { id: peer, address } => {
                 self.connect(conn, is_first, peer, address, body);
             }
@@ -387,17 +388,17 @@ impl Node {
             | WireRequest::Remove { .. }
             | WireRequest::Transfer { .. } => self.change_members(conn, header, body, &request),
             WireRequest::Dump { name } => self.dump(conn, name),
-            WireRequest::Cluster { format } => self.tell_members(conn, format),
+            WireRequest::Cluster { format } => self.send_members(conn, format),
             WireRequest::Databases => self.list_databases(conn),
-            WireRequest::Status => self.tell_status(conn),
+            WireRequest::Status => self.send_status(conn),
             WireRequest::Statements => self.list_statements(conn),
             WireRequest::EndStatement { id } => self.end_statement(conn, id),
             WireRequest::Describe { format } => self.describe(conn, format),
-            WireRequest::Identity => self.tell_identity(conn),
-            WireRequest::ReadIndex => self.read_index_asked(conn),
+            WireRequest::Identity => self.send_identity(conn),
+            WireRequest::ReadIndex => self.handle_read_index_request(conn),
             WireRequest::Weight { weight } => {
                 self.raft.members.weight = weight;
-                self.answer(conn, &Response::Empty);
+                self.respond(conn, &Response::Empty);
             }
         }
     }

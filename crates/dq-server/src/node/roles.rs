@@ -11,7 +11,7 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::{ChangeError, ChangeToken};
 use dq_wire::{Configuration, Server};
 
-use super::{Node, Output};
+use super::{Output, Replica};
 use crate::roles::{MemberView, RoleChange, next_change};
 
 /// The interval between polls.
@@ -21,7 +21,7 @@ const POLL_MS: u64 = 1_000;
 const MISSES: u32 = 3;
 
 /// How long role management pauses after a client's membership change.
-const SILENCE_MS: u64 = 5_000;
+const PAUSE_MS: u64 = 5_000;
 
 /// How long failed promotions count against a member, measured from the latest one.
 const FAILURES_REMEMBERED_MS: u64 = 600_000;
@@ -60,14 +60,14 @@ pub struct Answer {
 pub(super) struct RoleManager {
     next_poll: u64,
     polling: bool,
-    quiet_until: u64,
-    members: BTreeMap<u64, Known>,
+    paused_until: u64,
+    members: BTreeMap<u64, MemberState>,
     /// The change that this node has submitted to Raft.
     changing: Option<(ChangeToken, RoleChange)>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Known {
+struct MemberState {
     domain: u64,
     weight: u64,
     misses: u32,
@@ -75,7 +75,7 @@ struct Known {
     failures: (u32, u64),
 }
 
-impl Known {
+impl MemberState {
     fn failures(&self, now: u64) -> u32 {
         let (count, until) = self.failures;
         if now < until { count } else { 0 }
@@ -112,17 +112,17 @@ impl RoleManager {
     }
 
     /// Pauses role management because a client is changing the membership.
-    pub(super) fn silence(&mut self, now: u64) {
-        self.quiet_until = now + SILENCE_MS;
+    pub(super) fn pause(&mut self, now: u64) {
+        self.paused_until = now + PAUSE_MS;
     }
 
-    pub(super) fn polled(&mut self, answers: &[Polled]) {
+    pub(super) fn polled(&mut self, responses: &[Polled]) {
         self.polling = false;
-        for Polled { id, answer } in answers {
+        for Polled { id, answer } in responses {
             let known = self.members.entry(*id).or_default();
             match answer {
                 Some(answer) => {
-                    *known = Known {
+                    *known = MemberState {
                         domain: answer.failure_domain,
                         weight: answer.weight,
                         misses: 0,
@@ -133,11 +133,11 @@ impl RoleManager {
             }
         }
         self.members
-            .retain(|id, _| answers.iter().any(|answer| answer.id == *id));
+            .retain(|id, _| responses.iter().any(|answer| answer.id == *id));
     }
 }
 
-impl Node {
+impl Replica {
     pub(super) fn poll_if_due(&mut self) {
         if self.poll_deadline().is_none_or(|at| at > self.now) {
             return;
@@ -164,23 +164,23 @@ impl Node {
             return;
         };
         let ends = self.leadership.transfer.quiesce.is_some() || self.raft.driver.transferring();
-        if !self.is_serving() || self.now < self.raft.members.roles.quiet_until || ends {
+        if !self.is_serving() || self.now < self.raft.members.roles.paused_until || ends {
             return;
         }
         let members = self.raft.driver.configuration();
         let view = |server: &Server| {
             let known = match self.raft.members.roles.members.get(&server.id) {
                 Some(known) => *known,
-                None if server.id == self.settings.id => Known {
+                None if server.id == self.settings.id => MemberState {
                     domain: self.settings.failure_domain,
                     weight: self.raft.members.weight,
-                    ..Known::default()
+                    ..MemberState::default()
                 },
                 None => return None,
             };
             let leader = self.leadership.leader.as_ref();
             let struggles = self.raft.driver.reports_disk_trouble(server.id)
-                || leader.is_some_and(|leader| leader.contacts.is_behind(server.id));
+                || leader.is_some_and(|leader| leader.liveness.is_behind(server.id));
             Some(MemberView {
                 id: server.id,
                 role: server.role,
@@ -228,7 +228,7 @@ impl Node {
             return;
         }
         // A transfer that a client has already requested serves just as well.
-        let under_way = self.is_changing_hands();
+        let under_way = self.is_transferring();
         if !under_way && self.transfer(0).is_err() {
             self.out.push_back(Output::Transferred(false));
             return;

@@ -16,7 +16,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use dq_vfs::{InterruptHandle, TxnState};
 use dq_wire::header::{BODY_SIZE_HARD_MAX, Header, PROTOCOL_LEGACY, PROTOCOL_V1};
 
-use super::memory::Held;
+use super::memory::MemoryUse;
 use super::questions::Dump;
 use super::requests::{Request, State};
 use super::streams::Receiving;
@@ -91,7 +91,7 @@ pub struct Conn {
     /// The remaining bytes of a rejected request, which are skipped as they arrive.
     pub skip: u64,
     /// Its contribution to the node's memory totals.
-    pub counted: Held,
+    pub counted: MemoryUse,
     /// The session is in the run queue.
     pub runnable: bool,
     /// At least one request has been received.

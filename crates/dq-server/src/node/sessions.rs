@@ -2,47 +2,47 @@
 //!
 //! A connection is checked out of the table while it is served, so that a function can borrow both it and the rest of
 //! the node mutably. Nothing looks it up meanwhile, and work that involves all connections is deferred until it is
-//! back. See [`Node::with`](super::Node::with).
+//! back. See [`Replica::with`](super::Replica::with).
 
 use std::collections::{BTreeSet, VecDeque};
 
 use dq_raft::ReadRequest;
 
-use super::beside::LEAVE_MS;
-use super::conns::Conns;
-use super::measure::Measure;
-use super::memory::Held;
-use super::requests::{Place, State};
+use super::beside::DISCONNECT_GRACE_MS;
+use super::conns::ConnTable;
+use super::measure::Stats;
+use super::memory::MemoryUse;
+use super::requests::{Executor, State};
 use super::session::{Conn, ConnId, Origin};
 use crate::config::Settings;
 
 /// The connections of a node.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    conns: Conns,
+    conns: ConnTable,
     /// The number of connections that are checked out.
     taken: usize,
     /// Connections that are receiving a snapshot.
     pub(super) receivers: BTreeSet<ConnId>,
     /// The memory of all connections together.
-    pub(super) held: Held,
+    pub(super) held: MemoryUse,
     /// Scheduled checks for whether to interrupt a connection's statement, ordered by time.
-    leaving: BTreeSet<(u64, ConnId)>,
+    interrupt_checks: BTreeSet<(u64, ConnId)>,
     /// The run queue.
     runnable: VecDeque<ConnId>,
     /// The number of sessions opened so far.
     pub(super) opened: u64,
     /// When a response to an SQL request was last sent, in milliseconds.
-    pub(super) answered_at: u64,
+    pub(super) last_response_at: u64,
     /// Every write acknowledged before this time (in milliseconds) is applied here.
     pub(super) confirmed_at: Option<u64>,
     /// When a peer with a client certificate was last logged, in milliseconds.
     as_node_logged: Option<u64>,
-    pub(super) measure: Measure,
+    pub(super) stats: Stats,
 }
 
 /// The minimum interval between log messages about peers with a client certificate.
-const SAME_LOG_MS: u64 = 10_000;
+const LOG_INTERVAL_MS: u64 = 10_000;
 
 impl Sessions {
     /// Adds a connection that was accepted.
@@ -73,7 +73,7 @@ impl Sessions {
     }
 
     /// Returns whether no connection is checked out.
-    pub(super) fn are_all_here(&self) -> bool {
+    pub(super) fn none_checked_out(&self) -> bool {
         self.taken == 0
     }
 
@@ -104,7 +104,7 @@ impl Sessions {
         self.receivers.remove(&conn.id);
         self.held -= std::mem::take(&mut conn.counted);
         if let Some(at) = conn.leaves_at {
-            self.leaving.remove(&(at, conn.id));
+            self.interrupt_checks.remove(&(at, conn.id));
         }
     }
 
@@ -145,9 +145,9 @@ impl Sessions {
     }
 
     /// Schedules a request's next job.
-    pub(super) fn make_ready(&mut self, conn: &mut Conn, place: Place) {
+    pub(super) fn make_ready(&mut self, conn: &mut Conn, executor: Executor) {
         if let Some(request) = &mut conn.request {
-            request.state.advance(|work| State::Ready(work, place));
+            request.state.advance(|work| State::Ready(work, executor));
         }
         self.wake(conn);
     }
@@ -163,29 +163,29 @@ impl Sessions {
     }
 
     /// Schedules an interrupt check for a connection, unless an earlier one is already scheduled.
-    pub(super) fn look_again(&mut self, conn: &mut Conn, at: u64) {
+    pub(super) fn schedule_check(&mut self, conn: &mut Conn, at: u64) {
         if conn.leaves_at.is_none_or(|before| before > at) {
             if let Some(before) = conn.leaves_at.replace(at) {
-                self.leaving.remove(&(before, conn.id));
+                self.interrupt_checks.remove(&(before, conn.id));
             }
-            self.leaving.insert((at, conn.id));
+            self.interrupt_checks.insert((at, conn.id));
         }
     }
 
     /// Returns the time of the next interrupt check.
     pub(super) fn deadline(&self) -> Option<u64> {
-        self.leaving.first().map(|(at, _)| *at)
+        self.interrupt_checks.first().map(|(at, _)| *at)
     }
 
     /// Pops a connection whose interrupt check is due.
-    pub(super) fn next_leaver(&mut self, now: u64) -> Option<ConnId> {
-        self.leaving.first().filter(|(at, _)| *at <= now)?;
-        self.leaving.pop_first().map(|(_, id)| id)
+    pub(super) fn pop_due_check(&mut self, now: u64) -> Option<ConnId> {
+        self.interrupt_checks.first().filter(|(at, _)| *at <= now)?;
+        self.interrupt_checks.pop_first().map(|(_, id)| id)
     }
 
     /// Returns the number of scheduled interrupt checks.
-    pub(super) fn leavers(&self) -> usize {
-        self.leaving.len()
+    pub(super) fn scheduled_checks(&self) -> usize {
+        self.interrupt_checks.len()
     }
 
     /// Schedules a statement now that the local data is confirmed to be recent enough.
@@ -194,7 +194,7 @@ impl Sessions {
         if let Some(request) = request
             && matches!(request.state, State::AwaitingIndex { .. })
         {
-            let ready = |work| State::Ready(work, Place::EventLoop);
+            let ready = |work| State::Ready(work, Executor::EventLoop);
             request.state.advance(ready);
             self.wake_by_id(id);
         }
@@ -217,14 +217,17 @@ impl Sessions {
     pub(super) fn half_closed(&mut self, now: u64, conn: &mut Conn) {
         conn.eof = true;
         if conn.request.is_some() {
-            self.look_again(conn, now + LEAVE_MS);
+            self.schedule_check(conn, now + DISCONNECT_GRACE_MS);
         }
         self.wake(conn);
     }
 
     /// Logs that a peer was rejected. Rate-limited, because the peer retries every second.
     pub(super) fn log_client_as_node(&mut self, now: u64, node: u64, peer: u64, address: &str) {
-        if self.as_node_logged.is_some_and(|at| now < at + SAME_LOG_MS) {
+        if self
+            .as_node_logged
+            .is_some_and(|at| now < at + LOG_INTERVAL_MS)
+        {
             return;
         }
         self.as_node_logged = Some(now);
@@ -235,15 +238,15 @@ impl Sessions {
     }
 
     /// Removes the request in flight and records its latency.
-    pub(super) fn count_answer(&mut self, settings: &Settings, conn: &mut Conn) {
+    pub(super) fn record_completion(&mut self, settings: &Settings, conn: &mut Conn) {
         let source = conn.request.take().and_then(|request| request.source);
         let slow_ms = settings.slow_statement_ms;
-        self.measure.answered(slow_ms, conn, source);
+        self.stats.answered(slow_ms, conn, source);
     }
 
     /// Completes a request, so that the session can move on to the next.
     pub(super) fn finish_request(&mut self, settings: &Settings, conn: &mut Conn) {
-        self.count_answer(settings, conn);
+        self.record_completion(settings, conn);
         self.wake_for_next(conn);
     }
 }
@@ -280,14 +283,14 @@ mod tests {
         let mut sessions = sessions(&[1, 2]);
         for (id, at) in [(1, 70), (1, 50), (1, 60), (2, 55)] {
             let mut conn = sessions.take(id).expect("it was accepted");
-            sessions.look_again(&mut conn, at);
+            sessions.schedule_check(&mut conn, at);
             sessions.put_back(conn);
         }
         assert_eq!(sessions.deadline(), Some(50));
-        assert_eq!(sessions.next_leaver(49), None);
-        assert_eq!(sessions.next_leaver(60), Some(1));
-        assert_eq!(sessions.next_leaver(60), Some(2));
-        assert_eq!(sessions.leavers(), 0);
+        assert_eq!(sessions.pop_due_check(49), None);
+        assert_eq!(sessions.pop_due_check(60), Some(1));
+        assert_eq!(sessions.pop_due_check(60), Some(2));
+        assert_eq!(sessions.scheduled_checks(), 0);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use dq_wire::Configuration;
 use super::database::Database;
 use super::pieces::Unfinished;
 use super::replay::Databases;
-use super::{Node, Output};
+use super::{Output, Replica};
 
 /// However small the snapshot is, up to this many bytes of log are retained behind it for followers.
 const TRAILING_BYTES_MIN: u64 = 64 << 20;
@@ -42,28 +42,28 @@ pub(super) struct Snapshots {
     pub(super) wanted: bool,
     /// The log contains chunks of a completed transaction. C dqlite cannot read them and they use a lot of disk, so the
     /// next snapshot ignores the entry threshold.
-    pub(super) after_pieces: bool,
+    pub(super) log_has_chunks: bool,
     /// Verified snapshots from leaders that Raft has neither installed nor rejected. The same snapshot may arrive again
     /// while the first copy is being installed.
     pub(super) arrived: Vec<(SnapshotMeta, Databases)>,
 }
 
-impl Node {
+impl Replica {
     /// Takes a snapshot if enough has been applied since the last one. This only clones the copy-on-write versions.
     /// Writing happens in the background.
     pub(super) fn snapshot_if_due(&mut self) {
         let applied = self.databases.applied;
         let since = applied.saturating_sub(self.databases.snapshots.index);
         // A snapshot cannot represent a partly applied transaction.
-        let between_pieces = !self.databases.unfinished.is_none();
-        if self.databases.snapshots.running || self.failed || since == 0 || between_pieces {
+        let between_chunks = !self.databases.unfinished.is_none();
+        if self.databases.snapshots.running || self.failed || since == 0 || between_chunks {
             return;
         }
         if self.databases.snapshots.wanted {
             self.databases.snapshots.wanted = false;
             return self.take_snapshot(applied);
         }
-        if since < self.settings.snapshot_threshold && !self.databases.snapshots.after_pieces {
+        if since < self.settings.snapshot_threshold && !self.databases.snapshots.log_has_chunks {
             return;
         }
         if self.databases.snapshots.too_early_at == applied {
@@ -104,7 +104,7 @@ impl Node {
             .sum();
         self.databases.snapshots.bytes = pages * dq_vfs::PAGE_SIZE as u64;
         self.databases.snapshots.running = true;
-        self.databases.snapshots.after_pieces = false;
+        self.databases.snapshots.log_has_chunks = false;
         self.databases.snapshots.log_bytes = 0;
         self.out
             .push_back(Output::Snapshot(Box::new(meta), databases));
@@ -129,10 +129,10 @@ impl Node {
     pub(super) fn snapshot_written(&mut self, meta: SnapshotMeta, written: bool) {
         self.databases.snapshots.running = false;
         if !written {
-            self.sessions.measure.counters.snapshots_failed += 1;
+            self.sessions.stats.counters.snapshots_failed += 1;
             return;
         }
-        self.sessions.measure.counters.snapshots_written += 1;
+        self.sessions.stats.counters.snapshots_written += 1;
         self.databases.snapshots.index = self.databases.snapshots.index.max(meta.index);
         let entries = self.settings.snapshot_trailing;
         // A follower that is missing more log than the size of the databases is better off with the snapshot.
@@ -172,7 +172,7 @@ impl Node {
         // Older snapshots that Raft had started to install are now obsolete.
         arrived.retain(|(arrived, _)| arrived.index > meta.index);
         // Open sessions use versions that are unrelated to the new ones, so their clients have to reconnect.
-        self.with_each(|_, conn| conn.session.is_some(), Node::hang_up);
+        self.with_each(|_, conn| conn.session.is_some(), Replica::close_connection);
         let old = std::mem::take(&mut self.databases.by_name);
         let mut gone: BTreeSet<Bytes> = old.into_keys().collect();
         // A C dqlite leader may send databases that were opened but never written.
@@ -189,7 +189,7 @@ impl Node {
             self.out.push_back(Output::Applied(name, empty));
         }
         self.databases.unfinished = Unfinished::default();
-        self.sessions.measure.counters.snapshots_installed += 1;
+        self.sessions.stats.counters.snapshots_installed += 1;
         self.databases.applied = meta.index;
         self.databases.snapshots.index = meta.index;
         self.databases.snapshots.configuration = (meta.configuration, meta.configuration_index);
@@ -197,7 +197,7 @@ impl Node {
     }
 
     /// Records progress of a snapshot transfer, and cancels it if the peer no longer needs it.
-    pub(super) fn snapshot_goes_on(&mut self, peer: u64) {
+    pub(super) fn snapshot_progressed(&mut self, peer: u64) {
         if !self.raft.driver.snapshot_progress(self.now, peer) {
             self.out.push_back(Output::CancelSnapshot(peer));
         }
@@ -206,7 +206,7 @@ impl Node {
 
     /// Records the end of a snapshot transfer to a peer.
     pub(super) fn snapshot_sent(&mut self, peer: u64, is_whole: bool) {
-        self.sessions.measure.counters.snapshots_sent += u64::from(is_whole);
+        self.sessions.stats.counters.snapshots_sent += u64::from(is_whole);
         self.raft.driver.snapshot_sent(peer, is_whole);
         self.drive();
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use dq_wire::Role;
 
-use super::Node;
+use super::Replica;
 use super::head::Head;
 
 /// Writes that have waited this long are logged as stalled.
@@ -19,9 +19,9 @@ pub(super) struct Stalls {
     pending: Option<u64>,
 }
 
-impl Node {
+impl Replica {
     /// Logs the databases whose writes have stalled or resumed. Called once a second.
-    pub(super) fn watch_writes(&mut self) {
+    pub(super) fn check_stalled_writes(&mut self) {
         let Some(leader) = &self.leadership.leader else {
             return;
         };
@@ -30,10 +30,10 @@ impl Node {
         let pending = Some(driver.commit_index() + 1).filter(|next| *next <= driver.last_index());
         // Only blame replication if the log has not advanced, since a slow statement may have reached its commit just
         // now.
-        let log_stands = pending.is_some() && pending == leader.stalls.pending;
+        let log_is_stuck = pending.is_some() && pending == leader.stalls.pending;
         let mut stalled = BTreeSet::new();
         for (name, head) in &leader.heads {
-            let Some(cause) = self.cause_of_stall(head, log_stands) else {
+            let Some(cause) = self.cause_of_stall(head, log_is_stuck) else {
                 continue;
             };
             stalled.insert(name.clone());
@@ -57,12 +57,12 @@ impl Node {
     }
 
     /// If a database's oldest write is stalled, returns what it is waiting for and what the operator should check.
-    fn cause_of_stall(&self, head: &Head, log_stands: bool) -> Option<String> {
+    fn cause_of_stall(&self, head: &Head, log_is_stuck: bool) -> Option<String> {
         let is_old = |id| {
             let since = self.sessions.get(id).map_or(u64::MAX, |conn| conn.asked.1);
-            self.sessions.measure.micros.saturating_sub(since) >= STALL_SECONDS * 1_000_000
+            self.sessions.stats.micros.saturating_sub(since) >= STALL_SECONDS * 1_000_000
         };
-        if log_stands && head.awaiting.first().is_some_and(|(_, id)| is_old(*id)) {
+        if log_is_stuck && head.awaiting.first().is_some_and(|(_, id)| is_old(*id)) {
             let voters = self.late_voters().join(", ");
             let voters = if voters.is_empty() {
                 "this node's disk"

@@ -10,16 +10,17 @@ use dq_vfs::{TxnState, Version, WriteSet};
 
 use super::head::PublishError;
 use super::listing;
-use super::requests::{Place, Request, State, Task};
+use super::requests::{Executor, Request, State, Task};
 use super::session::{Conn, Session};
-use super::{Leadership, Node, Output, RunTime};
+use super::{Leadership, Output, Replica, RunTime};
 use crate::error::{
-    EXEC_FAILED, FULL, FULL_SQLITE, INTERRUPTED, NOT_LEADER, NOT_LEADER_SQLITE, OUTDATED, Refusal,
+    EXEC_FAILED, FULL, FULL_SQLITE, INTERRUPTED, NOT_LEADER, NOT_LEADER_SQLITE, Refusal,
+    SNAPSHOT_TOO_OLD,
 };
 use crate::exec::{Finished, Handle, Job, Outcome, Rights, Work};
 
 /// A job's outcome, and the state it left the client's transaction in.
-pub(super) struct Ran {
+pub(super) struct JobResult {
     pub(super) outcome: Outcome,
     pub(super) in_transaction: bool,
     /// The transaction has written.
@@ -33,7 +34,7 @@ const INLINE_YIELDS: u32 = 256;
 
 impl Leadership {
     /// Records that a connection's request published version `number`, which changed `pages` pages.
-    pub(super) fn note_published(
+    pub(super) fn record_published(
         &mut self,
         conn: &mut Conn,
         name: &Bytes,
@@ -54,7 +55,7 @@ impl Leadership {
     }
 }
 
-impl Node {
+impl Replica {
     /// Starts a request, unless it has to wait for the leader to start serving. Returns whether its first job is ready.
     pub(super) fn begin(&mut self, conn: &mut Conn) -> bool {
         let reads_here = conn.is_read_only();
@@ -79,9 +80,9 @@ impl Node {
         match std::mem::replace(&mut request.state, State::Running) {
             State::AwaitingLeader(Task::Open(opening)) => self.open_database(conn, opening),
             State::AwaitingLeader(Task::Sql(work)) => {
-                request.state = State::Ready(work, Place::EventLoop);
-                let is_ready = !reads_here || Node::accepts_local_data(conn);
-                return is_ready || self.read_here(conn);
+                request.state = State::Ready(work, Executor::EventLoop);
+                let is_ready = !reads_here || Replica::accepts_local_data(conn);
+                return is_ready || self.begin_read_only_statement(conn);
             }
             State::AwaitingLeader(Task::Change(header, body)) => {
                 self.change_again(conn, header, &body);
@@ -99,10 +100,10 @@ impl Node {
         let (Some(session), Some(request)) = (&conn.session, &conn.request) else {
             return;
         };
-        let (State::Ready(work, place), Some(handle)) = (&request.state, &session.handle) else {
+        let (State::Ready(work, executor), Some(handle)) = (&request.state, &session.handle) else {
             return;
         };
-        let inline = *place == Place::EventLoop && !work.is_large();
+        let inline = *executor == Executor::EventLoop && !work.is_large();
         // Take the lock speculatively, which saves a writing statement a second job.
         if inline && !session.read_only && work.next_writes(handle) {
             self.take_free_write_lock(conn);
@@ -110,7 +111,7 @@ impl Node {
         self.send_job(conn, inline);
         // An inline job finishes before any other input arrives, so it needs no tracking.
         if !inline {
-            self.runs_beside(conn);
+            self.job_left_loop(conn);
         }
     }
 
@@ -119,7 +120,7 @@ impl Node {
         let (Some(session), Some(request)) = (&mut conn.session, &mut conn.request) else {
             return;
         };
-        let Some((read_pin, head)) = self.pins(session) else {
+        let Some((read_pin, head)) = self.versions_for_job(session) else {
             return;
         };
         let Some(work) = request.state.take_work() else {
@@ -133,7 +134,7 @@ impl Node {
         let has_write_lock = locked.is_some();
         request.only_reads = !has_write_lock && work.next_only_reads(&handle);
         if let Some(locked) = locked {
-            locked.lock.settle_waits(self.now);
+            locked.lock.charge_waiters(self.now);
             let limit = self.raft.transaction_limit(&self.settings);
             if std::mem::replace(&mut session.transaction_limit, limit) != limit {
                 handle.db().set_page_limit(limit);
@@ -166,7 +167,7 @@ impl Node {
     }
 
     /// Returns the versions that a job may pin: one for reads outside a transaction, and one for everything else.
-    fn pins(&self, session: &Session) -> Option<(Version, Version)> {
+    fn versions_for_job(&self, session: &Session) -> Option<(Version, Version)> {
         let name = &session.database;
         let database = self.databases.by_name.get(name)?;
         // A read-only session's transaction can outlive the leadership, so it must not see uncommitted versions.
@@ -175,7 +176,8 @@ impl Node {
         let head = leader.and_then(|leader| leader.heads.get(name));
         let mut read_pin = database.read_pin(head, session.seen);
         let committed = self.raft.driver.commit_index();
-        let shown = leader.and_then(|l| l.shown_elsewhere(name, self.databases.applied, committed));
+        let shown =
+            leader.and_then(|l| l.visible_on_followers(name, self.databases.applied, committed));
         if let Some(shown) = shown
             && shown.number() > read_pin.number()
         {
@@ -222,7 +224,7 @@ impl Node {
         {
             *message = self.raft.too_large_message(&self.settings);
         }
-        let Some(ran) = self.take_back(conn, handle, work, outcome) else {
+        let Some(result) = self.reclaim_job(conn, handle, work, outcome) else {
             return;
         };
         let session = conn.session.as_mut();
@@ -231,19 +233,19 @@ impl Node {
             self.release_write_lock(conn, &name, false);
             return self.end_outdated(conn);
         }
-        if let Some(ran) = self.follow_batch(conn, &name, ran) {
-            self.follow(conn, &name, ran);
+        if let Some(result) = self.after_batch_job(conn, &name, result) {
+            self.after_job(conn, &name, result);
         }
     }
 
     /// Returns the SQLite connection and the work to the session after a job.
-    fn take_back(
+    fn reclaim_job(
         &mut self,
         conn: &mut Conn,
         mut handle: Box<Handle>,
         work: Work,
         outcome: Outcome,
-    ) -> Option<Ran> {
+    ) -> Option<JobResult> {
         let (session, request) = (conn.session.as_mut()?, conn.request.as_mut()?);
         request.time.pause(self.now);
         let was_interrupted = matches!(
@@ -272,10 +274,10 @@ impl Node {
                 .texts
                 .insert(*id, listing::beginning(sql.rest(0)).into());
         }
-        request.state = State::Ready(work, Place::Worker);
+        request.state = State::Ready(work, Executor::Worker);
         // From here on, any version that the session pins belongs to its transaction.
         self.databases.track(conn);
-        Some(Ran {
+        Some(JobResult {
             outcome,
             in_transaction,
             writes,
@@ -284,37 +286,37 @@ impl Node {
     }
 
     /// Decides what comes after a job: the request's next job, a wait for the write lock, or a response.
-    fn follow(&mut self, conn: &mut Conn, name: &Bytes, ran: Ran) {
-        let waits = self.leadership.is_far_ahead(&self.settings)
+    fn after_job(&mut self, conn: &mut Conn, name: &Bytes, result: JobResult) {
+        let waits = self.leadership.is_backpressured(&self.settings)
             && !self.raft.driver.is_disk_full()
             && self.leadership.holds_write_lock(conn.id, name);
         let Some(request) = &mut conn.request else {
             return;
         };
-        match ran.outcome {
+        match result.outcome {
             Outcome::Yield if waits => {
                 // Backpressure: it keeps the write lock and resumes when there is capacity.
                 request.state.advance(State::AwaitingLock);
-                self.leadership.note_backpressure(name.clone());
+                self.leadership.record_backpressure(name.clone());
             }
             Outcome::Yield => {
                 // A very long script shares time with other clients.
                 request.yields = request.yields.saturating_add(1);
                 request.time = RunTime::default();
-                let place = if request.yields < INLINE_YIELDS {
-                    Place::EventLoop
+                let executor = if request.yields < INLINE_YIELDS {
+                    Executor::EventLoop
                 } else {
-                    Place::Worker
+                    Executor::Worker
                 };
-                self.sessions.make_ready(conn, place);
+                self.sessions.make_ready(conn, executor);
             }
-            Outcome::NeedWriteLock => self.want_write_lock(conn, ran.is_stale),
+            Outcome::NeedWriteLock => self.want_write_lock(conn, result.is_stale),
             Outcome::ReleaseWriteLock => {
                 self.release_write_lock(conn, name, false);
-                self.sessions.make_ready(conn, Place::EventLoop);
+                self.sessions.make_ready(conn, Executor::EventLoop);
             }
-            Outcome::Elsewhere => self.sessions.make_ready(conn, Place::Worker),
-            _ => self.conclude(conn, name, ran),
+            Outcome::Elsewhere => self.sessions.make_ready(conn, Executor::Worker),
+            _ => self.hold_response(conn, name, result),
         }
     }
 
@@ -382,7 +384,7 @@ impl Node {
             let version = head.publish(write_set, number)?;
             handle.db().published(&version);
             self.leadership
-                .note_published(conn, name, write_set.pages.len(), number);
+                .record_published(conn, name, write_set.pages.len(), number);
         }
         Ok(())
     }
@@ -413,7 +415,7 @@ impl Node {
             return self.refuse(conn, 12, "no statement with the given id");
         }
         if std::mem::take(&mut session.outdated) {
-            return self.refuse_with(conn, &OUTDATED);
+            return self.refuse_with(conn, &SNAPSHOT_TOO_OLD);
         }
         let source = work.source();
         let mut request = Request::new(State::AwaitingLeader(Task::Sql(work)), size);

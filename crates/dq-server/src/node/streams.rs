@@ -9,7 +9,7 @@ use dq_wire::raft_rpc::Greeting;
 
 use super::messages::{self, Received};
 use super::replay::Databases;
-use super::{Node, Output};
+use super::{Output, Replica};
 use crate::node::session::{Conn, ConnId, Stage};
 
 /// The maximum length of a node's address, in bytes.
@@ -19,7 +19,7 @@ const ADDRESS_BYTES_MAX: usize = 4096;
 pub(super) const SNAPSHOT_PENDING_BYTES: usize = 4 << 20;
 
 /// The maximum number of concurrent incoming snapshots. Each needs a thread and a file.
-pub(super) const SNAPSHOTS_ARRIVING_MAX: usize = 4;
+pub(super) const INCOMING_SNAPSHOTS_MAX: usize = 4;
 
 /// A snapshot being received from a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl Conn {
     }
 }
 
-impl Node {
+impl Replica {
     /// Handles the messages in a peer's buffer.
     pub(super) fn peer_bytes(&mut self, conn: &mut Conn) {
         if let Err(why) = self.take_messages(conn) {
@@ -55,9 +55,9 @@ impl Node {
                 self.settings.id,
                 conn.origin
             );
-            self.hang_up(conn);
+            self.close_connection(conn);
         } else if conn.eof && !conn.is_receiving() && !conn.forgotten {
-            self.hang_up(conn);
+            self.close_connection(conn);
         }
         self.drive();
     }
@@ -120,7 +120,7 @@ impl Node {
                         pending: 0,
                     });
                     self.sessions.receivers.insert(id);
-                    self.limit_arriving(conn);
+                    self.limit_incoming_snapshots(conn);
                     self.out
                         .push_back(Output::ReceiveSnapshot(id, Box::new(meta), data_size));
                 }
@@ -131,26 +131,26 @@ impl Node {
 
     /// Aborts the oldest incoming snapshots if there are too many. Their senders have most likely gone and started
     /// over.
-    fn limit_arriving(&mut self, newest: &mut Conn) {
+    fn limit_incoming_snapshots(&mut self, newest: &mut Conn) {
         let receivers = &self.sessions.receivers;
-        let excess = receivers.len().saturating_sub(SNAPSHOTS_ARRIVING_MAX);
+        let excess = receivers.len().saturating_sub(INCOMING_SNAPSHOTS_MAX);
         let oldest: Vec<ConnId> = receivers.iter().copied().take(excess).collect();
         for id in oldest {
             if id == newest.id {
-                self.cut_snapshot(newest)
+                self.abort_incoming_snapshot(newest)
             } else {
-                self.with(id, Node::cut_snapshot)
+                self.with(id, Replica::abort_incoming_snapshot)
             }
         }
     }
 
-    fn cut_snapshot(&mut self, conn: &mut Conn) {
+    fn abort_incoming_snapshot(&mut self, conn: &mut Conn) {
         log::warn!(
             "node {}: closed a node's connection from {}: too many snapshots are being received at once",
             self.settings.id,
             conn.origin
         );
-        self.cut_off(conn);
+        self.abort_connection(conn);
     }
 
     /// Resumes reading once enough of a snapshot's data has been stored.
@@ -217,7 +217,7 @@ impl Node {
                 from.id
             );
             self.raft.driver.refuse_snapshot(from.id, term, index);
-            self.with(id, Node::hang_up);
+            self.with(id, Replica::close_connection);
         }
         self.drive();
         self.sessions.wake_by_id(id);
@@ -242,15 +242,15 @@ impl Node {
     ) {
         let address = String::from_utf8_lossy(address).into_owned();
         if !is_first || peer == 0 || address.len() > ADDRESS_BYTES_MAX {
-            return self.hang_up(conn);
+            return self.close_connection(conn);
         }
         if !conn.origin.may_be_node {
             self.sessions
                 .log_client_as_node(self.now, self.settings.id, peer, &address);
-            return self.hang_up(conn);
+            return self.close_connection(conn);
         }
         if !self.admits(peer, &address, Greeting::decode(body)) {
-            return self.hang_up(conn);
+            return self.close_connection(conn);
         }
         log::debug!(
             "node {}: peer {peer} at {address} connected",

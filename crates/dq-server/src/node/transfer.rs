@@ -7,8 +7,8 @@ use dq_wire::Role;
 use dq_wire::response::Response;
 
 use super::quiesce::Quiesce;
-use super::{Leadership, Node, Output};
-use crate::node::requests::{Question, Request, State};
+use super::{Leadership, Output, Replica};
+use crate::node::requests::{RaftRequest, Request, State};
 use crate::node::session::{Conn, ConnId};
 
 /// How long a node keeps reporting the leader after it stops being a voter.
@@ -19,7 +19,7 @@ pub(super) const SUCCESSOR_MS: u64 = 3_000;
 
 /// How long LEADER is deferred during a transfer. A transfer takes only a few round trips, whereas a client that is
 /// told there is no leader retries much later.
-const ASKING_MS: u64 = 250;
+const LEADER_REQUEST_WAIT_MS: u64 = 250;
 
 /// The state of a leadership transfer, and the clients that ask for the leader meanwhile.
 #[derive(Debug, Default)]
@@ -31,52 +31,52 @@ pub(super) struct Transfer {
     /// Leadership has been transferred, and the reply is due by this time.
     pub(super) successor_by: Option<u64>,
     /// Sessions with a deferred LEADER request.
-    pub(super) asking: BTreeSet<ConnId>,
+    pub(super) deferred: BTreeSet<ConnId>,
     /// The deadline for responding to them.
-    pub(super) asking_until: Option<u64>,
+    pub(super) deferred_until: Option<u64>,
     /// This node reports the leader until this time, which is `u64::MAX` while it is a voter.
     votes_until: u64,
 }
 
 impl Leadership {
-    pub(super) fn ask_later(&mut self, now: u64, conn: &mut Conn, legacy: bool) {
-        let state = State::AwaitingRaft(Question::Leader { legacy });
+    pub(super) fn defer_leader_request(&mut self, now: u64, conn: &mut Conn, legacy: bool) {
+        let state = State::AwaitingRaft(RaftRequest::Leader { legacy });
         conn.request = Some(Request::new(state, 0));
         let transfer = &mut self.transfer;
-        transfer.asking.insert(conn.id);
-        let until = now + ASKING_MS;
-        transfer.asking_until.get_or_insert(until);
+        transfer.deferred.insert(conn.id);
+        let until = now + LEADER_REQUEST_WAIT_MS;
+        transfer.deferred_until.get_or_insert(until);
     }
 }
 
-impl Node {
+impl Replica {
     /// Returns whether this node has just transferred leadership, or is about to.
-    pub(super) fn is_changing_hands(&self) -> bool {
+    pub(super) fn is_transferring(&self) -> bool {
         let transferring =
             self.raft.driver.transferring() || self.leadership.is_about_to_transfer();
         transferring || self.leadership.transfer.successor_by.is_some()
     }
 
     /// Responds to deferred LEADER requests once the new leader is known or their deadline has passed.
-    pub(super) fn settle_askers(&mut self) {
-        let Some(until) = self.leadership.transfer.asking_until else {
+    pub(super) fn respond_to_deferred_leader_requests(&mut self) {
+        let Some(until) = self.leadership.transfer.deferred_until else {
             return;
         };
-        if self.is_changing_hands() && self.known_leader(false).is_none() && self.now < until {
+        if self.is_transferring() && self.known_leader(false).is_none() && self.now < until {
             return;
         }
-        self.leadership.transfer.asking_until = None;
-        for id in std::mem::take(&mut self.leadership.transfer.asking) {
+        self.leadership.transfer.deferred_until = None;
+        for id in std::mem::take(&mut self.leadership.transfer.deferred) {
             self.with(id, |node, conn| {
-                if let Some(State::AwaitingRaft(Question::Leader { legacy })) = conn.state() {
-                    node.tell_leader(conn, *legacy);
+                if let Some(State::AwaitingRaft(RaftRequest::Leader { legacy })) = conn.state() {
+                    node.send_leader(conn, *legacy);
                     node.sessions.finish_request(&node.settings, conn);
                 }
             });
         }
     }
 
-    pub(super) fn tell_leader(&mut self, conn: &mut Conn, legacy: bool) {
+    pub(super) fn send_leader(&mut self, conn: &mut Conn, legacy: bool) {
         let (leader, address) = self.known_leader(legacy).unwrap_or_default();
         let address = address.as_bytes();
         let response = if legacy {
@@ -87,7 +87,7 @@ impl Node {
                 address,
             }
         };
-        self.answer(conn, &response);
+        self.respond(conn, &response);
     }
 
     /// Returns the leader to report for LEADER. Only voters report one, and not while transferring leadership.
@@ -110,7 +110,7 @@ impl Node {
     }
 
     /// Completes a transfer once the new leader is known or the wait has timed out.
-    pub(super) fn settle_transfer(&mut self) {
+    pub(super) fn poll_transfer(&mut self) {
         let Some(by) = self.leadership.transfer.successor_by else {
             return;
         };
@@ -128,7 +128,7 @@ impl Node {
     }
 
     /// Updates how long this node counts as a voter when responding to LEADER.
-    pub(super) fn note_vote(&mut self) {
+    pub(super) fn update_voter_status(&mut self) {
         let own = self.raft.driver.configuration().server(self.settings.id);
         match own.map(|server| server.role) {
             Some(Role::Voter) => self.leadership.transfer.votes_until = u64::MAX,

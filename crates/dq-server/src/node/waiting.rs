@@ -2,7 +2,7 @@
 
 use dq_wire::{Configuration, Role, Server};
 
-use super::{Answer, Node, Output, Polled, Raft};
+use super::{Answer, Output, Polled, Raft, Replica};
 use crate::config::Settings;
 
 /// How long a node is without a leader before it polls the members. The diagnosis is due within two seconds.
@@ -19,7 +19,7 @@ const ELECTION_MS: u64 = 30_000;
 
 /// Tracks a period without a leader.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct LeaderWait {
     /// When the period began, or `None` while a leader is known.
     since: Option<u64>,
     /// There has been a leader since this node started.
@@ -35,9 +35,9 @@ pub(super) struct Waiting {
 }
 
 /// Describes a voter that has lost its log or moved.
-const MUTE: &str = "cannot vote until a leader has sent it the full log";
+const CANNOT_VOTE: &str = "cannot vote until a leader has sent it the full log";
 
-impl Waiting {
+impl LeaderWait {
     pub(super) fn deadline(&self) -> Option<u64> {
         (self.since.is_some() && !self.polling).then_some(self.next_poll)
     }
@@ -94,17 +94,17 @@ impl Raft {
     }
 
     /// Derives the reason from the members' responses.
-    pub(super) fn explain_waiting(&mut self, now: u64, settings: &Settings, answers: &[Polled]) {
+    pub(super) fn explain_waiting(&mut self, now: u64, settings: &Settings, responses: &[Polled]) {
         let id = settings.id;
         self.members.waiting.polling = false;
         let Some(since) = self.members.waiting.since else {
             return;
         };
-        let seen = Seen {
+        let seen = Evidence {
             id,
             votes: !self.driver.has_lost_log(),
             configuration: self.driver.configuration(),
-            answers,
+            responses,
             waited_ms: now - since,
         };
         let described = self.members.waiting.described;
@@ -132,9 +132,9 @@ impl Raft {
     }
 }
 
-impl Node {
+impl Replica {
     /// Polls the members to find out why there is no leader, if a poll is due.
-    pub(super) fn look_for_leader(&mut self) {
+    pub(super) fn diagnose_missing_leader(&mut self) {
         let due = self.raft.members.waiting.deadline();
         if due.is_none_or(|at| at > self.now) {
             return;
@@ -149,18 +149,18 @@ impl Node {
 }
 
 /// What a node without a leader knows.
-struct Seen<'a> {
+struct Evidence<'a> {
     /// The node's id.
     id: u64,
     /// Whether the node may vote, which requires a complete log.
     votes: bool,
     /// The members in the node's log.
     configuration: &'a Configuration,
-    answers: &'a [Polled],
+    responses: &'a [Polled],
     waited_ms: u64,
 }
 
-impl<'a> Seen<'a> {
+impl<'a> Evidence<'a> {
     /// Returns the reason if none of the responding members lists this node.
     fn removed(&self) -> Option<String> {
         let is_member = |answer: &Answer| answer.members.server(self.id).is_some();
@@ -172,7 +172,7 @@ impl<'a> Seen<'a> {
         Some(format!(
             "removed from its cluster: {} it as a member; to join again, start it with --rejoin or in \
              an empty directory",
-            say(&others, ["does not list", "do not list"])
+            format_servers(&others, ["does not list", "do not list"])
         ))
     }
 
@@ -202,7 +202,7 @@ impl<'a> Seen<'a> {
         }
         Some(format!(
             "{}, but does not reach this node, which the members know at {}",
-            say(&[leader], ["leads", "lead"]),
+            format_servers(&[leader], ["leads", "lead"]),
             us.address
         ))
     }
@@ -218,10 +218,10 @@ impl<'a> Seen<'a> {
         };
         let absent: Vec<&Server> = voters.iter().filter(absent).copied().collect();
         let empty: Vec<&Server> = voters.iter().filter(empty).copied().collect();
-        let mute = |server: &&&Server| server.id == self.id && !self.votes;
-        let mute: Vec<&Server> = voters.iter().filter(mute).copied().collect();
+        let cannot_vote = |server: &&&Server| server.id == self.id && !self.votes;
+        let cannot_vote: Vec<&Server> = voters.iter().filter(cannot_vote).copied().collect();
         let (all, needed) = (voters.len(), voters.len() / 2 + 1);
-        let present = all - absent.len() - empty.len() - mute.len();
+        let present = all - absent.len() - empty.len() - cannot_vote.len();
         if present >= needed {
             return (self.waited_ms >= ELECTION_MS).then(|| {
                 format!(
@@ -233,18 +233,18 @@ impl<'a> Seen<'a> {
         for (which, what) in [
             (absent, ["does not answer", "do not answer"]),
             (empty, ["has an empty log", "have empty logs"]),
-            (mute, [MUTE, MUTE]),
+            (cannot_vote, [CANNOT_VOTE, CANNOT_VOTE]),
         ] {
             if !which.is_empty() {
-                reason = format!("{reason}; {}", say(&which, what));
+                reason = format!("{reason}; {}", format_servers(&which, what));
             }
         }
         Some(reason)
     }
 
     fn answer(&self, server: &Server) -> Option<&'a Answer> {
-        let mut answers = self.answers.iter();
-        answers
+        let mut responses = self.responses.iter();
+        responses
             .find(|polled| polled.id == server.id)?
             .answer
             .as_ref()
@@ -252,7 +252,7 @@ impl<'a> Seen<'a> {
 }
 
 /// Formats a list such as "node 1 at A, node 2 at B and node 3 at C", followed by a singular or plural predicate.
-fn say(servers: &[&Server], [of_one, of_many]: [&str; 2]) -> String {
+fn format_servers(servers: &[&Server], [of_one, of_many]: [&str; 2]) -> String {
     let name = |server: &&Server| format!("node {} at {}", server.id, server.address);
     let mut names: Vec<String> = servers.iter().map(name).collect();
     let last = names.pop().unwrap_or_default();
@@ -298,12 +298,12 @@ mod tests {
     }
 
     /// Returns the reason that node 1 gives after waiting for this long.
-    fn reason(roles: &str, answers: &[Polled], waited_ms: u64) -> Option<String> {
-        let seen = Seen {
+    fn reason(roles: &str, responses: &[Polled], waited_ms: u64) -> Option<String> {
+        let seen = Evidence {
             id: 1,
             votes: true,
             configuration: &members(roles),
-            answers,
+            responses,
             waited_ms,
         };
         seen.removed().or_else(|| seen.reason())
@@ -328,17 +328,21 @@ mod tests {
             id: 3,
             answer: None,
         };
-        let answers = [answer(2, 0, "vvv"), silent];
+        let responses = [answer(2, 0, "vvv"), silent];
         let configuration = members("vvv");
-        let mut seen = Seen {
+        let mut seen = Evidence {
             id: 1,
             votes: false,
             configuration: &configuration,
-            answers: &answers,
+            responses: &responses,
             waited_ms: 0,
         };
         let text = seen.reason().expect("a reason");
-        for part in ["2 of 3", "node 3 at 10.0.0.3:9000 does not answer", MUTE] {
+        for part in [
+            "2 of 3",
+            "node 3 at 10.0.0.3:9000 does not answer",
+            CANNOT_VOTE,
+        ] {
             assert!(text.contains(part), "{part}: {text}");
         }
         seen.votes = true;
@@ -347,35 +351,35 @@ mod tests {
 
     #[test]
     fn election_with_quorum_gets_grace_period() {
-        let answers = [
+        let responses = [
             answer(2, 0, "vvv"),
             Polled {
                 id: 3,
                 answer: None,
             },
         ];
-        assert_eq!(reason("vvv", &answers, ELECTION_MS - 1), None);
-        let text = reason("vvv", &answers, ELECTION_MS).expect("a reason");
+        assert_eq!(reason("vvv", &responses, ELECTION_MS - 1), None);
+        let text = reason("vvv", &responses, ELECTION_MS).expect("a reason");
         assert!(text.contains("although 2 of 3 voters answer"), "{text}");
     }
 
     #[test]
     fn removal_is_diagnosed() {
-        let answers = [answer(2, 2, "-vv"), answer(3, 0, "-vv")];
-        let text = reason("vvv", &answers, 0).expect("a reason");
+        let responses = [answer(2, 2, "-vv"), answer(3, 0, "-vv")];
+        let text = reason("vvv", &responses, 0).expect("a reason");
         let want = "removed from its cluster: node 2 at 10.0.0.2:9000 and node 3 at 10.0.0.3:9000 do \
                     not list it";
         assert!(text.starts_with(want), "{text}");
         // A member that lags may not know of the addition yet.
-        let answers = [answer(2, 2, "vvv"), answer(3, 0, "-vv")];
-        assert_eq!(reason("vvv", &answers, 0), None);
+        let responses = [answer(2, 2, "vvv"), answer(3, 0, "-vv")];
+        assert_eq!(reason("vvv", &responses, 0), None);
     }
 
     #[test]
     fn unreached_voter_names_leader_and_own_address() {
-        let answers = [answer(2, 3, "vvv"), answer(3, 3, "vvv")];
-        assert_eq!(reason("vvv", &answers, 300), None);
-        let text = reason("vvv", &answers, POLL_MS).expect("a reason");
+        let responses = [answer(2, 3, "vvv"), answer(3, 3, "vvv")];
+        assert_eq!(reason("vvv", &responses, 300), None);
+        let text = reason("vvv", &responses, POLL_MS).expect("a reason");
         for part in ["node 3 at 10.0.0.3:9000 leads", "at 10.0.0.1:9000"] {
             assert!(text.contains(part), "{part}: {text}");
         }
@@ -385,7 +389,7 @@ mod tests {
 
     #[test]
     fn reason_is_logged_on_change_and_every_minute() {
-        let mut waiting = Waiting::default();
+        let mut waiting = LeaderWait::default();
         let mut explain = |now, reason: &str| {
             let reason = waiting.explain(now, Some(reason.to_owned()));
             reason.is_some()

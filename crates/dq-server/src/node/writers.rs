@@ -10,15 +10,15 @@ use bytes::Bytes;
 use dq_wire::batch::SHORT_IDLE_TIMEOUT_MS;
 
 use super::head::Head;
-use super::listing::ENDED;
-use super::{Leadership, Node};
+use super::listing::CANCELLED_BY_OPERATOR;
+use super::{Leadership, Replica};
 use crate::config::Settings;
 use crate::error::{BUSY, FULL, INTERRUPTED, READ_ONLY};
-use crate::node::requests::{Place, State};
+use crate::node::requests::{Executor, State};
 use crate::node::session::{Conn, ConnId};
 
 /// After this long without a request, busy errors name the client that is idle in a transaction.
-const FORGOTTEN_MS: u64 = 1000;
+const IDLE_HOLDER_MS: u64 = 1000;
 
 /// How long a writing statement's rows may go unread before the waiters' busy timeouts start to run.
 const UNREAD_MS: u64 = 1000;
@@ -106,12 +106,12 @@ impl WriteLock {
     }
 
     /// Empties the queue, and returns the connections that were in it.
-    pub(super) fn dismiss(&mut self) -> impl Iterator<Item = ConnId> {
+    pub(super) fn drain_waiters(&mut self) -> impl Iterator<Item = ConnId> {
         self.waiters.drain(..).map(|waiter| waiter.conn)
     }
 
     /// Hands the lock to the first waiter if it is free.
-    fn pass_on(&mut self) {
+    fn grant_next(&mut self) {
         if self.holder.is_none() {
             self.holder = self.waiters.pop_front().map(|waiter| waiter.conn);
         }
@@ -121,7 +121,7 @@ impl WriteLock {
     pub(super) fn release(&mut self, now: u64, id: ConnId) -> bool {
         let is_held = self.is_held_by(id);
         if is_held {
-            self.settle_waits(now);
+            self.charge_waiters(now);
             self.holder = None;
             self.has_short_idle_timeout = false;
         }
@@ -129,7 +129,7 @@ impl WriteLock {
     }
 
     /// Charges the waiters for the time they have spent waiting for the holder's client.
-    pub(super) fn settle_waits(&mut self, now: u64) {
+    pub(super) fn charge_waiters(&mut self, now: u64) {
         let Some(held) = self.held_since.take() else {
             return;
         };
@@ -182,7 +182,7 @@ impl WriteLock {
             return None;
         }
         // If a request has arrived in the meantime, the timer restarts when it completes.
-        self.settle_waits(now);
+        self.charge_waiters(now);
         self.holder
     }
 }
@@ -190,7 +190,7 @@ impl WriteLock {
 impl Leadership {
     /// Records that a statement's rows are waiting for the client to read them. If it holds the write lock, that blocks
     /// others too.
-    pub(super) fn rows_wait(&mut self, now: u64, conn: &mut Conn) {
+    pub(super) fn record_unread_rows(&mut self, now: u64, conn: &mut Conn) {
         let Some(request) = &mut conn.request else {
             return;
         };
@@ -203,23 +203,23 @@ impl Leadership {
     }
 
     /// Returns whether so many writes are uncommitted that backpressure applies.
-    pub(super) fn is_far_ahead(&self, settings: &Settings) -> bool {
+    pub(super) fn is_backpressured(&self, settings: &Settings) -> bool {
         self.uncommitted_bytes() > settings.uncommitted_bytes_max
     }
 }
 
-impl Node {
+impl Replica {
     pub(super) fn take_free_write_lock(&mut self, conn: &Conn) {
-        let room = self.has_room() && self.leadership.transfer.quiesce.is_none();
+        let has_capacity = self.has_write_capacity() && self.leadership.transfer.quiesce.is_none();
         if let Some(head) = self.leadership.head_of(conn)
-            && room
+            && has_capacity
         {
             head.lock.take_if_free(conn.id);
         }
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        !self.leadership.is_far_ahead(&self.settings) && !self.raft.driver.is_disk_full()
+    pub(super) fn has_write_capacity(&self) -> bool {
+        !self.leadership.is_backpressured(&self.settings) && !self.raft.driver.is_disk_full()
     }
 
     /// Acquires the write lock for a request, or queues the request.
@@ -227,7 +227,7 @@ impl Node {
         if conn.is_read_only() {
             return self.refuse_write(conn, READ_ONLY.code, READ_ONLY.message);
         }
-        let room = self.has_room();
+        let has_capacity = self.has_write_capacity();
         let now = self.now;
         let own_timeout_ms = conn.batch().map_or(0, |it| it.options.busy_timeout_ms);
         let busy_timeout_ms = self.settings.busy_timeout_ms.max(own_timeout_ms.into());
@@ -236,7 +236,7 @@ impl Node {
             return;
         };
         if head.lock.is_held_by(conn.id) {
-            return self.sessions.make_ready(conn, Place::EventLoop);
+            return self.sessions.make_ready(conn, Executor::EventLoop);
         }
         if self.leadership.transfer.quiesce.is_some() {
             return self.refuse_unless_done(conn);
@@ -253,13 +253,13 @@ impl Node {
             return self.refuse_write(conn, BUSY_SNAPSHOT, BUSY.message);
         }
         let lock = &mut head.lock;
-        if room && lock.take_if_free(conn.id) {
-            return self.sessions.make_ready(conn, Place::EventLoop);
+        if has_capacity && lock.take_if_free(conn.id) {
+            return self.sessions.make_ready(conn, Executor::EventLoop);
         }
-        let gives_way = lock.idle_deadline(idle_timeout_ms);
-        let gives_way = gives_way.is_some_and(|at| at <= now);
+        let must_yield = lock.idle_deadline(idle_timeout_ms);
+        let must_yield = must_yield.is_some_and(|at| at <= now);
         let is_held = lock.held_since.is_some_and(|since| since <= now);
-        if is_held && busy_timeout_ms == 0 && !gives_way {
+        if is_held && busy_timeout_ms == 0 && !must_yield {
             return self.refuse_write(conn, BUSY.code, BUSY.message);
         }
         let crowded = lock.holder.is_none();
@@ -306,8 +306,12 @@ impl Node {
         };
         let left = head.lock.leave(conn.id);
         if left {
-            let is_ended = conn.request.as_ref().is_some_and(|r| r.is_ended);
-            let why = if is_ended { ENDED } else { "interrupted" };
+            let is_cancelled = conn.request.as_ref().is_some_and(|r| r.is_cancelled);
+            let why = if is_cancelled {
+                CANCELLED_BY_OPERATOR
+            } else {
+                "interrupted"
+            };
             self.refuse_write(conn, INTERRUPTED, why);
         }
         left
@@ -316,15 +320,15 @@ impl Node {
     /// Hands the write lock to the first waiter if it is free. Otherwise wakes the holder, which may be waiting for
     /// capacity.
     pub(super) fn next_writer(&mut self, name: &Bytes) {
-        let room = self.has_room();
+        let has_capacity = self.has_write_capacity();
         let Some(head) = self.leadership.head(name) else {
             return;
         };
         let lock = &mut head.lock;
-        if !room && lock.holder.is_none() && lock.waiting() > 0 {
-            return self.leadership.note_backpressure(name.clone());
+        if !has_capacity && lock.holder.is_none() && lock.waiting() > 0 {
+            return self.leadership.record_backpressure(name.clone());
         }
-        lock.pass_on();
+        lock.grant_next();
         if let Some(id) = lock.holder {
             self.sessions.wake_by_id(id);
         }
@@ -340,19 +344,19 @@ impl Node {
         if !self.leadership.holds_write_lock(conn.id, name) {
             return false;
         }
-        if !self.has_room() {
-            self.leadership.note_backpressure(name.clone());
+        if !self.has_write_capacity() {
+            self.leadership.record_backpressure(name.clone());
             return false;
         }
         let handle = session.handle.as_deref();
         request.state.advance(|work| {
             let is_slow = handle.is_some_and(|handle| work.next_is_slow(handle));
-            let place = if is_slow {
-                Place::Worker
+            let executor = if is_slow {
+                Executor::Worker
             } else {
-                Place::EventLoop
+                Executor::EventLoop
             };
-            State::Ready(work, place)
+            State::Ready(work, executor)
         });
         true
     }
@@ -379,7 +383,7 @@ impl Node {
                     "{}: {} does not read the rows of its statement",
                     BUSY.message, holder.origin
                 ),
-                (Some(holder), Some(since)) if now >= since + FORGOTTEN_MS => format!(
+                (Some(holder), Some(since)) if now >= since + IDLE_HOLDER_MS => format!(
                     "{}: {} has a transaction open, without a request for {} ms",
                     BUSY.message,
                     holder.origin,
@@ -425,7 +429,7 @@ impl Node {
                 self.settings.id,
                 conn.origin
             );
-            self.with(id, Node::cut_off);
+            self.with(id, Replica::abort_connection);
         }
     }
 }
@@ -445,8 +449,8 @@ mod tests {
         assert!(!lock.release(0, 2), "another one holds it");
         assert!(lock.release(0, 1));
         assert!(!lock.take_if_free(5), "others wait");
-        lock.pass_on();
-        lock.pass_on();
+        lock.grant_next();
+        lock.grant_next();
         assert_eq!((lock.holder(), lock.waiting()), (Some(2), 1));
     }
 
@@ -459,7 +463,7 @@ mod tests {
         lock.held_since = Some(200);
         lock.queue(220, 3, 0);
         assert_eq!(lock.busy_deadline(50), Some(250));
-        lock.settle_waits(230);
+        lock.charge_waiters(230);
         lock.held_since = Some(1000);
         assert!(lock.take_expired(1019, 50).is_empty());
         assert_eq!(lock.take_expired(1020, 50), [2]);

@@ -11,9 +11,9 @@ use dq_vfs::{Access, Db, InterruptHandle, PageNo, Step, Stmt, Version, Write};
 use dq_wire::ValueRef;
 
 use super::point_read::is_point_read;
-use super::shared::{Database, Seat, Shared};
+use super::shared::{Database, ReaderPin, Shared};
 use super::{Outcome, Take};
-use crate::error::{INTERRUPTED, OUTDATED};
+use crate::error::{INTERRUPTED, SNAPSHOT_TOO_OLD};
 use crate::exec::{Classes, TypedNull, bindable};
 use crate::io::mailbox::Mail;
 use crate::io::watches::PAGES_MAX;
@@ -52,19 +52,19 @@ pub(super) struct Connection {
     /// Least recently used first.
     statements: Vec<Prepared>,
     db: Db,
-    seat: Arc<Seat>,
+    reader_pin: Arc<ReaderPin>,
     shared: Arc<Shared>,
     /// Its contribution to the readers' memory total, in bytes.
     counted: usize,
     /// A statement may have changed the connection's state in a way that the next read would notice.
-    is_spoilt: bool,
+    is_dirty: bool,
     /// The [schema](Version::schema_id) of the version that was read last.
     schema: (u64, u32),
 }
 
 /// A query's read set.
 #[derive(Debug)]
-pub(super) struct Noted {
+pub(super) struct ReadSet {
     pub(super) version: Version,
     /// Sorted, or `None` if there are more than [`PAGES_MAX`].
     pub(super) pages: Option<Vec<PageNo>>,
@@ -89,15 +89,15 @@ impl Connection {
         let version = database.newest();
         let schema = version.schema_id();
         let db = Db::open(&shared.vfs, &database.name, version).map_err(of_sqlite)?;
-        let seat = Arc::new(Seat::new(database.name.clone(), db.interrupt_handle()));
-        shared.mailbox.send(Mail::Seat(seat.clone()));
+        let reader_pin = Arc::new(ReaderPin::new(database.name.clone(), db.interrupt_handle()));
+        shared.mailbox.send(Mail::ReaderPin(reader_pin.clone()));
         Ok(Connection {
             statements: Vec::new(),
             db,
-            seat,
+            reader_pin,
             shared: shared.clone(),
             counted: 0,
-            is_spoilt: false,
+            is_dirty: false,
             schema,
         })
     }
@@ -116,32 +116,33 @@ impl Connection {
     }
 
     /// Like [`Connection::read`], and also returns the read set.
-    pub(super) fn read_noted(
+    pub(super) fn read_with_read_set(
         &mut self,
         database: &Database,
         sql: &str,
         params: &Bindings<'_>,
         pace: Pace,
         take: Take<'_>,
-    ) -> (Outcome, Noted) {
+    ) -> (Outcome, ReadSet) {
         let version = self.pin(database);
         self.db.grant_noted(version.clone(), PAGES_MAX);
         let outcome = self.finish(sql, params, pace, take);
         let pages = self.db.take_noted();
-        (outcome, Noted { version, pages })
+        (outcome, ReadSet { version, pages })
     }
 
     fn finish(&mut self, sql: &str, params: &Bindings<'_>, pace: Pace, take: Take<'_>) -> Outcome {
         let outcome = self.run(sql, params, pace, take);
-        let in_transaction = self.is_spoilt && !self.db.autocommit();
+        let in_transaction = self.is_dirty && !self.db.autocommit();
         if in_transaction {
             self.db.rollback();
         }
         self.end();
         match outcome {
-            Err(_) if self.seat.is_outdated() => {
-                Err(Error::failure(OUTDATED.code, OUTDATED.message.as_bytes()))
-            }
+            Err(_) if self.reader_pin.is_outdated() => Err(Error::failure(
+                SNAPSHOT_TOO_OLD.code,
+                SNAPSHOT_TOO_OLD.message.as_bytes(),
+            )),
             Ok(_) if in_transaction => Err(Error::failure(
                 ERROR,
                 b"a reader has no transactions: each query reads one version of the database",
@@ -193,7 +194,7 @@ impl Connection {
     /// Pins the newest version for a read. If the schema has changed, the statement cache is cleared, since its timings
     /// no longer apply.
     fn pin(&mut self, database: &Database) -> Version {
-        let version = self.seat.begin(database);
+        let version = self.reader_pin.begin(database);
         let schema = version.schema_id();
         if std::mem::replace(&mut self.schema, schema) != schema {
             self.statements.clear();
@@ -203,7 +204,7 @@ impl Connection {
 
     fn end(&mut self) {
         self.db.release();
-        self.seat.end(&self.shared);
+        self.reader_pin.end(&self.shared);
     }
 
     fn run(&mut self, sql: &str, params: &Bindings<'_>, pace: Pace, take: Take<'_>) -> Outcome {
@@ -240,12 +241,12 @@ impl Connection {
             // An extension's functions may block.
             prepared.is_short = outcome.is_ok()
                 && began.elapsed() < SHORT
-                && !self.is_spoilt
+                && !self.is_dirty
                 && !self.db.is_extended()
                 && *(prepared.is_point_read)
                     .get_or_insert_with(|| is_point_read(&mut self.db, sql));
         }
-        if self.is_spoilt || sql.len() >= MEMORY_MAX {
+        if self.is_dirty || sql.len() >= MEMORY_MAX {
             self.statements.pop();
         }
         outcome
@@ -257,7 +258,7 @@ impl Connection {
             return Err(Error::new(ErrorKind::Type, "text contains a NUL"));
         }
         // Set this even if the SQL is rejected, because SQLite executes some PRAGMAs while preparing them.
-        self.is_spoilt |= !sql::leaves_no_trace(text);
+        self.is_dirty |= !sql::leaves_no_trace(text);
         let prepared = self.db.prepare(text).map_err(of_sqlite)?;
         let Some(stmt) = prepared.stmt else {
             return Err(Error::failure(0, b"empty statement"));
@@ -293,7 +294,7 @@ impl Connection {
             memory = self.db.memory();
         }
         self.count(memory);
-        !self.is_spoilt && !self.seat.is_outdated()
+        !self.is_dirty && !self.reader_pin.is_outdated()
     }
 
     fn count(&mut self, memory: usize) {
@@ -309,7 +310,7 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         // After a panic, a read may still be in progress.
-        self.seat.end(&self.shared);
+        self.reader_pin.end(&self.shared);
         self.count(0);
     }
 }

@@ -21,10 +21,10 @@ struct State {
 /// Cancels a query when its future is dropped.
 #[cfg(feature = "tokio")]
 #[derive(Default)]
-pub(crate) struct EndOnDrop(pub(crate) Interrupter);
+pub(crate) struct CancelOnDrop(pub(crate) Interrupter);
 
 #[cfg(feature = "tokio")]
-impl Drop for EndOnDrop {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.interrupt();
     }

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
 use super::Reader;
-use super::interrupter::EndOnDrop;
+use super::interrupter::CancelOnDrop;
 use crate::io::threads::lock;
 
 /// How long an uncollected result is kept. It goes stale meanwhile, and pins a version of the database.
@@ -38,7 +38,7 @@ impl LongRun {
         reader: &Reader,
         query: impl FnOnce(&Reader) -> R + Send + 'static,
     ) -> LongRun {
-        let ending = EndOnDrop::default();
+        let ending = CancelOnDrop::default();
         let reader = reader.timed().or_interrupter(&ending.0);
         let (sender, done) = oneshot::channel();
         let task = tokio::spawn(async move {

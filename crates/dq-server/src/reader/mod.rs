@@ -28,9 +28,9 @@ use dq_client::{Column, Config, ErrorKind, FromRow, MemStore, Params, Pool, Resu
 pub use changes::Changes;
 #[cfg(feature = "tokio")]
 pub(crate) use connection::is_too_long;
-use connection::{Connection, Noted, Pace};
+use connection::{Connection, Pace, ReadSet};
 #[cfg(feature = "tokio")]
-pub(crate) use interrupter::EndOnDrop;
+pub(crate) use interrupter::CancelOnDrop;
 pub use interrupter::Interrupter;
 use leader::Members;
 use shared::{Database, Shared};
@@ -355,19 +355,19 @@ impl Reader {
     }
 
     /// Runs one statement on the local data. Also returns its read set, unless it could not start.
-    fn read_noted(
+    fn read_with_read_set(
         &self,
         sql: &str,
         params: &dyn Params,
         take: Take<'_>,
-    ) -> (Outcome, Option<Noted>) {
+    ) -> (Outcome, Option<ReadSet>) {
         let read = params.bindings().and_then(|bindings| {
             self.with_connection(|connection| {
-                connection.read_noted(&self.database, sql, &bindings, self.pace, take)
+                connection.read_with_read_set(&self.database, sql, &bindings, self.pace, take)
             })
         });
         match read {
-            Ok((outcome, noted)) => (outcome, Some(noted)),
+            Ok((outcome, read_set)) => (outcome, Some(read_set)),
             Err(error) => (Err(error), None),
         }
     }

@@ -23,7 +23,7 @@ use dq_vfs::{InterruptHandle, Version, Vfs};
 use super::connection::Connection;
 use crate::io::clock::now_micros;
 use crate::io::mailbox::{Mail, Mailbox};
-use crate::io::reads::{Answer, Reply};
+use crate::io::reads::{ConfirmationReceiver, ConfirmationSender};
 use crate::io::threads::lock;
 use crate::node::reads::{NoReadIndex, PROGRAM_READS, ReadId};
 
@@ -61,7 +61,7 @@ pub(crate) struct WatchCounts {
 
 /// A watch's pending check that its rows are current. Times are in microseconds.
 #[derive(Debug)]
-pub(super) struct Question {
+pub(super) struct FreshnessCheck {
     /// When the check started.
     pub(super) asked_at: u64,
     /// Every write acknowledged before this time must be applied here.
@@ -83,7 +83,7 @@ pub struct Database {
 
 /// Publishes which version a connection has pinned, so that the event loop can find old ones.
 #[derive(Debug)]
-pub struct Seat {
+pub struct ReaderPin {
     database: Bytes,
     reading: Mutex<Option<Reading>>,
     interrupt: InterruptHandle,
@@ -99,13 +99,13 @@ struct Reading {
 
 /// The result of inspecting a connection's pin.
 #[derive(Debug)]
-pub enum Found {
+pub enum PinState {
     /// There is no untracked read of an old version.
     Nothing,
     /// A read of an old version.
     Old(ReadId, Version),
     /// A read is starting or finishing, so try again later.
-    Unclear,
+    Contended,
 }
 
 impl Shared {
@@ -169,12 +169,12 @@ impl Shared {
 
     /// Records the result of a confirmation for watches that was requested at `at`, in microseconds.
     pub fn watches_confirmed(&self, at: u64, answer: std::result::Result<(), NoReadIndex>) {
-        let place = match answer {
+        let timestamp = match answer {
             Ok(()) => &self.confirmed_at,
             Err(NoReadIndex::Unsupported) => &self.unsupported_at,
             Err(NoReadIndex::Later) => return,
         };
-        place.fetch_max(at, Ordering::Release);
+        timestamp.fetch_max(at, Ordering::Release);
     }
 
     /// Returns a time (in microseconds) such that every write acknowledged before it is applied here, or `None` if no
@@ -188,15 +188,15 @@ impl Shared {
     }
 
     /// Fails a pending check if it has timed out or the leader does not support it.
-    pub(super) fn check_question(&self, question: &Question, now: u64) -> Result<()> {
-        if self.unsupported_at.load(Ordering::Acquire) >= question.asked_at {
+    pub(super) fn check_expired(&self, check: &FreshnessCheck, now: u64) -> Result<()> {
+        if self.unsupported_at.load(Ordering::Acquire) >= check.asked_at {
             let message = "a leader of C dqlite cannot confirm the rows: watch with Reader::local";
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        if now >= question.until {
+        if now >= check.until {
             let message = format!(
                 "no leader has confirmed the rows for {:?}: wait, or watch on another node",
-                question.limit
+                check.limit
             );
             return Err(Error::new(ErrorKind::NoLeader, message));
         }
@@ -243,7 +243,7 @@ impl Shared {
             return None;
         }
         let id = self.next_read();
-        let (reply, answer) = Reply::new();
+        let (reply, answer) = ConfirmationSender::new();
         self.mailbox.send(Mail::Read(id, reply));
         Some(Request {
             shared: self,
@@ -276,7 +276,7 @@ struct Request<'s> {
     id: ReadId,
     /// When it was requested, in microseconds.
     at: u64,
-    answer: Answer,
+    answer: ConfirmationReceiver,
     is_settled: bool,
 }
 
@@ -349,9 +349,9 @@ impl Database {
     }
 }
 
-impl Seat {
-    pub(super) fn new(database: Bytes, interrupt: InterruptHandle) -> Seat {
-        Seat {
+impl ReaderPin {
+    pub(super) fn new(database: Bytes, interrupt: InterruptHandle) -> ReaderPin {
+        ReaderPin {
             database,
             reading: Mutex::default(),
             interrupt,
@@ -391,19 +391,19 @@ impl Seat {
 
     /// Checks for a read of a version other than the newest. From then on the event loop tracks the read, and is told
     /// when it finishes.
-    pub fn look(&self, shared: &Shared, newest: u64) -> Found {
+    pub fn inspect(&self, shared: &Shared, newest: u64) -> PinState {
         let mut reading = match self.reading.try_lock() {
             Ok(reading) => reading,
             Err(TryLockError::Poisoned(error)) => error.into_inner(),
-            Err(TryLockError::WouldBlock) => return Found::Unclear,
+            Err(TryLockError::WouldBlock) => return PinState::Contended,
         };
         match &mut *reading {
             Some(reading) if reading.known.is_none() && reading.version.number() != newest => {
                 let id = shared.next_read();
                 reading.known = Some(id);
-                Found::Old(id, reading.version.clone())
+                PinState::Old(id, reading.version.clone())
             }
-            _ => Found::Nothing,
+            _ => PinState::Nothing,
         }
     }
 

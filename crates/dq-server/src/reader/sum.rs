@@ -9,12 +9,12 @@ const RESULT_MAX: usize = 16 << 20;
 
 /// The hash and the size of a result.
 #[derive(Default)]
-pub(super) struct Sum {
+pub(super) struct ResultHash {
     hash: Xxh3,
     size: usize,
 }
 
-impl Sum {
+impl ResultHash {
     pub(super) fn digest(&self) -> u64 {
         self.hash.digest()
     }

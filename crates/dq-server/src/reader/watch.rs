@@ -19,11 +19,11 @@ use std::time::{Duration, Instant};
 
 use dq_client::{Error, ErrorKind, FromRow, Params, Result, Value, local};
 
-use super::connection::Noted;
+use super::connection::ReadSet;
 #[cfg(feature = "tokio")]
 use super::long_run::LongRun;
-use super::shared::Question;
-use super::sum::Sum;
+use super::shared::FreshnessCheck;
+use super::sum::ResultHash;
 use super::{Freshness, Outcome, Reader, Take};
 use crate::io::clock::now_micros;
 use crate::io::mailbox::Mail;
@@ -75,7 +75,7 @@ pub struct Watch {
     /// The earliest start of the next run, in microseconds.
     not_before: u64,
     /// When the time that the watch has used is paid off under the rate limit, in microseconds.
-    rested_at: u64,
+    paid_off_at: u64,
     /// The minimum time between the starts of two runs, in microseconds.
     interval: u64,
     /// The hash of the result that was reported last.
@@ -84,7 +84,7 @@ pub struct Watch {
     age: Option<u64>,
     /// The rows have been confirmed since the watch was created or last failed.
     is_confirmed: bool,
-    question: Option<Question>,
+    check: Option<FreshnessCheck>,
     #[cfg(feature = "tokio")]
     long_run: Option<LongRun>,
 }
@@ -102,7 +102,7 @@ struct Run {
     /// The hash of the result.
     hash: u64,
     /// The read set, or `None` if the query could not start.
-    noted: Option<Noted>,
+    read_set: Option<ReadSet>,
     /// When the run started and ended, in microseconds.
     began: u64,
     ended: u64,
@@ -145,12 +145,12 @@ impl Watch {
             alarm,
             is_due: true,
             not_before: 0,
-            rested_at: 0,
+            paid_off_at: 0,
             interval: 0,
             seen: None,
             age: age.map(micros),
             is_confirmed: age.is_none(),
-            question: None,
+            check: None,
             #[cfg(feature = "tokio")]
             long_run: None,
         })
@@ -308,20 +308,20 @@ impl Watch {
         let mut wake_at = u64::MAX;
         if let Some(age) = self.age {
             let ask_at = confirmed_at.map_or(0, |at| at + age / 2);
-            if self.question.is_none() && (!self.is_confirmed || now >= ask_at) {
-                self.question = Some(self.ask(now, age));
+            if self.check.is_none() && (!self.is_confirmed || now >= ask_at) {
+                self.check = Some(self.ask(now, age));
             }
-            match &self.question {
+            match &self.check {
                 None => wake_at = ask_at,
-                Some(question) if confirmed_at >= Some(question.since) => {
-                    self.question = None;
+                Some(check) if confirmed_at >= Some(check.since) => {
+                    self.check = None;
                     self.is_confirmed = true;
                     return self.advance();
                 }
-                Some(question) => match shared.check_question(question, now) {
-                    Ok(()) => wake_at = question.until,
+                Some(check) => match shared.check_expired(check, now) {
+                    Ok(()) => wake_at = check.until,
                     Err(error) => {
-                        self.question = None;
+                        self.check = None;
                         self.is_confirmed = false;
                         // Deliver the next rows even if they have not changed.
                         (self.is_due, self.seen) = (true, None);
@@ -338,30 +338,30 @@ impl Watch {
     }
 
     /// Requests confirmation that the local data is current. The event loop batches these across all watches.
-    fn ask(&self, now: u64, age: u64) -> Question {
+    fn ask(&self, now: u64, age: u64) -> FreshnessCheck {
         let shared = &self.reader.shared;
         let confirmed_at = shared.confirmed_at(now);
-        let question = match (self.is_confirmed, self.reader.freshness) {
+        let check = match (self.is_confirmed, self.reader.freshness) {
             // The first confirmation follows the same rules as a query.
-            (false, Freshness::AtMost(age)) => Question {
+            (false, Freshness::AtMost(age)) => FreshnessCheck {
                 asked_at: now,
                 since: now.saturating_sub(micros(age)),
                 until: now.saturating_add(micros(self.reader.timeout)),
                 limit: self.reader.timeout,
             },
             // A refresh, which starts when half of the allowed age has passed.
-            _ => Question {
+            _ => FreshnessCheck {
                 asked_at: now,
                 since: confirmed_at.map_or(0, |at| at + 1),
                 until: now + age / 2,
                 limit: Duration::from_micros(age),
             },
         };
-        if confirmed_at < Some(question.since) {
+        if confirmed_at < Some(check.since) {
             let bell = Bell(self.alarm.clone());
             shared.mailbox.send(Mail::Confirm(self.id, bell));
         }
-        question
+        check
     }
 
     /// Reports a run's read set to the event loop. Returns the result if it differs from the previous one.
@@ -372,11 +372,11 @@ impl Watch {
         let shared = &self.reader.shared;
         shared.watches.runs.fetch_add(1, Ordering::Relaxed);
         let took = run.ended.saturating_sub(run.began);
-        self.rested_at = self.rested_at.max(run.began) + SHARE * took;
-        let rested = self.rested_at.saturating_sub(BURST);
+        self.paid_off_at = self.paid_off_at.max(run.began) + SHARE * took;
+        let rested = self.paid_off_at.saturating_sub(BURST);
         self.not_before = rested.max(run.began.saturating_add(self.interval));
-        let is_passing = run.outcome.as_ref().is_err_and(is_passing);
-        let Some(noted) = run.noted.filter(|_| !is_passing) else {
+        let is_transient = run.outcome.as_ref().is_err_and(is_transient);
+        let Some(read_set) = run.read_set.filter(|_| !is_transient) else {
             // A transient error says nothing about the rows, and the read set may be incomplete.
             self.seen = None;
             return Some(run.outcome);
@@ -385,8 +385,8 @@ impl Watch {
         shared.mailbox.send(Mail::Watch(Box::new(Watched {
             id: self.id,
             database: self.reader.database.name.clone(),
-            version: noted.version,
-            pages: noted.pages,
+            version: read_set.version,
+            pages: read_set.pages,
             bell: Bell(self.alarm.clone()),
         })));
         if self.seen.replace(run.hash) == Some(run.hash) {
@@ -428,8 +428,8 @@ impl Query {
     /// Runs the query on the newest local version.
     fn run(&self, reader: &Reader, take: Take<'_>) -> Run {
         let began = now_micros();
-        let mut sum = Sum::default();
-        let (outcome, noted) = reader.read_noted(&self.sql, &self.values, &mut |row| {
+        let mut sum = ResultHash::default();
+        let (outcome, read_set) = reader.read_with_read_set(&self.sql, &self.values, &mut |row| {
             sum.add(row)?;
             take(row)
         });
@@ -442,7 +442,7 @@ impl Query {
         Run {
             outcome,
             hash: sum.digest(),
-            noted,
+            read_set,
             began,
             ended: now_micros(),
         }
@@ -450,7 +450,7 @@ impl Query {
 }
 
 /// Returns whether an error may go away without any page changing: memory and disk errors, and interrupts.
-fn is_passing(error: &Error) -> bool {
+fn is_transient(error: &Error) -> bool {
     const CODES: [i32; 6] = [5, 7, 9, 10, 13, 14];
     error.kind() == ErrorKind::Closed
         || (error.sqlite_code()).is_some_and(|code| CODES.contains(&(code & 0xff)))

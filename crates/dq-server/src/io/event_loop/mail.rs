@@ -11,23 +11,23 @@ use crate::metrics::{Metrics, ShellMetrics};
 use crate::node::Input;
 
 /// The interval between host reports.
-const LOOK_MS: u64 = 5_000;
+const HOST_REPORT_INTERVAL_MS: u64 = 5_000;
 
 impl EventLoop {
     pub(super) fn take_mail(&mut self, mail: Mail) {
         match mail {
-            Mail::Input(input) => self.give(input),
+            Mail::Input(input) => self.feed(input),
             Mail::Durable(id, took) => {
-                self.counted.log_write.record(took);
+                self.metrics.log_write.record(took);
                 self.parts.log_writer.completed(id);
-                self.give(Input::Durable(id));
+                self.feed(Input::Durable(id));
             }
             Mail::DiskFailed(why) => self.stopped = Some(Err(why)),
             Mail::Finished(conn, mut finished) => {
                 // Hold the permit until the node has accounted for the response and enforced its memory limits.
                 let _permit = finished.permit.take();
                 self.parts.workers.finished(now_ms(), &finished);
-                self.give(Input::Finished(conn, finished));
+                self.feed(Input::Finished(conn, finished));
             }
             Mail::Slow(session, resume) => self.parts.workers.paused(now_ms(), session, resume),
             Mail::Secured(secured) => {
@@ -45,7 +45,7 @@ impl EventLoop {
             Mail::Dialled(id, attempt, stream) => self.dialled(id, attempt, stream),
             Mail::SnapshotReceived(conn, received) => {
                 self.parts.receiver.ended(conn);
-                self.give(Input::SnapshotReceived(conn, received));
+                self.feed(Input::SnapshotReceived(conn, received));
             }
             Mail::Reader(name, reply) => {
                 let node = &mut self.parts.node;
@@ -60,25 +60,25 @@ impl EventLoop {
             Mail::Watch(watched) => self.parts.reads.watch_pages(*watched),
             Mail::Confirm(id, bell) => self.parts.reads.confirm(id, bell),
             Mail::WatchEnded(name, id) => self.parts.reads.watch_ended(&name, id),
-            Mail::Seat(seat) => {
-                let old = self.parts.reads.opened(seat);
+            Mail::ReaderPin(pin) => {
+                let old = self.parts.reads.opened(pin);
                 self.hold(old);
             }
             Mail::Read(id, reply) => {
                 self.parts.reads.wait(id, reply);
-                self.give(Input::Read(id));
+                self.feed(Input::Read(id));
             }
             Mail::ReadEnded(id) => {
                 self.parts.reads.ended(id);
-                self.give(Input::ReadEnded(id));
+                self.feed(Input::ReadEnded(id));
             }
             Mail::Host(report) => {
-                self.look_at = now_ms() + LOOK_MS;
+                self.next_host_report = now_ms() + HOST_REPORT_INTERVAL_MS;
                 self.parts.node.set_host(report);
             }
             Mail::Transfer(reply) => {
                 self.transferring.push(reply);
-                self.give(Input::Transfer);
+                self.feed(Input::Transfer);
             }
             Mail::Status(reply) => {
                 // The caller may have gone.
@@ -98,7 +98,7 @@ impl EventLoop {
             Mail::Begin(reply) => {
                 self.micros = now_micros();
                 let begun = self.parts.node.begin_cluster(self.micros / 1000);
-                self.carry_out();
+                self.execute_outputs();
                 // Cluster discovery may have ended.
                 let _ = reply.send(begun);
             }
@@ -133,7 +133,7 @@ impl EventLoop {
                 watches: watches.open.load(Ordering::Relaxed),
                 watch_runs: watches.runs.load(Ordering::Relaxed),
                 watch_results: watches.results.load(Ordering::Relaxed),
-                ..self.counted.clone()
+                ..self.metrics.clone()
             },
             disk: None,
             certificates: Vec::new(),

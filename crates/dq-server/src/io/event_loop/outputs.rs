@@ -10,8 +10,8 @@ use crate::node::{Input, Output, messages};
 
 impl EventLoop {
     /// Executes the node's outputs, stopping at the first job that has to run on this thread.
-    pub(super) fn carry_out(&mut self) {
-        self.parts.questions.follow(self.parts.node.leader_id());
+    pub(super) fn execute_outputs(&mut self) {
+        self.parts.read_index.follow(self.parts.node.leader_id());
         while self.job.is_none()
             && let Some(output) = self.parts.node.poll_output()
         {
@@ -51,7 +51,7 @@ impl EventLoop {
                 }
                 Output::Execute(conn, job) => self.execute(conn, job),
                 Output::Persist(persist) => {
-                    self.counted.log_bytes += entry_bytes(&persist);
+                    self.metrics.log_bytes += entry_bytes(&persist);
                     self.parts.log_writer.persist(persist);
                 }
                 Output::ReadLog(range) => self.parts.background.read_log(range),
@@ -82,7 +82,7 @@ impl EventLoop {
                 Output::ReadReady(id, answer) => self.parts.reads.ready(id, answer),
                 Output::AskReadIndex(address) => {
                     self.parts
-                        .questions
+                        .read_index
                         .ask(address, self.parts.node.cluster_id());
                 }
                 Output::EndRead(id) => self.parts.reads.interrupt(id),
@@ -108,13 +108,13 @@ impl EventLoop {
     fn execute(&mut self, conn: ConnId, mut job: Box<Job>) {
         job.rights.values_max = self.parts.values_max;
         if job.rights.inline {
-            let is_barred = self.parts.workers.is_any_barred() && {
+            let is_penalised = self.parts.workers.any_penalised() && {
                 let client = self.client(conn);
                 let workers = &mut self.parts.workers;
-                workers.is_barred(now_ms(), client, job.session)
+                workers.is_penalised(now_ms(), client, job.session)
                     || !workers.has_capacity(client, job.rights.has_write_lock)
             };
-            if !is_barred {
+            if !is_penalised {
                 self.job = Some((conn, job));
                 return;
             }
@@ -141,7 +141,7 @@ impl EventLoop {
             .peers
             .send(now_ms(), to, address, pieces, numbered)
         {
-            self.give(Input::PeerLost(to));
+            self.feed(Input::PeerLost(to));
         }
     }
 }

@@ -24,7 +24,7 @@ impl EventLoop {
         self.next_conn += 1;
         let (now, registry) = (now_ms(), self.parts.poll.registry());
         if (self.parts.peers).dialled(now, id, attempt, link, token, registry) {
-            self.give(Input::PeerConnected(id));
+            self.feed(Input::PeerConnected(id));
         }
     }
 
@@ -37,7 +37,7 @@ impl EventLoop {
                         .parts
                         .handshakes
                         .as_ref()
-                        .map_or(0, Handshakes::under_way);
+                        .map_or(0, Handshakes::in_progress);
                     let open = self.sockets.len() + handshakes;
                     let full = open >= self.parts.connections_max;
                     if full && !self.refusing {
@@ -49,17 +49,17 @@ impl EventLoop {
                     // Evict a handshake in preference to a client that has already authenticated.
                     let displace = full && handshakes > 0;
                     if full {
-                        self.counted.refused += 1;
-                        let has_room = if displace {
+                        self.metrics.refused += 1;
+                        let has_capacity = if displace {
                             open < self.parts.connections_max + DISPLACING_MAX
                         } else {
-                            self.close_unproven()
+                            self.evict_pending()
                         };
-                        if !has_room {
+                        if !has_capacity {
                             continue;
                         }
                     }
-                    self.counted.accepted += 1;
+                    self.metrics.accepted += 1;
                     match (&mut self.parts.handshakes, stream) {
                         (Some(handshakes), Stream::Tcp(stream)) => {
                             if !handshakes.begin(stream, displace) {
@@ -89,8 +89,8 @@ impl EventLoop {
     }
 
     /// Evicts a connection that has not sent anything yet. Returns false if there is none.
-    pub(super) fn close_unproven(&mut self) -> bool {
-        let id = self.unproven.first_to_close();
+    pub(super) fn evict_pending(&mut self) -> bool {
+        let id = self.pending.first_to_close();
         if let Some(id) = id {
             self.drop_socket(id);
         }
@@ -120,17 +120,17 @@ impl EventLoop {
             may_be_node,
         };
         let network = socket.network();
-        socket.unproven = Some(network);
-        self.unproven.insert(network, id);
+        socket.pending = Some(network);
+        self.pending.insert(network, id);
         self.sockets.insert(id, socket);
-        self.give(Input::Accepted(id, origin));
+        self.feed(Input::Accepted(id, origin));
     }
 
     /// Adds an in-memory connection from the host application. It needs no descriptor, so it is never rejected.
     pub(super) fn adopt_pipe(&mut self, pipe: NodeEnd, mailbox: Mailbox) {
         let id = self.next_conn;
-        pipe.watch(pipes::waker(id, mailbox));
-        self.counted.accepted += 1;
+        pipe.watch(pipes::pipe_waker(id, mailbox));
+        self.metrics.accepted += 1;
         self.adopt(Socket::new(Stream::Pipe(pipe), None), false);
         self.pipe_event(id);
     }
@@ -184,12 +184,12 @@ impl EventLoop {
             match socket.read(&mut self.scratch) {
                 Ok(0) => {
                     socket.drained = true;
-                    self.give(Input::Eof(id));
+                    self.feed(Input::Eof(id));
                     return;
                 }
                 Ok(count) => {
-                    if let Some(network) = socket.unproven.take() {
-                        self.unproven.remove(network, id);
+                    if let Some(network) = socket.pending.take() {
+                        self.pending.remove(network, id);
                     }
                     // A short read has drained the socket, unless EOF arrived with it, which an edge-triggered poll
                     // reports only once.
@@ -200,7 +200,7 @@ impl EventLoop {
                     let input = Input::Bytes(id, &self.scratch[..count]);
                     self.parts.node.step(self.micros / 1000, input);
                     self.lower_confirmation();
-                    self.carry_out();
+                    self.execute_outputs();
                     let Some(socket) = self.sockets.get(&id) else {
                         return;
                     };
@@ -252,20 +252,20 @@ impl EventLoop {
             if socket.closing {
                 self.remove(id);
             } else if std::mem::take(&mut socket.notify) {
-                self.give(Input::Drained(id));
+                self.feed(Input::Drained(id));
             }
         }
     }
 
     pub(super) fn drop_socket(&mut self, id: ConnId) {
         self.remove(id);
-        self.give(Input::Closed(id));
+        self.feed(Input::Closed(id));
     }
 
     pub(super) fn remove(&mut self, id: ConnId) {
         if let Some(mut socket) = self.sockets.remove(&id) {
-            if let Some(network) = socket.unproven {
-                self.unproven.remove(network, id);
+            if let Some(network) = socket.pending {
+                self.pending.remove(network, id);
             }
             socket.deregister(self.parts.poll.registry());
         }
