@@ -17,9 +17,8 @@ use dq_wire::{Configuration, EntryKind};
 
 use crate::config::Settings;
 use crate::handle::StartError;
-use crate::io::lease;
-use crate::io::snapshot;
-use crate::node::replay::Databases;
+use crate::io::disk::{lease_file, snapshot};
+use crate::node::databases::replay::Databases;
 use crate::node::{Replica, Start};
 use crate::offline;
 
@@ -101,7 +100,7 @@ impl Boot<'_> {
         }
         // The fallback for a corrupt lease file: no dq node grants a longer lease than this.
         let longest = ReadOptions::lease_ms(&self.raft);
-        let promised = lease::read(disk, longest).map_err(StartError::disk)?;
+        let promised = lease_file::read(disk, longest).map_err(StartError::disk)?;
         let reads = ReadOptions {
             mode: self.read_mode,
             lease_found_ms: promised,

@@ -3,12 +3,14 @@
 pub use crate::boot::Boot;
 pub use crate::config::Settings;
 pub use crate::handle::page_memory;
-pub use crate::io::{
-    address, clock, lease, listener, outbound, receiver, snapshot, storage, threads, watches,
-};
+pub use crate::io::disk::{lease_file as lease, snapshot, snapshot_transfer as receiver, storage};
+pub use crate::io::net::{address, listener};
+pub use crate::io::peer::reconnect as outbound;
+pub use crate::io::sys::{clock, threads};
 pub use crate::join::plan;
 pub use crate::offline;
 pub use crate::reader::Readers;
+pub use crate::reader::invalidation as watches;
 pub use crate::sql::leaves_no_trace;
 
 /// Statement execution.
@@ -19,8 +21,9 @@ pub mod exec {
 /// The state machine.
 pub mod node {
     pub use crate::node::Replica as Node;
-    pub use crate::node::{
-        Answer, Input, Output, Polled, Replica, change, database, messages, pieces, reads, replay,
-        session,
-    };
+    pub use crate::node::databases::{apply as change, database, pieces, replay};
+    pub use crate::node::raft::codec as messages;
+    pub use crate::node::request::read_confirmation as reads;
+    pub use crate::node::sessions::connection as session;
+    pub use crate::node::{Answer, Input, Output, Polled, Replica};
 }

@@ -92,7 +92,9 @@ pub mod offline;
 #[doc(hidden)]
 pub mod reader;
 #[doc(hidden)]
-pub mod roles;
+pub mod roles {
+    pub use crate::node::raft::role_planner::RoleTargets;
+}
 
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncReader, Database};
@@ -104,15 +106,15 @@ pub use dq_vfs::{Extension, ExtensionInit, use_sqlite_exclusively};
 #[doc(hidden)]
 pub use handle::page_memory;
 pub use handle::{BOOTSTRAP_ID, FILES_RESERVED, Node, NodeBuilder, StartError, StopError};
-pub use io::dial::{Dial, PlainDialer};
-pub use io::listener::{BindAddr, BoundSocket, UnixPeers};
-pub use io::meter::Meter;
+pub use io::net::dial::{Dial, PlainDialer};
+pub use io::net::listener::{BindAddr, BoundSocket, UnixPeers};
 pub use metrics::Metrics;
+pub use metrics::meter::Meter;
 pub use node::Status;
+pub use node::raft::role_planner::RoleTargets;
 #[cfg(feature = "tokio")]
 pub use reader::WatchStream;
 pub use reader::{Changes, Interrupter, Reader, Watch};
-pub use roles::RoleTargets;
 
 /// Compiles the example in the crate's README.
 #[cfg(all(doctest, feature = "tokio"))]

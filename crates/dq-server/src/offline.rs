@@ -11,9 +11,9 @@ use dq_raft::{DataDir, DiskError, OpenError, RecoverError, RecoverOptions, Snaps
 use dq_vfs::Vfs;
 
 use crate::handle::load;
-use crate::io::snapshot;
-use crate::node::database;
-use crate::node::replay::{self, Databases};
+use crate::io::disk::snapshot;
+use crate::node::databases::database;
+use crate::node::databases::replay::{self, Databases};
 
 /// An error from reading a directory's databases.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use dq_vfs::{Db, InterruptHandle, Stmt, TxnState};
 
-use super::recent::StatementCache;
+use super::statement_cache::StatementCache;
 use super::{Classes, INLINE_STEPS};
 use crate::sql;
 

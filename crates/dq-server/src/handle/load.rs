@@ -12,7 +12,7 @@ use dq_raft::{DataDir, FsDisk, OpenError, RecoverOptions};
 use dq_vfs::FileView;
 
 use super::error::StartError;
-use crate::io::clock;
+use crate::io::sys::clock;
 
 /// The size of the in-memory log cache, in bytes. Older entries are only on disk.
 pub(crate) const LOG_BYTES_MAX: u64 = 16 << 20;

@@ -10,12 +10,12 @@ use dq_client::Pool;
 use dq_client::pipe::Entrance;
 
 use crate::io::event_loop::Ended;
-use crate::io::listener::{BindAddr, Listener};
 use crate::io::mailbox::{Mail, Mailbox};
-use crate::io::meter::Meter;
-use crate::io::pipes::Pipes;
-use crate::io::threads::lock;
+use crate::io::net::listener::{BindAddr, Listener};
+use crate::io::net::pipes::Pipes;
+use crate::io::sys::threads::lock;
 use crate::metrics::Metrics;
+use crate::metrics::meter::Meter;
 use crate::node::{Input, Status};
 use crate::reader::{Reader, Readers};
 pub use builder::NodeBuilder;

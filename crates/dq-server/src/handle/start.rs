@@ -13,31 +13,29 @@ use dq_vfs::{TempStore, Vfs};
 use mio::{Poll, Waker};
 
 use super::ready::Bootstrap;
-use super::{BOOTSTRAP_ID, Node, NodeBuilder, Running, StartError};
-use super::{load, page_memory};
+use super::{BOOTSTRAP_ID, Node, NodeBuilder, Running, StartError, load, page_memory};
 use crate::boot::Boot;
 use crate::config::Settings;
-use crate::io::background::Background;
-use crate::io::clock;
-use crate::io::dial::{Connector, Dial, PlainDialer};
+use crate::io::disk::background::Background;
+use crate::io::disk::log_writer::LogWriterThread;
+use crate::io::disk::snapshot_transfer::Receiver;
+use crate::io::event_loop::watchdog::Watchdog;
 use crate::io::event_loop::{EventLoop, Parts, WAKER};
-use crate::io::handshakes::Handshakes;
-use crate::io::host::Host;
-use crate::io::listener::{BindAddr, BoundSocket, Listener};
-use crate::io::log_writer::LogWriterThread;
 use crate::io::mailbox::Mailbox;
-use crate::io::meter::Meter;
-use crate::io::peers::Peers;
-use crate::io::pipes::Pipes;
-use crate::io::read_index::ReadIndexClient;
-use crate::io::reads::ReaderRegistry;
-use crate::io::receiver::Receiver;
-use crate::io::watchdog::Watchdog;
-use crate::io::workers::Workers;
-use crate::join;
-use crate::node;
+use crate::io::net::dial::{Connector, Dial, PlainDialer};
+use crate::io::net::handshakes::Handshakes;
+use crate::io::net::listener::{BindAddr, BoundSocket, Listener};
+use crate::io::net::pipes::Pipes;
+use crate::io::peer::read_index::ReadIndexClient;
+use crate::io::peer::stream::Peers;
+use crate::io::pool::Workers;
+use crate::io::sys::clock;
+use crate::io::sys::host::Host;
+use crate::metrics::meter::Meter;
 use crate::reader::Readers;
+use crate::reader::registry::ReaderRegistry;
 use crate::reader::shared::Shared;
+use crate::{join, node};
 
 /// The number of file descriptors that clients may not use. The node would fail if the log could not open its next
 /// segment.

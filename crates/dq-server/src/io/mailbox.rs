@@ -11,16 +11,16 @@ use dq_raft::log::identity::ClusterId;
 use dq_wire::HostReport;
 use mio::Waker;
 
-use super::dial::Link;
-use super::handshakes::Secured;
-use super::reads::ConfirmationSender;
-use super::watches::{Bell, WatchId, Watched};
+use super::net::dial::Link;
+use super::net::handshakes::Secured;
 use crate::exec::Finished;
 use crate::metrics::Metrics;
-use crate::node::reads::ReadId;
-use crate::node::replay::Databases;
-use crate::node::session::ConnId;
+use crate::node::databases::replay::Databases;
+use crate::node::request::read_confirmation::ReadId;
+use crate::node::sessions::connection::ConnId;
 use crate::node::{Input, Membership, Status};
+use crate::reader::invalidation::{Bell, WatchId, Watched};
+use crate::reader::registry::ConfirmationSender;
 use crate::reader::shared::{Database, ReaderPin};
 
 /// A report or request for the event loop. The loop's own requests bound the queue, with one report per job, disk batch

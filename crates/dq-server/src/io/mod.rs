@@ -12,37 +12,22 @@
 //! or a TLS handshake. If a statement that was expected to be short blocks its thread, the loop moves to another
 //! thread.
 
-#[doc(hidden)]
-pub mod address;
-pub(crate) mod background;
-pub mod clock;
-pub mod dial;
+pub(crate) mod disk;
 pub(crate) mod event_loop;
-mod farewell;
-pub(crate) mod handshakes;
-mod heap;
-pub(crate) mod host;
-pub mod lease;
-pub mod listener;
-pub(crate) mod log_writer;
 pub(crate) mod mailbox;
-pub mod meter;
-pub mod outbound;
-pub(crate) mod patience;
-pub(crate) mod peers;
-pub(crate) mod pipes;
-pub(crate) mod poll;
-pub(crate) mod priority;
-pub(crate) mod read_index;
-pub(crate) mod reads;
-pub mod receiver;
-pub(crate) mod schedule;
-pub mod snapshot;
-pub(crate) mod socket;
-pub mod storage;
-pub mod threads;
-pub(crate) mod tls;
-pub(crate) mod unproven;
-pub(crate) mod watchdog;
-pub mod watches;
-pub(crate) mod workers;
+pub(crate) mod net;
+pub(crate) mod peer;
+pub(crate) mod pool;
+pub(crate) mod sys;
+
+// The paths that these modules had in earlier releases.
+pub use crate::reader::invalidation as watches;
+pub use disk::{lease_file as lease, snapshot, snapshot_transfer as receiver, storage};
+pub use net::{address, dial, listener};
+pub use peer::reconnect as outbound;
+pub use sys::{clock, threads};
+
+/// The path of [`Meter`](crate::Meter) in earlier releases.
+pub mod meter {
+    pub use crate::metrics::meter::Meter;
+}

@@ -33,7 +33,7 @@ use dq_wire::Configuration;
 
 use crate::handle::ready::Bootstrap;
 use crate::io::mailbox::{Mail, Mailbox};
-use crate::io::threads;
+use crate::io::sys::threads;
 use plan::{Heard, Step, Us, next_step};
 pub(crate) use probe::check_before_start;
 use probe::{Probe, TIMEOUT};

@@ -10,8 +10,8 @@ use dq_raft::log::identity::ClusterId;
 
 use super::plan::{self, Answers, Found, Heard, Verdict};
 use super::{Candidate, LINGER};
-use crate::io::dial::Dial;
-use crate::io::threads;
+use crate::io::net::dial::Dial;
+use crate::io::sys::threads;
 
 /// The timeout for a node's response.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,9 +5,10 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::{LogEntry, LogRange, Persist, SnapshotMeta};
 use dq_vfs::Version;
 
-use super::reads::{NoReadIndex, ReadId};
-use super::session::{ConnId, Origin};
-use super::{Polled, replay};
+use super::Polled;
+use super::databases::replay;
+use super::request::read_confirmation::{NoReadIndex, ReadId};
+use super::sessions::connection::{ConnId, Origin};
 use crate::exec::{Finished, Job};
 
 /// Something that happened outside the node.
@@ -50,7 +51,7 @@ pub enum Input<'a> {
     /// The members' responses to [`Output::Poll`].
     Polled(Vec<Polled>),
     /// The host application wants to read, and waits for [`Output::ReadReady`]. Its read ids start at
-    /// [`PROGRAM_READS`](super::reads::PROGRAM_READS) and are never reused.
+    /// [`PROGRAM_READS`](super::request::read_confirmation::PROGRAM_READS) and are never reused.
     Read(ReadId),
     /// A read by the host application has finished or given up.
     ReadEnded(ReadId),

@@ -42,56 +42,23 @@ use dq_vfs::{Version, Vfs};
 use dq_wire::HostReport;
 
 use crate::config::Settings;
-use crate::node::session::{Conn, ConnId};
-pub(crate) use beside::RunTime;
-pub(crate) use cluster::Membership;
 use databases::DatabaseRegistry;
 pub use interface::{Input, Output, Status};
-use leadership::Leadership;
-use members::Members;
+use leader::election::Leadership;
 use raft::Raft;
-pub use roles::{Answer, Polled};
+pub(crate) use raft::cluster_identity::Membership;
+use raft::membership::Members;
+pub use raft::roles::{Answer, Polled};
+pub(crate) use request::interrupt::RunTime;
 use sessions::Sessions;
+use sessions::connection::{Conn, ConnId};
 
-mod answers;
-mod apply;
-mod batch;
-mod beside;
-pub mod change;
-mod cluster;
-mod conns;
-mod contacts;
-pub mod database;
-mod databases;
-mod head;
+pub mod databases;
 mod interface;
-mod large;
-mod leader;
-mod leadership;
-mod listing;
-mod measure;
-mod members;
-mod memory;
-pub mod messages;
-mod open;
-pub mod pieces;
-mod questions;
-mod quiesce;
-mod raft;
-mod readers;
-pub mod reads;
-pub mod replay;
-mod requests;
-mod roles;
-pub mod session;
-mod sessions;
-mod snapshots;
-mod stalls;
-mod statements;
-mod streams;
-mod transfer;
-mod waiting;
-mod writers;
+pub(crate) mod leader;
+pub(crate) mod raft;
+pub(crate) mod request;
+pub(crate) mod sessions;
 
 /// Returns the earliest of these times.
 fn earliest<const N: usize>(times: [Option<u64>; N]) -> Option<u64> {
@@ -124,7 +91,7 @@ pub struct Start {
     /// The Raft driver, holding the recovered log and metadata.
     pub driver: Driver,
     /// The databases of the newest snapshot.
-    pub databases: replay::Databases,
+    pub databases: databases::replay::Databases,
     /// The metadata of that snapshot.
     pub snapshot: Option<SnapshotMeta>,
 }

@@ -10,13 +10,13 @@ use dq_client::{Bindings, Error, ErrorKind, Result};
 use dq_vfs::{Access, Db, InterruptHandle, PageNo, Step, Stmt, Version, Write};
 use dq_wire::ValueRef;
 
+use super::invalidation::PAGES_MAX;
 use super::point_read::is_point_read;
 use super::shared::{Database, ReaderPin, Shared};
 use super::{Outcome, Take};
 use crate::error::{INTERRUPTED, SNAPSHOT_TOO_OLD};
 use crate::exec::{Classes, TypedNull, bindable};
 use crate::io::mailbox::Mail;
-use crate::io::watches::PAGES_MAX;
 use crate::sql;
 
 /// The capacity of a connection's statement cache.

@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 
 use super::Reader;
 use super::interrupter::CancelOnDrop;
-use crate::io::threads::lock;
+use crate::io::sys::threads::lock;
 
 /// How long an uncollected result is kept. It goes stale meanwhile, and pins a version of the database.
 const KEPT: Duration = Duration::from_secs(10);

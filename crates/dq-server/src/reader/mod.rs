@@ -39,19 +39,21 @@ pub use stream::WatchStream;
 pub use watch::Watch;
 
 use crate::io::mailbox::Mail;
-use crate::io::threads::lock;
+use crate::io::sys::threads::lock;
 
 mod changes;
 mod connection;
 mod interrupter;
+pub mod invalidation;
 mod leader;
 #[cfg(feature = "tokio")]
 mod long_run;
 mod point_read;
+pub(crate) mod registry;
+mod result_hash;
 pub(crate) mod shared;
 #[cfg(feature = "tokio")]
 mod stream;
-mod sum;
 mod watch;
 
 /// The maximum number of idle connections per database. More are opened while more threads are reading.

@@ -21,11 +21,11 @@ use dq_client::{Error, ErrorKind, Result};
 use dq_vfs::{InterruptHandle, Version, Vfs};
 
 use super::connection::Connection;
-use crate::io::clock::now_micros;
+use super::registry::{ConfirmationReceiver, ConfirmationSender};
 use crate::io::mailbox::{Mail, Mailbox};
-use crate::io::reads::{ConfirmationReceiver, ConfirmationSender};
-use crate::io::threads::lock;
-use crate::node::reads::{NoReadIndex, PROGRAM_READS, ReadId};
+use crate::io::sys::clock::now_micros;
+use crate::io::sys::threads::lock;
+use crate::node::request::read_confirmation::{NoReadIndex, PROGRAM_READS, ReadId};
 
 /// State that all readers of a node share.
 #[derive(Debug)]

@@ -20,14 +20,14 @@ use std::time::{Duration, Instant};
 use dq_client::{Error, ErrorKind, FromRow, Params, Result, Value, local};
 
 use super::connection::ReadSet;
+use super::invalidation::{Alarm, Bell, WatchId, Watched};
 #[cfg(feature = "tokio")]
 use super::long_run::LongRun;
+use super::result_hash::ResultHash;
 use super::shared::FreshnessCheck;
-use super::sum::ResultHash;
 use super::{Freshness, Outcome, Reader, Take};
-use crate::io::clock::now_micros;
 use crate::io::mailbox::Mail;
-use crate::io::watches::{Alarm, Bell, WatchId, Watched};
+use crate::io::sys::clock::now_micros;
 
 /// The maximum number of watches per node.
 const WATCHES_MAX: usize = 10_000;

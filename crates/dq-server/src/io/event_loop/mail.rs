@@ -3,10 +3,10 @@
 use std::sync::atomic::Ordering;
 
 use super::EventLoop;
-use crate::io::clock::{now_micros, now_ms};
-use crate::io::listener::Stream;
 use crate::io::mailbox::Mail;
-use crate::io::socket::Socket;
+use crate::io::net::listener::Stream;
+use crate::io::net::socket::Socket;
+use crate::io::sys::clock::{now_micros, now_ms};
 use crate::metrics::{Metrics, ShellMetrics};
 use crate::node::Input;
 

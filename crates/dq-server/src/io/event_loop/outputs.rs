@@ -4,9 +4,10 @@ use dq_raft::{DiskOp, Message, Persist};
 
 use super::EventLoop;
 use crate::exec::Job;
-use crate::io::clock::now_ms;
-use crate::node::session::ConnId;
-use crate::node::{Input, Output, messages};
+use crate::io::sys::clock::now_ms;
+use crate::node::raft::codec;
+use crate::node::sessions::connection::ConnId;
+use crate::node::{Input, Output};
 
 impl EventLoop {
     /// Executes the node's outputs, stopping at the first job that has to run on this thread.
@@ -131,7 +132,7 @@ impl EventLoop {
                 .background
                 .send_snapshot(&self.parts.peers, to, address, term, meta);
         }
-        let Some(pieces) = messages::encode(&message, 0) else {
+        let Some(pieces) = codec::encode(&message, 0) else {
             log::error!("message to node {to} dropped: larger than nodes accept");
             return;
         };

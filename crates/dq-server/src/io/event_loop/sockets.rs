@@ -7,15 +7,15 @@ use mio::Token;
 use mio::event::Event;
 
 use super::{ACCEPT_PAUSE_MS, ACCEPTS, DISPLACING_MAX, EventLoop};
-use crate::io::clock::{now_micros, now_ms};
-use crate::io::dial::Link;
-use crate::io::handshakes::Handshakes;
-use crate::io::listener::Stream;
 use crate::io::mailbox::Mailbox;
-use crate::io::pipes;
-use crate::io::socket::Socket;
+use crate::io::net::dial::Link;
+use crate::io::net::handshakes::Handshakes;
+use crate::io::net::listener::Stream;
+use crate::io::net::pipes;
+use crate::io::net::socket::Socket;
+use crate::io::sys::clock::{now_micros, now_ms};
 use crate::node::Input;
-use crate::node::session::{ConnId, Origin};
+use crate::node::sessions::connection::{ConnId, Origin};
 
 impl EventLoop {
     /// Handles the result of dialling another node.

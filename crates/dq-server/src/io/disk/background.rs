@@ -1,0 +1,337 @@
+//! Background disk work: writing snapshots, starting snapshot transfers, storing small metadata files, and reading log
+//! entries that are no longer cached.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Sender, unbounded};
+use dq_raft::log::identity::ClusterId;
+use dq_raft::{Compression, FsDisk, LogRange, LogReader, Message, SnapshotMeta};
+
+use super::log_writer::LogQueue;
+use super::{snapshot, storage};
+use crate::io::mailbox::{Mail, Mailbox};
+use crate::io::net::dial::Connector;
+use crate::io::peer::stream::Peers;
+use crate::io::sys::host::Host;
+use crate::io::sys::threads;
+use crate::node::Input;
+use crate::node::databases::replay::Databases;
+use crate::node::raft::codec;
+
+/// The chunk size for sending a snapshot.
+const CHUNK_BYTES: usize = 256 * 1024;
+
+/// The interval between progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The transfer fails if the peer accepts no data for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Writes snapshots one at a time, and starts a thread for each snapshot transfer.
+#[derive(Debug)]
+pub(crate) struct Background {
+    disk: FsDisk,
+    mailbox: Mailbox,
+    work: Option<Sender<(Box<SnapshotMeta>, Databases)>>,
+    thread: Option<JoinHandle<()>>,
+    /// The log reader thread, started the first time a follower lags.
+    reads: Option<(Sender<LogRange>, JoinHandle<()>)>,
+    host: Arc<Host>,
+    /// Threads that store the lease bound and the cluster identity. Some may have finished.
+    storing: Vec<JoinHandle<()>>,
+    /// The cancellation flag of the latest snapshot transfer to each peer.
+    sending: BTreeMap<u64, Arc<AtomicBool>>,
+}
+
+impl Background {
+    /// Starts the snapshot thread. It writes snapshots to `disk` under temporary names, and the log writer then
+    /// publishes them in order with its other work.
+    pub(crate) fn start(
+        disk: FsDisk,
+        compression: Compression,
+        log: LogQueue,
+        host: Arc<Host>,
+        mailbox: Mailbox,
+    ) -> io::Result<Background> {
+        dq_vfs::free_in_background();
+        let (work, queue) = unbounded::<(Box<SnapshotMeta>, Databases)>();
+        let (target, failures) = (disk.clone(), mailbox.clone());
+        let thread = threads::spawn("dq-snapshot", &mailbox, move || {
+            for (meta, databases) in queue {
+                // The versions are dropped before reporting, so their memory is already free when the report arrives.
+                match storage::write_snapshot(&target, meta, databases, compression) {
+                    Ok(publish) => log.push(publish),
+                    Err(failed) => failures.report(failed),
+                }
+            }
+        })?;
+        Ok(Background {
+            disk,
+            mailbox,
+            work: Some(work),
+            thread: Some(thread),
+            reads: None,
+            host,
+            storing: Vec::new(),
+            sending: BTreeMap::new(),
+        })
+    }
+
+    /// Reads log entries and reports them. The node has at most one such request in flight per follower.
+    pub(crate) fn read_log(&mut self, range: LogRange) {
+        if self.reads.is_none() {
+            self.reads = self.start_reading();
+        }
+        match &self.reads {
+            Some((reads, _)) => {
+                // The thread lives as long as the sender.
+                let _ = reads.send(range);
+            }
+            None => self.mailbox.report(Input::LogRead(range, None)),
+        }
+    }
+
+    fn start_reading(&self) -> Option<(Sender<LogRange>, JoinHandle<()>)> {
+        let (reads, queue) = unbounded();
+        let mut reader = LogReader::new(self.disk.clone());
+        let mailbox = self.mailbox.clone();
+        let read = move || {
+            for range in queue {
+                mailbox.report(storage::read_log(&mut reader, range));
+            }
+        };
+        match threads::spawn("dq-read", &self.mailbox, read) {
+            Ok(thread) => Some((reads, thread)),
+            Err(error) => {
+                log::warn!(
+                    "cannot read the log for a member that lags: cannot start a thread: {error}"
+                );
+                None
+            }
+        }
+    }
+
+    /// Queues a snapshot; the node requests one at a time.
+    pub(crate) fn snapshot(&self, meta: Box<SnapshotMeta>, databases: Databases) {
+        if let Some(work) = &self.work {
+            // The thread lives as long as the sender.
+            let _ = work.send((meta, databases));
+        }
+    }
+
+    /// Makes the cluster's identity durable.
+    pub(crate) fn store_cluster(&mut self, id: ClusterId) {
+        let disk = self.disk.clone();
+        if let Err(error) = self.store(move || storage::store_cluster(&disk, id)) {
+            log::warn!("cannot store the cluster's identity: {error}");
+        }
+    }
+
+    /// Makes a new lease bound durable. The node waits for the report before requesting another.
+    pub(crate) fn store_lease(&mut self, bound_ms: u64) {
+        let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
+        let store = move || mailbox.report(storage::store_lease(&disk, bound_ms));
+        if let Err(error) = self.store(store) {
+            log::warn!("cannot save the lease duration: cannot start a thread: {error}");
+            self.mailbox.report(Input::LeaseStored(None));
+        }
+    }
+
+    /// Writes a small file on a thread that is joined before the directory is unlocked.
+    fn store(&mut self, write: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        self.storing.retain(|thread| !thread.is_finished());
+        let thread = threads::spawn("dq-store", &self.mailbox, write)?;
+        self.storing.push(thread);
+        Ok(())
+    }
+
+    /// Collects a host report on another thread. The caller waits for it before requesting another.
+    pub(crate) fn refresh_host_report(&self) {
+        let (host, mailbox) = (Arc::clone(&self.host), self.mailbox.clone());
+        let look = move || mailbox.send(Mail::Host(host.report()));
+        if let Err(error) = threads::spawn("dq-host", &self.mailbox, look) {
+            log::debug!("cannot start a thread for the host report: {error}");
+        }
+    }
+
+    /// Sends a snapshot to a peer on a dedicated thread and stream, cancelling any earlier transfer to that peer.
+    pub(crate) fn send_snapshot(
+        &mut self,
+        peers: &Peers,
+        to: u64,
+        address: &str,
+        term: u64,
+        meta: SnapshotMeta,
+    ) {
+        let (connector, mailbox) = (peers.connector(), self.mailbox.clone());
+        let (disk, address) = (self.disk.clone(), address.to_owned());
+        self.cancel_snapshot(to);
+        let cancelled = Arc::new(AtomicBool::new(false));
+        self.sending.insert(to, cancelled.clone());
+        let spawned = threads::spawn(&format!("dq-send-{to}"), &self.mailbox, move || {
+            let index = meta.index;
+            let mut sending = OutgoingSnapshot {
+                to,
+                mailbox: &mailbox,
+                cancelled: &cancelled,
+                reported: Instant::now(),
+                unreadable: false,
+            };
+            let sent = sending.send(&disk, &connector, &address, term, meta);
+            if cancelled.load(Ordering::Relaxed) {
+                return;
+            }
+            match &sent {
+                Ok(()) => log::info!("snapshot {index} sent to node {to} at {address}"),
+                Err(error) => {
+                    log::warn!("snapshot {index} not sent to node {to} at {address}: {error}")
+                }
+            }
+            if sending.unreadable {
+                mailbox.report(Input::SnapshotUnreadable(index));
+            }
+            mailbox.report(Input::SnapshotSent(to, sent.is_ok()));
+        });
+        if let Err(error) = spawned {
+            log::warn!("no snapshot sent to node {to}: cannot start a thread: {error}");
+            self.mailbox.report(Input::SnapshotSent(to, false));
+        }
+    }
+
+    /// Cancels the snapshot that is being sent to this peer.
+    pub(crate) fn cancel_snapshot(&mut self, to: u64) {
+        if let Some(cancelled) = self.sending.remove(&to) {
+            cancelled.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Cancels snapshot transfers and waits for the remaining work.
+    pub(crate) fn stop(&mut self) {
+        for cancelled in self.sending.values() {
+            cancelled.store(true, Ordering::Relaxed);
+        }
+        if let Some((reads, thread)) = self.reads.take() {
+            drop(reads);
+            let _ = thread.join();
+        }
+        for thread in self.storing.drain(..) {
+            let _ = thread.join();
+        }
+        self.work = None;
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// The largest snapshot that C dqlite accepts in releases after 1.18.6. It closes the connection on a larger one.
+const C_SNAPSHOT_BYTES_MAX: u64 = 500 << 20;
+
+/// Adds a hint about C dqlite's size limit to the error, if that may be the cause.
+fn add_size_hint(error: io::Error, size: u64) -> io::Error {
+    let is_closed = matches!(
+        error.kind(),
+        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+    );
+    if !is_closed || size <= C_SNAPSHOT_BYTES_MAX {
+        return error;
+    }
+    let why = "C dqlite 1.18.8 accepts 500 MiB at most, so replace such a node with a dq node";
+    io::Error::new(error.kind(), format!("{error}; {why}"))
+}
+
+/// An outgoing snapshot transfer.
+struct OutgoingSnapshot<'a> {
+    to: u64,
+    mailbox: &'a Mailbox,
+    cancelled: &'a AtomicBool,
+    reported: Instant,
+    /// Set if the snapshot cannot be read from the disk.
+    unreadable: bool,
+}
+
+impl OutgoingSnapshot<'_> {
+    fn send(
+        &mut self,
+        disk: &FsDisk,
+        connector: &Connector,
+        address: &str,
+        term: u64,
+        meta: SnapshotMeta,
+    ) -> io::Result<()> {
+        // If the file is gone, a newer snapshot has replaced it, and reporting it as unreadable is harmless.
+        self.unreadable = true;
+        let mut reader = snapshot::open_to_send(disk, &meta).map_err(io::Error::other)?;
+        self.unreadable = false;
+        let size = reader.size();
+        let head = codec::encode(&Message::InstallSnapshot { term, meta }, size)
+            .ok_or_else(|| io::Error::other("larger than peers accept"))?;
+        log::info!("sending a snapshot of {size} bytes to node {}", self.to);
+        let mut stream = connector.open_peer_stream(self.to, address)?;
+        stream.limit(PROGRESS_INTERVAL, STALL_TIMEOUT)?;
+        for chunk in head {
+            stream.write_all(&chunk)?;
+        }
+        let mut stream_is_open = true;
+        let handed_on = snapshot::hand_on_snapshot(&mut reader, CHUNK_BYTES, |chunk| {
+            let written = stream.write_all(chunk).and_then(|()| self.progress());
+            stream_is_open = written.is_ok();
+            written
+        });
+        self.unreadable = stream_is_open && handed_on.is_err();
+        handed_on.map_err(|error| add_size_hint(error, size))?;
+        let mut chunk = [0; 256];
+        // The peer reads all the data before it sees our shutdown. A dq node closes its side once it has verified and
+        // stored the snapshot, whereas C dqlite does so immediately.
+        stream.finish()?;
+        loop {
+            match stream.read(&mut chunk) {
+                Ok(0) => return Ok(()),
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if is_timeout(&error) => {}
+                // The peer's next Raft response will show whether it received everything.
+                Err(_) => return Ok(()),
+            }
+            self.progress()?;
+        }
+    }
+
+    /// Checks for cancellation and periodically reports progress.
+    fn progress(&mut self) -> io::Result<()> {
+        if self.cancelled.load(Ordering::Relaxed) {
+            return Err(io::Error::other("the transfer was cancelled"));
+        }
+        if self.reported.elapsed() >= PROGRESS_INTERVAL {
+            self.reported = Instant::now();
+            self.mailbox.report(Input::SnapshotProgress(self.to));
+        }
+        Ok(())
+    }
+}
+
+fn is_timeout(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c_dqlite_limit_is_named_only_for_large_snapshots() {
+        let told = |kind: io::ErrorKind, size| add_size_hint(kind.into(), size).to_string();
+        let large = C_SNAPSHOT_BYTES_MAX + 1;
+        assert!(told(io::ErrorKind::BrokenPipe, large).contains("500 MiB"));
+        assert!(!told(io::ErrorKind::BrokenPipe, large - 1).contains("MiB"));
+        assert!(!told(io::ErrorKind::TimedOut, large).contains("MiB"));
+    }
+}

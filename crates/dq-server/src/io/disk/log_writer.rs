@@ -1,0 +1,160 @@
+//! The log writer thread, which makes disk work durable in order so that the event loop never waits for the disk.
+//!
+//! It uses group commit: writes that queue up during one `fdatasync` share the next one.
+
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, unbounded};
+use dq_raft::{DiskError, FsDisk, LogWriter, Persist};
+
+use super::storage::{DiskWork, Log, SPACE_RETRY_MS};
+use crate::io::mailbox::{Mail, Mailbox};
+use crate::io::sys::clock::now_micros;
+use crate::io::sys::threads;
+use crate::node::Input;
+
+/// The maximum number of batches per sync, which bounds memory use and the delay before the first report.
+const BATCHES: usize = 1024;
+
+/// Work for the thread. `None` tells it to exit.
+type Work = Option<DiskWork>;
+
+/// A handle that lets other threads queue work for the log writer.
+#[derive(Debug, Clone)]
+pub(crate) struct LogQueue(Sender<Work>);
+
+impl LogQueue {
+    /// Queues work behind what the node has already queued.
+    pub(crate) fn push(&self, work: DiskWork) {
+        // If the thread has exited, it has already reported why.
+        let _ = self.0.send(Some(work));
+    }
+}
+
+/// The thread, with the ids of the last requested and last completed work.
+#[derive(Debug)]
+pub(crate) struct LogWriterThread {
+    work: Sender<Work>,
+    thread: Option<JoinHandle<LogWriter<FsDisk>>>,
+    asked: u64,
+    done: u64,
+}
+
+impl LogWriterThread {
+    /// Preallocates log space and starts the thread. A full disk is reported first, because a node must not accept
+    /// writes that it cannot store.
+    pub(crate) fn start(
+        writer: LogWriter<FsDisk>,
+        mailbox: Mailbox,
+    ) -> std::io::Result<LogWriterThread> {
+        let mut log = Log::new(writer);
+        let prepared = log.prepare(|input| mailbox.report(input));
+        prepared.map_err(std::io::Error::other)?;
+        let (work, queue) = unbounded();
+        let thread = threads::spawn("dq-log", &mailbox.clone(), move || {
+            if let Err(error) = write_until_closed(&mut log, &queue, &mailbox) {
+                mailbox.send(Mail::DiskFailed(error.to_string()));
+            }
+            log.writer
+        })?;
+        Ok(LogWriterThread {
+            work,
+            thread: Some(thread),
+            asked: 0,
+            done: 0,
+        })
+    }
+
+    /// Returns a queue to the thread.
+    pub(crate) fn queue(&self) -> LogQueue {
+        LogQueue(self.work.clone())
+    }
+
+    /// Queues work. The node's limit on uncommitted bytes bounds the queue.
+    pub(crate) fn persist(&mut self, persist: Persist) {
+        self.asked = persist.id;
+        // If the thread has exited, it has already reported why.
+        let _ = self.work.send(Some(DiskWork::Persist(persist)));
+    }
+
+    /// Records that everything up to `id` has been reported durable.
+    pub(crate) fn completed(&mut self, id: u64) {
+        self.done = id;
+    }
+
+    /// Returns whether any work is in flight.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.done < self.asked
+    }
+
+    /// Returns the number of batches not yet reported durable.
+    pub(crate) fn queued(&self) -> u64 {
+        self.asked.saturating_sub(self.done)
+    }
+
+    /// Writes the queued work and joins the thread. The log is closed only if `healthy` is set.
+    pub(crate) fn stop(&mut self, healthy: bool) -> Result<(), String> {
+        let _ = self.work.send(None);
+        let Some(thread) = self.thread.take() else {
+            return Ok(());
+        };
+        match thread.join() {
+            Ok(writer) if healthy => writer.close().map_err(|error| error.to_string()),
+            Ok(_) => Ok(()),
+            Err(_) => Err("the log writer panicked".to_owned()),
+        }
+    }
+}
+
+fn write_until_closed(
+    log: &mut Log<FsDisk>,
+    queue: &Receiver<Work>,
+    mailbox: &Mailbox,
+) -> Result<(), DiskError> {
+    let mut stopping = false;
+    while !stopping && let Some(first) = next_work(log, queue, mailbox)? {
+        let more = queue.try_iter().take(BATCHES - 1).map_while(|work| {
+            stopping = work.is_none();
+            work
+        });
+        let mut began = now_micros();
+        log.write(std::iter::once(first).chain(more), |input| {
+            let took = now_micros().saturating_sub(began);
+            began += took;
+            mailbox.send(match input {
+                Input::Durable(id) => Mail::Durable(id, took),
+                input => Mail::Input(input),
+            });
+        })?;
+    }
+    Ok(())
+}
+
+/// Waits for work, preallocating log space while idle.
+fn next_work(
+    log: &mut Log<FsDisk>,
+    queue: &Receiver<Work>,
+    mailbox: &Mailbox,
+) -> Result<Work, DiskError> {
+    loop {
+        match queue.try_recv() {
+            Ok(work) => return Ok(work),
+            Err(TryRecvError::Disconnected) => return Ok(None),
+            Err(TryRecvError::Empty) => {}
+        }
+        if !log.prepare(|input| mailbox.report(input))? {
+            continue;
+        }
+        let wait = if log.is_full() {
+            Duration::from_millis(SPACE_RETRY_MS)
+        } else {
+            Duration::MAX
+        };
+        match queue.recv_timeout(wait) {
+            Ok(work) => return Ok(work),
+            Err(RecvTimeoutError::Disconnected) => return Ok(None),
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Disk I/O: the log writer, snapshots and their transfer between nodes, and the lease file.
+
+pub(crate) mod background;
+pub mod lease_file;
+pub(crate) mod log_writer;
+pub mod snapshot;
+pub mod snapshot_transfer;
+pub mod storage;

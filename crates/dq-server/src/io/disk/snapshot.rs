@@ -1,0 +1,396 @@
+//! Serialises databases into snapshot files and loads them back.
+
+use std::collections::HashSet;
+use std::io::{self, Read};
+
+use bytes::Bytes;
+use dq_raft::disk::Disk;
+use dq_raft::{Compression, SnapshotError, SnapshotMeta, SnapshotReader, SnapshotWriter};
+use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
+use dq_wire::DecodeError;
+use dq_wire::disk::fsm_snapshot::{
+    DatabaseHead, NAME_SIZE_MAX, WalFrames, decode_database_head, decode_snapshot_head,
+    encode_database_head, encode_snapshot_head,
+};
+use dq_wire::disk::names::SnapshotName;
+
+use crate::node::databases::replay::Databases;
+
+/// Writes databases as a snapshot under temporary names, buffering only a few pages at a time.
+///
+/// # Errors
+/// The disk failed.
+pub fn write_snapshot<D: Disk>(
+    disk: &D,
+    meta: SnapshotMeta,
+    databases: &[(Bytes, Version)],
+    compression: Compression,
+) -> Result<SnapshotMeta, SnapshotError> {
+    let head_of = |name: &Bytes, version: &Version| {
+        let main_size = u64::from(version.page_count()) * PAGE_SIZE as u64;
+        // The WAL section stays empty, because some releases of C dqlite require that.
+        (database_head(name, main_size, 0), main_size)
+    };
+    let mut head = Vec::new();
+    encode_snapshot_head(&mut head, databases.len() as u64);
+    let mut size = head.len() as u64;
+    for (name, version) in databases {
+        let (head, main_size) = head_of(name, version);
+        size += head.len() as u64 + main_size;
+    }
+    let mut writer = SnapshotWriter::create(disk.clone(), meta, size, compression)?;
+    writer.write(&head)?;
+    for (name, version) in databases {
+        writer.write(&head_of(name, version).0)?;
+        for page in version.scan() {
+            writer.write(page.as_ref())?;
+        }
+    }
+    writer.finish()
+}
+
+fn database_head(name: &[u8], main_size: u64, wal_size: u64) -> Vec<u8> {
+    let head = DatabaseHead {
+        name,
+        main_size,
+        wal_size,
+    };
+    let mut bytes = Vec::new();
+    encode_database_head(&mut bytes, &head);
+    bytes
+}
+
+/// Loads the databases from a decompressed snapshot stream. Each page is checked once, while it is in memory. All
+/// versions get the number 1, and the node renumbers them.
+///
+/// # Errors
+/// The stream failed, or the data is corrupt (`InvalidData`).
+pub fn read_snapshot(stream: &mut impl Read) -> io::Result<Databases> {
+    let mut databases = Databases::new();
+    let mut names = HashSet::new();
+    for _ in 0..read_count(stream)? {
+        let (name, version) = read_database(stream)?;
+        if !names.insert(name.clone()) {
+            return Err(invalid("a database name occurs twice"));
+        }
+        databases.push((name, version));
+    }
+    // The reader verifies the checksum at the end, so the end has to be reached.
+    let mut rest = [0; 4096];
+    while stream.read(&mut rest)? > 0 {}
+    Ok(databases)
+}
+
+/// Reads the databases of a snapshot from its file.
+///
+/// # Errors
+/// The disk failed, or the file is invalid; the error names it.
+pub fn load_snapshot<D: Disk>(disk: &D, meta: &SnapshotMeta) -> Result<Databases, SnapshotError> {
+    let mut reader = SnapshotReader::open(disk, meta)?;
+    read_snapshot(&mut reader).map_err(|error| reader.damage(&error))
+}
+
+/// Opens a snapshot for sending to a peer.
+///
+/// Uncompressed data has no checksum, and a compressed file with a corrupt header looks uncompressed. Such data is
+/// validated before any of it is sent, because C dqlite accepts anything.
+///
+/// # Errors
+/// The disk failed, or the file is corrupt. The error names the file.
+pub fn open_to_send<D: Disk>(
+    disk: &D,
+    meta: &SnapshotMeta,
+) -> Result<SnapshotReader<D>, SnapshotError> {
+    let reader = SnapshotReader::open(disk, meta)?;
+    if !reader.is_compressed() {
+        let mut validator = SnapshotReader::open(disk, meta)?;
+        examine(&mut validator).map_err(|error| validator.damage(&error))?;
+    }
+    Ok(reader)
+}
+
+/// Streams a snapshot to `send` in chunks of at most `chunk_size` bytes. Checksums are at the end, so the last chunk
+/// is withheld until everything has been read and verified. The peer rejects an incomplete snapshot.
+///
+/// # Errors
+/// The reader or `send` failed.
+pub fn hand_on_snapshot(
+    reader: &mut impl Read,
+    chunk_size: usize,
+    mut send: impl FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    let (mut chunk, mut held_back) = (vec![0; chunk_size], Vec::new());
+    loop {
+        let count = match reader.read(&mut chunk) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            read => read?,
+        };
+        if !held_back.is_empty() {
+            send(&held_back)?;
+        }
+        if count == 0 {
+            return Ok(());
+        }
+        held_back.clear();
+        held_back.extend_from_slice(&chunk[..count]);
+    }
+}
+
+/// Validates a snapshot without loading it into memory.
+///
+/// # Errors
+/// The same as when a node starts from the snapshot.
+pub fn examine_snapshot<D: Disk>(disk: &D, name: SnapshotName) -> Result<(), SnapshotError> {
+    let mut reader = SnapshotReader::open_named(disk, name)?;
+    examine(&mut reader).map_err(|error| reader.damage(&error))
+}
+
+fn examine(stream: &mut impl Read) -> io::Result<()> {
+    for _ in 0..read_count(stream)? {
+        let (_, main_size, wal_size) = read_head(stream)?;
+        let pages = main_size / PAGE_SIZE as u64 * PAGE_SIZE as u64;
+        if io::copy(&mut stream.take(pages), &mut io::sink())? != pages {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        WalFrames::decode(&read_wal(stream, wal_size)?).map_err(invalid)?;
+    }
+    io::copy(stream, &mut io::sink())?;
+    Ok(())
+}
+
+/// Reads the number of databases.
+fn read_count(stream: &mut impl Read) -> io::Result<u64> {
+    let mut head = [0; 16];
+    stream.read_exact(&mut head)?;
+    Ok(decode_snapshot_head(&head).map_err(invalid)?.0)
+}
+
+fn read_wal(stream: &mut impl Read, size: u64) -> io::Result<Vec<u8>> {
+    let mut wal = Vec::new();
+    if stream.take(size).read_to_end(&mut wal)? as u64 != size {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(wal)
+}
+
+/// Reads the name of a database and the sizes of its two parts.
+fn read_head(stream: &mut impl Read) -> io::Result<(Bytes, u64, u64)> {
+    // The name has no length prefix, so read until the header is complete.
+    let mut head = Vec::new();
+    loop {
+        match decode_database_head(&head) {
+            Ok((found, _)) => {
+                let name = Bytes::copy_from_slice(found.name);
+                return Ok((name, found.main_size, found.wal_size));
+            }
+            Err(DecodeError::Incomplete { .. }) if head.len() <= NAME_SIZE_MAX + 24 => {
+                let mut word = [0; 8];
+                stream.read_exact(&mut word)?;
+                head.extend_from_slice(&word);
+            }
+            Err(error) => return Err(invalid(error)),
+        }
+    }
+}
+
+/// Returns a database from the two files of a DUMP: the database file and its WAL.
+///
+/// # Errors
+/// `InvalidData` with the reason.
+pub fn image(main: &[u8], wal: &[u8]) -> io::Result<Version> {
+    let (pages, rest) = main.as_chunks::<PAGE_SIZE>();
+    if !rest.is_empty() {
+        return Err(invalid(
+            "the database size is not a multiple of the page size",
+        ));
+    }
+    let pages = pages.iter().map(|page| Page::copy_from(page));
+    overlay(Version::from_pages(1, pages), wal)
+}
+
+fn read_database(stream: &mut impl Read) -> io::Result<(Bytes, Version)> {
+    let (name, main_size, wal_size) = read_head(stream)?;
+    let mut buffer = [0; PAGE_SIZE];
+    let mut failure = None;
+    let pages = (0..main_size / PAGE_SIZE as u64).map_while(|_| {
+        failure = stream.read_exact(&mut buffer).err();
+        failure.is_none().then(|| Page::copy_from(&buffer))
+    });
+    let version = Version::from_pages(1, pages);
+    if let Some(error) = failure {
+        return Err(error);
+    }
+    Ok((name, overlay(version, &read_wal(stream, wal_size)?)?))
+}
+
+/// Applies the WAL, where old releases keep pages that have not been checkpointed.
+fn overlay(version: Version, wal: &[u8]) -> io::Result<Version> {
+    let frames = WalFrames::decode(wal).map_err(invalid)?;
+    let Some(count) = frames.database_pages() else {
+        return Ok(version);
+    };
+    // A database only grows by the pages written to it, so a larger size is invalid.
+    if count as usize > version.page_count() as usize + frames.pages().len() {
+        return Err(invalid("a WAL that is too short for the database's size"));
+    }
+    let pages = frames.pages();
+    let pages: Vec<_> = pages
+        .map(|(number, bytes)| (PageNo(number), Page::copy_from(bytes)))
+        .collect();
+    Ok(version.successor(1, &pages, count))
+}
+
+fn invalid(error: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use dq_raft::Payload;
+    use dq_raft::sim_disk::SimDisk;
+    use dq_vfs::Vfs;
+    use dq_wire::{Configuration, Role, Server};
+
+    use super::*;
+    use crate::node::databases::apply::change;
+
+    #[test]
+    fn bit_flip_never_reaches_a_peer() {
+        let name = Bytes::from_static(b"main");
+        let pages = (0..3).map(|n| Page::copy_from(&[n * 3; PAGE_SIZE]));
+        let version = Version::from_pages(1, pages);
+        let servers = vec![Server {
+            id: 1,
+            address: "a".to_owned(),
+            role: Role::Voter,
+        }];
+        let meta = SnapshotMeta {
+            index: 9,
+            term: 2,
+            timestamp: 1,
+            configuration: Configuration { servers },
+            configuration_index: 1,
+        };
+        let written = SimDisk::new();
+        write_snapshot(&written, meta.clone(), &[(name, version)], Compression::Lz4)
+            .expect("it is written");
+        let whole = &written.files()["tmp-snapshot-2-9-1"];
+        let send = |content: Vec<u8>, chunk_size| -> io::Result<Vec<u8>> {
+            let disk = SimDisk::with_files([("snapshot-2-9-1", content)]);
+            let mut reader = open_to_send(&disk, &meta).map_err(io::Error::other)?;
+            let (size, mut sent) = (reader.size() as usize, Vec::new());
+            let handed = hand_on_snapshot(&mut reader, chunk_size, |chunk| {
+                sent.extend_from_slice(chunk);
+                Ok(())
+            });
+            assert_eq!(handed.is_ok(), sent.len() == size, "of {size}");
+            handed?;
+            read_snapshot(&mut &sent[..]).expect("what is sent can be read");
+            Ok(sent)
+        };
+        let sent = send(whole.clone(), 4096).expect("it is whole");
+        for chunk_size in [1, 5000, 1 << 20] {
+            assert!(send(whole.clone(), chunk_size).is_ok_and(|again| again == sent));
+        }
+        let mut harmless = 0;
+        for bit in 0..whole.len() * 8 {
+            let mut content = whole.clone();
+            content[bit / 8] ^= 1 << (bit % 8);
+            match send(content, 4096) {
+                // Other bytes may decompress to the same data.
+                Ok(same) => {
+                    assert!(same == sent, "bit {bit} changes what is sent");
+                    harmless += 1;
+                }
+                Err(damage) => {
+                    let named = damage.to_string().contains("snapshot-2-9-1");
+                    assert!(named, "bit {bit}: {damage}");
+                }
+            }
+        }
+        assert!(
+            harmless * 10 < whole.len() * 8,
+            "{harmless} are not noticed"
+        );
+    }
+
+    fn snapshot_of(databases: &[(&[u8], &[u8], &[u8])]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        encode_snapshot_head(&mut bytes, databases.len() as u64);
+        for (name, main, wal) in databases {
+            bytes.extend(database_head(name, main.len() as u64, wal.len() as u64));
+            bytes.extend_from_slice(main);
+            bytes.extend_from_slice(wal);
+        }
+        bytes
+    }
+
+    #[test]
+    fn snapshot_with_corrupt_database_still_loads() {
+        let vfs = Vfs::register().expect("SQLite starts");
+        let bytes = snapshot_of(&[
+            (b"random", &[7; 3 * PAGE_SIZE], b""),
+            (b"no pages", b"", b""),
+            (b"after", &[0; PAGE_SIZE], b""),
+        ]);
+        let databases = read_snapshot(&mut &bytes[..]).expect("it is whole");
+        let sizes = databases
+            .iter()
+            .map(|(name, version)| (&name[..], version.page_count()));
+        let sizes: Vec<_> = sizes.collect();
+        assert_eq!(
+            sizes,
+            [(&b"random"[..], 3), (b"no pages", 0), (b"after", 1)]
+        );
+        assert!(databases[0].1.check_schema(&vfs).is_err());
+    }
+
+    #[test]
+    fn name_limit_is_the_same_for_entries_and_snapshots() {
+        for (size, taken) in [
+            (504, true),
+            (NAME_SIZE_MAX, true),
+            (NAME_SIZE_MAX + 1, false),
+        ] {
+            let name = vec![b'x'; size];
+            let mut bytes = dq_wire::encode_frames_header(&name, 0, [1]);
+            bytes.extend_from_slice(&[0; PAGE_SIZE]);
+            let read = change(&Payload::from(Bytes::from(bytes)));
+            assert_eq!(read.is_ok(), taken, "{size} bytes");
+            let snapshot = snapshot_of(&[(&name, &[0; PAGE_SIZE], b"")]);
+            assert_eq!(read_snapshot(&mut &snapshot[..]).is_ok(), taken);
+        }
+    }
+
+    #[test]
+    fn snapshot_loads_unless_truncated() {
+        let main = [[1u8; PAGE_SIZE], [2; PAGE_SIZE]].concat();
+        let bytes = snapshot_of(&[(b"one", &main, b""), (b"a longer name", &main[..4096], b"")]);
+        let databases = read_snapshot(&mut &bytes[..]).expect("it is whole");
+        assert_eq!(databases.len(), 2);
+        assert_eq!(databases[0].0, "one");
+        let second = databases[0].1.page(PageNo(2)).expect("there are two");
+        assert_eq!(second.bytes(), &[2; PAGE_SIZE]);
+        assert_eq!(databases[1].1.page_count(), 1);
+        for cut in (0..bytes.len()).step_by(8) {
+            assert!(read_snapshot(&mut &bytes[..cut]).is_err(), "cut at {cut}");
+        }
+    }
+
+    #[test]
+    fn wal_of_old_snapshots_is_applied() {
+        let main = [[1u8; PAGE_SIZE], [2; PAGE_SIZE]].concat();
+        let mut wal = vec![0; 32];
+        for (number, size, fill) in [(3u32, 0u32, 7u8), (1, 3, 9)] {
+            wal.extend_from_slice(&number.to_be_bytes());
+            wal.extend_from_slice(&size.to_be_bytes());
+            wal.extend_from_slice(&[0; 16]);
+            wal.extend_from_slice(&[fill; PAGE_SIZE]);
+        }
+        let bytes = snapshot_of(&[(b"db", &main, &wal)]);
+        let databases = read_snapshot(&mut &bytes[..]).expect("it is whole");
+        let pages = databases[0].1.pages();
+        let fills: Vec<u8> = pages.map(|page| page.as_ref()[0]).collect();
+        assert_eq!(fills, [9, 2, 7]);
+    }
+}

@@ -1,0 +1,140 @@
+//! The disk operations that a node requests, each returning the input that reports its result.
+//!
+//! The event loop runs them on a real disk, and the simulator and fuzzers on an in-memory one. Callers only choose the
+//! thread and the timing.
+
+use bytes::Bytes;
+use dq_raft::disk::Disk;
+use dq_raft::log::identity::ClusterId;
+use dq_raft::{
+    Compression, DiskError, DiskOp, LogRange, LogReader, LogWriter, Persist, Prepared, SnapshotMeta,
+};
+use dq_vfs::Version;
+
+use super::{lease_file, snapshot};
+use crate::node::Input;
+
+/// How often a full disk is checked for free space.
+pub const SPACE_RETRY_MS: u64 = 1000;
+
+/// Work for the log writer, executed in order.
+#[derive(Debug)]
+pub enum DiskWork {
+    /// Make this durable.
+    Persist(Persist),
+    /// Publish a snapshot that was written under temporary names.
+    Publish(Box<SnapshotMeta>),
+}
+
+impl DiskWork {
+    /// Returns its operations on the log.
+    pub fn ops(&self) -> &[DiskOp] {
+        match self {
+            DiskWork::Persist(persist) => &persist.ops,
+            DiskWork::Publish(_) => &[],
+        }
+    }
+}
+
+/// The log of a running node. Every error is fatal, because data in the page cache may have been lost and only
+/// rereading the disk after a restart can tell.
+#[derive(Debug)]
+pub struct Log<D: Disk> {
+    /// Writes the files.
+    pub writer: LogWriter<D>,
+    is_full: bool,
+}
+
+impl<D: Disk> Log<D> {
+    /// Returns a log with no preallocated space.
+    pub fn new(writer: LogWriter<D>) -> Log<D> {
+        let is_full = false;
+        Log { writer, is_full }
+    }
+
+    /// Returns whether the last report said that the disk is full.
+    pub fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    /// Performs all of this work with a single sync of the log.
+    pub fn write(
+        &mut self,
+        work: impl IntoIterator<Item = DiskWork>,
+        mut report: impl FnMut(Input<'static>),
+    ) -> Result<(), DiskError> {
+        let mut batch = Vec::new();
+        for work in work {
+            match work {
+                DiskWork::Persist(persist) => batch.push(persist),
+                DiskWork::Publish(meta) => {
+                    self.writer.publish_snapshot(&meta)?;
+                    report(Input::SnapshotWritten(meta, true));
+                }
+            }
+        }
+        if !batch.is_empty() {
+            report(Input::Durable(self.writer.write(&batch)?));
+        }
+        Ok(())
+    }
+
+    /// Preallocates space for later writes while idle. Returns false if it has to be called again. When space runs out,
+    /// the node rejects new writes while it can still store those it has accepted.
+    pub fn prepare(&mut self, report: impl FnOnce(Input<'static>)) -> Result<bool, DiskError> {
+        let is_full = match self.writer.prepare()? {
+            Prepared::Unfinished => return Ok(false),
+            prepared => prepared == Prepared::NoSpace,
+        };
+        if std::mem::replace(&mut self.is_full, is_full) != is_full {
+            if is_full {
+                log::warn!("the disk is full: reads go on, writes are refused until there is space")
+            } else {
+                log::warn!("the disk has space again")
+            }
+            report(Input::DiskFull(is_full));
+        }
+        Ok(true)
+    }
+}
+
+/// Reads log entries from disk.
+pub fn read_log<D: Disk>(reader: &mut LogReader<D>, range: LogRange) -> Input<'static> {
+    let entries = reader.read(range).inspect_err(|error| {
+        let LogRange { first, last, .. } = range;
+        log::warn!("cannot read entries {first} to {last}: {error}; check the disk");
+    });
+    Input::LogRead(range, entries.ok())
+}
+
+/// Writes a snapshot under temporary names. Returns the work that publishes it, or the report of its failure.
+pub fn write_snapshot<D: Disk>(
+    disk: &D,
+    meta: Box<SnapshotMeta>,
+    databases: Vec<(Bytes, Version)>,
+    compression: Compression,
+) -> Result<DiskWork, Input<'static>> {
+    match snapshot::write_snapshot(disk, (*meta).clone(), &databases, compression) {
+        Ok(written) => Ok(DiskWork::Publish(Box::new(written))),
+        Err(error) => {
+            let index = meta.index;
+            log::error!("cannot write snapshot {index}, the log keeps growing: {error}");
+            Err(Input::SnapshotWritten(meta, false))
+        }
+    }
+}
+
+/// Makes a new lease bound durable. Without one, no leases are granted and reads are confirmed by a quorum.
+pub fn store_lease<D: Disk>(disk: &D, bound_ms: u64) -> Input<'static> {
+    let stored = lease_file::store(disk, bound_ms).inspect_err(|error| {
+        log::warn!("cannot save the lease duration, keeping the old one: {error}");
+    });
+    Input::LeaseStored(stored.ok().map(|()| bound_ms))
+}
+
+/// Makes the cluster's identity durable. The node can run without it.
+pub fn store_cluster<D: Disk>(disk: &D, id: ClusterId) {
+    if let Err(error) = id.write(disk) {
+        log::warn!("cannot store the cluster's identity: {error}");
+    }
+}

@@ -1,0 +1,325 @@
+//! The event loop's sockets: send queues with optional TLS, lingering close, and in-memory pipes.
+
+use std::collections::{HashMap, VecDeque};
+use std::io::{self, IoSlice, Read, Write};
+use std::net::{Shutdown, SocketAddr};
+use std::os::fd::AsRawFd;
+
+use bytes::{Buf, Bytes};
+use dq_tls::Connection;
+use mio::event::Source;
+use mio::{Interest, Registry, Token};
+use nix::sys::socket::{MsgFlags, send, sendmsg};
+
+use super::listener::Stream;
+use super::tls::Layer;
+use super::unproven::Network;
+use crate::io::pool::queue::Client;
+use crate::node::sessions::connection::ConnId;
+
+/// The maximum number of buffers per vectored write.
+const IOVECS_MAX: usize = 64;
+
+/// Sockets by connection id.
+pub(crate) type Sockets = HashMap<ConnId, Socket, foldhash::fast::FixedState>;
+
+/// A socket with its send queue.
+#[derive(Debug)]
+pub(crate) struct Socket {
+    stream: Stream,
+    tls: Option<Box<Layer>>,
+    queue: VecDeque<Bytes>,
+    queued_bytes: usize,
+    /// The token and interest that it is currently registered with.
+    watched: Option<(Token, Interest)>,
+    /// Notify the node when the queue is empty.
+    pub notify: bool,
+    /// Close when the queue is empty.
+    pub closing: bool,
+    /// The node has paused reading.
+    pub paused: bool,
+    /// The last read consumed all available data, so wait for the next event.
+    pub drained: bool,
+    /// The remote end has shut down its sending side, so EOF follows the remaining data.
+    pub ending: bool,
+    /// The source network of an accepted connection, until its first bytes are read.
+    pub pending: Option<Network>,
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        // A forked process has a copy of the descriptor, which would keep the connection open.
+        let _ = match &self.stream {
+            Stream::Tcp(stream) => stream.shutdown(Shutdown::Both),
+            Stream::Unix(stream) => stream.shutdown(Shutdown::Both),
+            Stream::Pipe(_) => Ok(()),
+        };
+    }
+}
+
+impl Socket {
+    /// Returns a socket with an empty queue.
+    pub(crate) fn new(stream: Stream, tls: Option<Connection>) -> Socket {
+        Socket {
+            stream,
+            tls: tls.map(|connection| Box::new(Layer::new(connection))),
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            watched: None,
+            notify: false,
+            closing: false,
+            paused: false,
+            drained: true,
+            ending: false,
+            pending: None,
+        }
+    }
+
+    /// Queues a buffer for sending.
+    pub(crate) fn push(&mut self, chunk: Bytes) {
+        if !chunk.is_empty() {
+            self.queued_bytes += chunk.len();
+            self.queue.push_back(chunk);
+        }
+    }
+
+    /// Returns the remote address while connected, or `None` for unix sockets and pipes.
+    pub(crate) fn address(&self) -> Option<SocketAddr> {
+        match &self.stream {
+            Stream::Tcp(stream) => stream.peer_addr().ok(),
+            Stream::Unix(_) | Stream::Pipe(_) => None,
+        }
+    }
+
+    /// Returns the client that this connection's work is attributed to.
+    pub(crate) fn client(&self) -> Client {
+        self.address().map(|address| address.ip())
+    }
+
+    /// Returns whether nothing is left to send.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.queue.is_empty() && !self.tls.as_ref().is_some_and(|tls| tls.wants_write())
+    }
+
+    /// Returns the number of queued bytes.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.queued_bytes
+    }
+
+    /// Reads available data.
+    pub(crate) fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        match &mut self.tls {
+            None => self.stream.read(into),
+            Some(tls) => tls.read(&mut self.stream, into),
+        }
+    }
+
+    /// Returns whether there may be more data after the last read; `filled` tells whether it filled the buffer.
+    pub(crate) fn has_more(&self, filled: bool) -> bool {
+        match &self.tls {
+            None => filled,
+            Some(tls) => tls.has_more(),
+        }
+    }
+
+    /// Returns the network of the remote end.
+    pub(crate) fn network(&self) -> Network {
+        self.client().map_or(Network::LOCAL, Network::from)
+    }
+
+    /// Returns whether the connection uses TLS.
+    pub(crate) fn is_secured(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// Sends as much as the kernel accepts. If the socket is `closing`, a TLS close_notify follows the last buffer.
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
+        loop {
+            match self.flush_some() {
+                Ok(0) => return Ok(()),
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Registers the socket for read events.
+    pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
+        self.watched = Some((token, Interest::READABLE));
+        let register = |source| registry.register(source, token, Interest::READABLE);
+        self.source().map_or(Ok(()), register)
+    }
+
+    /// Deregisters the socket.
+    pub(crate) fn deregister(&mut self, registry: &Registry) {
+        // If this fails, closing the socket does it.
+        let _ = self.source().map(|source| registry.deregister(source));
+    }
+
+    /// Returns whether this is a pipe whose client has disconnected.
+    pub(crate) fn is_closed_pipe(&self) -> bool {
+        matches!(&self.stream, Stream::Pipe(pipe) if pipe.is_closed())
+    }
+
+    /// Like [`Socket::flush`], and registers for write events only while data remains. A unix socket reports
+    /// writability whenever the other end reads, which would otherwise wake the event loop twice per request.
+    pub(crate) fn flush_watched(&mut self, registry: &Registry) -> io::Result<()> {
+        self.flush()?;
+        let wanted = if self.is_flushed() {
+            Interest::READABLE
+        } else {
+            Interest::READABLE | Interest::WRITABLE
+        };
+        match self.watched {
+            Some((token, interest)) if interest != wanted => {
+                self.watched = Some((token, wanted));
+                let reregister = |source| registry.reregister(source, token, wanted);
+                self.source().map_or(Ok(()), reregister)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Performs one write. Returns 0 if there is nothing to send.
+    fn flush_some(&mut self) -> io::Result<usize> {
+        if let Some(tls) = &mut self.tls {
+            if self.closing && self.queue.is_empty() && !tls.wants_write() {
+                tls.close();
+            }
+            if tls.wants_write() {
+                return nonzero(tls.write(&mut self.stream)?);
+            }
+        }
+        if self.queue.is_empty() {
+            return Ok(0);
+        }
+        let (one, mut many);
+        let slices = if self.queue.len() == 1 {
+            one = [IoSlice::new(&self.queue[0])];
+            &one
+        } else {
+            many = [IoSlice::new(&[]); IOVECS_MAX];
+            for (slice, chunk) in many.iter_mut().zip(&self.queue) {
+                *slice = IoSlice::new(chunk);
+            }
+            &many[..self.queue.len().min(IOVECS_MAX)]
+        };
+        let count = match (&mut self.tls, &mut self.stream) {
+            // A stopping event loop no longer receives mail, so it would never learn that the pipe is writable.
+            (None, Stream::Pipe(pipe)) if self.closing => pipe.write_last(slices)?,
+            (None, stream) => stream.write_vectored(slices)?,
+            (Some(tls), _) => tls.encrypt(slices)?,
+        };
+        self.sent(count);
+        nonzero(count)
+    }
+
+    fn sent(&mut self, mut count: usize) {
+        self.queued_bytes -= count;
+        while let Some(chunk) = self.queue.front_mut() {
+            if count < chunk.len() {
+                chunk.advance(count);
+                return;
+            }
+            count -= chunk.len();
+            self.queue.pop_front();
+        }
+    }
+
+    /// Returns the socket for registration with mio. A pipe reports by mail instead.
+    fn source(&mut self) -> Option<&mut dyn Source> {
+        match &mut self.stream {
+            Stream::Tcp(stream) => Some(stream),
+            Stream::Unix(stream) => Some(stream),
+            Stream::Pipe(_) => None,
+        }
+    }
+}
+
+/// Turns a zero-length write into an error.
+fn nonzero(count: usize) -> io::Result<usize> {
+    match count {
+        0 => Err(io::ErrorKind::WriteZero.into()),
+        count => Ok(count),
+    }
+}
+
+impl Read for Stream {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Stream::Tcp(stream) => stream.read(into),
+            Stream::Unix(stream) => stream.read(into),
+            Stream::Pipe(pipe) => pipe.read(into),
+        }
+    }
+}
+
+/// Suppresses SIGPIPE. On macOS, mio sets a socket option for this instead.
+#[cfg(target_os = "linux")]
+const NO_SIGPIPE: MsgFlags = MsgFlags::MSG_NOSIGNAL;
+#[cfg(not(target_os = "linux"))]
+const NO_SIGPIPE: MsgFlags = MsgFlags::empty();
+
+/// Writes without raising SIGPIPE, which the host application may not handle. A disconnected peer is just an error.
+impl Write for Stream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        let fd = match self {
+            Stream::Tcp(stream) => stream.as_raw_fd(),
+            Stream::Unix(stream) => stream.as_raw_fd(),
+            Stream::Pipe(pipe) => return pipe.write(slices),
+        };
+        Ok(match slices {
+            [one] => send(fd, one, NO_SIGPIPE)?,
+            _ => sendmsg::<()>(fd, slices, &[], NO_SIGPIPE, None)?,
+        })
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+    use std::time::Duration;
+
+    use mio::{Events, Poll};
+
+    use super::*;
+
+    #[test]
+    fn write_interest_lasts_only_while_data_is_queued() {
+        let (ours, mut theirs) = UnixStream::pair().expect("made");
+        ours.set_nonblocking(true).expect("set");
+        let ours = Stream::Unix(mio::net::UnixStream::from_std(ours));
+        let (mut socket, mut poll) = (Socket::new(ours, None), Poll::new().expect("made"));
+        socket.register(poll.registry(), Token(7)).expect("watched");
+        let mut events = Events::with_capacity(4);
+        for size in [8, 4 << 20, 8] {
+            socket.push(vec![1; size].into());
+            socket.flush_watched(poll.registry()).expect("sent");
+            let mut received = 0;
+            while received < size {
+                let sent = size - socket.queued_bytes();
+                let mut bytes = vec![0; sent - received];
+                theirs.read_exact(&mut bytes).expect("read");
+                received = sent;
+                poll.poll(&mut events, Some(Duration::ZERO))
+                    .expect("polled");
+                assert_eq!(
+                    events.is_empty(),
+                    socket.is_flushed(),
+                    "at {sent} of {size}"
+                );
+                socket.flush_watched(poll.registry()).expect("sent");
+            }
+        }
+    }
+}

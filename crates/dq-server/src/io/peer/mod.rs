@@ -1,0 +1,6 @@
+//! Outgoing traffic to other nodes: Raft streams, probes and read index requests.
+
+pub(crate) mod probe;
+pub(crate) mod read_index;
+pub mod reconnect;
+pub(crate) mod stream;

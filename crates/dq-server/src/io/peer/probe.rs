@@ -1,0 +1,143 @@
+//! Probes members over the client protocol, with one thread per member.
+
+use std::io::{self, Read, Write};
+use std::time::Duration;
+
+use dq_raft::log::identity::ClusterId;
+use dq_wire::header::{Header, is_identity};
+use dq_wire::{NodeReport, Request, Response, Rows, Server, ValueRef};
+
+use crate::io::mailbox::Mailbox;
+use crate::io::net::dial::{Connector, Link};
+use crate::io::sys::threads;
+use crate::node::{Answer, Input, Polled};
+
+/// The timeout for connecting to a member, and for each response.
+const TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The maximum response size, which is enough for several thousand members.
+const ANSWER_BYTES_MAX: u64 = 1 << 20;
+
+/// Starts probing the members. All responses are delivered in a single message.
+pub(crate) fn start(connector: Connector, mailbox: Mailbox, members: Vec<(u64, String)>) {
+    let silent = |&(id, _): &(u64, String)| Polled { id, answer: None };
+    let silent = members.iter().map(silent).collect();
+    let failed = mailbox.clone();
+    let round = move || {
+        let answers = threads::map("dq-poll", &members, |(_, address)| {
+            ask(&connector, address).ok()
+        });
+        let answers = members.iter().zip(answers);
+        let polled = answers.map(|(&(id, _), answer)| Polled { id, answer });
+        mailbox.report(Input::Polled(polled.collect()));
+    };
+    if threads::spawn("dq-poll", &failed, round).is_err() {
+        failed.report(Input::Polled(silent));
+    }
+}
+
+/// Asks a node for its cluster's identity. Returns `None` if it has none, as is the case for C dqlite.
+///
+/// # Errors
+/// The node did not respond, which says nothing about its identity.
+pub(crate) fn cluster_of(stream: &mut Link) -> io::Result<Option<ClusterId>> {
+    let mut cluster = None;
+    exchange(stream, &[Request::Identity], |response| {
+        if let Response::Metadata {
+            failure_domain: high,
+            weight: low,
+        } = response
+            && is_identity(high)
+        {
+            cluster = Some(ClusterId([high, low]));
+        }
+        Ok(())
+    })?;
+    Ok(cluster)
+}
+
+/// The error for a node that belongs to another cluster.
+pub(crate) fn foreign() -> io::Error {
+    let text =
+        "it belongs to another cluster: remove this member, or start it in an empty directory";
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+/// Asks the node at `address` for its metadata, its leader, its members, its cluster and its id.
+fn ask(connector: &Connector, address: &str) -> io::Result<Answer> {
+    let mut answer = Answer::default();
+    let mut stream = connector.open_as_client(address, TIMEOUT)?;
+    let requests = [
+        Request::Describe { format: 0 },
+        Request::Leader,
+        Request::Cluster { format: 1 },
+    ];
+    exchange(&mut stream, &requests, |response| {
+        match response {
+            Response::Metadata {
+                failure_domain,
+                weight,
+            } => (answer.failure_domain, answer.weight) = (failure_domain, weight),
+            Response::Server { id, .. } => answer.leader = id,
+            Response::Servers { list } => {
+                let servers = list.iter().map(|entry| Server {
+                    id: entry.id,
+                    address: String::from_utf8_lossy(entry.address).into_owned(),
+                    role: entry.role,
+                });
+                answer.members.servers = servers.collect();
+            }
+            _ => {
+                return Err(io::Error::other("unexpected response to a probe"));
+            }
+        }
+        Ok(())
+    })?;
+    answer.cluster = cluster_of(&mut stream)?;
+    // C dqlite and earlier releases reject STATUS, each in their own way.
+    let known = exchange(&mut stream, &[Request::Status], |response| {
+        if let Response::Rows(rows) = response {
+            answer.reads_pieces = true;
+            answer.id = report_in(rows).and_then(|report| report.id);
+        }
+        Ok(())
+    });
+    answer.reads_pieces &= known.is_ok();
+    Ok(answer)
+}
+
+/// Extracts the report from a STATUS response. Early releases do not include one.
+fn report_in(mut rows: Rows<'_>) -> Option<NodeReport> {
+    let column = rows.columns().iter().position(|name| *name == b"report")?;
+    let mut row = Vec::new();
+    rows.next_row(&mut row).ok()?;
+    match row.get(column)? {
+        ValueRef::Blob(bytes) => NodeReport::read(bytes).ok(),
+        _ => None,
+    }
+}
+
+/// Sends pipelined requests over the client protocol, and passes each response to `take`.
+pub(crate) fn exchange(
+    stream: &mut Link,
+    requests: &[Request<'_>],
+    mut take: impl FnMut(Response<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    for request in requests {
+        request.encode(&mut bytes);
+    }
+    stream.write_all(&bytes)?;
+    for _ in requests {
+        let mut head = [0; Header::SIZE];
+        stream.read_exact(&mut head)?;
+        let header = Header::decode(&head).map_err(io::Error::other)?;
+        let size = header
+            .checked_body_size(ANSWER_BYTES_MAX)
+            .map_err(io::Error::other)?;
+        let mut body = vec![0; size];
+        stream.read_exact(&mut body)?;
+        take(Response::decode(&header, &body).map_err(io::Error::other)?)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,270 @@
+//! Requests the read index from the leader over the client protocol, using a dedicated thread with a persistent
+//! connection.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use dq_raft::log::identity::ClusterId;
+use dq_wire::{Request, Response};
+
+use super::probe;
+use crate::error::NOT_LEADER;
+use crate::io::mailbox::Mailbox;
+use crate::io::net::dial::{Connector, Link};
+use crate::io::sys::threads;
+use crate::join::plan::{self, Meeting};
+use crate::node::Input;
+use crate::node::request::read_confirmation::NoReadIndex;
+
+/// The lower and upper bound for the request timeout.
+const TIMEOUT_MS: (u64, u64) = (100, 3000);
+
+/// The address of the leader, the identity of its cluster, and whether the node still waits for the response. Whoever
+/// clears that flag reports the result, so a late response is never mistaken for the response to the next request.
+type Target = (String, Option<ClusterId>, Arc<AtomicBool>);
+
+/// Sends read index requests to the leader. The node has at most one in flight.
+#[derive(Debug)]
+pub(crate) struct ReadIndexClient {
+    connector: Connector,
+    timeout: Duration,
+    mailbox: Mailbox,
+    /// The channel to the thread, which starts with the first request.
+    thread: Option<Sender<Target>>,
+    /// The flag of the last request.
+    is_pending: Arc<AtomicBool>,
+    /// The id of the last known leader.
+    leader: u64,
+}
+
+/// An open connection to a leader.
+#[derive(Debug)]
+struct LeaderConnection {
+    address: String,
+    link: Link,
+}
+
+impl ReadIndexClient {
+    /// Creates the client. A leader that does not respond within an election timeout has most likely lost its
+    /// leadership.
+    pub(crate) fn new(
+        connector: Connector,
+        election_timeout_ms: u64,
+        mailbox: Mailbox,
+    ) -> ReadIndexClient {
+        let (least, most) = TIMEOUT_MS;
+        ReadIndexClient {
+            connector,
+            timeout: Duration::from_millis(election_timeout_ms.clamp(least, most)),
+            mailbox,
+            thread: None,
+            is_pending: Arc::default(),
+            leader: 0,
+        }
+    }
+
+    /// Records the node's leader, or 0 if it knows none. A request in flight to an earlier leader fails immediately. That
+    /// leader may never respond, so its thread is abandoned.
+    pub(crate) fn follow(&mut self, leader: u64) {
+        if leader == 0 || std::mem::replace(&mut self.leader, leader) == leader {
+            return;
+        }
+        if self.is_pending.swap(false, Ordering::SeqCst) {
+            self.thread = None;
+            self.mailbox
+                .report(Input::ReadIndex(Err(NoReadIndex::Later)));
+        }
+    }
+
+    /// Sends a request to the leader at this address, provided that it belongs to `cluster`. The response arrives as
+    /// mail.
+    pub(crate) fn ask(&mut self, address: String, cluster: Option<ClusterId>) {
+        if self.thread.is_none() {
+            self.thread = self.start();
+        }
+        self.is_pending = Arc::new(AtomicBool::new(true));
+        let target = (address, cluster, Arc::clone(&self.is_pending));
+        let thread = self.thread.as_ref();
+        if thread.is_none_or(|thread| thread.send(target).is_err()) {
+            self.is_pending.store(false, Ordering::SeqCst);
+            self.mailbox
+                .report(Input::ReadIndex(Err(NoReadIndex::Later)));
+        }
+    }
+
+    fn start(&self) -> Option<Sender<Target>> {
+        let (read_index, queue) = unbounded();
+        let (connector, timeout, mailbox) =
+            (self.connector.clone(), self.timeout, self.mailbox.clone());
+        let work = move || answer(&queue, &connector, timeout, &mailbox);
+        match threads::spawn("dq-read-index", &self.mailbox, work) {
+            Ok(_) => Some(read_index),
+            Err(error) => {
+                log::warn!(
+                    "cannot ask the leader for its read index: cannot start a thread: {error}"
+                );
+                None
+            }
+        }
+    }
+}
+
+/// The thread's main loop, which runs until the channel closes.
+fn answer(queue: &Receiver<Target>, connector: &Connector, timeout: Duration, mailbox: &Mailbox) {
+    let mut open: Option<LeaderConnection> = None;
+    for (address, cluster, is_pending) in queue {
+        let kept = open.take_if(|connection| connection.address == address);
+        // The leader may have closed an idle connection.
+        let answer = kept.and_then(|mut connection| Some((connection.ask().ok()?, connection)));
+        let answer = match answer {
+            Some(answer) => Ok(answer),
+            None => LeaderConnection::open(connector, address, cluster, timeout)
+                .and_then(|mut connection| Ok((connection.ask()?, connection))),
+        };
+        let index = match answer {
+            Ok((index, connection)) => {
+                // Reconnect after "not leader", because the leader's host name may have resolved to another node.
+                open = (index != Err(NoReadIndex::Later)).then_some(connection);
+                index
+            }
+            Err(error) => {
+                log::debug!("cannot get the read index from the leader: {error}");
+                Err(NoReadIndex::Later)
+            }
+        };
+        if is_pending.swap(false, Ordering::SeqCst) {
+            mailbox.report(Input::ReadIndex(index));
+        }
+    }
+}
+
+impl LeaderConnection {
+    fn open(
+        connector: &Connector,
+        address: String,
+        cluster: Option<ClusterId>,
+        timeout: Duration,
+    ) -> io::Result<LeaderConnection> {
+        let mut link = connector.open_as_client(&address, timeout)?;
+        if cluster.is_some() && plan::meet(cluster, probe::cluster_of(&mut link)?) != Meeting::Same
+        {
+            return Err(probe::foreign());
+        }
+        Ok(LeaderConnection { address, link })
+    }
+
+    fn ask(&mut self) -> io::Result<Result<u64, NoReadIndex>> {
+        let mut answer = Err(NoReadIndex::Unsupported);
+        probe::exchange(&mut self.link, &[Request::ReadIndex], |response| {
+            answer = match response {
+                Response::Metadata { failure_domain, .. } => Ok(failure_domain),
+                Response::Failure { code, .. } if code == NOT_LEADER.code => {
+                    Err(NoReadIndex::Later)
+                }
+                // C dqlite either rejects the schema or mistakes the request for LEADER.
+                _ => Err(NoReadIndex::Unsupported),
+            };
+            Ok(())
+        })?;
+        Ok(answer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    use dq_wire::Header;
+
+    use super::*;
+    use crate::io::mailbox::Mail;
+    use crate::io::net::dial::PlainDialer;
+
+    /// Reads a request and sends `response`.
+    fn answer_one(stream: &mut TcpStream, response: &Response<'_>) {
+        let mut request = [0; Header::SIZE + 8];
+        stream.read_exact(&mut request).expect("a request");
+        let header = Header::decode(&request).expect("a header");
+        let asked = Request::decode(&header, &request[Header::SIZE..]);
+        assert_eq!(asked, Ok(Request::ReadIndex));
+        let mut bytes = Vec::new();
+        response.encode(&mut bytes);
+        stream.write_all(&bytes).expect("it is read");
+    }
+
+    fn accept(listener: &TcpListener) -> TcpStream {
+        let (mut stream, _) = listener.accept().expect("a connection");
+        stream.read_exact(&mut [0; 8]).expect("the protocol");
+        stream
+    }
+
+    #[test]
+    fn client_reuses_connection_and_classifies_responses() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("it is bound").to_string();
+        let leader = std::thread::spawn(move || {
+            let failure = |code| Response::Failure { code, message: b"" };
+            let index = Response::Metadata {
+                failure_domain: 7,
+                weight: 1,
+            };
+            let mut stream = accept(&listener);
+            answer_one(&mut stream, &index);
+            answer_one(&mut stream, &failure(NOT_LEADER.code));
+            drop(stream);
+            // C dqlite's response to an unknown schema.
+            answer_one(&mut accept(&listener), &failure(1005));
+        });
+        let (mailbox, mail) = Mailbox::detached();
+        let connector = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
+        let mut read_index = ReadIndexClient::new(connector, 3000, mailbox);
+        let mut ask = || {
+            read_index.ask(address.clone(), None);
+            match mail.recv() {
+                Ok(Mail::Input(Input::ReadIndex(answer))) => answer,
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(ask(), Ok(7));
+        assert_eq!(ask(), Err(NoReadIndex::Later));
+        assert_eq!(ask(), Err(NoReadIndex::Unsupported));
+        leader.join().expect("no panic");
+        assert_eq!(ask(), Err(NoReadIndex::Later), "nothing listens");
+    }
+
+    #[test]
+    fn leader_change_fails_request_in_flight() {
+        let listen = || TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = |at: &TcpListener| at.local_addr().expect("it is bound").to_string();
+        let index = |failure_domain| Response::Metadata {
+            failure_domain,
+            weight: 1,
+        };
+        let (old, new) = (listen(), listen());
+        let (mailbox, mail) = Mailbox::detached();
+        let connector = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
+        let mut read_index = ReadIndexClient::new(connector, 3000, mailbox);
+        read_index.follow(2);
+        read_index.ask(address(&old), None);
+        let mut late = accept(&old);
+        read_index.follow(0);
+        read_index.follow(2);
+        assert!(mail.try_recv().is_err(), "the leader is the same");
+        read_index.follow(3);
+        let failed = mail.try_recv();
+        assert!(matches!(failed, Ok(Mail::Input(Input::ReadIndex(Err(_))))));
+
+        read_index.ask(address(&new), None);
+        answer_one(&mut late, &index(7));
+        assert_eq!(late.read(&mut [0]).expect("the thread ends"), 0);
+        answer_one(&mut accept(&new), &index(9));
+        assert!(matches!(
+            mail.recv(),
+            Ok(Mail::Input(Input::ReadIndex(Ok(9))))
+        ));
+    }
+}

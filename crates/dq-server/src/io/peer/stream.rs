@@ -1,0 +1,394 @@
+//! Outbound Raft traffic: one write-only stream to each other node. [`outbound`](super::reconnect) decides when to open
+//! it.
+//!
+//! Raft retransmits lost messages, so delivery is best effort. While a peer is disconnected only the newest messages
+//! are kept, and a peer that stops reading is disconnected once its queue is full. Snapshots use a separate stream so
+//! that they do not block heartbeats.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use crossbeam_channel::Sender;
+use dq_raft::log::identity::ClusterId;
+use mio::event::Event;
+use mio::{Registry, Token};
+
+use super::probe;
+use super::reconnect::{Dial, Outbound};
+use crate::io::mailbox::{Mail, Mailbox};
+use crate::io::net::dial::{Connector, DIAL_TIMEOUT, Link};
+use crate::io::net::listener::Stream;
+use crate::io::net::socket::Socket;
+use crate::io::sys::threads;
+use crate::join::plan::{self, Meeting};
+use crate::node::sessions::connection::ConnId;
+
+/// A peer is disconnected when its send queue exceeds this many bytes. A single larger message is allowed.
+const QUEUE_BYTES_MAX: usize = 64 << 20;
+
+/// Reconnect when data stays unacknowledged for this long. TCP backs off exponentially, so after a partition heals, the
+/// old stream would stay silent for about as long again.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(6);
+
+/// The outgoing streams to all peers.
+#[derive(Debug)]
+pub(crate) struct Peers {
+    connector: Connector,
+    mailbox: Mailbox,
+    streams: Outbound<Connection>,
+    tokens: BTreeMap<ConnId, u64>,
+    /// Receives the addresses of nodes that suggest this one may be in the wrong cluster. `None` if cluster identities
+    /// are not in use.
+    doubts: Option<Sender<String>>,
+    /// The last TLS error logged for each peer.
+    logged_errors: BTreeMap<u64, String>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    token: ConnId,
+    socket: Socket,
+}
+
+impl Peers {
+    /// Returns an empty set of peers. `heartbeat_ms` is the leader's heartbeat interval, which scales the reconnect
+    /// backoff.
+    pub(crate) fn new(connector: Connector, mailbox: Mailbox, heartbeat_ms: u64) -> Peers {
+        Peers {
+            connector,
+            mailbox,
+            streams: Outbound::new(heartbeat_ms),
+            tokens: BTreeMap::new(),
+            doubts: None,
+            logged_errors: BTreeMap::new(),
+        }
+    }
+
+    /// Sets the cluster's identity. No streams are opened to nodes of other clusters.
+    pub(crate) fn set_cluster(&mut self, id: ClusterId) {
+        self.connector.cluster = Some(id);
+    }
+
+    /// Sets the channel for reporting nodes that belong to another cluster, or that list this one as a member of
+    /// theirs.
+    pub(crate) fn set_doubts(&mut self, doubts: Sender<String>) {
+        self.doubts = Some(doubts);
+    }
+
+    /// Requests an investigation of the node at `address`, unless one is already pending.
+    pub(crate) fn doubt(&self, address: String) {
+        if let Some(doubts) = &self.doubts {
+            // Dropping the report is fine, because we will encounter the node again.
+            let _ = doubts.try_send(address);
+        }
+    }
+
+    /// Queues a message for a peer. Returns false if the peer was disconnected because its queue is full. A `numbered`
+    /// message is only valid for the process currently at the other end, so it is dropped if there is no stream.
+    pub(crate) fn send(
+        &mut self,
+        now: u64,
+        to: u64,
+        address: &str,
+        chunks: Vec<Bytes>,
+        numbered: bool,
+    ) -> bool {
+        if let Some(old) = self.streams.moved(to, address) {
+            self.tokens.remove(&old.token);
+        }
+        if let Some(Connection { socket, .. }) = self.streams.stream(to) {
+            let size: usize = chunks.iter().map(Bytes::len).sum();
+            if !socket.is_flushed() && socket.queued_bytes() + size > QUEUE_BYTES_MAX {
+                log::warn!(
+                    "closed the connection to node {to} at {address}: it has stopped reading"
+                );
+                self.disconnect(to, now);
+                return false;
+            }
+            for chunk in chunks {
+                socket.push(chunk);
+            }
+        } else if !numbered {
+            self.streams.wait(now, to, address, chunks);
+            self.tick(now);
+        }
+        true
+    }
+
+    /// Returns the time at which [`tick`](Peers::tick) is due.
+    pub(crate) fn deadline(&self) -> Option<u64> {
+        self.streams.deadline()
+    }
+
+    /// Dials the peers whose backoff has expired.
+    pub(crate) fn tick(&mut self, now: u64) {
+        while let Some(dial) = self.streams.dial(now) {
+            self.dial(now, dial);
+        }
+    }
+
+    fn dial(&mut self, now: u64, dial: Dial) {
+        let (peer, address, connector) = (dial.peer, dial.address, self.connector.clone());
+        let (mailbox, doubts) = (self.mailbox.clone(), self.doubts.clone());
+        // The application's dialer may block indefinitely. A stream that arrives too late is closed.
+        let spawned = threads::spawn(&format!("dq-dial-{peer}"), &self.mailbox, move || {
+            let stream = open(&connector, peer, &address, doubts.as_ref());
+            mailbox.send(Mail::Dialled(peer, dial.attempt, stream));
+        });
+        if let Err(error) = spawned {
+            log::warn!("cannot connect to node {peer}: {error}");
+            self.streams.ended(now, peer);
+        }
+    }
+
+    /// Handles the result of a dial, registering the stream under `token`. Returns true if there is a new stream.
+    pub(crate) fn dialled(
+        &mut self,
+        now: u64,
+        id: u64,
+        attempt: u64,
+        link: io::Result<Link>,
+        token: ConnId,
+        registry: &Registry,
+    ) -> bool {
+        if !self.streams.is_dialling(id, attempt) {
+            return false;
+        }
+        let connected = link.and_then(|link| {
+            let (stream, tls) = link.into_parts()?;
+            let stream = mio::net::TcpStream::from_std(stream);
+            let mut socket = Socket::new(Stream::Tcp(stream), tls);
+            let token = usize::try_from(token).map_err(io::Error::other)?;
+            socket.register(registry, Token(token))?;
+            Ok(socket)
+        });
+        match connected {
+            Ok(socket) => {
+                log::debug!("connected to peer {id} at {}", self.streams.address(id));
+                let connection = Connection { token, socket };
+                let waiting = self.streams.connected(now, id, connection);
+                if let Some(Connection { socket, .. }) = self.streams.stream(id) {
+                    for chunk in waiting.into_iter().flatten() {
+                        socket.push(chunk);
+                    }
+                }
+                self.tokens.insert(token, id);
+                true
+            }
+            Err(error) => {
+                self.log_error(id, &error);
+                self.streams.ended(now, id);
+                false
+            }
+        }
+    }
+
+    /// Logs a connection error. A TLS error needs an operator, so it is logged as a warning the first time.
+    fn log_error(&mut self, id: u64, error: &io::Error) {
+        let address = self.streams.address(id);
+        let message = format!("peer {id} at {address}: {error}");
+        let is_new = error.kind() == io::ErrorKind::InvalidData
+            && self.logged_errors.get(&id) != Some(&message);
+        if is_new {
+            log::warn!("{message}");
+            self.logged_errors.insert(id, message);
+        } else {
+            log::debug!("{message}");
+        }
+    }
+
+    /// Sends queued messages. Returns the peers that were lost.
+    pub(crate) fn flush(&mut self, now: u64, registry: &Registry) -> Vec<u64> {
+        let streams = self.streams.streams();
+        let lost: Vec<u64> = streams
+            .filter_map(|(id, Connection { socket, .. })| {
+                (!socket.is_flushed() && socket.flush_watched(registry).is_err()).then_some(id)
+            })
+            .collect();
+        for &id in &lost {
+            self.disconnect(id, now);
+        }
+        lost
+    }
+
+    /// Returns whether a token belongs to a peer stream.
+    pub(crate) fn has(&self, token: ConnId) -> bool {
+        self.tokens.contains_key(&token)
+    }
+
+    /// Handles an event on a stream. Returns the peer's id if the stream was lost.
+    pub(crate) fn event(&mut self, now: u64, token: ConnId, event: &Event) -> Option<u64> {
+        let id = *self.tokens.get(&token)?;
+        if !(event.is_readable() || event.is_read_closed() || event.is_error()) {
+            return None;
+        }
+        // Peers never write to a stream that this node opened, so readability can only mean that it has closed.
+        match self.streams.stream(id)?.socket.read(&mut [0; 64]) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
+            Err(error) => self.log_error(id, &error),
+            Ok(_) => {}
+        }
+        self.disconnect(id, now);
+        Some(id)
+    }
+
+    fn disconnect(&mut self, id: u64, now: u64) {
+        if let Some(old) = self.streams.ended(now, id) {
+            self.tokens.remove(&old.token);
+        }
+    }
+
+    /// Polls members.
+    pub(crate) fn poll(&self, members: Vec<(u64, String)>) {
+        probe::start(self.connector.clone(), self.mailbox.clone(), members);
+    }
+
+    /// Returns what a thread needs to open a stream for a snapshot.
+    pub(crate) fn connector(&self) -> Connector {
+        self.connector.clone()
+    }
+}
+
+/// Opens the stream to a peer, unless it belongs to another cluster or does not respond to IDENTITY.
+///
+/// The peer checks our greeting itself. Asking for its identity first lets this node find out when it is the one in the
+/// wrong cluster, and protects peers on earlier releases, which ignore the greeting.
+fn open(
+    connector: &Connector,
+    peer: u64,
+    address: &str,
+    doubts: Option<&Sender<String>>,
+) -> io::Result<Link> {
+    let mut meeting = Meeting::Same;
+    if connector.cluster.is_some() || doubts.is_some() {
+        let answer = probe::cluster_of(&mut connector.open_as_client(address, DIAL_TIMEOUT)?);
+        meeting = plan::meet_asked(connector.cluster, answer)?;
+    }
+    if let Some(doubts) = doubts.filter(|_| meeting != Meeting::Same) {
+        // Dropping the report is fine, because we will encounter the node again.
+        let _ = doubts.try_send(address.to_owned());
+    }
+    // Greet even a node of another cluster, so that it learns that it is listed as a member here.
+    let link = connector.open_peer_stream(peer, address);
+    match meeting {
+        Meeting::Foreign => Err(probe::foreign()),
+        Meeting::Same | Meeting::Doubtful => {
+            link.inspect(|link| link.limit_unacknowledged(UNACKNOWLEDGED_MAX))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::net::TcpListener;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::io::net::dial::PlainDialer;
+
+    const HEARTBEAT_MS: u64 = 300;
+
+    /// The peers of node 1, with the parts of an event loop that they need.
+    struct Fixture {
+        poll: mio::Poll,
+        mail: crossbeam_channel::Receiver<Mail>,
+        peers: Peers,
+        streams: ConnId,
+    }
+
+    impl Fixture {
+        fn new() -> Fixture {
+            let (mailbox, mail) = Mailbox::detached();
+            let connector = Connector::new(1, "127.0.0.1:1", Arc::new(PlainDialer), None);
+            Fixture {
+                poll: mio::Poll::new().expect("made"),
+                mail,
+                peers: Peers::new(connector, mailbox, HEARTBEAT_MS),
+                streams: 0,
+            }
+        }
+
+        fn send(&mut self, now: u64, address: &str, numbered: bool) {
+            let chunks = vec![Bytes::from_static(b"append")];
+            assert!(self.peers.send(now, 2, address, chunks, numbered));
+        }
+
+        /// Waits for a dial to finish, and returns whether it succeeded.
+        fn dialled(&mut self, now: u64) -> bool {
+            let Ok(Mail::Dialled(id, attempt, link)) = self.mail.recv() else {
+                panic!("not a dial");
+            };
+            self.streams += 1;
+            let registry = self.poll.registry();
+            self.peers
+                .dialled(now, id, attempt, link, self.streams, registry)
+        }
+
+        /// Waits until the peers notice that a stream has ended.
+        fn lost(&mut self, now: u64) {
+            let mut events = mio::Events::with_capacity(8);
+            loop {
+                self.poll.poll(&mut events, None).expect("polled");
+                for event in &events {
+                    let token = event.token().0 as ConnId;
+                    if self.peers.event(now, token, event) == Some(2) {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn numbered_message_is_dropped_without_stream() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("free");
+        let address = listener.local_addr().expect("bound").to_string();
+        let mut fixture = Fixture::new();
+        fixture.send(0, &address, true);
+        assert_eq!(fixture.peers.deadline(), None, "nothing waits");
+        for numbered in [false, true] {
+            fixture.send(0, &address, numbered);
+        }
+        assert!(fixture.dialled(0));
+        let (mut stream, _) = listener.accept().expect("accepted");
+        assert!(fixture.peers.flush(0, fixture.poll.registry()).is_empty());
+        drop(fixture);
+        let mut said = Vec::new();
+        stream.read_to_end(&mut said).expect("read");
+        let messages = said.windows(6).filter(|bytes| bytes == b"append");
+        assert_eq!(messages.count(), 1);
+    }
+
+    #[test]
+    fn peer_without_identity_response_gets_no_stream() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("free");
+        let address = listener.local_addr().expect("bound").to_string();
+        let mut fixture = Fixture::new();
+        fixture.peers.set_cluster(ClusterId::new([1, 2]));
+        fixture.send(0, &address, false);
+        drop(listener.accept().expect("the question"));
+        assert!(!fixture.dialled(0));
+    }
+
+    #[test]
+    fn closed_stream_is_reconnected() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("free");
+        let address = listener.local_addr().expect("bound").to_string();
+        let mut fixture = Fixture::new();
+        let mut now = 5000;
+        fixture.send(now, &address, false);
+        for _ in 0..3 {
+            assert!(fixture.dialled(now));
+            drop(listener.accept().expect("accepted"));
+            fixture.lost(now);
+            assert!(fixture.peers.tokens.is_empty());
+            now = fixture.peers.deadline().expect("it is opened again");
+            fixture.peers.tick(now);
+        }
+        // The last attempt reaches the backlog.
+        assert!(fixture.dialled(now));
+    }
+}

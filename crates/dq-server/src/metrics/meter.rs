@@ -1,0 +1,100 @@
+//! Gives other threads access to a node's metrics and databases. It adds disk, certificate and backup metrics to those
+//! of the event loop.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::Sender;
+use dq_raft::log::identity::ClusterId;
+use dq_raft::log::reserve::RESERVE_FILE;
+use dq_wire::disk::names::FileName;
+
+use super::{BackupMetrics, DiskMetrics, Metrics};
+use crate::io::mailbox::{Mail, Mailbox};
+use crate::io::sys::host::Host;
+use crate::node::Status;
+use crate::node::databases::replay::Databases;
+
+/// How long to wait for the event loop to respond.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reads a node's state from any thread; cheap to clone. It does not keep the node running.
+#[derive(Debug, Clone)]
+pub struct Meter {
+    mailbox: Mailbox,
+    host: Arc<Host>,
+}
+
+impl Meter {
+    /// Returns a meter for the node behind this mailbox.
+    pub(crate) fn new(mailbox: Mailbox, host: Arc<Host>) -> Meter {
+        Meter { mailbox, host }
+    }
+
+    /// Returns the metrics, or `None` if the node has stopped or does not respond.
+    pub fn read(&self) -> Option<Metrics> {
+        let mut metrics = *self.ask(Mail::Metrics)?;
+        // The disk may be slow, so it is read here rather than on the event loop.
+        metrics.disk = self.disk();
+        metrics.certificates = self.host.expiries();
+        metrics.backups = self.host.backups().metrics;
+        Some(metrics)
+    }
+
+    /// Returns the node's status, or `None` if it has stopped or does not respond.
+    pub fn status(&self) -> Option<Status> {
+        self.ask(Mail::Status)
+    }
+
+    /// Returns a consistent view of all non-empty databases as applied on this node, or `None` if the node has stopped
+    /// or does not respond. Holding the versions keeps their pages alive.
+    pub fn databases(&self) -> Option<Databases> {
+        self.ask(Mail::Databases)
+    }
+
+    /// Returns the cluster's identity, or `None` if the node has stopped or does not respond. Clusters bootstrapped by
+    /// C dqlite have no identity.
+    #[doc(hidden)]
+    pub fn cluster_id(&self) -> Option<Option<ClusterId>> {
+        self.ask(Mail::ClusterId)
+    }
+
+    /// Sets the state of backups that the metrics report.
+    pub fn set_backups(&self, backups: BackupMetrics) {
+        self.host.backups().metrics = Some(backups);
+        self.mailbox.send(Mail::Host(self.host.report()));
+    }
+
+    /// Sets the error of the last backup for the status report. Pass `None` after a successful backup.
+    pub fn set_backup_failure(&self, why: Option<String>) {
+        self.host.backups().failure = why;
+        self.mailbox.send(Mail::Host(self.host.report()));
+    }
+
+    fn ask<T>(&self, mail: impl FnOnce(Sender<T>) -> Mail) -> Option<T> {
+        self.mailbox.ask(mail).recv_timeout(TIMEOUT).ok()
+    }
+
+    fn disk(&self) -> Option<DiskMetrics> {
+        let mut disk = DiskMetrics::default();
+        for entry in std::fs::read_dir(&self.host.dir).ok()? {
+            let entry = entry.ok()?;
+            // A file that has just been removed counts as empty.
+            let Ok(metadata) = entry.metadata() else {
+                continue;
+            };
+            let name = entry.file_name();
+            let part = match name.to_str().and_then(FileName::parse) {
+                _ if name == RESERVE_FILE => &mut disk.log,
+                Some(FileName::OpenSegment { .. } | FileName::ClosedSegment { .. }) => {
+                    &mut disk.log
+                }
+                Some(FileName::Snapshot(_) | FileName::SnapshotMeta(_)) => &mut disk.snapshots,
+                _ => &mut disk.other,
+            };
+            *part += metadata.len();
+        }
+        (_, disk.free) = self.host.disk()?;
+        Some(disk)
+    }
+}

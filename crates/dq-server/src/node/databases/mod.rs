@@ -1,0 +1,277 @@
+//! A node's databases, with their snapshots and the readers that pin old versions.
+//!
+//! Nothing here depends on clients or Raft, so this part can be tested on its own.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use dq_raft::SnapshotMeta;
+use dq_vfs::{Version, Vfs};
+
+use super::leader::Leader;
+use super::leader::head::Head;
+use super::sessions::connection::ConnId;
+use apply::Frames;
+use database::Database;
+use pieces::Unfinished;
+use pins::PinTracker;
+use snapshots::Snapshots;
+
+pub mod apply;
+pub mod database;
+pub mod pieces;
+pub(crate) mod pins;
+pub mod replay;
+pub(crate) mod snapshots;
+
+/// SQLITE_CORRUPT and SQLITE_NOTADB.
+const CORRUPTION_CODES: [u64; 2] = [11, 26];
+
+/// The replicated databases.
+pub(crate) struct DatabaseRegistry {
+    pub(crate) vfs: Arc<Vfs>,
+    pub(crate) by_name: BTreeMap<Bytes, Database>,
+    /// The index of the last applied entry. While Raft's effects are being processed, the driver may be ahead of it.
+    pub(crate) applied: u64,
+    /// The chunked transaction that is partly applied, if any.
+    pub(crate) unfinished: Unfinished,
+    /// The number of versions created so far.
+    versions: u64,
+    pub(crate) snapshots: Snapshots,
+    /// The versions that readers have pinned.
+    pub(crate) pins: PinTracker,
+}
+
+impl DatabaseRegistry {
+    /// Returns the initial state for `databases`, which come from `snapshot` if there is one.
+    pub(crate) fn new(
+        vfs: Arc<Vfs>,
+        databases: replay::Databases,
+        snapshot: Option<SnapshotMeta>,
+    ) -> DatabaseRegistry {
+        let mut node = DatabaseRegistry {
+            vfs,
+            by_name: BTreeMap::new(),
+            applied: 0,
+            unfinished: Unfinished::default(),
+            versions: 0,
+            snapshots: Snapshots::default(),
+            pins: PinTracker::default(),
+        };
+        if let Some(meta) = snapshot {
+            node.applied = meta.index;
+            node.snapshots.index = meta.index;
+            node.snapshots.configuration = (meta.configuration, meta.configuration_index);
+        }
+        for (name, version) in databases {
+            let version = version.with_number(node.next_version());
+            database::log_if_corrupt(&name, &version, &node.vfs);
+            if !version.holds_nothing() {
+                node.by_name.insert(name, Database::new(version));
+            }
+        }
+        node
+    }
+
+    /// Returns the size of the committed versions, in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        let sizes = self.by_name.values().map(|db| db.committed.page_count());
+        sizes.map(u64::from).sum::<u64>() * dq_vfs::PAGE_SIZE as u64
+    }
+
+    pub(crate) fn next_version(&mut self) -> u64 {
+        self.versions += 1;
+        self.versions
+    }
+
+    /// Makes `version` the committed version of a database. Returns false if the database has been dropped.
+    pub(crate) fn commit(&mut self, name: &Bytes, version: &Version) -> bool {
+        let Some(database) = self.by_name.get_mut(name) else {
+            return false;
+        };
+        self.pins.moved(&database.committed, version);
+        database.committed = version.clone();
+        true
+    }
+
+    /// Applies an entry's pages and returns the database's new version. Of a chunked transaction, only the last chunk
+    /// produces one.
+    pub(crate) fn apply(
+        &mut self,
+        term: u64,
+        frames: Frames,
+    ) -> Result<Option<(Bytes, Version)>, String> {
+        let number = self.next_version();
+        let name = frames.database.clone();
+        let base = match self.by_name.get(&name) {
+            Some(database) => database.committed.clone(),
+            None => Version::empty(self.next_version()),
+        };
+        let version = match frames.piece {
+            None => Some(frames.apply_to(&base, number)?),
+            Some(_) => self.unfinished.apply(term, frames, &base, number)?,
+        };
+        let Some(version) = version else {
+            return Ok(None);
+        };
+        let database = self.by_name.entry(name.clone());
+        database.or_insert_with(|| Database::new(base));
+        self.commit(&name, &version);
+        Ok(Some((name, version)))
+    }
+
+    /// Drops a database if it is unused, and returns whether it did. `head` is the leader's head for it.
+    pub(crate) fn drop_if_unused(&mut self, name: &Bytes, head: Option<&Head>) -> bool {
+        let database = self.by_name.get(name);
+        let is_unused = database.is_some_and(|database| database.is_unused(head));
+        if is_unused {
+            self.by_name.remove(name);
+        }
+        is_unused
+    }
+
+    /// Records that a connection has closed a database.
+    pub(crate) fn left(&mut self, id: ConnId, name: &Bytes) {
+        self.pins.unpin(id);
+        if let Some(database) = self.by_name.get_mut(name) {
+            database.opens = database.opens.saturating_sub(1);
+        }
+    }
+
+    /// Discards the leader's uncommitted versions.
+    pub(crate) fn end_leadership(&mut self, leader: Leader) {
+        for (name, head) in leader.heads {
+            if let Some(database) = self.by_name.get_mut(&name) {
+                database.committed = database.committed.instead_of(&head.version);
+            }
+        }
+        self.by_name.retain(|_, database| !database.is_unused(None));
+    }
+
+    /// Logs corruption that a statement ran into, once per database.
+    pub(crate) fn report_corruption(&mut self, node: u64, name: &Bytes, code: u64, message: &[u8]) {
+        if CORRUPTION_CODES.contains(&(code & 0xff))
+            && let Some(database) = self.by_name.get_mut(name)
+            && !std::mem::replace(&mut database.damage_logged, true)
+        {
+            let message = String::from_utf8_lossy(message);
+            log::error!(
+                "node {node}: {}",
+                database::corruption_message(name, &message)
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dq_vfs::{PAGE_SIZE, Page, PageNo, WriteSet};
+    use dq_wire::Configuration;
+
+    use super::*;
+    use crate::node::databases::database::base_id;
+
+    fn name(name: &'static str) -> Bytes {
+        Bytes::from_static(name.as_bytes())
+    }
+
+    #[test]
+    fn startup_loads_snapshot_databases() {
+        let pages = (0..3).map(|_| Page::copy_from(&[0; PAGE_SIZE]));
+        let from = vec![
+            (name("filled"), Version::from_pages(7, pages)),
+            (name("empty"), Version::empty(8)),
+        ];
+        let snapshot = SnapshotMeta {
+            index: 40,
+            term: 2,
+            timestamp: 0,
+            configuration: Configuration::default(),
+            configuration_index: 3,
+        };
+        let vfs = Vfs::register().expect("SQLite starts");
+        let mut databases = DatabaseRegistry::new(vfs, from, Some(snapshot));
+        assert_eq!((databases.applied, databases.snapshots.index), (40, 40));
+        let names: Vec<&Bytes> = databases.by_name.keys().collect();
+        assert_eq!(names, ["filled"]);
+        let number = databases.by_name["filled".as_bytes()].committed.number();
+        assert!(databases.next_version() > number, "numbers are used once");
+    }
+
+    #[test]
+    fn empty_database_is_kept_while_open() {
+        let vfs = Vfs::register().expect("SQLite starts");
+        let mut databases = DatabaseRegistry::new(vfs, Vec::new(), None);
+        let mut database = Database::new(Version::empty(databases.next_version()));
+        database.opens = 1;
+        databases.by_name.insert(name("db"), database);
+        assert!(!databases.drop_if_unused(&name("db"), None));
+        databases.left(5, &name("db"));
+        assert!(databases.drop_if_unused(&name("db"), None));
+        assert!(databases.by_name.is_empty());
+    }
+
+    #[test]
+    fn entry_applies_only_to_its_base_version() {
+        let vfs = Vfs::register().expect("SQLite starts");
+        let pages = (0..3).map(|_| Page::copy_from(&[1; PAGE_SIZE]));
+        let from = vec![(name("db"), Version::from_pages(1, pages))];
+        let mut databases = DatabaseRegistry::new(vfs, from, None);
+        let base = databases.by_name[&name("db")].committed.clone();
+        let entry = |tx_id| Frames {
+            database: name("db"),
+            tx_id,
+            piece: None,
+            pages: vec![(PageNo(2), Page::copy_from(&[2; PAGE_SIZE]))],
+        };
+        let applied = databases.apply(1, entry(base_id(&base)));
+        let (_, version) = applied.expect("it fits").expect("it is whole");
+        assert_eq!(version.pages_not_in(&base), 1);
+        let committed = databases.by_name[&name("db")].committed.number();
+        assert_eq!(committed, version.number());
+        let again = databases.apply(1, entry(base_id(&base)));
+        assert!(again.is_err(), "it was made on another version");
+    }
+
+    #[test]
+    fn step_down_discards_uncommitted_versions() {
+        let vfs = Vfs::register().expect("SQLite starts");
+        let pages = (0..3).map(|_| Page::copy_from(&[1; PAGE_SIZE]));
+        let from = vec![(name("db"), Version::from_pages(1, pages))];
+        let mut databases = DatabaseRegistry::new(vfs, from, None);
+        let committed = databases.by_name[&name("db")].committed.clone();
+
+        let mut leader = Leader::new(1);
+        let mut head = Head::new(committed.clone());
+        // The header in the first page holds the new size.
+        let mut first = [1; PAGE_SIZE];
+        first[28..32].copy_from_slice(&4_u32.to_be_bytes());
+        let write_set = WriteSet {
+            base: committed.number(),
+            page_count: 4,
+            pages: vec![
+                (PageNo(1), Page::copy_from(&first)),
+                (PageNo(4), Page::copy_from(&[2; PAGE_SIZE])),
+            ],
+            delete_database: false,
+        };
+        let made = head.publish(&write_set, databases.next_version());
+        let made = made.expect("the size is right");
+        assert_eq!(
+            (head.version.number(), made.page_count()),
+            (made.number(), 4)
+        );
+        leader.heads.insert(name("db"), head);
+        // A database that was opened but never written.
+        let empty = Version::empty(databases.next_version());
+        leader.heads.insert(name("new"), Head::new(empty.clone()));
+        databases.by_name.insert(name("new"), Database::new(empty));
+
+        databases.end_leadership(leader);
+        let names: Vec<&Bytes> = databases.by_name.keys().collect();
+        assert_eq!(names, ["db"]);
+        let left = &databases.by_name[&name("db")].committed;
+        assert_eq!((left.number(), left.page_count()), (committed.number(), 3));
+    }
+}

@@ -1,0 +1,213 @@
+//! Snapshot policy: when to take one, how much log to retain, and installing one received from the leader.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use dq_raft::{SnapshotMeta, Trailing};
+use dq_vfs::Version;
+use dq_wire::Configuration;
+
+use super::database::Database;
+use super::pieces::Unfinished;
+use super::replay::Databases;
+use crate::node::{Output, Replica};
+
+/// However small the snapshot is, up to this many bytes of log are retained behind it for followers.
+const TRAILING_BYTES_MIN: u64 = 64 << 20;
+
+/// The overhead charged per entry on top of its payload, because its position stays in memory until a snapshot covers
+/// it. This matters for barriers, of which clusters with C dqlite write one per round of reads.
+pub(crate) const ENTRY_BYTES: u64 = 64;
+
+/// This much log growth is enough to justify a new snapshot, however large the databases are.
+const SNAPSHOT_LOG_BYTES: u64 = 64 << 20;
+
+/// A node's snapshots.
+#[derive(Debug, Default)]
+pub(crate) struct Snapshots {
+    /// The last entry in the newest snapshot.
+    pub(crate) index: u64,
+    /// The committed configuration, and the index of its entry.
+    pub(crate) configuration: (Configuration, u64),
+    /// Bytes of entries applied since the last snapshot.
+    pub(crate) log_bytes: u64,
+    /// The total size of the databases in the last snapshot taken.
+    bytes: u64,
+    /// The applied index at which the log was last found too small for a snapshot. Avoids summing the database sizes
+    /// again on every read.
+    too_early_at: u64,
+    /// A snapshot is being written.
+    running: bool,
+    /// A follower needs a newer snapshot than the current one.
+    pub(crate) wanted: bool,
+    /// The log contains chunks of a completed transaction. C dqlite cannot read them and they use a lot of disk, so the
+    /// next snapshot ignores the entry threshold.
+    pub(crate) log_has_chunks: bool,
+    /// Verified snapshots from leaders that Raft has neither installed nor rejected. The same snapshot may arrive again
+    /// while the first copy is being installed.
+    pub(crate) arrived: Vec<(SnapshotMeta, Databases)>,
+}
+
+impl Replica {
+    /// Takes a snapshot if enough has been applied since the last one. This only clones the copy-on-write versions.
+    /// Writing happens in the background.
+    pub(crate) fn snapshot_if_due(&mut self) {
+        let applied = self.databases.applied;
+        let since = applied.saturating_sub(self.databases.snapshots.index);
+        // A snapshot cannot represent a partly applied transaction.
+        let between_chunks = !self.databases.unfinished.is_none();
+        if self.databases.snapshots.running || self.failed || since == 0 || between_chunks {
+            return;
+        }
+        if self.databases.snapshots.wanted {
+            self.databases.snapshots.wanted = false;
+            return self.take_snapshot(applied);
+        }
+        if since < self.settings.snapshot_threshold && !self.databases.snapshots.log_has_chunks {
+            return;
+        }
+        if self.databases.snapshots.too_early_at == applied {
+            return;
+        }
+        // Limit write amplification: rewriting a large database for a few small entries gains nothing. Wait until the
+        // log has grown in proportion, up to a cap that keeps restarts fast.
+        let worthwhile = (self.databases.bytes() / 2).min(SNAPSHOT_LOG_BYTES);
+        if self.databases.snapshots.log_bytes < worthwhile {
+            self.databases.snapshots.too_early_at = applied;
+            return;
+        }
+        self.take_snapshot(applied);
+    }
+
+    pub(crate) fn take_snapshot(&mut self, applied: u64) {
+        let Some(term) = self.raft.driver.term_at(applied) else {
+            return;
+        };
+        let (configuration, configuration_index) = self.databases.snapshots.configuration.clone();
+        let meta = SnapshotMeta {
+            index: applied,
+            term,
+            timestamp: 0,
+            configuration,
+            configuration_index,
+        };
+        let databases: Vec<_> = self
+            .databases
+            .by_name
+            .iter()
+            .map(|(name, database)| (name.clone(), database.committed.clone()))
+            .filter(|(_, version)| !version.holds_nothing())
+            .collect();
+        let pages: u64 = databases
+            .iter()
+            .map(|(_, version)| u64::from(version.page_count()))
+            .sum();
+        self.databases.snapshots.bytes = pages * dq_vfs::PAGE_SIZE as u64;
+        self.databases.snapshots.running = true;
+        self.databases.snapshots.log_has_chunks = false;
+        self.databases.snapshots.log_bytes = 0;
+        self.out
+            .push_back(Output::Snapshot(Box::new(meta), databases));
+    }
+
+    /// Immediately replaces a corrupt or unreadable snapshot. Otherwise a follower that needs it would have to wait for
+    /// the next regular snapshot, or for an operator.
+    pub(crate) fn snapshot_unreadable(&mut self, index: u64) {
+        if index != self.databases.snapshots.index || self.databases.snapshots.running {
+            return;
+        }
+        log::error!(
+            "node {}: snapshot {index} is unreadable, taking a new one; check the disk",
+            self.settings.id
+        );
+        // An unreadable snapshot counts as none.
+        self.databases.snapshots.index = index.saturating_sub(1);
+        self.databases.snapshots.wanted = true;
+        self.drive();
+    }
+
+    pub(crate) fn snapshot_written(&mut self, meta: SnapshotMeta, written: bool) {
+        self.databases.snapshots.running = false;
+        if !written {
+            self.sessions.stats.counters.snapshots_failed += 1;
+            return;
+        }
+        self.sessions.stats.counters.snapshots_written += 1;
+        self.databases.snapshots.index = self.databases.snapshots.index.max(meta.index);
+        let entries = self.settings.snapshot_trailing;
+        // A follower that is missing more log than the size of the databases is better off with the snapshot.
+        let bytes = if self.settings.snapshot_trailing_dynamic {
+            self.dynamic_trailing_bytes()
+        } else {
+            self.databases.snapshots.bytes.max(TRAILING_BYTES_MIN)
+        };
+        self.raft
+            .driver
+            .snapshot_taken(meta, Trailing { entries, bytes });
+        self.drive();
+    }
+
+    /// Returns how many bytes of log to retain: the size of the snapshot or of one snapshot interval's entries,
+    /// whichever is larger.
+    pub(crate) fn dynamic_trailing_bytes(&self) -> u64 {
+        let last = self.raft.driver.last_index();
+        let first = last.saturating_sub(self.settings.snapshot_threshold) + 1;
+        self.raft
+            .driver
+            .entries_bytes(first, last)
+            .max(self.databases.snapshots.bytes)
+    }
+
+    /// Replaces all databases with those of a snapshot that Raft has accepted.
+    pub(crate) fn restore(&mut self, meta: SnapshotMeta) {
+        let at = |(arrived, _): &(SnapshotMeta, Databases)| *arrived == meta;
+        let arrived = &mut self.databases.snapshots.arrived;
+        let Some(position) = arrived.iter().position(at) else {
+            return self.fail(format!(
+                "cannot install the snapshot at {}: it was not received",
+                meta.index
+            ));
+        };
+        let (_, databases) = arrived.swap_remove(position);
+        // Older snapshots that Raft had started to install are now obsolete.
+        arrived.retain(|(arrived, _)| arrived.index > meta.index);
+        // Open sessions use versions that are unrelated to the new ones, so their clients have to reconnect.
+        self.with_each(|_, conn| conn.session.is_some(), Replica::close_connection);
+        let old = std::mem::take(&mut self.databases.by_name);
+        let mut gone: BTreeSet<Bytes> = old.into_keys().collect();
+        // A C dqlite leader may send databases that were opened but never written.
+        let filled = |(_, version): &(Bytes, Version)| !version.holds_nothing();
+        for (name, version) in databases.into_iter().filter(filled) {
+            let version = version.with_number(self.databases.next_version());
+            gone.remove(&name);
+            self.out
+                .push_back(Output::Applied(name.clone(), version.clone()));
+            self.databases.by_name.insert(name, Database::new(version));
+        }
+        for name in gone {
+            let empty = Version::empty(self.databases.next_version());
+            self.out.push_back(Output::Applied(name, empty));
+        }
+        self.databases.unfinished = Unfinished::default();
+        self.sessions.stats.counters.snapshots_installed += 1;
+        self.databases.applied = meta.index;
+        self.databases.snapshots.index = meta.index;
+        self.databases.snapshots.configuration = (meta.configuration, meta.configuration_index);
+        self.databases.snapshots.log_bytes = 0;
+    }
+
+    /// Records progress of a snapshot transfer, and cancels it if the peer no longer needs it.
+    pub(crate) fn snapshot_progressed(&mut self, peer: u64) {
+        if !self.raft.driver.snapshot_progress(self.now, peer) {
+            self.out.push_back(Output::CancelSnapshot(peer));
+        }
+        self.drive();
+    }
+
+    /// Records the end of a snapshot transfer to a peer.
+    pub(crate) fn snapshot_sent(&mut self, peer: u64, is_whole: bool) {
+        self.sessions.stats.counters.snapshots_sent += u64::from(is_whole);
+        self.raft.driver.snapshot_sent(peer, is_whole);
+        self.drive();
+    }
+}

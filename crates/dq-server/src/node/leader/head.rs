@@ -1,0 +1,243 @@
+//! The leader's view of a database: its uncommitted versions, its write lock, and the sessions waiting on them.
+//!
+//! ```text
+//!        committed            head
+//!            │                  │
+//!   v1 ─ v2 ─ v3 ─── v4 ─ v5 ─ v6        versions, numbers only grow
+//!                 └───────┘ └───┘
+//!                 in flight  open batch
+//! ```
+//!
+//! *Committed* is the version that Raft has committed and this node has applied. *Head* is the latest version executed
+//! on this leader. A [`Head`] is dropped when the leadership ends. One connection at a time holds the write lock, for a
+//! single request or for as long as its transaction is open. The others wait in FIFO order.
+//!
+//! Invariants:
+//!
+//! - The head's number is at least that of the committed version.
+//! - There are waiters only while the write lock is held or the database is under backpressure.
+//! - A batch contains each page once, in its latest state.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+
+use bytes::Bytes;
+use dq_raft::Payload;
+use dq_vfs::{Page, PageNo, Version, WriteSet};
+use dq_wire::encode_frames_header;
+
+use super::write_lock::WriteLock;
+use crate::node::databases::database::base_id;
+use crate::node::sessions::connection::ConnId;
+
+/// Transactions join a batch until it holds this many pages. A larger transaction gets an entry of its own.
+const BATCH_PAGES: usize = 256;
+
+/// The head of a database, with its writers and the responses waiting for its versions.
+#[derive(Debug)]
+pub(crate) struct Head {
+    /// The version that the next transaction starts from.
+    pub(crate) version: Version,
+    /// The number of the last version proposed to Raft, or 0 if this leadership has proposed none.
+    pub(crate) proposed: u64,
+    /// Entries proposed and not yet applied.
+    pub(crate) in_flight: usize,
+    /// The size of the largest transaction in this leadership, in bytes.
+    pub(crate) largest: usize,
+    /// The write lock.
+    pub(crate) lock: WriteLock,
+    /// Responses that are waiting for a version to commit.
+    pub(crate) awaiting: BTreeSet<(u64, ConnId)>,
+    batches: VecDeque<CommitBatch>,
+}
+
+/// Transactions that will become one log entry.
+#[derive(Debug)]
+struct CommitBatch {
+    base: Version,
+    pages: BTreeMap<PageNo, Page>,
+    effect: BatchEffect,
+    sealed: bool,
+    /// The entry's header, if this is the last chunk of a large transaction.
+    head: Option<Vec<u8>>,
+}
+
+/// The effect of a batch's entry.
+#[derive(Debug)]
+pub(crate) struct BatchEffect {
+    /// The version that the entry produces.
+    pub(crate) version: Version,
+    /// The size of the pages that its transactions published, in bytes.
+    pub(crate) bytes: usize,
+    /// Number of transactions.
+    pub(crate) transactions: u64,
+}
+
+impl Head {
+    /// Returns the head of a database that has no uncommitted writes.
+    pub(crate) fn new(committed: Version) -> Head {
+        Head {
+            version: committed,
+            proposed: 0,
+            in_flight: 0,
+            largest: 0,
+            lock: WriteLock::default(),
+            awaiting: BTreeSet::new(),
+            batches: VecDeque::new(),
+        }
+    }
+
+    /// Makes a write set the new head and adds it to the open batch.
+    pub(crate) fn publish(
+        &mut self,
+        write_set: &WriteSet,
+        number: u64,
+    ) -> Result<Version, PublishError> {
+        if !self
+            .version
+            .check_size(&write_set.pages, write_set.page_count)
+        {
+            return Err(PublishError::BadSize);
+        }
+        let base = self.version.clone();
+        let version = base.successor(number, &write_set.pages, write_set.page_count);
+        // A transaction that shrinks the file gets its own entry. In a shared batch, truncated pages could reappear if
+        // a later transaction grew the file again without writing all of them.
+        let alone = write_set.delete_database
+            || write_set.pages.len() > BATCH_PAGES
+            || version.page_count() < base.page_count();
+        let joins = !alone
+            && self
+                .batches
+                .back()
+                .is_some_and(|b| !b.sealed && b.pages.len() + write_set.pages.len() <= BATCH_PAGES);
+        if !joins {
+            if let Some(last) = self.batches.back_mut() {
+                last.sealed = true;
+            }
+            self.batches.push_back(CommitBatch::on(base));
+        }
+        let batch = self
+            .batches
+            .back_mut()
+            .expect("a batch was just found or made");
+        batch.add(&write_set.pages, &version);
+        batch.sealed |= alone;
+        self.version = version.clone();
+        Ok(version)
+    }
+
+    /// Advances the head with the last chunk of a transaction whose other chunks are applied. `head` is the entry's
+    /// header.
+    pub(crate) fn publish_last_chunk(
+        &mut self,
+        head: Vec<u8>,
+        pages: &[(PageNo, Page)],
+        version: Version,
+    ) {
+        self.largest = self.largest.max(pages.len() * dq_vfs::PAGE_SIZE);
+        let mut batch = CommitBatch::on(self.version.clone());
+        batch.add(pages, &version);
+        (batch.sealed, batch.head) = (true, Some(head));
+        self.batches.push_back(batch);
+        self.version = version;
+    }
+
+    /// Takes the batches as entries to propose, unless this database already has an entry in flight. This is group
+    /// commit: transactions that execute in the meantime share a batch, which makes concurrent writers cheap.
+    pub(crate) fn take_entries(&mut self, name: &[u8]) -> Vec<(Payload, BatchEffect)> {
+        if self.in_flight > 0 {
+            return Vec::new();
+        }
+        self.in_flight = self.batches.len();
+        if let Some(last) = self.batches.back() {
+            self.proposed = last.effect.version.number();
+        }
+        let batches = self.batches.drain(..);
+        batches.map(|batch| batch.into_entry(name)).collect()
+    }
+
+    /// Returns whether any batch is waiting to be proposed.
+    pub(crate) fn has_batches(&self) -> bool {
+        !self.batches.is_empty()
+    }
+
+    /// Returns whether any executed transaction is not applied yet.
+    pub(crate) fn is_ahead(&self) -> bool {
+        self.in_flight > 0 || self.has_batches()
+    }
+
+    /// Removes a session that has closed the database. Does not release its write lock.
+    pub(crate) fn forget(&mut self, id: ConnId) {
+        self.lock.leave(id);
+        self.awaiting.retain(|(_, conn)| *conn != id);
+    }
+}
+
+impl CommitBatch {
+    /// Returns an empty batch on top of `base`.
+    fn on(base: Version) -> CommitBatch {
+        let effect = BatchEffect {
+            version: base.clone(),
+            bytes: 0,
+            transactions: 0,
+        };
+        CommitBatch {
+            base,
+            pages: BTreeMap::new(),
+            effect,
+            sealed: false,
+            head: None,
+        }
+    }
+
+    /// Adds a transaction that produced `version`.
+    fn add(&mut self, pages: &[(PageNo, Page)], version: &Version) {
+        self.pages.extend(pages.iter().cloned());
+        self.effect.version = version.clone();
+        self.effect.bytes += pages.len() * dq_vfs::PAGE_SIZE;
+        self.effect.transactions += 1;
+    }
+
+    fn into_entry(self, name: &[u8]) -> (Payload, BatchEffect) {
+        let head = self.head.unwrap_or_else(|| {
+            let numbers = self.pages.keys().map(|no| no.0);
+            encode_frames_header(name, base_id(&self.base), numbers)
+        });
+        (payload(head, self.pages.values()), self.effect)
+    }
+}
+
+/// Returns an entry's payload, sharing the pages instead of copying them.
+pub(crate) fn payload<'a>(
+    head: Vec<u8>,
+    pages: impl ExactSizeIterator<Item = &'a Page>,
+) -> Payload {
+    let mut chunks = Vec::with_capacity(1 + pages.len());
+    chunks.push(Bytes::from(head));
+    chunks.extend(pages.cloned().map(Bytes::from_owner));
+    Payload::new(chunks)
+}
+
+/// Why a write set was rejected instead of becoming the next head.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PublishError {
+    /// Replicas would end up with different database sizes.
+    BadSize,
+    /// It is not based on the current head.
+    StaleBase { base: u64, head: Option<u64> },
+    /// Its connection does not hold the write lock.
+    NotLocked,
+}
+
+impl fmt::Display for PublishError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            PublishError::BadSize => f.write_str("replicas would disagree on the size"),
+            PublishError::StaleBase { base, head } => {
+                write!(f, "made on version {base}, head is {head:?}")
+            }
+            PublishError::NotLocked => f.write_str("made without the write lock"),
+        }
+    }
+}

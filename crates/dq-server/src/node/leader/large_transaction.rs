@@ -1,0 +1,256 @@
+//! The leader's side of transactions that are too large for one log entry and are replicated in chunks.
+//!
+//! ```text
+//!   job commits ─▶ chunk 0 ─▶ chunk 1 ─▶ … ─▶ last chunk ─▶ new head, then like any other write
+//!                    └─────────┴── each is proposed once the previous one is applied
+//! ```
+//!
+//! To the rest of the node, the job is still running until its last chunk is proposed: it keeps the write lock and the
+//! head does not move. So nothing depends on the transaction while it can still fail on its own. Its pages are hashed
+//! and written one chunk at a time, and other clients are served in between. If leadership is lost first, the log
+//! decides what happens to the chunks: see [`Unfinished`](crate::node::databases::pieces::Unfinished).
+
+use bytes::Bytes;
+use dq_raft::EntryKind;
+use dq_vfs::{Access, PAGE_SIZE, Version, Write, WriteSet};
+use dq_wire::{encode_piece_header, encode_undo};
+
+use super::head::{Head, payload};
+use crate::error::FULL;
+use crate::exec::{Finished, Outcome};
+use crate::node::databases::apply::Frames;
+use crate::node::databases::database::base_id;
+use crate::node::sessions::connection::{Conn, ConnId};
+use crate::node::{Leadership, Replica};
+
+/// A transaction that is replicated as several entries.
+#[derive(Debug)]
+pub(crate) struct LargeTransaction {
+    conn: ConnId,
+    database: Bytes,
+    /// The job that ran it, minus its write set.
+    finished: Finished,
+    write_set: WriteSet,
+    /// The number of chunks applied so far.
+    chunks: u32,
+    /// The number of pages in those chunks.
+    applied: usize,
+    /// The log index and page count of the chunk in flight.
+    proposed: Option<(u64, usize)>,
+}
+
+impl LargeTransaction {
+    /// Returns the next `count` pages as a chunk.
+    fn chunk(&self, count: usize, base: &Version) -> Frames {
+        let end = self.applied + count;
+        Frames {
+            database: self.database.clone(),
+            tx_id: base_id(base),
+            piece: Some((self.chunks, end == self.write_set.pages.len())),
+            pages: self.write_set.pages[self.applied..end].to_vec(),
+        }
+    }
+}
+
+/// Returns the header of a chunk's log entry.
+fn header(frames: &Frames) -> Vec<u8> {
+    let numbers: Vec<u32> = frames.pages.iter().map(|(no, _)| no.0).collect();
+    let piece = frames.piece.unwrap_or_default();
+    encode_piece_header(&frames.database, frames.tx_id, piece, numbers)
+}
+
+impl Leadership {
+    fn pop_large(&mut self) -> Option<LargeTransaction> {
+        self.leader.as_mut()?.large.pop_front()
+    }
+}
+
+impl Replica {
+    /// Takes ownership of a job whose transaction needs several entries. Any other job is handed back.
+    pub(crate) fn take_large(
+        &mut self,
+        conn: &mut Conn,
+        mut finished: Finished,
+    ) -> Option<Finished> {
+        let [write_set] = &finished.write_sets[..] else {
+            return Some(finished);
+        };
+        let size = write_set.pages.len() * PAGE_SIZE;
+        let session = conn.session.as_mut();
+        let session = session.filter(|session| session.serial == finished.session);
+        let (Some(session), Some(request), Some(leader)) =
+            (session, &mut conn.request, &mut self.leadership.leader)
+        else {
+            return Some(finished);
+        };
+        // An invalid write set is rejected on the ordinary path.
+        let is_valid = |head: &&Head| {
+            head.lock.is_held_by(conn.id)
+                && head.version.number() == write_set.base
+                && head
+                    .version
+                    .check_size(&write_set.pages, write_set.page_count)
+        };
+        let head = leader.heads.get(&session.database).filter(is_valid);
+        let fits = size <= self.settings.pieces_above
+            || size <= self.settings.entry_bytes_max
+                && self.raft.driver.not_known_to_read_pieces().is_some();
+        if fits || head.is_none() {
+            return Some(finished);
+        }
+        // The job no longer reads its version, so neither the timeout nor the old-page limit may abort it.
+        request.time.pause(self.now);
+        session.outdated = false;
+        self.databases.pins.unpin(conn.id);
+        let write_set = finished.write_sets.remove(0);
+        leader.large.push_back(LargeTransaction {
+            conn: conn.id,
+            database: session.database.clone(),
+            finished,
+            write_set,
+            chunks: 0,
+            applied: 0,
+            proposed: None,
+        });
+        None
+    }
+
+    /// Proposes the next chunk of the first large transaction, once the previous chunk is applied.
+    pub(crate) fn propose_chunk(&mut self) {
+        let serving = self.leadership.serving();
+        let Some(large) = serving.and_then(|leader| leader.large.front()) else {
+            return;
+        };
+        if large.proposed.is_some() || self.raft.driver.transferring() {
+            return;
+        }
+        let conn = self.sessions.get(large.conn);
+        let session = conn.and_then(|conn| conn.session.as_ref());
+        let is_open = session.is_some_and(|session| session.serial == large.finished.session);
+        let leader = serving.filter(|_| is_open);
+        let head = leader.and_then(|leader| leader.heads.get(&large.database));
+        let Some(head) = head else {
+            return self.abort_large();
+        };
+        if self.raft.driver.is_disk_full() {
+            log::warn!(
+                "node {}: aborted a transaction of {} MiB because the disk is full",
+                self.settings.id,
+                (large.write_set.pages.len() * PAGE_SIZE) >> 20
+            );
+            return self.abort_large();
+        }
+        if head.is_ahead() {
+            return; // transactions before it are under way
+        }
+        if large.chunks == 0 && self.raft.driver.not_known_to_read_pieces().is_some() {
+            // A member joined after the job finished. It may be needed for the quorum, and may not support chunks.
+            return self.fall_back_to_single_entry();
+        }
+        let base = head.version.clone();
+        let left = large.write_set.pages.len() - large.applied;
+        let count = left.min((self.settings.piece_bytes / PAGE_SIZE).max(1));
+        let frames = large.chunk(count, &base);
+        if count == left {
+            return self.publish_large(frames, &base);
+        }
+        let index = self.raft.driver.last_index() + 1;
+        let entry = payload(header(&frames), frames.pages.iter().map(|(_, page)| page));
+        let proposed = vec![(EntryKind::Command, entry)];
+        let outcome = self.raft.driver.propose(self.now, proposed);
+        if outcome.as_ref().is_ok_and(|last| *last == index) {
+            let leader = self.leadership.leader.as_mut();
+            if let Some(large) = leader.and_then(|leader| leader.large.front_mut()) {
+                large.proposed = Some((index, count));
+            }
+        } else {
+            self.proposal_refused(&outcome);
+        }
+    }
+
+    /// If the entry at `index` is a non-final chunk proposed by this leader, returns its pages.
+    pub(crate) fn own_chunk(&mut self, index: u64) -> Option<Frames> {
+        let large = self.leadership.leader.as_mut()?.large.front_mut()?;
+        let (_, count) = large.proposed.take_if(|(at, _)| *at == index)?;
+        let base = &self.databases.by_name.get(&large.database)?.committed;
+        let frames = large.chunk(count, base);
+        large.applied += count;
+        large.chunks += 1;
+        Some(frames)
+    }
+
+    /// Advances the head with a transaction's last chunk, and completes its job.
+    fn publish_large(&mut self, frames: Frames, base: &Version) {
+        let number = self.databases.next_version();
+        let (name, begin, pages) = (
+            frames.database.clone(),
+            header(&frames),
+            frames.pages.clone(),
+        );
+        let version = match self.databases.unfinished.foresee(frames, base, number) {
+            Ok(version) => version,
+            Err(why) => {
+                log::error!("node {}: a commit was refused: {why}", self.settings.id);
+                return self.abort_large();
+            }
+        };
+        let large = self.leadership.pop_large();
+        let (Some(large), Some(head)) = (large, self.leadership.head(&name)) else {
+            return;
+        };
+        head.publish_last_chunk(begin, &pages, version.clone());
+        let mut finished = large.finished;
+        finished.handle.db().published(&version);
+        self.with(large.conn, |node, conn| {
+            node.leadership
+                .record_published(conn, &name, pages.len(), number);
+            node.finished(conn, finished);
+        });
+    }
+
+    /// Falls back to a single entry for the first large transaction, or fails it if it does not fit. None of its chunks
+    /// has been proposed.
+    fn fall_back_to_single_entry(&mut self) {
+        let max = self.settings.entry_bytes_max;
+        let fits = |large: &LargeTransaction| large.write_set.pages.len() * PAGE_SIZE <= max;
+        let leader = self.leadership.leader.as_mut();
+        let leader = leader.filter(|leader| leader.large.front().is_some_and(fits));
+        let Some(large) = leader.and_then(|leader| leader.large.pop_front()) else {
+            return self.abort_large();
+        };
+        let mut finished = large.finished;
+        finished.write_sets.push(large.write_set);
+        self.with(large.conn, |node, conn| node.finished(conn, finished));
+    }
+
+    /// Fails the first large transaction, and tells all nodes to discard its chunks.
+    fn abort_large(&mut self) {
+        let Some(large) = self.leadership.pop_large() else {
+            return;
+        };
+        let mut finished = large.finished;
+        // The connection still references the pages, and frees them on a thread that can afford the time.
+        drop(large.write_set);
+        if let Some(head) = self.leadership.head(&large.database) {
+            // SQLite believes it has committed. Granting the head again reverts that.
+            finished.handle.db().grant(Access {
+                pin: head.version.clone(),
+                write: Write::None,
+            });
+        }
+        finished.outcome = Outcome::failed(FULL.code, FULL.message);
+        self.with(large.conn, |node, conn| {
+            if let Some(session) = &mut conn.session {
+                session.is_void |= session.serial == finished.session;
+            }
+            node.finished(conn, finished);
+        });
+        if large.chunks > 0 {
+            let undo = (EntryKind::Command, Bytes::from(encode_undo(0)).into());
+            let outcome = self.raft.driver.propose(self.now, vec![undo]);
+            if outcome.is_err() {
+                self.proposal_refused(&outcome);
+            }
+        }
+    }
+}

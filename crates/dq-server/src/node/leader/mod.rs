@@ -1,0 +1,149 @@
+//! The state that exists only while this node is the leader.
+//!
+//! It is a single value, created by [`Leader::new`] and dropped when leadership ends, so state from an earlier term can
+//! never leak into the current one.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use dq_vfs::Version;
+
+use super::raft::contacts::Liveness;
+use super::request::response::UnconfirmedReads;
+use super::sessions::connection::ConnId;
+use super::sessions::stalls::Stalls;
+use crate::config::Settings;
+use head::Head;
+use large_transaction::LargeTransaction;
+use pipeline::Pipeline;
+
+pub(crate) mod election;
+pub(crate) mod head;
+mod large_transaction;
+pub(crate) mod pipeline;
+pub(crate) mod quiesce;
+pub(crate) mod transfer;
+pub(crate) mod write_lock;
+
+/// The state of one term as leader.
+#[derive(Debug, Default)]
+pub(crate) struct Leader {
+    /// The index of the term's first entry. Clients are served only once it is applied, because entries that this node
+    /// proposed in an earlier term may still commit before it.
+    pub(crate) first_index: u64,
+    /// The first entry is applied, and clients are served.
+    pub(crate) serving: bool,
+    /// The databases that sessions may write, by name.
+    pub(crate) heads: BTreeMap<Bytes, Head>,
+    /// The databases whose write lock has waiters, or had some during this loop iteration. Only these have deadlines.
+    pub(crate) contended: BTreeSet<Bytes>,
+    /// The writes that are not applied yet.
+    pub(crate) pipeline: Pipeline,
+    /// Sessions waiting for this leader to start serving.
+    pub(crate) awaiting_start: BTreeSet<ConnId>,
+    /// Sessions whose membership change is waiting for another change to commit.
+    pub(crate) awaiting_change: BTreeSet<ConnId>,
+    /// When those changes are rejected, in milliseconds.
+    pub(crate) change_due: u64,
+    /// Responses waiting for the leadership to be confirmed.
+    pub(crate) unconfirmed: UnconfirmedReads,
+    /// Transactions that need several entries. They are replicated one at a time.
+    pub(crate) large: VecDeque<LargeTransaction>,
+    /// Databases whose first writer is held back by backpressure.
+    pub(crate) backpressured: BTreeSet<Bytes>,
+    /// A follower has served a read. Followers may apply committed entries before the leader does, so from now on reads
+    /// on the leader must include those entries too.
+    pub(crate) followers_read: bool,
+    /// Which members are silent or lagging.
+    pub(crate) liveness: Liveness,
+    /// The databases whose writes are stalled.
+    pub(crate) stalls: Stalls,
+}
+
+impl Leader {
+    /// Returns the state of a newly elected leader.
+    pub(crate) fn new(first_index: u64) -> Leader {
+        Leader {
+            first_index,
+            change_due: u64::MAX,
+            ..Leader::default()
+        }
+    }
+
+    /// Returns the newest version of a database that followers may already expose but that is not yet applied here.
+    pub(crate) fn visible_on_followers(
+        &self,
+        name: &Bytes,
+        applied: u64,
+        committed: u64,
+    ) -> Option<&Version> {
+        if !self.followers_read || committed <= applied {
+            return None;
+        }
+        // This leader proposed all of these, since it only serves after applying an entry of its own term.
+        self.pipeline.newest_in(applied + 1..=committed, name)
+    }
+
+    /// Returns when the next busy timeout or idle transaction timeout expires.
+    pub(crate) fn deadline(&self, settings: &Settings) -> Option<u64> {
+        let deadlines = self.contended.iter().filter_map(|name| {
+            let head = self.heads.get(name)?;
+            let busy = head.lock.busy_deadline(settings.busy_timeout_ms)?;
+            let idle = head
+                .lock
+                .idle_deadline(settings.idle_transaction_timeout_ms);
+            Some(idle.map_or(busy, |idle| idle.min(busy)))
+        });
+        deadlines.min()
+    }
+
+    /// Stops tracking databases whose write lock has no waiters.
+    pub(crate) fn forget_empty_queues(&mut self) {
+        let has_queue = |head: &Head| head.lock.waiting() > 0;
+        self.contended
+            .retain(|name| self.heads.get(name).is_some_and(has_queue));
+    }
+
+    /// Returns whether any executed write is not applied yet.
+    pub(crate) fn has_uncommitted(&self) -> bool {
+        !self.pipeline.is_empty() || !self.large.is_empty()
+    }
+
+    /// Removes a session.
+    pub(crate) fn forget(&mut self, id: ConnId) {
+        self.awaiting_start.remove(&id);
+        self.unconfirmed.forget(id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::leader::head::BatchEffect;
+    use crate::node::leader::pipeline::Proposed;
+
+    #[test]
+    fn leader_reads_include_versions_followers_expose() {
+        let (one, other) = (Bytes::from_static(b"one"), Bytes::from_static(b"other"));
+        let mut leader = Leader::new(3);
+        let versions = [(&one, 40), (&one, 50), (&other, 60), (&one, 70)];
+        let proposed = versions.map(|(database, number)| Proposed {
+            database: database.clone(),
+            effect: BatchEffect {
+                version: Version::empty(number),
+                bytes: 0,
+                transactions: 1,
+            },
+        });
+        leader.pipeline.proposed(4, proposed);
+        let shown = |leader: &Leader, applied, committed| {
+            let version = leader.visible_on_followers(&one, applied, committed);
+            version.map(Version::number)
+        };
+        assert_eq!(shown(&leader, 3, 6), None, "followers have served no read");
+        leader.followers_read = true;
+        assert_eq!(shown(&leader, 3, 6), Some(50));
+        assert_eq!(shown(&leader, 5, 6), None, "only the other one is ahead");
+        assert_eq!(shown(&leader, 7, 7), None);
+    }
+}

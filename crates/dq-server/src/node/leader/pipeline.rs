@@ -1,0 +1,273 @@
+//! The write pipeline, from head to committed: proposes batches of transactions (group commit) and applies entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use dq_raft::{EntryKind, LogEntry, Payload};
+use dq_vfs::Version;
+
+use super::head::{BatchEffect, Head};
+use crate::node::databases::apply::{self, Change};
+use crate::node::databases::snapshots::ENTRY_BYTES;
+use crate::node::{Output, Replica};
+
+/// A leader's writes that are not applied yet: batches waiting to be proposed, and entries in flight.
+#[derive(Debug, Default)]
+pub(crate) struct Pipeline {
+    /// Databases with batches waiting to be proposed.
+    unproposed: BTreeSet<Bytes>,
+    /// Proposed entries, by index.
+    proposed: BTreeMap<u64, Proposed>,
+    /// The size of the pages that were written but not yet applied, in bytes.
+    bytes: usize,
+}
+
+/// An entry proposed by this leader, which already has the resulting version.
+#[derive(Debug)]
+pub(crate) struct Proposed {
+    pub(crate) database: Bytes,
+    pub(crate) effect: BatchEffect,
+}
+
+impl Pipeline {
+    /// Records that a transaction has joined a batch of its database.
+    pub(crate) fn executed(&mut self, name: &Bytes, pages: usize) {
+        self.bytes += pages * dq_vfs::PAGE_SIZE;
+        self.unproposed.insert(name.clone());
+    }
+
+    /// Takes the batches of every database that has no entry in flight, as log entries with their resulting versions.
+    fn take_batches(&mut self, heads: &mut BTreeMap<Bytes, Head>) -> Vec<(Payload, Proposed)> {
+        let mut taken = Vec::new();
+        for name in std::mem::take(&mut self.unproposed) {
+            let Some(head) = heads.get_mut(&name) else {
+                continue;
+            };
+            for (payload, effect) in head.take_entries(&name) {
+                let database = name.clone();
+                taken.push((payload, Proposed { database, effect }));
+            }
+            if head.has_batches() {
+                self.unproposed.insert(name);
+            }
+        }
+        taken
+    }
+
+    /// Records proposed entries, starting at index `first`.
+    pub(crate) fn proposed(&mut self, first: u64, entries: impl IntoIterator<Item = Proposed>) {
+        self.proposed.extend((first..).zip(entries));
+    }
+
+    /// Records that an entry was applied. Returns it if this leader proposed it.
+    pub(crate) fn applied(
+        &mut self,
+        index: u64,
+        heads: &mut BTreeMap<Bytes, Head>,
+    ) -> Option<Proposed> {
+        let proposed = self.proposed.remove(&index)?;
+        self.bytes = self.bytes.saturating_sub(proposed.effect.bytes);
+        if let Some(head) = heads.get_mut(&proposed.database) {
+            head.in_flight = head.in_flight.saturating_sub(1);
+        }
+        Some(proposed)
+    }
+
+    /// Returns the newest version of a database that these entries produce.
+    pub(crate) fn newest_in(&self, entries: RangeInclusive<u64>, name: &Bytes) -> Option<&Version> {
+        let mut entries = self.proposed.range(entries).rev();
+        let newest = entries.find(|(_, proposed)| proposed.database == *name);
+        newest.map(|(_, proposed)| &proposed.effect.version)
+    }
+
+    /// Returns the size of the pages that were written but not yet applied, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.unproposed.is_empty() && self.proposed.is_empty()
+    }
+}
+
+impl Replica {
+    /// Proposes, in a single call, the batches of all databases that have no entry in flight.
+    pub(crate) fn propose_batches(&mut self) {
+        let may_propose = self.is_serving() && !self.raft.driver.transferring();
+        let Some(leader) = self.leadership.leader.as_mut().filter(|_| may_propose) else {
+            return;
+        };
+        let batches = leader.pipeline.take_batches(&mut leader.heads);
+        let (payloads, proposed): (Vec<_>, Vec<_>) = batches.into_iter().unzip();
+        if payloads.is_empty() {
+            return;
+        }
+        let command = |payload| (EntryKind::Command, payload);
+        let entries: Vec<_> = payloads.into_iter().map(command).collect();
+        let before = self.raft.driver.last_index();
+        let count = entries.len() as u64;
+        match self.raft.driver.propose(self.now, entries) {
+            Ok(last) if last == before + count => {
+                leader.pipeline.proposed(before + 1, proposed);
+            }
+            outcome => self.proposal_refused(&outcome),
+        }
+    }
+
+    /// Steps down, because client writes that have executed did not make it into the log and must be discarded.
+    pub(crate) fn proposal_refused(&mut self, outcome: &impl fmt::Debug) {
+        log::warn!(
+            "node {}: stepping down because Raft rejected a proposal: {outcome:?}",
+            self.settings.id
+        );
+        // Raft may still consider us leader, for instance while a change that removes our vote is in flight. Without
+        // stepping down, no new leadership would ever begin on this node.
+        self.raft.driver.step_down(self.now);
+        self.drive();
+    }
+
+    pub(crate) fn apply(&mut self, entry: &LogEntry) {
+        self.databases.applied = entry.index;
+        self.databases.snapshots.log_bytes += entry.payload.len() as u64 + ENTRY_BYTES;
+        self.databases.unfinished.see_term(entry.term);
+        match entry.kind {
+            EntryKind::Command => {}
+            EntryKind::Barrier => return,
+            EntryKind::Change => {
+                let bytes = entry.payload.to_bytes();
+                match dq_wire::Configuration::decode(&bytes) {
+                    Ok(configuration) => {
+                        self.databases.snapshots.configuration = (configuration, entry.index);
+                    }
+                    Err(error) => {
+                        let why = format!("entry {}: bad configuration: {error}", entry.index);
+                        self.fail(why);
+                    }
+                }
+                return;
+            }
+        }
+        let leader = self.leadership.leader.as_mut();
+        let ours =
+            leader.and_then(|leader| leader.pipeline.applied(entry.index, &mut leader.heads));
+        let name = match ours {
+            Some(Proposed { database, effect }) => {
+                self.sessions.stats.counters.transactions += effect.transactions;
+                if self.databases.commit(&database, &effect.version) {
+                    let applied = Output::Applied(database.clone(), effect.version);
+                    self.out.push_back(applied);
+                }
+                database
+            }
+            None => match self.apply_bytes(entry) {
+                Ok(Some(name)) => name,
+                Ok(None) => return,
+                Err(why) => return self.fail(format!("entry {}: {why}", entry.index)),
+            },
+        };
+        if entry.is_piece() {
+            // This was the transaction's last chunk.
+            self.databases.unfinished.end();
+            self.databases.snapshots.log_has_chunks = true;
+        }
+        self.wake_committed(&name);
+        self.wake_backpressured();
+        self.drop_if_unused(&name);
+    }
+
+    /// Wakes writers that were held back by backpressure, if there is capacity again.
+    pub(crate) fn wake_backpressured(&mut self) {
+        let has_write_capacity = self.has_write_capacity();
+        let leader = self
+            .leadership
+            .leader
+            .as_mut()
+            .filter(|_| has_write_capacity);
+        let Some(leader) = leader else {
+            return;
+        };
+        for name in std::mem::take(&mut leader.backpressured) {
+            self.next_writer(&name);
+        }
+    }
+
+    /// Applies an entry by decoding its pages. Returns the name of the database if it changed.
+    fn apply_bytes(&mut self, entry: &LogEntry) -> Result<Option<Bytes>, String> {
+        let change = match self.own_chunk(entry.index) {
+            Some(frames) => Change::Frames(frames),
+            None => apply::change(&entry.payload)?,
+        };
+        let frames = match change {
+            Change::Frames(frames) => frames,
+            Change::Undo => {
+                self.databases.unfinished.end();
+                return Ok(None);
+            }
+            Change::Nothing => return Ok(None),
+        };
+        let applied = self.databases.apply(entry.term, frames)?;
+        Ok(applied.map(|(name, version)| {
+            self.out.push_back(Output::Applied(name.clone(), version));
+            name
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dq_vfs::{PAGE_SIZE, Page, PageNo, WriteSet};
+
+    use super::*;
+
+    /// Returns a transaction that changes one page on top of the head.
+    fn write(head: &Head, page: u32) -> WriteSet {
+        WriteSet {
+            base: head.version.number(),
+            page_count: head.version.page_count().max(page),
+            pages: vec![(PageNo(page), Page::copy_from(&[page as u8; PAGE_SIZE]))],
+            delete_database: false,
+        }
+    }
+
+    #[test]
+    fn group_commit_batches_writes_behind_entry_in_flight() {
+        let name = Bytes::from_static(b"db");
+        let mut pipeline = Pipeline::default();
+        let pages = (0..2).map(|_| Page::copy_from(&[0; PAGE_SIZE]));
+        let head = Head::new(Version::from_pages(1, pages));
+        let mut heads = BTreeMap::from([(name.clone(), head)]);
+        let execute = |pipeline: &mut Pipeline, heads: &mut BTreeMap<Bytes, Head>, number| {
+            let head = heads.get_mut(&name).expect("it is open");
+            let made = head.publish(&write(head, 2), number);
+            pipeline.executed(&name, 1);
+            assert_eq!(made.map(|version| version.number()), Ok(number));
+        };
+        execute(&mut pipeline, &mut heads, 2);
+        let taken = pipeline.take_batches(&mut heads);
+        assert_eq!(taken.len(), 1);
+        let proposed = taken.into_iter().map(|(_, proposed)| proposed);
+        pipeline.proposed(4, proposed);
+        execute(&mut pipeline, &mut heads, 3);
+        execute(&mut pipeline, &mut heads, 4);
+        assert!(
+            pipeline.take_batches(&mut heads).is_empty(),
+            "an entry is in flight"
+        );
+
+        let applied = pipeline.applied(4, &mut heads);
+        assert_eq!(
+            applied.map(|proposed| proposed.effect.version.number()),
+            Some(2)
+        );
+        assert_eq!(pipeline.bytes(), 2 * PAGE_SIZE);
+        let [(_, both)] = &pipeline.take_batches(&mut heads)[..] else {
+            panic!("they need one entry");
+        };
+        assert_eq!(
+            (both.effect.version.number(), both.effect.transactions),
+            (4, 2)
+        );
+    }
+}

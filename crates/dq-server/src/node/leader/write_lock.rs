@@ -1,0 +1,501 @@
+//! The per-database write lock and its queue of waiting writers.
+//!
+//! One session at a time holds the lock, either for a writing statement or for an open transaction. The busy timeout
+//! only counts time spent waiting for the holder's client: while it is idle in a transaction, or is not reading its
+//! statement's rows.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use dq_wire::batch::SHORT_IDLE_TIMEOUT_MS;
+
+use super::head::Head;
+use crate::config::Settings;
+use crate::error::{BUSY, FULL, INTERRUPTED, READ_ONLY};
+use crate::node::request::{Executor, State};
+use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
+use crate::node::sessions::connection::{Conn, ConnId};
+use crate::node::{Leadership, Replica};
+
+/// After this long without a request, busy errors name the client that is idle in a transaction.
+const IDLE_HOLDER_MS: u64 = 1000;
+
+/// How long a writing statement's rows may go unread before the waiters' busy timeouts start to run.
+const UNREAD_MS: u64 = 1000;
+
+/// SQLITE_BUSY_SNAPSHOT.
+const BUSY_SNAPSHOT: u64 = 517;
+
+/// The write lock of a database.
+#[derive(Debug, Default)]
+pub(crate) struct WriteLock {
+    holder: Option<ConnId>,
+    /// Since when (in milliseconds) the lock has been waiting on the holder's client, which is idle in a transaction or
+    /// not reading its rows. May lie in the future.
+    held_since: Option<u64>,
+    /// The holder has asked for a short idle transaction timeout.
+    has_short_idle_timeout: bool,
+    /// The waiting requests, in FIFO order.
+    waiters: VecDeque<Waiter>,
+}
+
+/// A request in the queue for the write lock.
+#[derive(Debug)]
+struct Waiter {
+    /// The connection of the request.
+    conn: ConnId,
+    /// The time spent so far waiting for other clients' open transactions.
+    waited_ms: u64,
+    /// When the request was queued, in milliseconds.
+    since: u64,
+    /// The request's own busy timeout, which applies if it is longer than the node's.
+    timeout_ms: u64,
+}
+
+impl Waiter {
+    /// Returns when its busy timeout expires, given that the holder's client has been idle since `held`.
+    fn deadline(&self, held: u64, timeout_ms: u64) -> u64 {
+        let timeout_ms = timeout_ms.max(self.timeout_ms);
+        let left = timeout_ms.saturating_sub(self.waited_ms);
+        held.max(self.since).saturating_add(left)
+    }
+}
+
+impl WriteLock {
+    /// Returns the connection that holds the lock.
+    pub(crate) fn holder(&self) -> Option<ConnId> {
+        self.holder
+    }
+
+    pub(crate) fn first_waiter(&self) -> Option<ConnId> {
+        self.waiters.front().map(|waiter| waiter.conn)
+    }
+
+    pub(crate) fn is_held_by(&self, id: ConnId) -> bool {
+        self.holder == Some(id)
+    }
+
+    /// Returns the number of waiting requests.
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiters.len()
+    }
+
+    /// Acquires the lock if it is free and has no waiters. Returns whether it did.
+    fn take_if_free(&mut self, id: ConnId) -> bool {
+        let is_free = self.holder.is_none() && self.waiters.is_empty();
+        if is_free {
+            self.holder = Some(id);
+        }
+        is_free
+    }
+
+    fn queue(&mut self, now: u64, id: ConnId, timeout_ms: u64) {
+        self.waiters.push_back(Waiter {
+            conn: id,
+            waited_ms: 0,
+            since: now,
+            timeout_ms,
+        });
+    }
+
+    /// Removes a connection from the queue. Returns whether it was there.
+    pub(crate) fn leave(&mut self, id: ConnId) -> bool {
+        let waited = self.waiters.len();
+        self.waiters.retain(|waiter| waiter.conn != id);
+        self.waiters.len() < waited
+    }
+
+    /// Empties the queue, and returns the connections that were in it.
+    pub(crate) fn drain_waiters(&mut self) -> impl Iterator<Item = ConnId> {
+        self.waiters.drain(..).map(|waiter| waiter.conn)
+    }
+
+    /// Hands the lock to the first waiter if it is free.
+    fn grant_next(&mut self) {
+        if self.holder.is_none() {
+            self.holder = self.waiters.pop_front().map(|waiter| waiter.conn);
+        }
+    }
+
+    /// Releases the lock if this connection holds it. Returns whether it did.
+    pub(crate) fn release(&mut self, now: u64, id: ConnId) -> bool {
+        let is_held = self.is_held_by(id);
+        if is_held {
+            self.charge_waiters(now);
+            self.holder = None;
+            self.has_short_idle_timeout = false;
+        }
+        is_held
+    }
+
+    /// Charges the waiters for the time they have spent waiting for the holder's client.
+    pub(crate) fn charge_waiters(&mut self, now: u64) {
+        let Some(held) = self.held_since.take() else {
+            return;
+        };
+        for waiter in &mut self.waiters {
+            waiter.waited_ms += now.saturating_sub(held.max(waiter.since));
+        }
+    }
+
+    /// Returns when the next busy timeout expires. Only time spent waiting for another client's open transaction
+    /// counts.
+    pub(crate) fn busy_deadline(&self, timeout_ms: u64) -> Option<u64> {
+        let held = self.held_since?;
+        let waiters = self.waiters.iter();
+        waiters.map(|it| it.deadline(held, timeout_ms)).min()
+    }
+
+    /// Returns the idle transaction timeout of the holder, given that of the node. 0 means no limit.
+    fn idle_timeout(&self, timeout_ms: u64) -> u64 {
+        match (self.has_short_idle_timeout, timeout_ms) {
+            (true, 0 | SHORT_IDLE_TIMEOUT_MS..) => SHORT_IDLE_TIMEOUT_MS,
+            _ => timeout_ms,
+        }
+    }
+
+    /// Returns when the holder's idle transaction may be aborted in favour of other writers. A timeout of 0 means
+    /// never.
+    pub(crate) fn idle_deadline(&self, timeout_ms: u64) -> Option<u64> {
+        let timeout_ms = self.idle_timeout(timeout_ms);
+        let held = self.held_since.filter(|_| timeout_ms > 0)?;
+        Some(held.saturating_add(timeout_ms))
+    }
+
+    /// Removes and returns the waiters whose busy timeout has expired.
+    fn take_expired(&mut self, now: u64, timeout_ms: u64) -> Vec<ConnId> {
+        let mut expired = Vec::new();
+        if let Some(held) = self.held_since {
+            self.waiters.retain(|waiter| {
+                let is_late = waiter.deadline(held, timeout_ms) <= now;
+                expired.extend(is_late.then_some(waiter.conn));
+                !is_late
+            });
+        }
+        expired
+    }
+
+    /// Returns the holder if its idle transaction has blocked others for too long, and resets the idle timer.
+    fn take_idle_holder(&mut self, now: u64, timeout_ms: u64) -> Option<ConnId> {
+        let deadline = self.idle_deadline(timeout_ms);
+        if deadline.is_none_or(|at| at > now) || self.waiters.is_empty() {
+            return None;
+        }
+        // If a request has arrived in the meantime, the timer restarts when it completes.
+        self.charge_waiters(now);
+        self.holder
+    }
+}
+
+impl Leadership {
+    /// Records that a statement's rows are waiting for the client to read them. If it holds the write lock, that blocks
+    /// others too.
+    pub(crate) fn record_unread_rows(&mut self, now: u64, conn: &mut Conn) {
+        let Some(request) = &mut conn.request else {
+            return;
+        };
+        let since = *request.unread_since.get_or_insert(now);
+        if let Some(head) = self.head_of(conn)
+            && head.lock.is_held_by(conn.id)
+        {
+            head.lock.held_since = Some(now.max(since + UNREAD_MS));
+        }
+    }
+
+    /// Returns whether so many writes are uncommitted that backpressure applies.
+    pub(crate) fn is_backpressured(&self, settings: &Settings) -> bool {
+        self.uncommitted_bytes() > settings.uncommitted_bytes_max
+    }
+}
+
+impl Replica {
+    pub(crate) fn take_free_write_lock(&mut self, conn: &Conn) {
+        let has_capacity = self.has_write_capacity() && self.leadership.transfer.quiesce.is_none();
+        if let Some(head) = self.leadership.head_of(conn)
+            && has_capacity
+        {
+            head.lock.take_if_free(conn.id);
+        }
+    }
+
+    pub(crate) fn has_write_capacity(&self) -> bool {
+        !self.leadership.is_backpressured(&self.settings) && !self.raft.driver.is_disk_full()
+    }
+
+    /// Acquires the write lock for a request, or queues the request.
+    pub(crate) fn want_write_lock(&mut self, conn: &mut Conn, stale: bool) {
+        if conn.is_read_only() {
+            return self.refuse_write(conn, READ_ONLY.code, READ_ONLY.message);
+        }
+        let has_capacity = self.has_write_capacity();
+        let now = self.now;
+        let own_timeout_ms = conn.batch().map_or(0, |it| it.options.busy_timeout_ms);
+        let busy_timeout_ms = self.settings.busy_timeout_ms.max(own_timeout_ms.into());
+        let idle_timeout_ms = self.settings.idle_transaction_timeout_ms;
+        let Some(head) = self.leadership.head_of(conn) else {
+            return;
+        };
+        if head.lock.is_held_by(conn.id) {
+            return self.sessions.make_ready(conn, Executor::EventLoop);
+        }
+        if self.leadership.transfer.quiesce.is_some() {
+            return self.refuse_unless_done(conn);
+        }
+        if self.raft.driver.is_disk_full() {
+            return self.refuse_write(conn, FULL.code, FULL.message);
+        }
+        let Some(head) = self.leadership.head_of(conn) else {
+            return;
+        };
+        if stale {
+            // Its snapshot is stale, so SQLite would reject the write even with the lock. The transaction stays open,
+            // and the client has to roll it back.
+            return self.refuse_write(conn, BUSY_SNAPSHOT, BUSY.message);
+        }
+        let lock = &mut head.lock;
+        if has_capacity && lock.take_if_free(conn.id) {
+            return self.sessions.make_ready(conn, Executor::EventLoop);
+        }
+        let must_yield = lock.idle_deadline(idle_timeout_ms);
+        let must_yield = must_yield.is_some_and(|at| at <= now);
+        let is_held = lock.held_since.is_some_and(|since| since <= now);
+        if is_held && busy_timeout_ms == 0 && !must_yield {
+            return self.refuse_write(conn, BUSY.code, BUSY.message);
+        }
+        let crowded = lock.holder.is_none();
+        lock.queue(now, conn.id, own_timeout_ms.into());
+        if let Some(request) = &mut conn.request {
+            request.state.advance(State::AwaitingLock);
+        }
+        if let (Some(leader), Some(session)) = (&mut self.leadership.leader, &conn.session) {
+            leader.contended.insert(session.database.clone());
+            if crowded {
+                leader.backpressured.insert(session.database.clone());
+            }
+        }
+    }
+
+    /// Releases the write lock after a request has finished or stopped writing, and hands it to the next waiter. With
+    /// `keep`, the lock stays with an open transaction instead.
+    pub(crate) fn release_write_lock(&mut self, conn: &Conn, name: &Bytes, keep: bool) {
+        let now = self.now;
+        let busy_timeout_ms = self.settings.busy_timeout_ms;
+        let Some(head) = self.leadership.head(name) else {
+            return;
+        };
+        if !head.lock.is_held_by(conn.id) {
+            return;
+        }
+        if keep {
+            head.lock.held_since.get_or_insert(now);
+            head.lock.has_short_idle_timeout = conn.has_short_idle_timeout;
+            if busy_timeout_ms == 0 {
+                self.expire_waiters(Some(conn));
+            }
+            return;
+        }
+        head.lock.release(now, conn.id);
+        self.next_writer(name);
+    }
+
+    /// Fails a request that is queued for the write lock. Returns false if it already holds the lock and is only
+    /// waiting for capacity.
+    pub(crate) fn leave_queue(&mut self, conn: &mut Conn) -> bool {
+        let Some(head) = self.leadership.head_of(conn) else {
+            return false;
+        };
+        let left = head.lock.leave(conn.id);
+        if left {
+            let is_cancelled = conn.request.as_ref().is_some_and(|r| r.is_cancelled);
+            let why = if is_cancelled {
+                CANCELLED_BY_OPERATOR
+            } else {
+                "interrupted"
+            };
+            self.refuse_write(conn, INTERRUPTED, why);
+        }
+        left
+    }
+
+    /// Hands the write lock to the first waiter if it is free. Otherwise wakes the holder, which may be waiting for
+    /// capacity.
+    pub(crate) fn next_writer(&mut self, name: &Bytes) {
+        let has_capacity = self.has_write_capacity();
+        let Some(head) = self.leadership.head(name) else {
+            return;
+        };
+        let lock = &mut head.lock;
+        if !has_capacity && lock.holder.is_none() && lock.waiting() > 0 {
+            return self.leadership.record_backpressure(name.clone());
+        }
+        lock.grant_next();
+        if let Some(id) = lock.holder {
+            self.sessions.wake_by_id(id);
+        }
+    }
+
+    /// Makes a waiting request ready if it now holds the write lock and there is capacity for more writes. Returns
+    /// whether it did.
+    pub(crate) fn use_write_lock(&mut self, conn: &mut Conn) -> bool {
+        let (Some(session), Some(request)) = (&conn.session, &mut conn.request) else {
+            return false;
+        };
+        let name = &session.database;
+        if !self.leadership.holds_write_lock(conn.id, name) {
+            return false;
+        }
+        if !self.has_write_capacity() {
+            self.leadership.record_backpressure(name.clone());
+            return false;
+        }
+        let handle = session.handle.as_deref();
+        request.state.advance(|work| {
+            let is_slow = handle.is_some_and(|handle| work.next_is_slow(handle));
+            let executor = if is_slow {
+                Executor::Worker
+            } else {
+                Executor::EventLoop
+            };
+            State::Ready(work, executor)
+        });
+        true
+    }
+
+    /// Fails the waiters whose busy timeout has expired. The error is C dqlite's, extended with the lock holder's
+    /// address if that client appears to be stuck. `served` is the connection that is currently checked out.
+    pub(crate) fn expire_waiters(&mut self, served: Option<&Conn>) {
+        let timeout_ms = self.settings.busy_timeout_ms;
+        let now = self.now;
+        let mut expired = Vec::new();
+        let Some(leader) = &mut self.leadership.leader else {
+            return;
+        };
+        for name in &leader.contended {
+            let Some(Head { lock, .. }) = leader.heads.get_mut(name) else {
+                continue;
+            };
+            let holder = lock.holder.and_then(|id| match served {
+                Some(served) if served.id == id => Some(served),
+                _ => self.sessions.get(id),
+            });
+            let message = match (holder, lock.held_since) {
+                (Some(holder), Some(_)) if holder.request.is_some() => format!(
+                    "{}: {} does not read the rows of its statement",
+                    BUSY.message, holder.origin
+                ),
+                (Some(holder), Some(since)) if now >= since + IDLE_HOLDER_MS => format!(
+                    "{}: {} has a transaction open, without a request for {} ms",
+                    BUSY.message,
+                    holder.origin,
+                    now.saturating_sub(since)
+                ),
+                _ => BUSY.message.to_owned(),
+            };
+            let late = lock.take_expired(now, timeout_ms);
+            expired.extend(late.into_iter().map(|id| (id, message.clone())));
+        }
+        for (id, message) in expired {
+            self.with(id, |node, conn| {
+                node.refuse_write(conn, BUSY.code, &message)
+            });
+        }
+    }
+
+    /// Closes connections that block other writers for too long by idling in a transaction or not reading their rows. A
+    /// plain rollback would not be safe, because the client could mistake its later statements for part of the
+    /// transaction.
+    pub(crate) fn end_idle_transactions(&mut self) {
+        let timeout_ms = self.settings.idle_transaction_timeout_ms;
+        let now = self.now;
+        let Some(leader) = &mut self.leadership.leader else {
+            return;
+        };
+        let idle = leader.contended.iter().filter_map(|name| {
+            let head = leader.heads.get_mut(name)?;
+            let holder = head.lock.take_idle_holder(now, timeout_ms)?;
+            Some((holder, head.lock.idle_timeout(timeout_ms)))
+        });
+        for (id, timeout_ms) in idle.collect::<Vec<_>>() {
+            let Some(conn) = self.sessions.get(id) else {
+                continue;
+            };
+            let why = match conn.state() {
+                None => "its transaction was open without a request",
+                Some(State::Sending(_)) => "it did not read the rows of its statement",
+                Some(_) => continue,
+            };
+            log::warn!(
+                "node {}: closed the connection of {}: {why} for {timeout_ms} ms while others waited to write",
+                self.settings.id,
+                conn.origin
+            );
+            self.with(id, Replica::abort_connection);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_lock_is_fifo() {
+        let mut lock = WriteLock::default();
+        assert!(lock.take_if_free(1) && !lock.take_if_free(2));
+        for id in [2, 3, 4] {
+            lock.queue(0, id, 0);
+        }
+        assert!(lock.leave(3) && !lock.leave(3));
+        assert!(!lock.release(0, 2), "another one holds it");
+        assert!(lock.release(0, 1));
+        assert!(!lock.take_if_free(5), "others wait");
+        lock.grant_next();
+        lock.grant_next();
+        assert_eq!((lock.holder(), lock.waiting()), (Some(2), 1));
+    }
+
+    #[test]
+    fn busy_timeout_counts_only_idle_holder_time() {
+        let mut lock = WriteLock::default();
+        lock.take_if_free(1);
+        lock.queue(100, 2, 0);
+        assert_eq!(lock.busy_deadline(50), None, "a statement is at work");
+        lock.held_since = Some(200);
+        lock.queue(220, 3, 0);
+        assert_eq!(lock.busy_deadline(50), Some(250));
+        lock.charge_waiters(230);
+        lock.held_since = Some(1000);
+        assert!(lock.take_expired(1019, 50).is_empty());
+        assert_eq!(lock.take_expired(1020, 50), [2]);
+        assert_eq!(lock.take_expired(1040, 50), [3]);
+    }
+
+    #[test]
+    fn busy_timeout_of_a_request_delays_no_other_waiter() {
+        let mut lock = WriteLock::default();
+        lock.take_if_free(1);
+        lock.held_since = Some(0);
+        lock.queue(0, 2, 500);
+        lock.queue(10, 3, 0);
+        assert_eq!(lock.busy_deadline(50), Some(60));
+        assert_eq!(lock.take_expired(499, 50), [3]);
+        assert_eq!(lock.take_expired(500, 50), [2]);
+    }
+
+    #[test]
+    fn idle_transaction_times_out_only_with_waiters() {
+        let mut lock = WriteLock::default();
+        lock.take_if_free(1);
+        lock.held_since = Some(100);
+        assert_eq!(lock.take_idle_holder(500, 50), None);
+        lock.queue(120, 2, 0);
+        assert_eq!(lock.take_idle_holder(500, 0), None, "there is no limit");
+        assert_eq!(lock.take_idle_holder(149, 50), None);
+        assert_eq!(lock.take_idle_holder(150, 50), Some(1));
+        assert_eq!(
+            lock.take_idle_holder(500, 50),
+            None,
+            "the time begins again"
+        );
+    }
+}

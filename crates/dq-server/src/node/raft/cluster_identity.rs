@@ -1,0 +1,252 @@
+//! Cluster identity: bootstrapping a cluster, assigning its id, and rejecting nodes that belong to another one.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use dq_raft::log::identity::ClusterId;
+use dq_vfs::Version;
+use dq_wire::Configuration;
+use dq_wire::raft_rpc::Greeting;
+
+use crate::config::Settings;
+use crate::join::plan::{Meeting, meet};
+use crate::node::{Output, Raft, Replica};
+
+/// The maximum number of nodes whose rejection or greeting is remembered. Anyone who can connect can invent ids.
+const REMEMBERED_MAX: usize = 64;
+
+/// A node's view of its cluster.
+#[derive(Debug, Clone)]
+pub struct Membership {
+    /// The members. Empty if the node has no log.
+    pub members: Configuration,
+    /// The identity of the cluster, if it has one.
+    pub cluster: Option<ClusterId>,
+    /// No database has been written.
+    pub is_empty: bool,
+    /// The log is incomplete, so the member list may be long out of date.
+    pub is_catching_up: bool,
+    /// The term and the index of the last entry.
+    pub log_end: (u64, u64),
+}
+
+/// What this node knows about its cluster's identity.
+#[derive(Debug, Default)]
+pub(crate) struct Identity {
+    known: Option<ClusterId>,
+    /// The identity to assign if the cluster has none yet.
+    fresh: Option<ClusterId>,
+    /// The identity is known but not yet on disk.
+    unstored: bool,
+    /// A node that listed this one as a member of its cluster while this one had no log.
+    claimed_by: Option<(u64, String)>,
+    /// The address of a node for the I/O layer to investigate: it lists this node as a member, or is a member with a
+    /// different identity.
+    pub(crate) claimant: Option<String>,
+    /// The cluster of each node that greeted this one while it had no log, by node id.
+    greeted: BTreeMap<u64, ClusterId>,
+    /// Members that a forced recovery removed. They may still be running, and may even have a leader.
+    left_out: BTreeSet<u64>,
+    /// Nodes whose rejection has been logged.
+    refused: BTreeSet<u64>,
+}
+
+impl Identity {
+    /// Reports a new identity, and the last node that claimed this one, to the I/O layer. Each is reported once.
+    pub(crate) fn report(&mut self, out: &mut VecDeque<Output>) {
+        if std::mem::take(&mut self.unstored) {
+            out.extend(self.known.map(Output::StoreCluster));
+        }
+        if let Some(address) = self.claimant.take() {
+            out.push_back(Output::Claimed(address));
+        }
+    }
+}
+
+impl Raft {
+    /// Updates the configuration if this leader's address has changed.
+    pub(crate) fn correct_address(&mut self, now: u64, settings: &Settings) {
+        let Settings { id, address, .. } = settings;
+        let known = self.driver.configuration().server(*id);
+        if known.is_none_or(|server| server.address == *address) {
+            return;
+        }
+        match self.driver.change_address(now, *id, address) {
+            Ok(_) => log::info!("node {id}: changed its address in the cluster to {address}"),
+            Err(error) => {
+                log::warn!("node {id}: cannot change its address in the cluster: {error}")
+            }
+        }
+    }
+}
+
+impl Replica {
+    /// Sets the identity stored in the directory (`known`), and the one to assign if the cluster has none (`fresh`).
+    /// Without `fresh`, clusters bootstrapped by this node have no identity.
+    pub fn identify(&mut self, known: Option<ClusterId>, fresh: Option<ClusterId>) {
+        self.raft.members.cluster.known = known;
+        self.raft.members.cluster.fresh = fresh;
+    }
+
+    /// Sets the members that a forced recovery of the directory removed.
+    pub fn leave_out(&mut self, ids: BTreeSet<u64>) {
+        self.raft.members.cluster.left_out = ids;
+    }
+
+    /// Keeps a node that has not been started from voting and leading until a leader has sent it the current log.
+    pub fn mark_as_old_copy(&mut self) {
+        log::warn!(
+            "node {}: its directory is an old copy, from when it was the only voter; no vote until the leader has sent \
+             the full log",
+            self.settings.id
+        );
+        self.raft.driver.mark_as_old_copy();
+    }
+
+    /// Returns this node's view of its cluster.
+    pub fn known_cluster(&self) -> Membership {
+        Membership {
+            members: self.raft.driver.configuration().clone(),
+            cluster: self.cluster_id(),
+            is_empty: self.is_blank(),
+            is_catching_up: self.raft.driver.has_lost_log(),
+            log_end: self.raft.driver.log_end(),
+        }
+    }
+
+    /// Returns whether no database has been written.
+    fn is_blank(&self) -> bool {
+        let committed = self.databases.by_name.values().map(|db| &db.committed);
+        let heads = self.leadership.heads().map(|head| &head.version);
+        committed.chain(heads).all(Version::holds_nothing)
+    }
+
+    /// Returns the identity of the cluster, if it has one.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.raft.members.cluster.known
+    }
+
+    /// Sets the identity of the cluster that this node has joined.
+    pub fn join_cluster(&mut self, id: ClusterId) {
+        if self.raft.members.cluster.known.is_none() {
+            self.raft.members.cluster.known = Some(id);
+            self.raft.members.cluster.unstored = true;
+        }
+    }
+
+    /// Bootstraps a cluster with this node as its only member.
+    ///
+    /// # Errors
+    /// Another node lists this one as a member of its cluster, whose leader will send it the data.
+    pub fn begin_cluster(&mut self, now: u64) -> Result<(), String> {
+        self.now = now;
+        if self.raft.driver.last_index() > 0 {
+            return Ok(());
+        }
+        if let Some((id, address)) = &self.raft.members.cluster.claimed_by {
+            return Err(format!(
+                "begins no cluster: node {id} at {address} has this node as a member, whose directory is gone; waits \
+                 for the leader to send the data"
+            ));
+        }
+        self.raft.members.expected = self.settings.first_members;
+        self.raft.driver.bootstrap(now, &self.settings.address);
+        self.drive();
+        self.serve_runnable();
+        Ok(())
+    }
+
+    /// Returns whether node `id` at `address` may send Raft messages on the stream it opened. C dqlite and earlier
+    /// releases send no greeting.
+    pub(crate) fn admits(
+        &mut self,
+        id: u64,
+        address: &str,
+        greeting: Option<Greeting<'_>>,
+    ) -> bool {
+        let (us, driver) = (&self.settings, &self.raft.driver);
+        let members = driver.configuration();
+        let member = members.server(id);
+        // While a cluster's first node catches up, its early entries also list it as the only member.
+        let is_alone =
+            members.servers.iter().map(|server| server.id).eq([us.id]) && !driver.has_lost_log();
+        let cluster = &mut self.raft.members.cluster;
+        let theirs = greeting
+            .and_then(|greeting| greeting.cluster)
+            .map(ClusterId);
+        // An id may be reused after a recovery. The identity tells the two nodes apart, or failing that, the
+        // configuration.
+        let is_left_out = cluster.left_out.contains(&id)
+            && (theirs.is_none() || theirs != cluster.known)
+            && member.is_none_or(|member| member.address != address);
+        let means_us = greeting.is_none_or(|g| g.to == us.id || g.dialled == us.address.as_bytes());
+        if member.is_none() && means_us && !is_left_out {
+            if members.servers.is_empty() || is_alone {
+                cluster.claimant = Some(address.to_owned());
+            }
+            if driver.last_index() == 0 {
+                cluster.claimed_by = Some((id, address.to_owned()));
+            }
+        }
+        let why = if let Some(Greeting { to, dialled, .. }) = greeting.filter(|g| g.to != us.id) {
+            format!(
+                "it expects node {to} at {:?}, and has reached this one; if that lasts, correct the name or replace node {to}",
+                String::from_utf8_lossy(dialled)
+            )
+        } else if is_left_out {
+            "the recovery of this cluster has left it out: stop it".to_owned()
+        } else if meet(cluster.known, theirs) == Meeting::Foreign {
+            "it belongs to another cluster: stop it, or remove this address from its members"
+                .to_owned()
+        } else if member.is_none() && is_alone && cluster.fresh.is_some() {
+            // Entries of two different clusters can share an index and term, and Raft would treat them as identical.
+            "this node has a cluster of its own".to_owned()
+        } else {
+            cluster.refused.remove(&id);
+            let learns =
+                cluster.known.is_none() && cluster.fresh.is_some() && driver.last_index() == 0;
+            if learns && cluster.greeted.len() < REMEMBERED_MAX {
+                cluster.greeted.extend(theirs.map(|theirs| (id, theirs)));
+            }
+            return true;
+        };
+        let is_new = cluster.refused.len() < REMEMBERED_MAX && cluster.refused.insert(id);
+        let level = if is_new {
+            log::Level::Warn
+        } else {
+            log::Level::Debug
+        };
+        log::log!(
+            level,
+            "node {}: refused node {id} at {address}: {why}",
+            us.id
+        );
+        false
+    }
+
+    /// Adopts the identity of the leader that sends this node its first entries. Cluster discovery would learn it too,
+    /// but only if the nodes it contacts are still up.
+    pub(crate) fn adopt_leaders_cluster(&mut self) {
+        let (greeted, driver) = (&mut self.raft.members.cluster.greeted, &self.raft.driver);
+        if !greeted.is_empty() && driver.last_index() > 0 {
+            let theirs = std::mem::take(greeted).remove(&driver.leader_id());
+            if let Some(theirs) = theirs {
+                self.join_cluster(theirs);
+            }
+        }
+    }
+
+    /// Assigns the cluster its identity as soon as it has something that another cluster must not overwrite: a
+    /// database, or a second member (`grows`). Only the first server does this, before any membership change, so a
+    /// cluster never gets two identities.
+    pub(crate) fn assign_cluster_id(&mut self, grows: bool) {
+        let (configuration, index) = self.raft.driver.committed_configuration();
+        let is_alone = index == 1 && configuration.servers.len() == 1;
+        if !self.is_serving() || self.raft.members.cluster.known.is_some() || !is_alone {
+            return;
+        }
+        let in_use = grows || !self.is_blank();
+        if let Some(fresh) = self.raft.members.cluster.fresh.filter(|_| in_use) {
+            self.join_cluster(fresh);
+        }
+    }
+}

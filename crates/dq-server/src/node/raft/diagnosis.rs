@@ -1,0 +1,404 @@
+//! Diagnoses for operators why a node has no leader.
+
+use dq_wire::{Configuration, Role, Server};
+
+use crate::config::Settings;
+use crate::node::{Answer, Output, Polled, Raft, Replica};
+
+/// How long a node is without a leader before it polls the members. The diagnosis is due within two seconds.
+const FIRST_POLL_MS: u64 = 300;
+
+/// The interval between polls.
+const POLL_MS: u64 = 5_000;
+
+/// How long to wait before logging the same reason again.
+const REPEAT_MS: u64 = 60_000;
+
+/// How long an election may take before a reachable majority without a leader is reported.
+const ELECTION_MS: u64 = 30_000;
+
+/// Tracks a period without a leader.
+#[derive(Debug, Default)]
+pub(crate) struct LeaderWait {
+    /// When the period began, or `None` while a leader is known.
+    since: Option<u64>,
+    /// There has been a leader since this node started.
+    was_led: bool,
+    next_poll: u64,
+    polling: bool,
+    /// The reason, once known.
+    reason: Option<String>,
+    /// The last reason logged, and when.
+    logged: Option<(String, u64)>,
+    /// When this node last received DESCRIBE, which leaders send when they poll members.
+    described: Option<u64>,
+}
+
+/// Describes a voter that has lost its log or moved.
+const CANNOT_VOTE: &str = "cannot vote until a leader has sent it the full log";
+
+impl LeaderWait {
+    pub(crate) fn deadline(&self) -> Option<u64> {
+        (self.since.is_some() && !self.polling).then_some(self.next_poll)
+    }
+
+    pub(crate) fn reason(&self) -> Option<&str> {
+        self.reason.as_deref()
+    }
+
+    pub(crate) fn was_described(&mut self, now: u64) {
+        self.described = Some(now);
+    }
+
+    fn begin(&mut self, now: u64) {
+        if self.since.is_none() {
+            self.since = Some(now);
+            self.next_poll = now + FIRST_POLL_MS;
+        }
+    }
+
+    /// Records that there is a leader. Returns true if its absence had been logged.
+    fn end(&mut self) -> bool {
+        self.since = None;
+        self.was_led = true;
+        self.polling = false;
+        self.reason = None;
+        self.logged.take().is_some()
+    }
+
+    /// Sets the reason, and returns it if it should be logged now.
+    fn explain(&mut self, now: u64, reason: Option<String>) -> Option<&str> {
+        self.reason = reason;
+        let reason = self.reason.as_ref()?;
+        let known = |(logged, at): &(String, u64)| logged == reason && now < at + REPEAT_MS;
+        if self.logged.as_ref().is_some_and(known) {
+            return None;
+        }
+        self.logged = Some((reason.clone(), now));
+        Some(reason)
+    }
+}
+
+impl Raft {
+    /// Records whether there is a leader. Called after Raft's effects have been executed.
+    pub(crate) fn watch_leader(&mut self, now: u64, id: u64) {
+        let leader = self.driver.leader_id();
+        // A removed node hears nothing more from its leader, and does not stand for election.
+        let members = self.driver.configuration();
+        let is_outside = !members.servers.is_empty() && members.server(id).is_none();
+        if leader == 0 || is_outside {
+            self.members.waiting.begin(now);
+        } else if self.members.waiting.end() && leader != id {
+            log::info!("node {id}: {} leads", members.name(leader));
+        }
+    }
+
+    /// Derives the reason from the members' responses.
+    pub(crate) fn explain_waiting(&mut self, now: u64, settings: &Settings, responses: &[Polled]) {
+        let id = settings.id;
+        self.members.waiting.polling = false;
+        let Some(since) = self.members.waiting.since else {
+            return;
+        };
+        let seen = Evidence {
+            id,
+            votes: !self.driver.has_lost_log(),
+            configuration: self.driver.configuration(),
+            responses,
+            waited_ms: now - since,
+        };
+        let described = self.members.waiting.described;
+        let is_spare = described.is_some_and(|at| now < at + REPEAT_MS);
+        let is_searching = settings.searches && !self.members.waiting.was_led;
+        let reason = match (seen.configuration.servers.is_empty(), seen.removed()) {
+            (true, _) if is_spare || is_searching => None,
+            (true, _) => Some(
+                "no cluster yet: waiting to be added to one, with --join or by a client".to_owned(),
+            ),
+            (false, Some(_)) if is_searching => None,
+            (false, Some(removed)) => Some(removed),
+            (false, None) if self.driver.leader_id() != 0 => None,
+            (false, None) => seen.reason(),
+        };
+        // Back off if nothing is wrong, since a spare never has a leader.
+        let pause = match reason {
+            Some(_) => POLL_MS,
+            None => (seen.waited_ms / 4).clamp(POLL_MS, REPEAT_MS),
+        };
+        self.members.waiting.next_poll = now + pause;
+        if let Some(reason) = self.members.waiting.explain(now, reason) {
+            log::warn!("node {id}: {reason}");
+        }
+    }
+}
+
+impl Replica {
+    /// Polls the members to find out why there is no leader, if a poll is due.
+    pub(crate) fn diagnose_missing_leader(&mut self) {
+        let due = self.raft.members.waiting.deadline();
+        if due.is_none_or(|at| at > self.now) {
+            return;
+        }
+        let others = self.raft.other_members(self.settings.id);
+        if others.is_empty() {
+            return self.raft.explain_waiting(self.now, &self.settings, &[]);
+        }
+        self.raft.members.waiting.polling = true;
+        self.out.push_back(Output::Poll(others));
+    }
+}
+
+/// What a node without a leader knows.
+struct Evidence<'a> {
+    /// The node's id.
+    id: u64,
+    /// Whether the node may vote, which requires a complete log.
+    votes: bool,
+    /// The members in the node's log.
+    configuration: &'a Configuration,
+    responses: &'a [Polled],
+    waited_ms: u64,
+}
+
+impl<'a> Evidence<'a> {
+    /// Returns the reason if none of the responding members lists this node.
+    fn removed(&self) -> Option<String> {
+        let is_member = |answer: &Answer| answer.members.server(self.id).is_some();
+        let informed: Vec<(&Server, &Answer)> = self.informed().collect();
+        if informed.is_empty() || informed.iter().any(|(_, answer)| is_member(answer)) {
+            return None;
+        }
+        let others: Vec<&Server> = informed.into_iter().map(|(server, _)| server).collect();
+        Some(format!(
+            "removed from its cluster: {} it as a member; to join again, start it with --rejoin or in \
+             an empty directory",
+            format_servers(&others, ["does not list", "do not list"])
+        ))
+    }
+
+    /// Returns why there is no leader, or `None` if nothing is wrong or it is too early to tell.
+    fn reason(&self) -> Option<String> {
+        match self.informed().find(|(_, answer)| answer.leader != 0) {
+            Some((_, answer)) => self.unreached(answer),
+            None => self.leaderless(),
+        }
+    }
+
+    /// Returns the members that responded and have a log.
+    fn informed(&self) -> impl Iterator<Item = (&'a Server, &'a Answer)> {
+        let servers = self.configuration.servers.iter();
+        servers
+            .filter_map(|server| Some((server, self.answer(server)?)))
+            .filter(|(_, answer)| !answer.members.servers.is_empty())
+    }
+
+    /// Returns the reason when another member knows a leader that has not reached this node.
+    fn unreached(&self, answer: &Answer) -> Option<String> {
+        let us = answer.members.server(self.id)?;
+        let leader = answer.members.server(answer.leader)?;
+        // Give the leader time: it connects at the next heartbeat, or a second after its last attempt.
+        if us.role == Role::Spare || self.waited_ms < POLL_MS {
+            return None;
+        }
+        Some(format!(
+            "{}, but does not reach this node, which the members know at {}",
+            format_servers(&[leader], ["leads", "lead"]),
+            us.address
+        ))
+    }
+
+    /// Returns the reason when none of the responding members knows a leader.
+    fn leaderless(&self) -> Option<String> {
+        let is_voter = |server: &&Server| server.role == Role::Voter;
+        let voters: Vec<&Server> = self.configuration.servers.iter().filter(is_voter).collect();
+        let absent = |server: &&&Server| server.id != self.id && self.answer(server).is_none();
+        let empty = |server: &&&Server| {
+            let answer = self.answer(server);
+            answer.is_some_and(|answer| answer.members.servers.is_empty())
+        };
+        let absent: Vec<&Server> = voters.iter().filter(absent).copied().collect();
+        let empty: Vec<&Server> = voters.iter().filter(empty).copied().collect();
+        let cannot_vote = |server: &&&Server| server.id == self.id && !self.votes;
+        let cannot_vote: Vec<&Server> = voters.iter().filter(cannot_vote).copied().collect();
+        let (all, needed) = (voters.len(), voters.len() / 2 + 1);
+        let present = all - absent.len() - empty.len() - cannot_vote.len();
+        if present >= needed {
+            return (self.waited_ms >= ELECTION_MS).then(|| {
+                format!(
+                    "no leader, although {present} of {all} voters answer: their logs may say why"
+                )
+            });
+        }
+        let mut reason = format!("no leader: {needed} of {all} voters are needed");
+        for (which, what) in [
+            (absent, ["does not answer", "do not answer"]),
+            (empty, ["has an empty log", "have empty logs"]),
+            (cannot_vote, [CANNOT_VOTE, CANNOT_VOTE]),
+        ] {
+            if !which.is_empty() {
+                reason = format!("{reason}; {}", format_servers(&which, what));
+            }
+        }
+        Some(reason)
+    }
+
+    fn answer(&self, server: &Server) -> Option<&'a Answer> {
+        let mut responses = self.responses.iter();
+        responses
+            .find(|polled| polled.id == server.id)?
+            .answer
+            .as_ref()
+    }
+}
+
+/// Formats a list such as "node 1 at A, node 2 at B and node 3 at C", followed by a singular or plural predicate.
+fn format_servers(servers: &[&Server], [of_one, of_many]: [&str; 2]) -> String {
+    let name = |server: &&Server| format!("node {} at {}", server.id, server.address);
+    let mut names: Vec<String> = servers.iter().map(name).collect();
+    let last = names.pop().unwrap_or_default();
+    if names.is_empty() {
+        format!("{last} {of_one}")
+    } else {
+        format!("{} and {last} {of_many}", names.join(", "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns nodes 1, 2 and so on with these roles, `v`, `b` or `s`; `-` for an id that is not a member.
+    fn members(roles: &str) -> Configuration {
+        let servers = roles.chars().zip(1..).filter(|(role, _)| *role != '-');
+        Configuration {
+            servers: servers
+                .map(|(role, id)| Server {
+                    id,
+                    address: format!("10.0.0.{id}:9000"),
+                    role: match role {
+                        'v' => Role::Voter,
+                        'b' => Role::Standby,
+                        _ => Role::Spare,
+                    },
+                })
+                .collect(),
+        }
+    }
+
+    fn answer(id: u64, leader: u64, roles: &str) -> Polled {
+        let answer = Answer {
+            leader,
+            members: members(roles),
+            ..Answer::default()
+        };
+        Polled {
+            id,
+            answer: Some(answer),
+        }
+    }
+
+    /// Returns the reason that node 1 gives after waiting for this long.
+    fn reason(roles: &str, responses: &[Polled], waited_ms: u64) -> Option<String> {
+        let seen = Evidence {
+            id: 1,
+            votes: true,
+            configuration: &members(roles),
+            responses,
+            waited_ms,
+        };
+        seen.removed().or_else(|| seen.reason())
+    }
+
+    #[test]
+    fn missing_voters_are_named() {
+        let silent = |id| Polled { id, answer: None };
+        let text = reason("vvv", &[silent(2), silent(3)], 0);
+        let want = "no leader: 2 of 3 voters are needed; node 2 at 10.0.0.2:9000 and node 3 at \
+                    10.0.0.3:9000 do not answer";
+        assert_eq!(text.as_deref(), Some(want));
+        let text = reason("vvvbb", &[silent(2), answer(3, 0, ""), silent(4)], 0);
+        let want = "no leader: 2 of 3 voters are needed; node 2 at 10.0.0.2:9000 does not answer; node 3 \
+                    at 10.0.0.3:9000 has an empty log";
+        assert_eq!(text.as_deref(), Some(want));
+    }
+
+    #[test]
+    fn node_that_cannot_vote_counts_as_missing() {
+        let silent = Polled {
+            id: 3,
+            answer: None,
+        };
+        let responses = [answer(2, 0, "vvv"), silent];
+        let configuration = members("vvv");
+        let mut seen = Evidence {
+            id: 1,
+            votes: false,
+            configuration: &configuration,
+            responses: &responses,
+            waited_ms: 0,
+        };
+        let text = seen.reason().expect("a reason");
+        for part in [
+            "2 of 3",
+            "node 3 at 10.0.0.3:9000 does not answer",
+            CANNOT_VOTE,
+        ] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        seen.votes = true;
+        assert_eq!(seen.reason(), None);
+    }
+
+    #[test]
+    fn election_with_quorum_gets_grace_period() {
+        let responses = [
+            answer(2, 0, "vvv"),
+            Polled {
+                id: 3,
+                answer: None,
+            },
+        ];
+        assert_eq!(reason("vvv", &responses, ELECTION_MS - 1), None);
+        let text = reason("vvv", &responses, ELECTION_MS).expect("a reason");
+        assert!(text.contains("although 2 of 3 voters answer"), "{text}");
+    }
+
+    #[test]
+    fn removal_is_diagnosed() {
+        let responses = [answer(2, 2, "-vv"), answer(3, 0, "-vv")];
+        let text = reason("vvv", &responses, 0).expect("a reason");
+        let want = "removed from its cluster: node 2 at 10.0.0.2:9000 and node 3 at 10.0.0.3:9000 do \
+                    not list it";
+        assert!(text.starts_with(want), "{text}");
+        // A member that lags may not know of the addition yet.
+        let responses = [answer(2, 2, "vvv"), answer(3, 0, "-vv")];
+        assert_eq!(reason("vvv", &responses, 0), None);
+    }
+
+    #[test]
+    fn unreached_voter_names_leader_and_own_address() {
+        let responses = [answer(2, 3, "vvv"), answer(3, 3, "vvv")];
+        assert_eq!(reason("vvv", &responses, 300), None);
+        let text = reason("vvv", &responses, POLL_MS).expect("a reason");
+        for part in ["node 3 at 10.0.0.3:9000 leads", "at 10.0.0.1:9000"] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        // A spare gets no messages from its leader.
+        assert_eq!(reason("vvv", &[answer(2, 3, "svv")], POLL_MS), None);
+    }
+
+    #[test]
+    fn reason_is_logged_on_change_and_every_minute() {
+        let mut waiting = LeaderWait::default();
+        let mut explain = |now, reason: &str| {
+            let reason = waiting.explain(now, Some(reason.to_owned()));
+            reason.is_some()
+        };
+        assert!(explain(0, "a"));
+        assert!(!explain(REPEAT_MS - 1, "a"));
+        assert!(explain(REPEAT_MS, "a"));
+        assert!(explain(REPEAT_MS + 1, "b"));
+        assert!(waiting.end());
+        assert!(!waiting.end(), "its end is logged once");
+    }
+}

@@ -1,0 +1,246 @@
+//! Cluster membership: this node's view of the members, and client requests to change them.
+//!
+//! Raft allows one membership change at a time. A client may request the next change as soon as it sees the previous
+//! one, which is before that commits, or while the leader is changing a role itself. A change therefore waits briefly
+//! for the one in progress.
+
+use bytes::Bytes;
+use dq_raft::{ChangeError, ChangeToken};
+use dq_wire::request::Request as WireRequest;
+use dq_wire::response::Response;
+use dq_wire::{Header, Role};
+
+use super::cluster_identity::Identity;
+use super::diagnosis::LeaderWait;
+use super::roles::{Polled, RoleManager};
+use crate::config::Settings;
+use crate::error::NOT_LEADER;
+use crate::join::plan::{Meeting, meet};
+use crate::node::request::{RaftRequest, Request, State, Task};
+use crate::node::sessions::connection::Conn;
+use crate::node::{Leadership, Output, Replica};
+
+/// How long a change waits for the one in progress. C dqlite rejects such a change immediately.
+const CHANGE_WAIT_MS: u64 = 1_000;
+
+/// This node's state concerning the cluster's members.
+#[derive(Debug, Default)]
+pub(crate) struct Members {
+    /// Manages their roles while this node is the leader.
+    pub(crate) roles: RoleManager,
+    /// The weight that this node reports.
+    pub(crate) weight: u64,
+    /// Why this node has no leader.
+    pub(crate) waiting: LeaderWait,
+    /// The identity of the cluster.
+    pub(crate) cluster: Identity,
+    /// The intended size of a cluster that this node bootstrapped, or 0 once it has been reached.
+    pub(crate) expected: usize,
+}
+
+impl Members {
+    /// Returns the state of a node that knows no members yet.
+    pub(crate) fn new(settings: &Settings) -> Members {
+        Members {
+            weight: settings.weight,
+            ..Members::default()
+        }
+    }
+}
+
+impl Leadership {
+    /// Parks a client's membership change until the change in progress commits.
+    pub(crate) fn await_change(&mut self, now: u64, conn: &mut Conn, header: Header, body: &Bytes) {
+        if let Some(leader) = &mut self.leader {
+            let state = State::AwaitingChange(header, body.clone());
+            conn.request = Some(Request::new(state, body.len()));
+            if leader.awaiting_change.is_empty() {
+                leader.change_due = now + CHANGE_WAIT_MS;
+            }
+            leader.awaiting_change.insert(conn.id);
+        }
+    }
+}
+
+impl Replica {
+    /// On a node without a log, asks the leader that the driver names whether this node is a voter.
+    pub(crate) fn ask_for_vote(&mut self) {
+        if let Some(leader) = self.raft.driver.inquiry() {
+            self.out
+                .push_back(Output::Poll(vec![(leader.id, leader.address)]));
+        }
+    }
+
+    /// Handles the members' responses to a poll.
+    pub(crate) fn polled(&mut self, responses: &[Polled]) {
+        let mut genuine = responses.to_vec();
+        for Polled { id, answer } in &mut genuine {
+            // A host name may resolve to a different node, and an address may now belong to another cluster.
+            let theirs = answer.as_ref().and_then(|answer| answer.cluster);
+            let meeting = meet(self.cluster_id(), theirs);
+            if meeting != Meeting::Same {
+                let member = self.raft.driver.configuration().server(*id);
+                if let Some(member) = member {
+                    self.raft.members.cluster.claimant = Some(member.address.clone());
+                }
+            }
+            answer.take_if(|answer| {
+                meeting == Meeting::Foreign || answer.id.is_some_and(|own| own != *id)
+            });
+        }
+        if let [Polled { id, answer }] = &genuine[..] {
+            let members = answer.as_ref().map(|answer| &answer.members);
+            // A node without a log sends no other kind of poll.
+            if self.raft.driver.answered(self.now, *id, members) {
+                return self.drive();
+            }
+        }
+        for Polled { id, answer } in &genuine {
+            if let Some(answer) = answer {
+                self.raft.driver.found_pieces(*id, answer.reads_pieces);
+            }
+        }
+        self.raft.members.roles.polled(&genuine);
+        self.adjust_roles();
+        // A member that lost its directory responds with a new id, which is worth reporting.
+        for (genuine, polled) in genuine.iter_mut().zip(responses) {
+            if (polled.answer.as_ref()).is_some_and(|answer| answer.members.servers.is_empty()) {
+                genuine.clone_from(polled);
+            }
+        }
+        self.raft
+            .explain_waiting(self.now, &self.settings, &genuine);
+    }
+
+    /// Wakes the sessions whose change was waiting for the one that just finished.
+    pub(crate) fn wake_waiting_changes(&mut self) {
+        let Some(leader) = &mut self.leadership.leader else {
+            return;
+        };
+        leader.change_due = self.now + CHANGE_WAIT_MS;
+        for id in leader.awaiting_change.clone() {
+            self.sessions.wake_by_id(id);
+        }
+    }
+
+    /// Starts a client's parked change, unless another change got in first.
+    pub(crate) fn change_if_free(&mut self, conn: &mut Conn) {
+        if let Some(leader) = &mut self.leadership.leader
+            && !self.raft.driver.is_committing_change()
+            && let Some(State::AwaitingChange(header, body)) = conn.state()
+        {
+            let (header, body) = (*header, body.clone());
+            leader.awaiting_change.remove(&conn.id);
+            self.change_again(conn, header, &body);
+        }
+    }
+
+    /// Handles a parked change as if it had just arrived.
+    pub(crate) fn change_again(&mut self, conn: &mut Conn, header: Header, body: &Bytes) {
+        conn.request = None;
+        self.handle(conn, header, body);
+        if conn.request.is_none() {
+            self.sessions.wake_for_next(conn);
+        }
+    }
+
+    /// Rejects parked changes when the one in progress takes too long, which means that it lacks a quorum.
+    pub(crate) fn refuse_late_changes(&mut self) {
+        let late = (self.leadership.leader.as_mut()).filter(|leader| leader.change_due <= self.now);
+        let late = late.map(|leader| std::mem::take(&mut leader.awaiting_change));
+        for id in late.unwrap_or_default() {
+            self.with(id, |node, conn| {
+                node.finish_change(conn, Err(ChangeError::Busy))
+            });
+        }
+    }
+
+    fn finish_change(&mut self, conn: &mut Conn, result: Result<(), ChangeError>) {
+        match result {
+            Ok(()) => self.respond(conn, &Response::Empty),
+            Err(error) => self.refuse(conn, error.code(), error.message()),
+        }
+        self.sessions.finish_request(&self.settings, conn);
+    }
+
+    /// Handles the requests that change members or transfer leadership.
+    pub(crate) fn change_members(
+        &mut self,
+        conn: &mut Conn,
+        header: Header,
+        body: &Bytes,
+        request: &WireRequest<'_>,
+    ) {
+        if self.leadership.leader.is_none() || self.leadership.transfer.quiesce.is_some() {
+            return self.refuse_with(conn, &NOT_LEADER);
+        }
+        if !self.is_serving() {
+            // We do not know yet whether the previous leader's change has completed, so the request waits. This is
+            // common: an application gives up its own vote right after transferring leadership.
+            let state = State::AwaitingLeader(Task::Change(header, body.clone()));
+            conn.request = Some(Request::new(state, body.len()));
+            return;
+        }
+        let is_transfer = matches!(request, WireRequest::Transfer { .. });
+        if !is_transfer && self.raft.driver.is_committing_change() {
+            return self.leadership.await_change(self.now, conn, header, body);
+        }
+        let now = self.now;
+        let text = |address: &[u8]| String::from_utf8_lossy(address).into_owned();
+        let started = match *request {
+            WireRequest::Add { id, address } => {
+                self.assign_cluster_id(true);
+                self.raft.driver.add(now, id, &text(address)).map(Some)
+            }
+            WireRequest::Move { id, address } => {
+                let started = self.raft.driver.change_address(now, id, &text(address));
+                started.map(Some)
+            }
+            WireRequest::Assign { id, role } => {
+                // C dqlite treats an unknown role as standby, and clients may rely on that.
+                let role = Role::from_wire(role).unwrap_or(Role::Standby);
+                self.raft.members.roles.pause(now);
+                self.raft.driver.assign(now, id, role).map(Some)
+            }
+            WireRequest::Promote { id } => {
+                self.raft.members.roles.pause(now);
+                self.raft.driver.assign(now, id, Role::Voter).map(Some)
+            }
+            WireRequest::Remove { id } => self.raft.driver.remove(now, id).map(Some),
+            WireRequest::Transfer { id } => self.transfer(id).map(|()| None),
+            _ => return,
+        };
+        self.membership(conn, started);
+    }
+
+    /// Parks the request until Raft completes it, or responds with Raft's error immediately.
+    fn membership(&mut self, conn: &mut Conn, started: Result<Option<ChangeToken>, ChangeError>) {
+        match started {
+            Ok(token) => {
+                let state = State::AwaitingRaft(RaftRequest::Membership(token));
+                conn.request = Some(Request::new(state, 0));
+            }
+            Err(error) => self.refuse(conn, error.code(), error.message()),
+        }
+        self.drive();
+    }
+
+    /// Responds to the clients that were waiting for a membership change or transfer.
+    pub(crate) fn change_done(
+        &mut self,
+        token: Option<ChangeToken>,
+        result: Result<(), ChangeError>,
+    ) {
+        let (roles, members) = (
+            &mut self.raft.members.roles,
+            self.raft.driver.configuration(),
+        );
+        roles.change_done(self.now, self.settings.id, members, token, result);
+        let waits = |_: &Replica, conn: &Conn| match conn.state() {
+            Some(State::AwaitingRaft(RaftRequest::Membership(awaited))) => *awaited == token,
+            _ => false,
+        };
+        self.with_each(waits, |node, conn| node.finish_change(conn, result));
+        self.wake_waiting_changes();
+    }
+}

@@ -1,0 +1,201 @@
+//! Drives Raft: holds the `dq-raft` driver and the membership state, and executes the driver's effects.
+
+use std::collections::VecDeque;
+
+use dq_raft::{Driver, Effect, Message, PeerId};
+
+use super::leader::Leader;
+use super::leader::transfer::SUCCESSOR_MS;
+use super::{Output, Replica};
+use crate::config::Settings;
+use crate::error::FULL;
+use membership::Members;
+
+pub(crate) mod cluster_identity;
+pub mod codec;
+pub(crate) mod contacts;
+pub(crate) mod diagnosis;
+pub(crate) mod inbound;
+pub(crate) mod membership;
+pub(crate) mod role_planner;
+pub(crate) mod roles;
+
+/// How long to wait before retrying after the lease bound could not be stored. No timer is needed, because heartbeats
+/// wake the loop.
+const LEASE_RETRY_MS: u64 = 5_000;
+
+/// The Raft driver and the membership state.
+pub(crate) struct Raft {
+    pub(crate) driver: Driver,
+    /// Effects that have not been executed yet.
+    pub(crate) effects: Effects,
+    pub(crate) members: Members,
+    /// The earliest time to store a lease bound. `u64::MAX` while a store is in progress.
+    store_lease_at: u64,
+}
+
+/// The queue of Raft effects to execute.
+#[derive(Default)]
+pub(crate) struct Effects {
+    pub(crate) queue: VecDeque<Effect>,
+    /// Set while the queue is being processed.
+    pub(crate) running: bool,
+    /// The queue must be processed as soon as no connection is checked out.
+    pub(crate) due: bool,
+}
+
+impl Raft {
+    /// Returns the Raft state of a node that has not been started.
+    pub(crate) fn new(driver: Driver, members: Members) -> Raft {
+        Raft {
+            driver,
+            effects: Effects::default(),
+            members,
+            store_lease_at: 0,
+        }
+    }
+
+    /// Requests that the lease bound be made durable (see [`Driver::lease_bound_wanted`]). A lower bound takes effect
+    /// immediately.
+    pub(crate) fn store_lease(&mut self, now: u64, out: &mut VecDeque<Output>) {
+        if self.store_lease_at <= now
+            && let Some(bound_ms) = self.driver.lease_bound_wanted()
+        {
+            if bound_ms < self.driver.lease_bound() {
+                self.driver.set_lease_bound(bound_ms);
+            }
+            self.store_lease_at = u64::MAX;
+            out.push_back(Output::StoreLease(bound_ms));
+        }
+    }
+
+    pub(crate) fn lease_stored(&mut self, now: u64, bound_ms: Option<u64>) {
+        self.store_lease_at = now;
+        match bound_ms {
+            Some(bound_ms) => self.driver.set_lease_bound(bound_ms),
+            None => self.store_lease_at += LEASE_RETRY_MS,
+        }
+    }
+
+    /// Returns the id and address of every member except this node.
+    pub(crate) fn other_members(&self, node: u64) -> Vec<(u64, String)> {
+        let servers = self.driver.configuration().servers.iter();
+        servers
+            .filter(|server| server.id != node)
+            .map(|server| (server.id, server.address.clone()))
+            .collect()
+    }
+
+    pub(crate) fn receive(
+        &mut self,
+        now: u64,
+        from: &PeerId,
+        message: Message,
+    ) -> Result<(), String> {
+        self.driver
+            .receive(now, from, message)
+            .map_err(|error| error.to_string())
+    }
+
+    /// Returns the size of the largest transaction that can currently be replicated, in bytes.
+    pub(crate) fn transaction_limit(&self, settings: &Settings) -> usize {
+        let max = settings.transaction_bytes_max;
+        match self.driver.not_known_to_read_pieces() {
+            None => max,
+            Some(_) => max.min(settings.entry_bytes_max),
+        }
+    }
+
+    /// Returns the error message for a transaction above that limit.
+    pub(crate) fn too_large_message(&self, settings: &Settings) -> Vec<u8> {
+        let text = match self.driver.not_known_to_read_pieces() {
+            None => FULL.message.to_owned(),
+            Some(id) => format!(
+                "the transaction changes more than {} MiB of pages, which node {id} cannot take: upgrade it to the \
+                 release of this node, start it if it is down, or remove it",
+                settings.entry_bytes_max >> 20
+            ),
+        };
+        text.into()
+    }
+}
+
+impl Replica {
+    /// Executes Raft's effects in order until none is left, and handles leadership changes.
+    ///
+    /// Effects only wake sessions, so no client is served from here. A nested call returns immediately, because its
+    /// effects queue up behind the current ones. So does a call while a connection is checked out, in which case
+    /// [`Replica::with`] calls again afterwards.
+    pub(crate) fn drive(&mut self) {
+        self.raft.effects.due = !self.sessions.none_checked_out();
+        if self.raft.effects.due || std::mem::replace(&mut self.raft.effects.running, true) {
+            return;
+        }
+        loop {
+            self.raft.driver.ready(&mut self.raft.effects.queue);
+            if self.failed {
+                self.raft.effects.queue.clear();
+            }
+            if let Some(effect) = self.raft.effects.queue.pop_front() {
+                self.effect(effect);
+                continue;
+            }
+            self.begin_serving();
+            self.release_confirmed_responses();
+            self.poll_transfer();
+            self.respond_to_deferred_leader_requests();
+            self.raft.driver.ready(&mut self.raft.effects.queue);
+            if self.raft.effects.queue.is_empty() {
+                break;
+            }
+        }
+        self.raft.effects.running = false;
+        self.adopt_leaders_cluster();
+        self.assign_cluster_id(false);
+        self.snapshot_if_due();
+        self.update_voter_status();
+        self.count_leader();
+        self.raft.watch_leader(self.now, self.settings.id);
+        self.ask_for_vote();
+    }
+
+    fn effect(&mut self, effect: Effect) {
+        match effect {
+            Effect::Persist(persist) => self.out.push_back(Output::Persist(persist)),
+            Effect::ReadLog(range) => self.out.push_back(Output::ReadLog(range)),
+            Effect::Apply(entry) => self.apply(&entry),
+            Effect::Send {
+                to,
+                address,
+                message,
+            } => {
+                self.out.push_back(Output::SendPeer {
+                    to,
+                    address,
+                    message,
+                });
+            }
+            Effect::Restore(meta) => self.restore(meta),
+            Effect::Discard(meta) => {
+                self.databases
+                    .snapshots
+                    .arrived
+                    .retain(|(arrived, _)| *arrived != meta);
+                self.out.push_back(Output::Discard(Box::new(meta)));
+            }
+            Effect::SnapshotWanted => self.databases.snapshots.wanted = true,
+            Effect::LeadershipBegan(leadership) => {
+                log::info!("node {}: leads term {}", self.settings.id, leadership.term);
+                self.sessions.stats.counters.leaderships += 1;
+                self.leadership.leader = Some(Leader::new(leadership.first_index));
+            }
+            Effect::LeadershipEnded(_) => self.end_leadership(),
+            Effect::ChangeDone { token, result } => self.change_done(Some(token), result),
+            // The host application gets its reply once the next leader is known.
+            Effect::TransferDone { result: Ok(()) } => {
+                self.leadership.transfer.successor_by = Some(self.now + SUCCESSOR_MS);
+            }
+            Effect::TransferDone { result } => self.transfer_done(result),
+        }
+    }
+}

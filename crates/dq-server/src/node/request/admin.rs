@@ -1,0 +1,201 @@
+//! Administrative requests about the node, its cluster and its databases. Any node can serve them.
+
+use bytes::Bytes;
+use dq_raft::{DiskTrouble, PeerProgress};
+use dq_vfs::Version;
+use dq_wire::header::BODY_SIZE_HARD_MAX;
+use dq_wire::response::{FileHead, Response, encode_files};
+use dq_wire::{MemberReport, NodeReport, RequestReport, RowsEncoder, RowsEnd, ValueRef};
+
+use crate::node::Replica;
+use crate::node::sessions::connection::{Conn, Stage};
+
+/// The memory charged for each queued page of a dump, in bytes.
+const DUMPED_PAGE_BYTES: usize = 128;
+
+/// A database dump that the client has not finished reading.
+#[derive(Debug)]
+pub struct Dump {
+    pub(crate) database: Bytes,
+    pub(crate) version: Version,
+}
+
+impl Dump {
+    /// Encodes the response (the database file and an empty WAL) without copying pages. Returns `None` if the database
+    /// is too large for one message.
+    fn encode(&self) -> Option<Vec<Bytes>> {
+        let wal_name = [&self.database[..], b"-wal"].concat();
+        let size = u64::from(self.version.page_count()) * dq_vfs::PAGE_SIZE as u64;
+        let files = [
+            FileHead {
+                name: &self.database,
+                size,
+            },
+            FileHead {
+                name: &wal_name,
+                size: 0,
+            },
+        ];
+        let mut heads = encode_files(&files, BODY_SIZE_HARD_MAX)?
+            .into_iter()
+            .map(Bytes::from);
+        let mut chunks: Vec<Bytes> = heads.next().into_iter().collect();
+        let pages = self.version.pages();
+        chunks.extend(pages.map(|page| Bytes::from_owner(page.clone())));
+        chunks.extend(heads);
+        Some(chunks)
+    }
+}
+
+fn text_or_null(text: Option<&str>) -> ValueRef<'_> {
+    text.map_or(ValueRef::Null, |text| ValueRef::Text(text.as_bytes()))
+}
+
+impl Replica {
+    /// Handles LEADER. During a leadership transfer, the response waits until the new leader is known.
+    pub(crate) fn handle_leader_request(&mut self, conn: &mut Conn) {
+        let legacy = conn.stage == Stage::Client { legacy: true };
+        if self.is_transferring() && self.known_leader(legacy).is_none() {
+            return self.leadership.defer_leader_request(self.now, conn, legacy);
+        }
+        self.send_leader(conn, legacy);
+    }
+
+    /// Handles CLUSTER: lists the members.
+    pub(crate) fn send_members(&mut self, conn: &mut Conn, format: u64) {
+        let configuration = self.raft.driver.configuration().clone();
+        match Response::servers(&configuration, format) {
+            Some(response) => self.respond(conn, &response),
+            None => self.refuse(conn, 1005, "unrecognized cluster format"),
+        }
+    }
+
+    /// Handles DESCRIBE: reports the node's failure domain and weight.
+    pub(crate) fn describe(&mut self, conn: &mut Conn, format: u64) {
+        if format != 0 {
+            return self.refuse(conn, 15, "bad format version");
+        }
+        self.raft.members.waiting.was_described(self.now);
+        let metadata = Response::Metadata {
+            failure_domain: self.settings.failure_domain,
+            weight: self.raft.members.weight,
+        };
+        self.respond(conn, &metadata);
+    }
+
+    /// Handles IDENTITY: reports the two halves of the cluster id, or zeros.
+    pub(crate) fn send_identity(&mut self, conn: &mut Conn) {
+        let [failure_domain, weight] = self.cluster_id().map_or([0, 0], |id| id.0);
+        let identity = Response::Metadata {
+            failure_domain,
+            weight,
+        };
+        self.respond(conn, &identity);
+    }
+
+    /// Handles DATABASES: lists the name and committed size of each non-empty database.
+    pub(crate) fn list_databases(&mut self, conn: &mut Conn) {
+        let names = [&b"name"[..], b"bytes"];
+        let mut rows = RowsEncoder::begin(Vec::new(), names);
+        for (name, database) in &self.databases.by_name {
+            let version = &database.committed;
+            if !version.holds_nothing() {
+                let bytes = i64::from(version.page_count()) * dq_vfs::PAGE_SIZE as i64;
+                rows.push_row(&[ValueRef::Text(name), ValueRef::Integer(bytes)]);
+            }
+        }
+        self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);
+    }
+
+    /// Returns this node's report about itself. New information belongs here rather than in a new STATUS column.
+    fn report(&self) -> NodeReport {
+        let mut report = NodeReport::default();
+        report.id = Some(self.settings.id);
+        report.address = Some(self.settings.address.clone());
+        report.follows = Some(self.raft.driver.leader_id());
+        report.last_term = Some(self.raft.driver.log_end().0);
+        report.host = self.settings.host.clone();
+        let counters = self.counters();
+        let mut requests = RequestReport::default();
+        requests.writes = counters.exec.counts.to_vec();
+        requests.reads = counters.query.counts.to_vec();
+        report.requests = Some(requests);
+        report.no_leader_because = self.raft.members.waiting.reason().map(str::to_owned);
+        let members = self.raft.driver.configuration().servers.len();
+        report.members_awaited = self.raft.members.expected.saturating_sub(members) as u64;
+        if let Some(leader) = &self.leadership.leader {
+            let member = |peer: PeerProgress| {
+                let mut member = MemberReport::default();
+                member.id = peer.id;
+                member.acknowledged_index = peer.match_index;
+                member.silent_ms = leader.liveness.silent_ms(peer.id, self.now);
+                member.is_behind = leader.liveness.is_behind(peer.id);
+                member
+            };
+            let peers = self.raft.driver.progress();
+            report.members = peers.into_iter().map(member).collect();
+            report.voters_wanted = self.settings.roles.map(|roles| roles.voters as u64);
+        }
+        report
+    }
+
+    /// Handles STATUS: reports the version, last log index, database size, URL, disk trouble, silent members, whether
+    /// the node can vote, and the node's report.
+    pub(crate) fn send_status(&mut self, conn: &mut Conn) {
+        let names = [
+            &b"version"[..],
+            b"last_index",
+            b"database_bytes",
+            b"http_url",
+            b"disk",
+            b"process",
+            b"silent",
+            b"votes",
+            b"report",
+        ];
+        let report = self.report().write();
+        let leader = self.leadership.leader.as_ref();
+        let silent = leader.map(|leader| {
+            let ids = leader.liveness.silent().map(|id| id.to_string());
+            ids.collect::<Vec<_>>().join(" ")
+        });
+        let mut rows = RowsEncoder::begin(Vec::new(), names);
+        rows.push_row(&[
+            ValueRef::Text(env!("CARGO_PKG_VERSION").as_bytes()),
+            ValueRef::Integer(self.raft.driver.last_index() as i64),
+            ValueRef::Integer(self.databases.bytes() as i64),
+            text_or_null(self.settings.http_url.as_deref()),
+            match self.raft.driver.disk_trouble() {
+                Some(DiskTrouble::Full) => ValueRef::Text(b"full"),
+                Some(DiskTrouble::Hangs) => ValueRef::Text(b"does not answer"),
+                None => ValueRef::Null,
+            },
+            ValueRef::Integer(self.settings.process as i64),
+            text_or_null(silent.as_deref()),
+            ValueRef::Integer(i64::from(!self.raft.driver.has_lost_log())),
+            ValueRef::Blob(&report),
+        ]);
+        self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);
+    }
+
+    /// Handles DUMP: sends the pages of the committed version.
+    pub(crate) fn dump(&mut self, conn: &mut Conn, name: &[u8]) {
+        let Some(database) = self.databases.by_name.get(name) else {
+            return self.refuse(conn, 1002, "database does not exists");
+        };
+        let dump = Dump {
+            database: Bytes::copy_from_slice(name),
+            version: database.committed.clone(),
+        };
+        let Some(chunks) = dump.encode() else {
+            return self.refuse(conn, 3, "failed to dump main database file");
+        };
+        // The pages themselves are shared.
+        let owed = chunks.len() * DUMPED_PAGE_BYTES;
+        self.send_shared(conn, chunks, owed, false);
+        if conn.is_backed_up() {
+            conn.dumped = Some(dump);
+            self.databases.track(conn);
+        }
+    }
+}

@@ -1,0 +1,312 @@
+//! Batch requests: a list of statements that the node runs on its own, without waiting for the client in between.
+//!
+//! Each statement is an ordinary job and, unless a transaction is open, an ordinary commit. The batch does not wait for
+//! one commit before it runs the next statement, so its writes share log entries like those of different clients. The
+//! one response is held until all of them are committed.
+//!
+//! - The error of a statement is its result. Only a lost leadership or session fails the whole request.
+//! - Outside a transaction the write lock is released for queries, and for other writers after a time slice.
+//! - A batch whose client has left stops at once.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use dq_vfs::{Db, PageNo, Version};
+use dq_wire::batch::{self, NO_LEADER, Options};
+
+use super::execute::JobResult;
+use super::{Executor, State};
+use crate::error::{EXEC_FAILED, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER};
+use crate::exec::{Batch, Handle, Outcome, Source, Work};
+use crate::node::sessions::connection::{Conn, ConnId};
+use crate::node::{Replica, RunTime};
+
+/// The time slice after which a batch lets waiting writers go first.
+const SLICE_MS: u64 = 50;
+
+/// One in this many jobs of a batch runs on a worker, so that the event loop ends its iteration and serves others.
+const INLINE_JOBS: u32 = 64;
+
+/// The node's record of a batch in flight.
+#[derive(Debug)]
+pub struct BatchState {
+    pub(crate) options: Options,
+    /// The size of the response so far, in bytes.
+    pub(crate) response_size: usize,
+    /// When the request arrived, in milliseconds. Cleared when its first job starts.
+    arrived: Option<u64>,
+    /// It has waited for a read index.
+    is_confirmed: bool,
+    /// When its first statement since it last released the write lock finished, in milliseconds.
+    locked_at: Option<u64>,
+    /// When the current statement started, in microseconds.
+    statement_began: u64,
+    /// The longest statement so far and its duration. It represents the request in the slow statement log.
+    longest: Option<(u64, Source)>,
+}
+
+/// Returns the text encoding in the header of a database. A SQLite connection cannot follow a change of it.
+pub(crate) fn encoding(version: &Version) -> u8 {
+    version.page(PageNo(1)).map_or(0, |page| page.bytes()[59])
+}
+
+impl Conn {
+    fn batch_state(&mut self) -> Option<&mut BatchState> {
+        self.request.as_mut()?.batch.as_deref_mut()
+    }
+
+    /// Returns the batch in flight, if there is one.
+    pub(crate) fn batch(&self) -> Option<&BatchState> {
+        self.request.as_ref()?.batch.as_deref()
+    }
+
+    /// Returns the client on whose behalf the request in flight was sent. Only this process and other nodes are
+    /// believed: anyone else could get more than one share of the workers.
+    pub(crate) fn on_behalf_of(&self) -> Option<IpAddr> {
+        let is_trusted = self.origin.may_be_node || self.origin.address.is_none();
+        self.batch()?.options.client.filter(|_| is_trusted)
+    }
+}
+
+impl Replica {
+    /// Returns the client that a connection's request belongs to, if it is not the connection's peer.
+    pub fn client_of(&self, id: ConnId) -> Option<IpAddr> {
+        self.sessions.get(id)?.on_behalf_of()
+    }
+
+    /// Handles a batch request.
+    pub(crate) fn batch(&mut self, conn: &mut Conn, body: &Bytes, request: &batch::Batch<'_>) {
+        let options = request.options;
+        let age = self.sessions.confirmed_at.map(|at| self.now - at);
+        let is_recent = options.max_age_ms == u32::MAX
+            || age.is_some_and(|age| age < u64::from(options.max_age_ms));
+        let needs_index = conn.is_read_only() && !is_recent;
+        if needs_index && self.raft.driver.leader_id() == 0 {
+            return self.refuse(conn, NOT_LEADER.code, NO_LEADER);
+        }
+        conn.has_short_idle_timeout |= options.short_idle_timeout;
+        let work = Work::Batch(Batch::new(body, request));
+        self.statement(conn, 0, None, work, body.len());
+        if let Some(request) = &mut conn.request {
+            request.batch = Some(Box::new(BatchState {
+                options,
+                response_size: 0,
+                arrived: Some(self.now),
+                is_confirmed: needs_index,
+                locked_at: None,
+                statement_began: self.sessions.stats.micros,
+                longest: None,
+            }));
+        }
+    }
+
+    /// Returns whether a read-only session's request accepts the local data without confirmation.
+    pub(crate) fn accepts_local_data(conn: &Conn) -> bool {
+        conn.batch().is_some_and(|batch| !batch.is_confirmed)
+    }
+
+    /// Prepares the session for the first job of a batch. Returns false if the request has ended instead.
+    pub(crate) fn start_batch(&mut self, conn: &mut Conn) -> bool {
+        let Some(batch) = conn.batch_state() else {
+            return true;
+        };
+        let Some(arrived) = batch.arrived.take() else {
+            return true;
+        };
+        if batch.is_confirmed {
+            self.sessions.confirmed_at = self.sessions.confirmed_at.max(Some(arrived));
+        }
+        if batch.options.isolated
+            && let Err(error) = self.renew_session(conn)
+        {
+            log::warn!("node {}: cannot renew a session: {error}", self.settings.id);
+            self.close_connection(conn);
+            return false;
+        }
+        true
+    }
+
+    /// Resets the session's SQLite connection, or replaces it if SQLite says that it is not clean.
+    fn renew_session(&mut self, conn: &mut Conn) -> Result<(), dq_vfs::Error> {
+        let Some(session) = &mut conn.session else {
+            return Ok(());
+        };
+        let database = self.databases.by_name.get(&session.database);
+        let (Some(database), Some(handle)) = (database, &mut session.handle) else {
+            return Ok(());
+        };
+        let head = self.leadership.head(&session.database);
+        let newest = match head.filter(|_| !session.read_only) {
+            Some(head) => &head.version,
+            None => &database.committed,
+        };
+        if handle.db().is_clean() && session.encoding == encoding(newest) {
+            return handle.db().reset_counters();
+        }
+        let mut db = Db::open(&self.databases.vfs, &session.database, newest.clone())?;
+        db.set_page_limit(session.transaction_limit);
+        session.seen = session.seen.max(newest.number());
+        session.encoding = encoding(newest);
+        session.interrupt = db.interrupt_handle();
+        session.handle = Some(Box::new(Handle::new(db)));
+        session.proven = false;
+        session.texts.clear();
+        self.databases.track(conn);
+        Ok(())
+    }
+
+    /// Decides what follows a job of a batch. Returns the outcome if it is handled as in any other request.
+    pub(crate) fn after_batch_job(
+        &mut self,
+        conn: &mut Conn,
+        name: &Bytes,
+        result: JobResult,
+    ) -> Option<JobResult> {
+        let now = self.sessions.stats.micros;
+        let (has_left, request) = (conn.gone || conn.eof, conn.request.as_mut()?);
+        let (Some(state), State::Ready(Work::Batch(batch), _)) =
+            (&mut request.batch, &request.state)
+        else {
+            return Some(result);
+        };
+        state.response_size = batch.response_size();
+        if result.outcome.is_postponed() && !has_left {
+            return Some(result);
+        }
+        let took = now - std::mem::replace(&mut state.statement_began, now).min(now);
+        if state.longest.as_ref().is_none_or(|(most, _)| took > *most) {
+            state.longest = request.source.take().map(|source| (took, source));
+        }
+        match result.outcome {
+            Outcome::Rows { .. } => {
+                request.source = state.longest.take().map(|(_, source)| source);
+                return Some(self.end_batch(conn, result));
+            }
+            _ if has_left => self.close_connection(conn),
+            Outcome::Failed { code, .. }
+                if code == NOT_LEADER.code || conn.session.as_ref()?.is_void =>
+            {
+                return Some(result);
+            }
+            Outcome::Failed { code, message, .. } => {
+                self.fail_statement(conn, name, code, message, result.writes);
+            }
+            _ => self.next_in_batch(conn, name, result.writes),
+        }
+        None
+    }
+
+    /// Drops what an isolated batch has left on its connection, such as temporary tables.
+    fn end_batch(&mut self, conn: &mut Conn, mut result: JobResult) -> JobResult {
+        let is_isolated = conn.batch().is_some_and(|batch| batch.options.isolated);
+        let handle = conn.session.as_mut().and_then(|it| it.handle.as_mut());
+        // If this fails, the next batch tries again before it runs.
+        if is_isolated
+            && handle.is_some_and(|handle| !handle.db().is_clean())
+            && self.renew_session(conn).is_ok()
+        {
+            (result.in_transaction, result.writes) = (false, false);
+        }
+        result
+    }
+
+    /// Fails a statement that cannot get the write lock. In a batch the error is that statement's result, and the
+    /// others still run.
+    pub(crate) fn refuse_write(&mut self, conn: &mut Conn, code: u64, message: &str) {
+        match (conn.batch(), &conn.session) {
+            (Some(_), Some(session)) => {
+                let name = session.database.clone();
+                self.sessions.make_ready(conn, Executor::EventLoop);
+                self.fail_statement(conn, &name, code, message.into(), false);
+            }
+            _ => self.finish_failed(conn, code, message),
+        }
+    }
+
+    fn fail_statement(
+        &mut self,
+        conn: &mut Conn,
+        name: &Bytes,
+        code: u64,
+        message: Vec<u8>,
+        has_written: bool,
+    ) {
+        let message = self.record_failure(conn, name, code, message);
+        if let Some(request) = &mut conn.request
+            && let State::Ready(Work::Batch(batch), _) = &mut request.state
+        {
+            // The statement timeout only applies to one statement. Any other interrupt cancels the whole request.
+            batch.fail(
+                code,
+                &message,
+                code == INTERRUPTED && !request.time.exceeded,
+            );
+        }
+        self.next_in_batch(conn, name, has_written);
+    }
+
+    /// Schedules the next job of a batch. `has_written` means that its open transaction has written, and so keeps the
+    /// write lock.
+    fn next_in_batch(&mut self, conn: &mut Conn, name: &Bytes, has_written: bool) {
+        let handle = conn.session.as_ref().and_then(|it| it.handle.as_deref());
+        let (Some(request), Some(handle)) = (&mut conn.request, handle) else {
+            return;
+        };
+        let (Some(state), State::Ready(work, _)) = (&mut request.batch, &mut request.state) else {
+            return;
+        };
+        if let (true, Work::Batch(batch)) = (request.is_cancelled, &mut *work) {
+            batch.cancel(
+                INTERRUPTED,
+                crate::node::sessions::activity::CANCELLED_BY_OPERATOR,
+            );
+        }
+        request.source = work.source();
+        request.time = RunTime::default();
+        request.yields = request.yields.wrapping_add(1);
+        let executor = match request.yields % INLINE_JOBS {
+            0 => Executor::Worker,
+            _ => Executor::EventLoop,
+        };
+        let head = self.leadership.head(name);
+        let others_wait = head.is_some_and(|head| head.lock.waiting() > 0);
+        let locked_at = *state.locked_at.get_or_insert(self.now);
+        let must_yield = others_wait && self.now >= locked_at + SLICE_MS;
+        if !has_written && (must_yield || !work.next_writes(handle)) {
+            state.locked_at = None;
+            self.release_write_lock(conn, name, false);
+        }
+        let waits_for_capacity = self.leadership.holds_write_lock(conn.id, name)
+            && self.leadership.is_backpressured(&self.settings)
+            && !self.raft.driver.is_disk_full();
+        match &mut conn.request {
+            Some(request) if waits_for_capacity => {
+                request.state.advance(State::AwaitingLock);
+                self.leadership.record_backpressure(name.clone());
+            }
+            _ => self.sessions.make_ready(conn, executor),
+        }
+    }
+
+    /// Stops the batch of a client that has disconnected. Statements that it has already committed remain.
+    pub(crate) fn abandon_batch(&mut self, conn: &mut Conn) {
+        match (conn.state(), &conn.session) {
+            (Some(State::AwaitingCommit { .. }), _) => {}
+            (Some(State::Running), Some(session)) => session.interrupt.end(),
+            _ => self.close_connection(conn),
+        }
+    }
+}
+
+/// Returns the code with which a whole request fails. Once a batch has committed a statement, the code must say that
+/// the outcome is unknown.
+pub(crate) fn failure_code(conn: &Conn, code: u64) -> u64 {
+    let request = conn.request.as_ref();
+    let has_committed = request.is_some_and(|it| it.batch.is_some() && it.published > 0);
+    let leaves_open = [NOT_LEADER.code, LEADERSHIP_LOST.code].contains(&code);
+    if has_committed && !leaves_open {
+        EXEC_FAILED.code
+    } else {
+        code
+    }
+}

@@ -1,0 +1,428 @@
+//! Runs a request's statements: waits for the leader, dispatches jobs, and publishes their writes as versions.
+//! [`State`] shows the sequence.
+//!
+//! A connection holds the write lock from the moment its request may write until the request ends, or for as long as
+//! its transaction is open. Writes are pipelined: the lock is released before the response is sent, so the next writer
+//! runs on top of versions that are still being replicated.
+
+use bytes::Bytes;
+use dq_vfs::{TxnState, Version, WriteSet};
+
+use super::{Executor, Request, State, Task};
+use crate::error::{
+    EXEC_FAILED, FULL, FULL_SQLITE, INTERRUPTED, NOT_LEADER, NOT_LEADER_SQLITE, Refusal,
+    SNAPSHOT_TOO_OLD,
+};
+use crate::exec::{Finished, Handle, Job, Outcome, Rights, Work};
+use crate::node::leader::head::PublishError;
+use crate::node::sessions::activity;
+use crate::node::sessions::connection::{Conn, Session};
+use crate::node::{Leadership, Output, Replica, RunTime};
+
+/// A job's outcome, and the state it left the client's transaction in.
+pub(crate) struct JobResult {
+    pub(crate) outcome: Outcome,
+    pub(crate) in_transaction: bool,
+    /// The transaction has written.
+    pub(crate) writes: bool,
+    /// The transaction is read-only so far, and its version is no longer the newest.
+    is_stale: bool,
+}
+
+/// How many jobs of one script may run on the event loop. The rest go through a worker, for fairness.
+const INLINE_YIELDS: u32 = 256;
+
+impl Leadership {
+    /// Records that a connection's request published version `number`, which changed `pages` pages.
+    pub(crate) fn record_published(
+        &mut self,
+        conn: &mut Conn,
+        name: &Bytes,
+        pages: usize,
+        number: u64,
+    ) {
+        if let Some(leader) = &mut self.leader {
+            leader.pipeline.executed(name, pages);
+        }
+        if let Some(session) = &mut conn.session {
+            session.seen = session.seen.max(number);
+        }
+        if let Some(request) = &mut conn.request
+            && request.published == 0
+        {
+            request.published = number;
+        }
+    }
+}
+
+impl Replica {
+    /// Starts a request, unless it has to wait for the leader to start serving. Returns whether its first job is ready.
+    pub(crate) fn begin(&mut self, conn: &mut Conn) -> bool {
+        let reads_here = conn.is_read_only();
+        let Some(request) = &mut conn.request else {
+            return false;
+        };
+        let needs_leader = match &request.state {
+            State::AwaitingLeader(Task::Open(opening)) => !opening.read_only,
+            State::AwaitingLeader(Task::Sql(_)) => !reads_here,
+            _ => true,
+        };
+        if needs_leader {
+            let Some(leader) = &mut self.leadership.leader else {
+                self.finish_refused(conn, &NOT_LEADER);
+                return false;
+            };
+            if !leader.serving {
+                leader.awaiting_start.insert(conn.id);
+                return false;
+            }
+        }
+        match std::mem::replace(&mut request.state, State::Running) {
+            State::AwaitingLeader(Task::Open(opening)) => self.open_database(conn, opening),
+            State::AwaitingLeader(Task::Sql(work)) => {
+                request.state = State::Ready(work, Executor::EventLoop);
+                let is_ready = !reads_here || Replica::accepts_local_data(conn);
+                return is_ready || self.begin_read_only_statement(conn);
+            }
+            State::AwaitingLeader(Task::Change(header, body)) => {
+                self.change_again(conn, header, &body);
+            }
+            other => request.state = other,
+        }
+        false
+    }
+
+    /// Dispatches a request's next job to its executor.
+    pub(crate) fn execute(&mut self, conn: &mut Conn) {
+        if !self.start_batch(conn) {
+            return;
+        }
+        let (Some(session), Some(request)) = (&conn.session, &conn.request) else {
+            return;
+        };
+        let (State::Ready(work, executor), Some(handle)) = (&request.state, &session.handle) else {
+            return;
+        };
+        let inline = *executor == Executor::EventLoop && !work.is_large();
+        // Take the lock speculatively, which saves a writing statement a second job.
+        if inline && !session.read_only && work.next_writes(handle) {
+            self.take_free_write_lock(conn);
+        }
+        self.send_job(conn, inline);
+        // An inline job finishes before any other input arrives, so it needs no tracking.
+        if !inline {
+            self.job_left_loop(conn);
+        }
+    }
+
+    /// Emits the request's work as a job, along with the SQLite connection and the versions it needs.
+    fn send_job(&mut self, conn: &mut Conn, inline: bool) {
+        let (Some(session), Some(request)) = (&mut conn.session, &mut conn.request) else {
+            return;
+        };
+        let Some((read_pin, head)) = self.versions_for_job(session) else {
+            return;
+        };
+        let Some(work) = request.state.take_work() else {
+            return;
+        };
+        let Some(mut handle) = session.handle.take() else {
+            return;
+        };
+        let locked = self.leadership.head(&session.database);
+        let locked = locked.filter(|head| head.lock.is_held_by(conn.id));
+        let has_write_lock = locked.is_some();
+        request.only_reads = !has_write_lock && work.next_only_reads(&handle);
+        if let Some(locked) = locked {
+            locked.lock.charge_waiters(self.now);
+            let limit = self.raft.transaction_limit(&self.settings);
+            if std::mem::replace(&mut session.transaction_limit, limit) != limit {
+                handle.db().set_page_limit(limit);
+            }
+        }
+        let refuse = if self.raft.driver.transferring() {
+            Some(NOT_LEADER_SQLITE)
+        } else {
+            self.raft.driver.is_disk_full().then_some(FULL_SQLITE)
+        };
+        let rights = Rights {
+            head,
+            read_pin,
+            has_write_lock,
+            // If another client's transaction got in between two writes, the script could be left half done.
+            may_release_lock: has_write_lock && request.published == 0,
+            read_only: session.read_only,
+            refuse,
+            inline,
+            typed_null: session.typed_null,
+            values_max: usize::MAX,
+        };
+        let job = Job {
+            session: session.serial,
+            handle,
+            work,
+            rights,
+        };
+        self.out.push_back(Output::Execute(conn.id, Box::new(job)));
+    }
+
+    /// Returns the versions that a job may pin: one for reads outside a transaction, and one for everything else.
+    fn versions_for_job(&self, session: &Session) -> Option<(Version, Version)> {
+        let name = &session.database;
+        let database = self.databases.by_name.get(name)?;
+        // A read-only session's transaction can outlive the leadership, so it must not see uncommitted versions.
+        let leader = self.leadership.leader.as_ref();
+        let leader = leader.filter(|_| !session.read_only);
+        let head = leader.and_then(|leader| leader.heads.get(name));
+        let mut read_pin = database.read_pin(head, session.seen);
+        let committed = self.raft.driver.commit_index();
+        let shown =
+            leader.and_then(|l| l.visible_on_followers(name, self.databases.applied, committed));
+        if let Some(shown) = shown
+            && shown.number() > read_pin.number()
+        {
+            read_pin = shown;
+        }
+        let head = head.map_or(read_pin, |head| &head.version);
+        Some((read_pin.clone(), head.clone()))
+    }
+
+    /// Handles the outcome of a job.
+    pub(crate) fn finished(&mut self, conn: &mut Conn, finished: Finished) {
+        let Some(finished) = self.take_large(conn, finished) else {
+            return;
+        };
+        let Finished {
+            session: serial,
+            mut handle,
+            work,
+            mut outcome,
+            write_sets,
+            pinned,
+            permit: _,
+        } = finished;
+        // Ignore a job from an earlier session. Leadership ended while it ran, and the client already has its response.
+        let Some(session) = conn
+            .session
+            .as_mut()
+            .filter(|session| session.serial == serial)
+        else {
+            return;
+        };
+        session.seen = session.seen.max(pinned);
+        session.proven &= !handle.autocommit();
+        let name = session.database.clone();
+        if let Err(why) = self.publish(conn, &name, &mut handle, &write_sets) {
+            log::error!("node {}: a commit was refused: {why}", self.settings.id);
+            // The head has not changed, but SQLite believes it has committed.
+            self.close_session(conn);
+            return self.finish_refused(conn, &EXEC_FAILED);
+        }
+        if let Outcome::Failed { code, message, .. } = &mut outcome
+            && *code == FULL.code
+            && handle.db().take_over_page_limit()
+        {
+            *message = self.raft.too_large_message(&self.settings);
+        }
+        let Some(result) = self.reclaim_job(conn, handle, work, outcome) else {
+            return;
+        };
+        let session = conn.session.as_mut();
+        let outdated = session.is_some_and(|session| std::mem::take(&mut session.outdated));
+        if outdated && write_sets.is_empty() {
+            self.release_write_lock(conn, &name, false);
+            return self.end_outdated(conn);
+        }
+        if let Some(result) = self.after_batch_job(conn, &name, result) {
+            self.after_job(conn, &name, result);
+        }
+    }
+
+    /// Returns the SQLite connection and the work to the session after a job.
+    fn reclaim_job(
+        &mut self,
+        conn: &mut Conn,
+        mut handle: Box<Handle>,
+        work: Work,
+        outcome: Outcome,
+    ) -> Option<JobResult> {
+        let (session, request) = (conn.session.as_mut()?, conn.request.as_mut()?);
+        request.time.pause(self.now);
+        let was_interrupted = matches!(
+            outcome,
+            Outcome::Failed {
+                code: INTERRUPTED,
+                ..
+            }
+        );
+        session.is_void |= was_interrupted && !handle.db().clear_interrupt();
+        let in_transaction = !handle.autocommit();
+        let transaction = handle.txn_state();
+        // A session that cannot run another statement cannot commit, so it must not keep the write lock.
+        let writes = transaction == TxnState::Write && !session.is_void;
+        let is_stale = transaction == TxnState::Read
+            && handle.db().pinned().is_some_and(|pin| {
+                let head = self.leadership.head(&session.database);
+                head.is_some_and(|head| head.version.number() != pin)
+            });
+        // SQL that has not been prepared yet may still write.
+        let has_more_rows = matches!(outcome, Outcome::Rows { done: false, .. });
+        request.may_be_cut = has_more_rows && work.next_only_reads(&handle);
+        session.handle = Some(handle);
+        if let (Outcome::Prepared { id, .. }, Work::Prepare { sql, .. }) = (&outcome, &work) {
+            session
+                .texts
+                .insert(*id, activity::beginning(sql.rest(0)).into());
+        }
+        request.state = State::Ready(work, Executor::Worker);
+        // From here on, any version that the session pins belongs to its transaction.
+        self.databases.track(conn);
+        Some(JobResult {
+            outcome,
+            in_transaction,
+            writes,
+            is_stale,
+        })
+    }
+
+    /// Decides what comes after a job: the request's next job, a wait for the write lock, or a response.
+    fn after_job(&mut self, conn: &mut Conn, name: &Bytes, result: JobResult) {
+        let waits = self.leadership.is_backpressured(&self.settings)
+            && !self.raft.driver.is_disk_full()
+            && self.leadership.holds_write_lock(conn.id, name);
+        let Some(request) = &mut conn.request else {
+            return;
+        };
+        match result.outcome {
+            Outcome::Yield if waits => {
+                // Backpressure: it keeps the write lock and resumes when there is capacity.
+                request.state.advance(State::AwaitingLock);
+                self.leadership.record_backpressure(name.clone());
+            }
+            Outcome::Yield => {
+                // A very long script shares time with other clients.
+                request.yields = request.yields.saturating_add(1);
+                request.time = RunTime::default();
+                let executor = if request.yields < INLINE_YIELDS {
+                    Executor::EventLoop
+                } else {
+                    Executor::Worker
+                };
+                self.sessions.make_ready(conn, executor);
+            }
+            Outcome::NeedWriteLock => self.want_write_lock(conn, result.is_stale),
+            Outcome::ReleaseWriteLock => {
+                self.release_write_lock(conn, name, false);
+                self.sessions.make_ready(conn, Executor::EventLoop);
+            }
+            Outcome::Elsewhere => self.sessions.make_ready(conn, Executor::Worker),
+            _ => self.hold_response(conn, name, result),
+        }
+    }
+
+    /// Fails a request that did not run, or whose outcome is unknown.
+    pub(crate) fn finish_refused(&mut self, conn: &mut Conn, why: &Refusal) {
+        self.finish_failed(conn, why.code, why.message);
+    }
+
+    pub(crate) fn finish_failed(&mut self, conn: &mut Conn, code: u64, message: &str) {
+        self.cancel_request(conn);
+        if !conn.gone {
+            self.refuse(conn, super::batch::failure_code(conn, code), message);
+        }
+        self.sessions.finish_request(&self.settings, conn);
+    }
+
+    /// Cancels the current request's statement, unless a job owns it.
+    pub(crate) fn cancel_request(&mut self, conn: &mut Conn) {
+        let session = conn.session.as_mut();
+        let handle = session.and_then(|session| session.handle.as_mut());
+        if let (Some(request), Some(handle)) = (&mut conn.request, handle)
+            && let Some(work) = request.state.take_work()
+        {
+            work.cancel(handle);
+            self.databases.track(conn);
+        }
+    }
+
+    /// Publishes a job's write sets as new versions.
+    fn publish(
+        &mut self,
+        conn: &mut Conn,
+        name: &Bytes,
+        handle: &mut Handle,
+        write_sets: &[WriteSet],
+    ) -> Result<(), PublishError> {
+        // All write sets of a job name the same base, but each applies on top of the previous one.
+        let Some(first) = write_sets.first() else {
+            return Ok(());
+        };
+        let base = self.leadership.head(name).map(|head| head.version.number());
+        if base != Some(first.base)
+            || write_sets
+                .iter()
+                .any(|write_set| write_set.base != first.base)
+        {
+            return Err(PublishError::StaleBase {
+                base: first.base,
+                head: base,
+            });
+        }
+        let sizes = write_sets.iter().map(|write_set| write_set.pages.len());
+        let size = sizes.sum::<usize>() * dq_vfs::PAGE_SIZE;
+        if let Some(head) = self.leadership.head(name) {
+            head.largest = head.largest.max(size);
+        }
+        for write_set in write_sets {
+            let number = self.databases.next_version();
+            let Some(head) = self.leadership.head(name) else {
+                break;
+            };
+            if !head.lock.is_held_by(conn.id) {
+                return Err(PublishError::NotLocked);
+            }
+            let version = head.publish(write_set, number)?;
+            handle.db().published(&version);
+            self.leadership
+                .record_published(conn, name, write_set.pages.len(), number);
+        }
+        Ok(())
+    }
+
+    /// Validates any form of EXEC, QUERY or PREPARE, and puts it in flight.
+    pub(crate) fn statement(
+        &mut self,
+        conn: &mut Conn,
+        db: u64,
+        stmt: Option<u32>,
+        work: Work,
+        size: usize,
+    ) {
+        let read_only = conn.is_read_only();
+        if self.leadership.leader.is_none() && !read_only || self.leadership.is_stopping() {
+            return self.refuse_with(conn, &NOT_LEADER);
+        }
+        if conn.session.as_ref().is_some_and(|session| session.is_void) {
+            self.close_session(conn);
+        }
+        let session = match &mut conn.session {
+            Some(session) if db == 0 => session,
+            _ => return self.refuse(conn, 12, "no database opened"),
+        };
+        if let (Some(stmt), Some(handle)) = (stmt, &session.handle)
+            && !handle.has_statement(stmt)
+        {
+            return self.refuse(conn, 12, "no statement with the given id");
+        }
+        if std::mem::take(&mut session.outdated) {
+            return self.refuse_with(conn, &SNAPSHOT_TOO_OLD);
+        }
+        let source = work.source();
+        let mut request = Request::new(State::AwaitingLeader(Task::Sql(work)), size);
+        request.source = source;
+        if !read_only {
+            request.ticket = self.raft.driver.read_request(self.now);
+        }
+        conn.request = Some(request);
+    }
+}

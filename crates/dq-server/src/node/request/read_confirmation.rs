@@ -1,0 +1,296 @@
+//! Read confirmation: makes reads linearizable, using Raft's read index.
+//!
+//! A statement in an ordinary session runs on the leader right away, and its response is held until the leader is
+//! confirmed: see [`UnconfirmedReads`].
+//!
+//! All other reads wait first, until every write acknowledged before they arrived is applied here. These are reads in
+//! this process ([`Reader`](crate::Reader)), reads in read-only sessions, and read index requests from other nodes:
+//!
+//! ```text
+//!   on the leader:  arrival ─▶ leadership confirmed ──────────────────────────────────────▶ ready
+//!   on a follower:  arrival ─▶ ask the leader ─▶ its applied index ─▶ applied here too ───▶ ready
+//! ```
+//!
+//! A follower may apply an entry before the leader does, since the leader's disk may be the slowest. To keep reads
+//! monotonic across nodes, the leader includes everything that was committed when a read arrived.
+//!
+//! One request to the leader serves all waiting reads. A read that arrives while it is in flight waits for the next
+//! request, because the leader may have responded already.
+//!
+//! A session is read-only if its client opened the database with `SQLITE_OPEN_READONLY`. Each of its statements waits
+//! as above and then runs on a committed version. In a transaction only the first statement waits. Such a session does
+//! not depend on any leader and survives leader changes. On a member that receives no data, its statements time out and
+//! are rejected.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use dq_raft::{ReadRequest, ReadState};
+use dq_vfs::{TxnState, Version};
+use dq_wire::response::Response;
+
+use super::{RaftRequest, Request, State};
+use crate::error::NOT_LEADER;
+use crate::node::sessions::connection::Conn;
+use crate::node::{Output, Replica};
+
+/// How long to wait before retrying a failed read index request.
+const READ_INDEX_RETRY_MS: u64 = 50;
+
+/// A statement is rejected if the local data cannot be confirmed as current within this time.
+const READ_TIMEOUT_MS: u64 = 3000;
+
+/// Identifies a read. A read from another node uses its connection id, a session's read adds [`SESSION_READS`] to its
+/// connection id, and the host application's reads start at [`PROGRAM_READS`].
+pub type ReadId = u64;
+
+/// Added to a connection id to form the id of its session's read.
+pub const SESSION_READS: ReadId = 1 << 62;
+
+/// The first id for reads by the host application.
+pub const PROGRAM_READS: ReadId = 1 << 63;
+
+/// Why the read index is unavailable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoReadIndex {
+    /// The leader is unreachable or has stepped down. A retry may succeed.
+    Later,
+    /// The leader runs C dqlite, which does not support the request.
+    Unsupported,
+}
+
+/// Pending reads, grouped by what they are waiting for.
+#[derive(Debug, Default)]
+pub(crate) struct PendingReads {
+    /// Waiting for this node to be confirmed as leader, and for the commit index at their arrival to be applied.
+    confirming: BTreeMap<ReadId, (ReadRequest, u64)>,
+    /// Waiting for the next request to the leader, or for a leader to be known.
+    unasked: BTreeSet<ReadId>,
+    /// Waiting for the response to the request in flight.
+    asked: BTreeSet<ReadId>,
+    /// Waiting for this index to be applied here.
+    applying: BTreeSet<(u64, ReadId)>,
+    is_asking: bool,
+    ask_at: u64,
+    /// Some reads may be ready, and must be checked as soon as no connection is checked out.
+    pub(crate) is_due: bool,
+}
+
+impl PendingReads {
+    /// Removes a read that has ended.
+    pub(crate) fn forget(&mut self, id: ReadId) {
+        self.confirming.remove(&id);
+        self.unasked.remove(&id);
+        self.asked.remove(&id);
+        self.applying.retain(|(_, other)| *other != id);
+    }
+
+    /// Drops other nodes' reads when leadership ends. They will ask the next leader.
+    pub(crate) fn forget_nodes(&mut self) {
+        let is_ours = |id: &ReadId| *id >= SESSION_READS;
+        self.confirming.retain(|id, _| is_ours(id));
+        self.unasked.retain(is_ours);
+        self.asked.retain(is_ours);
+        self.applying.retain(|(_, id)| is_ours(id));
+    }
+
+    /// Returns the reads for which this node has to be confirmed as leader.
+    pub(crate) fn confirming(&self) -> impl Iterator<Item = &ReadRequest> {
+        self.confirming.values().map(|(request, _)| request)
+    }
+
+    /// Returns the time of the next request to the leader, if one is due.
+    pub(crate) fn deadline(&self) -> Option<u64> {
+        (!self.unasked.is_empty() && !self.is_asking && self.ask_at > 0).then_some(self.ask_at)
+    }
+}
+
+impl Replica {
+    /// Registers a new read.
+    pub(crate) fn read_arrived(&mut self, id: ReadId) {
+        self.leadership.reads.unasked.insert(id);
+        self.start_confirming_reads();
+        self.release_ready_reads();
+    }
+
+    /// Handles another node's request for the read index.
+    pub(crate) fn handle_read_index_request(&mut self, conn: &mut Conn) {
+        if self.leadership.leader.is_none() || self.leadership.is_stopping() {
+            return self.refuse_with(conn, &NOT_LEADER);
+        }
+        if let Some(leader) = &mut self.leadership.leader {
+            leader.followers_read = true;
+        }
+        let state = State::AwaitingRaft(RaftRequest::ReadIndex);
+        conn.request = Some(Request::new(state, 0));
+        self.read_arrived(conn.id);
+    }
+
+    /// If this node is the leader, makes new reads wait for its leadership to be confirmed.
+    fn start_confirming_reads(&mut self) {
+        if self.leadership.reads.unasked.is_empty() {
+            return;
+        }
+        if let Some(request) = self.raft.driver.read_request(self.now) {
+            let committed = self.raft.driver.commit_index();
+            let reads = std::mem::take(&mut self.leadership.reads.unasked);
+            let reads = reads.into_iter().map(|id| (id, (request, committed)));
+            self.leadership.reads.confirming.extend(reads);
+        }
+    }
+
+    /// Requests the read index from the leader for all reads that arrived since the last request. Called at the end of
+    /// a loop iteration.
+    pub(crate) fn request_read_index(&mut self) {
+        self.start_confirming_reads();
+        let due = !self.leadership.reads.is_asking && self.leadership.reads.ask_at <= self.now;
+        if self.leadership.reads.unasked.is_empty() || !due {
+            return;
+        }
+        // If there is no leader, the next attempt happens once one is known.
+        self.leadership.reads.ask_at = 0;
+        let leader = self.raft.driver.leader();
+        if let Some((_, address)) = leader.filter(|(id, _)| *id != self.settings.id) {
+            self.leadership.reads.asked = std::mem::take(&mut self.leadership.reads.unasked);
+            self.leadership.reads.is_asking = true;
+            self.out.push_back(Output::AskReadIndex(address));
+        }
+    }
+
+    /// Returns the id of the leader that read index requests go to, or 0 if none is known.
+    pub(crate) fn leader_id(&self) -> u64 {
+        self.raft.driver.leader_id()
+    }
+
+    /// Handles the result of a read index request.
+    pub(crate) fn read_index_received(&mut self, answer: Result<u64, NoReadIndex>) {
+        self.leadership.reads.is_asking = false;
+        self.leadership.reads.ask_at = 0;
+        let asked = std::mem::take(&mut self.leadership.reads.asked);
+        match answer {
+            Ok(index) => {
+                let asked = asked.into_iter().map(|id| (index, id));
+                self.leadership.reads.applying.extend(asked);
+            }
+            Err(NoReadIndex::Later) => {
+                self.leadership.reads.unasked.extend(asked);
+                self.leadership.reads.ask_at = self.now + READ_INDEX_RETRY_MS;
+            }
+            Err(why @ NoReadIndex::Unsupported) => {
+                for id in asked {
+                    if id >= PROGRAM_READS {
+                        self.out.push_back(Output::ReadReady(id, Err(why)));
+                    } else if id >= SESSION_READS {
+                        self.with(id - SESSION_READS, Replica::read_is_refused);
+                    }
+                }
+            }
+        }
+        self.release_ready_reads();
+    }
+
+    /// Releases the reads that are ready. Deferred while a connection is checked out.
+    pub(crate) fn release_ready_reads(&mut self) {
+        self.leadership.reads.is_due = !self.sessions.none_checked_out();
+        if self.leadership.reads.is_due {
+            return;
+        }
+        let mut from = 0;
+        while let Some((id, state)) = self.next_resolved_read(from) {
+            self.leadership.reads.confirming.remove(&id);
+            if state == ReadState::Lost {
+                // Ask the next leader.
+                self.leadership.reads.unasked.insert(id);
+            } else {
+                self.read_is_ready(id);
+            }
+            from = id;
+        }
+        while let Some(&(index, id)) = self.leadership.reads.applying.first()
+            && index <= self.databases.applied
+        {
+            self.leadership.reads.applying.pop_first();
+            self.read_is_ready(id);
+        }
+    }
+
+    /// Returns the first read, starting at id `from`, whose leadership confirmation has succeeded or failed.
+    fn next_resolved_read(&self, from: ReadId) -> Option<(ReadId, ReadState)> {
+        let mut reads = self.leadership.reads.confirming.range(from..);
+        reads.find_map(|(id, (request, committed))| {
+            let state = self.raft.driver.read_state(request);
+            let is_ready = state == ReadState::Confirmed && self.databases.applied >= *committed;
+            (is_ready || state == ReadState::Lost).then_some((*id, state))
+        })
+    }
+
+    fn read_is_ready(&mut self, id: ReadId) {
+        if id >= PROGRAM_READS {
+            return self.out.push_back(Output::ReadReady(id, Ok(())));
+        }
+        if id >= SESSION_READS {
+            return self.sessions.read_is_confirmed(id - SESSION_READS);
+        }
+        let index = Response::Metadata {
+            failure_domain: self.databases.applied,
+            weight: self.raft.driver.term(),
+        };
+        self.with(id, |node, conn| node.finish(conn, &index));
+    }
+
+    /// Returns the time in milliseconds until which the lease confirms new reads without any request. See
+    /// [`Driver::confirmed_until`](dq_raft::Driver::confirmed_until).
+    pub fn reads_confirmed_until(&self) -> u64 {
+        let behind = self.databases.applied < self.raft.driver.commit_index();
+        if self.is_serving() && !behind {
+            self.raft.driver.confirmed_until()
+        } else {
+            0
+        }
+    }
+
+    /// Returns the committed version of a database, or an empty one if there is no database of this name.
+    pub fn committed(&mut self, name: &[u8]) -> Version {
+        match self.databases.by_name.get(name) {
+            Some(database) => database.committed.clone(),
+            None => Version::empty(self.databases.next_version()),
+        }
+    }
+
+    /// Counts an old version pinned by the host application towards the old-page limit, until
+    /// [`Input::ReadEnded`](crate::node::Input::ReadEnded).
+    pub fn hold_version(&mut self, id: ReadId, database: &Bytes, version: Version) {
+        if let Some(current) = self.databases.by_name.get(database) {
+            self.databases
+                .pins
+                .pin_old(id, database, version, &current.committed);
+        }
+    }
+
+    /// Starts a statement in a read-only session. Returns whether it can run immediately.
+    pub(crate) fn begin_read_only_statement(&mut self, conn: &mut Conn) -> bool {
+        let until = self.now + READ_TIMEOUT_MS;
+        let handle = conn.session.as_ref().and_then(|s| s.handle.as_ref());
+        let in_transaction = handle.is_some_and(|handle| handle.txn_state() != TxnState::None);
+        if in_transaction {
+            return true;
+        }
+        if let Some(request) = &mut conn.request {
+            let wait = |work| State::AwaitingIndex { work, until };
+            request.state.advance(wait);
+        }
+        self.sessions.schedule_check(conn, until);
+        // A confirmation requested for an earlier statement does not cover this one.
+        self.leadership.reads.forget(SESSION_READS + conn.id);
+        self.read_arrived(SESSION_READS + conn.id);
+        false
+    }
+
+    /// Rejects a statement whose read could not be confirmed, so that the client can try another node.
+    pub(crate) fn read_is_refused(&mut self, conn: &mut Conn) {
+        self.leadership.reads.forget(SESSION_READS + conn.id);
+        if matches!(conn.state(), Some(State::AwaitingIndex { .. })) {
+            self.finish_refused(conn, &NOT_LEADER);
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! Responses: encodes job outcomes and holds them back until it is safe to send them.
+//!
+//! A response waits until the versions it depends on are committed and the leader is confirmed. Further rows also wait
+//! for the client to read the earlier ones.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use dq_raft::{EntryKind, Payload, ReadRequest, ReadState};
+use dq_wire::BARRIER_PAYLOAD;
+use dq_wire::response::Response;
+
+use super::execute::JobResult;
+use super::{Executor, Request, State};
+use crate::error::{INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER, Refusal};
+use crate::exec::{Outcome, Work};
+use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
+use crate::node::sessions::connection::{Conn, ConnId, UNASKED_BYTES};
+use crate::node::{Output, Replica};
+
+/// Error codes that can be sent immediately, because they reveal nothing about uncommitted data.
+const DATA_FREE_CODES: [u64; 4] = [5, 517, 10250, 10506];
+
+/// A response, or one part of a multi-part response.
+struct EncodedResponse {
+    bytes: Vec<u8>,
+    /// This is the last part.
+    is_last: bool,
+    /// It reveals nothing about data that may be uncommitted.
+    is_data_free: bool,
+}
+
+/// Responses that are waiting for this node's leadership to be confirmed.
+#[derive(Debug, Default)]
+pub(crate) struct UnconfirmedReads {
+    /// The read request behind each response.
+    reads: BTreeMap<ConnId, ReadRequest>,
+    /// The index of the last barrier proposed for them.
+    barrier: u64,
+}
+
+impl UnconfirmedReads {
+    /// Returns the number of waiting responses.
+    pub(crate) fn len(&self) -> usize {
+        self.reads.len()
+    }
+
+    /// Removes a session's response.
+    pub(crate) fn forget(&mut self, id: ConnId) {
+        self.reads.remove(&id);
+    }
+}
+
+impl Replica {
+    /// Sends a held response if it is ready. Otherwise registers the session for the event it is waiting for.
+    pub(crate) fn try_respond(&mut self, conn: &mut Conn) {
+        let (Some(session), Some(request)) = (&conn.session, &conn.request) else {
+            return;
+        };
+        let State::AwaitingCommit { version, .. } = request.state else {
+            return;
+        };
+        if let Some(database) = self.databases.by_name.get(&session.database)
+            && version > database.committed.number()
+        {
+            if let Some(head) = self.leadership.head(&session.database) {
+                head.awaiting.insert((version, conn.id));
+            }
+            return;
+        }
+        if let Some(ticket) = &request.ticket {
+            if self.raft.driver.read_state(ticket) != ReadState::Confirmed {
+                if let Some(leader) = &mut self.leadership.leader {
+                    leader.unconfirmed.reads.insert(conn.id, *ticket);
+                }
+                return;
+            }
+            conn.leader_is_confirmed();
+        }
+        let state = conn.request.as_mut().map(|request| &mut request.state);
+        if let Some(state) = state
+            && let State::AwaitingCommit { response, then, .. } =
+                std::mem::replace(state, State::Running)
+        {
+            self.deliver(conn, response, then);
+        }
+    }
+
+    /// Wakes the sessions whose responses were waiting for a leadership confirmation that has now arrived.
+    pub(crate) fn release_confirmed_responses(&mut self) {
+        self.release_ready_reads();
+        let Some(leader) = &mut self.leadership.leader else {
+            return;
+        };
+        leader.unconfirmed.reads.retain(|id, read| {
+            let is_confirmed = self.raft.driver.read_state(read) == ReadState::Confirmed;
+            if is_confirmed {
+                self.sessions.leader_is_confirmed(*id, read);
+            }
+            !is_confirmed
+        });
+    }
+
+    /// Asks the followers to confirm this leader. Called at the end of a loop iteration, so one round covers all new
+    /// reads.
+    ///
+    /// If too many voters lack support for this, a barrier entry is committed instead. Only one barrier is in flight at
+    /// a time, or reads that arrive faster than slow disks can commit would fill the log.
+    pub(crate) fn confirm_reads(&mut self) {
+        let leader = self.leadership.leader.as_ref();
+        let Some(leader) = leader.filter(|_| !self.raft.driver.transferring()) else {
+            return;
+        };
+        let barrier_applied = leader.unconfirmed.barrier <= self.databases.applied;
+        let (mut unasked, mut fresh) = (false, false);
+        let of_sessions = leader.unconfirmed.reads.values();
+        for read in of_sessions.chain(self.leadership.reads.confirming()) {
+            let state = self.raft.driver.read_state(read);
+            unasked |= state == ReadState::Unasked;
+            fresh |= state == ReadState::NeedsEntry;
+        }
+        if fresh && barrier_applied {
+            let barrier = Payload::from(Bytes::from_static(&BARRIER_PAYLOAD));
+            let barrier = vec![(EntryKind::Barrier, barrier)];
+            let proposed = self.raft.driver.propose(self.now, barrier);
+            match (proposed, &mut self.leadership.leader) {
+                (Ok(index), Some(leader)) => leader.unconfirmed.barrier = index,
+                (Ok(_), None) => {}
+                (Err(error), _) => log::debug!(
+                    "node {}: cannot propose a barrier: {error}",
+                    self.settings.id
+                ),
+            }
+        }
+        if unasked {
+            self.raft.driver.confirm(self.now);
+        }
+    }
+
+    /// Sends a response that is ready. `then` is the work that produces further rows.
+    fn deliver(&mut self, conn: &mut Conn, pieces: Vec<Bytes>, then: Option<Work>) {
+        if !conn.gone {
+            self.sessions.last_response_at = self.now;
+            self.send(conn, pieces, then.is_some());
+        }
+        let Some(work) = then else {
+            return self.sessions.finish_request(&self.settings, conn);
+        };
+        if conn.gone {
+            return self.forget(conn);
+        }
+        if let Some(request) = &mut conn.request {
+            request.state = State::Sending(work);
+        }
+        self.leadership.record_unread_rows(self.now, conn);
+        // An INTERRUPT may have arrived before the first row.
+        self.handle_input_while_busy(conn);
+    }
+
+    /// Handles a drained socket, which can now take more rows or another response.
+    pub(crate) fn drained(&mut self, conn: &mut Conn) {
+        conn.unsent = 0;
+        conn.owed = 0;
+        if conn.dumped.take().is_some() {
+            self.databases.track(conn);
+        }
+        match conn.state() {
+            Some(State::Sending(_)) => self.sessions.make_ready(conn, Executor::Worker),
+            Some(_) => {}
+            None => self.sessions.wake(conn),
+        }
+    }
+
+    /// Cancels a query that is streaming rows, and resets its statement. Rows already sent are not affected.
+    pub(crate) fn cancel_rows(&mut self, conn: &mut Conn) {
+        self.cancel_request(conn);
+        self.sessions.finish_request(&self.settings, conn);
+    }
+
+    /// Wakes the sessions whose responses were waiting for a version that is now committed.
+    pub(crate) fn wake_committed(&mut self, name: &Bytes) {
+        let database = self.databases.by_name.get(name);
+        let (Some(database), Some(head)) = (database, self.leadership.head(name)) else {
+            return;
+        };
+        let committed = database.committed.number();
+        let later = head.awaiting.split_off(&(committed + 1, 0));
+        let ready = std::mem::replace(&mut head.awaiting, later);
+        for (_, id) in ready {
+            self.sessions.wake_by_id(id);
+        }
+    }
+
+    /// Returns the error for a request aborted by the loss of leadership, depending on whether it may have taken
+    /// effect.
+    pub(crate) fn abort_error(request: &Request, proposed: u64) -> &'static Refusal {
+        let perhaps = request.published > 0 && request.published <= proposed;
+        if perhaps || request.sent_rows {
+            &LEADERSHIP_LOST
+        } else {
+            &NOT_LEADER
+        }
+    }
+
+    /// Queues buffers for a connection. With `notify`, or if a lot is queued, the I/O layer reports when they have been
+    /// sent.
+    pub(crate) fn send(&mut self, conn: &mut Conn, pieces: Vec<Bytes>, notify: bool) {
+        let owed = pieces.iter().map(Bytes::len).sum();
+        self.send_shared(conn, pieces, owed, notify);
+    }
+
+    /// Like [`Replica::send`], for shared buffers: only `owed` bytes are charged to this connection.
+    pub(crate) fn send_shared(
+        &mut self,
+        conn: &mut Conn,
+        pieces: Vec<Bytes>,
+        owed: usize,
+        notify: bool,
+    ) {
+        conn.unsent += pieces.iter().map(Bytes::len).sum::<usize>();
+        conn.owed += owed;
+        let notify = notify || conn.is_backed_up() || conn.owed > UNASKED_BYTES;
+        self.out.push_back(Output::Send {
+            conn: conn.id,
+            pieces,
+            notify,
+        });
+    }
+
+    pub(crate) fn respond(&mut self, conn: &mut Conn, response: &Response<'_>) {
+        let mut bytes = Vec::new();
+        response.encode(&mut bytes);
+        self.send(conn, vec![bytes.into()], false);
+    }
+
+    /// Responds to a request that could not be handled immediately, and completes it.
+    pub(crate) fn finish(&mut self, conn: &mut Conn, response: &Response<'_>) {
+        self.respond(conn, response);
+        self.sessions.finish_request(&self.settings, conn);
+    }
+
+    pub(crate) fn refuse(&mut self, conn: &mut Conn, code: u64, message: &str) {
+        self.sessions.stats.counters.failure(code);
+        let message = message.as_bytes();
+        self.respond(conn, &Response::Failure { code, message });
+    }
+
+    pub(crate) fn refuse_with(&mut self, conn: &mut Conn, why: &Refusal) {
+        self.refuse(conn, why.code, why.message);
+    }
+
+    /// Counts a statement failure. Returns the error message, with the reason added if the statement was interrupted.
+    pub(crate) fn record_failure(
+        &mut self,
+        conn: &Conn,
+        name: &Bytes,
+        code: u64,
+        message: Vec<u8>,
+    ) -> Vec<u8> {
+        self.databases
+            .report_corruption(self.settings.id, name, code, &message);
+        self.sessions.stats.counters.failure(code);
+        match &conn.request {
+            Some(request) if code == INTERRUPTED && request.time.exceeded => self.timeout_message(),
+            Some(request) if code == INTERRUPTED && request.is_cancelled => {
+                CANCELLED_BY_OPERATOR.into()
+            }
+            _ => message,
+        }
+    }
+
+    /// Encodes the outcome of a job that completed the request or produced some of its rows.
+    fn reply(&mut self, conn: &Conn, name: &Bytes, outcome: Outcome) -> Option<EncodedResponse> {
+        let mut last = true;
+        let mut data_free = false;
+        let mut bytes = Vec::new();
+        match outcome {
+            Outcome::Executed {
+                last_insert_id,
+                rows_affected,
+            } => {
+                // The header and two words. Reserving them avoids two reallocations.
+                bytes.reserve_exact(24);
+                Response::Result {
+                    last_insert_id,
+                    rows_affected,
+                }
+                .encode(&mut bytes);
+            }
+            Outcome::Prepared { id, params, tail } => {
+                Response::Stmt {
+                    db: 0,
+                    id,
+                    params,
+                    tail,
+                }
+                .encode(&mut bytes);
+            }
+            Outcome::Rows { messages, done } => {
+                bytes = messages;
+                last = done;
+            }
+            Outcome::Failed {
+                messages,
+                mut code,
+                mut message,
+            } => {
+                code = super::batch::failure_code(conn, code);
+                let request = conn.request.as_ref();
+                let begun = request.is_some_and(|request| request.published > 0);
+                if code == NOT_LEADER.code && begun {
+                    // Earlier statements of the script have run, so the client must not retry it.
+                    code = LEADERSHIP_LOST.code;
+                    message = LEADERSHIP_LOST.message.as_bytes().to_vec();
+                }
+                data_free = messages.is_empty() && DATA_FREE_CODES.contains(&code);
+                bytes = messages;
+                let message = &self.record_failure(conn, name, code, message);
+                Response::Failure { code, message }.encode(&mut bytes);
+            }
+            Outcome::Yield
+            | Outcome::NeedWriteLock
+            | Outcome::ReleaseWriteLock
+            | Outcome::Elsewhere => return None,
+        }
+        Some(EncodedResponse {
+            bytes,
+            is_last: last,
+            is_data_free: data_free,
+        })
+    }
+
+    /// Holds a job's response back until it is safe to send.
+    pub(crate) fn hold_response(&mut self, conn: &mut Conn, name: &Bytes, result: JobResult) {
+        let (in_transaction, writing) = (result.in_transaction, result.writes);
+        let Some(reply) = self.reply(conn, name, result.outcome) else {
+            return;
+        };
+        let (last, data_free) = (reply.is_last, reply.is_data_free);
+        let (Some(session), Some(request)) = (&conn.session, &mut conn.request) else {
+            return;
+        };
+        request.sent_rows |= !last;
+        // Applying an entry that was proposed for this request also confirms the leader.
+        if data_free || request.published > 0 || (in_transaction && session.proven) {
+            request.ticket = None;
+        }
+        let version = if data_free { 0 } else { session.seen };
+        request.state = State::AwaitingCommit {
+            version,
+            response: vec![reply.bytes.into()],
+            then: request.state.take_work().filter(|_| !last),
+        };
+        if last || !writing {
+            self.release_write_lock(conn, name, writing && in_transaction);
+        }
+        self.sessions.wake(conn);
+    }
+}

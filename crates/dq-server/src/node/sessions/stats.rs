@@ -1,0 +1,137 @@
+//! Request statistics: counters, latency histograms and the slow statement log.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::connection::Conn;
+use crate::exec::Source;
+use crate::metrics::{Counters, Levels, MemberMetrics, SlowStatement};
+use crate::node::Replica;
+use crate::node::leader::head::Head;
+use crate::sql::until_nul;
+
+/// How many slow statements are retained.
+const SLOW_MAX: usize = 50;
+
+/// How much of a slow statement's SQL is retained, in bytes.
+const SLOW_BYTES_MAX: usize = 1000;
+
+/// The counters of a node.
+#[derive(Debug, Default)]
+pub(crate) struct Stats {
+    pub(crate) counters: Counters,
+    /// The current time in microseconds, for measuring durations.
+    pub(crate) micros: u64,
+    /// The leader that was counted last.
+    leader_counted: u64,
+    /// The most recent slow statements, each with its completion time.
+    slow: VecDeque<(u64, SlowStatement)>,
+}
+
+impl Stats {
+    /// Records the latency of a connection's request, and logs the statement if it took at least `slow_ms`.
+    pub(crate) fn answered(&mut self, slow_ms: Option<u64>, conn: &Conn, source: Option<Source>) {
+        let now = self.micros;
+        self.counters.answered(conn.asked, now);
+        let duration_us = now.saturating_sub(conn.asked.1);
+        let (Some(slow_ms), Some(source), Some(session)) = (slow_ms, source, &conn.session) else {
+            return;
+        };
+        if duration_us < slow_ms.saturating_mul(1000) {
+            return;
+        }
+        let sql = match &source {
+            Source::Text(sql) => until_nul(sql.rest(0)),
+            Source::Prepared(id) => {
+                let handle = session.handle.as_ref();
+                handle
+                    .and_then(|handle| handle.sql(*id))
+                    .unwrap_or_default()
+            }
+        };
+        let part = &sql[..sql.len().min(SLOW_BYTES_MAX)];
+        let dots = if part.len() < sql.len() { "…" } else { "" };
+        let sql: Arc<str> = format!("{}{dots}", String::from_utf8_lossy(part)).into();
+        let database: Arc<str> = String::from_utf8_lossy(&session.database).into();
+        log::info!(
+            "slow statement: {} ms on database {database:?}: {sql:?}",
+            duration_us / 1000
+        );
+        if self.slow.len() == SLOW_MAX {
+            self.slow.pop_front();
+        }
+        let slow = SlowStatement {
+            ago_us: 0,
+            duration_us,
+            database,
+            sql,
+        };
+        self.slow.push_back((now, slow));
+    }
+}
+
+impl Replica {
+    /// Sets the current time in microseconds, for measuring durations. If it is never set, all durations are 0.
+    pub fn measure(&mut self, micros: u64) {
+        self.sessions.stats.micros = micros;
+    }
+
+    /// Returns the counters.
+    pub fn counters(&self) -> &Counters {
+        &self.sessions.stats.counters
+    }
+
+    /// Counts a leader change.
+    pub(crate) fn count_leader(&mut self) {
+        let leader = self.raft.driver.leader_id();
+        if leader != 0 && leader != self.sessions.stats.leader_counted {
+            self.sessions.stats.leader_counted = leader;
+            self.sessions.stats.counters.leader_changes += 1;
+        }
+    }
+
+    /// Returns the current values of the node's gauges.
+    #[expect(deprecated, reason = "fields with earlier names are filled too")]
+    pub fn levels(&self) -> Levels {
+        let last = self.raft.driver.last_index();
+        let progress = self.raft.driver.progress();
+        let members = self.raft.driver.configuration().servers.iter();
+        let members = members.map(|server| {
+            let known = progress.iter().find(|peer| peer.id == server.id);
+            let contact = known.and_then(|peer| peer.last_contact_ms);
+            MemberMetrics {
+                id: server.id,
+                address: server.address.clone(),
+                role: server.role,
+                lag: known.map(|peer| last.saturating_sub(peer.match_index)),
+                silent_ms: contact.map(|at| self.now.saturating_sub(at)),
+            }
+        });
+        let count = |of: fn(&Head) -> usize| self.leadership.heads().map(of).sum();
+        Levels {
+            members: members.collect(),
+            databases: self.databases.by_name.len(),
+            database_bytes: self.databases.bytes(),
+            sessions: self.databases.by_name.values().map(|db| db.opens).sum(),
+            writers_waiting: count(|head| head.lock.waiting()),
+            commits_waiting: count(|head| head.awaiting.len()),
+            log_memory: self.raft.driver.log_bytes(),
+            request_memory: self.sessions.held.requests,
+            answer_memory: self.sessions.held.responses,
+            peer_memory: self.sessions.held.peers,
+            sqlite_memory: self.sessions.held.sqlite,
+            statement_memory: self.sessions.held.sqlite,
+            uncommitted_memory: self.leadership.uncommitted_bytes(),
+            unstored_memory: self.raft.driver.unstored_bytes(),
+            snapshot_index: self.databases.snapshots.index,
+            disk_full: self.raft.driver.is_disk_full(),
+            slow_statement_ms: self.settings.slow_statement_ms,
+            slow_statements: (self.sessions.stats.slow.iter())
+                .map(|(at, slow)| SlowStatement {
+                    ago_us: self.sessions.stats.micros.saturating_sub(*at),
+                    ..slow.clone()
+                })
+                .collect(),
+        }
+    }
+}

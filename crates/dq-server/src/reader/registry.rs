@@ -1,0 +1,302 @@
+//! The event loop's side of in-process reads: publishes new versions, delivers read confirmations and finds reads that
+//! pin old versions.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use atomic_waker::AtomicWaker;
+use bytes::Bytes;
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dq_vfs::Version;
+
+use super::invalidation::{Bell, Confirmation, WatchId, Watched, Watches};
+use super::shared::{Database, PinState, ReaderPin, Shared, WatchCounts, push_live};
+use crate::io::sys::clock::now_micros;
+use crate::node::request::read_confirmation::{NoReadIndex, ReadId};
+
+/// The sending half of a one-shot channel for a read confirmation.
+#[derive(Debug)]
+pub struct ConfirmationSender {
+    // Declared first so that it is dropped before the waker fires. The task then sees either the result or a closed
+    // channel.
+    answer: Sender<Result<(), NoReadIndex>>,
+    _waker: WakeOnDrop,
+}
+
+#[derive(Debug)]
+struct WakeOnDrop(Arc<AtomicWaker>);
+
+/// The receiving half for a [`ConfirmationSender`]. It can be awaited on a thread or in a task.
+#[derive(Debug)]
+pub struct ConfirmationReceiver {
+    answer: Receiver<Result<(), NoReadIndex>>,
+    #[cfg_attr(
+        not(feature = "tokio"),
+        expect(dead_code, reason = "only tasks use it")
+    )]
+    waker: Arc<AtomicWaker>,
+}
+
+impl ConfirmationSender {
+    /// Returns both halves of a new channel.
+    pub fn new() -> (ConfirmationSender, ConfirmationReceiver) {
+        let (sender, answer) = bounded(1);
+        let waker = Arc::new(AtomicWaker::new());
+        let reply = ConfirmationSender {
+            answer: sender,
+            _waker: WakeOnDrop(waker.clone()),
+        };
+        (reply, ConfirmationReceiver { answer, waker })
+    }
+}
+
+impl Drop for WakeOnDrop {
+    fn drop(&mut self) {
+        self.0.wake();
+    }
+}
+
+impl ConfirmationReceiver {
+    /// Blocks until the result arrives. `Disconnected` means that the node has stopped.
+    pub fn wait(&self, timeout: Duration) -> Result<Result<(), NoReadIndex>, RecvTimeoutError> {
+        self.answer.recv_timeout(timeout)
+    }
+
+    /// Waits asynchronously, without a timeout.
+    #[cfg(feature = "tokio")]
+    pub async fn ready(&mut self) -> Result<Result<(), NoReadIndex>, RecvTimeoutError> {
+        use crossbeam_channel::TryRecvError;
+        use std::task::Poll;
+
+        std::future::poll_fn(|context| {
+            // Register before checking, so that no wakeup is lost.
+            self.waker.register(context.waker());
+            match self.answer.try_recv() {
+                Ok(answer) => Poll::Ready(Ok(answer)),
+                Err(TryRecvError::Empty) => Poll::Pending,
+                Err(TryRecvError::Disconnected) => Poll::Ready(Err(RecvTimeoutError::Disconnected)),
+            }
+        })
+        .await
+    }
+}
+
+/// The event loop's view of readers.
+#[derive(Debug)]
+pub(crate) struct ReaderRegistry {
+    shared: Arc<Shared>,
+    /// The databases that have been opened for reading.
+    databases: HashMap<Bytes, Arc<Database>>,
+    /// Their connections.
+    pins: Vec<Arc<ReaderPin>>,
+    /// Wakers for changes of databases.
+    watching: Vec<(Bytes, Arc<AtomicWaker>)>,
+    /// The watched queries, by database.
+    watches: HashMap<Bytes, Watches>,
+    confirmation: Confirmation,
+    /// Reads waiting for the node to confirm them.
+    waiting: HashMap<ReadId, ConfirmationSender>,
+    /// Reads that pin old versions and count towards the node's old-page limit.
+    old: HashMap<ReadId, Arc<ReaderPin>>,
+    /// A connection was busy during the last scan, so it has to be scanned again.
+    needs_rescan: bool,
+}
+
+/// A read that pins an old version of its database.
+pub(crate) type OldRead = (ReadId, Bytes, Version);
+
+impl ReaderRegistry {
+    /// Returns a registry without readers.
+    pub(crate) fn new(shared: Arc<Shared>) -> ReaderRegistry {
+        ReaderRegistry {
+            shared,
+            databases: HashMap::new(),
+            pins: Vec::new(),
+            watching: Vec::new(),
+            watches: HashMap::new(),
+            confirmation: Confirmation::default(),
+            waiting: HashMap::new(),
+            old: HashMap::new(),
+            needs_rescan: false,
+        }
+    }
+
+    /// Returns whether the host application has opened any reader.
+    pub(crate) fn are_possible(&self) -> bool {
+        !self.databases.is_empty()
+    }
+
+    /// Returns the shared state for readers of a database. `newest` supplies its version the first time it is opened.
+    pub(crate) fn open(&mut self, name: Bytes, newest: impl FnOnce() -> Version) -> Arc<Database> {
+        // Drop databases that have no readers, which also closes their idle connections.
+        self.databases
+            .retain(|known, database| *known == name || database.is_in_use());
+        let new = |name: &Bytes| Arc::new(Database::new(name.clone(), newest()));
+        let database = self.databases.entry(name);
+        let database = database.or_insert_with_key(new);
+        database.clone()
+    }
+
+    /// Publishes a database's new version. Returns the reads that now pin an old one.
+    pub(crate) fn applied(&mut self, name: &Bytes, version: Version) -> Vec<OldRead> {
+        let Some(database) = self.databases.get(name) else {
+            return Vec::new();
+        };
+        let watches = self.watches.get_mut(name);
+        if let Some(watches) = watches.filter(|watches| !watches.is_empty()) {
+            let before = database.newest();
+            database.set_newest(version.clone());
+            watches.applied(&before, &version);
+        } else {
+            database.set_newest(version);
+        }
+        self.watching.retain(|(watched, waker)| {
+            if watched == name {
+                waker.wake();
+            }
+            Arc::strong_count(waker) > 1
+        });
+        self.scan(|pin| pin.database() == name)
+    }
+
+    /// Registers a waker for changes to a database. It stays registered for as long as the host application holds it.
+    pub(crate) fn watch(&mut self, name: Bytes, waker: Arc<AtomicWaker>) {
+        // The database may have changed since the caller last checked.
+        waker.wake();
+        push_live(&mut self.watching, (name, waker), |(_, waker)| {
+            Arc::strong_count(waker) > 1
+        });
+    }
+
+    /// Registers a watched query, to be notified when its result may have changed.
+    pub(crate) fn watch_pages(&mut self, watched: Watched) {
+        if let Some(database) = self.databases.get(&watched.database) {
+            let watches = self.watches.entry(watched.database.clone());
+            watches.or_default().add(watched, &database.newest());
+        }
+    }
+
+    /// Removes a watch.
+    pub(crate) fn watch_ended(&mut self, name: &Bytes, id: WatchId) {
+        self.confirmation.remove(id);
+        if let Some(watches) = self.watches.get_mut(name) {
+            watches.remove(id);
+            if watches.is_empty() {
+                self.watches.remove(name);
+            }
+        }
+    }
+
+    /// Wakes a watch once it is known whether the local data is current.
+    pub(crate) fn confirm(&mut self, id: WatchId, bell: Bell) {
+        self.confirmation.wait(id, bell);
+    }
+
+    /// If a confirmation is due, returns the id of one read that serves all waiting watches.
+    pub(crate) fn next_confirmation(&mut self) -> Option<ReadId> {
+        self.confirmation.is_due().then(|| {
+            let id = self.shared.next_read();
+            self.confirmation.begin(id, now_micros());
+            id
+        })
+    }
+
+    /// Adds a connection that a reader has opened.
+    pub(crate) fn opened(&mut self, pin: Arc<ReaderPin>) -> Vec<OldRead> {
+        self.pins.push(pin);
+        self.rescan()
+    }
+
+    /// Rescans all connections for reads that pin old versions.
+    pub(crate) fn rescan(&mut self) -> Vec<OldRead> {
+        self.needs_rescan = false;
+        self.scan(|_| true)
+    }
+
+    /// Returns whether a rescan may find more reads.
+    pub(crate) fn needs_rescan(&self) -> bool {
+        self.needs_rescan
+    }
+
+    fn scan(&mut self, which: impl Fn(&ReaderPin) -> bool) -> Vec<OldRead> {
+        // Forget the connections that have been closed.
+        self.pins.retain(|pin| Arc::strong_count(pin) > 1);
+        let mut found = Vec::new();
+        for pin in self.pins.iter().filter(|pin| which(pin)) {
+            let Some(database) = self.databases.get(pin.database()) else {
+                continue;
+            };
+            match pin.inspect(&self.shared, database.number()) {
+                PinState::Nothing => {}
+                PinState::Contended => self.needs_rescan = true,
+                PinState::Old(id, version) => {
+                    self.old.insert(id, pin.clone());
+                    found.push((id, pin.database().clone(), version));
+                }
+            }
+        }
+        found
+    }
+
+    /// Adds a read that is waiting for confirmation.
+    pub(crate) fn wait(&mut self, id: ReadId, reply: ConfirmationSender) {
+        self.waiting.insert(id, reply);
+    }
+
+    /// Delivers the result of a read confirmation.
+    pub(crate) fn ready(&mut self, id: ReadId, answer: Result<(), NoReadIndex>) {
+        if let Some((at, _woken)) = self.confirmation.end(id) {
+            self.shared.watches_confirmed(at, answer);
+        } else if let Some(reply) = self.waiting.remove(&id) {
+            // The reader may have given up.
+            let _ = reply.answer.send(answer);
+        }
+    }
+
+    /// Removes a read that has finished or given up.
+    pub(crate) fn ended(&mut self, id: ReadId) {
+        self.waiting.remove(&id);
+        self.old.remove(&id);
+    }
+
+    /// Interrupts a read that pins too many old pages.
+    pub(crate) fn interrupt(&mut self, id: ReadId) {
+        if let Some(pin) = self.old.remove(&id) {
+            pin.interrupt(id);
+        }
+    }
+
+    /// Shortens the lease under which reads need no confirmation. Called after an input, before its outputs are
+    /// executed. `time` is in milliseconds.
+    pub(crate) fn confirm_no_later_than(&self, time: u64) {
+        self.shared.confirm_no_later_than(time);
+    }
+
+    /// Sets the end of that lease, once all outputs have been executed.
+    pub(crate) fn confirm_until(&self, time: u64) {
+        self.shared.confirm_until(time);
+    }
+
+    /// Records the node's fatal error, for readers to report.
+    pub(crate) fn fail(&self, why: &str) {
+        self.shared.stop(why);
+    }
+
+    /// Returns the watch counters.
+    pub(crate) fn watch_counts(&self) -> &WatchCounts {
+        &self.shared.watches
+    }
+
+    /// Returns the bytes that SQLite holds for readers.
+    pub(crate) fn memory(&self) -> usize {
+        self.shared.memory.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for ReaderRegistry {
+    fn drop(&mut self) {
+        self.shared.stop("");
+    }
+}
